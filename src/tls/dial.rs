@@ -69,7 +69,9 @@ impl Tls {
             let connect = connector.with_alpn(alpn).connect(name, socket);
             let (handshake, peer) = capture_peer_certificate(timeout(TIMEOUT, connect)).await;
             let handshake = handshake.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
-            let mut tls = handshake.map_err(|error| io::Error::other(reason::text(&error)))?;
+            // The kind `Other` marks a failed handshake. The inner error keeps the original kind.
+            let describe = |error: io::Error| io::Error::new(error.kind(), reason::text(&error));
+            let mut tls = handshake.map_err(|error| io::Error::other(describe(error)))?;
             let mut revocation = None;
             if let Some(peer) = peer.filter(|_| !context.settings.insecure) {
                 revocation = Some(context.connections.register(peer.clone(), host));

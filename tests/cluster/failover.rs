@@ -10,6 +10,7 @@ pub(super) mod crashes;
 mod stalls;
 mod starting;
 mod stops;
+mod tcp_proxies;
 mod writers;
 
 use crate::support::{Client, Cluster};

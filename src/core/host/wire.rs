@@ -52,6 +52,21 @@ pub fn absence_cause(reason: &str) -> Option<&str> {
     reason.strip_prefix(ABSENT)
 }
 
+/// Start of the reason of a failed dial whose connection ended before any reply.
+const UNANSWERED: &str = "the connection was closed without a reply: ";
+
+/// Returns the reason for `Event::LinkDown` after a dial whose connection was accepted, and then
+/// closed or reset before any reply. A TCP proxy does this while no process runs behind it. The
+/// core takes this as evidence that the peer's process has ended, unless its link was just lost.
+pub fn unanswered_reason(cause: &str) -> String {
+    format!("{UNANSWERED}{cause}")
+}
+
+/// Returns true if [`unanswered_reason`] created the reason.
+pub fn is_unanswered(reason: &str) -> bool {
+    reason.starts_with(UNANSWERED)
+}
+
 /// The first message of each side of a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Handshake {

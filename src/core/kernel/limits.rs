@@ -155,7 +155,7 @@ pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
 pub const LEASE_REVOKE_BATCH_MAX: usize = 1000;
 
 /// Ranges of applied request ids that the state machine records per member. Beyond it, the ids in
-/// the oldest gap count as applied, and calls that still wait for them fail with Timeout.
+/// the oldest gap count as applied, and the member proposes writes that still wait under new ids.
 pub const APPLIED_ID_RANGES_MAX: usize = 64;
 /// Events of calls and streams that require a leader and wait for the next one. Beyond it, the wait
 /// ends and they fail with NoLeader.

@@ -11,18 +11,22 @@ mod lag;
 mod retention;
 mod stall;
 mod succession;
+mod transfers;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 
 pub use self::stall::DiskStalls;
-use fated_proto::{
-    etcdserverpb::MoveLeaderResponse,
-    fated::command::{MembersSettled, command::Body},
-};
+use fated_proto::fated::command::{MembersSettled, command::Body};
 
-use self::{lag::LogLag, retention::LogRetention, stall::TransfereeSearch, succession::Succession};
+use self::{
+    lag::LogLag, retention::LogRetention, stall::TransfereeSearch, succession::Succession,
+    transfers::LeaderTransfer,
+};
 use super::{
     NodeConfig, force_new_cluster,
     mail::{
@@ -33,8 +37,7 @@ use super::{
 };
 use crate::{
     kernel::{
-        ApiError, CallId, Context, Effect, Instant, LogIndex, MemberId, RequestId, Response,
-        SnapshotId, Term,
+        ApiError, Context, Effect, Instant, LogIndex, MemberId, RequestId, SnapshotId, Term,
         effect::{Caller, LogLevel, LogLine},
     },
     mutant,
@@ -49,8 +52,8 @@ pub struct Consensus {
     election: Duration,
     next_tick: Instant,
     late_heartbeats: u64,
-    /// The MoveLeader call that waits for its leadership transfer.
-    transfer: Option<LeaderTransfer>,
+    /// `MoveLeader` calls that wait for the next leader, in the order of their deadlines.
+    transfers: VecDeque<LeaderTransfer>,
     /// Snapshot accepted by raft and not yet recorded in the log.
     restored_snapshot: Option<SnapshotId>,
     reported_role: Option<RoleChange>,
@@ -69,13 +72,6 @@ pub struct Consensus {
     succession: Succession,
 }
 
-#[derive(Debug)]
-struct LeaderTransfer {
-    call: CallId,
-    to: MemberId,
-    deadline: Instant,
-}
-
 impl Consensus {
     /// Creates the actor around a raft core.
     pub fn new(raft: Raft, config: &NodeConfig) -> Self {
@@ -88,7 +84,7 @@ impl Consensus {
             election: config.election,
             next_tick: Instant::ZERO,
             late_heartbeats: 0,
-            transfer: None,
+            transfers: VecDeque::new(),
             restored_snapshot: None,
             reported_role: None,
             unacknowledged_removal: None,
@@ -189,6 +185,7 @@ impl Consensus {
             } => {
                 if self.raft.restore(meta, from, term) {
                     self.restored_snapshot = Some(snapshot);
+                    cx.send(Mail::Frontend(FrontendInput::SnapshotAccepted));
                 } else {
                     cx.send(Mail::Snapshots(SnapshotsInput::Stale { snapshot }));
                 }
@@ -299,38 +296,6 @@ impl Consensus {
         }));
     }
 
-    fn move_leader(&mut self, call: CallId, to: MemberId, cx: &mut Context<'_, Mail>) {
-        let error = if self.raft.role() != Role::Leader {
-            Some(ApiError::NotLeader)
-        } else if !self.raft.conf_state().voters.contains(&to) {
-            Some(ApiError::BadLeaderTransferee)
-        } else {
-            None
-        };
-        if let Some(error) = error {
-            cx.send(Mail::Frontend(FrontendInput::Answer {
-                call,
-                result: Err(error),
-            }));
-            return;
-        }
-        if self.raft.leader() == Some(to) {
-            cx.send(Mail::Frontend(transfer_response(call)));
-            return;
-        }
-        if let Some(earlier) = self.transfer.take() {
-            let result = Err(ApiError::Timeout);
-            cx.send(Mail::Frontend(FrontendInput::Answer {
-                call: earlier.call,
-                result,
-            }));
-        }
-        self.raft.transfer_leadership(to);
-        // Raft aborts a transfer after one election timeout. The call fails after two.
-        let deadline = cx.now.after(self.election.saturating_mul(2));
-        self.transfer = Some(LeaderTransfer { call, to, deadline });
-    }
-
     /// Returns the time of the next tick or failover slot.
     pub fn deadline(&self) -> Option<Instant> {
         self.succession
@@ -356,16 +321,7 @@ impl Consensus {
         cx.send(Mail::Integrity(IntegrityInput::Tick));
         let silent = self.inactive_members();
         cx.send(Mail::Maintenance(MaintenanceInput::Tick { silent }));
-        if let Some(transfer) = self
-            .transfer
-            .take_if(|transfer| transfer.deadline <= cx.now)
-        {
-            let result = Err(ApiError::Timeout);
-            cx.send(Mail::Frontend(FrontendInput::Answer {
-                call: transfer.call,
-                result,
-            }));
-        }
+        self.expire_transfers(cx);
     }
 
     /// Returns the members that did not respond to this leader since its last quorum check. Empty
@@ -492,13 +448,7 @@ impl Consensus {
         if before.map(|before| before.leader) != Some(role.leader) {
             log_leader(before.and_then(|before| before.leader), &role, cx);
         }
-        if let Some(transfer) = self.transfer.take() {
-            if role.leader == Some(transfer.to) {
-                cx.send(Mail::Frontend(transfer_response(transfer.call)));
-            } else {
-                self.transfer = Some(transfer);
-            }
-        }
+        self.complete_transfers(cx);
         cx.send(Mail::Frontend(FrontendInput::Role(role)));
         cx.send(Mail::Leases(LeasesInput::Role(role)));
         cx.send(Mail::Maintenance(MaintenanceInput::Role(role)));
@@ -510,14 +460,6 @@ impl Consensus {
     /// Asserts every invariant.
     pub fn check(&self) {
         self.raft.check();
-    }
-}
-
-fn transfer_response(call: CallId) -> FrontendInput {
-    let response = MoveLeaderResponse { header: None };
-    FrontendInput::Answer {
-        call,
-        result: Ok(Response::MoveLeader(response)),
     }
 }
 

@@ -117,6 +117,8 @@ pub enum FrontendInput {
     LinkChanged {
         peer: MemberId,
     },
+    /// Raft has accepted a snapshot. The results of the entries in it are never reported.
+    SnapshotAccepted,
     /// The state of this member differs from the cluster's.
     Corrupt,
     /// The operator stops this member.

@@ -388,9 +388,8 @@ impl Peers {
         let Some((id, peer)) = self.peers.iter_mut().find(|(_, peer)| is_outgoing(peer)) else {
             return;
         };
-        let absence = absence_cause(reason);
-        let reason = absence.unwrap_or(reason);
-        peer.schedule_dial(absence.is_some(), cx);
+        peer.schedule_dial(reason, cx);
+        let reason = absence_cause(reason).unwrap_or(reason);
         if peer.up_since.is_some() {
             peer.counters.lost += 1;
             cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer: *id }));
@@ -574,16 +573,15 @@ impl Peer {
         matches!(self.state, LinkState::Up(_))
     }
 
-    /// Sets the time of the next dial after the end of the outgoing link or of a dial. `absent` is
-    /// true if the dial found no running member.
-    fn schedule_dial(&mut self, absent: bool, cx: &mut Context<'_, Mail>) {
+    /// Sets the time of the next dial after the end of the outgoing link or of a dial.
+    fn schedule_dial(&mut self, reason: &str, cx: &mut Context<'_, Mail>) {
         if let Some(since) = self.up_since.filter(|_| self.is_up()) {
-            self.probe = Some(DepartureProbe::new(cx.now.since(since)));
+            self.probe = Some(DepartureProbe::new(cx.now.since(since), cx.now));
         }
         if let Some(delay) = self
             .probe
             .as_mut()
-            .and_then(|probe| probe.on_link_down(absent))
+            .and_then(|probe| probe.on_link_down(reason, cx.now))
         {
             let dial_at = cx.now.after(delay);
             self.state = LinkState::Down { dial_at };

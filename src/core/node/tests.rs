@@ -12,7 +12,10 @@ use fated_proto::etcdserverpb as rpc;
 use super::*;
 use crate::{
     backend::Memory,
-    host::executor::Executor,
+    host::{
+        executor::Executor,
+        wire::{absent_reason, unanswered_reason},
+    },
     kernel::{
         ApiError, CallId, ClusterId, Credentials, DiskOp, DiskOutcome, Fault, IoQueue, LinkId,
         LinkOp, Request, Response, SegmentId, StreamId, StreamItem, StreamRequest, Ticket,
@@ -55,6 +58,10 @@ struct TestCluster {
     streams: Vec<(StreamId, StreamItem)>,
     calls: u64,
     cut_off: BTreeSet<usize>,
+    /// Whether dials at a member that does not run are accepted and closed instead of refused.
+    has_proxies: bool,
+    /// Dialing and dialed members between which a proxy closes each new connection.
+    proxy_outages: BTreeSet<(usize, usize)>,
     /// Nanoseconds by which the wall clock of a member was set back.
     wall_behind: BTreeMap<usize, u64>,
     /// Duration of a defragmentation. `busy_until` is the end of the current one for each backend
@@ -113,6 +120,8 @@ impl TestCluster {
             streams: Vec::new(),
             calls: 0,
             cut_off: BTreeSet::new(),
+            has_proxies: false,
+            proxy_outages: BTreeSet::new(),
             wall_behind: BTreeMap::new(),
             defragmentation_nanos: 3 * DISK_NANOS,
             busy_until: BTreeMap::new(),
@@ -280,12 +289,14 @@ impl TestCluster {
                 let to: usize = to.expect("addresses end in the member's place");
                 let cut = self.cut_off.contains(&at) || self.cut_off.contains(&to);
                 let target = self.members.get(to).filter(|target| target.id == peer);
-                if target.is_none_or(|target| target.node.is_none()) || cut {
+                let is_absent = target.is_none_or(|target| target.node.is_none());
+                if is_absent || cut || self.proxy_outages.contains(&(at, to)) {
                     let event = Event::LinkDown {
                         link,
                         reason: match cut {
                             true => "refused".to_owned(),
-                            false => crate::host::wire::absent_reason("refused"),
+                            false if self.has_proxies => unanswered_reason("reset"),
+                            false => absent_reason("refused"),
                         },
                     };
                     self.schedule(at, LINK_NANOS, event);

@@ -403,6 +403,7 @@ impl Raft {
         self.failover = None;
         self.progress.clear();
         self.transferee = None;
+        self.next_transferee = None;
         self.pending_conf = LogIndex::ZERO;
         self.uncommitted_bytes = 0;
         self.reads.clear();

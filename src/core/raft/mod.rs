@@ -97,6 +97,8 @@ pub struct Raft {
     transferee: Option<MemberId>,
     /// Whether `TimeoutNow` was sent to the transferee.
     timeout_now_sent: bool,
+    /// Target of a transfer that starts if the current one fails.
+    next_transferee: Option<MemberId>,
     /// Index of the latest configuration change entry. The next change is accepted only after this
     /// entry is applied.
     pending_conf: LogIndex,
@@ -155,6 +157,7 @@ impl Raft {
             progress: BTreeMap::new(),
             transferee: None,
             timeout_now_sent: false,
+            next_transferee: None,
             pending_conf: LogIndex::ZERO,
             uncommitted_bytes: 0,
             reads: ReadIndexQueue::default(),
@@ -405,6 +408,7 @@ impl Raft {
             "the role and the known leader are inconsistent"
         );
         assert!(self.transferee.is_none() || self.role == Role::Leader);
+        assert!(self.next_transferee.is_none() || self.transferee.is_some());
         match self.role {
             Role::Leader => self.check_leader(),
             Role::Candidate => assert!(self.vote == Some(self.config.id) && self.leader.is_none()),

@@ -6,7 +6,10 @@
 
 use bytes::Bytes;
 
-use crate::kernel::{LogIndex, MemberId, ReadId};
+use crate::{
+    kernel::{LogIndex, MemberId, ReadId},
+    mutant,
+};
 
 use super::{
     Body, ConfChange, ConfState, Entry, EntryKind, LEAVE_JOINT, ProposeError, Raft, Role,
@@ -84,6 +87,10 @@ impl Raft {
     /// Transfers leadership to a voter. The leader rejects proposals until the voter has the whole
     /// log and has received `TimeoutNow`, for at most one election timeout, and then until the
     /// voter leads, for at most another one. A follower sends the request to the leader.
+    ///
+    /// A request replaces a transfer whose target has not been sent `TimeoutNow`. Otherwise it
+    /// waits until that transfer has failed, because two candidates could split the vote. A
+    /// transfer to the leader itself cancels all others.
     pub fn transfer_leadership(&mut self, to: MemberId) {
         match (self.role, self.leader) {
             (Role::Leader, _) => self.on_transfer_leader(to),
@@ -94,6 +101,12 @@ impl Raft {
 
     pub(super) fn on_transfer_leader(&mut self, to: MemberId) {
         if self.role != Role::Leader || self.transferee == Some(to) || !self.conf.is_voter(to) {
+            return;
+        }
+        let may_have_candidate =
+            self.transferee.is_some() && self.timeout_now_sent && !mutant!("transfers-overlap");
+        self.next_transferee = (may_have_candidate && to != self.config.id).then_some(to);
+        if self.next_transferee.is_some() {
             return;
         }
         self.abort_transfer();
@@ -120,9 +133,13 @@ impl Raft {
         }
     }
 
-    pub(super) fn abort_transfer(&mut self) {
+    /// Ends the current transfer, and starts the one that waits for it.
+    pub(crate) fn abort_transfer(&mut self) {
         if self.transferee.take().is_some() {
             self.maybe_leave_joint();
+        }
+        if let Some(next) = self.next_transferee.take() {
+            self.on_transfer_leader(next);
         }
     }
 
@@ -298,7 +315,7 @@ impl Raft {
         }
         self.sends_due = true;
         if self.transferee.is_some_and(|to| !self.conf.is_voter(to)) {
-            self.transferee = None;
+            self.abort_transfer();
         }
         // The new configuration may have a smaller quorum that is already reached.
         self.maybe_commit();

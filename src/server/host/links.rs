@@ -10,10 +10,11 @@
 //! The core assigns the ids of dialed links. Accepted links get ids from `ACCEPTED_FIRST` on, so
 //! that the two ranges do not overlap.
 
+mod dial;
+
 use std::{
     collections::BTreeMap,
     fmt,
-    io::ErrorKind,
     net::IpAddr,
     pin::Pin,
     sync::{
@@ -24,10 +25,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use fated_core::{
-    host::wire::absent_reason,
-    kernel::{ClusterId, Event, LinkId, LinkOp, MemberId, limits},
-};
+use fated_core::kernel::{ClusterId, Event, LinkId, LinkOp, MemberId, limits};
 use fated_net::Socket;
 use fated_tls::Tls;
 use serde_json::json;
@@ -44,7 +42,7 @@ use super::{
     log::Log,
     metrics::{LinkMetrics, Metrics},
     repeat_limiter::RepeatLimiter,
-    socket::{LinkTimeouts, PeerAddress, PeerListener, PeerSocket},
+    socket::{LinkTimeouts, PeerListener, PeerSocket},
     wire::{self, DecodedHandshake, Handshake, HandshakeVerdict},
 };
 
@@ -455,7 +453,7 @@ async fn run_outgoing(
     urls: Vec<String>,
     channel: LinkChannel,
 ) {
-    let reason = match dial(&registry, peer, &urls).await {
+    let reason = match dial::dial(&registry.identity, registry.tls.as_ref(), peer, &urls).await {
         Ok(socket) => {
             registry.emit(Event::LinkUp {
                 link,
@@ -467,94 +465,6 @@ async fn run_outgoing(
         Err(reason) => reason,
     };
     registry.emit(Event::LinkDown { link, reason });
-}
-
-/// Failure of a dial at one URL.
-struct PeerDialError {
-    reason: String,
-    /// Whether no process listens at the URL, or the process is still booting.
-    absent: bool,
-}
-
-impl From<String> for PeerDialError {
-    fn from(reason: String) -> Self {
-        Self {
-            reason,
-            absent: false,
-        }
-    }
-}
-
-/// Tries the URLs one after another. Returns the reason of the last failure if all fail. The
-/// reason marks the peer as absent if no member runs at any of them.
-async fn dial(
-    registry: &LinkRegistry,
-    peer: MemberId,
-    urls: &[String],
-) -> Result<PeerSocket, String> {
-    let mut last_error = "the member has no peer URL".to_owned();
-    let mut absent = !urls.is_empty();
-    for url in urls {
-        let Some(address) = PeerAddress::parse(url) else {
-            last_error =
-                format!("{url}: only http(s)://host:port and unix(s)://path are supported");
-            absent = false;
-            continue;
-        };
-        let timeout = registry.identity.timeout;
-        let attempt = tokio::time::timeout(timeout, dial_handshake(registry, peer, address)).await;
-        match attempt.unwrap_or_else(|_| Err("no answer in time".to_owned().into())) {
-            Ok(socket) => return Ok(socket),
-            Err(error) => {
-                absent &= error.absent;
-                last_error = format!("{url}: {}", error.reason);
-            }
-        }
-    }
-    if absent {
-        return Err(absent_reason(&last_error));
-    }
-    Err(last_error)
-}
-
-/// Connects and runs the dialing side of the handshake.
-async fn dial_handshake(
-    registry: &LinkRegistry,
-    peer: MemberId,
-    address: PeerAddress<'_>,
-) -> Result<PeerSocket, PeerDialError> {
-    let identity = &registry.identity;
-    let limits = LinkTimeouts::from_election(identity.timeout);
-    let connected =
-        PeerSocket::connect(address, limits, identity.source, registry.tls.as_ref()).await;
-    let mut socket = connected.map_err(|error| PeerDialError {
-        reason: error.to_string(),
-        // A missing unix socket has an error number, unlike a name without a suitable address.
-        absent: error.kind() == ErrorKind::ConnectionRefused
-            || (error.kind() == ErrorKind::NotFound && error.raw_os_error().is_some()),
-    })?;
-    let handshake = Handshake {
-        verdict: HandshakeVerdict::Accepted,
-        cluster: identity.cluster,
-        sender: identity.member,
-        receiver: peer,
-    };
-    wire::write_handshake(&mut socket.writer, &handshake).await?;
-    let first = wire::read_first(&mut socket.reader).await;
-    let first = first.ok_or_else(|| "the member ended the connection".to_owned())?;
-    let received = wire::read_reply(first, &mut socket.reader).await?;
-    let received = received.ok_or_else(|| PeerDialError {
-        reason: "the member is starting".to_owned(),
-        absent: true,
-    })?;
-    match Handshake::accept(received, identity.cluster, peer) {
-        HandshakeVerdict::Accepted => Ok(socket),
-        refusal @ (HandshakeVerdict::Version
-        | HandshakeVerdict::Cluster
-        | HandshakeVerdict::Receiver) => {
-            Err(Handshake::refusal(received, identity.cluster, refusal).into())
-        }
-    }
 }
 
 /// Sends and receives frames until the link ends, and returns the reason of its end.

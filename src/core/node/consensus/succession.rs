@@ -61,6 +61,7 @@ impl Consensus {
             && self.raft.transferee() == Some(peer)
         {
             gone.push(peer);
+            self.raft.abort_transfer();
             self.transfer_before_stop(cx);
         }
     }

@@ -261,10 +261,10 @@ impl Frontend {
         result: Result<Response, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
-        // A call can still wait after its first result, for example for a physical compaction.
-        if !self.proposer.resends.remove(request) && matches!(result, Err(SKIPPED)) {
-            return;
+        if matches!(result, Err(SKIPPED)) {
+            return self.on_skipped(request, index, cx);
         }
+        self.proposer.on_applied(request);
         if self.publication.on_applied(request) {
             self.proposer.start_session(index);
             // This member serves once it has applied everything that is committed by now.
@@ -295,6 +295,22 @@ impl Frontend {
             return;
         }
         self.reply(call, result, cx);
+    }
+
+    /// Handles a command of this member that the duplicate filter has skipped.
+    fn on_skipped(&mut self, request: RequestId, index: LogIndex, cx: &mut Context<'_, Mail>) {
+        // A call can still wait after its first result, for example for a physical compaction.
+        let open = self.proposer.resends.remove(request);
+        let Some((proposal, call)) = open.zip(self.pending.call_for_request(request)) else {
+            return;
+        };
+        if self.shutdown.must_defer(&Err(SKIPPED)) {
+            return self.shutdown.defer(index, (call, Err(SKIPPED)));
+        }
+        match self.proposer.renumber(&proposal, cx) {
+            Some(receipt) => self.pending.reassign(call, receipt.request, receipt.bytes),
+            None => self.reply(call, Err(SKIPPED), cx),
+        }
     }
 
     // ---- member changes ----

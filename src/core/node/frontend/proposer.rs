@@ -1,5 +1,8 @@
 //! Numbers, encodes and proposes the requests of this member, and queues those that raft rejects.
 //!
+//! The state machine skips a write whose id is in a gap that its duplicate filter has closed. The
+//! write is proposed again under a new id if no earlier occurrence can have taken effect.
+//!
 //! Invariants: each request id is used for one proposal. A proposal without an envelope is passed
 //! to raft again only if raft rejected it without appending it, so that nothing is applied twice.
 
@@ -12,6 +15,7 @@ use super::resends::Resends;
 use crate::{
     apply::envelope::{self, ENVELOPE_BYTES},
     kernel::{ApiError, Context, Identity, Instant, LogIndex, MemberId, RequestId, Term},
+    mutant,
     node::{
         NodeConfig,
         mail::{ConsensusInput, Mail, encode_change, entry_kind, with_header},
@@ -28,6 +32,11 @@ const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Proposer {
     member: MemberId,
     next_request: RequestId,
+    /// Highest request id of this run that the state machine has not skipped.
+    last_applied: RequestId,
+    /// Lowest request id whose entries cannot be part of a received snapshot. This member gets the
+    /// result of each occurrence of this id and of later ones.
+    first_after_snapshot: RequestId,
     request_bytes_max: usize,
     writers: WriterTracking,
     /// Proposals that raft rejected. They are retried until the deadline of their calls.
@@ -60,6 +69,8 @@ impl Proposer {
         Self {
             member: config.member,
             next_request: first_request,
+            last_applied: RequestId::ZERO,
+            first_after_snapshot: first_request,
             request_bytes_max: config.request_bytes_max,
             writers: WriterTracking::default(),
             rejected: Vec::new(),
@@ -122,6 +133,45 @@ impl Proposer {
         cx: &mut Context<'_, Mail>,
     ) -> ProposalReceipt {
         self.propose(self.encode(identity, 0, None, body), cx)
+    }
+
+    /// Records that a command of this member was applied and not skipped.
+    pub fn on_applied(&mut self, request: RequestId) {
+        self.resends.remove(request);
+        // The ids of an earlier run can be higher than all of this one.
+        if request < self.next_request {
+            self.last_applied = self.last_applied.max(request);
+        }
+    }
+
+    /// Records that a snapshot may contain any of the proposals so far.
+    pub fn on_snapshot(&mut self) {
+        self.first_after_snapshot = self.next_request;
+    }
+
+    /// Proposes a write under a new id, after the first result of its old id was a skip. The
+    /// duplicate filter never admits that id again. Returns `None` if the write may have taken
+    /// effect in a snapshot, or if a new id would be skipped, too.
+    pub fn renumber(
+        &mut self,
+        skipped: &Proposal,
+        cx: &mut Context<'_, Mail>,
+    ) -> Option<ProposalReceipt> {
+        // Only later ids close a gap. Without them, the cause is the removal of this member or a
+        // later session.
+        let is_in_gap = (self.first_after_snapshot..self.last_applied).contains(&skipped.request);
+        if !is_in_gap || mutant!("skipped-write-fails") {
+            return None;
+        }
+        let (mut command, session) = envelope::decode_command(&skipped.data).ok()?;
+        command.request_id = self.next_request.get();
+        let session = session.filter(|_| self.resends_allowed);
+        let data = envelope::encode(&command, session);
+        let proposal = Proposal::new(self.next_request, data, skipped.kind);
+        if session.is_some() {
+            self.resends.insert(proposal.clone());
+        }
+        Some(self.propose(proposal, cx))
     }
 
     /// Queues a proposal that raft rejected without appending it.

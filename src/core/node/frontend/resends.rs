@@ -54,9 +54,9 @@ impl Resends {
         self.proposals.insert(open.proposal.request, open);
     }
 
-    /// Removes a proposal that is applied or whose call has ended. Returns true if it was present.
-    pub fn remove(&mut self, request: RequestId) -> bool {
-        self.proposals.remove(request).is_some()
+    /// Removes and returns a proposal that is applied or whose call has ended.
+    pub fn remove(&mut self, request: RequestId) -> Option<Proposal> {
+        self.proposals.remove(request).map(|open| open.proposal)
     }
 
     pub fn on_rejected(&mut self, request: RequestId) {

@@ -1,6 +1,7 @@
 //! Replacement of a leader that is killed or stopped, with calls in flight.
 
 use super::*;
+use crate::kernel::limits::APPLIED_ID_RANGES_MAX;
 
 const MILLISECOND: u64 = 1_000_000;
 
@@ -27,6 +28,33 @@ impl TestCluster {
 
     fn running(&self, at: usize) -> &Node<Memory> {
         self.members[at].node.as_ref().expect("the member runs")
+    }
+
+    /// Resets the links between two members, and lets a proxy close the dials between them.
+    fn start_proxy_outage(&mut self, a: usize, b: usize) {
+        self.has_proxies = true;
+        self.proxy_outages.extend([(a, b), (b, a)]);
+        self.reset_links(a, b);
+    }
+
+    fn send_move_leader(&mut self, at: usize, to: usize) -> CallId {
+        let target_id = id_of(to).get();
+        self.send(
+            at,
+            Request::MoveLeader(rpc::MoveLeaderRequest { target_id }),
+        )
+    }
+
+    /// Sends more writes than the duplicate filter has ranges, each followed by a cancelled one.
+    /// Returns those that are not cancelled.
+    fn send_writes_with_gaps(&mut self, at: usize) -> Vec<CallId> {
+        let pair = |_| {
+            let [kept, call] =
+                ["kept", "cancelled"].map(|key| self.send(at, Request::Put(put(key, "v"))));
+            self.schedule(at, 1, Event::Cancel { call });
+            kept
+        };
+        (0..=APPLIED_ID_RANGES_MAX).map(pair).collect()
     }
 
     fn send_requiring_leader(&mut self, at: usize) -> CallId {
@@ -163,4 +191,158 @@ fn a_terminated_leader_completes_its_calls() {
     world.run_until("the stop", |world| world.members[leader].stopped.is_some());
     assert!(world.now - start < 50 * MILLISECOND);
     assert_eq!(world.running(follower).machine().store().revision(), 4);
+}
+
+#[test]
+fn a_leader_behind_a_proxy_is_replaced_without_a_timeout() {
+    for size in [3, 5] {
+        let (mut world, leader, follower) = idle_cluster(size, NodeConfig::default());
+        let (start, term) = (world.now, world.running(leader).raft().term());
+        world.has_proxies = true;
+        world.kill(leader);
+        world.put(follower, "k", "v").expect("the write succeeds");
+        assert!(world.now - start < 150 * MILLISECOND);
+        assert_eq!(world.running(follower).raft().term(), term.next());
+    }
+}
+
+#[test]
+fn a_proxy_outage_at_one_follower_changes_no_term() {
+    // The follower loses either only the leader, or both other members.
+    for lost in [&[0][..], &[0, 2]] {
+        let (mut world, leader, follower) = idle_cluster(3, NodeConfig::default());
+        let term = world.running(leader).raft().term();
+        for step in lost {
+            world.start_proxy_outage(follower, (leader + step) % 3);
+        }
+        world.run_exactly(200 * MILLISECOND);
+        assert_eq!(world.running(follower).failovers(), 1);
+        world.run_for(5000 * MILLISECOND);
+        world.proxy_outages.clear();
+        world.put(follower, "k", "v").expect("the write succeeds");
+        assert_eq!(world.leader(), Some(leader));
+        assert_eq!(world.running(follower).raft().term(), term);
+    }
+}
+
+#[test]
+fn a_proxy_outage_at_the_leader_is_no_evidence_if_it_is_short_or_inbound() {
+    for is_inbound in [false, true] {
+        let (mut world, leader, follower) = idle_cluster(3, NodeConfig::default());
+        let followers = [follower, (leader + 2) % 3];
+        for at in followers {
+            world.start_proxy_outage(leader, at);
+        }
+        world.run_exactly(40 * MILLISECOND);
+        world
+            .proxy_outages
+            .retain(|(_, to)| is_inbound && *to == leader);
+        world.run_for(5000 * MILLISECOND);
+        assert_eq!(followers.map(|at| world.running(at).failovers()), [0, 0]);
+        assert_eq!(world.leader(), Some(leader));
+    }
+}
+
+/// Returns a cluster and a follower that has lost its leader, with a write that it had forwarded.
+/// The leader has received that write only if `arrives`.
+fn isolated_write(config: NodeConfig, arrives: bool) -> (TestCluster, usize, CallId) {
+    let (mut world, leader, follower) = idle_cluster(3, config);
+    world.put(follower, "earlier", "v").unwrap();
+    let call = world.send(follower, Request::Put(put("k", "v")));
+    if arrives {
+        world.run_exactly(2);
+    }
+    world.cut_off.insert(follower);
+    world.run_exactly(10 * MILLISECOND);
+    world.reset_links(leader, follower);
+    world.run_until("the loss of the leader", |world| {
+        world.running(follower).raft().leader().is_none()
+    });
+    (world, follower, call)
+}
+
+/// Returns the number of times that the key of `isolated_write` was written.
+fn versions(world: &mut TestCluster, at: usize) -> Vec<i64> {
+    let request = rpc::RangeRequest {
+        key: "k".into(),
+        ..Default::default()
+    };
+    let Ok(Response::Range(range)) = world.call(at, Request::Range(request)) else {
+        panic!("the read fails");
+    };
+    range.kvs.iter().map(|kv| kv.version).collect()
+}
+
+#[test]
+fn a_lost_write_takes_effect_once_after_many_cancelled_ones() {
+    let (mut world, follower, call) = isolated_write(NodeConfig::default(), false);
+    let later = world.send_writes_with_gaps(follower);
+    world.run_exactly(MILLISECOND);
+    world.cut_off.clear();
+    for call in later.into_iter().chain([call]) {
+        world.await_reply(call).expect("the write succeeds");
+    }
+    world.run_for(3000 * MILLISECOND);
+    assert_eq!(versions(&mut world, follower), [1]);
+    assert_eq!(world.state_hashes().len(), 1);
+}
+
+#[test]
+fn a_skipped_write_is_not_repeated_if_a_snapshot_may_contain_it() {
+    let config = NodeConfig {
+        snapshot_count: 2,
+        catchup_entries: 2,
+        ..NodeConfig::default()
+    };
+    let (mut world, follower, call) = isolated_write(config, true);
+    let leader = world.leader().unwrap();
+    for _ in 0..20 {
+        world.put(leader, "other", "v").unwrap();
+    }
+    world.run_for(300 * MILLISECOND);
+    world.cut_off.clear();
+    // A later write is applied after the snapshot and before the resend.
+    world.run_until("the snapshot", |world| {
+        world.running(follower).machine().store().revision() > 20
+    });
+    world.put(follower, "later", "v").unwrap();
+    assert!(!world.replies.contains_key(&call));
+    assert_eq!(world.await_reply(call).err(), Some(ApiError::Timeout));
+    assert_eq!(versions(&mut world, follower), [1]);
+}
+
+#[test]
+fn concurrent_transfers_elect_one_target_in_the_next_term() {
+    let (mut world, leader, follower) = idle_cluster(5, NodeConfig::default());
+    let (start, term) = (world.now, world.running(leader).raft().term());
+    let calls = [1, 2, 3, 4, 1].map(|step| world.send_move_leader(leader, (leader + step) % 5));
+    let errors = calls.map(|call| world.await_reply(call).err());
+    let lost = Some(ApiError::NotLeader);
+    assert_eq!(errors, [None, lost, lost, lost, None]);
+    assert!(world.now - start < 50 * MILLISECOND);
+    world.run_for(3000 * MILLISECOND);
+    assert_eq!(world.leader(), Some(follower));
+    assert_eq!(world.running(follower).raft().term(), term.next());
+}
+
+#[test]
+fn a_stop_during_a_transfer_adds_no_second_candidate() {
+    let (mut world, leader, _) = idle_cluster(5, NodeConfig::default());
+    // A stop prefers the lowest id.
+    let target = (0..5).rfind(|at| *at != leader).unwrap();
+    let call = world.send_move_leader(leader, target);
+    world.schedule(leader, 2, Event::Signal(Signal::Terminate));
+    world.run_exactly(LINK_NANOS + 3);
+    let candidates = (0..5).filter(|at| world.running(*at).raft().role() == Role::Candidate);
+    assert_eq!(Vec::from_iter(candidates), [target]);
+    world.await_reply(call).expect("the transfer succeeds");
+}
+
+#[test]
+fn a_transfer_follows_one_to_a_silent_member() {
+    let (mut world, leader, silent) = idle_cluster(3, NodeConfig::default());
+    world.cut_off.insert(silent);
+    let calls = [silent, (leader + 2) % 3].map(|to| world.send_move_leader(leader, to));
+    let errors = calls.map(|call| world.await_reply(call).err());
+    assert_eq!(errors, [Some(ApiError::NotLeader), None]);
 }

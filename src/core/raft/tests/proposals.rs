@@ -1,7 +1,7 @@
 //! Limits and forwarding of proposals, and transfers of leadership.
 
 use super::*;
-use crate::raft::{ProposeError, log::ENTRY_OVERHEAD_BYTES};
+use crate::raft::{ChangeKind, ConfChange, ProposeError, log::ENTRY_OVERHEAD_BYTES};
 
 const DATA_BYTES: usize = 68;
 /// Size of an entry with [`data`].
@@ -163,6 +163,51 @@ fn only_the_first_timeout_now_restarts_the_timer() {
     raft.receive(2, 2, append_reply(2, 3));
     assert_eq!(raft.receivers("timeout-now"), [2, 2]);
     assert_eq!(raft.election_elapsed, 5);
+}
+
+#[test]
+fn a_second_transfer_waits_while_the_first_target_may_campaign() {
+    let ends: [fn(&mut Raft); 2] = [
+        |raft| raft.ticks(ELECTION_TICKS),
+        |raft| drop(raft.apply_conf_change(&ConfChange::single(ChangeKind::Remove, id(2)))),
+    ];
+    for end in ends {
+        let mut raft = leader(5);
+        for to in [2, 3, 4, 2] {
+            raft.transfer_leadership(id(to));
+        }
+        assert_eq!(raft.receivers("timeout-now"), [2]);
+        end(&mut raft);
+        assert_eq!(raft.receivers("timeout-now"), [4]);
+    }
+}
+
+#[test]
+fn a_second_transfer_replaces_one_whose_target_lacks_entries() {
+    let mut raft = leader(3);
+    raft.propose(data(1)).unwrap();
+    raft.flush();
+    raft.transfer_leadership(id(2));
+    raft.transfer_leadership(id(3));
+    for from in [2, 3] {
+        raft.receive(from, 2, append_reply(2, 4));
+    }
+    assert_eq!(raft.receivers("timeout-now"), [3]);
+}
+
+#[test]
+fn a_cancellation_or_a_new_term_drops_a_waiting_transfer() {
+    let ends: [fn(&mut Raft); 2] = [
+        |raft| raft.transfer_leadership(id(1)),
+        |raft| raft.receive(2, 3, heartbeat(0)),
+    ];
+    for end in ends {
+        let mut raft = leader(3);
+        raft.transfer_leadership(id(2));
+        raft.transfer_leadership(id(3));
+        end(&mut raft);
+        assert_eq!((raft.transferee(), raft.next_transferee), (None, None));
+    }
 }
 
 #[test]

@@ -1,0 +1,196 @@
+//! Dials a peer, and determines from a failure whether the peer's process may have ended.
+//!
+//! A machine without the process refuses the connection. A TCP proxy in front of it, such as
+//! Docker's, accepts the connection and then closes or resets it. Depending on the timing, that
+//! ends the connect, the TLS handshake, the write of this member's handshake or the first read.
+
+use std::io::{self, ErrorKind};
+
+use fated_core::{
+    host::wire::{absent_reason, unanswered_reason},
+    kernel::MemberId,
+};
+use fated_tls::Tls;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::LinkIdentity;
+use crate::host::{
+    socket::{LinkTimeouts, PeerAddress, PeerSocket},
+    wire::{self, Handshake, HandshakeVerdict},
+};
+
+/// Evidence of a failed dial that no member runs at a URL, from the weakest to the strongest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum AbsenceEvidence {
+    /// The dial timed out, a process replied with an error, or the cause is local.
+    None,
+    /// The connection was closed or reset before any reply.
+    Unanswered,
+    /// No process listens at the URL, or the process is still booting.
+    Absent,
+}
+
+/// Failure of a dial at one URL.
+struct PeerDialError {
+    reason: String,
+    evidence: AbsenceEvidence,
+}
+
+impl From<String> for PeerDialError {
+    fn from(reason: String) -> Self {
+        Self {
+            reason,
+            evidence: AbsenceEvidence::None,
+        }
+    }
+}
+
+impl From<io::Error> for PeerDialError {
+    fn from(error: io::Error) -> Self {
+        // A failed TLS handshake wraps its cause.
+        let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
+        let cause: &io::Error = cause.unwrap_or(&error);
+        let evidence = match cause.kind() {
+            ErrorKind::ConnectionRefused => AbsenceEvidence::Absent,
+            // A missing unix socket has an error number, unlike a name without a suitable address.
+            ErrorKind::NotFound if cause.raw_os_error().is_some() => AbsenceEvidence::Absent,
+            ErrorKind::UnexpectedEof
+            | ErrorKind::ConnectionReset
+            | ErrorKind::ConnectionAborted
+            | ErrorKind::BrokenPipe => AbsenceEvidence::Unanswered,
+            _ => AbsenceEvidence::None,
+        };
+        Self {
+            reason: error.to_string(),
+            evidence,
+        }
+    }
+}
+
+/// Tries the URLs one after another. Returns the reason of the last failure if all fail. The
+/// reason is marked with the weakest evidence among them.
+pub(super) async fn dial(
+    identity: &LinkIdentity,
+    tls: Option<&Tls>,
+    peer: MemberId,
+    urls: &[String],
+) -> Result<PeerSocket, String> {
+    let mut reason = "the member has no peer URL".to_owned();
+    let mut evidence = Vec::new();
+    for url in urls {
+        let attempt = dial_url(identity, tls, peer, url);
+        let attempt = tokio::time::timeout(identity.timeout, attempt).await;
+        match attempt.unwrap_or_else(|_| Err("no answer in time".to_owned().into())) {
+            Ok(socket) => return Ok(socket),
+            Err(error) => {
+                evidence.push(error.evidence);
+                reason = format!("{url}: {}", error.reason);
+            }
+        }
+    }
+    Err(match evidence.into_iter().min() {
+        Some(AbsenceEvidence::Absent) => absent_reason(&reason),
+        Some(AbsenceEvidence::Unanswered) => unanswered_reason(&reason),
+        Some(AbsenceEvidence::None) | None => reason,
+    })
+}
+
+/// Connects and runs the dialing side of the handshake.
+async fn dial_url(
+    identity: &LinkIdentity,
+    tls: Option<&Tls>,
+    peer: MemberId,
+    url: &str,
+) -> Result<PeerSocket, PeerDialError> {
+    let address = PeerAddress::parse(url)
+        .ok_or_else(|| "only http(s)://host:port and unix(s)://path are supported".to_owned())?;
+    let limits = LinkTimeouts::from_election(identity.timeout);
+    let mut socket = PeerSocket::connect(address, limits, identity.source, tls).await?;
+    let handshake = Handshake {
+        verdict: HandshakeVerdict::Accepted,
+        cluster: identity.cluster,
+        sender: identity.member,
+        receiver: peer,
+    };
+    socket.writer.write_all(&handshake.encode()).await?;
+    socket.writer.flush().await?;
+    let first = socket.reader.read_u8().await?;
+    let received = wire::read_reply(first, &mut socket.reader).await?;
+    let received = received.ok_or_else(|| PeerDialError {
+        reason: "the member is starting".to_owned(),
+        evidence: AbsenceEvidence::Absent,
+    })?;
+    match Handshake::accept(received, identity.cluster, peer) {
+        HandshakeVerdict::Accepted => Ok(socket),
+        refusal @ (HandshakeVerdict::Version
+        | HandshakeVerdict::Cluster
+        | HandshakeVerdict::Receiver) => {
+            Err(Handshake::refusal(received, identity.cluster, refusal).into())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use fated_core::{
+        host::wire::{HANDSHAKE_BYTES, absence_cause, is_unanswered},
+        kernel::ClusterId,
+    };
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Returns the URL of a listener that reads this part of one handshake, replies and closes.
+    async fn closing_url(read_bytes: usize, reply: &'static [u8]) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.read_exact(&mut vec![0; read_bytes]).await.unwrap();
+            socket.write_all(reply).await.unwrap();
+        });
+        url
+    }
+
+    async fn evidence(urls: &[String]) -> AbsenceEvidence {
+        let identity = LinkIdentity {
+            cluster: ClusterId::new(1),
+            member: MemberId::new(1),
+            timeout: Duration::from_secs(60),
+            source: None,
+        };
+        let dialed = dial(&identity, None, MemberId::new(2), urls).await;
+        let reason = dialed.err().expect("no member runs there");
+        match absence_cause(&reason) {
+            Some(_) => AbsenceEvidence::Absent,
+            None if is_unanswered(&reason) => AbsenceEvidence::Unanswered,
+            None => AbsenceEvidence::None,
+        }
+    }
+
+    /// A socket that is closed with unread data resets its connection.
+    #[tokio::test]
+    async fn only_a_close_or_reset_before_any_reply_is_evidence() {
+        for read_bytes in [0, 1, HANDSHAKE_BYTES] {
+            let url = closing_url(read_bytes, b"").await;
+            assert_eq!(evidence(&[url]).await, AbsenceEvidence::Unanswered);
+        }
+        let url = closing_url(HANDSHAKE_BYTES, b"H").await;
+        assert_eq!(evidence(&[url]).await, AbsenceEvidence::None);
+    }
+
+    #[tokio::test]
+    async fn the_weakest_evidence_of_all_urls_counts() {
+        let home = tempfile::tempdir().unwrap();
+        let missing = [format!("unix://{}/missing", home.path().display())];
+        assert_eq!(evidence(&missing).await, AbsenceEvidence::Absent);
+        let [missing] = missing;
+        let urls = [closing_url(0, b"").await, missing];
+        assert_eq!(evidence(&urls).await, AbsenceEvidence::Unanswered);
+        let urls = ["unsupported".to_owned(), closing_url(0, b"").await];
+        assert_eq!(evidence(&urls).await, AbsenceEvidence::None);
+        assert_eq!(evidence(&[]).await, AbsenceEvidence::None);
+    }
+}
