@@ -402,6 +402,23 @@ pub(super) fn transfers(plan: &mut Plan) {
     });
 }
 
+pub(super) fn concurrent_transfers(plan: &mut Plan) {
+    transfers(plan);
+    plan.failover.has_concurrent_transfers = true;
+}
+
+/// Isolates single members until they lose their leader, while their clients wait for writes.
+pub(super) fn cancelled_writes(plan: &mut Plan) {
+    short_drill(plan, 1_000, |entropy| FaultKind::Isolate {
+        target: Target::Member(draw::index(3, entropy)),
+        inbound: true,
+        outbound: true,
+        hold: false,
+    });
+    plan.faults.iter_mut().for_each(|one| one.for_ms = 2_500);
+    (plan.failover.is_drill, plan.failover.has_cancelled_writes) = (false, true);
+}
+
 /// Disables envelopes, so that the state machine applies each duplicate in the log.
 pub(super) fn one_old_member(plan: &mut Plan) {
     plan.failover.old_members = 1;

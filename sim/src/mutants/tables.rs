@@ -8,7 +8,7 @@ use crate::observe::{
     guarantees::{
         CALLS_SURVIVE, CLUSTER_SETTLES, DEADLINE_IS_ANNOUNCED, LEADER_IS_KEPT, LEADER_IS_REPLACED,
         NO_NEEDLESS_RECONNECT, NOTHING_WAITS, OLD_MEMBERS_CAN_FOLLOW, PERMITTED,
-        REJECTIONS_HAVE_A_REASON,
+        REJECTIONS_HAVE_A_REASON, TRANSFER_HAS_ONE_CANDIDATE, WRITES_AWAIT_THEIR_DEADLINE,
     },
     resends::OLD_MEMBERS_READ_THE_LOG,
 };
@@ -608,6 +608,24 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
             &[Holds(CALLS_SURVIVE)],
         ),
         biases::transfers,
+    ),
+    biased(
+        planted(
+            "transfers-overlap",
+            "failover",
+            "A second transfer starts although the first target already campaigns.",
+            &[Holds(TRANSFER_HAS_ONE_CANDIDATE)],
+        ),
+        biases::concurrent_transfers,
+    ),
+    biased(
+        planted(
+            "skipped-write-fails",
+            "failover",
+            "A write that the duplicate filter skips without a duplicate is not proposed again.",
+            &[Holds(WRITES_AWAIT_THEIR_DEADLINE)],
+        ),
+        biases::cancelled_writes,
     ),
     biased(
         planted(

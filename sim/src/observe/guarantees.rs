@@ -3,6 +3,8 @@
 pub const LEADER_IS_KEPT: &str = "wrong evidence changes no leader";
 pub const LEADER_IS_REPLACED: &str = "a killed leader is replaced before the timeout";
 pub const CALLS_SURVIVE: &str = "calls survive a change of leader and an orderly stop";
+pub const TRANSFER_HAS_ONE_CANDIDATE: &str = "concurrent transfers have one candidate";
+pub const WRITES_AWAIT_THEIR_DEADLINE: &str = "a write without effect waits until its deadline";
 pub const REJECTIONS_HAVE_A_REASON: &str = "each rejection has a reason";
 pub const NOTHING_WAITS: &str = "nothing waits in an idle cluster";
 pub const DEADLINE_IS_ANNOUNCED: &str = "a member announces its next deadline";

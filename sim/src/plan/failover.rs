@@ -15,8 +15,12 @@ use super::{
 /// Time between two faults of a drill. Covers a restart and the longest dial backoff.
 pub(crate) const DRILL_INTERVAL_MS: u64 = 5_000;
 
-/// Support of the members for resent writes, and whether the plan is a drill.
+/// Longest outage of the leader's proxy that must not change the term, in milliseconds.
+const PROXY_OUTAGE_MS_MAX: u64 = 30;
+
+/// Circumstances of leader changes, and whether the plan is a drill.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default)]
 pub struct FailoverPlan {
     /// Members that first start without support for resent writes, as a bit set.
     pub old_members: u64,
@@ -24,6 +28,12 @@ pub struct FailoverPlan {
     pub alternating: u64,
     /// Whether no fault may fail a call, or leave the cluster without a leader for long.
     pub is_drill: bool,
+    /// Whether TCP proxies accept and then close the dials that would be refused without them.
+    pub has_tcp_proxies: bool,
+    /// Whether each `MoveLeader` fault is followed by concurrent calls for all other members.
+    pub has_concurrent_transfers: bool,
+    /// Whether members without a leader receive bursts of writes, of which half are cancelled.
+    pub has_cancelled_writes: bool,
 }
 
 impl FailoverPlan {
@@ -40,9 +50,16 @@ pub(super) fn extend(plan: &mut Plan, entropy: &mut Entropy) {
     if members == 1 {
         return;
     }
+    let mut options = entropy.fork("options");
+    let has_tcp_proxies = options.one_in(2);
+    plan.failover.has_tcp_proxies = has_tcp_proxies;
+    plan.failover.has_concurrent_transfers = !options.one_in(3);
     if entropy.one_in(12) {
-        return drill(plan, |entropy| drill_fault(members, entropy));
+        return drill(plan, |entropy| {
+            drill_fault(members, has_tcp_proxies, entropy)
+        });
     }
+    plan.failover.has_cancelled_writes = options.one_in(3) && !plan.is_undisturbed();
     if entropy.one_in(4) {
         plan.failover.old_members = entropy.below(256);
         plan.failover.alternating = entropy.below(256) | entropy.below(256);
@@ -74,7 +91,7 @@ fn draw_target(members: usize, entropy: &mut Entropy) -> Target {
     }
 }
 
-fn drill_fault(members: usize, entropy: &mut Entropy) -> FaultKind {
+fn drill_fault(members: usize, has_tcp_proxies: bool, entropy: &mut Entropy) -> FaultKind {
     let target = draw_target(members, entropy);
     let firewall = |scope| FaultKind::Firewall { target, scope };
     match entropy.below(8) {
@@ -83,6 +100,7 @@ fn drill_fault(members: usize, entropy: &mut Entropy) -> FaultKind {
         4 => FaultKind::MoveLeader {
             to: draw::index(members, entropy),
         },
+        5 if has_tcp_proxies => firewall(FirewallScope::All),
         5 => FaultKind::Reset { target },
         6 => firewall(FirewallScope::Inbound),
         _ => firewall(FirewallScope::OnePeer),
@@ -108,9 +126,16 @@ pub(crate) fn drill(plan: &mut Plan, kind: impl Fn(&mut Entropy) -> FaultKind) {
     (plan.faults_ms, plan.timeout_ms) = (60_000, 15_000);
     for at_ms in (1..=10).map(|round| round * DRILL_INTERVAL_MS) {
         let kind = kind(entropy);
-        // A longer firewall would let election timers expire.
-        let is_kill = matches!(kind, FaultKind::Kill { .. });
-        let for_ms = entropy.between(1, if is_kill { 1_000 } else { 150 });
+        let for_ms_max = match kind {
+            FaultKind::Kill { .. } => 1_000,
+            FaultKind::Firewall {
+                scope: FirewallScope::All,
+                ..
+            } => PROXY_OUTAGE_MS_MAX,
+            // A longer firewall would let election timers expire.
+            _ => 150,
+        };
+        let for_ms = entropy.between(1, for_ms_max);
         plan.faults.push(Fault {
             at_ms,
             for_ms,

@@ -254,6 +254,9 @@ impl World {
             .newcomers
             .poll_member(env, hosts, clients, at, node);
         self.probes.cancels.poll_member(env, hosts, clients, at);
+        self.probes
+            .cancelled_writes
+            .poll_member(env, hosts, clients, at, node);
     }
 
     /// Applies membership changes to the simulated machines after a turn.

@@ -2,7 +2,7 @@
 //!
 //! - A killed leader is replaced within half an election timeout.
 //! - After an orderly stop or a transfer, the next term has a leader within a heartbeat interval,
-//!   and before the process of the old leader ends.
+//!   and before the process of the old leader ends. Concurrent transfers have one candidate.
 //! - With pre-votes, the stop and the return of a follower change no term.
 //! - No call fails, except at a killed member, or at a terminated one after its signal.
 //! - Resets and firewalls that leave the leader's heartbeats to a majority change no term.
@@ -15,7 +15,10 @@ use super::{env::Environment, hosts::Hosts, network::Network};
 use crate::{
     observe::{
         Violation,
-        guarantees::{CALLS_SURVIVE, HANDOVER_IS_PROMPT, LEADER_IS_KEPT, LEADER_IS_REPLACED},
+        guarantees::{
+            CALLS_SURVIVE, HANDOVER_IS_PROMPT, LEADER_IS_KEPT, LEADER_IS_REPLACED,
+            TRANSFER_HAS_ONE_CANDIDATE,
+        },
     },
     plan::faults::{FaultKind, Target},
 };
@@ -91,7 +94,15 @@ impl Drill {
         }
         if let Some((at, from, term)) = self.handover {
             let leader_term = hosts.leader().map(|leader| hosts[leader].view.term.get());
-            if leader_term == Some(term + 1) {
+            if hosts
+                .iter()
+                .filter(|one| one.view.role == "candidate")
+                .count()
+                > 1
+            {
+                let message = format!("several members campaign after the leader of term {term}");
+                env.fail(Violation::new(TRANSFER_HAS_ONE_CANDIDATE, message));
+            } else if leader_term == Some(term + 1) {
                 self.handover = None;
                 env.counters.hit("drill: leadership handed over in time");
             } else if !hosts[from].up || env.now() > at + env.plan.cluster.heartbeat_ms * 1_000_000
@@ -108,6 +119,9 @@ impl Drill {
         }
         if hosts.leader().is_some() && self.killed_at.take().is_some() {
             env.counters.hit("drill: killed leader replaced in time");
+            let is_proxied = u64::from(env.plan.failover.has_tcp_proxies);
+            env.counters
+                .add("drill: leader behind a proxy replaced in time", is_proxied);
         }
     }
 

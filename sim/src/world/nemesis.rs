@@ -578,8 +578,17 @@ fn move_leader(env: &mut Environment, hosts: &mut Hosts, to: usize) {
     };
     let moves = u64::from(at != to);
     env.counters.add("fault: leadership moved", moves);
-    let request = Request::MoveLeader(rpc::MoveLeaderRequest {
-        target_id: MemberId::get(hosts[to].id),
-    });
-    hosts.call(env, at, request);
+    let mut targets = vec![to];
+    if at != to && env.plan.failover.has_concurrent_transfers {
+        env.counters.hit("fault: concurrent transfers");
+        targets.extend((0..hosts.len()).filter(|other| hosts.is_voter(*other)));
+    }
+    for to in targets {
+        let target_id = MemberId::get(hosts[to].id);
+        hosts.call(
+            env,
+            at,
+            Request::MoveLeader(rpc::MoveLeaderRequest { target_id }),
+        );
+    }
 }

@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use fated_core::{
-    host::wire::absent_reason,
     kernel::{CallId, Entropy, Event, LinkId, LinkOp},
     node::wire as frames,
 };
@@ -339,8 +338,7 @@ impl Network {
             return retry_dial(env, hosts, dial);
         }
         if !hosts[to].up || self.firewalls.contains(&(from, to)) {
-            hosts.deliver_after(env, back, from, link_down(link, &absent_reason("refused")));
-            return;
+            return dials::reject(env, hosts, &dial, back);
         }
         if let Some(refusal) = self.handshake(env, hosts, from, to) {
             hosts.deliver_after(env, 2 * back, from, link_down(link, refusal));

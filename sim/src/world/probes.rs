@@ -2,12 +2,16 @@
 //!
 //! Invariant: these requests are not part of the history. Each probe checks its own responses.
 
+mod cancelled_writes;
 mod cancels;
 mod newcomers;
 mod presence;
 mod sessions;
 
-use self::{cancels::EarlyCancels, newcomers::Newcomers, presence::Presence, sessions::Sessions};
+use self::{
+    cancelled_writes::CancelledWrites, cancels::EarlyCancels, newcomers::Newcomers,
+    presence::Presence, sessions::Sessions,
+};
 
 /// State of the probes, which are independent of each other.
 #[derive(Default)]
@@ -16,4 +20,5 @@ pub struct Probes {
     pub sessions: Sessions,
     pub newcomers: Newcomers,
     pub cancels: EarlyCancels,
+    pub cancelled_writes: CancelledWrites,
 }

@@ -15,6 +15,26 @@ pub const LINES: &[CounterSpec] = &[
         50,
     ),
     (
+        "failover: dial closed by a proxy",
+        "a TCP proxy accepted a dial that no member could receive",
+        5_000,
+    ),
+    (
+        "fault: concurrent transfers",
+        "a leader received MoveLeader calls for all members at once",
+        50,
+    ),
+    (
+        "resend: burst of cancelled writes",
+        "a member with open writes and no leader dropped many request ids",
+        50,
+    ),
+    (
+        "resend: write in the oldest gap skipped",
+        "the duplicate filter rejected a write that had not taken effect",
+        10,
+    ),
+    (
         "resend: write sent again",
         "a proposal may have been lost with a leader or link",
         500,
@@ -43,6 +63,11 @@ pub const LINES: &[CounterSpec] = &[
         "drill: killed leader replaced in time",
         "a healthy cluster needed less than half an election timeout",
         50,
+    ),
+    (
+        "drill: leader behind a proxy replaced in time",
+        "the dials of the followers were closed instead of refused",
+        15,
     ),
     (
         "drill: links closed under a running leader",

@@ -44,8 +44,8 @@ pub(super) struct ReportedStates {
     before: BTreeMap<usize, RaftStatus>,
     /// Members that reject backups: run, time of the first rejection, and number of rejections.
     refused: BTreeMap<usize, (u64, u64, u32)>,
-    /// Term of the latest leader.
-    leader_term: Option<u64>,
+    /// Whether there has been a leader.
+    has_had_leader: bool,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -332,14 +332,8 @@ impl Clients {
         if env.plan.overload.movers == 0 || now.leader != own || before.leader == own {
             return;
         }
-        let term = now.term;
-        let Some(earlier) = self.reports.leader_term.replace(term) else {
-            return;
-        };
-        // Concurrent transfers to different members can split the vote. Any member may then win the
-        // next term.
-        let follows_split = self.shared.transferees.len() > 1 && term > earlier + 1;
-        if !follows_split && !env.faults_ended() && !self.shared.transferees.contains(&at) {
+        let first = !std::mem::replace(&mut self.reports.has_had_leader, true);
+        if !first && !env.faults_ended() && !self.shared.transferees.contains(&at) {
             let message = format!("m{at} leads in term {} without a transfer", now.term);
             let guarantee = "a healthy cluster is led by who is asked to lead";
             env.fail(Violation::new(guarantee, message));
@@ -414,11 +408,6 @@ impl Clients {
         let calm = env.plan.overload.calm && has_default_limits;
         let healthy = calm || (moves && env.plan.overload.movers > 0);
         if !healthy || env.faults_ended() {
-            return;
-        }
-        // A later transfer may abort an earlier one, which then returns an error.
-        if matches!(self.pending_request(call), Some(Request::MoveLeader(_))) && what != UNANSWERED
-        {
             return;
         }
         // A physical compaction is answered only after all earlier compactions have finished.

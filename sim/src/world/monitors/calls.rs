@@ -46,6 +46,7 @@ pub(super) enum MemberCondition {
     Learner,
     Stopping,
     Starting,
+    InstallsSnapshot,
 }
 
 /// Calls and conditions of one run of a member.
@@ -57,9 +58,9 @@ pub(super) struct CallMonitor {
     /// Snapshots that clients have opened and not closed.
     pinned: BTreeSet<SnapshotId>,
     /// Whether each [`MemberCondition`] held after the previous turn.
-    conditions: Option<[bool; 5]>,
+    conditions: Option<[bool; 6]>,
     /// Time of the last turn during which each condition may have held.
-    held_at: [Option<u64>; 5],
+    held_at: [Option<u64>; 6],
     leadership: (Term, Option<MemberId>),
 }
 
@@ -111,8 +112,9 @@ impl CallMonitor {
             listed.is_some_and(|listed| listed.learner) || raft.is_learner(),
             member.terminating || listed.is_none() || member.has_been_removed,
             !member.serving,
+            raft.first().index > node.machine().applied_index(),
         ];
-        let before = self.conditions.replace(conditions).unwrap_or([true; 5]);
+        let before = self.conditions.replace(conditions).unwrap_or([true; 6]);
         for (at, held_at) in self.held_at.iter_mut().enumerate() {
             let in_between = has_changed && at <= MemberCondition::NotLeader as usize;
             if conditions[at] || before[at] || in_between {

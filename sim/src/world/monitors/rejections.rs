@@ -10,6 +10,7 @@ use fated_core::{
     node::Node,
     requests,
 };
+use fated_proto::etcdserverpb::alarm_request::AlarmAction;
 use prost::Message as _;
 
 use super::{
@@ -19,7 +20,10 @@ use super::{
 use crate::{
     check::users::is_auth_error,
     device::store::Store,
-    observe::{Violation, guarantees::REJECTIONS_HAVE_A_REASON},
+    observe::{
+        Violation,
+        guarantees::{REJECTIONS_HAVE_A_REASON, WRITES_AWAIT_THEIR_DEADLINE},
+    },
     plan::circumstances::rolling::LEVEL_USERS,
     world::{env::Environment, hosts::Hosts},
 };
@@ -64,7 +68,11 @@ impl RejectionContext<'_> {
         });
         if !self.has_reason(env, call, error) {
             let message = format!("m{} returns {error:?} for {call}", self.at);
-            env.fail(Violation::new(REJECTIONS_HAVE_A_REASON, message));
+            let guarantee = match error == ApiError::Timeout && is_write(&call.request) {
+                true => WRITES_AWAIT_THEIR_DEADLINE,
+                false => REJECTIONS_HAVE_A_REASON,
+            };
+            env.fail(Violation::new(guarantee, message));
         }
     }
 
@@ -126,13 +134,22 @@ impl RejectionContext<'_> {
     fn may_time_out(&self, env: &Environment, call: &ReceivedCall) -> bool {
         let member = &self.hosts[self.at];
         let waited = member.clock.now(env.now()).since(call.arrived_local);
-        let is_read = matches!(call.request, Request::Range(_) | Request::RangeChunk(_));
+        let held = |condition| self.calls.has_held(condition, call.arrived_at);
+        let (limit, has_own_timer) = match call.request {
+            Request::MoveLeader(_) => (2 * member.config.election, true),
+            Request::Range(_) | Request::RangeChunk(_) => (member.config.call_time_to_live(), true),
+            // A write that the duplicate filter skips is proposed again, unless it may be part of a
+            // snapshot or its member is removed.
+            _ if is_write(&call.request) => (
+                member.config.call_time_to_live(),
+                !held(MemberCondition::InstallsSnapshot) && !held(MemberCondition::Stopping),
+            ),
+            // Other calls can also time out at the leader.
+            _ => (member.config.call_time_to_live(), false),
+        };
         // Calls of users can wait for the read barrier of an earlier call.
-        let has_own_timer = is_read && !self.node.machine().auth().is_used();
-        waited >= member.config.call_time_to_live()
-            || matches!(call.request, Request::MoveLeader(_))
-            // Other calls can also time out at the leader, or be skipped as possible duplicates.
-            || (!has_own_timer && !self.was_healthy(call, 0))
+        let has_own_timer = has_own_timer && !self.node.machine().auth().is_used();
+        waited >= limit || (!has_own_timer && !self.was_healthy(call, 0))
     }
 
     /// Returns true if a member list that may have decided the call has the property.
@@ -185,6 +202,15 @@ impl RejectionContext<'_> {
             }
             _ => false,
         }
+    }
+}
+
+/// Returns true if a member proposes the request at once, and resends it if it may be lost.
+fn is_write(request: &Request) -> bool {
+    match request {
+        Request::Put(_) | Request::DeleteRange(_) => true,
+        Request::Alarm(alarm) => alarm.action() != AlarmAction::Get,
+        _ => false,
     }
 }
 

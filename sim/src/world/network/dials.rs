@@ -1,16 +1,33 @@
-//! Checks the addresses that members dial.
+//! Rejects dials that reach no member, and checks the addresses that members dial.
 
 use std::collections::BTreeMap;
 
-use fated_core::kernel::MemberId;
+use fated_core::{
+    host::wire::{absent_reason, unanswered_reason},
+    kernel::MemberId,
+};
 
+use super::link_down;
 use crate::{
     observe::Violation,
-    world::{env::Environment, hosts::Hosts},
+    world::{env::Environment, event::Dial, hosts::Hosts},
 };
 
 /// Maximum time for which a member may dial an outdated address, in nanoseconds.
 const OUTDATED_DIAL_NANOS_MAX: u64 = 2_000_000_000;
+
+/// Ends a dial at a running machine that has no process or a firewall. `delay` is the time of one
+/// packet. The machine refuses the dial, or its TCP proxy accepts and then closes it.
+pub(super) fn reject(env: &mut Environment, hosts: &Hosts, dial: &Dial, delay: u64) {
+    let (delay, reason) = match env.plan.failover.has_tcp_proxies {
+        true => {
+            env.counters.hit("failover: dial closed by a proxy");
+            (3 * delay, unanswered_reason("reset"))
+        }
+        false => (delay, absent_reason("refused")),
+    };
+    hosts.deliver_after(env, delay, dial.from, link_down(dial.link, &reason));
+}
 
 /// Outdated addresses that members dial, by dialling slot and peer: the run of the dialling member,
 /// the address, and the time of the first such dial.

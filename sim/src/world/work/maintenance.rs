@@ -138,9 +138,8 @@ impl Job for MoveLeaderJob {
                 self.leader = leader.and_then(|leader| leader.checked_sub(1));
             }
             (Some(Response::MoveLeader(_)), _) => context.counters.hit("work: leadership moved"),
-            // A later transfer replaces an earlier one, so this is an error only without other
-            // movers.
-            (None, CallOutcome::Unknown) if self.stage == 2 && context.shared.movers == 1 => {
+            // A call that loses against a concurrent one has the definite error `NotLeader`.
+            (None, CallOutcome::Unknown) if self.stage == 2 && context.shared.movers > 0 => {
                 let message = format!("m{:?} did not hand over to m{}", self.leader, self.to);
                 let guarantee = "a healthy leader hands over to whom it is asked to";
                 context.shared.fail(guarantee, message);

@@ -1,0 +1,57 @@
+//! Sends bursts of writes to a member that has open writes and no leader, and cancels every second
+//! one. Each cancelled write leaves a gap in the request ids, so the duplicate filter closes the
+//! gaps of the open writes. `monitors::rejections` checks that these do not fail early.
+
+use fated_core::{
+    bound,
+    kernel::{Event, Request},
+    node::Node,
+};
+use fated_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+
+use crate::{
+    device::store::Store,
+    world::{client::Clients, env::Environment, hosts::Hosts},
+};
+
+/// Minimum time between two bursts at any members. Keeps the log of a run short.
+const INTERVAL_NANOS: u64 = 8_000_000_000;
+
+/// Schedule of the bursts.
+#[derive(Default, Debug)]
+pub struct CancelledWrites {
+    send_at: u64,
+}
+
+impl CancelledWrites {
+    /// Sends a burst if one is due. Called after each turn of a member.
+    pub fn poll_member(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        clients: &Clients,
+        at: usize,
+        node: &Node<Store>,
+    ) {
+        let is_enabled = env.plan.failover.has_cancelled_writes && !env.faults_ended();
+        if !is_enabled || env.now() < self.send_at || !hosts[at].serving {
+            return;
+        }
+        if node.raft().leader().is_some() || node.inflight_load().proposal_bytes == 0 {
+            return;
+        }
+        self.send_at = env.now() + INTERVAL_NANOS;
+        env.counters.hit("resend: burst of cancelled writes");
+        // This request passes through the log and changes nothing, so the history does not need it.
+        let write = Request::Alarm(AlarmRequest {
+            action: AlarmAction::Activate.into(),
+            member_id: 0,
+            alarm: AlarmType::None.into(),
+        });
+        for _ in 0..=bound!(limits::APPLIED_ID_RANGES_MAX) {
+            hosts.call_as(env, at, clients.direct_credentials(), write.clone());
+            let call = hosts.call_as(env, at, clients.direct_credentials(), write.clone());
+            hosts.deliver(env, at, Event::Cancel { call });
+        }
+    }
+}
