@@ -16,6 +16,8 @@ const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 const PURGE_DELAY_MS: std::ffi::c_long = 100;
 
 fn main() -> std::process::ExitCode {
+    // SAFETY: no other thread exists yet. This precedes the first allocation.
+    unsafe { fated_platform::conserve_address_space() };
     let supervisor = Supervisor::from_environment();
     for name in VARIABLES {
         // SAFETY: no other thread exists yet that could read the environment.

@@ -22,16 +22,11 @@ use super::{
     defragmentation::{self, StoreCopy},
     environment::{self, Environment, LmdbSnapshot},
     layout::{self, DirectoryLayout},
+    map_size::MapSize,
     os_error::disk_error,
     pages,
 };
 
-/// Address space reserved for the memory map, which is the maximum size of a store. It uses neither
-/// memory nor disk space: the file grows with its data.
-const MAP_BYTES: usize = 1 << 38;
-/// Minimum size of the memory map. `open_env` tries smaller maps down to this size if the address
-/// space of the process is limited.
-const MAP_BYTES_MIN: usize = 1 << 30;
 /// Concurrently open snapshots of all threads.
 const READERS_MAX: u32 = 512;
 /// Size of LMDB's lock file: a header and a table of `READERS_MAX` entries.
@@ -49,6 +44,7 @@ pub struct Lmdb {
 
 pub(super) struct LmdbState {
     layout: DirectoryLayout,
+    map_size: MapSize,
     live: Mutex<LiveStore>,
     staged: Mutex<Option<(SnapshotId, Environment)>>,
     /// The running defragmentation, or the error that prevents its completion.
@@ -78,13 +74,20 @@ impl Lmdb {
     /// Opens the store in `dir`, or creates an empty one. Removes the remains of operations that a
     /// crash interrupted.
     pub fn open(dir: &Path) -> Result<Self, DiskError> {
+        Self::open_with_quota(dir, None)
+    }
+
+    /// Opens the store like [`open`](Self::open). If the address space of the process is limited,
+    /// the store reserves only as much of it as data of `quota_bytes` need.
+    pub fn open_with_quota(dir: &Path, quota_bytes: Option<u64>) -> Result<Self, DiskError> {
+        let map_size = MapSize::for_process(quota_bytes);
         let layout = DirectoryLayout::open(dir)?;
         let scan = layout.scan()?;
         let (generation, store) = match scan.generation {
             // Opens the store before anything is removed. Opening fails if this process already has
             // the store open, and then the other directories are still in use.
             Some(generation) => {
-                let store = open_store(&layout.store(generation))?;
+                let store = open_store(&layout.store(generation), map_size)?;
                 // The rename to this generation may not be durable if the process crashed. The
                 // previous generation must not be removed before.
                 layout.sync()?;
@@ -93,14 +96,15 @@ impl Lmdb {
             }
             None => {
                 layout.discard_all(&scan.obsolete)?;
-                seal_store(&layout, create_store(layout.fresh())?)?;
+                seal_store(&layout, create_store(layout.fresh(), map_size.reduced())?)?;
                 layout.rename(&layout.fresh(), &layout.store(1))?;
-                (1, open_store(&layout.store(1))?)
+                (1, open_store(&layout.store(1), map_size)?)
             }
         };
         let store = Arc::new(store);
         let shared = LmdbState {
             layout,
+            map_size,
             live: Mutex::new(LiveStore { generation, store }),
             staged: Mutex::new(None),
             defragmentation: Mutex::new(None),
@@ -117,6 +121,11 @@ impl Lmdb {
     /// Returns the directory passed to `open`.
     pub fn dir(&self) -> &Path {
         self.shared.layout.dir()
+    }
+
+    /// Returns the size in bytes to which the file of the live store can grow.
+    pub fn capacity_bytes(&self) -> u64 {
+        self.live().store.map_bytes()
     }
 
     /// Defragments the whole store, which returns free pages to the file system. Used at startup
@@ -165,7 +174,7 @@ impl Lmdb {
         self.crash_point("switch: before the rename is durable")?;
         layout.sync()?;
         self.crash_point("switch: before the new store is open")?;
-        let store = Arc::new(open_store(&path)?);
+        let store = Arc::new(open_store(&path, self.shared.map_size)?);
         let size = store.size()?;
         *lock(&self.shared.live) = LiveStore { generation, store };
         lock(&self.shared.replaced).push(before);
@@ -184,9 +193,12 @@ impl Lmdb {
             }
             None => {
                 layout.discard(&layout.fresh())?;
-                defragmentation::check_free_space(self.dir(), live.size()?.used_bytes)?;
+                let used_bytes = live.size()?.used_bytes;
+                defragmentation::check_free_space(self.dir(), used_bytes)?;
                 self.crash_point("copy: before the directory")?;
-                StoreCopy::new(create_store(layout.fresh())?)
+                // A lack of address space shows here, before the switch depends on it.
+                let map_size = self.shared.map_size.with_data(used_bytes);
+                StoreCopy::new(create_store(layout.fresh(), map_size)?)
             }
         };
         self.crash_point("copy: before the data")?;
@@ -286,7 +298,10 @@ impl Backend for Lmdb {
         *staged = None;
         layout.discard_all(&layout.scan()?.snapshots)?;
         self.crash_point("stage: before the directory")?;
-        *staged = Some((id, create_store(layout.stage(id))?));
+        *staged = Some((
+            id,
+            create_store(layout.stage(id), self.shared.map_size.reduced())?,
+        ));
         Ok(())
     }
 
@@ -315,7 +330,7 @@ impl Backend for Lmdb {
         let Some(id) = self.shared.layout.scan()?.sealed else {
             return Ok(None);
         };
-        let store = open_store(&self.shared.layout.sealed(id))?;
+        let store = open_store(&self.shared.layout.sealed(id), self.shared.map_size)?;
         let consistent = store.consistent()?;
         Ok(Some((id, consistent)))
     }
@@ -349,15 +364,21 @@ impl fmt::Debug for Lmdb {
 }
 
 /// Opens an existing store after a check of its length.
-fn open_store(dir: &Path) -> Result<Environment, DiskError> {
-    pages::check_length(&dir.join(layout::DATA_FILE))?;
-    Environment::new(open_env(dir, Durability::EachCommit)?, dir.to_owned())
+fn open_store(dir: &Path, map_size: MapSize) -> Result<Environment, DiskError> {
+    let file = dir.join(layout::DATA_FILE);
+    pages::check_length(&file)?;
+    let file_bytes = file.metadata().map_or(0, |file| file.len());
+    let map_size = map_size.reduced().with_data(file_bytes);
+    Environment::new(
+        open_env(dir, Durability::EachCommit, map_size)?,
+        dir.to_owned(),
+    )
 }
 
 /// Creates an empty store in a new directory.
-fn create_store(dir: PathBuf) -> Result<Environment, DiskError> {
+fn create_store(dir: PathBuf, map_size: MapSize) -> Result<Environment, DiskError> {
     layout::create_dir(&dir)?;
-    Environment::new(open_env(&dir, Durability::WhenSealed)?, dir)
+    Environment::new(open_env(&dir, Durability::WhenSealed, map_size)?, dir)
 }
 
 /// Syncs a store with its directory, and closes it.
@@ -369,13 +390,17 @@ fn seal_store(layout: &DirectoryLayout, store: Environment) -> Result<(), DiskEr
     layout.sync()
 }
 
-fn open_env(dir: &Path, durability: Durability) -> Result<Env<WithoutTls>, DiskError> {
+fn open_env(
+    dir: &Path,
+    durability: Durability,
+    map_size: MapSize,
+) -> Result<Env<WithoutTls>, DiskError> {
     reserve_lock_file(dir)?;
-    let mut map_bytes = MAP_BYTES;
+    let mut map_bytes = map_size.preferred;
     loop {
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
         options
-            .map_size(map_bytes)
+            .map_size(usize::try_from(map_bytes).unwrap_or(usize::MAX))
             .max_readers(READERS_MAX)
             .max_dbs(DATABASES_MAX);
         if durability == Durability::WhenSealed {
@@ -388,8 +413,8 @@ fn open_env(dir: &Path, durability: Durability) -> Result<Env<WithoutTls>, DiskE
         // checked.
         match unsafe { options.open(dir) } {
             Ok(env) => return Ok(env),
-            Err(heed::Error::Io(error)) if cannot_map(&error) && map_bytes > MAP_BYTES_MIN => {
-                map_bytes /= 2;
+            Err(heed::Error::Io(error)) if cannot_map(&error) && map_bytes > map_size.minimum => {
+                map_bytes = map_size.next_smaller(map_bytes);
             }
             Err(error) => return Err(environment::error(dir, error)),
         }

@@ -150,6 +150,11 @@ impl Environment {
         })
     }
 
+    /// Returns the size of the memory map in bytes.
+    pub fn map_bytes(&self) -> u64 {
+        self.env.info().map_size as u64
+    }
+
     pub fn page_bytes(&self) -> usize {
         self.env.unnamed_database_stat().page_size as usize
     }

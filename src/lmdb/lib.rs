@@ -30,6 +30,7 @@ mod deprecated;
 mod environment;
 mod layout;
 mod longkey;
+mod map_size;
 mod os_error;
 mod pages;
 mod read_ahead;

@@ -7,6 +7,8 @@
 //! Invariant: both modules have the same functions, and stored and sent data do not depend on the
 //! choice.
 
+#[cfg(feature = "process")]
+mod address_space;
 pub mod failpoint;
 #[cfg(all(target_os = "linux", not(portable)))]
 mod linux;
@@ -18,6 +20,8 @@ use linux as system;
 #[cfg(not(all(target_os = "linux", not(portable))))]
 use portable as system;
 
+#[cfg(feature = "process")]
+pub use address_space::conserve_address_space;
 pub use system::{UNCACHED, prefetch, release_pages, reserve};
 #[cfg(feature = "process")]
 pub use system::{

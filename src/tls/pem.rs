@@ -6,9 +6,10 @@
 //! Invariant: errors contain no content of a file, because a damaged file can have a private key
 //! anywhere. [`PemError`] is `Copy` and has no field for text.
 
-use std::{borrow::Cow, fmt};
+use std::fmt;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use fated_core::kernel::text;
 use rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, PrivatePkcs1KeyDer,
     PrivatePkcs8KeyDer, PrivateSec1KeyDer,
@@ -122,7 +123,9 @@ pub struct PemFile {
 impl PemFile {
     /// Finds all blocks of a file.
     pub fn read(file: &[u8]) -> Self {
-        let text = decode_utf16(file);
+        // Text between the blocks may have any encoding.
+        let decoded = text::decode(file);
+        let text = decoded.as_ref().map_or(file, |text| text.as_bytes());
         let mut found = Self {
             blocks: Vec::new(),
             damaged: Vec::new(),
@@ -291,22 +294,6 @@ fn parse_label(label: &[u8]) -> BlockKind {
         b"PUBLIC KEY" | b"RSA PUBLIC KEY" => BlockKind::PublicKey,
         _ => BlockKind::Other,
     }
-}
-
-/// Converts UTF-16 text, which some editors write, to one byte for each character. Characters above
-/// U+00FF become `?`.
-fn decode_utf16(file: &[u8]) -> Cow<'_, [u8]> {
-    let low = match file {
-        [0xff, 0xfe, ..] => 0,
-        [0xfe, 0xff, ..] => 1,
-        _ => return Cow::Borrowed(file),
-    };
-    let units = file[2..].chunks_exact(2);
-    let units = units.map(|pair| match pair[1 - low] {
-        0 => pair[low],
-        _ => b'?',
-    });
-    Cow::Owned(units.collect())
 }
 
 fn find(text: &[u8], part: &[u8]) -> Option<usize> {

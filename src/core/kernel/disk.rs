@@ -174,6 +174,12 @@ impl DiskError {
             detail: detail.into(),
         }
     }
+
+    /// Returns true if the process lacks space or another resource, and the disk works. A
+    /// defragmentation that fails for such a reason leaves the store usable.
+    pub fn is_shortage(&self) -> bool {
+        matches!(self.kind, DiskErrorKind::Full | DiskErrorKind::Refused)
+    }
 }
 
 impl fmt::Display for DiskError {

@@ -112,6 +112,10 @@ api_errors! {
     24 FutureRev OutOfRange "mvcc: required revision is a future revision"
     25 LeaseTtlTooLarge OutOfRange "too large lease TTL"
     26 NoSpace ResourceExhausted "mvcc: database space exceeded"
+    90 DefragmentDiskFull ResourceExhausted
+        "no space left on device for a copy of the store; free disk space and defragment again"
+    91 DefragmentRefused ResourceExhausted
+        "no address space, descriptor or permission for a copy of the store; see the member's log"
     27 TooManyRequests Unknown "too many requests"
     28 LeaseExist FailedPrecondition "lease already exists"
     29 MemberExist FailedPrecondition "member ID already exist"

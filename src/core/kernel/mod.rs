@@ -31,6 +31,8 @@ pub(crate) mod writes;
 pub mod order;
 #[doc(hidden)]
 pub mod redact;
+#[doc(hidden)]
+pub mod text;
 
 pub use actor::{Context, Outbox};
 pub use auth::{AuthRequest, AuthResponse, Login, StoredPassword, UNREADABLE_HASH};

@@ -103,7 +103,15 @@ impl<B: Backend> Node<B> {
         let missing: Vec<String> = missing.iter().map(describe).collect();
         let message = "waiting for a quorum; start the missing members, or repair the connections \
                        to them";
-        let fields = vec![("missing-members", missing.join("; "))];
+        let mut fields = vec![("missing-members", missing.join("; "))];
+        // A learner or a joining member cannot continue the cluster alone.
+        if conf.voters.contains(&self.member) {
+            let remedy = "only if they are permanently lost: stop all members, start the one with \
+                          the highest index in `fatedctl endpoint status` as `fated \
+                          --force-new-cluster`, and add new members; or restore a backup with \
+                          `fatedutl snapshot restore`";
+            fields.push(("remedy", remedy.to_owned()));
+        }
         warn(cx, message.to_owned(), fields);
     }
 

@@ -228,10 +228,17 @@ impl Maintenance {
             AlarmAction::Activate => (LogLevel::Warn, "raising alarm"),
             AlarmAction::Deactivate | AlarmAction::Get => (LogLevel::Info, "clearing alarm"),
         };
-        let fields = vec![
+        let mut fields = vec![
             ("alarm", request.alarm().as_str_name().to_owned()),
             ("member-id", format!("{:x}", request.member_id)),
         ];
+        if request.action() == AlarmAction::Activate && request.alarm() == AlarmType::Nospace {
+            let remedy = "the quota is full: delete keys with `fatedctl del` and free their \
+                          history with `fatedctl compaction REVISION`, or raise \
+                          --quota-backend-bytes; with --quota-alarm-clear=manual, then run \
+                          `fatedctl alarm disarm`";
+            fields.push(("remedy", remedy.to_owned()));
+        }
         log(cx, level, message, fields);
         self.propose(Body::Alarm(request), cx);
     }

@@ -4,12 +4,17 @@
 //! boolean flag needs none. The last occurrence of a flag applies. Setting both a flag and its
 //! variable is an error.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    time::Duration,
+};
 
 use fated_core::kernel::redact::redact_url;
 
 use super::{
     file,
+    files::{SETTINGS_BYTES_MAX, read_bytes},
     flags::{self, Flag, FlagKind, FlagSupport, GROUPS},
     redaction::{is_secret, redact_flag},
     values::{check, is_path, parse_bool, parse_nanos, signed, unsigned},
@@ -30,6 +35,8 @@ pub struct Args {
     pub file: Option<String>,
     /// Unknown keys of the file.
     pub unknown_keys: Vec<String>,
+    /// Names of the flags and variables that are ignored because of the file.
+    pub(crate) overridden: Vec<String>,
 }
 
 /// Flags whose variables are not read as flags. Images set `ETCD_VERSION` to their own version, and
@@ -60,7 +67,10 @@ impl Args {
         }
         let variables: Vec<(String, String)> = variables.into_iter().collect();
         match args.config_file(&variables) {
-            Some(path) => Self::from_file(path),
+            Some(path) => Ok(Self {
+                overridden: args.overridden_by_file(&path, &variables),
+                ..Self::from_file(path)?
+            }),
             None => {
                 args.read_variables(variables)?;
                 args.validate()
@@ -88,8 +98,23 @@ impl Args {
             .filter(|path| !path.is_empty())
     }
 
+    /// Returns the names of the given flags and variables that the file at `path` replaces.
+    fn overridden_by_file(&self, path: &str, variables: &[(String, String)]) -> Vec<String> {
+        let flags = self.values.keys();
+        let flags = flags.filter(|name| !FLAGS_WITHOUT_VARIABLE.contains(name));
+        let is_setting = |(name, value): &&(String, String)| match name.as_str() {
+            "ETCD_VERSION" => false,
+            "ETCD_CONFIG_FILE" => value != path,
+            name => flags::all().any(|flag| variable_name(flag) == name),
+        };
+        let variables = variables.iter().filter(|(_, value)| !value.is_empty());
+        let variables = variables.filter(is_setting).map(|(name, _)| name.clone());
+        let flags = flags.map(|name| format!("--{name}"));
+        flags.chain(variables).collect()
+    }
+
     fn from_file(path: String) -> Result<Self, EarlyExit> {
-        let bytes = std::fs::read(&path)
+        let bytes = read_bytes(Path::new(&path), SETTINGS_BYTES_MAX)
             .map_err(|error| EarlyExit::Fatal(open_error_text(&path, &error)))?;
         Self::from_content(path, &bytes)
     }
@@ -121,13 +146,9 @@ impl Args {
 
     /// Returns the parts of a list without empty and repeated ones.
     pub fn list(&self, name: &str) -> Vec<&str> {
-        let mut parts = Vec::new();
-        for part in self.text(name).split(',').map(str::trim) {
-            if !part.is_empty() && !parts.contains(&part) {
-                parts.push(part);
-            }
-        }
-        parts
+        let mut seen = BTreeSet::from([""]);
+        let parts = self.text(name).split(',').map(str::trim);
+        parts.filter(|part| seen.insert(*part)).collect()
     }
 
     /// Returns the value of a boolean flag.

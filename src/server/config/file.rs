@@ -183,8 +183,14 @@ impl FileContent {
             let text = redact_flag(flag, &text);
             format!("line {line}: {key_path}: invalid value {text:?}: {reason}")
         })?;
-        self.values.insert(flag.name, text);
-        Ok(())
+        // Keys in another letter case, and keys of a section, set the same flag.
+        match self.values.insert(flag.name, text.clone()) {
+            Some(earlier) if earlier != text => Err(format!(
+                "line {line}: {key_path}: an earlier key sets --{} to another value; remove one",
+                flag.name
+            )),
+            Some(_) | None => Ok(()),
+        }
     }
 }
 
@@ -388,6 +394,14 @@ mod tests {
                 "invalid peer-transport-security",
             ),
             ("listen-peer-urls: ftp://x", "URL scheme must be"),
+            (
+                "name: a\nName: b",
+                "line 2: Name: an earlier key sets --name",
+            ),
+            (
+                "cert-file: a\nclient-transport-security: {cert-file: b}",
+                "line 2: client-transport-security/cert-file: an earlier key",
+            ),
             ("a: [", "error converting YAML to JSON: yaml: "),
         ] {
             let refused = parse(text).unwrap_err();

@@ -3,12 +3,17 @@
 use serde_json::json;
 
 use super::{REQUEST_BYTES_LIMIT, ServerConfig, advertised, args::Args, auth_token};
-use crate::host::log::Log;
+use crate::{host::log::Log, startup::data_dir};
 
 /// Validates the flags, after completing the advertised URLs with the address of this machine.
 pub(crate) fn load(args: &Args, log: &Log) -> Result<ServerConfig, String> {
     log_arguments(args, log);
-    let args = advertised::with_default_host(args, log);
+    let mut args = advertised::with_default_host(args, log);
+    if args.text("data-dir").is_empty()
+        && let Some(restored) = data_dir::find_restored_default(args.text("name"), log)
+    {
+        args.replace("data-dir", restored.to_string_lossy().into_owned());
+    }
     ServerConfig::from_args(&args).map_err(|reason| format!("failed to verify flags: {reason}"))
 }
 
@@ -17,6 +22,11 @@ fn log_arguments(args: &Args, log: &Log) {
         let message = "loaded server configuration, other configuration command line flags and \
                      environment variables will be ignored if provided";
         log.info(message, &[("path", json!(path))]);
+    }
+    if !args.overridden.is_empty() {
+        let message = "flags and environment variables are ignored because of the configuration \
+                       file; move these settings into the file";
+        log.warn(message, &[("ignored", json!(args.overridden))]);
     }
     for key in &args.unknown_keys {
         log.warn("unknown configuration key ignored", &[("key", json!(key))]);

@@ -20,6 +20,8 @@ mod yaml;
 
 // Only for the other packages of this workspace.
 #[doc(hidden)]
+pub mod files;
+#[doc(hidden)]
 pub mod manual;
 #[doc(hidden)]
 pub mod urls;
@@ -44,6 +46,7 @@ use crate::{
         urls::Url,
         values::valid_values_text,
     },
+    startup::data_dir::default_data_dir,
 };
 
 /// Version of etcd with which this program is compatible.
@@ -140,8 +143,12 @@ impl ServerConfig {
         let listen_http = &settings.http.listen;
         reject_shared_addresses(&listen_client, listen_http)?;
         let name = args.text("name");
+        for flag in ["data-dir", "wal-dir"] {
+            let path = args.text(flag);
+            files::reject_url(path).map_err(|reason| format!("--{flag} {path}: {reason}"))?;
+        }
         let data_dir = match args.text("data-dir") {
-            "" => PathBuf::from(format!("{name}.fated")),
+            "" => default_data_dir(name),
             value => PathBuf::from(value),
         };
         let wal_dir = match args.text("wal-dir") {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{
+    files::reject_url,
     flags::{Flag, FlagKind, FlagSupport},
     gates::FeatureGates,
     urls::Url,
@@ -30,7 +31,7 @@ pub(crate) fn check(flag: &Flag, value: &str) -> Result<(), String> {
     let parsed = |is_valid: bool| if is_valid { Ok(()) } else { Err("parse error") };
     let checked = match flag.kind {
         FlagKind::Text | FlagKind::List => Ok(()),
-        FlagKind::File if is_path(value) => Ok(()),
+        FlagKind::File if is_path(value) => reject_url(value),
         FlagKind::File => {
             Err("it is the content of a file; write that to a file and give its path")
         }

@@ -1,19 +1,25 @@
 //! Parses YAML to a tree with line numbers, so that errors can name their line.
 //!
-//! Accepts what editors save: files with a byte-order mark, and UTF-16. Resolves aliases and merged
-//! mappings (`<<: *base`).
+//! Resolves aliases and merged mappings (`<<: *base`).
 //!
-//! Invariants: any bytes result in a tree or an error with a line. Aliases share their node instead
-//! of copying it, so a short text cannot become a large tree.
+//! Invariants: any bytes result in a tree or an error with a line. The tree and the time to build
+//! it grow only in proportion to the text, because the size of all aliased nodes is limited.
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
+use fated_core::kernel::text;
 use yaml_rust2::{
     Event,
     parser::Parser,
-    scanner::{ScanError, TScalarStyle},
+    scanner::{ScanError, Scanner, TScalarStyle, Token, TokenType},
 };
 
+/// Maximum size of all nodes that aliases stand for: the bytes of their texts, and one for each
+/// node. Shared sections of real files have a few hundred bytes.
+const ALIASED_BYTES_MAX: usize = 1 << 18;
 /// Maximum nesting depth. Deeper files contain no configuration and could overflow the stack.
 const DEPTH_MAX: usize = 64;
 
@@ -53,7 +59,8 @@ impl YamlNode {
 
 /// Parses the first document of a file. Returns `None` if there is none.
 pub(crate) fn read(bytes: &[u8]) -> Result<Option<YamlNode>, String> {
-    let text = decode(bytes)?;
+    let text = text::decode(bytes).map_err(|error| error.to_string())?;
+    let text = replace_tabs_after_keys(text);
     let read = TreeBuilder::default().read(&text);
     read.map_err(|(line, reason)| {
         let reason =
@@ -62,29 +69,30 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Option<YamlNode>, String> {
     })
 }
 
-/// Decodes a file in UTF-8 or UTF-16.
-fn decode(bytes: &[u8]) -> Result<String, String> {
-    let decode_wide = |order: fn([u8; 2]) -> u16, bytes: &[u8]| {
-        let units = bytes.chunks_exact(2).map(|pair| order([pair[0], pair[1]]));
-        let text: Result<String, _> = char::decode_utf16(units).collect();
-        text.map_err(|_| "the file is damaged UTF-16; save it as UTF-8".to_owned())
-    };
-    match bytes {
-        [0xFF, 0xFE, rest @ ..] => return decode_wide(u16::from_le_bytes, rest),
-        [0xFE, 0xFF, rest @ ..] => return decode_wide(u16::from_be_bytes, rest),
-        // The byte-order mark may be missing. No configuration begins with a NUL character.
-        [_, 0, ..] => return decode_wide(u16::from_le_bytes, bytes),
-        [0, _, ..] => return decode_wide(u16::from_be_bytes, bytes),
-        _ => {}
+/// Replaces a tab after the colon of a key by a space. YAML allows the tab, but the parser does
+/// not. Tabs within values remain.
+fn replace_tabs_after_keys(text: String) -> String {
+    if !text.contains(":\t") {
+        return text;
     }
-    let bytes = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
-    std::str::from_utf8(bytes)
-        .map(str::to_owned)
-        .map_err(|error| {
-            let siblings = &bytes[..error.valid_up_to()];
-            let line = siblings.iter().filter(|byte| **byte == b'\n').count() + 1;
-            format!("line {line}: a character that is not UTF-8; save the file as UTF-8")
-        })
+    let spaced = text.replace(":\t", ": ");
+    let mut scanner = Scanner::new(spaced.chars());
+    let colons = scanner.by_ref().filter(|token| token.1 == TokenType::Value);
+    let after_colons: BTreeSet<(usize, usize)> = colons
+        .map(|Token(mark, _)| (mark.line(), mark.col() + 1))
+        .collect();
+    if scanner.get_error().is_some() {
+        // The parser reports the same error.
+        return spaced;
+    }
+    let mut replaced = String::with_capacity(text.len());
+    for (line, content) in (1..).zip(text.split_inclusive('\n')) {
+        for (column, character) in content.chars().enumerate() {
+            let is_separator = character == '\t' && after_colons.contains(&(line, column));
+            replaced.push(if is_separator { ' ' } else { character });
+        }
+    }
+    replaced
 }
 
 /// Returns a quote or space that only looks like the ASCII character. Word processors and web pages
@@ -128,6 +136,8 @@ type YamlError = (usize, String);
 struct OpenCollection {
     anchor: usize,
     line: usize,
+    /// Value of `TreeBuilder::bytes` at the start of the collection.
+    start_bytes: usize,
     parts: Children,
 }
 
@@ -139,7 +149,11 @@ enum Children {
 #[derive(Default)]
 struct TreeBuilder {
     open: Vec<OpenCollection>,
-    anchors: BTreeMap<usize, YamlNode>,
+    /// Nodes with an anchor, each with its size.
+    anchors: BTreeMap<usize, (YamlNode, usize)>,
+    /// Size of all nodes so far, and the part of it that aliases stand for.
+    bytes: usize,
+    aliased_bytes: usize,
     root: Option<YamlNode>,
 }
 
@@ -155,20 +169,28 @@ impl TreeBuilder {
                 Event::Nothing | Event::StreamStart | Event::DocumentStart => {}
                 Event::DocumentEnd | Event::StreamEnd => return Ok(self.root),
                 Event::Scalar(text, style, anchor, _) => {
+                    let bytes = text.len() + 1;
+                    self.bytes += bytes;
                     let value = match style {
                         TScalarStyle::Plain => YamlValue::Plain(text),
                         _ => YamlValue::Text(text),
                     };
-                    self.add(anchor, YamlNode { line, value })?;
+                    self.add(anchor, YamlNode { line, value }, bytes)?;
                 }
                 Event::Alias(anchor) => {
                     let node = self.anchors.get(&anchor).cloned();
                     // A node cannot contain itself.
-                    let node = node.ok_or((
+                    let (node, bytes) = node.ok_or((
                         line,
                         "an alias refers to the node that contains it".to_owned(),
                     ))?;
-                    self.add(0, YamlNode { line, ..node })?;
+                    self.bytes += bytes;
+                    self.aliased_bytes += bytes;
+                    if self.aliased_bytes > ALIASED_BYTES_MAX {
+                        let limit = ALIASED_BYTES_MAX;
+                        return Err((line, format!("aliases stand for more than {limit} bytes")));
+                    }
+                    self.add(0, YamlNode { line, ..node }, bytes)?;
                 }
                 Event::SequenceStart(anchor, _) => {
                     self.open_collection(anchor, line, Children::List(Vec::new()))?;
@@ -184,11 +206,13 @@ impl TreeBuilder {
                     let value = match open.parts {
                         Children::List(parts) => YamlValue::List(Rc::new(parts)),
                         Children::Section(parts, _) => {
+                            reject_duplicate_keys(&parts)?;
                             YamlValue::Section(Rc::new(apply_merges(parts)?))
                         }
                     };
-                    let line = open.line;
-                    self.add(open.anchor, YamlNode { line, value })?;
+                    self.bytes += 1;
+                    let (line, bytes) = (open.line, self.bytes - open.start_bytes);
+                    self.add(open.anchor, YamlNode { line, value }, bytes)?;
                 }
             }
         }
@@ -206,21 +230,22 @@ impl TreeBuilder {
         self.open.push(OpenCollection {
             anchor,
             line,
+            start_bytes: self.bytes,
             parts,
         });
         Ok(())
     }
 
-    fn add(&mut self, anchor: usize, node: YamlNode) -> Result<(), YamlError> {
+    fn add(&mut self, anchor: usize, node: YamlNode, bytes: usize) -> Result<(), YamlError> {
         if anchor > 0 {
-            self.anchors.insert(anchor, node.clone());
+            self.anchors.insert(anchor, (node.clone(), bytes));
         }
         match self.open.last_mut().map(|open| &mut open.parts) {
             None => self.root = Some(node),
             Some(Children::List(parts)) => parts.push(node),
             Some(Children::Section(parts, key)) => match key.take() {
                 Some(key) => parts.push((key, node)),
-                None => *key = Some(YamlKey::from_node(node, parts)?),
+                None => *key = Some(YamlKey::from_node(node)?),
             },
         }
         Ok(())
@@ -228,7 +253,7 @@ impl TreeBuilder {
 }
 
 impl YamlKey {
-    fn from_node(node: YamlNode, siblings: &[(Self, YamlNode)]) -> Result<Self, YamlError> {
+    fn from_node(node: YamlNode) -> Result<Self, YamlError> {
         let line = node.line;
         let name = match node.value {
             YamlValue::Text(text) | YamlValue::Plain(text) => text,
@@ -243,28 +268,34 @@ impl YamlKey {
             );
             return Err((line, reason));
         }
-        // With duplicate keys, one of the values would be lost without notice.
-        match siblings.iter().find(|(key, _)| key.name == name) {
-            Some((first, _)) if name != MERGE_KEY => Err((
-                line,
-                format!("key {name:?} is already defined in line {}", first.line),
-            )),
-            Some(_) | None => Ok(Self { line, name }),
-        }
+        Ok(Self { line, name })
     }
 }
 
 const MERGE_KEY: &str = "<<";
+
+/// Rejects a key that a section has twice, because one of the values would be lost without notice.
+fn reject_duplicate_keys(entries: &[(YamlKey, YamlNode)]) -> Result<(), YamlError> {
+    let mut lines = BTreeMap::new();
+    for (YamlKey { line, name }, _) in entries.iter().filter(|(key, _)| key.name != MERGE_KEY) {
+        if let Some(first) = lines.insert(name, line) {
+            let reason = format!("key {name:?} is already defined in line {first}");
+            return Err((*line, reason));
+        }
+    }
+    Ok(())
+}
 
 /// Adds the entries of merged sections whose keys this section does not have.
 fn apply_merges(parts: Vec<(YamlKey, YamlNode)>) -> Result<Vec<(YamlKey, YamlNode)>, YamlError> {
     let (merges, mut entries): (Vec<_>, Vec<_>) = parts
         .into_iter()
         .partition(|(key, _)| key.name == MERGE_KEY);
-    let add = |entries: &mut Vec<(YamlKey, YamlNode)>, from: &YamlNode| match &from.value {
+    let mut names: BTreeSet<String> = entries.iter().map(|(key, _)| key.name.clone()).collect();
+    let mut add = |entries: &mut Vec<(YamlKey, YamlNode)>, from: &YamlNode| match &from.value {
         YamlValue::Section(others) => {
             for (key, node) in others.iter() {
-                if !entries.iter().any(|(known, _)| known.name == key.name) {
+                if names.insert(key.name.clone()) {
                     entries.push((key.clone(), node.clone()));
                 }
             }
@@ -332,6 +363,35 @@ mod tests {
         ] {
             assert_eq!(keys(&saved), expected, "{saved:?}");
         }
+    }
+
+    #[test]
+    fn a_tab_may_follow_the_colon_of_a_key() {
+        let expected = [("ü", "1"), ("b", "-2"), ("c", "x:\ty")];
+        let expected = expected.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        for text in [
+            "ü:\t1\r\nb:\t\t-2\t# note:\tx\r\nc:\t'x:\ty'",
+            "{\n\t\"ü\":\t1, \"b\":\t-2,\n\t\"c\":\t\"x:\ty\"\n}",
+            "ü:\t1\nb:\t-2\nc:\t|-\n  x:\ty\n",
+        ] {
+            assert_eq!(keys(text.as_bytes()), expected, "{text}");
+        }
+    }
+
+    /// Goal: aliases cannot multiply the size of a file, by repeated texts, merges or nesting.
+    #[test]
+    fn the_size_of_aliased_nodes_is_limited() {
+        let long = "x".repeat(ALIASED_BYTES_MAX / 4);
+        let nested = (1..30).map(|at| format!("k{at}: &a{at} [*a{0}, *a{0}]\n", at - 1));
+        for text in [
+            format!("a: &a {long}\nb: [*a, *a, *a, *a]"),
+            format!("a: &a {{k: {long}}}\nb: {{<<: [*a, *a, *a, *a]}}"),
+            format!("k0: &a0 []\n{}", nested.collect::<String>()),
+        ] {
+            let refused = read(text.as_bytes()).map(drop).unwrap_err();
+            assert!(refused.contains("aliases stand for more"), "{refused}");
+        }
+        assert!(read(format!("a: &a {long}\nb: [*a, *a, *a]").as_bytes()).is_ok());
     }
 
     #[test]

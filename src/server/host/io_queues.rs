@@ -12,7 +12,7 @@ use std::{
     thread,
 };
 
-use fated_core::kernel::{DiskError, DiskErrorKind, DiskOp, DiskOutcome, Event, IoQueue, Ticket};
+use fated_core::kernel::{DiskError, DiskOp, DiskOutcome, Event, IoQueue, Ticket};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::metrics::{DiskMeasurement, Metrics};
@@ -166,11 +166,11 @@ impl QueueWorker {
             let is_complete = !matches!(outcome, Ok(DiskOutcome::Defragmentation));
             self.metrics.on_defragmentation(start_time, is_complete);
         }
-        // A defragmentation without space for its copy has not changed the store.
+        // A defragmentation without resources for its copy has not changed the store.
         if let Err(error) = &outcome
             && queue != IoQueue::Snapshot
             && queue != IoQueue::Read
-            && !(is_defragment && error.kind == DiskErrorKind::Full)
+            && !(is_defragment && error.is_shortage())
         {
             self.failure = Some(error.clone());
         }

@@ -92,7 +92,7 @@ pub(super) fn boot_locked(
             sync_path(directory)?;
         }
     }
-    let store = storage::open_store(&member_dir)?;
+    let store = storage::open_store(&member_dir, config.node.quota_bytes, log)?;
     let recovered = recover(&mut wal.files(), &store)?;
     maybe_defragment(config, &store, log)?;
     let mut node_config = config.node.clone();
@@ -187,8 +187,16 @@ fn maybe_defragment(config: &ServerConfig, store: &Store, log: &Log) -> Result<(
         return Ok(());
     }
     log.info("defragmenting before the start", &fields);
-    store.defragment()?;
-    Ok(())
+    match store.defragment() {
+        Err(error) if error.is_shortage() => {
+            log.warn(
+                "failed to defragment",
+                &[("error", json!(error.to_string()))],
+            );
+            Ok(())
+        }
+        result => Ok(result.map(drop)?),
+    }
 }
 
 /// Determines the ids and members of a new cluster, or joins an existing one.

@@ -15,9 +15,8 @@ use serde_json::json;
 
 use crate::{config::ServerConfig, host::log::Log};
 
-/// Names that do not prevent a new member: those of the file system, of etcd's generated
-/// certificates, and of an earlier attempt.
-const IGNORED_FILE_NAMES: [&str; 4] = ["lost+found", "fixtures", "LOCK", "member"];
+/// Folder of the data directory in which `fatedutl snapshot restore` builds the store.
+pub const RESTORE_FOLDER: &str = "restoring";
 /// Files that identify the stores of other programs. Most of these have directories as well.
 const FOREIGN_STORE_FILES: [&str; 8] = [
     "PG_VERSION",
@@ -35,7 +34,15 @@ const LISTED_FILES_MAX: usize = 5;
 /// Rejects a directory with other data, in which no member may be founded.
 pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     let dir = &config.data_dir;
-    let etcd_data = find_etcd_data(dir)?.or(find_etcd_segment(&config.wal_dir)?);
+    if has_incomplete_restore(dir)? {
+        return Err(Fault::State(format!(
+            "a restore into {} was interrupted or still runs; run fatedutl snapshot restore again \
+             with the same flags, or empty the directory to start without data",
+            dir.display()
+        )));
+    }
+    let etcd_segment = find_etcd_segment(&config.wal_dir)?;
+    let etcd_data = find_etcd_data(dir)?.or(etcd_segment.clone());
     // A log in a separate directory does not turn etcd's data into that of a member.
     if has_member(dir)? || (etcd_data.is_none() && has_segments(&config.wal_dir)?) {
         if let Some(etcd_path) = etcd_data {
@@ -48,10 +55,23 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         return Ok(());
     }
     if let Some(etcd_path) = etcd_data {
-        return Err(Fault::State(etcd_data_error(dir, &etcd_path, "")));
+        let hint = match etcd_segment.is_some() && config.wal_dir != dir.join("member/wal") {
+            true => format!(
+                "; to convert, add --etcd-wal-dir {}",
+                config.wal_dir.display()
+            ),
+            false => String::new(),
+        };
+        return Err(Fault::State(etcd_data_error(dir, &etcd_path, &hint)));
+    }
+    if has_store(dir)? {
+        return Err(Fault::State(format!(
+            "{} is a folder within a data directory; give its parent as --data-dir",
+            dir.display()
+        )));
     }
     if config.settings.data_dir_is_default {
-        let etcd_dir = PathBuf::from(format!("{}.etcd", config.node.name));
+        let etcd_dir = etcd_default_data_dir(&config.node.name);
         if let Some(etcd_path) = find_etcd_data(&etcd_dir)? {
             let hint = format!(
                 "; to start with an empty store anyway, set --data-dir={}",
@@ -63,6 +83,52 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     reject_foreign_data(config, log)
 }
 
+/// Returns the data directory of a member without `--data-dir`.
+pub fn default_data_dir(name: &str) -> PathBuf {
+    PathBuf::from(format!("{name}.fated"))
+}
+
+/// Returns the directory that etcd, `etcdutl` and `fatedutl` use without `--data-dir`.
+pub fn etcd_default_data_dir(name: &str) -> PathBuf {
+    PathBuf::from(format!("{name}.etcd"))
+}
+
+/// Returns the directory that a restore without `--data-dir` has written, unless the default
+/// directory of the server holds a member.
+pub(crate) fn find_restored_default(name: &str, log: &Log) -> Option<PathBuf> {
+    let (own, restored) = (default_data_dir(name), etcd_default_data_dir(name));
+    // A directory that cannot be read is reported by `check`.
+    if !has_member(&restored).ok()? && !has_incomplete_restore(&restored).ok()? {
+        return None;
+    }
+    if has_member(&own).ok()? {
+        let message =
+            "ignoring the member in another default directory; set --data-dir to start it";
+        log.warn(
+            message,
+            &[("data-dir", json!(own)), ("ignored", json!(restored))],
+        );
+        return None;
+    }
+    Some(restored)
+}
+
+/// Returns true if a restore into the directory has begun and has not moved its store into place.
+pub fn has_incomplete_restore(dir: &Path) -> Result<bool, Fault> {
+    let folder = dir.join(RESTORE_FOLDER);
+    // Earlier versions built the folder `member` there. Other names belong to a user's folder.
+    let is_own = |name: &String| {
+        name.starts_with("store-") || ["fresh", "member", "trial.tmp"].contains(&name.as_str())
+    };
+    Ok(folder.is_dir() && !has_store(&dir.join("member"))? && names(&folder)?.iter().all(is_own))
+}
+
+/// Returns true if a name in a data directory stands for no data: it belongs to the file system, to
+/// generated certificates or to the lock.
+pub fn is_unrelated_name(name: &str) -> bool {
+    name.starts_with('.') || ["lost+found", "fixtures", "LOCK"].contains(&name)
+}
+
 /// Formats the error for a directory with etcd's data. It explains how to migrate.
 pub fn etcd_data_error(dir: &Path, etcd_path: &Path, suffix: &str) -> String {
     let name = etcd_path.file_name().unwrap_or_default();
@@ -72,8 +138,8 @@ pub fn etcd_data_error(dir: &Path, etcd_path: &Path, suffix: &str) -> String {
     };
     format!(
         "{} holds the data of etcd ({}); refusing to create an empty store in its place. Stop \
-         etcd and convert its store with fatedutl snapshot restore {} --skip-hash-check; or, \
-         while etcd runs, copy its keys with fatedctl make-mirror{suffix}",
+         etcd and convert its store with fatedutl snapshot restore {} --skip-hash-check \
+         --data-dir NEW; or, while etcd runs, copy its keys with fatedctl make-mirror{suffix}",
         dir.display(),
         etcd_path.display(),
         store.display()
@@ -88,10 +154,7 @@ fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     let mut foreign_files = Vec::new();
     for name in names(dir)? {
         let path = dir.join(&name);
-        if IGNORED_FILE_NAMES.contains(&&*name)
-            || name.starts_with('.')
-            || is_configured(&path, config)
-        {
+        if name == "member" || is_unrelated_name(&name) || is_configured(&path, config) {
             continue;
         }
         let is_file = !path.is_dir();
@@ -165,21 +228,22 @@ pub fn find_etcd_data(dir: &Path) -> Result<Option<PathBuf>, Fault> {
     Ok(is_bolt(dir).then(|| dir.to_owned()))
 }
 
-/// Returns a segment of etcd's log. Its name contains a number and the first index, while segments
-/// of fated have only a number.
+/// Returns a segment of etcd's log.
 fn find_etcd_segment(dir: &Path) -> Result<Option<PathBuf>, Fault> {
-    let is_segment = |name: &String| {
-        let stem = name.strip_suffix(".wal");
-        let parts = stem.and_then(|stem| stem.split_once('-'));
-        parts.is_some_and(|(number, index)| is_hex(number) && is_hex(index))
-    };
-    Ok(names(dir)?
-        .into_iter()
-        .find(is_segment)
-        .map(|name| dir.join(name)))
+    let mut names = names(dir)?.into_iter();
+    let segment = names.find(|name| etcd_segment_start(name).is_some());
+    Ok(segment.map(|name| dir.join(name)))
 }
 
-/// Returns true if the text is a number in the format of etcd's file names.
+/// Returns the first index of a segment of etcd's log, or `None` for another file. Its name
+/// contains a number and that index, while segments of fated have only a number.
+pub fn etcd_segment_start(name: &str) -> Option<u64> {
+    let (number, index) = name.strip_suffix(".wal")?.split_once('-')?;
+    let start = u64::from_str_radix(index, 16).ok();
+    start.filter(|_| is_hex(number) && is_hex(index))
+}
+
+/// Returns true if the text is a number of 16 digits, as in the names of segments and stores.
 fn is_hex(text: &str) -> bool {
     text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
@@ -202,10 +266,12 @@ fn is_bolt(path: &Path) -> bool {
 /// Returns true if the directory contains the store or the log of a member.
 pub fn has_member(dir: &Path) -> Result<bool, Fault> {
     let member = dir.join("member");
-    let has_store = names(&member)?
-        .iter()
-        .any(|name| name.starts_with("store-"));
-    Ok(has_store || has_segments(&member.join("wal"))?)
+    Ok(has_store(&member)? || has_segments(&member.join("wal"))?)
+}
+
+fn has_store(dir: &Path) -> Result<bool, Fault> {
+    let is_store = |name: &String| name.strip_prefix("store-").is_some_and(is_hex);
+    Ok(names(dir)?.iter().any(is_store))
 }
 
 fn has_segments(dir: &Path) -> Result<bool, Fault> {

@@ -7,7 +7,7 @@
 //! Nothing else runs in this process yet, so these functions may block.
 
 use std::{
-    fs, thread,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -31,7 +31,12 @@ use tonic::{
 
 use super::cluster_info::{self, PeerAccess, RunningCluster};
 use crate::{
-    config::{join::JoinLogin, redaction::redact_path, urls::Url},
+    config::{
+        files::{SETTINGS_BYTES_MAX, read_text},
+        join::JoinLogin,
+        redaction::redact_path,
+        urls::Url,
+    },
     host::log::Log,
 };
 
@@ -328,7 +333,7 @@ async fn log_in(
     channel: Channel,
     login: &JoinLogin,
 ) -> Result<Option<AsciiMetadataValue>, MemberListError> {
-    let password = fs::read_to_string(&login.password_file).map_err(|error| {
+    let password = read_text(&login.password_file, SETTINGS_BYTES_MAX).map_err(|error| {
         let path = login.password_file.to_string_lossy();
         MemberListError::Rejected(format!(
             "cannot join: cannot read {}: {error}; correct --join-password-file",
@@ -337,7 +342,7 @@ async fn log_in(
     })?;
     let request = AuthenticateRequest {
         name: login.user.clone(),
-        password: password.trim_end_matches(['\r', '\n']).to_owned(),
+        password: password.trim_end_matches('\n').to_owned(),
     };
     match with_call_timeout(AuthClient::new(channel).authenticate(request)).await {
         Ok(response) => Ok(response.token.parse().ok()),

@@ -8,9 +8,11 @@ use fated_core::{
     kernel::{DiskError, DiskOp, DiskOutcome, Fault},
 };
 use fated_lmdb::Lmdb;
+use serde_json::json;
 
 use crate::host::{
     io_queues::{IoWorker, IoWorkers},
+    log::Log,
     metrics::Metrics,
     wal::{SegmentWorker, WalDir, WalWriter},
 };
@@ -18,9 +20,21 @@ use crate::host::{
 /// Backend of the server.
 pub(crate) type Store = Lmdb;
 
-/// Opens the backend.
-pub(crate) fn open_store(directory: &Path) -> Result<Store, Fault> {
-    Ok(Lmdb::open(directory)?)
+/// Opens the backend. Warns if it cannot grow to the quota, which a negative value disables.
+pub(crate) fn open_store(directory: &Path, quota_bytes: i64, log: &Log) -> Result<Store, Fault> {
+    let quota = u64::try_from(quota_bytes).ok();
+    let store = Lmdb::open_with_quota(directory, quota)?;
+    if quota.is_some_and(|quota| store.capacity_bytes() < quota) {
+        let message = "the address space of the process limits the store to less than the quota, \
+                       and the member stops if the store reaches that size; raise the limit \
+                       (ulimit -v or -l), or lower --quota-backend-bytes";
+        let fields = [
+            ("store-bytes-max", json!(store.capacity_bytes())),
+            ("quota-backend-bytes", json!(quota_bytes)),
+        ];
+        log.warn(message, &fields);
+    }
+    Ok(store)
 }
 
 /// Creates the workers for operations on the log and the backend.

@@ -109,7 +109,7 @@ impl<B: Backend> Applier<B> {
             next: cx.now,
         });
         self.defragmentation.waste.clear();
-        self.log_with_db_size("defragmenting", Vec::new(), cx);
+        self.log_with_db_size(LogLevel::Info, "defragmenting", Vec::new(), cx);
         self.continue_defragmentation(cx);
     }
 
@@ -162,15 +162,20 @@ impl<B: Backend> Applier<B> {
         match outcome {
             Ok(DiskOutcome::Backend(size)) => self.on_defragmented(*size, cx)?,
             Ok(_) => self.on_part_done(cx),
-            Err(error) if error.kind == DiskErrorKind::Full => {
-                // There was not enough space for the copy. The store itself is unchanged.
+            Err(error) if error.is_shortage() => {
+                // The copy could not be written. The store itself is unchanged.
                 self.log_with_db_size(
+                    LogLevel::Warn,
                     "failed to defragment",
                     vec![("error", error.to_string())],
                     cx,
                 );
                 self.defragmentation.waste.on_disk_full(cx.now);
-                self.end_defragmentation(Err(ApiError::NoSpace), cx);
+                let reply = match error.kind == DiskErrorKind::Full {
+                    true => ApiError::DefragmentDiskFull,
+                    false => ApiError::DefragmentRefused,
+                };
+                self.end_defragmentation(Err(reply), cx);
                 self.defragmentation.waste.update(self.size, cx.now);
             }
             Err(error) => return Err(error.clone().into()),
@@ -211,7 +216,12 @@ impl<B: Backend> Applier<B> {
             ("db-size-bytes-before", before.file_bytes.to_string()),
             ("took", format!("{duration:?}")),
         ];
-        self.log_with_db_size("finished defragmenting directory", fields, cx);
+        self.log_with_db_size(
+            LogLevel::Info,
+            "finished defragmenting directory",
+            fields,
+            cx,
+        );
         let response = Response::Defragment(DefragmentResponse::default());
         self.end_defragmentation(Ok(response), cx);
         let waste = &mut self.defragmentation.waste;
@@ -257,6 +267,7 @@ impl<B: Backend> Applier<B> {
     #[track_caller]
     fn log_with_db_size(
         &self,
+        level: LogLevel,
         message: &str,
         more: Vec<(&'static str, String)>,
         cx: &mut Context<'_, Mail>,
@@ -270,7 +281,7 @@ impl<B: Backend> Applier<B> {
         ];
         fields.extend(more);
         cx.emit(Effect::Log(LogLine {
-            level: LogLevel::Info,
+            level,
             caller: Caller::here(),
             message: message.to_owned(),
             fields,

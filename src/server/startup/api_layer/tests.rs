@@ -115,7 +115,7 @@ fn boot(home: &Path) -> (Node<Store>, WalDir, Store) {
         ..NodeConfig::default()
     };
     let wal = WalDir::open(&home.join("wal"), false).unwrap();
-    let store = storage::open_store(home).unwrap();
+    let store = storage::Store::open(home).unwrap();
     let recovered = recover(&mut wal.files(), &store).unwrap();
     let node = Node::boot(&config, recovered, store.clone(), Entropy::from_seed(7));
     (node.unwrap(), wal, store)
