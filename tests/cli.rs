@@ -6,12 +6,20 @@ mod damaged_keys;
 mod data_dir;
 mod disks;
 mod embedded;
+mod etcd_store;
 mod flags;
+mod limited_resources;
 mod lines;
+mod lost_locks;
+mod member_arguments;
+mod paths;
+mod programs;
 mod resolve;
+mod restore_places;
 mod secrets;
 mod signals;
 mod supervised;
+mod text_files;
 
 use std::process::{Command, Output};
 

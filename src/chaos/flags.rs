@@ -76,7 +76,11 @@ impl ChaosFlags {
         if self.report.is_some() && self.report == self.history {
             return Err("--report and --history name the same file; use two files");
         }
-        Ok(())
+        let mut files = self.report.iter().chain(&self.history);
+        match files.try_for_each(fated_server::config::files::reject_url) {
+            Ok(()) => Ok(()),
+            Err(_) => Err("--report and --history take local paths, not URLs"),
+        }
     }
 
     /// Returns the name and the password of `--user`.

@@ -1,17 +1,20 @@
 //! The rules by which etcd's tools parse flags.
 //!
 //! Any value may begin with a dash. The last occurrence of a flag applies. A switch accepts
-//! `=false`.
+//! `=false`. Unlike etcd's tools, all arguments that are paths reject URLs.
 
-use std::{env, error::Error, sync::Arc, time::Duration};
+use std::{env, error::Error, path::PathBuf, sync::Arc, time::Duration};
 
 use clap::{
     Arg, ArgAction, Command,
-    builder::ValueParser,
+    builder::{PathBufValueParser, TypedValueParser, ValueParser},
     error::{ContextKind, ContextValue, ErrorKind},
 };
 use fated_client::{ClientOptions, KeyPair};
-use fated_server::config::values::{parse_bool, parse_duration};
+use fated_server::config::{
+    files::reject_url,
+    values::{parse_bool, parse_duration},
+};
 
 use super::{failure::Failure, go};
 
@@ -33,6 +36,11 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 /// Parses a signed number.
 pub fn number(text: &str) -> Result<i64, String> {
     go::parse_int(text, 10)
+}
+
+/// Accepts a path that is kept as text, because it may be empty.
+pub fn local_path(text: &str) -> Result<String, &'static str> {
+    reject_url(text).map(|()| text.to_owned())
 }
 
 fn parse_switch(text: &str) -> Result<bool, String> {
@@ -76,7 +84,17 @@ pub fn as_etcdctl(command: Command) -> Command {
             ArgAction::Set | ArgAction::Append => arg.allow_hyphen_values(true),
             _ => arg,
         })
+        .mut_args(without_urls)
         .mut_subcommands(as_etcdctl)
+}
+
+/// Makes an argument reject URLs if it is a path.
+fn without_urls(arg: Arg) -> Arg {
+    let check = |path: PathBuf| reject_url(&path).map(|()| path);
+    match arg.get_value_parser().type_id() == ValueParser::path_buf().type_id() {
+        true => arg.value_parser(PathBufValueParser::new().try_map(check)),
+        false => arg,
+    }
 }
 
 /// Formats an error of the flags like `etcdctl`.
@@ -104,6 +122,7 @@ pub fn error_text(error: &clap::Error) -> String {
             let name = format!("{PREFIX}{name}");
             match env::var(&name).is_ok_and(|set| go::quoted(set.as_bytes()) == value) {
                 true => format!("invalid value {value} for {name}: {reason}"),
+                false if !flag.starts_with('-') => format!("invalid argument {value}: {reason}"),
                 false => format!("invalid argument {value} for \"{flag}\" flag: {reason}"),
             }
         }

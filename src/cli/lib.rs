@@ -7,6 +7,7 @@ pub mod ctl;
 mod failure;
 mod flags;
 mod go;
+mod input;
 mod progress;
 pub mod proxy;
 mod subcommands;

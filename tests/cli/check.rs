@@ -68,7 +68,7 @@ fn files_of_other_editors_are_read_or_rejected_with_the_cause() {
     for (input, expected_code, expected) in [
         (windows.as_bytes(), 1, "A GUARANTEE IS BROKEN"),
         (b"", 2, "the file is empty"),
-        (b"\xff\xfe{\0", 2, "UTF-16"),
+        (b"\xff\xfe{", 2, "UTF-16"),
         (
             &history.as_bytes()[..history.len() - 9],
             2,

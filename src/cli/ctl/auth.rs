@@ -1,9 +1,6 @@
 //! `auth`, `user` and `role`: commands for authentication.
 
-use std::{
-    ffi::OsString,
-    io::{self, BufRead},
-};
+use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -194,9 +191,7 @@ fn new_password(user: &str, interactive: bool) -> Result<String, Failure> {
     if interactive {
         return password::prompt_new_password(user);
     }
-    let mut line = String::new();
-    io::stdin().lock().read_line(&mut line)?;
-    Ok(line
+    Ok(crate::input::read_line()?
         .split_whitespace()
         .next()
         .unwrap_or_default()

@@ -12,9 +12,13 @@ use std::{
 
 use chrono::{NaiveDateTime, Utc};
 use clap::{Args, value_parser};
-use fated_proto::etcdserverpb::MemberListRequest;
 
-use super::{CommandContext, print::print_line, retry::RetryFlag, snapshot::save};
+use super::{
+    CommandContext,
+    print::print_line,
+    retry::RetryFlag,
+    snapshot::{connect_to_current_member, save},
+};
 use crate::failure::Failure;
 
 /// Name of a snapshot, with the time in UTC. Names sort by age.
@@ -45,10 +49,8 @@ impl Backup {
         delete_partial_files(directory).map_err(to_failure)?;
         let login = context.global.login()?;
         let attempt = async || {
-            let client = context.global.connect_with_deadline(&login).await?;
-            // A member without a quorum serves snapshots of old data. They must not replace others.
-            let request = MemberListRequest { linearizable: true };
-            context.call(&client, request).await?;
+            // Snapshots of old data must not replace others.
+            let client = connect_to_current_member(context, &login).await?;
             let name = Utc::now().format(NAME_FORMAT).to_string();
             save(&client, &directory.join(&name)).await?;
             Ok(name)

@@ -7,10 +7,10 @@ use fated_proto::etcdserverpb::{
 };
 
 use super::{
-    CommandContext,
+    CommandContext, member,
     print::{AlarmList, Confirmation},
 };
-use crate::{failure::Failure, go};
+use crate::failure::Failure;
 
 /// Alarm related commands
 #[derive(Subcommand, Clone, Debug)]
@@ -64,7 +64,6 @@ pub async fn move_leader(context: &CommandContext, words: &[String]) -> Result<(
     let [target] = words else {
         return Err(Failure::arguments("move-leader command needs 1 argument"));
     };
-    let target_id = go::parse_uint(target, 16).map_err(Failure::arguments)?;
     let login = context.global.login()?;
     for endpoint in &context.global.endpoints {
         let client = context.global.connect_endpoint(endpoint, &login).await?;
@@ -73,6 +72,7 @@ pub async fn move_leader(context: &CommandContext, words: &[String]) -> Result<(
         if member_id != status.leader {
             continue;
         }
+        let target_id = member::resolve(context, &client, target, |reason| reason).await?;
         let request = MoveLeaderRequest { target_id };
         let response = context.call(&client, request).await?;
         let line = format!("Leadership transferred from {member_id:x} to {target_id:x}");

@@ -1,6 +1,7 @@
 //! `member`: commands that list and change the members of the cluster.
 
 use clap::{Args, Subcommand};
+use fated_client::Client;
 use fated_proto::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, ResponseHeader,
@@ -22,7 +23,7 @@ pub enum Member {
     Add(Add),
     /// Removes a member from the cluster
     Remove {
-        /// Id in hexadecimal
+        /// Name, or id in hexadecimal
         member: Vec<String>,
     },
     /// Updates a member in the cluster
@@ -35,7 +36,7 @@ pub enum Member {
     },
     /// Promotes a non-voting member in the cluster
     Promote {
-        /// Id in hexadecimal
+        /// Name, or id in hexadecimal
         member: Vec<String>,
     },
     /// Removes the members on some hosts, if there are any
@@ -58,19 +59,62 @@ pub struct Add {
 
 #[derive(Args, Clone, Debug)]
 pub struct Update {
-    /// Id in hexadecimal
+    /// Name, or id in hexadecimal
     member: Vec<String>,
     /// comma separated peer URLs for the updated member.
     #[arg(long, default_value = "", hide_default_value = true)]
     peer_urls: String,
 }
 
-fn parse_member_id(member: &[String]) -> Result<u64, Failure> {
-    let [member] = member else {
-        return Err(Failure::arguments("member ID is not provided"));
+fn member_argument(words: &[String]) -> Result<&str, Failure> {
+    match words {
+        [member] => Ok(member),
+        _ => Err(Failure::arguments("member ID is not provided")),
+    }
+}
+
+fn id_error_text(reason: String) -> String {
+    format!("bad member ID arg ({reason}), expecting ID in Hex")
+}
+
+/// Returns the id of the member that `word` names. Names such as `db1` are hexadecimal numbers too,
+/// so the order is: the id of a member, the name of a member, any other id. `error_text` makes
+/// etcdctl's text from the reason why `word` is not an id.
+pub(super) async fn resolve(
+    context: &CommandContext,
+    client: &Client,
+    word: &str,
+    error_text: fn(String) -> String,
+) -> Result<u64, Failure> {
+    let id = go::parse_uint(word, 16);
+    let request = MemberListRequest {
+        linearizable: false,
     };
-    let error_text = |reason| format!("bad member ID arg ({reason}), expecting ID in Hex");
-    go::parse_uint(member, 16).map_err(|reason| Failure::arguments(error_text(reason)))
+    let members = match context.call(client, request).await {
+        Ok(list) => list.members,
+        Err(failure) => return id.map_err(|_| failure),
+    };
+    let mut found: Vec<_> = members.iter().filter(|it| id == Ok(it.id)).collect();
+    if found.is_empty() && !word.is_empty() {
+        found.extend(members.iter().filter(|member| member.name == word));
+    }
+    let described = members.iter().map(|member| match member.name.as_str() {
+        "" => format!("{:x} (not started)", member.id),
+        name => format!("{:x} ({name})", member.id),
+    });
+    let listed = described.collect::<Vec<_>>().join(", ");
+    match found[..] {
+        [member] => Ok(member.id),
+        [] => id.map_err(|reason| {
+            Failure::arguments(error_text(reason)).with_advice(format!(
+                "no member is named {word:?}; the members are {listed}"
+            ))
+        }),
+        _ => Err(
+            Failure::arguments(format!("several members are named {word:?}"))
+                .with_advice(format!("give one of the ids: {listed}")),
+        ),
+    }
 }
 
 fn urls(text: &str) -> Result<Vec<String>, Failure> {
@@ -93,8 +137,9 @@ impl Member {
             Self::Drop(command) => command.run(context).await,
             Self::DiscardData(command) => command.run(context).await,
             Self::Remove { member } => {
-                let id = parse_member_id(&member)?;
+                let member = member_argument(&member)?;
                 let client = context.connect().await?;
+                let id = resolve(context, &client, member, id_error_text).await?;
                 let response = context.call(&client, MemberRemoveRequest { id }).await?;
                 let cluster = cluster(response.header);
                 let line = format!("Member {id:16x} removed from cluster {cluster:16x}");
@@ -103,9 +148,10 @@ impl Member {
                     .print(&Confirmation::new("MemberRemoveResponse", response, line))
             }
             Self::Update(Update { member, peer_urls }) => {
-                let id = parse_member_id(&member)?;
+                let member = member_argument(&member)?;
                 let peer_ur_ls = urls(&peer_urls)?;
                 let client = context.connect().await?;
+                let id = resolve(context, &client, member, id_error_text).await?;
                 let request = MemberUpdateRequest { id, peer_ur_ls };
                 let response = context.call(&client, request).await?;
                 let cluster = cluster(response.header);
@@ -122,8 +168,9 @@ impl Member {
                 context.printer.print(&MemberList(response))
             }
             Self::Promote { member } => {
-                let id = parse_member_id(&member)?;
+                let member = member_argument(&member)?;
                 let client = context.connect().await?;
+                let id = resolve(context, &client, member, id_error_text).await?;
                 let response = context.call(&client, MemberPromoteRequest { id }).await?;
                 let cluster = cluster(response.header);
                 let line = format!("Member {id:16x} promoted in cluster {cluster:16x}");

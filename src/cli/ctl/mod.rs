@@ -88,7 +88,7 @@ enum CtlCommand {
     Endpoint(endpoint::Endpoint),
     /// Transfers leadership to another etcd cluster node.
     MoveLeader {
-        /// Id of the member in hexadecimal
+        /// Name of the member, or its id in hexadecimal
         member: Vec<String>,
     },
     #[command(subcommand)]

@@ -1,29 +1,28 @@
 //! Password prompts without echo.
 
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
 
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-use crate::failure::Failure;
+use crate::{failure::Failure, input};
 
 /// Prompts for a password. Without a terminal, reads the next line of standard input.
 pub fn prompt_password(prompt: &str) -> Result<String, Failure> {
     let stdin = io::stdin();
     eprint!("{prompt}");
     io::stderr().flush()?;
-    let mut line = String::new();
-    if stdin.is_terminal() {
+    let line = if stdin.is_terminal() {
         let original = tcgetattr(&stdin).map_err(io::Error::from)?;
         let mut without_echo = original.clone();
         without_echo.local_modes.remove(LocalModes::ECHO);
         tcsetattr(&stdin, OptionalActions::Flush, &without_echo).map_err(io::Error::from)?;
-        let read = stdin.lock().read_line(&mut line);
+        let read = input::read_line();
         tcsetattr(&stdin, OptionalActions::Flush, &original).map_err(io::Error::from)?;
         eprintln!();
-        read?;
+        read?
     } else {
-        stdin.lock().read_line(&mut line)?;
-    }
+        input::read_line()?
+    };
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 

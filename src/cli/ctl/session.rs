@@ -1,8 +1,16 @@
 //! `lock` and `elect`: each participant creates a key with a lease that it keeps alive. The one
 //! with the oldest key holds the lock or leads. The keys are compatible with all clients that
 //! follow etcd's recipes.
+//!
+//! Invariant: a participant exits with 0 only if its key existed until it deleted the key itself.
 
-use std::{ffi::OsString, io::ErrorKind, os::unix::process::ExitStatusExt};
+use std::{
+    ffi::OsString,
+    io::{self, ErrorKind},
+    os::unix::process::ExitStatusExt,
+    process::ExitStatus,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use clap::Args;
@@ -18,16 +26,20 @@ use fated_proto::{
     },
     mvccpb::{KeyValue, event::EventType},
 };
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::Command,
     signal::unix::{SignalKind, signal},
-    task::{JoinError, JoinHandle},
+    task::JoinHandle,
 };
 
 use super::{CommandContext, kv::bytes, lease, range::prefix_end, resumable_watch::ResumableWatch};
 use crate::{failure::Failure, flags::number, go};
 
 const DEFAULT_TTL: i64 = 60;
+/// Pause before a participant reads its key again after an error or a cancelled watch.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const KEY_DELETED: &str = "its key was deleted, or its lease has expired or was revoked";
 
 /// A lease that is kept alive, with the client of the command.
 struct Session {
@@ -97,80 +109,201 @@ impl Session {
         })
     }
 
-    /// Waits until no older key exists under the prefix. Returns true if it had to wait.
-    async fn wait_for_predecessors(
-        &self,
+    /// Creates the key of this participant and waits until it is the oldest one. Returns it with
+    /// the response of reading it. `recipe` is the prefix of etcd's error texts.
+    async fn acquire(
+        &mut self,
+        recipe: &str,
         prefix: &Bytes,
-        participant: &ParticipantKey,
-    ) -> Result<bool, Failure> {
-        let mut has_waited = false;
-        loop {
-            let request = RangeRequest {
-                key: prefix.clone(),
-                range_end: prefix_end(prefix).into(),
-                max_create_revision: participant.created - 1,
-                limit: 1,
-                sort_order: SortOrder::Descend.into(),
-                sort_target: SortTarget::Create.into(),
-                ..Default::default()
-            };
-            let response = self.client.call(request).await?;
-            let Some(predecessor) = response.kvs.into_iter().next() else {
-                return Ok(has_waited);
-            };
-            has_waited = true;
-            let revision = response.header.unwrap_or_default().revision;
-            let mut events = self.watch(predecessor.key, Bytes::new(), revision);
-            loop {
-                let response = events.next().await?;
-                let is_delete =
-                    |event: &fated_proto::mvccpb::Event| event.r#type() == EventType::Delete;
-                // A cancelled watch may have missed the deletion, so read again.
-                if response.canceled || response.events.iter().any(is_delete) {
-                    break;
-                }
+        value: Bytes,
+    ) -> Result<(ParticipantKey, RangeResponse), Failure> {
+        let mut participant = self.create_key(prefix, value).await?;
+        let text = format!("{recipe}: session is expired");
+        let result = tokio::select! {
+            result = wait_for_predecessors(&self.client, prefix, &participant) => result,
+            cause = wait_for_loss(&self.client, &mut self.renewal, &participant) => {
+                return Err(Failure::error(text).with_advice(cause));
             }
+            () = termination_signal() => Err(Failure::error("context canceled")),
+        };
+        let has_waited = match result {
+            Ok(has_waited) => has_waited,
+            Err(failure) => {
+                self.delete_key(&participant).await?;
+                return Err(failure);
+            }
+        };
+        let own = get(&self.client, &participant.key).await?;
+        if !participant.is_in(&own) {
+            return Err(Failure::error(text).with_advice(KEY_DELETED));
+        }
+        if has_waited {
+            participant.header = own.header.unwrap_or(participant.header);
+        }
+        Ok((participant, own))
+    }
+
+    /// Keeps the key until a signal arrives. Fails with `text` if the key is lost.
+    async fn hold(&mut self, participant: &ParticipantKey, text: &str) -> Result<(), Failure> {
+        let cause = tokio::select! {
+            () = termination_signal() => match self.delete_key(participant).await? {
+                true => return Ok(()),
+                false => KEY_DELETED.to_owned(),
+            },
+            cause = wait_for_loss(&self.client, &mut self.renewal, participant) => cause,
+        };
+        Err(Failure::error(text).with_advice(cause))
+    }
+
+    /// Runs a command while this participant holds the lock, and releases the lock. If the lock is
+    /// lost, the command receives SIGTERM.
+    async fn run_command(
+        &mut self,
+        participant: &ParticipantKey,
+        command: &[OsString],
+    ) -> Result<io::Result<ExitStatus>, Failure> {
+        let key = String::from_utf8_lossy(&participant.key);
+        let spawned = Command::new(&command[0])
+            .args(&command[1..])
+            .env("ETCD_LOCK_KEY", &*key)
+            .env("ETCD_LOCK_REV", participant.header.revision.to_string())
+            .spawn();
+        let lost = |cause: &str| {
+            Failure::interrupted(format!(
+                "lost the lock {key} while the command ran: {cause}"
+            ))
+            .with_advice("another holder may have run at the same time")
+        };
+        let status = match spawned {
+            Err(error) => Err(error),
+            Ok(mut child) => tokio::select! {
+                status = child.wait() => status,
+                cause = wait_for_loss(&self.client, &mut self.renewal, participant) => {
+                    eprintln!("Warning: lost the lock {key}; sending SIGTERM to the command");
+                    let pid = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+                    if let Some(pid) = pid {
+                        let _ = kill_process(pid, Signal::TERM); // the command may have exited
+                    }
+                    child.wait().await?;
+                    return Err(lost(&cause));
+                }
+            },
+        };
+        match self.delete_key(participant).await? {
+            true => Ok(status),
+            false => Err(lost(KEY_DELETED)),
         }
     }
 
-    fn watch(&self, key: Bytes, range_end: Bytes, start_revision: i64) -> ResumableWatch {
-        let create = WatchCreateRequest {
-            key,
-            range_end,
-            start_revision,
-            ..Default::default()
-        };
-        ResumableWatch::new(&self.client, create, false)
-    }
-
-    async fn get(&self, key: &Bytes) -> Result<RangeResponse, Failure> {
-        let request = RangeRequest {
-            key: key.clone(),
-            ..Default::default()
-        };
-        Ok(self.client.call(request).await?)
-    }
-
-    /// Deletes the key of this participant.
-    async fn delete_key(&self, participant: &ParticipantKey) -> Result<(), Failure> {
+    /// Deletes the key of this participant. Returns false if it was lost before.
+    async fn delete_key(&self, participant: &ParticipantKey) -> Result<bool, Failure> {
         let request = DeleteRangeRequest {
             key: participant.key.clone(),
             ..Default::default()
         };
         // Limited by the command timeout, because the process may have to exit. If the call fails,
         // the lease expires.
-        self.context.call(&self.client, request).await?;
-        Ok(())
+        Ok(self.context.call(&self.client, request).await?.deleted > 0)
     }
 }
 
-/// Returns the failure of an expired session, with the reason why its lease was not renewed.
-fn expiry_failure(text: &str, exit: Result<Result<(), Failure>, JoinError>) -> Failure {
-    let failure = Failure::error(text);
-    match exit {
-        Ok(Err(cause)) => failure.with_advice(cause.reason()),
-        Ok(Ok(())) | Err(_) => failure,
+impl ParticipantKey {
+    /// Returns true if the response contains this key, and not a later one of the same name.
+    fn is_in(&self, response: &RangeResponse) -> bool {
+        let mut keys = response.kvs.iter();
+        keys.any(|kv| kv.create_revision == self.created)
     }
+}
+
+/// Waits until no older key exists under the prefix. Returns true if it had to wait.
+async fn wait_for_predecessors(
+    client: &Client,
+    prefix: &Bytes,
+    participant: &ParticipantKey,
+) -> Result<bool, Failure> {
+    let mut has_waited = false;
+    loop {
+        let request = RangeRequest {
+            key: prefix.clone(),
+            range_end: prefix_end(prefix).into(),
+            max_create_revision: participant.created - 1,
+            limit: 1,
+            sort_order: SortOrder::Descend.into(),
+            sort_target: SortTarget::Create.into(),
+            ..Default::default()
+        };
+        let response = client.call(request).await?;
+        let Some(predecessor) = response.kvs.into_iter().next() else {
+            return Ok(has_waited);
+        };
+        has_waited = true;
+        let revision = response.header.unwrap_or_default().revision;
+        wait_for_deletion(client, predecessor.key, revision).await?;
+    }
+}
+
+/// Waits until the key of a participant is deleted or its lease may have expired. Returns the
+/// cause. It must not be called again afterwards.
+async fn wait_for_loss(
+    client: &Client,
+    renewal: &mut JoinHandle<Result<(), Failure>>,
+    participant: &ParticipantKey,
+) -> String {
+    // Errors are not reported: the renewal fails too if they last.
+    let deletion = async {
+        loop {
+            if let Ok(own) = get(client, &participant.key).await {
+                if !participant.is_in(&own) {
+                    return;
+                }
+                let revision = own.header.unwrap_or_default().revision;
+                let watched = wait_for_deletion(client, participant.key.clone(), revision);
+                if matches!(watched.await, Ok(true)) {
+                    return;
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    };
+    tokio::select! {
+        () = deletion => KEY_DELETED.to_owned(),
+        exit = renewal => match exit {
+            Ok(Err(failure)) => failure.reason(),
+            Ok(Ok(())) | Err(_) => "its lease has expired or was revoked".to_owned(),
+        },
+    }
+}
+
+/// Waits for the deletion of a key from a revision on. Returns false if the watch is cancelled,
+/// which may have missed the deletion.
+async fn wait_for_deletion(client: &Client, key: Bytes, revision: i64) -> Result<bool, Failure> {
+    let mut responses = watch(client, key, Bytes::new(), revision);
+    loop {
+        let response = responses.next().await?;
+        let mut events = response.events.iter();
+        let is_deleted = events.any(|event| event.r#type() == EventType::Delete);
+        if is_deleted || response.canceled {
+            return Ok(is_deleted);
+        }
+    }
+}
+
+fn watch(client: &Client, key: Bytes, range_end: Bytes, start_revision: i64) -> ResumableWatch {
+    let create = WatchCreateRequest {
+        key,
+        range_end,
+        start_revision,
+        ..Default::default()
+    };
+    ResumableWatch::new(client, create, false)
+}
+
+async fn get(client: &Client, key: &Bytes) -> Result<RangeResponse, Failure> {
+    let request = RangeRequest {
+        key: key.clone(),
+        ..Default::default()
+    };
+    Ok(client.call(request).await?)
 }
 
 fn created_at(key: Bytes, revision: i64) -> Compare {
@@ -197,7 +330,8 @@ pub async fn termination_signal() {
 /// Acquires a named lock
 ///
 /// With a command, the lock is held while that runs, with ETCD_LOCK_KEY and ETCD_LOCK_REV in its
-/// environment; without one, until a signal comes.
+/// environment; without one, until a signal comes. If the lock is lost, the command receives
+/// SIGTERM and the exit code is 5.
 #[derive(Args, Clone, Debug)]
 pub struct Lock {
     /// Name of the lock, and the command
@@ -216,44 +350,12 @@ impl Lock {
         };
         let mut session = Session::new(context, self.ttl).await?;
         let prefix: Bytes = [&bytes(name)[..], b"/"].concat().into();
-        let participant = session.create_key(&prefix, Bytes::new()).await?;
-        let result = tokio::select! {
-            result = session.wait_for_predecessors(&prefix, &participant) => result,
-            () = termination_signal() => Err(Failure::error("context canceled")),
-        };
-        let has_waited = match result {
-            Ok(has_waited) => has_waited,
-            Err(failure) => {
-                session.delete_key(&participant).await?;
-                return Err(failure);
-            }
-        };
-        let own = session.get(&participant.key).await?;
-        if own.kvs.is_empty() {
-            return Err(Failure::error("mutex: session is expired"));
-        }
+        let (participant, own) = session.acquire("mutex", &prefix, Bytes::new()).await?;
         if command.is_empty() {
             context.printer.print(&own)?;
-            return tokio::select! {
-                () = termination_signal() => session.delete_key(&participant).await,
-                exit = &mut session.renewal => Err(expiry_failure("session expired", exit)),
-            };
+            return session.hold(&participant, "session expired").await;
         }
-        let header = own
-            .header
-            .filter(|_| has_waited)
-            .unwrap_or(participant.header);
-        let status = Command::new(&command[0])
-            .args(&command[1..])
-            .env(
-                "ETCD_LOCK_KEY",
-                OsString::from(String::from_utf8_lossy(&participant.key).into_owned()),
-            )
-            .env("ETCD_LOCK_REV", header.revision.to_string())
-            .status()
-            .await;
-        session.delete_key(&participant).await?;
-        match status {
+        match session.run_command(&participant, command).await? {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => {
                 let code = status.code().and_then(|code| u8::try_from(code).ok());
@@ -326,22 +428,9 @@ async fn campaign(
     prefix: &Bytes,
     proposal: Bytes,
 ) -> Result<(), Failure> {
-    let participant = session.create_key(prefix, proposal).await?;
-    let result = tokio::select! {
-        result = session.wait_for_predecessors(prefix, &participant) => result,
-        () = termination_signal() => Err(Failure::error("context canceled")),
-    };
-    if let Err(failure) = result {
-        session.delete_key(&participant).await?;
-        return Err(failure);
-    }
-    context
-        .printer
-        .print(&session.get(&participant.key).await?)?;
-    tokio::select! {
-        () = termination_signal() => session.delete_key(&participant).await,
-        exit = &mut session.renewal => Err(expiry_failure("elect: session expired", exit)),
-    }
+    let (participant, own) = session.acquire("elect", prefix, proposal).await?;
+    context.printer.print(&own)?;
+    session.hold(&participant, "elect: session expired").await
 }
 
 /// Prints each leader with its proposal, and each change of the proposal.
@@ -365,7 +454,12 @@ async fn observe(
         let leader = match found.kvs.into_iter().next() {
             Some(leader) => leader,
             None => {
-                let mut events = session.watch(prefix.clone(), end.clone(), header.revision);
+                let mut events = watch(
+                    &session.client,
+                    prefix.clone(),
+                    end.clone(),
+                    header.revision,
+                );
                 let first = loop {
                     let response = events.next().await?;
                     if response.canceled {
@@ -384,7 +478,7 @@ async fn observe(
         };
         let key = leader.key.clone();
         print_leader(context, header, leader)?;
-        let mut events = session.watch(key, Bytes::new(), header.revision + 1);
+        let mut events = watch(&session.client, key, Bytes::new(), header.revision + 1);
         'leader: loop {
             let response = events.next().await?;
             if response.canceled {

@@ -9,11 +9,12 @@ use std::{
 };
 
 use clap::Subcommand;
-use fated_client::Client;
-use fated_proto::etcdserverpb::SnapshotRequest;
+use fated_client::{Client, Login};
+use fated_proto::etcdserverpb::{MemberListRequest, SnapshotRequest};
+use futures_util::future::join_all;
 
-use super::{CommandContext, backup::Backup, print::print_line};
-use crate::{failure::Failure, go, progress};
+use super::{CommandContext, backup::Backup, global::Global, print::print_line};
+use crate::{failure::Failure, go, progress, utl::file::partial_path};
 
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
 const SECTOR_BYTES: u64 = 512;
@@ -51,14 +52,15 @@ impl Snapshot {
                 "snapshot save expects one argument <filename>",
             ));
         };
-        if context.global.endpoints.len() != 1 {
-            let given = context.global.endpoints.join(" ");
-            let text =
-                format!("snapshot must be requested to one selected node, not multiple [{given}]");
-            return Err(Failure::interrupted(text));
-        }
+        let selected = match context.global.endpoints.len() {
+            1 => None,
+            _ => Some(connect_to_current_member(context, &context.global.login()?).await?),
+        };
         let save = async {
-            let client = context.connect().await?;
+            let client = match selected {
+                Some(client) => client,
+                None => context.connect().await?,
+            };
             save(&client, path).await
         };
         // A snapshot may take long, so only an explicit limit applies.
@@ -80,12 +82,57 @@ impl Snapshot {
     }
 }
 
+/// Connects to the first endpoint that serves a linearizable read. A member without a quorum also
+/// serves snapshots, but they may lack acknowledged writes.
+pub(super) async fn connect_to_current_member(
+    context: &CommandContext,
+    login: &Login,
+) -> Result<Client, Failure> {
+    let probe = async |endpoint: &String| {
+        let flags = Global {
+            endpoints: vec![endpoint.clone()],
+            ..context.global.clone()
+        };
+        let client = flags.connect_with_deadline(login).await?;
+        let request = MemberListRequest { linearizable: true };
+        let header = context.call(&client, request).await?.header;
+        Ok::<_, Failure>((client, header.unwrap_or_default().cluster_id))
+    };
+    let endpoints = &context.global.endpoints;
+    let results = join_all(endpoints.iter().map(probe)).await;
+    let (mut selected, mut first_failure) = (None, None);
+    for (endpoint, result) in endpoints.iter().zip(results) {
+        match (result, &selected) {
+            (Ok((client, cluster)), None) => selected = Some((client, cluster, endpoint)),
+            (Ok((_, cluster)), Some((_, other, first))) if cluster != *other => {
+                return Err(Failure::arguments(format!(
+                    "{first} and {endpoint} belong to different clusters; correct --endpoints"
+                )));
+            }
+            (Ok(_), Some(_)) => {}
+            (Err(failure), _) => {
+                if endpoints.len() > 1 {
+                    eprintln!("Warning: skipped {endpoint}: {}", failure.reason());
+                }
+                first_failure.get_or_insert(failure);
+            }
+        }
+    }
+    match (selected, first_failure) {
+        (Some((client, ..)), _) => Ok(client),
+        (None, Some(failure)) if endpoints.len() == 1 => Err(failure),
+        (None, _) => Err(
+            Failure::interrupted("no endpoint has a quorum").with_advice(
+                "`snapshot save` with a single endpoint saves the data of that member, even if old",
+            ),
+        ),
+    }
+}
+
 /// Saves a snapshot to a temporary file and renames that when it is complete. Returns the version
 /// of the server.
 pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
-    let mut part = path.as_os_str().to_owned();
-    part.push(".part");
-    let part = PartialFile(part.into());
+    let part = PartialFile(partial_path(path).map_err(Failure::arguments)?);
     let to_failure = |operation: &str, error: &io::Error| {
         let reason = go::file_error(operation, &part.0, error);
         Failure::interrupted(format!(

@@ -1,10 +1,6 @@
 //! `txn`: reads a transaction from three blocks of lines, each followed by an empty line.
 
-use std::{
-    ffi::OsString,
-    io::{self, BufRead},
-    os::unix::ffi::OsStringExt,
-};
+use std::{ffi::OsString, os::unix::ffi::OsStringExt};
 
 use clap::{Args, Parser, Subcommand};
 use fated_proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
@@ -15,7 +11,7 @@ use super::{
     print::print_line,
     words,
 };
-use crate::{failure::Failure, flags};
+use crate::{failure::Failure, flags, input};
 
 /// Txn processes all the requests in one transaction
 ///
@@ -80,14 +76,8 @@ impl Txn {
 fn read_block<T>(read: fn(&str) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
     let mut parts = Vec::new();
     loop {
-        let mut line = String::new();
-        if io::stdin()
-            .lock()
-            .read_line(&mut line)
-            .map_err(Failure::input)?
-            == 0
-            || !line.ends_with('\n')
-        {
+        let line = input::read_line().map_err(Failure::input)?;
+        if !line.ends_with('\n') {
             return Err(Failure::input("EOF")
                 .with_advice("end each of the three blocks with an empty line"));
         }

@@ -6,11 +6,7 @@ use bytes::Bytes;
 use clap::{Args, Parser};
 use fated_client::Client;
 use fated_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use tokio::{
-    io::{AsyncBufReadExt, BufReader},
-    process::Command,
-    sync::broadcast,
-};
+use tokio::{process::Command, sync::broadcast, task::spawn_blocking};
 
 use super::{
     CommandContext,
@@ -23,7 +19,7 @@ use super::{
 use crate::{
     failure::Failure,
     flags::{self, number},
-    go,
+    go, input,
 };
 
 /// Watches events stream on keys or prefixes
@@ -216,21 +212,23 @@ async fn run_interactive(
     client: &Client,
     env_range: &EnvironmentRange,
 ) -> Result<(), Failure> {
-    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    let mut next_line = spawn_blocking(input::read_line);
     let (progress, _) = broadcast::channel(16);
     let mut watches = tokio::task::JoinSet::new();
     loop {
         let line = tokio::select! {
-            line = lines.next_line() => line.map_err(Failure::input)?,
+            line = &mut next_line => line.map_err(Failure::error)?.map_err(Failure::input)?,
             Some(result) = watches.join_next() => {
                 result.map_err(Failure::error)??;
                 continue;
             }
         };
-        let Some(line) = line else {
+        if line.is_empty() {
             return Err(Failure::input("error reading watch request line: EOF"));
-        };
-        let words = words::split(&line)?;
+        }
+        next_line = spawn_blocking(input::read_line);
+        let line = line.trim_end_matches(['\r', '\n']);
+        let words = words::split(line)?;
         match words.first().map(Vec::as_slice) {
             None => eprintln!("Invalid command: {line} (watch and progress supported)"),
             Some(b"watch") if words.len() < 2 && env_range.key.is_none() => {

@@ -78,7 +78,7 @@ pub(super) struct GrpcProxyFlags {
     #[command(flatten)]
     tls: ListenerTlsFlags,
     /// Directory for generated certificates
-    #[arg(long, default_value = "default.proxy")]
+    #[arg(long, default_value = "default.proxy", value_parser = crate::flags::local_path)]
     data_dir: String,
     /// Prefix of all keys that the proxy reads and writes at the members
     #[arg(long, default_value = "")]

@@ -5,7 +5,7 @@
 
 use std::{
     fs::File,
-    io::{self, BufReader, Seek},
+    io::{self, BufRead, BufReader, Seek, Write},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
@@ -16,14 +16,15 @@ use fated_checker::{
     history::{Reader, Record, Time},
     mistakes::{Mistake, MistakeFinder},
 };
+use fated_core::kernel::text;
 use fated_report::Timeline;
 use serde_json::json;
 
 use super::ReportFormat;
-use crate::{ctl::write_stdout, failure::Failure};
+use crate::{ctl::write_stdout, failure::Failure, input};
 
 /// Exit code for a file that cannot be read or written. Equals that of `cargo sim check`.
-const FILE_ERROR_CODE: u8 = 2;
+pub(super) const FILE_ERROR_CODE: u8 = 2;
 /// Number of violations that the text lists. The report and JSON contain all.
 const LISTED_VIOLATIONS_MAX: usize = 20;
 /// Nanoseconds by which a line may have completed before an earlier line. Recorders write in the
@@ -126,7 +127,7 @@ impl HistoryFindings {
         path: &Path,
         mut timeline: Option<&mut Timeline>,
     ) -> Result<Self, Box<dyn std::error::Error>> {
-        let mut input = BufReader::new(open_seekable(path)?);
+        let mut input = to_utf8(BufReader::new(open_seekable(path)?))?;
         let verdict = check_stream(&mut input, &CheckOptions::default())?;
         input.rewind()?;
         let (mut finder, mut latest, mut is_empty) = (Some(MistakeFinder::new()), 0, true);
@@ -220,6 +221,18 @@ fn open_seekable(path: &Path) -> io::Result<File> {
     io::copy(&mut source, &mut copy)?;
     copy.rewind()?;
     Ok(copy)
+}
+
+/// Converts a history in UTF-16, as PowerShell writes it, into a temporary file. Other files are
+/// not copied.
+fn to_utf8(mut file: BufReader<File>) -> io::Result<BufReader<File>> {
+    if !text::is_utf16(file.fill_buf()?) {
+        return Ok(file);
+    }
+    let mut copy = tempfile::tempfile()?;
+    copy.write_all(input::decode(&mut file)?.as_bytes())?;
+    copy.rewind()?;
+    Ok(BufReader::new(copy))
 }
 
 /// Returns the time at which a client observed the line, if it has one.

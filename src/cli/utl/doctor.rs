@@ -8,7 +8,7 @@ use fated_lmdb::Lmdb;
 use fated_proto::etcdserverpb::{AlarmType, RangeRequest};
 use fated_server::{
     size_text,
-    startup::data_dir::{etcd_data_error, find_etcd_data, has_member},
+    startup::data_dir::{etcd_data_error, find_etcd_data, has_incomplete_restore, has_member},
 };
 
 use super::offline::{MemberDirs, OfflineMember};
@@ -45,7 +45,9 @@ impl Doctor {
         let directory = &self.dirs.data_dir;
         println!("{}", directory.display());
         let text = |fault: fated_core::kernel::Fault| fault.to_string();
-        if !has_member(directory).map_err(text)? {
+        if !has_member(directory).map_err(text)?
+            && !has_incomplete_restore(directory).map_err(text)?
+        {
             return Err(match find_etcd_data(directory).map_err(text)? {
                 Some(found) => etcd_data_error(directory, &found, ""),
                 None => format!(

@@ -132,6 +132,7 @@ impl Records {
             return Err(format!("--bucket is one of {}", names.join(", ")));
         }
         let member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        member.warn_of_missing_writes()?;
         let snapshot = member.store.snapshot().map_err(|error| error.to_string())?;
         let mut out = BufWriter::new(io::stdout().lock());
         let mut written = Ok(true);

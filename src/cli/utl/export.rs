@@ -1,8 +1,9 @@
 //! `snapshot export`: saves the store of a stopped member in a format that etcd can restore.
 
 use std::{
-    fs::{self, File},
+    fs::{self, OpenOptions},
     io::{self, BufWriter, Write},
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -15,7 +16,10 @@ use fated_core::{
 use fated_lmdb::sync_path;
 use sha2::{Digest, Sha256};
 
-use super::offline::{MemberDirs, OfflineMember};
+use super::{
+    file::partial_path,
+    offline::{MemberDirs, OfflineMember},
+};
 use crate::progress;
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -27,19 +31,30 @@ pub struct Export {
     filename: PathBuf,
     #[command(flatten)]
     dirs: MemberDirs,
+    /// Saves the store although its log is missing, or has entries that may be committed.
+    #[arg(long)]
+    allow_missing_writes: bool,
 }
 
 impl Export {
     /// Writes the file. On failure, an existing file remains unchanged.
     pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
+        let part = partial_path(&self.filename)?;
         let member = OfflineMember::open(&self.dirs, lock_timeout)?;
         let machine = member.state().map_err(|fault| fault.to_string())?;
         let revision = machine.store().revision();
         drop(machine);
+        if !self.allow_missing_writes
+            && let Some(reason) = member.missing_writes()?
+        {
+            return Err(format!(
+                "the store may lack acknowledged writes: {reason}; start the member (with \
+                 --force-new-cluster if the others are lost) and use `fatedctl snapshot save`, or \
+                 give --allow-missing-writes"
+            ));
+        }
+        member.warn_of_missing_writes()?;
         let snapshot = member.store.snapshot().map_err(|error| error.to_string())?;
-        let mut part = self.filename.clone().into_os_string();
-        part.push(".part");
-        let part = PathBuf::from(part);
         let result = write(&snapshot, &part).and_then(|()| {
             fs::rename(&part, &self.filename).map_err(|error| path_error(&self.filename, &error))
         });
@@ -72,7 +87,10 @@ fn write<S: ReadSnapshot>(snapshot: &S, path: &Path) -> Result<(), String> {
     let measuring = export::Export::measuring(raised);
     let (layout, _) = export_records(snapshot, measuring, &mut |_| Ok(()))?;
     let error_text = |error: io::Error| path_error(path, &error);
-    let mut file = BufWriter::new(File::create(path).map_err(error_text)?);
+    let mut options = OpenOptions::new();
+    // The file contains all values, and the hashes of passwords.
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let mut file = BufWriter::new(options.open(path).map_err(error_text)?);
     let mut digest = Sha256::new();
     let bar = progress::bytes("writing", Some(layout.bytes()));
     let mut sink = |ready: &[u8]| {

@@ -4,7 +4,7 @@ use std::{
     fs::File,
     io::{self, Read},
     os::unix::fs::FileExt,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use fated_core::{
@@ -58,7 +58,7 @@ pub fn open(path: &Path, requires_checksum: bool) -> Result<SnapshotFile, String
     let error_text = |error: io::Error| file_error("open", path, &error);
     let file = File::open(path).map_err(error_text)?;
     let length = file.metadata().map_err(error_text)?.len();
-    if requires_checksum && length % UNIT_BYTES != DIGEST_BYTES {
+    if requires_checksum && !has_checksum(length) {
         return Err(format!(
             "snapshot missing hash but --skip-hash-check=false: {} is truncated, or was copied \
              from a data directory; in the second case give --skip-hash-check",
@@ -78,6 +78,30 @@ pub fn open(path: &Path, requires_checksum: bool) -> Result<SnapshotFile, String
         }
         SnapshotFile::Stream(..) => Ok(snapshot),
     }
+}
+
+/// Returns true if a file of this length ends with a checksum, as each saved snapshot does.
+pub fn has_checksum(length: u64) -> bool {
+    length % UNIT_BYTES == DIGEST_BYTES
+}
+
+/// Returns the name under which a snapshot is written before its rename to `path`. Rejects pipes
+/// and devices: the rename would replace them, and their reader would receive nothing.
+pub fn partial_path(path: &Path) -> Result<PathBuf, String> {
+    let is_special = path
+        .metadata()
+        .is_ok_and(|found| !found.is_file() && !found.is_dir());
+    // `/dev/stdout` is a link, and may lead to a regular file.
+    if is_special || path == Path::new("-") || path.parent() == Some(Path::new("/dev")) {
+        return Err(format!(
+            "cannot write a snapshot to {}: pipes and devices are not supported; give the path of \
+             a regular file",
+            path.display()
+        ));
+    }
+    let mut partial = path.as_os_str().to_owned();
+    partial.push(".part");
+    Ok(partial.into())
 }
 
 /// Rejects a damaged file with etcd's error text.

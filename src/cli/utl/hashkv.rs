@@ -16,6 +16,7 @@ use fated_server::host::wal::create_private;
 
 use super::{
     ReportFormat,
+    etcd_log::{EtcdLogFlags, FileUse},
     file::{self, SnapshotFile},
     offline::{MemberDirs, OfflineMember},
     restore::for_each_batch,
@@ -32,6 +33,11 @@ pub struct HashKv {
     /// maximum revision to hash (default: latest revision)
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     rev: i64,
+    /// Directory of the member's log, if not in the data directory.
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
+    #[command(flatten)]
+    etcd_log: EtcdLogFlags,
 }
 
 impl HashKv {
@@ -45,10 +51,11 @@ impl HashKv {
             true => {
                 let dirs = MemberDirs {
                     data_dir: filename.clone(),
-                    wal_dir: None,
+                    wal_dir: self.wal_dir.clone(),
                 };
                 let member = OfflineMember::open(&dirs, lock_timeout)?;
                 let machine = member.state().map_err(|fault| fault.to_string())?;
+                member.warn_of_missing_writes()?;
                 self.hash_store(&machine)?
             }
             false => self.hash_file(filename)?,
@@ -72,6 +79,7 @@ impl HashKv {
     /// to it, which needs as much space again.
     fn hash_file(&self, filename: &Path) -> Result<HashResult, String> {
         let snapshot = file::open(filename, false)?;
+        self.etcd_log.check(filename, FileUse::Inspect)?;
         let mut temporary = filename.as_os_str().to_owned();
         temporary.push(".hashing");
         let temporary = PathBuf::from(temporary);

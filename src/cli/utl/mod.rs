@@ -4,11 +4,13 @@ mod certificates;
 mod check;
 mod doctor;
 mod dump;
+mod etcd_log;
 mod export;
-mod file;
+pub(crate) mod file;
 mod hashkv;
 pub(crate) mod offline;
 mod restore;
+mod restore_target;
 mod status;
 
 use std::{
@@ -26,7 +28,10 @@ use clap_complete::Shell;
 use fated_core::kernel::redact::redact;
 use fated_server::config::{ETCD_VERSION, FATED_VERSION, values::parse_duration};
 
-use self::offline::{MemberDirs, OfflineMember};
+use self::{
+    etcd_log::{EtcdLogFlags, FileUse},
+    offline::{MemberDirs, OfflineMember},
+};
 use crate::{
     failure::Failure,
     flags::{as_etcdctl, error_text},
@@ -95,6 +100,8 @@ enum Snapshot {
     Status {
         /// The snapshot.
         filename: Vec<PathBuf>,
+        #[command(flatten)]
+        etcd_log: EtcdLogFlags,
     },
     /// Makes the data directory of a member of a new cluster.
     #[command(args_override_self = true)]
@@ -164,8 +171,13 @@ fn parse() -> Result<UtlArguments, ExitCode> {
         kind => {
             let (text, code) = match kind {
                 ErrorKind::InvalidSubcommand => (line.unknown_command(), 1),
+                // Code 1 of `check` means that a guarantee is broken.
+                ErrorKind::ValueValidation if line.path().ends_with(" check") => {
+                    (error_text(&error), check::FILE_ERROR_CODE)
+                }
                 _ => usage_error(&error, kind),
             };
+            let text = redact(&text);
             eprintln!("Error: {text}\nRun '{} --help' for usage.", line.path());
             ExitCode::from(code)
         }
@@ -209,8 +221,8 @@ pub fn main() -> ExitCode {
     };
     let result = match command {
         Command::Snapshot { command } => match command {
-            Snapshot::Status { filename } => {
-                return exit_code(print_status(&filename, write_out));
+            Snapshot::Status { filename, etcd_log } => {
+                return exit_code(print_status(&filename, &etcd_log, write_out));
             }
             Snapshot::Restore(restore) => return exit_code(restore.run()),
             Snapshot::Export(export) => export.run(timeout),
@@ -254,9 +266,16 @@ fn exit_code(result: Result<(), Failure>) -> ExitCode {
     ExitCode::from(failure.code)
 }
 
-fn print_status(filename: &[PathBuf], format: ReportFormat) -> Result<(), Failure> {
+fn print_status(
+    filename: &[PathBuf],
+    etcd_log: &EtcdLogFlags,
+    format: ReportFormat,
+) -> Result<(), Failure> {
     let filename = one_file(filename, "snapshot status")?;
     let status = status::read(filename).map_err(Failure::error)?;
+    etcd_log
+        .check(filename, FileUse::Inspect)
+        .map_err(Failure::error)?;
     print!("{}", status.text(format));
     Ok(())
 }

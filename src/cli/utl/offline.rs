@@ -9,6 +9,7 @@ use std::{
 use clap::Args;
 use fated_core::{
     apply::StateMachine,
+    backend::{Backend, ReadSnapshot},
     kernel::{self, Fault},
     node::boot::recover,
     wal::RecoveredLog,
@@ -16,7 +17,7 @@ use fated_core::{
 use fated_lmdb::Lmdb;
 use fated_server::{
     host::{lock::DirLock, wal::WalDir},
-    startup::data_dir::{etcd_data_error, find_etcd_data, has_member},
+    startup::data_dir::{etcd_data_error, find_etcd_data, has_incomplete_restore, has_member},
 };
 
 /// Interval between attempts to lock a directory that another process uses.
@@ -58,6 +59,12 @@ impl OfflineMember {
     pub fn open(dirs: &MemberDirs, lock_timeout: Duration) -> Result<Self, String> {
         let text = |fault: Fault| fault.to_string();
         let directory = &dirs.data_dir;
+        if has_incomplete_restore(directory).map_err(text)? {
+            return Err(format!(
+                "a restore into {} was interrupted or still runs; run it again",
+                directory.display()
+            ));
+        }
         if !has_member(directory).map_err(text)? {
             return Err(match find_etcd_data(directory).map_err(text)? {
                 Some(found) => etcd_data_error(directory, &found, ""),
@@ -99,6 +106,30 @@ impl OfflineMember {
         }
         machine.commit_now()?;
         Ok(machine)
+    }
+
+    /// Returns the reason why the store may lack acknowledged writes, if there is one. The commit
+    /// index in the log may be older than the last acknowledgment, so every later entry counts.
+    pub fn missing_writes(&self) -> Result<Option<String>, String> {
+        let Some(log) = &self.log else {
+            let reason = "the directory has no log (--wal-dir names a log that is elsewhere)";
+            return Ok(Some(reason.to_owned()));
+        };
+        let applied = self.store.snapshot().and_then(|store| store.consistent());
+        let applied = applied.map_err(|error| error.to_string())?.index;
+        let later = log.entries.iter().filter(|entry| entry.id.index > applied);
+        let count = later.filter(|entry| !entry.data.is_empty()).count();
+        Ok((count > 0).then(|| {
+            format!("the log has later entries ({count}), which the running member applies")
+        }))
+    }
+
+    /// Prints a warning if the store may lack acknowledged writes.
+    pub fn warn_of_missing_writes(&self) -> Result<(), String> {
+        if let Some(reason) = self.missing_writes()? {
+            eprintln!("Warning: the store may lack acknowledged writes: {reason}");
+        }
+        Ok(())
     }
 }
 

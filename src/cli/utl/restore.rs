@@ -1,9 +1,7 @@
 //! `snapshot restore`: creates the data directory of a member of a new cluster from a snapshot.
-//!
-//! The directory is built in a subfolder and moved into place when it is complete.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::Read,
     path::{Path, PathBuf},
 };
@@ -12,24 +10,29 @@ use clap::Args;
 use fated_core::{
     apply::{InitialMember, StateMachine, import::Import},
     backend::{WriteBatch, stream::Decoder},
-    kernel::{ClusterId, DiskOp, MemberId, limits},
+    kernel::{ClusterId, DiskOp, Fault, MemberId, limits},
     membership::{parse_initial_cluster, restored_cluster_id, verify_advertised, verify_local},
     raft::HardState,
     wal::{Encoder, Record},
 };
-use fated_lmdb::{Lmdb, sync_path};
+use fated_lmdb::Lmdb;
 use fated_server::{
     host::{
         io_queues::IoWorker,
         metrics::Metrics,
-        wal::{SegmentWorker, WalDir, WalWriter, create_private},
+        wal::{SegmentWorker, WalDir, WalWriter},
     },
-    startup::{boot::derive_ids, data_dir::has_member},
+    startup::{
+        boot::derive_ids,
+        data_dir::{default_data_dir, etcd_default_data_dir, has_incomplete_restore, has_member},
+    },
 };
 
 use super::{
+    etcd_log::{EtcdLogFlags, FileUse},
     file::{self, SnapshotFile},
     one_file,
+    restore_target::RestoreTarget,
 };
 use crate::{failure::Failure, go::parse_uint};
 
@@ -43,7 +46,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub struct Restore {
     /// The snapshot.
     filename: Vec<PathBuf>,
-    /// Directory to create; NAME.etcd by default.
+    /// Directory to create; NAME.etcd by default, which a server without --data-dir finds.
     #[arg(long)]
     data_dir: Option<PathBuf>,
     /// Directory for the log, if not in the data directory.
@@ -64,6 +67,8 @@ pub struct Restore {
     /// Accepts a file without a checksum, such as one from a data directory.
     #[arg(long)]
     skip_hash_check: bool,
+    #[command(flatten)]
+    etcd_log: EtcdLogFlags,
     /// Number added to the revision, so that no client sees it decrease.
     #[arg(long, default_value_t = 0, allow_negative_numbers = true, value_parser = revisions)]
     bump_revision: u64,
@@ -105,47 +110,33 @@ impl Restore {
 
     fn restore(&self, filename: &Path) -> Result<(), String> {
         let identity = self.identity()?;
-        let default_dir = PathBuf::from(format!("{}.etcd", self.name));
-        let data_dir = self.data_dir.clone().unwrap_or(default_dir);
-        if self.skip_existing && has_member(&data_dir).map_err(|fault| fault.to_string())? {
-            eprintln!("not restored: {} holds a member", data_dir.display());
-            return Ok(());
-        }
-        for (flag, directory) in [
-            ("data-dir", Some(&data_dir)),
-            ("wal-dir", self.wal_dir.as_ref()),
-        ] {
-            let Some(directory) = directory else { continue };
-            let is_free = match fs::read_dir(directory) {
-                Ok(mut entries) => entries.next().is_none(),
-                Err(error) => error.kind() == std::io::ErrorKind::NotFound,
-            };
-            if !is_free {
+        let data_dir = self.data_dir.clone();
+        let data_dir = data_dir.unwrap_or_else(|| etcd_default_data_dir(&self.name));
+        let text = |fault: Fault| fault.to_string();
+        // A server without --data-dir prefers its own default directory.
+        let server_dir = self.data_dir.clone();
+        let server_dir = server_dir.unwrap_or_else(|| default_data_dir(&self.name));
+        for dir in [&data_dir, &server_dir] {
+            if !has_member(dir).map_err(text)? || has_incomplete_restore(dir).map_err(text)? {
+                continue;
+            }
+            if self.skip_existing {
+                eprintln!("not restored: {} holds a member", dir.display());
+                return Ok(());
+            }
+            if *dir != data_dir {
                 return Err(format!(
-                    "{flag} {directory:?} not empty or could not be read; choose another one, or \
-                     move away what it holds"
+                    "{} holds a member, which a server without --data-dir would start in place of \
+                     the restored one; move it away, or give --data-dir",
+                    dir.display()
                 ));
             }
         }
-        let snapshot = file::open(filename, !self.skip_hash_check)?;
-        // The data directory may be a mount point, and a rename cannot leave a file system.
-        let staging_dir = data_dir.join("restoring");
-        let result = self
-            .build_directory(&staging_dir, (filename, snapshot), &identity)
-            .and_then(|restored| {
-                let moved = fs::rename(staging_dir.join("member"), data_dir.join("member"));
-                moved.map_err(|error| format!("{}: {error}", data_dir.display()))?;
-                Ok(restored)
-            });
-        // Remaining files would block the next attempt or the start of the member.
-        let _ = fs::remove_dir_all(&staging_dir);
+        let target = RestoreTarget::prepare(&data_dir, self.wal_dir.as_deref()).map_err(text)?;
+        let result = self.build_member(&target, filename, &identity);
+        let result = result.and_then(|built| target.complete().map(|()| built).map_err(text));
         if result.is_err() {
-            for directory in [Some(&data_dir), self.wal_dir.as_ref()]
-                .into_iter()
-                .flatten()
-            {
-                let _ = fs::remove_dir_all(directory);
-            }
+            target.discard();
         }
         let (revision, cluster) = result?;
         for member in &identity.members {
@@ -177,18 +168,17 @@ impl Restore {
         })
     }
 
-    /// Creates the complete content of a data directory. Returns its revision and the id of the
-    /// restored cluster.
-    fn build_directory(
+    /// Creates the store and the log. Returns the revision and the id of the restored cluster.
+    fn build_member(
         &self,
-        path: &Path,
-        (filename, snapshot): (&Path, SnapshotFile),
+        target: &RestoreTarget,
+        filename: &Path,
         identity: &RestoredIdentity,
     ) -> Result<(i64, ClusterId), String> {
+        let snapshot = file::open(filename, !self.skip_hash_check)?;
+        self.etcd_log.check(filename, FileUse::Restore)?;
         let text = |error: &dyn std::fmt::Display| error.to_string();
-        let member_dir = path.join("member");
-        create_private(&member_dir).map_err(|error| text(&error))?;
-        let store = Lmdb::open(&member_dir).map_err(|error| text(&error))?;
+        let store = Lmdb::open(&target.staging_dir()).map_err(|error| text(&error))?;
         let mut import = Import::new(&store);
         match snapshot {
             SnapshotFile::Etcd(mut reader) => {
@@ -210,11 +200,7 @@ impl Restore {
             .bootstrap(cluster, identity.member, &identity.members)
             .map_err(|error| text(&error))?;
         machine.commit_now().map_err(|error| text(&error))?;
-        let wal_dir = self.wal_dir.clone().unwrap_or(member_dir.join("wal"));
-        create_log(&wal_dir, cluster, identity.member)?;
-        for directory in [&member_dir, path] {
-            sync_path(directory).map_err(|error| text(&error))?;
-        }
+        create_log(&target.wal_dir, cluster, identity.member)?;
         Ok((machine.store().revision(), cluster))
     }
 }

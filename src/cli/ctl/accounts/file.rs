@@ -2,13 +2,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    fmt,
+    marker::PhantomData,
     path::{Path, PathBuf},
 };
 
 use bytes::Bytes;
 use fated_proto::authpb::{Permission, permission::Type};
-use serde::Deserialize;
+use fated_server::config::files::{SETTINGS_BYTES_MAX, read_text};
+use serde::{Deserialize, Deserializer, de};
 
 use crate::ctl::{auth::ROOT, range::with_prefix};
 
@@ -30,8 +32,9 @@ pub struct UserAccount {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AccountsFile {
+    #[serde(deserialize_with = "unique_names")]
     users: BTreeMap<String, UserEntry>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unique_names")]
     roles: BTreeMap<String, Vec<PermissionEntry>>,
 }
 
@@ -50,6 +53,34 @@ struct PermissionEntry {
     key: Option<String>,
     range_end: Option<String>,
     prefix: Option<String>,
+}
+
+/// Reads a JSON object. Rejects a repeated name, of which a map would keep only the last value.
+fn unique_names<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, T>, D::Error> {
+    struct UniqueNames<T>(PhantomData<T>);
+
+    impl<'de, T: Deserialize<'de>> de::Visitor<'de> for UniqueNames<T> {
+        type Value = BTreeMap<String, T>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a map")
+        }
+
+        fn visit_map<A: de::MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+            let mut entries = BTreeMap::new();
+            while let Some(name) = map.next_key::<String>()? {
+                if entries.contains_key(&name) {
+                    return Err(de::Error::custom(format!("duplicate name {name:?}")));
+                }
+                entries.insert(name, map.next_value()?);
+            }
+            Ok(entries)
+        }
+    }
+
+    deserializer.deserialize_map(UniqueNames(PhantomData))
 }
 
 impl Accounts {
@@ -96,8 +127,9 @@ impl Accounts {
 /// would send it.
 pub fn read_password(path: &Path) -> Result<String, String> {
     let shown = path.display();
-    let password = fs::read_to_string(path).map_err(|error| format!("{shown}: {error}"))?;
-    match password.is_empty() || password.contains(['\r', '\n']) {
+    let password = read_text(path, SETTINGS_BYTES_MAX);
+    let password = password.map_err(|error| format!("{shown}: {error}"))?;
+    match password.is_empty() || password.contains('\n') {
         true => Err(format!(
             "{shown}: the password is empty or contains a line break; write it with printf"
         )),
@@ -140,6 +172,8 @@ fn to_permissions(entries: Vec<PermissionEntry>) -> Result<Vec<Permission>, Stri
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use serde_json::json;
 
     use super::*;

@@ -6,10 +6,7 @@
 
 mod file;
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use fated_client::{Client, Login, UnaryCall};
@@ -24,10 +21,14 @@ use fated_proto::{
         AuthUserRevokeRoleRequest, AuthenticateRequest,
     },
 };
+use fated_server::config::files::read_text;
 
 use self::file::{Accounts, UserAccount, read_password};
 use super::{CommandContext, auth::ROOT, print::print_line, retry::RetryFlag};
 use crate::failure::Failure;
+
+/// Maximum size of the file, enough for several hundred thousand users.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Args, Clone, Debug)]
 pub struct ApplyAccounts {
@@ -47,7 +48,7 @@ pub struct ApplyAccounts {
 impl ApplyAccounts {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let directory = self.file.parent().unwrap_or(Path::new("."));
-        let accounts = fs::read_to_string(&self.file)
+        let accounts = read_text(&self.file, FILE_BYTES_MAX)
             .map_err(|error| error.to_string())
             .and_then(|text| Accounts::parse(&text, directory))
             .map_err(|reason| Failure::arguments(format!("{}: {reason}", self.file.display())))?;

@@ -1,0 +1,165 @@
+//! The directories that a restore writes to.
+//!
+//! The store is built in the folder [`RESTORE_FOLDER`] of the data directory, which may be a mount
+//! point. The rename of the store into `member` completes the restore. Until then, the folder
+//! prevents the start of a member, and the next restore replaces it.
+//!
+//! Invariant: only files of a restore are removed.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use fated_core::{kernel::Fault, wal::parse_segment_name};
+use fated_lmdb::{disk_error, sync_path};
+use fated_server::{
+    host::{lock::DirLock, wal::create_private},
+    startup::data_dir::{RESTORE_FOLDER, has_incomplete_restore, is_unrelated_name},
+};
+
+/// Locked directories without other data.
+pub struct RestoreTarget {
+    data_dir: PathBuf,
+    /// Directory of the log.
+    pub wal_dir: PathBuf,
+    /// Files and directories that did not exist before, each before its parent.
+    created: Vec<PathBuf>,
+    _lock: DirLock,
+}
+
+impl RestoreTarget {
+    /// Checks that the directories are unused, and marks the restore as incomplete.
+    pub fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Fault> {
+        let absolute = |path: &Path| std::path::absolute(path).map_err(to_fault(path));
+        let root = absolute(data_dir)?;
+        let member_dir = root.join("member");
+        let log_dir = absolute(wal_dir.unwrap_or(&member_dir.join("wal")))?;
+        let is_repeated = has_incomplete_restore(&root)?;
+        let staging_dir = root.join(RESTORE_FOLDER);
+        // A log elsewhere may be that of another member.
+        let has_own_log = is_repeated && log_dir.starts_with(&root);
+        let is_replaced = |path: &Path| {
+            (is_repeated && path == staging_dir) || (has_own_log && is_log_file(path, &log_dir))
+        };
+        let dirs = [&*member_dir, &log_dir];
+        for (flag, given, dir) in [
+            ("data-dir", data_dir, &root),
+            ("wal-dir", wal_dir.unwrap_or(&log_dir), &log_dir),
+        ] {
+            let cause = match find_other_file(dir, &dirs, &is_replaced) {
+                Ok(None) => continue,
+                Ok(Some(path)) => format!("it holds {}", path.display()),
+                Err(error) => error.to_string(),
+            };
+            return Err(Fault::State(format!(
+                "{flag} {given:?} not empty or could not be read: {cause}; choose another one, or \
+                 move away what it holds"
+            )));
+        }
+        let lock_file = root.join("LOCK");
+        let paths = [&log_dir, &member_dir, &lock_file].map(|path| path.ancestors());
+        let missing = paths.into_iter().flatten().filter(|path| !path.exists());
+        let mut created: Vec<PathBuf> = missing.map(Path::to_owned).collect();
+        created.sort_unstable_by(|left, right| right.cmp(left));
+        create_private(&root)?;
+        let _lock = DirLock::acquire(&root)?;
+        if is_repeated {
+            remove_log(&log_dir)?;
+            for path in entries(&staging_dir).map_err(to_fault(&staging_dir))? {
+                let removed = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
+                removed.map_err(to_fault(&path))?;
+            }
+        }
+        create_private(&staging_dir)?;
+        Ok(Self {
+            data_dir: root,
+            wal_dir: log_dir,
+            created,
+            _lock,
+        })
+    }
+
+    /// Returns the directory in which the store is built.
+    pub fn staging_dir(&self) -> PathBuf {
+        self.data_dir.join(RESTORE_FOLDER)
+    }
+
+    /// Moves the closed store into its place, durably. The log must exist.
+    pub fn complete(&self) -> Result<(), Fault> {
+        let (staging_dir, member_dir) = (self.staging_dir(), self.data_dir.join("member"));
+        create_private(&member_dir)?;
+        for path in entries(&staging_dir).map_err(to_fault(&staging_dir))? {
+            let target = member_dir.join(path.file_name().unwrap_or_default());
+            fs::rename(&path, &target).map_err(to_fault(&target))?;
+        }
+        sync_path(&member_dir)?;
+        fs::remove_dir(&staging_dir).map_err(to_fault(&staging_dir))?;
+        // A restore may run as another user than the member, which then could not open this file.
+        let lock_file = self.data_dir.join("LOCK");
+        fs::remove_file(&lock_file).map_err(to_fault(&lock_file))?;
+        Ok(sync_path(&self.data_dir)?)
+    }
+
+    /// Removes the files of a failed restore. If that fails too, the restore remains marked as
+    /// incomplete.
+    pub fn discard(self) {
+        let is_incomplete = has_incomplete_restore(&self.data_dir).unwrap_or_default();
+        if is_incomplete && remove_log(&self.wal_dir).is_ok() {
+            let _ = fs::remove_dir_all(self.staging_dir());
+            for path in &self.created {
+                let _ = fs::remove_dir(path).or_else(|_| fs::remove_file(path));
+            }
+        }
+    }
+}
+
+/// Returns a file below `dir` that a restore must not write beside. The directories that lead to
+/// one of `dirs` may exist, because volumes may be mounted there.
+fn find_other_file(
+    dir: &Path,
+    dirs: &[&Path],
+    is_replaced: &dyn Fn(&Path) -> bool,
+) -> io::Result<Option<PathBuf>> {
+    for path in entries(dir)? {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let found = match dirs.iter().any(|own| own.starts_with(&path)) {
+            true => find_other_file(&path, dirs, is_replaced)?,
+            false if is_unrelated_name(&name) || is_replaced(&path) => None,
+            false => Some(path),
+        };
+        if found.is_some() {
+            return Ok(found);
+        }
+    }
+    Ok(None)
+}
+
+/// Returns true if the path is a complete or temporary file of the log in `wal_dir`.
+fn is_log_file(path: &Path, wal_dir: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let finished = name.strip_suffix(".tmp").unwrap_or(&name);
+    (parse_segment_name(finished).is_some() || name == "trial.tmp")
+        && path.parent() == Some(wal_dir)
+}
+
+fn remove_log(wal_dir: &Path) -> Result<(), Fault> {
+    for path in entries(wal_dir).map_err(to_fault(wal_dir))? {
+        if is_log_file(&path, wal_dir) {
+            fs::remove_file(&path).map_err(to_fault(&path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the paths in a directory. Empty if it does not exist.
+fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed?.map(|entry| Ok(entry?.path())).collect(),
+    }
+}
+
+fn to_fault(path: &Path) -> impl FnOnce(io::Error) -> Fault {
+    move |error| disk_error(path, &error).into()
+}

@@ -1,0 +1,91 @@
+//! A member that lacks address space, disk space or quota keeps running and names the
+//! remedy.
+
+use std::{fs, process::Command};
+
+use super::programs::WAIT_TIMEOUT;
+use crate::support::{Server, mounts::MountNamespace, permit::Permit, server::MemberPlan};
+
+#[test]
+fn a_defragmentation_fits_into_a_limited_address_space() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    for (name, quota, limit) in [("small", 100 << 20, 2_u64 << 30), ("default", 0, 4 << 30)] {
+        let flags = [format!("--quota-backend-bytes={quota}")];
+        let mut plan = MemberPlan::new(name, home.path(), &flags);
+        plan.prefix = vec!["prlimit".to_owned(), format!("--as={limit}")];
+        let mut server = Server::new(plan);
+        server.start();
+        let client = server.client().with_timeout(WAIT_TIMEOUT);
+        for _ in 0..3 {
+            client.put("k", "v").unwrap();
+            client.defragment().unwrap();
+        }
+        let warning = server.log().find(0, "less than the quota");
+        assert_eq!(warning.is_some(), quota == 0);
+    }
+}
+
+/// Method: lowers the limit of a running member until no second map fits.
+#[test]
+fn a_lack_of_address_space_fails_only_the_defragmentation() {
+    let server = Server::single(&[]);
+    let client = server.client().with_timeout(WAIT_TIMEOUT);
+    let pid = server.pid();
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let size = status.lines().find_map(|line| line.strip_prefix("VmSize:"));
+    let kibibytes: u64 = size
+        .unwrap()
+        .trim_matches([' ', '\t', 'k', 'B'])
+        .parse()
+        .unwrap();
+    let set_limit = |limit: &str| {
+        let arguments = [format!("--pid={pid}"), format!("--as={limit}:")];
+        let status = Command::new("prlimit").args(arguments).status();
+        assert!(status.unwrap().success());
+    };
+    set_limit(&((kibibytes << 10) + (512 << 20)).to_string());
+    let refused = client.defragment().unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::ResourceExhausted, "{refused}");
+    assert!(refused.message().contains("address space"), "{refused}");
+    let line = server.wait_log("failed to defragment", WAIT_TIMEOUT);
+    assert!(line.contains("ulimit -v"), "{line}");
+    client.put("k", "v").unwrap();
+    set_limit("unlimited");
+    client.defragment().unwrap();
+    assert!(client.get("k").unwrap().is_some());
+}
+
+/// Goal: the error names the disk and not the quota.
+#[test]
+fn a_full_disk_fails_only_the_defragmentation() {
+    let test = "a_full_disk_fails_only_the_defragmentation";
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let disk = home.path().join("disk");
+    fs::create_dir(&disk).unwrap();
+    // A defragmentation leaves 64 MiB free.
+    let Some(mounts) = MountNamespace::disk(test, &disk, "size=32m") else {
+        return;
+    };
+    let flags = [format!("--wal-dir={}", home.path().join("log").display())];
+    let mut plan = MemberPlan::new("data", &disk, &flags);
+    plan.prefix = mounts.prefix();
+    let mut server = Server::new(plan);
+    server.start();
+    let client = server.client().with_timeout(WAIT_TIMEOUT);
+    let refused = client.defragment().unwrap_err();
+    assert!(
+        refused.message().contains("no space left on device"),
+        "{refused}"
+    );
+    client.put("k", "v").unwrap();
+}
+
+#[test]
+fn the_log_names_the_commands_for_a_full_quota() {
+    let server = Server::single(&["--quota-backend-bytes=1000000"]);
+    server.client().put("k", vec![0; 1_100_000]).unwrap_err();
+    let line = server.wait_log("raising alarm", WAIT_TIMEOUT);
+    assert!(line.contains("fatedctl compaction"), "{line}");
+}

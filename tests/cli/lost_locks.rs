@@ -1,0 +1,66 @@
+//! `lock` and `elect` report the loss of their key, whether they hold it or wait with it.
+
+use fated::pb::mvccpb::KeyValue;
+
+use super::programs::WAIT_TIMEOUT;
+use crate::support::{Client, Server, Tool, wait_for};
+
+/// Command that prints a line, and runs for about a minute unless it receives SIGTERM.
+const JOB: &str = "trap 'echo terminated; exit 0' TERM; echo started; \
+                   i=0; while [ $i -lt 300 ]; do sleep 0.2; i=$((i+1)); done";
+
+fn start(server: &Server, arguments: &[&str]) -> Tool {
+    Tool::start(&[&["--endpoints", &server.endpoint()], arguments].concat())
+}
+
+/// Waits until this many participants exist, and returns the key of the newest.
+fn newest_key(client: &Client, prefix: &str, count: usize) -> KeyValue {
+    let listed = || Some(client.prefix(prefix, false).ok()?.kvs).filter(|kvs| kvs.len() == count);
+    let keys = wait_for(WAIT_TIMEOUT, listed).unwrap().into_iter();
+    keys.max_by_key(|kv| kv.create_revision).unwrap()
+}
+
+#[track_caller]
+fn assert_exit(tool: &mut Tool, code: i32, needle: &str) {
+    let (status, printed) = (tool.wait_exit(), tool.printed());
+    assert_eq!(status.code(), Some(code), "{printed}");
+    assert!(printed.contains(needle), "{printed}");
+}
+
+#[test]
+fn a_command_is_terminated_when_its_lock_is_lost() {
+    let mut server = Server::single(&[]);
+    let client = server.client();
+    for is_revoked in [true, false] {
+        let mut holder = start(&server, &["lock", "--ttl=600", "a", "--", "sh", "-c", JOB]);
+        holder.wait_line("started", WAIT_TIMEOUT);
+        let key = newest_key(&client, "a/", 1);
+        match is_revoked {
+            true => drop(client.revoke(key.lease).unwrap()),
+            false => drop(client.delete(key.key).unwrap()),
+        }
+        assert_exit(&mut holder, 5, "lost the lock a/");
+        assert!(holder.printed().contains("terminated"));
+    }
+    let mut holder = start(&server, &["lock", "--ttl=5", "a", "--", "sh", "-c", JOB]);
+    holder.wait_line("started", WAIT_TIMEOUT);
+    server.kill();
+    assert_exit(&mut holder, 5, "was not renewed");
+}
+
+#[test]
+fn holders_and_waiters_exit_when_their_key_is_lost() {
+    let server = Server::single(&[]);
+    let client = server.client();
+    for arguments in [["lock", "b", "--ttl=600"], ["elect", "b", "proposal"]] {
+        let mut holder = start(&server, &arguments);
+        holder.wait_line("b/", WAIT_TIMEOUT);
+        let held = newest_key(&client, "b/", 1);
+        let mut waiter = start(&server, &arguments);
+        client.revoke(newest_key(&client, "b/", 2).lease).unwrap();
+        assert_exit(&mut waiter, 1, "session is expired");
+        assert!(holder.is_running());
+        client.delete(held.key).unwrap();
+        assert_exit(&mut holder, 1, "session expired");
+    }
+}

@@ -1,0 +1,70 @@
+//! Arguments that look like paths but name no local file are rejected before anything is created.
+
+use std::{os::unix::fs::FileTypeExt, process::Command};
+
+use super::programs::{
+    FATED, FATEDCTL, FATEDUTL, WAIT_TIMEOUT, assert_no_start, ctl, names, plan_in, run,
+};
+use crate::support::{Server, ports::free_port};
+
+const URL: &str = "store://bucket/x";
+
+#[test]
+fn no_command_takes_a_url_for_a_path() {
+    let home = tempfile::tempdir().unwrap();
+    let unused = format!("127.0.0.1:{}", free_port());
+    let commands = [
+        (FATEDCTL, "snapshot backup URL"),
+        (FATEDCTL, "snapshot save URL"),
+        (FATEDCTL, "record URL --listen UNUSED"),
+        (FATEDCTL, "move --from UNUSED --to UNUSED --snapshot URL"),
+        (FATEDCTL, "member discard-data URL --name a"),
+        (FATEDCTL, "auth apply URL"),
+        (FATEDCTL, "man URL"),
+        (FATEDUTL, "snapshot restore URL"),
+        (FATEDUTL, "snapshot restore a.db --data-dir URL"),
+        (FATEDUTL, "snapshot restore a.db --wal-dir URL"),
+        (FATEDUTL, "snapshot export URL --data-dir a"),
+        (FATEDUTL, "defrag --data-dir a --wal-dir URL"),
+        (FATEDUTL, "certificates --dir URL"),
+        (FATEDUTL, "check a --report URL"),
+        (
+            FATED,
+            "grpc-proxy start --endpoints UNUSED --listen-addr UNUSED --data-dir URL",
+        ),
+        (FATED, "chaos --history URL -- true"),
+    ];
+    for (program, line) in commands {
+        let mut line = line.replace("URL", URL).replace("UNUSED", &unused);
+        if program == FATEDCTL {
+            line += &format!(" --endpoints {unused}");
+        }
+        run(home.path(), program, &line).assert_failure("local paths");
+    }
+    for flag in ["data-dir", "wal-dir", "audit-log"] {
+        let mut server = Server::new(plan_in(home.path(), "a", &[format!("--{flag}={URL}")]));
+        server.spawn();
+        server.wait_log("only local paths", WAIT_TIMEOUT);
+    }
+    assert_no_start(plan_in(home.path(), "host:/a", &[]), "only local paths");
+    assert_eq!(names(home.path()), [""; 0]);
+    assert_eq!(run(home.path(), FATEDUTL, &format!("check {URL}")).code, 2);
+}
+
+/// Goal: a snapshot does not replace a pipe, whose reader would receive nothing. A local folder
+/// with a colon remains usable.
+#[test]
+fn snapshots_are_saved_to_regular_files() {
+    let home = tempfile::tempdir().unwrap();
+    let (dir, server) = (home.path(), Server::single(&[]));
+    let made = Command::new("mkfifo").arg(dir.join("pipe")).status();
+    assert!(made.unwrap().success());
+    for target in ["pipe", "-"] {
+        ctl(dir, &server, &format!("snapshot save {target}")).assert_failure("regular file");
+        let export = format!("snapshot export {target} --data-dir a");
+        run(dir, FATEDUTL, &export).assert_failure("regular file");
+    }
+    assert!(dir.join("pipe").metadata().unwrap().file_type().is_fifo());
+    ctl(dir, &server, "snapshot backup ./a:/b").assert_success("Snapshot saved");
+    assert_eq!(names(dir), ["a:", "pipe"]);
+}
