@@ -1,0 +1,34 @@
+# Runs all suites every night, or the named ones on request.
+name: full
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+    inputs:
+      suites:
+        description: Names from `.ci/full --list`, separated by spaces. Empty for all.
+        required: false
+
+permissions:
+  contents: read
+
+jobs:
+  full:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:
+      image: rust:1-bookworm
+      # Some tests create namespaces and mounts.
+      options: --privileged
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/prepare
+      - run: tests/packages java:default-jdk-headless mvn:maven
+      - run: xargs .ci/full <<<"$SUITES"
+        shell: bash
+        env:
+          SUITES: ${{ inputs.suites }}
