@@ -17,6 +17,7 @@ mod frozen_proxy_clients;
 mod joining;
 mod leases;
 mod ledger;
+mod limits;
 mod load;
 mod machines;
 mod members;

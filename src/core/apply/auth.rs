@@ -6,14 +6,15 @@ use fated_proto::{
     etcdserverpb as rpc,
     fated::auth::{AuthCommand, Tokens, auth_command::Action},
 };
+use prost::Message;
 
 use super::{ApplyError, Notice, StateMachine, kv::header};
 use crate::{
-    auth::ROOT,
+    auth::{ROOT, User},
     backend::Backend,
     kernel::{
         ApiError, AuthRequest, AuthResponse, LogIndex, Login, StoredPassword, TokenDigest,
-        UNREADABLE_HASH,
+        UNREADABLE_HASH, limits,
     },
 };
 
@@ -91,6 +92,29 @@ pub fn command_of(request: AuthRequest) -> Result<AuthCommand, AuthRequest> {
 }
 
 impl<B: Backend> StateMachine<B> {
+    /// Rejects a grant to a role or user whose record is at its limit. Unlike other records, these
+    /// grow with each request.
+    pub(crate) fn check_grant(&self, request: &AuthRequest) -> Result<(), ApiError> {
+        let bytes: usize = if let AuthRequest::RoleGrantPermission(grant) = request {
+            let permissions = self.auth.role(&grant.name).unwrap_or_default().iter();
+            let permissions = permissions.chain(&grant.perm);
+            permissions.map(Message::encoded_len).sum()
+        } else if let AuthRequest::UserGrantRole(grant) = request {
+            let roles = self
+                .auth
+                .user(&grant.user)
+                .into_iter()
+                .flat_map(User::roles);
+            roles.chain([&grant.role]).map(String::len).sum()
+        } else {
+            0
+        };
+        match bytes > limits::GRANTS_BYTES_MAX {
+            true => Err(ApiError::RequestTooLarge),
+            false => Ok(()),
+        }
+    }
+
     /// Applies a change of users, roles or tokens.
     pub(super) fn change_auth(
         &mut self,

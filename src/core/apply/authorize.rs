@@ -5,6 +5,8 @@
 //! the reading step for a read. A transaction needs the permissions for both of its branches,
 //! because the response shows the caller which one ran.
 
+use std::collections::BTreeSet;
+
 use fated_proto::{
     etcdserverpb::{
         DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
@@ -203,9 +205,17 @@ impl Principal<'_> {
     }
 
     fn put(&self, request: &PutRequest) -> AuthResult {
+        self.put_with_leases(request, &mut BTreeSet::new())
+    }
+
+    /// Checks a put. `leases` are those that earlier puts of the request have used. Each is checked
+    /// only once, because that visits all its keys.
+    fn put_with_leases(&self, request: &PutRequest, leases: &mut BTreeSet<i64>) -> AuthResult {
         self.write(&request.key, &[])?;
         // Attaching a key to a lease requires the permission to revoke the lease.
-        self.write_lease(LeaseId::new(request.lease))?;
+        if request.lease != 0 && leases.insert(request.lease) {
+            self.write_lease(LeaseId::new(request.lease))?;
+        }
         match request.prev_kv {
             true => self.read(&request.key, &[]),
             false => Ok(()),
@@ -221,24 +231,28 @@ impl Principal<'_> {
     }
 
     fn txn(&self, request: &TxnRequest) -> AuthResult {
+        self.txn_with_leases(request, &mut BTreeSet::new())
+    }
+
+    fn txn_with_leases(&self, request: &TxnRequest, leases: &mut BTreeSet<i64>) -> AuthResult {
         for compare in &request.compare {
             self.read(&compare.key, &compare.range_end)?;
         }
-        self.operations(&request.success)?;
+        self.operations(&request.success, leases)?;
         if !mutant!("else-branch-not-checked") {
-            self.operations(&request.failure)?;
+            self.operations(&request.failure, leases)?;
         }
         Ok(())
     }
 
-    fn operations(&self, operations: &[RequestOp]) -> AuthResult {
+    fn operations(&self, operations: &[RequestOp], leases: &mut BTreeSet<i64>) -> AuthResult {
         operations
             .iter()
             .try_for_each(|operation| match &operation.request {
                 Some(Operation::RequestRange(range)) => self.read(&range.key, &range.range_end),
-                Some(Operation::RequestPut(put)) => self.put(put),
+                Some(Operation::RequestPut(put)) => self.put_with_leases(put, leases),
                 Some(Operation::RequestDeleteRange(delete)) => self.delete(delete),
-                Some(Operation::RequestTxn(nested)) => self.txn(nested),
+                Some(Operation::RequestTxn(nested)) => self.txn_with_leases(nested, leases),
                 None => Ok(()),
             })
     }

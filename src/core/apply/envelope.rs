@@ -11,12 +11,20 @@
 //! so a version that cannot skip duplicates stops at such an entry instead of applying it twice.
 
 use bytes::{BufMut, Bytes};
-use fated_proto::fated::command::Command;
-use prost::{DecodeError, Message};
+use fated_proto::{
+    etcdserverpb::TxnRequest,
+    fated::command::{Command, command::Body},
+};
+use prost::{
+    DecodeError, Message,
+    encoding::{self, DecodeContext},
+};
 
 use crate::kernel::LogIndex;
 
 const PREFIX: [u8; 2] = [0, 4];
+/// Field number of `Command.txn`.
+const TXN_TAG: u32 = 12;
 /// Size of the envelope in bytes.
 pub(crate) const ENVELOPE_BYTES: usize = PREFIX.len() + size_of::<u64>();
 
@@ -38,13 +46,27 @@ pub fn decode_command(data: &Bytes) -> Result<(Command, Option<LogIndex>), Decod
     match data.strip_prefix(&PREFIX).and_then(<[u8]>::first_chunk) {
         Some(session) => {
             let session = LogIndex::new(u64::from_le_bytes(*session));
-            Ok((
-                Command::decode(data.slice(ENVELOPE_BYTES..))?,
-                Some(session),
-            ))
+            Ok((decode(data.slice(ENVELOPE_BYTES..))?, Some(session)))
         }
-        None => Ok((Command::decode(data.clone())?, None)),
+        None => Ok((decode(data.clone())?, None)),
     }
+}
+
+/// Decodes a command. A transaction is decoded as a message of its own, so that it may be as deep
+/// as in a request. Earlier versions proposed transactions that were one level too deep otherwise.
+fn decode(mut data: Bytes) -> Result<Command, DecodeError> {
+    let mut command = Command::default();
+    while !data.is_empty() {
+        let (tag, wire_type) = encoding::decode_key(&mut data)?;
+        if tag == TXN_TAG {
+            let mut txn = Bytes::new();
+            encoding::bytes::merge(wire_type, &mut txn, &mut data, DecodeContext::default())?;
+            command.body = Some(Body::Txn(TxnRequest::decode(txn)?));
+        } else {
+            command.merge_field(tag, wire_type, &mut data, DecodeContext::default())?;
+        }
+    }
+    Ok(command)
 }
 
 #[cfg(test)]

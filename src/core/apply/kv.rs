@@ -4,8 +4,9 @@ use bytes::Bytes;
 use fated_proto::{
     etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-        PutResponse, RangeRequest, RangeResponse, ResponseHeader,
+        PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp,
         range_request::{SortOrder, SortTarget},
+        response_op::Response as OpResponse,
     },
     mvccpb::{Event, KeyValue},
 };
@@ -13,10 +14,15 @@ use fated_proto::{
 use super::{ApplyError, Notice, StateMachine, order};
 use crate::{
     backend::Backend,
-    kernel::{ApiError, EncodedRange, LeaseId, RangeChunk, RangeChunkResponse, Response},
+    kernel::{
+        ApiError, EncodedRange, EncodedTxn, LeaseId, RangeChunk, RangeChunkResponse, Response,
+    },
     lease::Lessor,
     mutant,
-    mvcc::{PartLimits, RangeQuery, RangeResult, RangeWalk, Store, WalkResult, WriteTxn},
+    mvcc::{
+        PartLimits, RangeQuery, RangeResult, RangeWalk, ReadMeter, Store, StoreReader, WalkResult,
+        WriteTxn,
+    },
 };
 
 /// The range that one chunk of a RangeStream reads.
@@ -56,16 +62,31 @@ pub fn query(request: &RangeRequest, limit: usize) -> RangeQuery<'_> {
     }
 }
 
+/// Returns the store query for all current records of a key or range.
+pub(super) fn span_query<'a>(key: &'a [u8], range_end: &'a [u8]) -> RangeQuery<'a> {
+    RangeQuery {
+        key,
+        range_end,
+        ..RangeQuery::default()
+    }
+}
+
+/// Returns true if a put reads the record that it replaces.
+pub(super) fn reads_previous(request: &PutRequest) -> bool {
+    request.prev_kv || request.ignore_value || request.ignore_lease
+}
+
 impl<B: Backend> StateMachine<B> {
     pub(super) fn put(
         &mut self,
         request: PutRequest,
+        meter: &mut ReadMeter,
         revisions: &mut Vec<(i64, Vec<Event>)>,
     ) -> Result<PutResponse, ApplyError> {
         check_lease(&self.lessor, &request)?;
         let mut txn = self.store.write(&mut self.view);
         check_previous(&txn, &request)?;
-        let response = put_in_txn(&mut txn, &mut self.lessor, request)?;
+        let response = put_in_txn(&mut txn, &mut self.lessor, request, meter)?;
         commit(txn, revisions);
         Ok(response)
     }
@@ -73,17 +94,20 @@ impl<B: Backend> StateMachine<B> {
     pub(super) fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
+        meter: &mut ReadMeter,
         revisions: &mut Vec<(i64, Vec<Event>)>,
     ) -> Result<DeleteRangeResponse, ApplyError> {
         let mut txn = self.store.write(&mut self.view);
-        let response = delete_in_txn(&mut txn, &mut self.lessor, request)?;
+        let response = delete_in_txn(&mut txn, &mut self.lessor, request, meter)?;
         commit(txn, revisions);
         Ok(response)
     }
 
     /// Serves a Range from the current state.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
-        serve_range(request, |query| Ok(self.store.range(&self.view, query)?))
+        let query = query(request, read_limit(request));
+        let result = self.store.range(&self.view, &query)?;
+        Ok(build_range_response(request, result))
     }
 
     /// Starts a stepwise read of a range that may be large.
@@ -109,17 +133,10 @@ impl<B: Backend> StateMachine<B> {
     /// or filtered.
     pub fn range_answer(&self, request: &RangeRequest, walk: RangeWalk) -> Response {
         let walked = walk.finish(&self.store);
-        // A range that sorts by value reads values even if they are not returned. A plain range has
-        // no such order.
-        if order::is_plain(request) {
-            return Response::EncodedRange(encoded_response(request, walked));
+        match order::is_plain(request) {
+            true => Response::EncodedRange(encoded_response(request, walked)),
+            false => Response::Range(sorted_response(request, walked)),
         }
-        let result = RangeResult {
-            kvs: EncodedRange::records(walked.parts),
-            count: walked.count,
-            revision: walked.revision,
-        };
-        Response::Range(build_range_response(request, result))
     }
 
     /// Serves one chunk of a RangeStream. The first chunk pins the revision.
@@ -260,18 +277,22 @@ pub(super) fn check_previous_in_store(store: &Store, request: &PutRequest) -> Re
     Ok(())
 }
 
-/// Puts a key within a transaction whose checks have passed.
+/// Puts a key within a transaction whose checks have passed. Returns the previous record only while
+/// the meter permits it.
 pub(super) fn put_in_txn<B: Backend>(
     txn: &mut WriteTxn<'_, B>,
     lessor: &mut Lessor,
-    request: PutRequest,
+    mut request: PutRequest,
+    meter: &mut ReadMeter,
 ) -> Result<PutResponse, ApplyError> {
-    let needs_previous = request.prev_kv || request.ignore_value || request.ignore_lease;
-    let previous = if needs_previous {
-        txn.get(&request.key)?
-    } else {
-        None
+    request.prev_kv &= !meter.is_exceeded();
+    let previous = match reads_previous(&request) {
+        true => txn.get(&request.key)?,
+        false => None,
     };
+    if let Some(previous) = previous.as_ref().filter(|_| request.prev_kv) {
+        meter.add_record(previous.key.len() + previous.value.len());
+    }
     let mut value = request.value;
     let mut lease = LeaseId::new(request.lease);
     if let Some(previous) = &previous {
@@ -299,20 +320,19 @@ pub(super) fn put_in_txn<B: Backend>(
     })
 }
 
-/// Deletes a range within a transaction.
+/// Deletes a range within a transaction. Returns the previous records only if the meter permits it.
 pub(super) fn delete_in_txn<B: Backend>(
     txn: &mut WriteTxn<'_, B>,
     lessor: &mut Lessor,
     request: &DeleteRangeRequest,
+    meter: &mut ReadMeter,
 ) -> Result<DeleteRangeResponse, ApplyError> {
     let mut previous = Vec::new();
-    if request.prev_kv {
-        let query = RangeQuery {
-            key: &request.key,
-            range_end: &request.range_end,
-            ..RangeQuery::default()
-        };
-        previous = txn.range(&query)?.kvs;
+    let query = span_query(&request.key, &request.range_end);
+    if request.prev_kv
+        && let Some(walked) = txn.reader().read_encoded(&query, meter)?
+    {
+        previous = EncodedRange::records(walked.parts);
     }
     let deleted = txn.delete_range(&request.key, &request.range_end);
     for key in &deleted {
@@ -325,32 +345,33 @@ pub(super) fn delete_in_txn<B: Backend>(
     })
 }
 
-/// Serves a Range with the records that `read` returns: filters, sorts, truncates and strips them
-/// as etcd does.
-pub(super) fn serve_range(
+/// Appends the response to a range of a transaction. It is empty if the meter is exceeded.
+pub(super) fn range_in_txn<B: Backend>(
+    reader: &StoreReader<'_, B>,
     request: &RangeRequest,
-    read: impl Fn(&RangeQuery<'_>) -> Result<RangeResult, ApplyError>,
-) -> Result<RangeResponse, ApplyError> {
-    let result = read(&query(request, read_limit(request)))?;
-    Ok(build_range_response(request, result))
-}
-
-/// Returns true if a Range may return many records and needs neither sorting nor filtering.
-pub(super) fn is_encoded(request: &RangeRequest) -> bool {
-    !request.range_end.is_empty() && !request.count_only && order::is_plain(request)
-}
-
-/// Serves a Range for which [`is_encoded`] is true. The records stay encoded.
-pub(super) fn serve_encoded_range(
-    request: &RangeRequest,
-    read: impl Fn(&RangeQuery<'_>) -> Result<WalkResult, ApplyError>,
-) -> Result<EncodedRange, ApplyError> {
-    let walked = read(&query(request, read_limit(request)))?;
-    Ok(encoded_response(request, walked))
+    meter: &mut ReadMeter,
+    answer: &mut EncodedTxn,
+) -> Result<(), ApplyError> {
+    let query = query(request, read_limit(request));
+    let response = if request.count_only || request.range_end.is_empty() {
+        let result = reader.read_decoded(&query, meter)?;
+        result.map(|result| build_range_response(request, result))
+    } else {
+        match reader.read_encoded(&query, meter)? {
+            Some(walked) if order::is_plain(request) => {
+                answer.push_range(encoded_response(request, walked));
+                return Ok(());
+            }
+            walked => walked.map(|walked| sorted_response(request, walked)),
+        }
+    };
+    let response = Some(OpResponse::ResponseRange(response.unwrap_or_default()));
+    answer.push(ResponseOp { response });
+    Ok(())
 }
 
 /// Returns the number of records to read. Zero means all.
-fn read_limit(request: &RangeRequest) -> usize {
+pub(super) fn read_limit(request: &RangeRequest) -> usize {
     let requested_limit = usize::try_from(request.limit).unwrap_or(0);
     // A read in key order without filters can stop early. One extra record shows whether more
     // exist.
@@ -377,6 +398,16 @@ pub(crate) fn build_range_response(request: &RangeRequest, result: RangeResult) 
     }
     answer.kvs = kvs;
     answer
+}
+
+/// Returns the response for records that need filters or sorting.
+fn sorted_response(request: &RangeRequest, walked: WalkResult) -> RangeResponse {
+    let result = RangeResult {
+        kvs: EncodedRange::records(walked.parts),
+        count: walked.count,
+        revision: walked.revision,
+    };
+    build_range_response(request, result)
 }
 
 /// Returns the response for records that need neither filters nor sorting. Only truncates them.

@@ -2,14 +2,16 @@
 //! combines the domains store, leases, members and alarms.
 //!
 //! Invariants:
-//! - Equal states and equal entries give equal states, results and state hashes, on every member.
+//! - Equal states and equal entries give equal states, outcomes and state hashes, on every member.
 //! - The effects of an entry and its id are in the same write batch.
-//! - A result depends only on the state and the entry, not on a clock or a local setting.
+//! - The outcome of an entry depends only on the state and the entry, not on a clock or a local
+//!   setting. Only the records in its response depend on the member; see `read_limits`.
 
 pub(crate) mod alarm;
 pub(crate) mod auth;
 mod authorize;
 pub(crate) mod cluster;
+mod compare;
 pub(crate) mod cost;
 mod duplicates;
 pub(crate) mod envelope;
@@ -22,6 +24,7 @@ pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod order;
 mod ranked;
+pub(crate) mod read_limits;
 pub(crate) mod reads;
 pub(crate) mod result;
 pub(crate) mod txn;
@@ -35,6 +38,8 @@ pub use alarm::Alarms;
 pub use cluster::InitialMember;
 pub use envelope::decode_command;
 pub use identity::identity_of;
+#[doc(hidden)]
+pub use read_limits::is_counted;
 pub use result::{AppliedEntry, ApplyError, Notice, Origin, split_error};
 
 use fated_proto::{
@@ -43,7 +48,7 @@ use fated_proto::{
     mvccpb::{Event, KeyValue},
 };
 
-use self::duplicates::DuplicateFilter;
+use self::{duplicates::DuplicateFilter, read_limits::Callers};
 use crate::{
     auth::AuthStore,
     backend::{Backend, Bucket, View, WriteBatch},
@@ -54,7 +59,7 @@ use crate::{
     lease::Lessor,
     membership::Cluster,
     mutant,
-    mvcc::{SliceLimits, SliceResult, Store},
+    mvcc::{ReadMeter, SliceLimits, SliceResult, Store},
     raft::{ConfChange, ConfState, Entry, EntryKind, SnapshotMeta},
 };
 
@@ -160,6 +165,16 @@ impl<B: Backend> StateMachine<B> {
 
     /// Applies the next entry. `now` only starts the expiry of leases on a leader.
     pub fn apply(&mut self, entry: &Entry, now: Instant) -> Result<AppliedEntry, Fault> {
+        self.apply_for(entry, now, &mut Callers::new(None))
+    }
+
+    /// Applies the next entry, and reads the records for its response only if a caller waits.
+    pub(crate) fn apply_for(
+        &mut self,
+        entry: &Entry,
+        now: Instant,
+        callers: &mut Callers,
+    ) -> Result<AppliedEntry, Fault> {
         assert_eq!(
             entry.id.index,
             self.applied.index.next(),
@@ -176,10 +191,11 @@ impl<B: Backend> StateMachine<B> {
         };
         let changes = entry.kind == EntryKind::ConfChange;
         let before = changes.then(|| self.conf_state());
+        let mut meter = None;
         match entry.kind {
             EntryKind::Normal if entry.data.is_empty() => {}
             EntryKind::Normal | EntryKind::Auth => {
-                self.apply_command(&entry.data, now, &mut applied)?;
+                meter = self.apply_command(&entry.data, now, callers, &mut applied)?;
             }
             EntryKind::ConfChange => self.apply_conf_change(&entry.data, &mut applied)?,
         }
@@ -189,15 +205,24 @@ impl<B: Backend> StateMachine<B> {
         self.applied = entry.id;
         self.fold(&applied);
         self.view.advance(entry.id, self.hash.value());
+        // Follows the hash, because this error exists only at this member.
+        if let Some(meter) = meter {
+            callers.on_read(&meter);
+            if meter.is_exceeded() {
+                applied.result = Err(ApiError::ResponseDropped);
+            }
+        }
         Ok(applied)
     }
 
+    /// Applies a command. Returns the meter of its results if a caller waits for them.
     fn apply_command(
         &mut self,
         data: &Bytes,
         now: Instant,
+        callers: &Callers,
         applied: &mut AppliedEntry,
-    ) -> Result<(), Fault> {
+    ) -> Result<Option<ReadMeter>, Fault> {
         let (mut command, session) = decode_command(data).map_err(|error| {
             Fault::State(format!(
                 "entry {} of the log cannot be decoded ({error}); it was written by a newer \
@@ -213,8 +238,10 @@ impl<B: Backend> StateMachine<B> {
         let is_member = |id| self.cluster.get(id).is_some();
         if session.is_some_and(|session| !self.duplicates.admit(origin, session, is_member)) {
             applied.result = Err(SKIPPED);
-            return Ok(());
+            return Ok(None);
         }
+        let awaited = callers.meter(origin, command.body.as_ref());
+        let mut meter = awaited.unwrap_or(ReadMeter::CLOSED);
         applied.op = command.body.as_ref().map(op_name);
         let outcome = match command.body.take() {
             Some(body) => {
@@ -222,7 +249,7 @@ impl<B: Backend> StateMachine<B> {
                 match permitted.and_then(|()| self.authorize_command(&command, &body)) {
                     Ok(()) => {
                         self.record_writer(&command, &body);
-                        self.run(body, now, applied)
+                        self.run(body, now, &mut meter, applied)
                     }
                     Err(error) => Err(error.into()),
                 }
@@ -230,7 +257,7 @@ impl<B: Backend> StateMachine<B> {
             None => Err(ApiError::NotCapable.into()),
         };
         applied.result = split_error(outcome)?;
-        Ok(())
+        Ok(awaited.and(Some(meter)))
     }
 
     /// Rejects commands that a raised alarm forbids.
@@ -277,6 +304,7 @@ impl<B: Backend> StateMachine<B> {
         &mut self,
         body: Body,
         now: Instant,
+        meter: &mut ReadMeter,
         applied: &mut AppliedEntry,
     ) -> Result<Response, ApplyError> {
         let grant_index = applied.id.index;
@@ -287,11 +315,11 @@ impl<B: Backend> StateMachine<B> {
             ..
         } = applied;
         Ok(match body {
-            Body::Put(request) => Response::Put(self.put(request, revisions)?),
+            Body::Put(request) => Response::Put(self.put(request, meter, revisions)?),
             Body::DeleteRange(request) => {
-                Response::DeleteRange(self.delete_range(&request, revisions)?)
+                Response::DeleteRange(self.delete_range(&request, meter, revisions)?)
             }
-            Body::Txn(request) => txn::into_response(self.txn(request, revisions)?),
+            Body::Txn(request) => txn::into_response(self.txn(request, meter, revisions)?),
             Body::Compact(request) => Response::Compact(self.compact(&request, notices)?),
             Body::LeaseGrant(request) => {
                 Response::LeaseGrant(self.lease_grant(&request, grant_index, now, notices)?)

@@ -1,27 +1,25 @@
 //! Transactions: evaluates the compares on the state before the transaction, checks the chosen
 //! branches, then runs the operations.
 
-use std::cmp::Ordering;
-
 use fated_proto::{
     etcdserverpb::{
-        Compare, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse,
-        compare::{CompareResult, CompareTarget, TargetUnion},
-        request_op::Request,
+        RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op::Request,
         response_op::Response,
     },
-    mvccpb::{Event, KeyValue},
+    mvccpb::Event,
 };
 
 use super::{
     ApplyError, StateMachine,
+    compare::Compares,
     kv::{self, header},
+    read_limits,
 };
 use crate::{
     backend::Backend,
-    kernel::{ApiError, EncodedTxn, Response as Answer},
+    kernel::{ApiError, DiskError, EncodedTxn, Response as Answer},
     lease::Lessor,
-    mvcc::{RangeQuery, WriteTxn},
+    mvcc::{ReadMeter, WriteTxn},
 };
 
 /// The branches that the compares chose: one for the transaction itself and, depth first, one for
@@ -59,23 +57,37 @@ fn operations(txn: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
 }
 
 impl<B: Backend> StateMachine<B> {
-    /// Runs a transaction that writes.
+    /// Runs a transaction that writes. The meter limits its results, never its writes.
     pub(super) fn txn(
         &mut self,
         mut request: TxnRequest,
+        meter: &mut ReadMeter,
         revisions: &mut Vec<(i64, Vec<Event>)>,
     ) -> Result<EncodedTxn, ApplyError> {
         let mut path = self.checked_path(&request)?;
         let mut txn = self.store.write(&mut self.view);
-        let outcome = execute(&mut txn, &mut self.lessor, &mut request, &mut path);
-        if outcome.is_ok() {
-            kv::commit(txn, revisions);
-        }
-        outcome
+        let answer = execute(&mut txn, &mut self.lessor, &mut request, &mut path, meter)?;
+        kv::commit(txn, revisions);
+        Ok(answer)
     }
 
-    /// Runs a transaction of ranges only.
+    /// Runs a transaction of ranges only, without a limit.
     pub fn read_txn(&self, request: &TxnRequest) -> Result<Answer, ApplyError> {
+        let mut meter = ReadMeter::UNLIMITED;
+        self.read_txn_within(request, &mut meter)
+    }
+
+    /// Runs a transaction of ranges only. The response is incomplete if the meter is exceeded.
+    pub(crate) fn read_txn_within(
+        &self,
+        request: &TxnRequest,
+        meter: &mut ReadMeter,
+    ) -> Result<Answer, ApplyError> {
+        let reader = self.store.reader(&self.view);
+        read_limits::estimate_compares(&reader, request, meter);
+        if meter.is_exceeded() {
+            return Err(read_limits::error_of(meter).into());
+        }
         let mut path = self.checked_path(request)?;
         let succeeded = path.next_branch();
         let branch = if succeeded {
@@ -88,15 +100,7 @@ impl<B: Backend> StateMachine<B> {
             let Some(Request::RequestRange(range)) = &op.request else {
                 unreachable!("a transaction with another operation is not read-only")
             };
-            if kv::is_encoded(range) {
-                let read =
-                    |query: &RangeQuery<'_>| Ok(self.store.range_encoded(&self.view, query)?);
-                answer.push_range(kv::serve_encoded_range(range, read)?);
-                continue;
-            }
-            answer.push(ResponseOp {
-                response: Some(Response::ResponseRange(self.range(range)?)),
-            });
+            kv::range_in_txn(&reader, range, meter, &mut answer)?;
         }
         answer.rest.header = header(self.store.revision());
         answer.rest.succeeded = succeeded;
@@ -107,37 +111,12 @@ impl<B: Backend> StateMachine<B> {
     /// before anything is written.
     fn checked_path(&self, request: &TxnRequest) -> Result<BranchPath, ApplyError> {
         let mut branches = Vec::new();
-        self.choose_branches(request, &mut branches)?;
+        let compares = Compares::new(self.store.reader(&self.view), request)?;
+        choose_branches(&compares, request, &mut branches)?;
         let mut path = BranchPath { branches, next: 0 };
         self.check(request, &mut path)?;
         path.next = 0;
         Ok(path)
-    }
-
-    fn choose_branches(
-        &self,
-        request: &TxnRequest,
-        branches: &mut Vec<bool>,
-    ) -> Result<(), ApplyError> {
-        let mut succeeded = true;
-        for compare in &request.compare {
-            if !self.holds(compare)? {
-                succeeded = false;
-                break;
-            }
-        }
-        branches.push(succeeded);
-        let branch = if succeeded {
-            &request.success
-        } else {
-            &request.failure
-        };
-        for op in branch {
-            if let Some(Request::RequestTxn(nested)) = &op.request {
-                self.choose_branches(nested, branches)?;
-            }
-        }
-        Ok(())
     }
 
     fn check(&self, request: &TxnRequest, path: &mut BranchPath) -> Result<(), ApplyError> {
@@ -171,65 +150,29 @@ impl<B: Backend> StateMachine<B> {
             Ok(())
         }
     }
-
-    /// Returns true if every key in the range of the compare satisfies it. A missing key compares
-    /// as zeros, except that a comparison with a missing value is always false.
-    fn holds(&self, compare: &Compare) -> Result<bool, ApplyError> {
-        let query = RangeQuery {
-            key: &compare.key,
-            range_end: &compare.range_end,
-            ..RangeQuery::default()
-        };
-        let kvs = self.store.range(&self.view, &query)?.kvs;
-        if kvs.is_empty() {
-            let missing = KeyValue::default();
-            return Ok(compare.target() != CompareTarget::Value && satisfies(compare, &missing));
-        }
-        Ok(kvs.iter().all(|kv| satisfies(compare, kv)))
-    }
 }
 
-/// Evaluates one comparison. An operand of another kind than the target counts as zero.
-fn satisfies(compare: &Compare, kv: &KeyValue) -> bool {
-    let operand = compare.target_union.as_ref();
-    let number = |extract: fn(&TargetUnion) -> Option<i64>| operand.and_then(extract).unwrap_or(0);
-    let Ok(target) = CompareTarget::try_from(compare.target) else {
-        // An unknown target compares as equal, as in etcd.
-        return matches!(
-            CompareResult::try_from(compare.result),
-            Ok(CompareResult::Equal) | Err(_)
-        );
-    };
-    let order = match target {
-        CompareTarget::Version => kv.version.cmp(&number(|operand| match operand {
-            TargetUnion::Version(value) => Some(*value),
-            _ => None,
-        })),
-        CompareTarget::Create => kv.create_revision.cmp(&number(|operand| match operand {
-            TargetUnion::CreateRevision(value) => Some(*value),
-            _ => None,
-        })),
-        CompareTarget::Mod => kv.mod_revision.cmp(&number(|operand| match operand {
-            TargetUnion::ModRevision(value) => Some(*value),
-            _ => None,
-        })),
-        CompareTarget::Lease => kv.lease.cmp(&number(|operand| match operand {
-            TargetUnion::Lease(value) => Some(*value),
-            _ => None,
-        })),
-        CompareTarget::Value => match operand {
-            Some(TargetUnion::Value(value)) => kv.value.cmp(value),
-            _ => kv.value[..].cmp(&[]),
-        },
-    };
-    match CompareResult::try_from(compare.result) {
-        Ok(CompareResult::Equal) => order == Ordering::Equal,
-        Ok(CompareResult::NotEqual) => order != Ordering::Equal,
-        Ok(CompareResult::Greater) => order == Ordering::Greater,
-        Ok(CompareResult::Less) => order == Ordering::Less,
-        // An unknown comparison is true, as in etcd.
-        Err(_) => true,
+fn choose_branches<'a, B: Backend>(
+    compares: &Compares<'a, B>,
+    request: &'a TxnRequest,
+    branches: &mut Vec<bool>,
+) -> Result<(), DiskError> {
+    let mut succeeded = true;
+    for compare in &request.compare {
+        succeeded = succeeded && compares.holds(compare)?;
     }
+    branches.push(succeeded);
+    let branch = if succeeded {
+        &request.success
+    } else {
+        &request.failure
+    };
+    for op in branch {
+        if let Some(Request::RequestTxn(nested)) = &op.request {
+            choose_branches(compares, nested, branches)?;
+        }
+    }
+    Ok(())
 }
 
 fn execute<B: Backend>(
@@ -237,6 +180,7 @@ fn execute<B: Backend>(
     lessor: &mut Lessor,
     request: &mut TxnRequest,
     path: &mut BranchPath,
+    meter: &mut ReadMeter,
 ) -> Result<EncodedTxn, ApplyError> {
     let succeeded = path.next_branch();
     let branch = if succeeded {
@@ -247,23 +191,18 @@ fn execute<B: Backend>(
     let mut answer = empty_response(branch.len());
     for op in branch.drain(..) {
         let response = match op.request {
-            Some(Request::RequestRange(range)) if kv::is_encoded(&range) => {
-                let read = |query: &RangeQuery<'_>| Ok(txn.range_encoded(query)?);
-                answer.push_range(kv::serve_encoded_range(&range, read)?);
+            Some(Request::RequestRange(range)) => {
+                kv::range_in_txn(&txn.reader(), &range, meter, &mut answer)?;
                 continue;
             }
-            Some(Request::RequestRange(range)) => {
-                let read = |query: &RangeQuery<'_>| Ok(txn.range(query)?);
-                Some(Response::ResponseRange(kv::serve_range(&range, read)?))
-            }
-            Some(Request::RequestPut(put)) => {
-                Some(Response::ResponsePut(kv::put_in_txn(txn, lessor, put)?))
-            }
+            Some(Request::RequestPut(put)) => Some(Response::ResponsePut(kv::put_in_txn(
+                txn, lessor, put, meter,
+            )?)),
             Some(Request::RequestDeleteRange(delete)) => Some(Response::ResponseDeleteRange(
-                kv::delete_in_txn(txn, lessor, &delete)?,
+                kv::delete_in_txn(txn, lessor, &delete, meter)?,
             )),
             Some(Request::RequestTxn(mut nested)) => {
-                let mut response = execute(txn, lessor, &mut nested, path)?.joined();
+                let mut response = execute(txn, lessor, &mut nested, path, meter)?.joined();
                 // Only the outermost response carries a revision.
                 response.header = header(0);
                 Some(Response::ResponseTxn(response))

@@ -26,7 +26,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{Bucket, ReadSnapshot, WriteBatch};
 use crate::{
-    kernel::{DiskError, DiskErrorKind, EntryId, LogIndex, StoreCursor, Term},
+    kernel::{DiskError, DiskErrorKind, EntryId, LogIndex, StoreCursor, Term, limits},
     mutant,
 };
 
@@ -62,6 +62,8 @@ const KIND_TRAILER: u8 = 2;
 const KIND_PADDING: u8 = 3;
 
 const _: () = assert!(BLOCK_BYTES < BLOCK_BYTES_MAX);
+// The largest records: a key with the name of its writer, and a user with a password and roles.
+const _: () = assert!(2 * limits::FRAME_BYTES_MAX + limits::GRANTS_BYTES_MAX < BLOCK_BYTES_MAX);
 const _: () = assert!(BLOCK_HEADER_BYTES < ALIGNMENT_BYTES as usize);
 
 /// Trailer of a stream.

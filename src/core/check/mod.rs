@@ -2,6 +2,7 @@
 //! with two errors gets the same error as from etcd.
 
 pub mod chunks;
+mod shape;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +13,7 @@ use fated_proto::etcdserverpb::{
     request_op::Request,
 };
 
+pub use self::shape::encoded_txn;
 use crate::kernel::ApiError;
 
 /// Rejects a Range without a key or with unknown sort options.
@@ -80,10 +82,11 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Rejects a Txn that has too many operations, an invalid operation, or two changes of the same
-/// key.
+/// Rejects a Txn that has too many operations or levels, an invalid operation, or two changes of
+/// the same key.
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
     check_operations(request, ops_max)?;
+    shape::decoded_txn(request, ops_max)?;
     collect_changes(&request.success)?;
     collect_changes(&request.failure)?;
     Ok(())

@@ -156,6 +156,10 @@ api_errors! {
     61 WatchCanceled Canceled "watch canceled"
     62 Canceled Canceled "request canceled"
     63 DeadlineExceeded DeadlineExceeded "context deadline exceeded"
+    // Limits that etcd does not have.
+    70 ResponseTooLarge ResourceExhausted "response is too large; read fewer keys in one request"
+    71 TooManyKeys ResourceExhausted "txn request examines too many keys; use narrower ranges"
+    72 ResponseDropped Internal "the request took effect, but its response is too large"
     ;
     // Errors without a gRPC code in etcd, with their complete text.
     64 NoPasswordUser "auth: authentication failed, password was given for no password user"

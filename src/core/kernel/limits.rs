@@ -12,6 +12,26 @@ pub const REQUEST_BYTES_MAX: usize = 1_572_864;
 pub const REQUEST_OVERHEAD_BYTES: usize = 512 * 1024;
 /// Default of `--max-txn-ops`. Transactions with more operations are rejected with TooManyOps.
 pub const TXN_OPS_MAX: usize = 128;
+/// Levels of transactions below the outermost one. Deeper ones are rejected with TooManyOps. Members
+/// of earlier versions stop at a deeper entry, which they cannot decode.
+pub const TXN_DEPTH_MAX: usize = 48;
+/// Compares and operations of a transaction on all levels, or three times `--max-txn-ops` if that is
+/// more. More are rejected with TooManyOps, before the request is decoded.
+pub const TXN_PARTS_MAX: usize = 65_536;
+/// Index entries that the compares and ranges of a transaction examine. More are rejected with
+/// TooManyKeys.
+pub const TXN_KEYS_MAX: usize = 32_000_000;
+/// Bytes of the records that a transaction or a deletion reads. More are rejected with
+/// ResponseTooLarge.
+pub const TXN_READ_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// Bytes of the records that a range reads. More fail with ResponseTooLarge. No client of gRPC in Go
+/// can receive more.
+pub const RANGE_BYTES_MAX: usize = i32::MAX as usize;
+/// Bytes of the keys in the response to LeaseTimeToLive. More fail with ResponseTooLarge.
+pub const LEASE_KEYS_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Bytes of the permissions of a role, or of the role names of a user. A grant beyond it is rejected
+/// with RequestTooLarge.
+pub const GRANTS_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Bytes of entries in one append message to a peer, unless a single entry is larger.
 pub const APPEND_BYTES_MAX: usize = 1024 * 1024;
@@ -123,6 +143,8 @@ pub const PROPOSAL_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Bytes of one chunk of a snapshot stream between members.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
+/// Bytes of a chunk in one frame. A chunk with a larger record is divided.
+pub const SNAPSHOT_FRAME_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Bytes read at a time for the Snapshot RPC. The API layer splits them into smaller messages.
 /// Large reads reduce the number of thread switches.
 pub const SNAPSHOT_READ_BYTES: usize = 1024 * 1024;
@@ -132,7 +154,7 @@ pub const SNAPSHOT_CHUNKS_INFLIGHT_MAX: u64 = 8;
 /// TooManyRequests.
 pub const SNAPSHOTS_OPEN_MAX: usize = 16;
 
-/// Size of one frame between members. A larger one closes the link.
+/// Size of one frame between members. A larger one is not sent, and closes the link if it arrives.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Bytes of a request body that are read and discarded after the reply, for HTTP/1 clients that
@@ -175,7 +197,12 @@ pub const V2_WAITS_MAX: usize = 10_000;
 
 const _: () = assert!(APPEND_BYTES_MAX < FRAME_BYTES_MAX);
 const _: () = assert!(REQUEST_BYTES_MAX + REQUEST_OVERHEAD_BYTES < FRAME_BYTES_MAX);
-const _: () = assert!(SNAPSHOT_CHUNK_BYTES < FRAME_BYTES_MAX);
+const _: () = assert!(LEASE_KEYS_BYTES_MAX + REQUEST_OVERHEAD_BYTES < FRAME_BYTES_MAX);
+// The unacknowledged chunks of a transfer fit into the send queue of a link, which holds one frame.
+const _: () =
+    assert!(SNAPSHOT_FRAME_BYTES_MAX * (SNAPSHOT_CHUNKS_INFLIGHT_MAX as usize) < FRAME_BYTES_MAX);
+// Every record, however it was written, can be read within a transaction.
+const _: () = assert!(FRAME_BYTES_MAX < TXN_READ_BYTES_MAX);
 
 /// Responses that a proxy caches for serializable reads. The oldest are evicted first.
 pub const PROXY_CACHE_RESPONSES_MAX: usize = 2048;

@@ -51,35 +51,47 @@ impl Index {
         main: i64,
         mut visit: impl FnMut(&'i [u8], KeyMeta) -> ControlFlow<()>,
     ) {
-        let span = match range {
-            KeyRange::One(key) => {
-                if let Some((key, entry)) = self.keys.get(key)
-                    && let Some(meta) = entry.at(main)
-                {
-                    let _ = visit(key.as_slice(), meta);
-                }
-                return;
-            }
-            KeyRange::Span { from, to } => KeySpan {
-                from: Some(from),
-                to,
-            },
-        };
-        self.keys.visit(span, |key, entry| match entry.at(main) {
-            Some(meta) => visit(key.as_slice(), meta),
+        self.examine(range, main, |key, meta| match meta {
+            Some(meta) => visit(key, meta),
             None => ControlFlow::Continue(()),
         });
     }
 
+    /// Like `visit`, but also reports each key that it examines and that did not exist.
+    pub fn examine<'i>(
+        &'i self,
+        range: KeyRange<'_>,
+        main: i64,
+        mut visit: impl FnMut(&'i [u8], Option<KeyMeta>) -> ControlFlow<()>,
+    ) {
+        let mut visit = |key: &'i Key, entry: &'i KeyIndex| visit(key.as_slice(), entry.at(main));
+        match range {
+            KeyRange::One(key) => {
+                if let Some((key, entry)) = self.keys.get(key) {
+                    let _ = visit(key, entry);
+                }
+            }
+            KeyRange::Span { from, to } => {
+                let from = Some(from);
+                self.keys.visit_at(KeySpan { from, to }, main, visit);
+            }
+        }
+    }
+
     /// Returns the number of keys of a range that existed at a main revision.
     pub fn count(&self, range: KeyRange<'_>, main: i64) -> u64 {
+        self.count_examined(range, main, &mut 0)
+    }
+
+    /// Like `count`, and adds the number of entries that it examines to `examined`.
+    pub fn count_examined(&self, range: KeyRange<'_>, main: i64, examined: &mut usize) -> u64 {
         match range {
             KeyRange::One(key) => u64::from(self.at(key, main).is_some()),
             // The range is empty if it ends before it begins.
             KeyRange::Span { from, to } if to.is_some_and(|to| to <= from) => 0,
             KeyRange::Span { from, to } => {
                 let from = Some(from);
-                self.keys.count(KeySpan { from, to }, main)
+                self.keys.count(KeySpan { from, to }, main, examined)
             }
         }
     }

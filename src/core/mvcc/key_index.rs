@@ -279,6 +279,9 @@ impl KeyIndex {
         } = *self
         {
             let mut history = KeyHistory::default();
+            // Most keys are never created again, and a deletion of many keys takes this path.
+            history.generations.reserve_exact(1);
+            history.changes.reserve_exact(2);
             history.generations.push_back(Generation {
                 start: 0,
                 created,

@@ -144,13 +144,25 @@ impl Tree {
     }
 
     /// Visits the entries of a span in key order.
+    #[cfg(test)]
     pub fn visit<'t>(
         &'t self,
         span: KeySpan<'_>,
+        visit: impl FnMut(&'t Key, &'t KeyIndex) -> ControlFlow<()>,
+    ) {
+        self.visit_at(span, i64::MIN, visit);
+    }
+
+    /// Visits the entries of a span in key order. Skips the nodes whose keys were all deleted up to
+    /// a main revision, so that repeated deletions of a range do not examine its keys again.
+    pub fn visit_at<'t>(
+        &'t self,
+        span: KeySpan<'_>,
+        main: i64,
         mut visit: impl FnMut(&'t Key, &'t KeyIndex) -> ControlFlow<()>,
     ) {
         // The result only indicates an early stop, which the caller has requested.
-        let _ = self.root.visit(span, &mut visit);
+        let _ = self.root.visit(span, main, &mut visit);
     }
 
     /// Visits the entries after a key, or all entries, in key order. `visit` may change an entry
@@ -164,9 +176,10 @@ impl Tree {
         let _ = self.root.visit_mut(after, &mut visit);
     }
 
-    /// Returns the number of keys of a span that existed at a main revision.
-    pub fn count(&self, span: KeySpan<'_>, main: i64) -> u64 {
-        self.root.count(span, main)
+    /// Returns the number of keys of a span that existed at a main revision. Adds the number of
+    /// entries that it examines to `examined`.
+    pub fn count(&self, span: KeySpan<'_>, main: i64, examined: &mut usize) -> u64 {
+        self.root.count(span, main, examined)
     }
 }
 
@@ -302,6 +315,7 @@ impl TreeNode {
     fn visit<'t>(
         &'t self,
         span: KeySpan<'_>,
+        main: i64,
         visit: &mut impl FnMut(&'t Key, &'t KeyIndex) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         match self {
@@ -317,7 +331,9 @@ impl TreeNode {
                     if span.ends_before(&child.first) {
                         break;
                     }
-                    child.node.visit(span, visit)?;
+                    if child.summary.live_keys > 0 || child.summary.changed > main {
+                        child.node.visit(span, main, visit)?;
+                    }
                 }
             }
         }
@@ -347,10 +363,11 @@ impl TreeNode {
         ControlFlow::Continue(())
     }
 
-    fn count(&self, span: KeySpan<'_>, main: i64) -> u64 {
+    fn count(&self, span: KeySpan<'_>, main: i64, examined: &mut usize) -> u64 {
         match self {
             Self::Leaf(entries) => {
                 let (start, end) = span.bounds_in(entries);
+                *examined += end - start;
                 let live_keys = entries[start..end]
                     .iter()
                     .filter(|(_, entry)| entry.at(main).is_some());
@@ -374,7 +391,7 @@ impl TreeNode {
                     let known = child.summary.changed <= main;
                     count += match whole && known {
                         true => child.summary.live_keys,
-                        false => child.node.count(within, main),
+                        false => child.node.count(within, main, examined),
                     };
                 }
                 count

@@ -96,7 +96,11 @@ impl Store {
         Ok(walk.finish(self))
     }
 
-    fn walk_seen_at(&self, query: &RangeQuery<'_>, current: i64) -> Result<RangeWalk, ReadError> {
+    pub(super) fn walk_seen_at(
+        &self,
+        query: &RangeQuery<'_>,
+        current: i64,
+    ) -> Result<RangeWalk, ReadError> {
         assert!(!query.count_only, "a walk reads records");
         Ok(RangeWalk {
             key: Bytes::copy_from_slice(query.key),
@@ -139,6 +143,11 @@ impl RangeWalk {
     /// Returns the allocated size of the parts read so far, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Returns the parts read so far.
+    pub(super) fn parts(&self) -> &[Bytes] {
+        &self.parts
     }
 
     /// Reads the next part. Returns true if there are more.

@@ -14,6 +14,7 @@ use fated_proto::mvccpb::{Event, KeyValue, event::EventType};
 use super::{
     key::KeyRange,
     key_index::KeyMeta,
+    metered::StoreReader,
     read::{RangeQuery, RangeResult, ReadError, fetch},
     record,
     revision::{RecordKey, Revision},
@@ -83,6 +84,7 @@ impl<B: Backend> WriteTxn<'_, B> {
             keys.push(Bytes::copy_from_slice(key));
             ControlFlow::Continue(())
         });
+        self.events.reserve(keys.len());
         for key in &keys {
             self.delete(key);
         }
@@ -99,6 +101,15 @@ impl<B: Backend> WriteTxn<'_, B> {
     pub fn range_encoded(&self, query: &RangeQuery<'_>) -> Result<WalkResult, ReadError> {
         self.store
             .range_encoded_at(self.view, query, self.revision_seen())
+    }
+
+    /// Returns a reader that sees the transaction's own changes.
+    pub(crate) fn reader(&self) -> StoreReader<'_, B> {
+        StoreReader {
+            store: self.store,
+            view: self.view,
+            current: self.revision_seen(),
+        }
     }
 
     /// Reads the current record of a key.

@@ -13,6 +13,7 @@ mod defragmentation;
 mod hashes;
 mod maintenance;
 mod metrics;
+mod pacing;
 mod point_reads;
 mod ranges;
 mod reads;
@@ -28,7 +29,7 @@ use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeRequest};
 
 use self::{
     compaction::BatchRemovals, defragmentation::Defragmentation, hashes::HashQueue,
-    metrics::ApplierMetrics, ranges::RangeScheduler, reads::ReadsInFlight,
+    metrics::ApplierMetrics, pacing::ReadPacer, ranges::RangeScheduler, reads::ReadsInFlight,
 };
 use super::{
     NodeConfig,
@@ -42,12 +43,13 @@ use super::{
     ticket::{TicketOwner, Tickets},
 };
 use crate::{
-    apply::{AppliedEntry, Notice, StateMachine, split_error},
+    apply::{AppliedEntry, Notice, Origin, StateMachine, read_limits::Callers, split_error},
     backend::Backend,
     bound,
     kernel::{
         ApiError, BackendSize, CallId, Context, DiskError, DiskOp, DiskOutcome, Effect, Fault,
-        Instant, LeaseId, LogIndex, MemberId, Request, Response, SnapshotId, Term, Ticket,
+        Instant, LeaseId, LogIndex, MemberId, Request, RequestId, Response, SnapshotId, Term,
+        Ticket,
     },
     lease::Renewal,
     mutant,
@@ -67,6 +69,8 @@ const COMMITS_INFLIGHT_MAX: usize = 2;
 pub struct Applier<B: Backend> {
     machine: StateMachine<B>,
     member: MemberId,
+    /// First request id of this run of the member.
+    first_request: RequestId,
     tickets: Tickets,
     settings: ApplierSettings,
     /// Commits in progress, oldest first.
@@ -91,6 +95,7 @@ pub struct Applier<B: Backend> {
     hashes: HashQueue,
     ranges: RangeScheduler,
     reads: ReadsInFlight,
+    pacer: ReadPacer,
     size: BackendSize,
     /// Index of the latest snapshot offered to the log.
     snapshot_at: LogIndex,
@@ -154,6 +159,7 @@ impl<B: Backend> Applier<B> {
             metrics: ApplierMetrics::new(&machine, config.slow_apply),
             machine,
             member: config.member,
+            first_request: RequestId::ZERO,
             tickets: Tickets::new(TicketOwner::Applier),
             settings: ApplierSettings {
                 batch_interval: config.batch_interval,
@@ -179,6 +185,7 @@ impl<B: Backend> Applier<B> {
             compaction_done: None,
             hashes: HashQueue::default(),
             reads: ReadsInFlight::default(),
+            pacer: ReadPacer::default(),
             ranges: RangeScheduler::new(config.range_first, config.range_part),
             size,
             snapshot_at: applied,
@@ -192,6 +199,12 @@ impl<B: Backend> Applier<B> {
     /// Sets the state of the log at boot: the index of its snapshot record, and its size.
     pub fn with_log(mut self, snapshot_at: LogIndex, bytes: LogBytes) -> Self {
         (self.snapshot_at, self.log_bytes) = (snapshot_at, bytes);
+        self
+    }
+
+    /// Sets the first request id of this run. Entries of earlier runs have no callers.
+    pub fn with_first_request(mut self, first_request: RequestId) -> Self {
+        self.first_request = first_request;
         self
     }
 
@@ -273,10 +286,14 @@ impl<B: Backend> Applier<B> {
         let mut revisions = Vec::new();
         let (mut applied_bytes, term) = (0, self.term);
         let mut hashes = Vec::with_capacity(entries.len());
+        let mut callers = Callers::new(Some(Origin {
+            proposer: self.member,
+            request: self.first_request,
+        }));
         for entry in entries {
             let bytes = entry.data.len() as u64;
             let leases = self.machine.lessor().len();
-            let applied = self.machine.apply(&entry, cx.now)?;
+            let applied = self.machine.apply_for(&entry, cx.now, &mut callers)?;
             let lessor = self.machine.lessor();
             self.metrics.on_applied(&applied, leases, lessor.len());
             hashes.push(self.machine.state_hash());
@@ -421,6 +438,11 @@ impl<B: Backend> Applier<B> {
             }
             Request::RangeChunk(chunk) if self.ranges.is_large_chunk(&chunk) => {
                 return self.start_chunk(call, identity, chunk, cx);
+            }
+            Request::Txn(request) => {
+                let result = split_error(self.read_txn(&request, cx.now))?;
+                self.metrics.on_read(&result, false);
+                result
             }
             request => {
                 let is_range = matches!(request, Request::Range(_) | Request::RangeChunk(_));

@@ -104,7 +104,9 @@ impl<B: Backend> Node<B> {
             frontend,
             consensus: Consensus::new(raft, config),
             journal,
-            applier: Applier::new(machine, size, config).with_log(snapshot_at, log_bytes),
+            applier: Applier::new(machine, size, config)
+                .with_log(snapshot_at, log_bytes)
+                .with_first_request(first_request),
             watches,
             leases: Leases::new(config),
             peers,

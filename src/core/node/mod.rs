@@ -284,7 +284,12 @@ impl<B: Backend> Node<B> {
 
     fn deliver(&mut self, mail: Mail, cx: &mut Context<'_, Mail>) {
         match mail {
-            Mail::Frontend(input) => self.frontend.on_input(input, cx),
+            Mail::Frontend(mut input) => {
+                if let FrontendInput::Call { request, .. } = &mut input {
+                    self.applier.admit_write(request, cx.now);
+                }
+                self.frontend.on_input(input, cx);
+            }
             Mail::Consensus(input) => self.consensus.on_input(input, cx),
             Mail::Journal(input) => self.journal.on_input(input, cx),
             Mail::Applier(input) => self.applier.on_input(input, cx),

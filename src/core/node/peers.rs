@@ -466,6 +466,12 @@ impl Peers {
 
     /// Sends a message if possible. Returns true if there is an outgoing link to the peer.
     fn send(&mut self, to: MemberId, bytes: Bytes, cx: &mut Context<'_, Mail>) -> bool {
+        // The limits of requests prevent this, except for a reply with a huge member list.
+        if bytes.len() > crate::kernel::limits::FRAME_BYTES_MAX {
+            let message = "dropped a message that is too large for a link";
+            log(cx, LogLevel::Error, message, to, "");
+            return false;
+        }
         if let Some(peer) = self.peers.get_mut(&to)
             && let LinkState::Up(link) = peer.state
         {

@@ -9,7 +9,7 @@ use super::mail::RaftStatus;
 use crate::{
     apply::{ApplyError, StateMachine, kv::header},
     backend::Backend,
-    kernel::{ApiError, BackendSize, Instant, LeaseId, MemberId, Request, Response},
+    kernel::{ApiError, BackendSize, Instant, LeaseId, MemberId, Request, Response, limits},
     lease::TimeToLive,
     membership::version::Version,
     requests,
@@ -37,7 +37,6 @@ pub fn serve<B: Backend>(
     Ok(match request {
         Request::Range(request) => Response::Range(machine.range(&request)?),
         Request::RangeChunk(chunk) => Response::RangeChunk(machine.range_chunk(&chunk)?),
-        Request::Txn(request) => machine.read_txn(&request)?,
         Request::LeaseTimeToLive(request) => {
             Response::LeaseTimeToLive(time_to_live(machine, &request, now)?)
         }
@@ -61,6 +60,7 @@ pub fn serve<B: Backend>(
         }
         Request::Put(_)
         | Request::DeleteRange(_)
+        | Request::Txn(_)
         | Request::Compact(_)
         | Request::LeaseGrant(_)
         | Request::LeaseRevoke(_)
@@ -89,6 +89,11 @@ fn time_to_live<B: Backend>(
     let id = LeaseId::new(request.id);
     let header = header(machine.store().revision());
     let lessor = machine.lessor();
+    // The response may have to fit into a frame. A key has at most five bytes of tag and length.
+    let keys_bytes = || lessor.keys(id).map(|key| key.len() + 5).sum::<usize>();
+    if request.keys && keys_bytes() > limits::LEASE_KEYS_BYTES_MAX {
+        return Err(ApiError::ResponseTooLarge);
+    }
     match lessor.time_to_live(id, now) {
         Ok(TimeToLive { remaining, granted }) => Ok(LeaseTimeToLiveResponse {
             header,

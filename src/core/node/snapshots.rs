@@ -109,10 +109,37 @@ struct OutgoingTransfer {
     reading: bool,
     read_all: bool,
     next_sequence: u64,
+    /// Bytes that were read and are in no chunk yet. `None` if the next chunk needs a read.
+    unsent: Option<Bytes>,
     /// Unacknowledged chunks, in order. The last chunk of the snapshot stays until it is installed.
     window: VecDeque<SnapshotChunk>,
     resend_at: Instant,
     abort_at: Instant,
+}
+
+impl OutgoingTransfer {
+    fn has_room(&self) -> bool {
+        (self.window.len() as u64) < bound!(limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX)
+    }
+
+    /// Moves unsent bytes into the window. A record can be larger than a frame, and the receiver
+    /// decodes a stream that is divided at any position.
+    fn next_chunk(&mut self) -> Option<SnapshotChunk> {
+        let mut rest = self.unsent.take()?;
+        let data = rest.split_to(rest.len().min(bound!(limits::SNAPSHOT_FRAME_BYTES_MAX)));
+        let chunk = SnapshotChunk {
+            snapshot_id: self.id.get(),
+            term: self.term.get(),
+            meta: Some(meta_to_wire(&self.meta)),
+            sequence: self.next_sequence,
+            data,
+            last: self.read_all && rest.is_empty(),
+        };
+        self.unsent = (!rest.is_empty()).then_some(rest);
+        self.next_sequence += 1;
+        self.window.push_back(chunk.clone());
+        Some(chunk)
+    }
 }
 
 /// An incoming transfer.
@@ -192,6 +219,7 @@ impl Snapshots {
             reading: false,
             read_all: false,
             next_sequence: 0,
+            unsent: None,
             window: VecDeque::new(),
             resend_at: cx.now.after(RESEND_INTERVAL),
             abort_at: cx.now.after(transfer_timeout()),
@@ -240,13 +268,17 @@ impl Snapshots {
         }
     }
 
-    /// Reads the next chunk for a peer, unless the window is full.
+    /// Sends the bytes that were read and reads the next ones, until the window is full.
     fn read_next_chunk(&mut self, peer: MemberId, cx: &mut Context<'_, Mail>) {
         let Some(outgoing) = self.outgoing.get_mut(&peer) else {
             return;
         };
-        let full = outgoing.window.len() as u64 >= bound!(limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX);
-        if !outgoing.opened || outgoing.reading || outgoing.read_all || full {
+        while outgoing.has_room()
+            && let Some(chunk) = outgoing.next_chunk()
+        {
+            cx.send(Mail::Peers(PeersInput::SnapshotChunk { to: peer, chunk }));
+        }
+        if !outgoing.opened || outgoing.reading || outgoing.read_all || !outgoing.has_room() {
             return;
         }
         outgoing.reading = true;
@@ -277,17 +309,7 @@ impl Snapshots {
         outgoing.reading = false;
         outgoing.read_all = next.is_none();
         outgoing.cursor = next;
-        let chunk = SnapshotChunk {
-            snapshot_id: id.get(),
-            term: outgoing.term.get(),
-            meta: Some(meta_to_wire(&outgoing.meta)),
-            sequence: outgoing.next_sequence,
-            data,
-            last: outgoing.read_all,
-        };
-        outgoing.next_sequence += 1;
-        outgoing.window.push_back(chunk.clone());
-        cx.send(Mail::Peers(PeersInput::SnapshotChunk { to: peer, chunk }));
+        outgoing.unsent = Some(data);
         self.read_next_chunk(peer, cx);
     }
 

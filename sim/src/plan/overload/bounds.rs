@@ -47,6 +47,10 @@ const BOUNDS: &[(&str, u64, u64)] = &[
     // Failover.
     ("APPLIED_ID_RANGES_MAX", 1, 4),
     ("LEADER_WAIT_EVENTS_MAX", 1, 8),
+    // Large requests and records.
+    ("TXN_READ_BYTES_MAX", 1 << 10, 32 << 10),
+    ("TXN_KEYS_MAX", 256, 4 << 10),
+    ("SNAPSHOT_FRAME_BYTES_MAX", 1 << 10, 16 << 10),
 ];
 
 /// Draws the limits. In half of the plans all have their production values. In the others, each is
@@ -71,7 +75,8 @@ mod tests {
     /// Limits that members of a simulation do not reach, or that the plan sets elsewhere.
     const LIMITS_NOT_DRAWN: &str = "\
         MAIL_PER_STEP_MAX REQUEST_BYTES_MAX REQUEST_OVERHEAD_BYTES TXN_OPS_MAX \
-        UNCOMMITTED_BYTES_MAX \
+        UNCOMMITTED_BYTES_MAX TXN_DEPTH_MAX TXN_PARTS_MAX RANGE_BYTES_MAX LEASE_KEYS_BYTES_MAX \
+        GRANTS_BYTES_MAX \
         APPEND_BYTES_MAX APPLY_GAP_ENTRIES_MAX SEGMENT_BYTES WAL_PIECE_BYTES_MAX \
         BATCH_OPERATIONS_MAX OVERLAY_BYTES_MAX COMPACTION_GATHERED_MAX REWRITE_PART_BYTES \
         REWRITE_FREE_BYTES_MIN CATCHUP_REVISIONS_MAX STREAM_WINDOW_BYTES STREAM_WINDOWS_BYTES_MAX \

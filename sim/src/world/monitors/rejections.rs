@@ -5,6 +5,7 @@
 //! (`client::users`), on space (`client::space`) and on load (`hosts::admission`).
 
 use fated_core::{
+    apply::is_counted,
     kernel::{ApiError, Identity, MemberId, Request},
     membership::{Cluster, Member},
     node::Node,
@@ -63,6 +64,8 @@ impl RejectionContext<'_> {
             return;
         }
         env.counters.hit(match call.request {
+            _ if error == ApiError::ResponseTooLarge => "rejection: response too large",
+            _ if error == ApiError::ResponseDropped => "rejection: response of a write dropped",
             requests!(Cluster) => "rejection: reason of a member change confirmed",
             _ => "rejection: reason of another call confirmed",
         });
@@ -94,6 +97,12 @@ impl RejectionContext<'_> {
             (ApiError::RequestTooLarge, request) => {
                 let bytes_max = self.hosts[self.at].config.request_bytes_max;
                 request_bytes(request) + ENTRY_OVERHEAD_BYTES_MAX > bytes_max
+            }
+            (ApiError::ResponseTooLarge | ApiError::ResponseDropped, request) => {
+                is_counted(request) && env.plan.overload.bounds.contains_key("TXN_READ_BYTES_MAX")
+            }
+            (ApiError::TooManyKeys, request) => {
+                is_counted(request) && env.plan.overload.bounds.contains_key("TXN_KEYS_MAX")
             }
             (ApiError::NotCapable, Request::Auth(_)) => {
                 // Until members are connected, their versions are unknown.

@@ -138,11 +138,14 @@ impl TreeWithModel {
         };
         let to_the_end = KeySpan { to: None, ..span };
         if from < to {
-            assert_eq!(self.tree.count(span, main), live_keys.count() as u64);
+            assert_eq!(
+                self.tree.count(span, main, &mut 0),
+                live_keys.count() as u64
+            );
         }
         let model = self.model.range(from..);
         let live_keys = model.filter(|(_, entry)| entry.at(main).is_some()).count();
-        assert_eq!(self.tree.count(to_the_end, main), live_keys as u64);
+        assert_eq!(self.tree.count(to_the_end, main, &mut 0), live_keys as u64);
         let mut seen = Vec::new();
         self.tree.visit(span, |key, _| {
             seen.push(key.as_slice()[0]);

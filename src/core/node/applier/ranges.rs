@@ -24,7 +24,7 @@ use crate::{
     bound,
     kernel::{
         ApiError, CallId, Context, DiskError, Fault, Identity, RangeChunk, ReadOp, ReadOutcome,
-        Response, Ticket,
+        Response, Ticket, limits,
         reads::{IndexEntries, RangeSort, RecordsRead},
     },
     mvcc::{PartLimits, RangeWalk},
@@ -326,7 +326,9 @@ impl<B: Backend> Applier<B> {
                     false => part.decoded.append(&mut decoded),
                 }
                 task.collect_parts();
-                if let Some(task) = self.finish_if_read(task, cx) {
+                if task.bytes() > limits::RANGE_BYTES_MAX {
+                    self.reply_to_range(task.call, Err(ApiError::ResponseTooLarge), cx);
+                } else if let Some(task) = self.finish_if_read(task, cx) {
                     self.ranges.tasks.insert(position, task);
                 }
             }

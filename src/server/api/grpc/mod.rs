@@ -14,7 +14,9 @@ mod lease;
 mod lock;
 mod maintenance;
 mod no_space;
+mod paced;
 mod recipe;
+mod txn_codec;
 mod unary;
 mod watch;
 
@@ -132,7 +134,12 @@ fn routes(handle: &Handle, bytes_max: usize) -> tonic::service::Routes {
     let health = tonic_health::pb::health_server::HealthServer::new(
         tonic_health::server::HealthService::from_health_reporter(health),
     );
-    tonic::service::Routes::new(bounded!(KvServer))
+    let kv = txn_codec::KvService {
+        generated: bounded!(KvServer),
+        api: api(),
+        bytes_max,
+    };
+    tonic::service::Routes::new(kv)
         .add_service(bounded!(WatchServer))
         .add_service(bounded!(LeaseServer))
         .add_service(bounded!(ClusterServer))
@@ -199,7 +206,10 @@ impl CoreService {
         // Defragmentation without enough disk space for the new copy raises no alarm.
         let may_raise_alarm =
             !matches!(request, Request::Defragment(_)) && self.handle.upstream().is_none();
-        let response = self.handle.call(credentials, request).await;
+        let response = match fated_core::apply::is_counted(&request) {
+            true => Box::pin(paced::call(&self.handle, credentials, request)).await,
+            false => self.handle.call(credentials, request).await,
+        };
         if may_raise_alarm && matches!(response, Err(ApiError::NoSpace)) {
             no_space::wait_for_alarm(&self.handle).await;
         }

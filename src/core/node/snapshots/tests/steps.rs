@@ -415,3 +415,23 @@ fn backups_that_are_being_opened_count_towards_the_limit() {
     let refused = fixture.input(SnapshotsInput::Open { call: CALL });
     assert_eq!(refused, "answer 40: Err(TooManyRequests)");
 }
+
+/// Goal: a record of any size is sent in chunks that fit into frames, within the window.
+#[test]
+fn a_record_larger_than_a_frame_is_divided() {
+    let mut fixture = SnapshotsFixture::reading();
+    let data = Bytes::from(vec![0; 9 * limits::SNAPSHOT_FRAME_BYTES_MAX + 1]);
+    let sent = fixture.complete(Ok(DiskOutcome::SnapshotChunk { data, next: None }));
+    assert_eq!(sent.matches("chunk").count(), 8);
+    let sent = fixture.ack(|ack| ack.next_sequence = 8);
+    assert_eq!(
+        sent,
+        format!("chunk 8 to {RECEIVER}, chunk 9 to {RECEIVER}")
+    );
+    let window = fixture.actor.outgoing[&RECEIVER].window.iter();
+    let window: Vec<_> = window.map(|chunk| (chunk.data.len(), chunk.last)).collect();
+    assert_eq!(
+        window,
+        [(limits::SNAPSHOT_FRAME_BYTES_MAX, false), (1, true)]
+    );
+}

@@ -1,0 +1,210 @@
+//! Limits the reads of transactions and deletions, which run within one step.
+//!
+//! The member that receives a write estimates its reads on the local state, and rejects it before
+//! the proposal if they exceed a limit. Once a write is in the log, no limit changes its outcome,
+//! so members of all versions agree on it. Only the member with the caller reads the results. If
+//! the state has grown since the estimate and the results exceed the limit, that member drops them.
+
+use std::collections::BTreeMap;
+
+use fated_proto::{
+    etcdserverpb::{
+        DeleteRangeRequest, RequestOp, TxnRequest, compare::CompareTarget,
+        request_op::Request as Operation,
+    },
+    fated::command::command::Body,
+};
+
+use super::{Origin, StateMachine, compare::for_each_compare, kv};
+use crate::{
+    backend::Backend,
+    bound,
+    kernel::{ApiError, Request},
+    mvcc::{KeyRange, RangeQuery, ReadCost, ReadMeter, StoreReader},
+};
+
+/// Number of single records that a request may read without being counted. Covers the
+/// compare-and-swap with a read on failure, and both branches of the usual recipes.
+const UNCOUNTED_RECORDS_MAX: usize = 2;
+/// Number of index entries that take as long as the lookup of one record.
+const KEYS_PER_LOOKUP: usize = 16;
+/// Number of request ids that one run of a member can use. The first id of a run is random.
+const REQUESTS_PER_RUN: u64 = 1 << 44;
+
+/// Returns the highest cost of one request.
+pub(crate) fn cost_max() -> ReadCost {
+    ReadCost {
+        keys: bound!(limits::TXN_KEYS_MAX),
+        bytes: bound!(limits::TXN_READ_BYTES_MAX),
+    }
+}
+
+/// Returns the error for a request that has exceeded the meter before it had any effect.
+pub(crate) fn error_of(meter: &ReadMeter) -> ApiError {
+    match meter.has_too_many_keys() {
+        true => ApiError::TooManyKeys,
+        false => ApiError::ResponseTooLarge,
+    }
+}
+
+/// Returns true if the reads of a transaction or deletion depend on the number or size of stored
+/// keys, so that a member counts them.
+pub fn is_counted(request: &Request) -> bool {
+    if let Request::Txn(txn) = request {
+        return is_counted_txn(txn);
+    }
+    matches!(request, Request::DeleteRange(delete) if is_counted_delete(delete))
+}
+
+pub(crate) fn is_counted_txn(txn: &TxnRequest) -> bool {
+    records_max(txn) > UNCOUNTED_RECORDS_MAX
+}
+
+fn is_counted_delete(delete: &DeleteRangeRequest) -> bool {
+    delete.prev_kv && !delete.range_end.is_empty()
+}
+
+/// Returns the highest number of records that both branches can read, or `usize::MAX` for ranges.
+fn records_max(txn: &TxnRequest) -> usize {
+    let in_range = |range_end: &[u8]| if range_end.is_empty() { 1 } else { usize::MAX };
+    if txn.compare.iter().any(|it| !it.range_end.is_empty()) {
+        return usize::MAX;
+    }
+    let records = |op: &RequestOp| match &op.request {
+        Some(Operation::RequestRange(range)) => in_range(&range.range_end),
+        Some(Operation::RequestPut(put)) => usize::from(kv::reads_previous(put)),
+        Some(Operation::RequestDeleteRange(delete)) if delete.prev_kv => {
+            in_range(&delete.range_end)
+        }
+        Some(Operation::RequestTxn(nested)) => records_max(nested),
+        Some(Operation::RequestDeleteRange(_)) | None => 0,
+    };
+    let operations = txn.success.iter().chain(&txn.failure);
+    operations.map(records).fold(0, usize::saturating_add)
+}
+
+/// Selects the entries whose results a member reads, and limits their total size. One value serves
+/// the entries that are applied together.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Callers {
+    /// This member and the first request id of its run. `None` selects all entries.
+    first: Option<Origin>,
+    /// Bytes that the results of counted requests may still have.
+    bytes_left: usize,
+}
+
+impl Callers {
+    pub fn new(first: Option<Origin>) -> Self {
+        let bytes_left = cost_max().bytes.saturating_mul(2);
+        Self { first, bytes_left }
+    }
+
+    /// Returns the meter for the results of an entry, or `None` if no call waits for them. This
+    /// includes the entries of this member that it applies again after a restart.
+    pub(super) fn meter(&self, origin: Origin, body: Option<&Body>) -> Option<ReadMeter> {
+        let is_awaited = self.first.is_none_or(|first| {
+            let number = origin.request.get().wrapping_sub(first.request.get());
+            origin.proposer == first.proposer && number < REQUESTS_PER_RUN
+        });
+        let limited = || {
+            let max = cost_max();
+            let bytes = max.bytes.min(self.bytes_left);
+            ReadMeter::new(ReadCost { bytes, ..max })
+        };
+        is_awaited.then(|| match body {
+            Some(Body::Txn(txn)) if is_counted_txn(txn) => limited(),
+            Some(Body::DeleteRange(delete)) if is_counted_delete(delete) => limited(),
+            Some(_) | None => ReadMeter::UNLIMITED,
+        })
+    }
+
+    pub(super) fn on_read(&mut self, meter: &ReadMeter) {
+        self.bytes_left = self.bytes_left.saturating_sub(meter.used.bytes);
+    }
+}
+
+impl<B: Backend> StateMachine<B> {
+    /// Counts the reads of a write on the current state. Both branches of a transaction count,
+    /// because the compares can have another result when the write is applied.
+    pub(crate) fn estimate_write(&self, request: &Request, meter: &mut ReadMeter) {
+        let mut estimate = WriteEstimate {
+            reader: self.store.reader(&self.view),
+            written: BTreeMap::new(),
+            meter,
+        };
+        if let Request::Txn(txn) = request {
+            estimate_compares(&estimate.reader, txn, estimate.meter);
+            estimate.add_txn(txn);
+        } else if let Request::DeleteRange(delete) = request {
+            estimate.add_range(&kv::span_query(&delete.key, &delete.range_end));
+        }
+    }
+}
+
+/// Counts the keys of each compare over a range, in all branches.
+pub(super) fn estimate_compares<B: Backend>(
+    reader: &StoreReader<'_, B>,
+    txn: &TxnRequest,
+    meter: &mut ReadMeter,
+) {
+    for_each_compare(txn, &mut |compare| {
+        if compare.range_end.is_empty() || meter.is_exceeded() {
+            return;
+        }
+        let keys = reader.count(KeyRange::new(&compare.key, &compare.range_end), meter) as usize;
+        meter.used.keys += match compare.target() {
+            CompareTarget::Value | CompareTarget::Lease => keys * KEYS_PER_LOOKUP,
+            CompareTarget::Version | CompareTarget::Create | CompareTarget::Mod => keys,
+        };
+    });
+}
+
+/// Cost of the operations of a write so far.
+struct WriteEstimate<'a, B: Backend> {
+    reader: StoreReader<'a, B>,
+    /// Sizes of the values that earlier operations put. Later reads return them.
+    written: BTreeMap<&'a [u8], usize>,
+    meter: &'a mut ReadMeter,
+}
+
+impl<'a, B: Backend> WriteEstimate<'a, B> {
+    fn add_txn(&mut self, txn: &'a TxnRequest) {
+        for op in txn.success.iter().chain(&txn.failure) {
+            match &op.request {
+                Some(Operation::RequestRange(range)) => {
+                    self.add_range(&kv::query(range, kv::read_limit(range)));
+                }
+                Some(Operation::RequestPut(put)) => {
+                    if kv::reads_previous(put) {
+                        self.add_range(&kv::span_query(&put.key, b""));
+                    }
+                    let bytes = self.written.entry(&put.key).or_default();
+                    *bytes = put.value.len().max(*bytes);
+                }
+                Some(Operation::RequestDeleteRange(delete)) if delete.prev_kv => {
+                    self.add_range(&kv::span_query(&delete.key, &delete.range_end));
+                }
+                Some(Operation::RequestTxn(nested)) => self.add_txn(nested),
+                Some(Operation::RequestDeleteRange(_)) | None => {}
+            }
+        }
+    }
+
+    fn add_range(&mut self, query: &RangeQuery<'_>) {
+        // A range that cannot be read costs nothing. Its error is reported when it is applied.
+        if self.reader.estimate(query, self.meter).is_err() || query.count_only {
+            return;
+        }
+        let range = KeyRange::new(query.key, query.range_end);
+        for (key, value_bytes) in self.written.range::<&[u8], _>(query.key..) {
+            if self.meter.is_exceeded() || !range.contains(key) {
+                break;
+            }
+            let value_bytes = if query.keys_only { 0 } else { *value_bytes };
+            self.meter.add_record(key.len() + value_bytes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,307 @@
+//! Tests of the limits on reads, and of the compares, which no limit may stop.
+
+use bytes::Bytes;
+use fated_proto::{
+    etcdserverpb::{
+        Compare, LeaseGrantRequest, PutRequest, RangeRequest,
+        compare::{CompareResult, TargetUnion},
+    },
+    fated::command::Command,
+    mvccpb::KeyValue,
+};
+use proptest::prelude::*;
+use prost::Message;
+
+use super::*;
+use crate::{
+    apply::{AppliedEntry, compare::Compares},
+    backend::Memory,
+    kernel::{EntryId, Instant, MemberId, RequestId, Response, Term},
+    raft::{Entry, EntryKind},
+};
+
+const PROPOSER: u64 = 1;
+const REQUEST: u64 = 1 << 50;
+
+fn callers(member: u64, first_request: u64) -> Callers {
+    Callers::new(Some(Origin {
+        proposer: MemberId::new(member),
+        request: RequestId::new(first_request),
+    }))
+}
+
+fn apply(machine: &mut StateMachine<Memory>, body: Body, mut callers: Callers) -> AppliedEntry {
+    let command = Command {
+        proposer: PROPOSER,
+        request_id: REQUEST,
+        body: Some(body),
+        ..Command::default()
+    };
+    let entry = Entry {
+        id: EntryId::new(Term::new(1), machine.applied_index().next()),
+        kind: EntryKind::Normal,
+        data: command.encode_to_vec().into(),
+    };
+    let applied = machine.apply_for(&entry, Instant::ZERO, &mut callers);
+    applied.unwrap()
+}
+
+fn put(key: &str, value_bytes: usize) -> PutRequest {
+    PutRequest {
+        key: key.to_owned().into(),
+        value: vec![b'v'; value_bytes].into(),
+        ..PutRequest::default()
+    }
+}
+
+/// Returns a state with the keys `k000` to `k099`, each with 1,000 bytes.
+fn filled() -> StateMachine<Memory> {
+    let mut machine = StateMachine::load(Memory::default(), 1).unwrap();
+    for number in 0..100 {
+        let body = Body::Put(put(&format!("k{number:03}"), 1000));
+        apply(&mut machine, body, Callers::new(None));
+    }
+    machine
+}
+
+fn range_of_all() -> RangeRequest {
+    RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..RangeRequest::default()
+    }
+}
+
+fn delete_all(prev_kv: bool) -> DeleteRangeRequest {
+    DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv,
+    }
+}
+
+fn txn(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
+    let op = |request| RequestOp {
+        request: Some(request),
+    };
+    TxnRequest {
+        success: operations.into_iter().map(op).collect(),
+        ..TxnRequest::default()
+    }
+}
+
+/// Returns transactions that each read about 100 kB in another way.
+fn readers_of_all() -> Vec<TxnRequest> {
+    let each = |op: fn(String) -> Operation| txn((0..100).map(|n| op(format!("k{n:03}"))));
+    vec![
+        txn([Operation::RequestRange(range_of_all())]),
+        txn([Operation::RequestRange(RangeRequest {
+            sort_order: 2,
+            limit: 1,
+            ..range_of_all()
+        })]),
+        txn([Operation::RequestDeleteRange(delete_all(true))]),
+        each(|key| {
+            Operation::RequestRange(RangeRequest {
+                key: key.into(),
+                ..RangeRequest::default()
+            })
+        }),
+        each(|key| {
+            Operation::RequestPut(PutRequest {
+                prev_kv: true,
+                ..put(&key, 0)
+            })
+        }),
+    ]
+}
+
+fn estimate(machine: &StateMachine<Memory>, txn: TxnRequest) -> ReadCost {
+    let (request, mut meter) = (Request::Txn(txn), ReadMeter::UNLIMITED);
+    assert!(is_counted(&request));
+    machine.estimate_write(&request, &mut meter);
+    meter.used
+}
+
+fn response_bytes(applied: &AppliedEntry) -> usize {
+    match applied.result.clone().map(Response::joined) {
+        Ok(Response::Txn(response)) => response.encoded_len(),
+        Ok(Response::DeleteRange(response)) => response.encoded_len(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Goal: only the run that proposed an entry reads its results, and neither this nor an exceeded
+/// limit changes the writes or the state hash.
+#[test]
+fn the_state_does_not_depend_on_the_results() {
+    let txns = readers_of_all().into_iter().map(|reads| {
+        let write = Operation::RequestPut(put("x", 1));
+        Body::Txn(txn([Operation::RequestTxn(reads), write]))
+    });
+    for body in txns.chain([Body::DeleteRange(delete_all(true))]) {
+        let limited = Callers {
+            bytes_left: 50_000,
+            ..callers(PROPOSER, REQUEST)
+        };
+        let members = [
+            callers(PROPOSER, REQUEST - 5),
+            callers(2, REQUEST - 5),
+            callers(PROPOSER, REQUEST + 1),
+            limited,
+        ];
+        let [caller, other, restarted, limited] = members.map(|callers| {
+            let mut machine = filled();
+            let applied = apply(&mut machine, body.clone(), callers);
+            (applied, machine.state_hash())
+        });
+        for (applied, hash) in [&other, &restarted, &limited] {
+            assert_eq!((&applied.revisions, *hash), (&caller.0.revisions, caller.1));
+        }
+        assert_eq!(caller.0.revisions.len(), 1);
+        assert!(response_bytes(&caller.0) > 1000);
+        assert!(response_bytes(&other.0) < 1000);
+        assert!(response_bytes(&restarted.0) < 1000);
+        assert_eq!(limited.0.result, Err(ApiError::ResponseDropped));
+    }
+}
+
+/// Goal: a write that passes the estimate also gets its response, unless the state has changed.
+#[test]
+fn the_estimate_covers_the_results() {
+    let mut own_writes = vec![Operation::RequestPut(put("a", 10_000))];
+    own_writes.resize(
+        11,
+        Operation::RequestRange(RangeRequest {
+            key: "a".into(),
+            ..RangeRequest::default()
+        }),
+    );
+    for request in readers_of_all().into_iter().chain([txn(own_writes)]) {
+        let mut machine = filled();
+        let bytes = estimate(&machine, request.clone()).bytes;
+        assert!((100_000..120_000).contains(&bytes), "{bytes}");
+        let callers = Callers {
+            bytes_left: bytes,
+            ..Callers::new(None)
+        };
+        let applied = apply(&mut machine, Body::Txn(request), callers);
+        assert!(applied.result.is_ok());
+    }
+}
+
+/// Goal: a small request cannot make every member copy much data.
+#[test]
+fn values_that_puts_keep_are_counted() {
+    let keep = |number| {
+        Operation::RequestPut(PutRequest {
+            ignore_value: true,
+            ..put(&format!("k{number:03}"), 0)
+        })
+    };
+    assert!(estimate(&filled(), txn((0..100).map(keep))).bytes > 100_000);
+}
+
+/// Goal: deleted keys count where a read has to examine them, and are skipped otherwise.
+#[test]
+fn deleted_keys_cost_only_at_earlier_revisions() {
+    let mut machine = filled();
+    let body = Body::DeleteRange(delete_all(false));
+    apply(&mut machine, body, Callers::new(None));
+    let keys = |revision, count_only| {
+        let range = Operation::RequestRange(RangeRequest {
+            revision,
+            count_only,
+            ..range_of_all()
+        });
+        estimate(&machine, txn([range])).keys
+    };
+    assert!(keys(1, false) >= 100 && keys(1, true) >= 100);
+    assert_eq!(keys(0, false), 0);
+    assert!(keys(0, true) < 50);
+}
+
+#[test]
+fn a_read_only_transaction_stops_at_its_limit() {
+    let machine = filled();
+    let request = txn(vec![Operation::RequestRange(range_of_all()); 100]);
+    let mut meter = ReadMeter::new(ReadCost {
+        keys: usize::MAX,
+        bytes: 250_000,
+    });
+    machine.read_txn_within(&request, &mut meter).unwrap();
+    assert!((250_001..252_000).contains(&meter.used.bytes));
+    assert_eq!(error_of(&meter), ApiError::ResponseTooLarge);
+}
+
+/// Evaluates a compare by its definition.
+fn holds(compare: &Compare, kvs: &[KeyValue]) -> bool {
+    let satisfies = |kv: &KeyValue| {
+        let order = match (compare.target, &compare.target_union) {
+            (0, Some(TargetUnion::Version(number))) => kv.version.cmp(number),
+            (1, Some(TargetUnion::CreateRevision(number))) => kv.create_revision.cmp(number),
+            (2, Some(TargetUnion::ModRevision(number))) => kv.mod_revision.cmp(number),
+            (3, Some(TargetUnion::Value(value))) => kv.value.cmp(value),
+            (4, Some(TargetUnion::Lease(number))) => kv.lease.cmp(number),
+            _ => std::cmp::Ordering::Equal,
+        };
+        match CompareResult::try_from(compare.result) {
+            Ok(CompareResult::Equal) => order.is_eq(),
+            Ok(CompareResult::NotEqual) => order.is_ne(),
+            Ok(CompareResult::Greater) => order.is_gt(),
+            Ok(CompareResult::Less) => order.is_lt(),
+            Err(_) => true,
+        }
+    };
+    match kvs {
+        [] => compare.target != 3 && satisfies(&KeyValue::default()),
+        _ => kvs.iter().all(satisfies),
+    }
+}
+
+fn any_compare() -> impl Strategy<Value = Compare> {
+    let parts = (1..9u8, prop::option::of(0..10u8), 0..6, 0..5, 0..5i64);
+    parts.prop_map(|(key, end, target, result, number)| Compare {
+        key: vec![key].into(),
+        range_end: Vec::from_iter(end).into(),
+        target,
+        result,
+        target_union: Some(match target {
+            0 => TargetUnion::Version(number),
+            1 => TargetUnion::CreateRevision(number * 3),
+            2 => TargetUnion::ModRevision(number * 3),
+            3 => TargetUnion::Value(vec![number as u8].into()),
+            _ => TargetUnion::Lease(number),
+        }),
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(200))]
+
+    /// Goal: one pass for all compares gives the results of one pass for each.
+    #[test]
+    fn compares_equal_their_definition(
+        writes in prop::collection::vec((1..9u8, 0..4u8, 0..2i64), 0..14),
+        compare in prop::collection::vec(any_compare(), 1..60),
+    ) {
+        let mut machine = StateMachine::load(Memory::default(), 1).unwrap();
+        let grant = Body::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 9 });
+        apply(&mut machine, grant, Callers::new(None));
+        for (key, value, lease) in writes {
+            let (key, bytes) = (Bytes::from(vec![key]), vec![value].into());
+            let body = match value {
+                0 => Body::DeleteRange(DeleteRangeRequest { key, ..Default::default() }),
+                _ => Body::Put(PutRequest { key, value: bytes, lease, ..Default::default() }),
+            };
+            apply(&mut machine, body, Callers::new(None));
+        }
+        let request = TxnRequest { compare, ..TxnRequest::default() };
+        let compares = Compares::new(machine.store.reader(&machine.view), &request).unwrap();
+        for compare in &request.compare {
+            let query = kv::span_query(&compare.key, &compare.range_end);
+            let kvs = machine.store.range(&machine.view, &query).unwrap().kvs;
+            prop_assert_eq!(compares.holds(compare), Ok(holds(compare, &kvs)), "{:?}", compare);
+        }
+    }
+}

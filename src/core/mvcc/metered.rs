@@ -1,0 +1,224 @@
+//! Reads whose work and memory are counted, so that a request can be stopped at a limit.
+//!
+//! A [`ReadMeter`] counts the entries of the index that reads examine, and the bytes of the records
+//! that they return. The number of examined entries depends on the progress of compactions, which
+//! differs between members. A meter must therefore never decide the outcome of a write.
+
+use std::ops::ControlFlow;
+
+use super::{
+    key::KeyRange,
+    key_index::KeyMeta,
+    read::{RangeQuery, RangeResult, ReadError},
+    read_many::{self, BATCH_RECORDS_MAX, RecordLookup},
+    revision::RecordKey,
+    store::Store,
+    walk::{PartLimits, WalkResult},
+};
+use crate::{
+    backend::{Backend, Bucket, View},
+    kernel::{DiskError, EncodedRange},
+};
+
+/// Bytes that each record counts in addition to its encoding: the size of a decoded record.
+const RECORD_OVERHEAD_BYTES: usize = 96;
+/// Upper bound for the encoding of a record without its key and value.
+const NUMBERS_BYTES_MAX: usize = 56;
+
+/// Work and memory of reads.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(crate) struct ReadCost {
+    /// Number of index entries examined, including those of deleted keys.
+    pub keys: usize,
+    /// Size of the records read, in bytes.
+    pub bytes: usize,
+}
+
+/// Counts the cost of the reads of one request against a limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadMeter {
+    /// Cost so far. Exceeds `max` by at most one pass over the index or one record.
+    pub used: ReadCost,
+    max: ReadCost,
+}
+
+impl ReadMeter {
+    /// Meter that never stops a read.
+    pub const UNLIMITED: Self = Self::new(ReadCost {
+        keys: usize::MAX,
+        bytes: usize::MAX,
+    });
+    /// Meter that permits no read.
+    pub const CLOSED: Self = Self {
+        used: ReadCost { keys: 1, bytes: 1 },
+        max: ReadCost { keys: 0, bytes: 0 },
+    };
+
+    pub const fn new(max: ReadCost) -> Self {
+        let used = ReadCost { keys: 0, bytes: 0 };
+        Self { used, max }
+    }
+
+    /// Returns true if the reads have examined too many keys or returned too many bytes.
+    pub fn is_exceeded(&self) -> bool {
+        self.has_too_many_keys() || self.used.bytes > self.max.bytes
+    }
+
+    /// Returns true if the reads have examined too many keys.
+    pub fn has_too_many_keys(&self) -> bool {
+        self.used.keys > self.max.keys
+    }
+
+    /// Counts one record whose key and value have this size.
+    pub fn add_record(&mut self, bytes: usize) {
+        self.used.bytes += RECORD_OVERHEAD_BYTES + bytes;
+    }
+
+    fn bytes_left(&self) -> usize {
+        self.max.bytes.saturating_sub(self.used.bytes)
+    }
+}
+
+/// Read access to the store, either between transactions or within one.
+pub(crate) struct StoreReader<'a, B: Backend> {
+    pub(super) store: &'a Store,
+    pub(super) view: &'a View<B>,
+    /// Revision that a read without a revision sees.
+    pub(super) current: i64,
+}
+
+impl Store {
+    /// Returns a reader of the current revision.
+    pub(crate) fn reader<'a, B: Backend>(&'a self, view: &'a View<B>) -> StoreReader<'a, B> {
+        StoreReader {
+            store: self,
+            view,
+            current: self.revision,
+        }
+    }
+}
+
+impl<'a, B: Backend> StoreReader<'a, B> {
+    /// Counts the cost of a range without copying its records. Stops when the meter is exceeded.
+    pub fn estimate(&self, query: &RangeQuery<'_>, meter: &mut ReadMeter) -> Result<(), ReadError> {
+        let mut lookups = Vec::new();
+        self.examine(query, meter, |key, meta| {
+            lookups.push(RecordLookup { key, meta });
+        })?;
+        for some in lookups.chunks(BATCH_RECORDS_MAX) {
+            if meter.is_exceeded() {
+                break;
+            }
+            meter.used.bytes += match query.keys_only {
+                true => some.iter().map(|it| it.key.len() + NUMBERS_BYTES_MAX).sum(),
+                false => read_many::find(self.view, some)?
+                    .into_iter()
+                    .map(EncodedRange::appended_bytes)
+                    .sum::<usize>(),
+            };
+        }
+        Ok(())
+    }
+
+    /// Reads one key, or only the number of keys. Returns `None` if the meter is exceeded.
+    pub fn read_decoded(
+        &self,
+        query: &RangeQuery<'_>,
+        meter: &mut ReadMeter,
+    ) -> Result<Option<RangeResult>, ReadError> {
+        assert!(query.count_only || query.range_end.is_empty());
+        if query.count_only {
+            self.examine(query, meter, |_, _| {})?;
+        }
+        if meter.is_exceeded() {
+            return Ok(None);
+        }
+        let result = self.store.range_seen_at(self.view, query, self.current)?;
+        for kv in &result.kvs {
+            meter.add_record(kv.key.len() + kv.value.len());
+        }
+        Ok(Some(result))
+    }
+
+    /// Reads the encoded records of a range. Returns `None` if the meter is exceeded.
+    pub fn read_encoded(
+        &self,
+        query: &RangeQuery<'_>,
+        meter: &mut ReadMeter,
+    ) -> Result<Option<WalkResult>, ReadError> {
+        self.examine(query, meter, |_, _| {})?;
+        let mut walk = self.store.walk_seen_at(query, self.current)?;
+        while !meter.is_exceeded() {
+            let part = PartLimits {
+                keys_max: BATCH_RECORDS_MAX,
+                bytes_max: meter.bytes_left().saturating_add(1),
+            };
+            let parts_before = walk.parts().len();
+            let has_more = walk.step(self.store, self.view, part)?;
+            meter.used.bytes += walk.parts().get(parts_before).map_or(0, |part| part.len());
+            if !has_more {
+                break;
+            }
+        }
+        Ok((!meter.is_exceeded()).then(|| walk.finish(self.store)))
+    }
+
+    /// Returns the number of keys that currently exist in a range, and counts the work.
+    pub fn count(&self, range: KeyRange<'_>, meter: &mut ReadMeter) -> u64 {
+        let examined = &mut meter.used.keys;
+        self.store
+            .index
+            .count_examined(range, self.current, examined)
+    }
+
+    /// Visits the keys that currently exist in a range, in key order.
+    pub fn visit(
+        &self,
+        range: KeyRange<'_>,
+        visit: impl FnMut(&'a [u8], KeyMeta) -> ControlFlow<()>,
+    ) {
+        self.store.index.visit(range, self.current, visit);
+    }
+
+    /// Returns the lease and the value of a key without copying them.
+    pub fn lease_and_value(&self, key: &[u8], meta: KeyMeta) -> Result<(i64, &'a [u8]), DiskError> {
+        let revision = meta.revision();
+        let stored = RecordKey::put(revision).encode();
+        let record = self.view.find(Bucket::Key, stored.as_slice())?;
+        let record = record.ok_or_else(|| read_many::missing_record_error(revision))?;
+        let header = RecordLookup { key, meta }.check(record)?;
+        Ok((header.lease, header.value))
+    }
+
+    /// Counts the work in the index and the overhead of each record. Calls `found` for the keys
+    /// whose records the query reads.
+    fn examine(
+        &self,
+        query: &RangeQuery<'_>,
+        meter: &mut ReadMeter,
+        mut found: impl FnMut(&'a [u8], KeyMeta),
+    ) -> Result<(), ReadError> {
+        let at = self.store.readable(query.revision, self.current)?;
+        let (index, range) = (&self.store.index, KeyRange::new(query.key, query.range_end));
+        if (query.count_only || query.limit > 0) && !meter.is_exceeded() {
+            index.count_examined(range, at, &mut meter.used.keys);
+        }
+        if query.count_only || meter.is_exceeded() {
+            return Ok(());
+        }
+        let mut records = 0;
+        index.examine(range, at, |key, meta| {
+            meter.used.keys += 1;
+            if let Some(meta) = meta {
+                records += 1;
+                meter.add_record(0);
+                found(key, meta);
+            }
+            match meter.is_exceeded() || (query.limit > 0 && records == query.limit) {
+                true => ControlFlow::Break(()),
+                false => ControlFlow::Continue(()),
+            }
+        });
+        Ok(())
+    }
+}
