@@ -24,7 +24,7 @@ use http::{
 };
 use http_body_util::{Full, StreamBody};
 use hyper::body::Frame;
-use prost_reflect::{DynamicMessage, MethodDescriptor};
+use prost_reflect::MethodDescriptor;
 use serde_json::json;
 use tokio::{
     sync::mpsc,
@@ -34,7 +34,7 @@ use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::{Code, Extensions, Status, Streaming, body::Body, client::Grpc, metadata::MetadataMap};
 
 use super::{
-    json::{self, DynamicCodec, MessageReader},
+    json::{DynamicCodec, MessageReader},
     paths,
 };
 use crate::api::{client::RemoteClient, grpc::GrpcServices, status};
@@ -110,9 +110,7 @@ impl GatewayCall {
         drop(messages);
         let (mut grpc, path, codec) = self.parts();
         let reply = grpc.unary(self.request(message), path, codec).await?;
-        let (metadata, message, _) = reply.into_parts();
-        let mut body = Vec::new();
-        json::encode(&message, &mut body);
+        let (metadata, body, _) = reply.into_parts();
         let mut response = Response::new(Body::new(Full::new(Bytes::from(body))));
         response.headers_mut().insert(header::CONTENT_TYPE, JSON);
         add_metadata_headers(metadata, response.headers_mut());
@@ -156,7 +154,7 @@ impl GatewayCall {
 
     async fn stream_response(
         self,
-        requests: impl Stream<Item = DynamicMessage> + Send + 'static,
+        requests: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Response<Body> {
         let (mut grpc, path, codec) = self.parts();
         let mut deadline = self.timeout.map(|timeout| Box::pin(sleep(timeout)));
@@ -189,9 +187,9 @@ impl GatewayCall {
     }
 
     /// Returns the only message of a request. An empty body is an empty message.
-    async fn single_message(&self, messages: &mut MessageReader) -> Result<DynamicMessage, Status> {
+    async fn single_message(&self, messages: &mut MessageReader) -> Result<Bytes, Status> {
         let message = messages.next().await?;
-        Ok(message.unwrap_or_else(|| DynamicMessage::new(self.method.input())))
+        Ok(message.unwrap_or_default())
     }
 
     fn request<T>(&self, message: T) -> tonic::Request<T> {
@@ -237,7 +235,7 @@ impl tower::Service<Request<Body>> for LocalTransport {
 struct JsonLines {
     first: Option<Bytes>,
     /// `None` after the end of the stream.
-    messages: Option<Streaming<DynamicMessage>>,
+    messages: Option<Streaming<Vec<u8>>>,
     deadline: Deadline,
 }
 
@@ -298,11 +296,8 @@ fn parse_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
         .ok_or_else(error_response)
 }
 
-fn line(message: &DynamicMessage) -> Bytes {
-    let mut line = br#"{"result":"#.to_vec();
-    json::encode(message, &mut line);
-    line.extend_from_slice(b"}\n");
-    line.into()
+fn line(message: &[u8]) -> Bytes {
+    [&br#"{"result":"#[..], message, b"}\n"].concat().into()
 }
 
 fn error_line(status: &Status) -> Bytes {

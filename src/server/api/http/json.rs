@@ -1,17 +1,17 @@
 //! Converts messages from and to JSON by their descriptors, with the rules of etcd's gateway.
 //!
 //! `charset` converts the input to UTF-8, `parser` parses JSON, and `message` converts it to a
-//! message. Invariants: the number of unparsed bytes is bounded. Every input results in a message
-//! or in an error status.
+//! message. `response` converts the other way. Invariants: the number of unparsed bytes is bounded.
+//! Every input results in a message or in an error status.
 
 mod charset;
 mod message;
 mod parser;
+mod response;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http_body_util::BodyExt;
-use prost::Message;
-use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
+use prost_reflect::MessageDescriptor;
 use tonic::{
     Status,
     body::Body,
@@ -23,21 +23,12 @@ use self::{charset::Transcoder, parser::JsonError};
 /// Error text for an incomplete message.
 const UNEXPECTED_EOF: &str = "unexpected EOF";
 
-/// Appends a message as JSON, with the field names of the `.proto` files and without empty fields.
-pub fn encode(message: &DynamicMessage, into: &mut Vec<u8>) {
-    let options = SerializeOptions::new().use_proto_field_name(true);
-    let mut serializer = serde_json::Serializer::new(into);
-    message
-        .serialize_with_options(&mut serializer, &options)
-        .expect("a message can be written to memory");
-}
-
-/// Decodes a message that begins at this position of the body.
+/// Converts a JSON message that begins at this position of the body to protobuf.
 fn decode(
     text: &[u8],
     descriptor: &MessageDescriptor,
     position: TextPosition,
-) -> Result<DynamicMessage, Status> {
+) -> Result<Bytes, Status> {
     let read = match std::str::from_utf8(text) {
         Ok(text) => message::read(text, descriptor),
         Err(error) => Err(JsonError {
@@ -107,8 +98,8 @@ impl MessageReader {
         }
     }
 
-    /// Returns the next message, or `None` at the end of the body.
-    pub async fn next(&mut self) -> Result<Option<DynamicMessage>, Status> {
+    /// Returns the next message as protobuf, or `None` at the end of the body.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some((text, position)) = self.splitter.object()? {
                 return decode(&text, &self.descriptor, position).map(Some);
@@ -238,13 +229,13 @@ impl ObjectSplitter {
     }
 }
 
-/// gRPC codec for messages of any type.
+/// gRPC codec that sends encoded requests, and returns responses of this type as JSON.
 #[derive(Clone, Debug)]
 pub struct DynamicCodec(pub MessageDescriptor);
 
 impl Codec for DynamicCodec {
-    type Encode = DynamicMessage;
-    type Decode = DynamicMessage;
+    type Encode = Bytes;
+    type Decode = Vec<u8>;
     type Encoder = Self;
     type Decoder = Self;
 
@@ -258,23 +249,25 @@ impl Codec for DynamicCodec {
 }
 
 impl Encoder for DynamicCodec {
-    type Item = DynamicMessage;
+    type Item = Bytes;
     type Error = Status;
 
-    fn encode(&mut self, item: DynamicMessage, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let encoded = item.encode(into);
-        encoded.map_err(|error| Status::internal(error.to_string()))
+    fn encode(&mut self, item: Bytes, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        into.put_slice(&item);
+        Ok(())
     }
 }
 
 impl Decoder for DynamicCodec {
-    type Item = DynamicMessage;
+    type Item = Vec<u8>;
     type Error = Status;
 
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<DynamicMessage>, Status> {
-        let decoded = DynamicMessage::decode(self.0.clone(), from);
-        let decoded = decoded.map_err(|error| Status::internal(error.to_string()));
-        decoded.map(Some)
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
+        let mut json = Vec::new();
+        match response::write(&self.0, from.copy_to_bytes(from.remaining()), &mut json) {
+            Ok(()) => Ok(Some(json)),
+            Err(error) => Err(Status::internal(error.to_string())),
+        }
     }
 }
 
@@ -295,9 +288,13 @@ mod tests {
 
     fn round_trip(name: &str, text: &str) -> Result<String, Status> {
         let message = decode(text.as_bytes(), &input(name), TextPosition::START)?;
+        Ok(encode(&input(name), message))
+    }
+
+    fn encode(descriptor: &MessageDescriptor, message: Bytes) -> String {
         let mut out = Vec::new();
-        encode(&message, &mut out);
-        Ok(String::from_utf8(out).unwrap())
+        response::write(descriptor, message, &mut out).unwrap();
+        String::from_utf8(out).unwrap()
     }
 
     #[test]
@@ -456,15 +453,11 @@ mod tests {
     async fn all(text: &'static [u8], bytes_max: usize) -> (Vec<String>, Result<(), Status>) {
         let body = Body::new(Full::new(Bytes::from_static(text)));
         let descriptor = input("LeaseKeepAlive");
-        let mut messages = MessageReader::new(body, descriptor, bytes_max);
+        let mut messages = MessageReader::new(body, descriptor.clone(), bytes_max);
         let mut read = Vec::new();
         loop {
             match messages.next().await {
-                Ok(Some(message)) => {
-                    let mut out = Vec::new();
-                    encode(&message, &mut out);
-                    read.push(String::from_utf8(out).unwrap());
-                }
+                Ok(Some(message)) => read.push(encode(&descriptor, message)),
                 Ok(None) => return (read, Ok(())),
                 Err(status) => return (read, Err(status)),
             }
@@ -572,10 +565,9 @@ mod tests {
                     let Ok(message) = decode(text.as_bytes(), &input, TextPosition::START) else {
                         continue;
                     };
-                    let mut text = Vec::new();
-                    encode(&message, &mut text);
-                    let again = decode(&text, &input, TextPosition::START).unwrap();
-                    prop_assert_eq!(again.encode_to_vec(), message.encode_to_vec());
+                    let text = encode(&input, message.clone());
+                    let again = decode(text.as_bytes(), &input, TextPosition::START).unwrap();
+                    prop_assert_eq!(again, message);
                 }
             }
         }

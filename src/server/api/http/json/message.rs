@@ -10,11 +10,14 @@
 //! base64 with line breaks and integers such as `"1e3"`, and its errors quote values, which may be
 //! passwords. Responses need none of these rules, so prost-reflect encodes them.
 
+use std::collections::BTreeMap;
+
 use base64::{
     Engine, alphabet,
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
 };
 use bytes::Bytes;
+use prost::{Message, encoding};
 use prost_reflect::{
     DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, Value,
 };
@@ -27,28 +30,25 @@ const AUTH_MESSAGE_PREFIX: &str = "etcdserverpb.Auth";
 /// Maximum number of digits. No integer field needs more.
 const DIGITS_MAX: usize = 30;
 
-/// Parses a text that consists of one message.
-pub(super) fn read(
-    text: &str,
-    descriptor: &MessageDescriptor,
-) -> Result<DynamicMessage, JsonError> {
+/// Parses a text that consists of one message, and returns it as protobuf.
+pub(super) fn read(text: &str, descriptor: &MessageDescriptor) -> Result<Bytes, JsonError> {
     let mut text = match descriptor.full_name().starts_with(AUTH_MESSAGE_PREFIX) {
         true => Parser::secret(text),
         false => Parser::new(text),
     };
     let message = parse_message(&mut text, descriptor)?;
     text.end()?;
-    Ok(message)
+    Ok(message.into())
 }
 
-fn parse_message(
-    text: &mut Parser<'_>,
-    kind: &MessageDescriptor,
-) -> Result<DynamicMessage, JsonError> {
+/// Parses and encodes a message. The messages within it are encoded at once, because each would
+/// take hundreds of bytes as a `DynamicMessage`, and a transaction can have thousands.
+fn parse_message(text: &mut Parser<'_>, kind: &MessageDescriptor) -> Result<Vec<u8>, JsonError> {
     if text.token()? != JsonToken::Object {
         return Err(unexpected(text)?);
     }
     let mut message = DynamicMessage::new(kind.clone());
+    let mut nested: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
     let mut seen = Vec::new();
     let mut oneofs = Vec::new();
     text.object(|text, name, offset| {
@@ -74,26 +74,32 @@ fn parse_message(
             }
             oneofs.push(oneof);
         }
-        let value = match field.is_list() {
-            true => parse_list(text, &field)?,
-            false => parse_value(text, &field)?,
+        let mut values = Vec::new();
+        let mut parse_one = |text: &mut Parser<'_>| {
+            if let Kind::Message(kind) = field.kind() {
+                let out = nested.entry(field.number()).or_default();
+                encoding::bytes::encode(field.number(), &parse_message(text, &kind)?, out);
+            } else {
+                values.push(parse_value(text, &field)?);
+            }
+            Ok(())
         };
-        message.set_field(&field, value);
+        if !field.is_list() {
+            parse_one(text)?;
+            if let Some(value) = values.pop() {
+                message.set_field(&field, value);
+            }
+        } else if text.token()? == JsonToken::Array {
+            text.array(parse_one)?;
+            message.set_field(&field, Value::List(values));
+        } else {
+            return Err(unexpected(text)?);
+        }
         Ok(())
     })?;
-    Ok(message)
-}
-
-fn parse_list(text: &mut Parser<'_>, field: &FieldDescriptor) -> Result<Value, JsonError> {
-    if text.token()? != JsonToken::Array {
-        return Err(unexpected(text)?);
-    }
-    let mut values = Vec::new();
-    text.array(|text| {
-        values.push(parse_value(text, field)?);
-        Ok(())
-    })?;
-    Ok(Value::List(values))
+    let mut encoded = message.encode_to_vec();
+    encoded.extend(nested.into_values().flatten());
+    Ok(encoded)
 }
 
 /// Returns the error for valid JSON of the wrong type.
@@ -116,9 +122,6 @@ fn unexpected(text: &mut Parser<'_>) -> Result<JsonError, JsonError> {
 
 fn parse_value(text: &mut Parser<'_>, field: &FieldDescriptor) -> Result<Value, JsonError> {
     let kind = field.kind();
-    if let Kind::Message(kind) = &kind {
-        return parse_message(text, kind).map(Value::Message);
-    }
     let token = text.token()?;
     let start = text.clone();
     let value = match (&kind, token) {
