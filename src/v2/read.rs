@@ -20,6 +20,9 @@ use super::{
 
 /// Maximum number of nodes in a page.
 const PAGE_NODES: i64 = 1000;
+/// Maximum number of nodes in the first page. It is read within a transaction, whose limit must
+/// hold for nodes of the largest size.
+const FIRST_PAGE_NODES: i64 = 64;
 
 /// Exchange that reads a node.
 #[derive(Debug)]
@@ -97,7 +100,10 @@ impl ReadExchange {
         self.revision = 0;
         self.below.clear();
         let mut ops = lookup_ops(&self.lookups(), !self.quorum);
-        ops.push(range_op(self.page(None)));
+        ops.push(range_op(RangeRequest {
+            limit: FIRST_PAGE_NODES,
+            ..self.page(None)
+        }));
         ExchangeStep::Ask(reads(ops))
     }
 

@@ -11,7 +11,7 @@ use fated_proto::{
     mvccpb::{Event, KeyValue},
 };
 
-use super::{ApplyError, Notice, StateMachine, order};
+use super::{ApplyError, Notice, StateMachine, order, ranked};
 use crate::{
     backend::Backend,
     kernel::{
@@ -356,6 +356,8 @@ pub(super) fn range_in_txn<B: Backend>(
     let response = if request.count_only || request.range_end.is_empty() {
         let result = reader.read_decoded(&query, meter)?;
         result.map(|result| build_range_response(request, result))
+    } else if ranked::is_ranked(request) {
+        ranked::serve_metered(reader, request, meter)?
     } else {
         match reader.read_encoded(&query, meter)? {
             Some(walked) if order::is_plain(request) => {

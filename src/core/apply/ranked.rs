@@ -11,7 +11,7 @@ use super::{ApplyError, StateMachine, kv, order};
 use crate::{
     backend::{Backend, View},
     kernel::reads::KeyMeta,
-    mvcc::Store,
+    mvcc::{ReadMeter, Store, StoreReader},
 };
 
 /// Highest limit of a ranked range. Its records are read at once, whatever their size.
@@ -30,7 +30,7 @@ pub(super) fn is_ranked(request: &RangeRequest) -> bool {
 
 /// Serves a Range for which [`is_ranked`] is true. `current` is the revision that a request without
 /// a revision sees.
-pub(super) fn serve_ranked_range<B: Backend>(
+fn serve_ranked_range<B: Backend>(
     (store, view, current): (&Store, &View<B>, i64),
     request: &RangeRequest,
 ) -> Result<RangeResponse, ApplyError> {
@@ -55,6 +55,23 @@ pub(super) fn serve_ranked_range<B: Backend>(
     let query = kv::query(request, usize::try_from(request.limit).unwrap_or(0) + 1);
     let result = store.range_ranked(view, &query, current, rank)?;
     Ok(kv::build_range_response(request, result))
+}
+
+/// Serves such a Range within a transaction. Returns `None` if the meter is exceeded before.
+pub(super) fn serve_metered<B: Backend>(
+    reader: &StoreReader<'_, B>,
+    request: &RangeRequest,
+    meter: &mut ReadMeter,
+) -> Result<Option<RangeResponse>, ApplyError> {
+    reader.add_keys(&kv::query(request, 0), 1, meter)?;
+    if meter.is_exceeded() {
+        return Ok(None);
+    }
+    let response = serve_ranked_range((reader.store, reader.view, reader.current), request)?;
+    for kv in &response.kvs {
+        meter.add_record(kv.key.len() + kv.value.len());
+    }
+    Ok(Some(response))
 }
 
 impl<B: Backend> StateMachine<B> {

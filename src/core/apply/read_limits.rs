@@ -15,7 +15,7 @@ use fated_proto::{
     fated::command::command::Body,
 };
 
-use super::{Origin, StateMachine, compare::for_each_compare, kv};
+use super::{Origin, StateMachine, compare::for_each_compare, kv, ranked};
 use crate::{
     backend::Backend,
     bound,
@@ -148,14 +148,14 @@ pub(super) fn estimate_compares<B: Backend>(
     meter: &mut ReadMeter,
 ) {
     for_each_compare(txn, &mut |compare| {
-        if compare.range_end.is_empty() || meter.is_exceeded() {
-            return;
-        }
-        let keys = reader.count(KeyRange::new(&compare.key, &compare.range_end), meter) as usize;
-        meter.used.keys += match compare.target() {
-            CompareTarget::Value | CompareTarget::Lease => keys * KEYS_PER_LOOKUP,
-            CompareTarget::Version | CompareTarget::Create | CompareTarget::Mod => keys,
+        let times = match compare.target() {
+            _ if compare.range_end.is_empty() => return,
+            CompareTarget::Value | CompareTarget::Lease => KEYS_PER_LOOKUP,
+            CompareTarget::Version | CompareTarget::Create | CompareTarget::Mod => 1,
         };
+        let query = kv::span_query(&compare.key, &compare.range_end);
+        let counted = reader.add_keys(&query, times, meter);
+        counted.expect("the current revision is readable");
     });
 }
 
@@ -171,6 +171,10 @@ impl<'a, B: Backend> WriteEstimate<'a, B> {
     fn add_txn(&mut self, txn: &'a TxnRequest) {
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
+                Some(Operation::RequestRange(range)) if ranked::is_ranked(range) => {
+                    // Its few records are known only after the selection.
+                    let _ = ranked::serve_metered(&self.reader, range, self.meter);
+                }
                 Some(Operation::RequestRange(range)) => {
                     self.add_range(&kv::query(range, kv::read_limit(range)));
                 }

@@ -87,8 +87,8 @@ pub const STREAM_WINDOW_BYTES_MIN: u64 = 32 * 1024;
 /// Watches on one stream. Further ones are rejected.
 pub const WATCHES_PER_STREAM_MAX: usize = 1_000_000;
 
-/// Concurrent responses of one connection. Further calls wait. Serializable reads, calls that need
-/// a quorum, and calls on the slow path are counted separately.
+/// Concurrent responses of one connection. Further calls wait. Each `PermitClass` of the API layer
+/// is counted separately.
 pub const CLIENT_RESPONSES_MAX: usize = 64;
 /// Replaces `CLIENT_RESPONSES_MAX` while `LARGE_READS_BYTES_MAX` or more bytes wait to be sent to
 /// all clients.
@@ -125,7 +125,7 @@ pub const RANGE_PARTS_MAX: usize = 8;
 pub const RANGE_PART_BYTES: usize = 256 * 1024;
 /// Memory of the records read for unfinished ranges. Beyond it, only the oldest range continues.
 pub const RANGES_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Large range responses being built or sent concurrently. Further large ranges wait.
+/// Large range responses being built concurrently. Further large ranges wait.
 pub const LARGE_READS_MAX: usize = 16;
 /// Memory of large range responses not yet sent. At this size, no further large range starts.
 pub const LARGE_READS_BYTES_MAX: usize = 128 * 1024 * 1024;
@@ -150,8 +150,8 @@ pub const SNAPSHOT_FRAME_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub const SNAPSHOT_READ_BYTES: usize = 1024 * 1024;
 /// Unacknowledged chunks of a snapshot sent to a peer.
 pub const SNAPSHOT_CHUNKS_INFLIGHT_MAX: u64 = 8;
-/// Snapshots pinned concurrently for the Snapshot RPC. Further calls are rejected with
-/// TooManyRequests.
+/// Snapshots pinned concurrently for the Snapshot RPC. Further calls wait in the API layer, and
+/// the core rejects them with TooManyRequests.
 pub const SNAPSHOTS_OPEN_MAX: usize = 16;
 
 /// Size of one frame between members. A larger one is not sent, and closes the link if it arrives.

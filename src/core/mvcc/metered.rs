@@ -81,10 +81,10 @@ impl ReadMeter {
 
 /// Read access to the store, either between transactions or within one.
 pub(crate) struct StoreReader<'a, B: Backend> {
-    pub(super) store: &'a Store,
-    pub(super) view: &'a View<B>,
+    pub store: &'a Store,
+    pub view: &'a View<B>,
     /// Revision that a read without a revision sees.
-    pub(super) current: i64,
+    pub current: i64,
 }
 
 impl Store {
@@ -163,12 +163,20 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         Ok((!meter.is_exceeded()).then(|| walk.finish(self.store)))
     }
 
-    /// Returns the number of keys that currently exist in a range, and counts the work.
-    pub fn count(&self, range: KeyRange<'_>, meter: &mut ReadMeter) -> u64 {
-        let examined = &mut meter.used.keys;
-        self.store
-            .index
-            .count_examined(range, self.current, examined)
+    /// Counts the work of visiting all keys of a range `times` times, without visiting them.
+    pub fn add_keys(
+        &self,
+        query: &RangeQuery<'_>,
+        times: usize,
+        meter: &mut ReadMeter,
+    ) -> Result<(), ReadError> {
+        let at = self.store.readable(query.revision, self.current)?;
+        if !meter.is_exceeded() {
+            let (index, range) = (&self.store.index, KeyRange::new(query.key, query.range_end));
+            let keys = index.count_examined(range, at, &mut meter.used.keys);
+            meter.used.keys += keys as usize * times;
+        }
+        Ok(())
     }
 
     /// Visits the keys that currently exist in a range, in key order.

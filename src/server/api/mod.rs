@@ -18,6 +18,7 @@ mod internal;
 pub(crate) mod large;
 mod limits;
 mod lingering;
+mod paced;
 mod pacer;
 pub(crate) mod placement;
 mod prefixed_socket;

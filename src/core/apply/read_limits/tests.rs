@@ -97,7 +97,7 @@ fn readers_of_all() -> Vec<TxnRequest> {
         txn([Operation::RequestRange(range_of_all())]),
         txn([Operation::RequestRange(RangeRequest {
             sort_order: 2,
-            limit: 1,
+            limit: 20,
             ..range_of_all()
         })]),
         txn([Operation::RequestDeleteRange(delete_all(true))]),

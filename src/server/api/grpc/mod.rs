@@ -14,7 +14,6 @@ mod lease;
 mod lock;
 mod maintenance;
 mod no_space;
-mod paced;
 mod recipe;
 mod txn_codec;
 mod unary;
@@ -39,7 +38,9 @@ use tokio::sync::mpsc;
 use tonic::{Request as Incoming, Response as Outgoing, Status};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-use super::{Handle, client::RemoteClient, login::CachedCredentials, metrics::RpcMetrics, status};
+use super::{
+    Handle, client::RemoteClient, login::CachedCredentials, metrics::RpcMetrics, paced, status,
+};
 
 /// Names of all services, used to distinguish an unknown method from an unknown service.
 const SERVICE_NAMES: &[&str] = &[
@@ -206,10 +207,7 @@ impl CoreService {
         // Defragmentation without enough disk space for the new copy raises no alarm.
         let may_raise_alarm =
             !matches!(request, Request::Defragment(_)) && self.handle.upstream().is_none();
-        let response = match fated_core::apply::is_counted(&request) {
-            true => Box::pin(paced::call(&self.handle, credentials, request)).await,
-            false => self.handle.call(credentials, request).await,
-        };
+        let response = paced::call(&self.handle, credentials, request).await;
         if may_raise_alarm && matches!(response, Err(ApiError::NoSpace)) {
             no_space::wait_for_alarm(&self.handle).await;
         }

@@ -110,7 +110,8 @@ impl RecipeClient {
 
     /// Sends any other request.
     pub async fn execute(&self, request: Request) -> Result<Response, Status> {
-        let response = self.handle.call(self.credentials.current(), request).await;
+        let credentials = self.credentials.current();
+        let response = crate::api::paced::call(&self.handle, credentials, request).await;
         if matches!(response, Err(ApiError::NoSpace)) {
             no_space::wait_for_alarm(&self.handle).await;
         }

@@ -120,7 +120,8 @@ async fn run<E: Exchange>(
     loop {
         match exchange.turn(last_result.take()) {
             ExchangeStep::Ask(request) => {
-                last_result = Some(handle.call(credentials.clone(), request).await)
+                last_result =
+                    Some(crate::api::paced::call(handle, credentials.clone(), request).await);
             }
             ExchangeStep::End(end) => return end,
         }
