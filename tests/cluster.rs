@@ -24,7 +24,7 @@ mod members;
 mod pause;
 mod probes;
 mod proxied;
-mod reader;
+
 mod recipes;
 mod record;
 mod reference;

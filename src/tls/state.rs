@@ -35,6 +35,8 @@ use super::{
 
 /// Interval of the checks for changed files. Unusable content is reported at the second check.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(3);
+// A changed file must take effect within ten seconds, even if the first check finds it incomplete.
+const _: () = assert!(2 * RELOAD_INTERVAL.as_secs() < 10);
 /// Remaining validity below which a self-signed certificate of this process causes a warning. It is
 /// larger than `RENEWAL_MARGIN`, so the warning precedes the renewal.
 const SELF_SIGNED_WARNING_MARGIN: Duration = Duration::from_secs(RENEWAL_MARGIN.as_secs() * 3 / 2);

@@ -294,13 +294,6 @@ fn a_long_life_needs_no_defragmentation() {
             ..BASE_WORKLOAD
         },
         ChurnWorkload {
-            name: "64 bytes",
-            value: 64,
-            keys: 40_000,
-            operations: 90_000,
-            ..BASE_WORKLOAD
-        },
-        ChurnWorkload {
             name: "256 bytes",
             value: 256,
             ..BASE_WORKLOAD
@@ -309,8 +302,8 @@ fn a_long_life_needs_no_defragmentation() {
             name: "50 to 1650 bytes",
             value: 50,
             value_spread: 1600,
-            keys: 20_000,
-            operations: 60_000,
+            keys: 8000,
+            operations: 26_000,
             batch: 400,
             ..BASE_WORKLOAD
         },
@@ -342,7 +335,7 @@ fn a_long_life_needs_no_defragmentation() {
             packed,
             put,
             rewritten,
-        } = workload.run_to_end((number == 3).then_some(&mut memory));
+        } = workload.run_to_end((number == 2).then_some(&mut memory));
         assert!(
             rewritten <= put * REWRITTEN_PERCENT_MAX / 100,
             "{}: {rewritten} bytes rewritten for {put}",

@@ -21,6 +21,8 @@ mod flood;
 mod generator;
 mod heartbeats;
 mod kubernetes;
+#[path = "../support/launcher.rs"]
+mod launcher;
 mod leases;
 #[cfg(target_os = "linux")]
 mod linux;

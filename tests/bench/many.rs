@@ -107,7 +107,7 @@ pub async fn measure(subject: &ServerUnderTest, keys: u64) -> Result<Measurement
 /// Fails if keys are missing.
 async fn restart(cluster: &mut Cluster, signal: &str, keys: u64) -> Result<f64, String> {
     let member = &mut cluster.members[0];
-    member.stop(signal).await?;
+    member.stop(signal)?;
     let started_at = Instant::now();
     member.spawn()?;
     member.ready().await?;

@@ -1,11 +1,10 @@
 //! Server processes: members on the loopback interface with new data directories.
 
 use std::{
-    fs::{self, File},
-    net::TcpListener,
+    fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -16,6 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::{
     access::ServerCertificate,
     client::{Conn, text},
+    launcher::{self, MemberPlan, Process, TIMEOUT, ports::free_port},
     methods::{RANGE, get},
     system,
 };
@@ -24,8 +24,6 @@ use crate::{
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval of readiness checks.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Timeout for a server to stop after a signal.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flow-control window. Long-lived etcd clients reach a similar size.
 const WINDOW_BYTES: u32 = 1024 * 1024;
 /// Unit of `st_blocks` in bytes.
@@ -82,8 +80,7 @@ pub struct Member {
     launch: Launch,
     /// Arguments before the flags of `launch`.
     args: Vec<String>,
-    log: PathBuf,
-    child: Option<Child>,
+    process: Process,
     pub endpoint: String,
     pub data: PathBuf,
 }
@@ -98,31 +95,19 @@ impl Cluster {
     /// Starts members with new data directories and waits until all are ready.
     pub async fn start(launch: &Launch, count: usize) -> Result<Self, String> {
         let home = TempDir::new_in(&launch.directory).map_err(text)?;
-        let mut urls = Vec::new();
-        for (number, ports) in (1..).zip(free_ports(2 * count)?.chunks(2)) {
-            let client = format!("{}://127.0.0.1:{}", launch.scheme, ports[0]);
-            let peer = format!("http://127.0.0.1:{}", ports[1]);
-            urls.push((format!("m{number}"), client, peer));
-        }
-        let pairs: Vec<_> = urls
-            .iter()
-            .map(|(name, _, peer)| format!("{name}={peer}"))
-            .collect();
-        let initial = pairs.join(",");
         let mut members = Vec::new();
-        for (name, client, peer) in &urls {
-            let data = home.path().join(name);
-            let args = vec![
-                format!("--name={name}"),
-                format!("--data-dir={}", data.display()),
+        for mut plan in MemberPlan::cluster(count, home.path(), &[]) {
+            let client = plan.client_url().replace("http", launch.scheme);
+            plan.flags = vec![
                 format!("--listen-client-urls={client}"),
                 format!("--advertise-client-urls={client}"),
-                format!("--listen-peer-urls={peer}"),
-                format!("--initial-advertise-peer-urls={peer}"),
-                format!("--initial-cluster={initial}"),
             ];
-            let log = home.path().join(format!("{name}.log"));
-            members.push(Member::start(launch, args, (client, data, log))?);
+            members.push(Member::start(
+                launch,
+                plan.arguments(),
+                client,
+                plan.data_dir,
+            )?);
         }
         Self::served(members, home).await
     }
@@ -130,11 +115,10 @@ impl Cluster {
     /// Starts the null server, which stores nothing. The binary must be this program.
     pub async fn start_null(launch: &Launch) -> Result<Self, String> {
         let home = TempDir::new_in(&launch.directory).map_err(text)?;
-        let port = free_ports(1)?[0];
+        let port = free_port();
         let args = vec!["null".to_owned(), format!("--listen=127.0.0.1:{port}")];
         let client = format!("http://127.0.0.1:{port}");
-        let (data, log) = (home.path().join("data"), home.path().join("log"));
-        let member = Member::start(launch, args, (&client, data, log))?;
+        let member = Member::start(launch, args, client, home.path().join("data"))?;
         Self::served(vec![member], home).await
     }
 
@@ -180,14 +164,14 @@ impl Member {
     fn start(
         launch: &Launch,
         args: Vec<String>,
-        (client, data, log): (&str, PathBuf, PathBuf),
+        endpoint: String,
+        data: PathBuf,
     ) -> Result<Self, String> {
         let mut member = Self {
             launch: launch.clone(),
             args,
-            log,
-            child: None,
-            endpoint: client.to_owned(),
+            process: Process::new(&launch.binary.display().to_string()),
+            endpoint,
             data,
         };
         member.spawn()?;
@@ -196,11 +180,6 @@ impl Member {
 
     /// Starts or restarts the process.
     pub fn spawn(&mut self) -> Result<(), String> {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(&self.log)
-            .map_err(text)?;
         let launch = &self.launch;
         let mut command = match &launch.cpus {
             // `taskset` replaces itself with the server, so the process id is that of the server.
@@ -211,20 +190,12 @@ impl Member {
             }
             None => Command::new(&launch.binary),
         };
-        command
-            .args(&self.args)
-            .args(&launch.flags)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().map_err(text)?)
-            .stderr(log);
-        let child = match launch.sync_delay {
-            Some(delay) => system::spawn_with_sync_delay(&mut command, delay),
-            None => command.spawn(),
-        };
-        let program = command.get_program().display();
-        let child = child.map_err(|error| format!("cannot start {program}: {error}"))?;
-        self.child = Some(child);
-        Ok(())
+        command.args(&self.args).args(&launch.flags);
+        self.process
+            .launch_with(&mut command, |command| match launch.sync_delay {
+                Some(delay) => system::spawn_with_sync_delay(command, delay),
+                None => command.spawn(),
+            })
     }
 
     /// Waits until a linearizable read succeeds.
@@ -236,46 +207,22 @@ impl Member {
             if let Ok(Ok(())) = probe {
                 return Ok(());
             }
-            let ended = self
-                .child
-                .as_mut()
-                .and_then(|child| child.try_wait().ok())
-                .flatten();
-            if ended.is_some() || probe.is_err() {
-                let log = fs::read_to_string(&self.log).unwrap_or_default();
-                let last: Vec<_> = log.lines().rev().take(5).collect();
-                let binary = self.launch.binary.display();
-                return Err(format!("{binary} is not ready: {last:?}"));
+            if !self.process.is_running() || probe.is_err() {
+                return Err(self.process.failure("is not ready"));
             }
             sleep(READY_POLL_INTERVAL).await;
         }
     }
 
     /// Sends a signal and waits until the process ends.
-    pub async fn stop(&mut self, signal: &str) -> Result<(), String> {
-        let Some(mut child) = self.child.take() else {
-            return Ok(());
-        };
-        let sent = Command::new("kill")
-            .arg(format!("-{signal}"))
-            .arg(child.id().to_string())
-            .status();
-        sent.map_err(text)?;
-        let started_at = Instant::now();
-        while child.try_wait().map_err(text)?.is_none() {
-            if started_at.elapsed() > STOP_TIMEOUT {
-                child.kill().map_err(text)?;
-                child.wait().map_err(text)?;
-                return Err(format!("the server did not exit after {signal}"));
-            }
-            sleep(READY_POLL_INTERVAL).await;
-        }
-        Ok(())
+    pub fn stop(&mut self, signal: &str) -> Result<(), String> {
+        self.process.signal(signal);
+        self.process.try_wait_exit(TIMEOUT).map(drop)
     }
 
     /// Resets the peak memory for the next phase.
     pub fn reset_peak_memory(&self) -> Result<(), String> {
-        fs::write(self.proc("clear_refs"), "5").map_err(text)
+        fs::write(format!("/proc/{}/clear_refs", self.pid()), "5").map_err(text)
     }
 
     /// Returns a memory value (`VmHWM:`, `VmRSS:`, `RssAnon:`) in MiB.
@@ -290,31 +237,15 @@ impl Member {
 
     /// Returns the process id.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().map_or(0, Child::id)
-    }
-
-    fn proc(&self, file: &str) -> String {
-        format!("/proc/{}/{file}", self.pid())
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            // The process may have ended already. The measurements report that.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.process.pid()
     }
 }
 
 /// Returns a memory value of a process in MiB.
 pub fn memory_mib(pid: u32, name: &str) -> Result<f64, String> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).map_err(text)?;
-    let line = status.lines().find_map(|line| line.strip_prefix(name));
-    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
-    kib.map(|kib| kib / 1024.0)
-        .ok_or_else(|| format!("no {name}"))
+    let bytes = launcher::memory_bytes(pid, name);
+    let bytes = bytes.ok_or_else(|| format!("no {name} of process {pid}"))?;
+    Ok(bytes as f64 / f64::from(1 << 20))
 }
 
 /// Returns the CPU time of a process so far, in seconds.
@@ -356,12 +287,4 @@ pub async fn connect(endpoint: &str) -> Result<Channel, String> {
         .initial_connection_window_size(WINDOW_BYTES)
         .tcp_nodelay(true);
     endpoint.connect().await.map_err(text)
-}
-
-/// Returns unused ports. They differ, because all are bound at the same time.
-fn free_ports(count: usize) -> Result<Vec<u16>, String> {
-    let bind = |_| TcpListener::bind("127.0.0.1:0").map_err(text);
-    let listeners = (0..count).map(bind).collect::<Result<Vec<_>, _>>()?;
-    let port = |listener: &TcpListener| Ok(listener.local_addr().map_err(text)?.port());
-    listeners.iter().map(port).collect()
 }

@@ -1,11 +1,9 @@
 //! Configuration files and variables as users, editors, charts and images create them.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path};
 
 use super::{fated, text};
-use crate::support::{Server, permit::Permit, server::MemberPlan};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::support::{Server, TIMEOUT, permit::Permit, server::MemberPlan};
 
 /// Returns a file with the keys of etcd's sample, including obsolete ones.
 fn sample(plan: &MemberPlan) -> String {
@@ -87,7 +85,7 @@ fn etcds_sample_file_is_accepted_in_any_encoding() {
         server.spawn();
         // The log has no ready message, because the file sets the level to warnings.
         let client = server.client();
-        let served = crate::support::wait_for(WAIT_TIMEOUT, || client.put("k", "v").ok());
+        let served = crate::support::wait_for(TIMEOUT, || client.put("k", "v").ok());
         assert!(served.is_some(), "{}", server.log().tail());
         let members = client.members().unwrap().members;
         assert_eq!(members[0].name, name);

@@ -1,11 +1,9 @@
 //! Data directories in which no new member may be created: those with data of etcd or of other
 //! programs.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path};
 
-use crate::support::{Server, permit::Permit, server::MemberPlan};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::support::{Server, TIMEOUT, permit::Permit, server::MemberPlan};
 
 /// Writes the first page of an etcd store.
 fn write_bolt_page(path: &Path) {
@@ -127,9 +125,9 @@ fn no_empty_store_replaces_existing_data() {
         }
         let mut server = Server::new(plan);
         server.spawn();
-        let status = server.wait_exit(WAIT_TIMEOUT);
+        let status = server.wait_exit(TIMEOUT);
         assert_eq!(status.code(), Some(1), "{name}");
-        let line = server.wait_log("\"level\":\"error\"", WAIT_TIMEOUT);
+        let line = server.wait_log("\"level\":\"error\"", TIMEOUT);
         let contains_path = line.contains(&*home.path().to_string_lossy());
         assert!(contains_path && line.contains(expected), "{name}: {line}");
         assert_eq!(files(home.path()), before, "{name}");
@@ -150,8 +148,8 @@ fn etcds_default_directory_is_noticed() {
     plan.prefix = ["sh", "-c", &script].map(str::to_owned).to_vec();
     let mut server = Server::new(plan);
     server.spawn();
-    assert_eq!(server.wait_exit(WAIT_TIMEOUT).code(), Some(1));
-    server.wait_log("m1.etcd holds the data of etcd", WAIT_TIMEOUT);
+    assert_eq!(server.wait_exit(TIMEOUT).code(), Some(1));
+    server.wait_log("m1.etcd holds the data of etcd", TIMEOUT);
     assert!(!home.path().join("m1.fated").exists());
     server.plan_mut().data_dir = "m1.fated".into();
     server.start();
@@ -177,11 +175,11 @@ fn unrelated_files_do_not_prevent_a_start() {
     let log = format!("--log-outputs=stderr,{}", dir.join("logs/m1.log").display());
     let mut server = Server::new(MemberPlan::new("m1", home.path(), &[log]));
     server.start();
-    server.wait_log("found invalid file under data directory", WAIT_TIMEOUT);
+    server.wait_log("found invalid file under data directory", TIMEOUT);
     server.client().put("k", "v").unwrap();
     server.kill();
     write_bolt_page(&dir.join("member/snap/db"));
     server.start();
-    server.wait_log("ignoring etcd data next to", WAIT_TIMEOUT);
+    server.wait_log("ignoring etcd data next to", TIMEOUT);
     assert!(server.client().get("k").unwrap().is_some());
 }

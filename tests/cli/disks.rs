@@ -6,26 +6,20 @@ use std::{
     io::Write,
     os::unix::fs::PermissionsExt,
     path::Path,
-    time::Duration,
 };
 
 use crate::support::{
-    Server,
-    mounts::MountNamespace,
-    permit::Permit,
-    server::{MemberPlan, READY_TIMEOUT},
-    wait_for,
+    Server, TIMEOUT, mounts::MountNamespace, permit::Permit, server::MemberPlan, wait_for,
 };
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Size of the test disk: slightly more than the log segments.
 const DISK_SIZE_OPTION: &str = "size=200m";
 
 /// Starts a member that must exit, and returns its last error.
 fn last_log_line(mut server: Server) -> String {
     server.spawn();
-    assert_eq!(server.wait_exit(WAIT_TIMEOUT).code(), Some(1));
-    let line = server.wait_log("\"level\":\"error\"", WAIT_TIMEOUT);
+    assert_eq!(server.wait_exit(TIMEOUT).code(), Some(1));
+    let line = server.wait_log("\"level\":\"error\"", TIMEOUT);
     assert!(!line.contains("replace the disk"), "{line}");
     line
 }
@@ -140,12 +134,8 @@ fn a_full_disk_costs_no_acknowledged_write() {
         {
             acknowledged += 1;
         }
-        assert_eq!(
-            server.wait_exit(WAIT_TIMEOUT).code(),
-            Some(1),
-            "round {round}"
-        );
-        let line = server.wait_log("no space is left", WAIT_TIMEOUT);
+        assert_eq!(server.wait_exit(TIMEOUT).code(), Some(1), "round {round}");
+        let line = server.wait_log("no space is left", TIMEOUT);
         assert!(line.contains(&*disk.to_string_lossy()), "{line}");
         assert!(!line.contains("replace the disk"), "{line}");
         // Reads need no additional disk space.
@@ -154,7 +144,7 @@ fn a_full_disk_costs_no_acknowledged_write() {
         server.start();
         let client = server.client();
         let kept =
-            wait_for(WAIT_TIMEOUT, || client.prefix("k", false).ok()).expect("the server responds");
+            wait_for(TIMEOUT, || client.prefix("k", false).ok()).expect("the server responds");
         // The failed write may have been applied.
         let count = usize::try_from(kept.count).unwrap();
         assert!(
@@ -195,13 +185,13 @@ fn lack_of_space_for_a_copy_is_reported() {
     drop(fill(&ballast, 40_000_000));
     let mut second = Server::new(plan);
     second.spawn();
-    assert_eq!(second.wait_exit(READY_TIMEOUT).code(), Some(1));
-    let line = second.wait_log("no space is left", WAIT_TIMEOUT);
+    assert_eq!(second.wait_exit(TIMEOUT).code(), Some(1));
+    let line = second.wait_log("no space is left", TIMEOUT);
     assert!(!line.contains("replace the disk"), "{line}");
     fs::remove_file(&ballast).unwrap();
     second.start();
     let kept = || second.client().get("k39").ok().flatten();
-    assert!(wait_for(WAIT_TIMEOUT, kept).is_some());
+    assert!(wait_for(TIMEOUT, kept).is_some());
 
     drop(fill(&ballast, 5_000_000));
     let refused = second.client().defragment().unwrap_err();

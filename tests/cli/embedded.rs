@@ -11,9 +11,7 @@ use fated::{
     },
 };
 
-use crate::support::{Client, ports::free_port};
-
-const LIMIT: Duration = Duration::from_secs(30);
+use crate::support::{Client, TIMEOUT, ports::free_port};
 
 fn url() -> String {
     format!("http://127.0.0.1:{}", free_port())
@@ -35,7 +33,7 @@ fn a_program_runs_members_of_its_own() {
     let (second, other) = config("second");
     let mut servers = [&first, &second].map(|config| Server::start(config).unwrap());
     for server in &mut servers {
-        server.wait_ready(LIMIT).unwrap();
+        server.wait_ready(TIMEOUT).unwrap();
     }
     Client::new(&endpoint).put("key", "first").unwrap();
     assert_eq!(Client::new(&other).get("key").unwrap(), None);
@@ -43,8 +41,8 @@ fn a_program_runs_members_of_its_own() {
         server.stop().unwrap();
     }
     let mut again = Server::start(&first).unwrap();
-    again.wait_ready(LIMIT).unwrap();
-    again.wait_ready(LIMIT).unwrap();
+    again.wait_ready(TIMEOUT).unwrap();
+    again.wait_ready(TIMEOUT).unwrap();
     let found = Client::new(&endpoint).get("key").unwrap();
     assert_eq!(found.as_deref(), Some(&b"first"[..]));
     let twice = first.clone().client_url(&url()).peer_url(&url());
@@ -86,7 +84,7 @@ async fn the_exported_client_calls_an_embedded_member() {
     let (directory, endpoint) = (tempfile::tempdir().unwrap(), url());
     let config = Config::new(directory.path()).client_url(&endpoint);
     let mut server = Server::start(&config.peer_url(&url())).unwrap();
-    server.wait_ready(LIMIT).unwrap();
+    server.wait_ready(TIMEOUT).unwrap();
     let mut options = ClientOptions::new([url(), endpoint]);
     let client = fated::Client::connect(&options).await.unwrap();
 

@@ -1,12 +1,8 @@
 //! Log lines that alerts match, with etcd's text and fields.
 
-use std::time::Duration;
-
 use serde_json::Value;
 
-use crate::support::Server;
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::support::{Server, TIMEOUT};
 
 fn fields(line: &str) -> Value {
     serde_json::from_str(line).expect("one object a line")
@@ -16,7 +12,7 @@ fn fields(line: &str) -> Value {
 #[test]
 fn a_skipped_defragmentation_is_logged() {
     let server = Server::single(&["--bootstrap-defrag-threshold-megabytes=100"]);
-    let line = fields(&server.wait_log("\"msg\":\"Skipping defragmentation\"", WAIT_TIMEOUT));
+    let line = fields(&server.wait_log("\"msg\":\"Skipping defragmentation\"", TIMEOUT));
     assert_eq!(line["level"], "info");
     assert_eq!(line["bootstrap-defrag-threshold-bytes"], 104_857_600);
     assert_eq!(line["bootstrap-defrag-threshold"], "105 MB");
@@ -38,7 +34,7 @@ fn hash_comparisons_are_logged() {
         "--compact-hash-check-time=300ms",
     ]);
     let finished = "\"msg\":\"finished compaction hash check\"";
-    let line = fields(&server.wait_log(finished, WAIT_TIMEOUT));
+    let line = fields(&server.wait_log(finished, TIMEOUT));
     assert_eq!(line["level"], "info");
     assert_eq!(line["number-of-hashes-checked"], 0);
     let client = server.client();
@@ -47,6 +43,6 @@ fn hash_comparisons_are_logged() {
     client.compact(revision).unwrap();
     server.wait_log(
         &format!("{finished},\"number-of-hashes-checked\":1"),
-        WAIT_TIMEOUT,
+        TIMEOUT,
     );
 }

@@ -1,12 +1,11 @@
 //! Members with host names in one setting and addresses in another.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use crate::support::{
-    Server, dns::name_server, mounts::MountNamespace, permit::Permit, server::MemberPlan, wait_for,
+    Server, TIMEOUT, dns::name_server, mounts::MountNamespace, permit::Permit, server::MemberPlan,
+    wait_for,
 };
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Goal: `--initial-cluster` and `--initial-advertise-peer-urls` may refer to a host by name and by
 /// address, for new and for joining members. Different hosts are still distinguished. Method:
@@ -33,7 +32,7 @@ fn a_name_and_an_address_can_be_one_host() {
     first.initial_cluster = format!("m1=http://node-1:{port}");
     let mut first = Server::new(first);
     first.start();
-    first.wait_log("resolved URL Host", WAIT_TIMEOUT);
+    first.wait_log("resolved URL Host", TIMEOUT);
     let client = first.client();
 
     let mut joiner = plan("m2");
@@ -46,19 +45,16 @@ fn a_name_and_an_address_can_be_one_host() {
     let mut joiner = Server::new(joiner);
     joiner.start();
     let shared = || joiner.client().put("k", "v").ok();
-    assert!(wait_for(WAIT_TIMEOUT, shared).is_some());
+    assert!(wait_for(TIMEOUT, shared).is_some());
     assert_eq!(joiner.client().members().unwrap().members.len(), 2);
 
     let mut outsider = plan("m3");
     outsider.initial_cluster = format!("m3=http://node-3:{}", outsider.peer_port);
     let mut outsider = Server::new(outsider);
     outsider.spawn();
-    assert_eq!(outsider.wait_exit(WAIT_TIMEOUT).code(), Some(1));
-    outsider.wait_log(
-        "but missing from --initial-advertise-peer-urls",
-        WAIT_TIMEOUT,
-    );
-    outsider.wait_log("resolved urls: ", WAIT_TIMEOUT);
+    assert_eq!(outsider.wait_exit(TIMEOUT).code(), Some(1));
+    outsider.wait_log("but missing from --initial-advertise-peer-urls", TIMEOUT);
+    outsider.wait_log("resolved urls: ", TIMEOUT);
 }
 
 /// Goal: a short domain is resolved with the search domains of the machine, as in Go's resolver.

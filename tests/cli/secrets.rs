@@ -12,14 +12,13 @@ use std::{
     process::{Command, Output, Stdio},
     sync::{Arc, Mutex},
     thread,
-    time::Duration,
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::json;
 
-use crate::support::{Server, permit::Permit, ports::free_port, server::MemberPlan};
+use crate::support::{Server, TIMEOUT, permit::Permit, ports::free_port, server::MemberPlan};
 
 /// No part of it occurs in the normal output of a program.
 const SECRET: &str = "Zq7vXk3Wj9Qp";
@@ -68,6 +67,10 @@ fn run(program: &str, arguments: &[&str], variables: &[(&str, &str)], home: &Pat
         .args(["--signal=KILL", "5", program])
         .args(arguments);
     command.env_clear().envs(variables.iter().copied());
+    if program == FATEDCTL && !arguments.iter().any(|it| it.starts_with("--endpoints")) {
+        // The default endpoint could be a real cluster.
+        command.env("ETCDCTL_ENDPOINTS", format!("127.0.0.1:{}", free_port()));
+    }
     let command = command.current_dir(home).stdin(Stdio::null());
     command.output().expect("the program starts")
 }
@@ -386,9 +389,7 @@ fn sink() -> (u16, Arc<Mutex<Vec<u8>>>) {
 /// Sends a request and returns the complete response.
 fn http_request(port: u16, head: &str, body: &str) -> Vec<u8> {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    socket
-        .set_read_timeout(Some(Duration::from_secs(10)))
-        .unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let length = body.len();
     let text = format!(
         "{head} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nAuthorization: {SECRET}\r\n\
@@ -488,7 +489,7 @@ fn a_running_member_shows_no_secret() {
     }
     let members = http_request(port, "POST /v3/cluster/member/list", "{}");
     needles.assert_absent("the list of members", &members);
-    server.terminate(Duration::from_secs(20));
+    server.terminate(TIMEOUT);
     needles.assert_absent("the log", server.log().whole().as_bytes());
     needles.assert_absent("the audit log", &fs::read(path("audit")).unwrap());
     needles.assert_absent("a trace", &traces.lock().unwrap());

@@ -1,7 +1,5 @@
 //! Signals that etcd ignores, because the Go runtime does.
 
-use std::process::Command;
-
 use crate::support::Server;
 
 const COMMON_SIGNALS: &str = "USR1 USR2 ALRM XCPU XFSZ VTALRM PROF IO";
@@ -11,15 +9,14 @@ const LINUX_SIGNALS: &str = " PWR 34 35 50 64";
 #[test]
 fn signals_without_a_meaning_are_ignored() {
     let mut server = Server::single(&[]);
-    let pid = server.pid().to_string();
+
     let more = if option_env!("FATED_PORTABLE").is_some() {
         ""
     } else {
         LINUX_SIGNALS
     };
     for name in COMMON_SIGNALS.split(' ').chain(more.split_whitespace()) {
-        let sent = Command::new("kill").args(["-s", name, &pid]).status();
-        assert!(sent.unwrap().success(), "signal {name}");
+        server.signal(name);
         server.client().put("signal", name.to_owned()).unwrap();
     }
     assert!(server.is_running());

@@ -2,9 +2,7 @@
 
 use std::{fs, os::unix::net::UnixDatagram, time::Duration};
 
-use crate::support::{Server, permit::Permit, server::MemberPlan, wait_for};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::support::{Server, TIMEOUT, eventually, permit::Permit, server::MemberPlan, wait_for};
 
 fn receive(socket: &UnixDatagram) -> Option<String> {
     let mut buffer = [0; 4096];
@@ -14,7 +12,7 @@ fn receive(socket: &UnixDatagram) -> Option<String> {
 
 /// Returns the next message that is not a watchdog ping.
 fn state(socket: &UnixDatagram) -> String {
-    let found = wait_for(WAIT_TIMEOUT, || {
+    let found = wait_for(TIMEOUT, || {
         receive(socket).filter(|text| !text.contains("WATCHDOG"))
     });
     found.expect("the supervisor is notified")
@@ -54,7 +52,7 @@ fn a_supervisor_is_notified_of_the_state() {
         .expect("a ready member serves requests");
 
     for _ in 0..5 {
-        let ping = wait_for(WAIT_TIMEOUT, || {
+        let ping = wait_for(TIMEOUT, || {
             receive(&socket).filter(|text| text == "WATCHDOG=1")
         });
         ping.expect("an idle event loop pings the watchdog");
@@ -66,28 +64,24 @@ fn a_supervisor_is_notified_of_the_state() {
     assert!(silent, "a stalled event loop sends no ping");
 
     fs::rename(&log, home.path().join("old")).unwrap();
-    let pid = server.pid().to_string();
-    let sent = std::process::Command::new("kill")
-        .args(["-s", "HUP", &pid])
-        .status();
-    assert!(sent.unwrap().success());
+    server.signal("HUP");
     let reloading = state(&socket);
     assert!(
         reloading.contains("RELOADING=1\nMONOTONIC_USEC="),
         "{reloading}"
     );
     assert!(state(&socket).contains("READY=1"));
-    assert!(
+    eventually("the new file is used", || {
         fs::read_to_string(&log)
-            .unwrap()
-            .contains("reopened the log files")
-    );
+            .ok()?
+            .find("reopened the log files")
+    });
     server
         .client()
         .put("k", "v")
         .expect("the member still serves requests");
 
-    let ended = server.terminate(WAIT_TIMEOUT);
+    let ended = server.terminate(TIMEOUT);
     assert!(ended.success());
     assert!(state(&socket).contains("STOPPING=1"));
     let rest = wait_for(Duration::from_millis(500), || {
@@ -119,6 +113,6 @@ fn watchdogs_of_other_processes_get_no_pings() {
     // An unreachable socket is logged and does not prevent the start.
     let mut server = supervised_server(home.path(), "/nowhere/notify", &[]);
     server.start();
-    server.wait_log("failed to notify systemd for readiness", WAIT_TIMEOUT);
+    server.wait_log("failed to notify systemd for readiness", TIMEOUT);
     server.client().put("k", "v").unwrap();
 }

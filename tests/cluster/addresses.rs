@@ -6,11 +6,10 @@ use std::{
     net::{IpAddr, TcpStream},
     path::Path,
     process::Command,
-    time::Duration,
 };
 
 use crate::support::{
-    Server,
+    Server, TIMEOUT,
     namespaces::{self, command as run},
     server::MemberPlan,
     wait_for,
@@ -23,7 +22,6 @@ const PROBE: &str = "echo 0 >/proc/sys/net/ipv6/conf/all/disable_ipv6 && ip link
     mount --bind /etc/hostname /etc/hosts";
 /// Packets to this address are dropped.
 const BLACKHOLE_ADDRESS: &str = "2001:db8::9";
-const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Goal: members and tools reach a host name whose first address does not respond, `0.0.0.0`
 /// accepts IPv6, idle client connections are probed, and with `SetMemberLocalAddr` members connect
@@ -112,7 +110,7 @@ fn names_with_a_silent_address(home: &Path) {
             .timer;
         (timer == KEEP_ALIVE).then_some(())
     };
-    wait_for(WAIT_TIMEOUT, timer).expect("an idle connection is probed");
+    wait_for(TIMEOUT, timer).expect("an idle connection is probed");
 }
 
 fn machines_with_several_addresses(home: &Path) {
@@ -127,7 +125,7 @@ fn machines_with_several_addresses(home: &Path) {
     members.iter_mut().for_each(Server::spawn);
     members.iter().for_each(Server::wait_ready);
     for (at, member) in members.iter().enumerate() {
-        member.wait_log("setting member local address", WAIT_TIMEOUT);
+        member.wait_log("setting member local address", TIMEOUT);
         let port = member.plan().peer_port;
         let other = format!("0{}00630A", 2 - at);
         let from: Vec<String> = sockets("tcp")

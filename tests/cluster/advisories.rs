@@ -1,7 +1,7 @@
 //! Security advisories of etcd, each with a test that fated is not affected. `SECURITY.md` lists
 //! them, including those that other tests cover.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path};
 
 use fated::pb::etcdserverpb::{
     AlarmRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseLeasesRequest,
@@ -11,7 +11,7 @@ use fated::pb::etcdserverpb::{
 use tonic::Code;
 
 use super::tls::users::{code, enable_users, log_in, with_token};
-use crate::support::{Client, Server};
+use crate::support::{Client, Server, TIMEOUT};
 
 /// Starts a member with authentication enabled. Returns the token of a user with access to `app/`.
 fn start(flags: &[&str]) -> (Server, Client, String) {
@@ -151,7 +151,7 @@ fn passwords_and_tokens_are_written_nowhere() {
             &token,
         )))
         .unwrap();
-    assert!(server.terminate(Duration::from_secs(10)).success());
+    assert!(server.terminate(TIMEOUT).success());
     let stored = |secret| contains(&server.plan().data_dir, secret);
     assert!(stored("to be found"), "the search finds stored data");
     for secret in ["secret of ann", &token] {

@@ -1,6 +1,6 @@
 //! Tests of the audit log.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use fated::pb::{
     etcdserverpb::{PutRequest, WatchCreateRequest},
@@ -11,7 +11,7 @@ use serde_json::Value;
 use tonic::{Code, Status};
 
 use super::tls::users::{code, enable_users, log_in, with_token};
-use crate::support::{Client, Server, wait_for};
+use crate::support::{Client, Server, TIMEOUT, wait_for};
 
 /// Goal: each call is a line with its user and its result, and without values, passwords or tokens.
 /// The last lines are written before the member exits.
@@ -51,8 +51,8 @@ fn the_audit_log_contains_users_and_results() {
             .map(|line| serde_json::from_str::<Value>(line).unwrap());
         (lines.collect::<Vec<_>>(), text)
     };
-    let timeout = Duration::from_secs(10);
-    let entry = wait_for(timeout, || {
+
+    let entry = wait_for(TIMEOUT, || {
         lines()
             .0
             .into_iter()
@@ -65,7 +65,7 @@ fn the_audit_log_contains_users_and_results() {
         (Some(revision), &"OK".into())
     );
     assert!(entry["address"].as_str().unwrap().starts_with("127.0.0.1:"));
-    assert!(server.terminate(timeout).success());
+    assert!(server.terminate(TIMEOUT).success());
     let (lines, text) = lines();
     let outcome = |method: &str, name: &str, value: &str| {
         let found = lines
@@ -118,14 +118,8 @@ fn the_author_of_a_revision_is_stored() {
     let mut server = Server::single(&[&format!("--audit-log={}", path.display())]);
     let client = server.client();
     let early = client.put("early", "1").unwrap().header.unwrap().revision;
-    let lease = client.grant(2, 7).unwrap().id;
-    let put = PutRequest {
-        key: "short".into(),
-        lease,
-        ..Default::default()
-    };
-    client.put_request(put).unwrap();
-    let ended = wait_for(Duration::from_secs(20), || {
+    client.put_with_new_lease("short", 2);
+    let ended = wait_for(TIMEOUT, || {
         let read = client.prefix("short", false).unwrap();
         read.kvs.is_empty().then(|| read.header.unwrap().revision)
     });

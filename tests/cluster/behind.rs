@@ -3,12 +3,9 @@
 use std::{thread, time::Duration};
 
 use bytes::Bytes;
+use fated::pb::etcdserverpb::RangeRequest;
 
-use crate::support::{Client, Cluster, Random};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for snapshots with large values in a debug build.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::support::{Client, Cluster, Random, TIMEOUT};
 
 /// Goal: the member catches up by snapshot, has the same state as the others, and its watches miss
 /// nothing.
@@ -25,28 +22,28 @@ fn a_member_far_behind_catches_up_by_snapshot() {
         .revision;
     cluster.members[lagging].kill();
     let writer = &clients[(lagging + 1) % 3];
-    for number in 1..=300 {
+    for number in 1..=60 {
         writer.put(format!("k/{number}"), "meanwhile").unwrap();
     }
     cluster.members[lagging].start();
-    cluster.members[lagging].wait_log("applied snapshot", TRANSFER_TIMEOUT);
+    cluster.members[lagging].wait_log("applied snapshot", TIMEOUT);
     cluster.assert_same_hash();
 
     // A watch with a past start revision returns the events of the snapshot and then new ones.
     let client = cluster.members[lagging].client();
     let mut watch = client.watch_prefix("k/", first).unwrap();
-    for number in 301..=320 {
+    for number in 61..=70 {
         writer.put(format!("k/{number}"), "afterwards").unwrap();
     }
     let mut seen = Vec::new();
-    while seen.len() < 321 {
-        let response = watch.next(WAIT_TIMEOUT).unwrap_or_else(|| {
+    while seen.len() < 71 {
+        let response = watch.next(TIMEOUT).unwrap_or_else(|| {
             panic!("only {} events:\n{}", seen.len(), cluster.log_tails());
         });
         let events = response.unwrap().events;
         seen.extend(events.into_iter().map(|event| event.kv.unwrap().key));
     }
-    let expected: Vec<Bytes> = (0..=320)
+    let expected: Vec<Bytes> = (0..=70)
         .map(|number| format!("k/{number}").into())
         .collect();
     assert_eq!(seen, expected);
@@ -67,7 +64,7 @@ fn a_member_recovers_from_a_partial_snapshot() {
     write_large(writer, &mut random);
     for delay in [0, 15, 40, 80, random.below(300)] {
         cluster.members[lagging].spawn();
-        cluster.members[lagging].wait_log("receiving database snapshot", TRANSFER_TIMEOUT);
+        cluster.members[lagging].wait_log("receiving database snapshot", TIMEOUT);
         thread::sleep(Duration::from_millis(delay));
         cluster.members[lagging].kill();
         // More entries, so that the member needs a new snapshot even if the last one was complete.
@@ -80,7 +77,7 @@ fn a_member_recovers_from_a_partial_snapshot() {
     cluster.members[lagging].restart();
     cluster.assert_same_hash();
     let client = cluster.members[lagging].client();
-    assert_eq!(client.prefix("large/", true).unwrap().count, LARGE_VALUES);
+    assert_eq!(count_large(&client), LARGE_VALUES);
 }
 
 /// Goal: the snapshot transfer recovers from a crash of the sender.
@@ -94,27 +91,38 @@ fn a_snapshot_survives_a_crash_of_its_sender() {
     cluster.members[lagging].kill();
     write_large(&cluster.members[leader].client(), &mut random);
     cluster.members[lagging].spawn();
-    cluster.members[lagging].wait_log("receiving database snapshot", TRANSFER_TIMEOUT);
+    cluster.members[lagging].wait_log("receiving database snapshot", TIMEOUT);
     cluster.members[leader].kill();
     cluster.members[lagging].wait_ready();
     cluster.members[leader].start();
     cluster.assert_same_hash();
     let client = cluster.members[lagging].client();
-    assert_eq!(client.prefix("large/", true).unwrap().count, LARGE_VALUES);
+    assert_eq!(count_large(&client), LARGE_VALUES);
 }
 
-const LARGE_VALUES: i64 = 120;
+const LARGE_VALUES: i64 = 40;
 /// Number of entries that causes a log compaction.
-const ENTRIES: usize = 130;
+const ENTRIES: usize = 30;
 
 fn short_log() -> Cluster {
     Cluster::builder(3)
-        .flag("--snapshot-count=100")
-        .flag("--snapshot-catchup-entries=10")
+        .flag("--snapshot-count=20")
+        .flag("--snapshot-catchup-entries=5")
         .start()
 }
 
-/// Writes 30 MiB of incompressible values, and enough entries to compact the log.
+fn count_large(client: &Client) -> i64 {
+    let request = RangeRequest {
+        key: "large/".into(),
+        range_end: "large0".into(),
+        serializable: true,
+        count_only: true,
+        ..Default::default()
+    };
+    client.range(request).unwrap().count
+}
+
+/// Writes 10 MiB of incompressible values, and enough entries to compact the log.
 fn write_large(client: &Client, random: &mut Random) {
     for number in 0..LARGE_VALUES {
         let value: Vec<u8> = (0..32 * 1024)

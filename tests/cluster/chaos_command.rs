@@ -1,24 +1,20 @@
 //! Tests of `fated chaos` as a process. At `--rate 100`, the first call starts a fault.
 
-use std::{fs, net::TcpListener, process::Child, thread::JoinHandle, time::Duration};
+use std::{fs, net::TcpListener};
 
 use fated::pb::etcdserverpb::RangeRequest;
-use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tonic::{Code, Request};
 
 use crate::support::{
-    Client, log::LogLines, permit::Permit, ports::free_port, server::command, wait_for,
+    Client, Process, TIMEOUT, permit::Permit, ports::free_port, server::command, wait_for,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(90);
 const CLEAN_VERDICT: &str = "store: no guarantee is broken";
 
 /// A running `fated chaos`. It is killed on drop.
 struct ChaosProcess {
-    child: Child,
-    lines: LogLines,
-    readers: Vec<JoinHandle<()>>,
+    process: Process,
     temporary: TempDir,
     _permit: Permit,
 }
@@ -28,19 +24,15 @@ impl ChaosProcess {
     fn start(flags: &str, script: Option<&str>) -> Self {
         let (_permit, temporary) = (Permit::take(1), TempDir::new().unwrap());
         let words = ["chaos"].into_iter().chain(flags.split(' ')).chain(script);
-        let mut child = command(&Vec::from_iter(words.map(String::from)))
+        let mut command = command(&Vec::from_iter(words.map(String::from)));
+        command
             .env("TMPDIR", temporary.path())
             .env("PATH", std::env::var_os("PATH").unwrap_or_default())
-            .env("TOOL", env!("CARGO_BIN_EXE_fatedctl"))
-            .spawn()
-            .unwrap();
-        let lines = LogLines::default();
-        let output = lines.collect(child.stdout.take().unwrap());
-        let readers = vec![output, lines.collect(child.stderr.take().unwrap())];
+            .env("TOOL", env!("CARGO_BIN_EXE_fatedctl"));
+        let mut process = Process::new("fated chaos");
+        process.launch(&mut command).unwrap();
         Self {
-            child,
-            lines,
-            readers,
+            process,
             temporary,
             _permit,
         }
@@ -49,22 +41,16 @@ impl ChaosProcess {
     /// Starts the members without a command, and returns a client of each.
     fn serve(faults: &str) -> (Self, Vec<Client>) {
         let chaos = Self::start(&format!("--seed 1 --rate 100 --faults {faults}"), None);
-        let line = chaos.wait_line("export ETCD_ENDPOINTS=");
+        let line = chaos.process.wait_log("export ETCD_ENDPOINTS=", TIMEOUT);
         let urls = line.split_once('=').unwrap().1.split(',');
-        let clients = urls.map(|url| Client::new(url).with_timeout(TIMEOUT));
+        let clients = urls.map(Client::new);
         (chaos, clients.collect())
-    }
-
-    fn wait_line(&self, needle: &str) -> String {
-        let line = self.lines.wait(0, needle, TIMEOUT);
-        line.unwrap_or_else(|| panic!("no {needle:?}:\n{}", self.lines.whole()))
     }
 
     /// Checks the exit code, a part of the output and the cleanup. Returns the output.
     fn assert_exit(mut self, code: i32, needle: &str) -> String {
-        let status = poll(|| self.child.try_wait().unwrap());
-        self.readers.drain(..).for_each(|it| it.join().unwrap());
-        let output = self.lines.whole();
+        let status = self.process.wait_exit(TIMEOUT);
+        let output = self.process.log().whole();
         assert_eq!(status.code(), Some(code), "{output}");
         assert!(output.contains(needle), "no {needle:?}:\n{output}");
         assert!(!output.contains("unplanned failure"), "{output}");
@@ -74,15 +60,8 @@ impl ChaosProcess {
 
     /// Sends Ctrl-C, checks the verdict and returns the output.
     fn interrupt(self) -> String {
-        kill_process(Pid::from_child(&self.child), Signal::INT).unwrap();
+        self.process.signal("INT");
         self.assert_exit(0, CLEAN_VERDICT)
-    }
-}
-
-impl Drop for ChaosProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -275,8 +254,8 @@ fn a_command_gets_tls_a_user_and_its_variables() {
 fn exit_codes_are_those_of_a_shell() {
     ChaosProcess::start("-- ./no-such-program", None).assert_exit(127, "cannot run");
     let chaos = ChaosProcess::start("-- sh -c", Some("echo running; exec sleep 100"));
-    chaos.wait_line("running");
-    kill_process(Pid::from_child(&chaos.child), Signal::TERM).unwrap();
+    chaos.process.wait_log("running", TIMEOUT);
+    chaos.process.signal("TERM");
     chaos.assert_exit(128 + 15, "store: no calls");
 }
 

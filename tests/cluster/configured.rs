@@ -1,10 +1,10 @@
 //! A member that is configured by a file and serves on a unix socket.
 
-use std::{fs, process::Stdio, time::Duration};
+use std::fs;
 
-use crate::support::{Client, permit::Permit, ports::free_port, server::command, wait_for};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::support::{
+    Client, Process, TIMEOUT, permit::Permit, ports::free_port, server::command, wait_for,
+};
 
 /// Goal: flags next to the configuration file are ignored, clients connect through the socket,
 /// which replaces a stale one, and slow requests are logged without their values in a separate log
@@ -34,20 +34,18 @@ fn the_configuration_file_replaces_flags() {
         format!("--config-file={}", index("fated.yml")),
         "--name=ignored".to_owned(),
     ];
-    let mut command = command(&flags);
-    let command = command.stdout(Stdio::null()).stderr(Stdio::null());
-    let mut child = command.spawn().unwrap();
+    let mut process = Process::new("filed");
+    process.launch(&mut command(&flags)).unwrap();
     let client = Client::new(&format!("unix:{socket}"));
-    let served = wait_for(WAIT_TIMEOUT, || client.put("some-key", "some-value").ok());
+    let served = wait_for(TIMEOUT, || client.put("some-key", "some-value").ok());
     let members = client.members();
     // The log is written after the responses.
     let written = || {
         let text = fs::read_to_string(&log).ok()?;
         text.contains("/etcdserverpb.KV/Put").then_some(())
     };
-    let logged = wait_for(WAIT_TIMEOUT, written);
-    child.kill().unwrap();
-    child.wait().unwrap();
+    let logged = wait_for(TIMEOUT, written);
+
     assert!(served.is_some() && logged.is_some());
     let members = members.unwrap().members;
     assert_eq!(members[0].name, "filed");

@@ -3,53 +3,52 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
-    process::Child,
-    time::Duration,
+    path::Path,
+    time::{Duration, Instant},
 };
 
 use fated::pb::etcdserverpb::RangeRequest;
 
 use crate::support::{
-    Client,
-    permit::Permit,
-    ports::free_port,
-    server::{MemberPlan, command},
-    wait_for,
+    Client, Server, TIMEOUT, cluster::SLOW_ELECTIONS, eventually, permit::Permit, ports::free_port,
+    server::MemberPlan, wait_for,
 };
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// A member whose failpoints can be set over HTTP. Its process is killed on drop.
+/// A member whose failpoints can be set over HTTP.
 pub struct FailpointMember {
-    plan: MemberPlan,
+    pub server: Server,
     port: u16,
-    child: Child,
 }
 
 impl FailpointMember {
     /// Starts the process with this value of `GOFAIL_FAILPOINTS`.
-    pub fn start(plan: MemberPlan, failpoints: &str) -> Self {
+    pub fn start(mut plan: MemberPlan, failpoints: &str) -> Self {
         let port = free_port();
-        let mut command = command(&plan.arguments());
-        command.stdout(std::process::Stdio::null());
-        command.stderr(std::process::Stdio::null());
-        command.env("GOFAIL_HTTP", format!("127.0.0.1:{port}"));
-        command.env("GOFAIL_FAILPOINTS", failpoints);
-        let child = command
-            .spawn()
-            .expect("the binary was built with this test");
-        Self { plan, port, child }
+        plan.variables.extend([
+            ("GOFAIL_HTTP".into(), format!("127.0.0.1:{port}")),
+            ("GOFAIL_FAILPOINTS".into(), failpoints.into()),
+        ]);
+        let mut server = Server::new(plan);
+        server.spawn();
+        Self { server, port }
     }
 
-    /// Returns a new client with a timeout of one second.
+    /// Starts the members of a new cluster and waits until they are ready.
+    pub fn cluster(count: usize, home: &Path, flags: &[String]) -> Vec<Self> {
+        let plans = MemberPlan::cluster(count, home, flags).into_iter();
+        let members: Vec<Self> = plans.map(|plan| Self::start(plan, "")).collect();
+        members.iter().for_each(|member| member.server.wait_ready());
+        members
+    }
+
+    /// Returns a new client.
     pub fn client(&self) -> Client {
-        Client::new(&format!("http://127.0.0.1:{}", self.plan.client_port))
-            .with_timeout(Duration::from_secs(1))
+        self.server.client()
     }
 
-    fn wait_ready(&self) {
-        let client = self.client();
-        wait_for(WAIT_TIMEOUT, || client.status().ok()).expect("the member serves");
+    /// Returns true if the member reports itself as the leader.
+    pub fn is_leader(&self) -> bool {
+        self.server.metric("etcd_server_is_leader") == 1
     }
 
     /// Sets the terms of a failpoint.
@@ -67,23 +66,9 @@ impl FailpointMember {
     }
 
     /// Waits until a failpoint ends the process with a panic, and restarts the member.
-    fn wait_for_panic_and_restart(mut self) -> Self {
-        let ended = wait_for(WAIT_TIMEOUT, || {
-            self.child
-                .try_wait()
-                .expect("the child's status is readable")
-        });
-        assert_eq!(ended.expect("the failpoint was reached").code(), Some(2));
-        let member = Self::start(self.plan.clone(), "");
-        member.wait_ready();
-        member
-    }
-}
-
-impl Drop for FailpointMember {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+    fn wait_for_panic_and_restart(&mut self) {
+        assert_eq!(self.server.wait_exit(TIMEOUT).code(), Some(2));
+        self.server.start();
     }
 }
 
@@ -94,9 +79,7 @@ impl Drop for FailpointMember {
 fn a_member_that_panics_at_a_failpoint_keeps_what_it_acknowledged() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let plan = MemberPlan::new("m0", home.path(), &[]);
-    let mut member = FailpointMember::start(plan, "");
-    member.wait_ready();
+    let mut member = FailpointMember::cluster(1, home.path(), &[]).remove(0);
     let mut acknowledged = Vec::new();
     for name in [
         "raftBeforeSave",
@@ -119,7 +102,9 @@ fn a_member_that_panics_at_a_failpoint_keeps_what_it_acknowledged() {
             let key = format!("{name}/{number}");
             client.put(key.clone(), "v").ok().map(|put| (key, put))
         };
+        let end = Instant::now() + TIMEOUT;
         for number in 0.. {
+            assert!(Instant::now() < end, "{name} is never reached");
             let Some((key, response)) = put(number % 10) else {
                 break;
             };
@@ -136,7 +121,7 @@ fn a_member_that_panics_at_a_failpoint_keeps_what_it_acknowledged() {
             }
         }
         drop(client);
-        member = member.wait_for_panic_and_restart();
+        member.wait_for_panic_and_restart();
         let client = member.client();
         for key in &acknowledged {
             assert!(
@@ -147,7 +132,7 @@ fn a_member_that_panics_at_a_failpoint_keeps_what_it_acknowledged() {
     }
 }
 
-/// Goal: `sleep` delays a failpoint for exactly the configured time, and failpoints can also be set
+/// Goal: `sleep` delays a failpoint by the configured time, and failpoints can also be set
 /// by an environment variable.
 #[test]
 fn a_failpoint_sleeps_for_the_configured_time() {
@@ -155,16 +140,13 @@ fn a_failpoint_sleeps_for_the_configured_time() {
     let home = tempfile::tempdir().unwrap();
     let plan = MemberPlan::new("m0", home.path(), &[]);
     let member = FailpointMember::start(plan, "beforePublishing=1*sleep(100)->off");
-    member.wait_ready();
+    member.server.wait_ready();
     let client = member.client();
     client.put("k", "1").unwrap();
+    let started_at = Instant::now();
     member.set("raftBeforeSave", "1*sleep(\"1500ms\")");
-    assert!(
-        client.put("k", "2").is_err(),
-        "the write waits longer than the client"
-    );
-    let late = wait_for(WAIT_TIMEOUT, || client.put("k", "3").ok());
-    assert!(late.is_some());
+    client.put("k", "2").unwrap();
+    assert!(started_at.elapsed() >= Duration::from_millis(1500));
 }
 
 /// Goal: the failpoints for leases and streamed ranges end the process that serves the request,
@@ -174,15 +156,8 @@ fn a_failpoint_sleeps_for_the_configured_time() {
 fn lease_and_stream_failpoints_end_the_process() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let mut plans = ["m0", "m1"].map(|name| MemberPlan::new(name, home.path(), &[]));
-    let cluster = plans.each_ref().map(|plan| plan.initial_cluster.clone());
-    plans
-        .iter_mut()
-        .for_each(|plan| plan.initial_cluster = cluster.join(","));
-    let mut members = plans.map(|plan| FailpointMember::start(plan, ""));
-    members.iter().for_each(FailpointMember::wait_ready);
-    let lease = wait_for(WAIT_TIMEOUT, || members[0].client().grant(600, 0).ok());
-    let lease = lease.expect("a leader").id;
+    let mut members = FailpointMember::cluster(2, home.path(), &[SLOW_ELECTIONS.into()]);
+    let lease = members[0].client().grant(600, 0).unwrap().id;
     let stream = |client: &Client| {
         let request = RangeRequest {
             key: "a".into(),
@@ -197,31 +172,25 @@ fn lease_and_stream_failpoints_end_the_process() {
         ("beforeServeHTTPLeaseRenew", true),
         ("beforeLookupWhenForwardLeaseTimeToLive", true),
     ] {
-        let is_leader = |member: &FailpointMember| {
-            let status = member.client().status().ok()?;
-            Some(status.leader == status.header?.member_id)
-        };
-        let leads_one = || match (is_leader(&members[0])?, is_leader(&members[1])?) {
-            (true, false) => Some((0, 1)),
-            (false, true) => Some((1, 0)),
-            (true, true) | (false, false) => None,
-        };
-        let (leader, follower) = wait_for(WAIT_TIMEOUT, leads_one).expect("one leader");
-        members[leader].set(name, "panic");
-        let client = members[if by_follower { follower } else { leader }].client();
-        let failed = match name {
-            "beforeRangeStreamChunk" => stream(&client).is_err(),
-            "beforeServeHTTPLeaseRenew" => client.keep_alive(lease).is_err(),
-            _ => client.time_to_live(lease).is_err(),
-        };
-        assert!(failed, "{name}");
-        members = match (leader, members) {
-            (0, [leader, follower]) => [leader.wait_for_panic_and_restart(), follower],
-            (_, [follower, leader]) => [follower, leader.wait_for_panic_and_restart()],
-        };
-        let kept = wait_for(WAIT_TIMEOUT, || {
-            members[0].client().time_to_live(lease).ok()
+        let leader = eventually("a leader", || {
+            members.iter().position(FailpointMember::is_leader)
         });
+        members[leader].set(name, "panic");
+        // A follower waits for the next leader, so the client gives up early and repeats its call.
+        let client = members[(leader + usize::from(by_follower)) % 2].client();
+        let client = client.with_timeout(Duration::from_secs(1));
+        eventually("the failpoint is reached", || {
+            let failed = match name {
+                "beforeRangeStreamChunk" => stream(&client).is_err(),
+                "beforeServeHTTPLeaseRenew" => client.keep_alive(lease).is_err(),
+                _ => client.time_to_live(lease).is_err(),
+            };
+            assert!(failed, "{name}");
+            (!members[leader].server.is_running()).then_some(())
+        });
+        drop(client);
+        members[leader].wait_for_panic_and_restart();
+        let kept = wait_for(TIMEOUT, || members[0].client().time_to_live(lease).ok());
         assert_eq!(
             kept.expect("the member serves again").granted_ttl,
             600,

@@ -1,11 +1,7 @@
 //! Tests `--force-new-cluster` with one remaining member of three.
 
-use std::time::Duration;
-
-use super::{chaos::endpoints, load::Load, members::assert_voters};
-use crate::support::{Cluster, Random, wait_for};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use super::{load::Load, members::assert_voters};
+use crate::support::{Cluster, Random, TIMEOUT, wait_for};
 
 /// Goal: after the permanent loss of two members of three, the third one starts a new cluster with
 /// all acknowledged data and grows to three members again. Method: clients write until all members
@@ -19,9 +15,8 @@ fn the_last_member_can_start_a_new_cluster() {
     let leader = cluster.leader();
     cluster.members.rotate_left(leader);
     cluster.members[2].kill();
-    let load = Load::start(&endpoints(&cluster), 2, seed);
-    let has_written = || (load.ledger.acknowledged() > 100).then_some(());
-    wait_for(WAIT_TIMEOUT, has_written).expect("the cluster accepts writes");
+    let load = Load::start(&cluster.endpoints(), 2, seed);
+    load.await_changes(100);
     cluster.kill_all();
     let ledger = load.finish();
     let mut members = std::mem::take(&mut cluster.members).into_iter();
@@ -31,15 +26,15 @@ fn the_last_member_can_start_a_new_cluster() {
     // Rejected while another member is running, because two clusters would result. An initial
     // member lists the members without a quorum, even if it has applied no entry.
     beside.spawn();
-    wait_for(WAIT_TIMEOUT, || beside.client().local_members().ok()).expect("the member has booted");
+    wait_for(TIMEOUT, || beside.client().local_members().ok()).expect("the member has booted");
     last.plan_mut().flags.push("--force-new-cluster".to_owned());
     last.spawn();
-    assert!(!last.wait_exit(WAIT_TIMEOUT).success());
-    last.wait_log("still runs", WAIT_TIMEOUT);
+    assert!(!last.wait_exit(TIMEOUT).success());
+    last.wait_log("still runs", TIMEOUT);
     beside.kill();
 
     last.start();
-    last.wait_log("forcing restart member", WAIT_TIMEOUT);
+    last.wait_log("forcing restart member", TIMEOUT);
     let members = last.client().members().unwrap().members;
     assert_eq!(members.len(), 1, "{members:?}");
     let id = members[0].id;
@@ -59,7 +54,7 @@ fn the_last_member_can_start_a_new_cluster() {
         cluster.members.push(member);
         let member = cluster.members.last_mut().expect("just added");
         member.start();
-        member.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
+        member.wait_log("this member was promoted to a voter", TIMEOUT);
     }
     assert_voters(&cluster, 3);
     ledger.verify(&cluster);
@@ -68,8 +63,8 @@ fn the_last_member_can_start_a_new_cluster() {
     // When the abandoned member starts again, it learns that it was removed and exits with status
     // 0.
     beside.spawn();
-    assert!(beside.wait_exit(WAIT_TIMEOUT).success());
+    assert!(beside.wait_exit(TIMEOUT).success());
     let line = "the member has been permanently removed from the cluster";
-    beside.wait_log(line, WAIT_TIMEOUT);
+    beside.wait_log(line, TIMEOUT);
     assert_voters(&cluster, 3);
 }

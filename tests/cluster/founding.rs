@@ -3,14 +3,8 @@
 use std::{path::Path, thread, time::Duration};
 
 use crate::support::{
-    Server,
-    dns::name_server,
-    permit::Permit,
-    server::{MemberPlan, READY_TIMEOUT},
-    wait_for,
+    Server, TIMEOUT, dns::name_server, permit::Permit, server::MemberPlan, wait_for,
 };
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn initial_member(name: &str, home: &Path, flags: &[String]) -> Server {
     let mut plan = MemberPlan::new(name, home, flags);
@@ -21,7 +15,7 @@ fn initial_member(name: &str, home: &Path, flags: &[String]) -> Server {
 fn assert_one_cluster(members: &[Server]) {
     let mut clusters = Vec::new();
     for member in members {
-        member.wait_log("ready to serve client requests", READY_TIMEOUT);
+        member.wait_log("ready to serve client requests", TIMEOUT);
         let list = member.client().members().unwrap();
         assert_eq!(list.members.len(), members.len());
         clusters.push(list.header.unwrap().cluster_id);
@@ -47,8 +41,8 @@ fn members_bootstrap_by_the_discovery_service() {
     ];
     let mut lost = initial_member("early", home.path(), &flags);
     lost.spawn();
-    assert_eq!(lost.wait_exit(WAIT_TIMEOUT).code(), Some(1));
-    lost.wait_log("discovery: size key not found", WAIT_TIMEOUT);
+    assert_eq!(lost.wait_exit(TIMEOUT).code(), Some(1));
+    lost.wait_log("discovery: size key not found", TIMEOUT);
 
     let client = service.client();
     client.put("/_etcd/registry/t/_config/size", "2").unwrap();
@@ -57,7 +51,7 @@ fn members_bootstrap_by_the_discovery_service() {
         initial_member("b", home.path(), &flags),
     ];
     members[0].spawn();
-    members[0].wait_log("waiting for peers from discovery service", WAIT_TIMEOUT);
+    members[0].wait_log("waiting for peers from discovery service", TIMEOUT);
     members[1].spawn();
     assert_one_cluster(&members);
     let registered = client.prefix("/_etcd/registry/t/members/", false).unwrap();
@@ -67,10 +61,10 @@ fn members_bootstrap_by_the_discovery_service() {
 
     let mut late = initial_member("c", home.path(), &flags);
     late.spawn();
-    assert_eq!(late.wait_exit(WAIT_TIMEOUT).code(), Some(1));
+    assert_eq!(late.wait_exit(TIMEOUT).code(), Some(1));
     late.wait_log(
         "failed to join discovery cluster (discovery: cluster is full)",
-        WAIT_TIMEOUT,
+        TIMEOUT,
     );
     drop(client);
     service.kill();
@@ -102,14 +96,14 @@ fn members_bootstrap_by_dns_records() {
         names.sort();
         (names == ["a", "b"]).then_some(())
     };
-    wait_for(WAIT_TIMEOUT, names).expect("each member publishes its name");
+    wait_for(TIMEOUT, names).expect("each member publishes its name");
 
     let mut outsider = plan("c", &flags);
     outsider.spawn();
-    assert_eq!(outsider.wait_exit(WAIT_TIMEOUT).code(), Some(1));
+    assert_eq!(outsider.wait_exit(TIMEOUT).code(), Some(1));
     outsider.wait_log(
         "cannot find local etcd member \\\"c\\\" in SRV records",
-        WAIT_TIMEOUT,
+        TIMEOUT,
     );
 }
 
@@ -141,15 +135,15 @@ fn initial_members_may_know_each_other_by_other_names() {
     members[1].spawn();
     for (member, unstarted) in members[..2].iter().zip(["c-says-a", "c-says-b"]) {
         let names_match = || (names(member)? == ["a", "b", unstarted]).then_some(());
-        wait_for(WAIT_TIMEOUT, names_match).expect("started members are listed by their own names");
+        wait_for(TIMEOUT, names_match).expect("started members are listed by their own names");
     }
     members[1].restart();
     let names_match = || (names(&members[1])? == ["a", "b", "c-says-b"]).then_some(());
-    wait_for(WAIT_TIMEOUT, names_match).expect("the names survive a restart");
+    wait_for(TIMEOUT, names_match).expect("the names survive a restart");
     members[2].spawn();
     for member in &members {
         let names_match = || (names(member)? == ["a", "b", "c"]).then_some(());
-        wait_for(WAIT_TIMEOUT, names_match).expect("all members have published their names");
+        wait_for(TIMEOUT, names_match).expect("all members have published their names");
         member
             .client()
             .put(member.plan().name.clone(), "x")

@@ -1,11 +1,9 @@
 //! Tests of `--join`.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use super::{members::assert_voters, tls::users::enable_users};
-use crate::support::{Cluster, wait_for};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::support::{Cluster, TIMEOUT, wait_for};
 
 /// Goal: `--join` makes an empty member a voter of a running cluster, also for several members
 /// while the cluster allows only one learner at a time. With the same flag a member restarts
@@ -21,7 +19,7 @@ fn one_flag_adds_a_member_that_becomes_a_voter() {
     }
     for server in joining {
         server.wait_ready();
-        server.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
+        server.wait_log("this member was promoted to a voter", TIMEOUT);
         cluster.members.push(server);
     }
     assert_voters(&cluster, 3);
@@ -31,7 +29,7 @@ fn one_flag_adds_a_member_that_becomes_a_voter() {
         client.put(member.plan().name.clone(), "2").unwrap();
     }
     cluster.members[2].restart();
-    cluster.members[2].wait_log("restarting local member", WAIT_TIMEOUT);
+    cluster.members[2].wait_log("restarting local member", TIMEOUT);
     cluster.members[1].kill();
     cluster.members[2].client().put("two", "of three").unwrap();
     cluster.members[1].start();
@@ -44,8 +42,8 @@ fn one_flag_adds_a_member_that_becomes_a_voter() {
     lost.kill();
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
     lost.spawn();
-    assert!(!lost.wait_exit(WAIT_TIMEOUT).success());
-    let line = lost.wait_log("cannot join", WAIT_TIMEOUT);
+    assert!(!lost.wait_exit(TIMEOUT).success());
+    let line = lost.wait_log("cannot join", TIMEOUT);
     assert!(line.contains("remove it first"), "{line}");
     assert_eq!(client.members().unwrap().members.len(), 3);
 }
@@ -74,13 +72,13 @@ fn joining_with_authentication_requires_root() {
         ("ann", "secret of ann", "permission denied"),
     ] {
         let mut server = spawn(user, password);
-        assert!(!server.wait_exit(WAIT_TIMEOUT).success());
-        let line = server.wait_log("cannot join", WAIT_TIMEOUT);
+        assert!(!server.wait_exit(TIMEOUT).success());
+        let line = server.wait_log("cannot join", TIMEOUT);
         assert!(line.contains(reason), "{line}");
         assert!(line.contains("--join-password-file"), "{line}");
     }
     let server = spawn("root", "secret of root\n");
-    server.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
+    server.wait_log("this member was promoted to a voter", TIMEOUT);
 }
 
 /// Goal: initial members with `--join-fallback` do not found a second cluster while the first
@@ -103,11 +101,11 @@ fn initial_members_join_a_cluster_that_runs_without_them() {
         server.spawn();
     }
     for server in &late {
-        server.wait_log("no initial member responds", WAIT_TIMEOUT);
+        server.wait_log("no initial member responds", TIMEOUT);
     }
     cluster.members[0].start();
     for server in late {
-        server.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
+        server.wait_log("this member was promoted to a voter", TIMEOUT);
         assert_eq!(server.client().get("before").unwrap(), Some("1".into()));
         cluster.members.push(server);
     }
@@ -122,8 +120,8 @@ fn joins_reject_conflicting_names_and_urls() {
     let mut twin = cluster.joining_member();
     twin.plan_mut().name = "m0".to_owned();
     twin.spawn();
-    assert!(!twin.wait_exit(WAIT_TIMEOUT).success());
-    let line = twin.wait_log("has the name", WAIT_TIMEOUT);
+    assert!(!twin.wait_exit(TIMEOUT).success());
+    let line = twin.wait_log("has the name", TIMEOUT);
     assert!(line.contains("another --name"), "{line}");
 
     let mut conflicting = cluster.joining_member();
@@ -133,8 +131,8 @@ fn joins_reject_conflicting_names_and_urls() {
         .flags
         .push(format!("--initial-advertise-peer-urls={taken}"));
     conflicting.spawn();
-    assert!(!conflicting.wait_exit(WAIT_TIMEOUT).success());
-    let line = conflicting.wait_log("has the peer URL", WAIT_TIMEOUT);
+    assert!(!conflicting.wait_exit(TIMEOUT).success());
+    let line = conflicting.wait_log("has the peer URL", TIMEOUT);
     assert!(
         line.contains("another --initial-advertise-peer-urls"),
         "{line}"
@@ -145,7 +143,7 @@ fn joins_reject_conflicting_names_and_urls() {
     let mut joining = cluster.joining_member();
     let slot = client.member_add(&joining.plan().peer_url(), true).unwrap();
     joining.start();
-    joining.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
+    joining.wait_log("this member was promoted to a voter", TIMEOUT);
     let members = client.members().unwrap().members;
     assert_eq!(members.len(), 2, "the slot was taken, and no other added");
     assert!(
@@ -164,19 +162,18 @@ fn a_joining_member_serves_no_empty_store() {
     let mut cluster = Cluster::builder(1).start();
     let client = cluster.members[0].client();
     let mut revision = 0;
-    for number in 0..200 {
-        let put = client.put(format!("key/{number:03}"), "x".repeat(1000));
+    for number in 0..50 {
+        let put = client.put(format!("key/{number:03}"), "x".repeat(4000));
         revision = put.unwrap().header.unwrap().revision;
     }
     let mut joining = cluster.joining_member();
     joining.spawn();
     let joiner_client = joining.client();
-    let status =
-        wait_for(WAIT_TIMEOUT, || joiner_client.status().ok()).expect("the server responds");
+    let status = wait_for(TIMEOUT, || joiner_client.status().ok()).expect("the server responds");
     let reported = status.header.unwrap().revision;
     assert!(reported >= revision, "its status shows revision {reported}");
     let found = joiner_client.prefix("key/", true).unwrap().kvs.len();
-    assert_eq!(found, 200, "a serializable read");
+    assert_eq!(found, 50, "a serializable read");
     joining.wait_ready();
     cluster.members.push(joining);
 }

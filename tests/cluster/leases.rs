@@ -1,46 +1,77 @@
 //! Leases in a cluster: renewal through any member, and expiry that is never early.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use fated::pb::etcdserverpb::PutRequest;
+use crate::support::{Client, Cluster, eventually};
 
-use crate::support::{Client, Cluster, wait_for};
+/// A lease with the key `leased` that a test keeps alive.
+pub struct RenewedLease {
+    id: i64,
+    ttl: Duration,
+    /// Time at which the response to the grant arrived.
+    granted_at: Instant,
+    /// Time at which the last successful grant or renewal was sent.
+    sent_at: Instant,
+}
 
-/// Additional delay allowed for an expiry, because the revoke must be replicated on a busy machine.
-const SLACK: Duration = Duration::from_secs(3);
+impl RenewedLease {
+    /// Grants the lease and attaches the key.
+    pub fn grant(client: &Client, ttl: i64) -> Self {
+        let sent_at = Instant::now();
+        let lease = client.put_with_new_lease("leased", ttl);
+        Self {
+            id: lease.id,
+            ttl: Duration::from_secs(lease.ttl.cast_unsigned()),
+            granted_at: Instant::now(),
+            sent_at,
+        }
+    }
 
-/// Keep-alives through a follower renew a lease. Without them it expires shortly after its TTL.
+    /// Renews the lease through `client`. On a busy machine the renewal can come too late, and
+    /// `granter` then grants a replacement.
+    pub fn renew(&mut self, client: &Client, granter: &Client) {
+        let sent_at = Instant::now();
+        let ttl = eventually("a renewal", || client.keep_alive(self.id).ok()).ttl;
+        if ttl == 0 {
+            self.assert_is_due();
+            *self = Self::grant(granter, self.ttl.as_secs().cast_signed());
+        } else {
+            assert_eq!(ttl.cast_unsigned(), self.ttl.as_secs());
+            self.sent_at = sent_at;
+        }
+    }
+
+    /// Returns true if renewals have kept the lease alive for twice its TTL.
+    pub fn is_proven(&self) -> bool {
+        self.sent_at > self.granted_at + 2 * self.ttl
+    }
+
+    /// Waits until the key is deleted, which must not happen before the TTL has passed.
+    fn await_expiry(&self, client: &Client) {
+        eventually("the lease expires", || {
+            client.get("leased").ok().filter(Option::is_none)
+        });
+        self.assert_is_due();
+        assert_eq!(client.keep_alive(self.id).unwrap().ttl, 0);
+    }
+
+    fn assert_is_due(&self) {
+        let age = self.sent_at.elapsed();
+        assert!(age >= self.ttl, "the lease ended {age:?} after a renewal");
+    }
+}
+
+/// Keep-alives through a follower renew a lease. Without them it expires.
 #[test]
 fn a_follower_renews_leases() {
     let cluster = Cluster::builder(3).start();
     let follower = cluster.members[cluster.follower()].client();
-    let ttl = attach(&follower, 3, 77);
-    let start = Instant::now();
-    let mut sent = start;
-    while start.elapsed() < 3 * ttl {
-        sent = Instant::now();
-        let response = follower.keep_alive(77).unwrap();
-        assert_eq!(response.ttl, 3, "the lease ended although it was renewed");
-        thread::sleep(Duration::from_millis(300));
-    }
-    let renewed = Instant::now();
-    assert!(follower.get("leased").unwrap().is_some());
-    let expired = wait_for_expiry(&follower, 4 * ttl);
-    assert!(
-        expired - sent >= ttl,
-        "ended {:?} after its last renewal",
-        expired - sent
-    );
-    assert!(
-        expired - renewed <= ttl + SLACK,
-        "ended {:?} late",
-        expired - renewed - ttl
-    );
-    let response = follower.keep_alive(77).unwrap();
-    assert_eq!(response.ttl, 0, "an ended lease cannot be renewed");
+    let mut lease = RenewedLease::grant(&follower, 3);
+    eventually("the lease outlives its TTL twice", || {
+        lease.renew(&follower, &follower);
+        lease.is_proven().then_some(())
+    });
+    lease.await_expiry(&follower);
 }
 
 /// A lease survives a change of leader. With checkpoints, the next leader grants at least the
@@ -49,60 +80,24 @@ fn a_follower_renews_leases() {
 fn a_lease_keeps_its_remaining_time_after_a_leader_failure() {
     let gate = "--feature-gates=LeaseCheckpoint=true";
     let mut cluster = Cluster::builder(3).flag(gate).start();
+    let client = cluster.members[0].client();
+    let lease = RenewedLease::grant(&client, 16);
+    let left = |client: &Client| Some(client.time_to_live(lease.id).ok()?.ttl);
+    // The leader proposes the first checkpoint when ten seconds are left. The put commits it.
+    eventually("the time decreases", || {
+        left(&client).filter(|left| *left < 8)
+    });
+    client.put("after the checkpoint", "v").unwrap();
+
     let leader = cluster.leader();
-    let survivor = cluster.members[cluster.follower()].client();
-    let granting = Instant::now();
-    let ttl = attach(&survivor, 16, 78);
-    let granted = Instant::now();
-    thread::sleep(Duration::from_secs(10));
     cluster.members[leader].kill();
-    let left = wait_for(Duration::from_secs(15), || survivor.time_to_live(78).ok());
-    let elapsed = granting.elapsed();
-    let left = left.unwrap_or_else(|| panic!("no leader:\n{}", cluster.log_tails()));
-    let left = Duration::from_secs(u64::try_from(left.ttl).expect("the lease is alive"));
+    let survivor = cluster.members[(leader + 1) % 3].client();
+    let left = eventually("a new leader", || left(&survivor));
     // The server rounds down to whole seconds.
-    assert!(
-        left + Duration::from_secs(1) >= ttl.saturating_sub(elapsed),
-        "{left:?} left after {elapsed:?} of {ttl:?}"
-    );
-    assert!(
-        left <= Duration::from_secs(12),
-        "{left:?} left after {elapsed:?} of {ttl:?}"
-    );
-    let expired = wait_for_expiry(&survivor, 2 * ttl);
-    assert!(
-        expired - granted.max(granting) + (granted - granting) >= ttl,
-        "the lease ended early"
-    );
-    // Two seconds for the last checkpoint, one election timeout of extension, and the election
-    // itself.
-    let bound = ttl + Duration::from_secs(2 + 1 + 3) + SLACK;
-    assert!(
-        expired - granted <= bound,
-        "ended {:?} after its grant",
-        expired - granted
-    );
+    let reported = Duration::from_secs((left + 1).cast_unsigned());
+    assert!(reported + lease.sent_at.elapsed() >= lease.ttl, "{left} s");
+    assert!(left <= 12, "{left} s are left");
+    lease.await_expiry(&survivor);
     cluster.members[leader].start();
     cluster.assert_same_hash();
-}
-
-/// Grants a lease and attaches a key to it. Returns its TTL.
-fn attach(client: &Client, ttl: i64, id: i64) -> Duration {
-    let granted = client.grant(ttl, id).unwrap();
-    let request = PutRequest {
-        key: "leased".into(),
-        lease: id,
-        ..Default::default()
-    };
-    client.put_request(request).unwrap();
-    Duration::from_secs(u64::try_from(granted.ttl).expect("a TTL is positive"))
-}
-
-/// Returns the time at which the key of a lease was first missing.
-fn wait_for_expiry(client: &Client, limit: Duration) -> Instant {
-    let expired = wait_for(limit, || match client.get("leased") {
-        Ok(None) => Some(Instant::now()),
-        Ok(Some(_)) | Err(_) => None,
-    });
-    expired.expect("the lease expires")
 }

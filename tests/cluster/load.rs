@@ -4,7 +4,7 @@ use std::{
     panic,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread::{self, JoinHandle},
     time::Duration,
@@ -17,12 +17,17 @@ use fated::pb::etcdserverpb::{
 use tonic::Status;
 
 use super::ledger::{COUNTER_COUNT, Ledger, WRITES, counter_key, parse};
-use crate::support::{Client, Random};
+use crate::support::{Client, Random, eventually};
 
+/// Time after which a client gives up a call, whose result is then unknown.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between requests, so that debug builds of three members and their clients can share two
 /// cores.
 const PAUSE: Duration = Duration::from_millis(4);
+
+/// Pause once the awaited changes are acknowledged, so that a test that waits for something else
+/// uses little processor time.
+const IDLE_PAUSE: Duration = Duration::from_millis(60);
 
 /// Running clients. [`Load::finish`] stops them and propagates their panics.
 #[derive(Debug)]
@@ -30,6 +35,8 @@ pub struct Load {
     /// Record of the acknowledged changes.
     pub ledger: Arc<Ledger>,
     stop: Arc<AtomicBool>,
+    /// Number of changes up to which the writers run at full speed.
+    busy_until: Arc<AtomicUsize>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -39,6 +46,7 @@ impl Load {
         let mut load = Self {
             ledger: Arc::default(),
             stop: Arc::default(),
+            busy_until: Arc::new(usize::MAX.into()),
             threads: Vec::new(),
         };
         load.write_through(endpoints, writers, seed);
@@ -57,8 +65,8 @@ impl Load {
 
     /// Adds a reader of the counters that uses only one endpoint. Its timeout is longer than a
     /// pause of the member.
-    pub fn read_through(&mut self, endpoint: &str, timeout: Duration) {
-        let client = Client::new(endpoint).with_timeout(timeout);
+    pub fn read_through(&mut self, endpoint: &str) {
+        let client = Client::new(endpoint);
         let (ledger, stop) = (Arc::clone(&self.ledger), Arc::clone(&self.stop));
         let endpoint = endpoint.to_owned();
         self.spawn(move || {
@@ -71,8 +79,19 @@ impl Load {
                 if let Ok((value, _)) = read_counter(&client, counter) {
                     ledger.read(counter, floor, value, &endpoint);
                 }
-                thread::sleep(PAUSE);
+                thread::sleep(IDLE_PAUSE);
             }
+        });
+    }
+
+    /// Waits until `count` further changes are acknowledged.
+    #[track_caller]
+    pub fn await_changes(&self, count: usize) {
+        let target = self.ledger.acknowledged() + count;
+        // A fault that follows meets writes in flight.
+        self.busy_until.store(target + 20, Ordering::Relaxed);
+        eventually("the cluster accepts writes", || {
+            (self.ledger.acknowledged() >= target).then_some(())
         });
     }
 
@@ -104,6 +123,7 @@ struct Worker {
     random: Random,
     ledger: Arc<Ledger>,
     stop: Arc<AtomicBool>,
+    busy_until: Arc<AtomicUsize>,
 }
 
 impl Worker {
@@ -115,6 +135,7 @@ impl Worker {
             random,
             ledger: Arc::clone(&load.ledger),
             stop: Arc::clone(&load.stop),
+            busy_until: Arc::clone(&load.busy_until),
         }
     }
 
@@ -130,7 +151,8 @@ impl Worker {
                 2 => self.increment(index, counter),
                 _ => self.read(index, counter),
             }
-            thread::sleep(PAUSE);
+            let is_busy = self.ledger.acknowledged() < self.busy_until.load(Ordering::Relaxed);
+            thread::sleep(if is_busy { PAUSE } else { IDLE_PAUSE });
         }
     }
 

@@ -1,16 +1,12 @@
 //! A suspended member that continues later.
 
-use std::{thread, time::Duration};
-
 use super::{
-    chaos::endpoints,
     ledger::COUNTERS,
     load::Load,
     watches::{ReceivedEvent, collect_until},
 };
-use crate::support::{Client, Cluster, Random, Server, Watch};
+use crate::support::{Client, Cluster, Random, Server, TIMEOUT, Watch, eventually};
 
-const PAUSE_DURATION: Duration = Duration::from_secs(10);
 const WRITERS: usize = 3;
 const READERS: usize = 4;
 
@@ -32,11 +28,7 @@ fn a_stopped_follower_answers_no_stale_read() {
         .start();
     let stopped = &cluster.members[cluster.follower()];
     suspend_and_resume(&cluster, stopped);
-    assert!(
-        stopped.log().find(0, "applied snapshot").is_some(),
-        "{}",
-        cluster.log_tails()
-    );
+    stopped.wait_log("applied snapshot", TIMEOUT);
 }
 
 /// Goal: no acknowledged write is lost, the other members keep working, and linearizable reads and
@@ -46,34 +38,38 @@ fn a_stopped_follower_answers_no_stale_read() {
 fn suspend_and_resume(cluster: &Cluster, stopped: &Server) {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
-    let mut load = Load::start(&endpoints(cluster), WRITERS, seed);
+    let mut load = Load::start(&cluster.endpoints(), WRITERS, seed);
     // Writers that use the suspended member are blocked. These use only the other members.
-    let mut others = endpoints(cluster);
+    let mut others = cluster.endpoints();
     others.retain(|endpoint| *endpoint != stopped.endpoint());
     load.write_through(&others, WRITERS, seed);
     let watching = stopped.client();
     let watch = watching.watch_prefix(COUNTERS, 1).unwrap();
-    let timeout = PAUSE_DURATION + Duration::from_secs(10);
+
     for _ in 0..READERS {
-        load.read_through(&stopped.endpoint(), timeout);
+        load.read_through(&stopped.endpoint());
     }
-    thread::sleep(Duration::from_secs(1));
+    load.await_changes(50);
     stopped.pause();
-    thread::sleep(PAUSE_DURATION / 2);
+    // Until the others close their links, entries for the member collect in its sockets.
+    for other in cluster
+        .members
+        .iter()
+        .filter(|it| it.pid() != stopped.pid())
+    {
+        eventually("the member counts as lost", || {
+            (other.metric("etcd_network_active_peers") == 1).then_some(())
+        });
+    }
+    load.await_changes(20);
     // These reads start during the suspension and complete after it.
     for _ in 0..READERS {
-        load.read_through(&stopped.endpoint(), timeout);
+        load.read_through(&stopped.endpoint());
     }
-    let middle = load.ledger.acknowledged();
-    thread::sleep(PAUSE_DURATION / 2);
-    let late = load.ledger.acknowledged();
+    load.await_changes(150);
     stopped.resume();
-    assert!(
-        late > middle + 20,
-        "{middle}, then {late} writes:\n{}",
-        cluster.log_tails()
-    );
-    thread::sleep(Duration::from_secs(2));
+    eventually("a read", || watching.get("key").ok());
+    load.await_changes(50);
     load.finish().verify(cluster);
     compare_watches(cluster, watch, &watching);
 }

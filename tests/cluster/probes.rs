@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::support::Server;
+use crate::support::{Server, TIMEOUT, eventually};
 
 const REJECTED: &str = "rejected connection on peer endpoint";
 
@@ -15,7 +15,7 @@ const REJECTED: &str = "rejected connection on peer endpoint";
 /// line shows that the others were handled.
 #[test]
 fn port_probes_cause_no_warning() {
-    let server = Server::single(&["--heartbeat-interval=10", "--election-timeout=100"]);
+    let server = Server::single(&[]);
     let port = server.plan().peer_port;
     let connect = || TcpStream::connect(("127.0.0.1", port)).expect("the port is open");
     for _ in 0..5 {
@@ -23,14 +23,15 @@ fn port_probes_cause_no_warning() {
     }
     // The member closes an idle connection after at most one election timeout.
     let mut silent = connect();
-    let limit = Some(Duration::from_secs(10));
-    silent.set_read_timeout(limit).expect("a positive time");
+
+    silent
+        .set_read_timeout(Some(TIMEOUT))
+        .expect("a positive time");
     assert_eq!(silent.read(&mut [0]).expect("the connection was closed"), 0);
-    let mut outsider = connect();
-    let text = b"GET / HTTP/1.1\r\nHost: of another service\r\n\r\n";
-    outsider.write_all(text).expect("the port is open");
-    server.wait_log(REJECTED, Duration::from_secs(10));
-    let log = server.log();
-    let first = log.find(0, REJECTED).expect("just seen");
+    let first = eventually("a warning", || {
+        // The data can arrive after the member has closed the connection as idle.
+        let _ = connect().write_all(b"GET / HTTP/1.1\r\nHost: of another service\r\n\r\n");
+        server.log().wait(0, REJECTED, Duration::from_secs(1))
+    });
     assert!(first.contains("peer protocol"), "{first}");
 }

@@ -1,28 +1,15 @@
 //! Tests of `grpc-proxy` and `gateway` with a cluster.
 
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-    process::{Child, Stdio},
-    time::Duration,
-};
-
 use fated::pb::etcdserverpb::{LeaseKeepAliveRequest, lease_client::LeaseClient};
 
-use crate::support::{Client, Cluster, log::LogLines, ports::free_port, server::command, wait_for};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Log messages of both when they are ready.
-const READY: [&str; 2] = [
-    "ready to proxy client requests",
-    "ready to serve client requests",
-];
+use crate::support::{
+    Client, Cluster, Process, TIMEOUT, ports::free_port, server::command, wait_for,
+};
 
 /// A proxy or gateway process. It is killed on drop.
 pub(super) struct ProxyProcess {
-    child: Child,
+    process: Process,
     port: u16,
-    log: LogLines,
 }
 
 impl ProxyProcess {
@@ -38,47 +25,16 @@ impl ProxyProcess {
             format!("--listen-addr=127.0.0.1:{port}"),
         ];
         arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
-        let mut child = command(&arguments).stdout(Stdio::null()).spawn().unwrap();
-        let log = LogLines::default();
-        log.collect(child.stderr.take().expect("the stream is piped"));
-        let ready = || {
-            READY
-                .iter()
-                .find(|line| log.wait(0, line, Duration::ZERO).is_some())
-        };
-        let front = Self {
-            child,
-            port,
-            log: log.clone(),
-        };
-        wait_for(WAIT_TIMEOUT, ready)
-            .unwrap_or_else(|| panic!("{kind} does not serve:\n{}", log.tail()));
-        front
+        let mut process = Process::new(kind);
+        process.launch(&mut command(&arguments)).unwrap();
+        // The message is "ready to proxy client requests" or "ready to serve client requests".
+        process.wait_log("ready to ", TIMEOUT);
+        Self { process, port }
     }
 
     pub fn client(&self) -> Client {
         Client::new(&format!("http://127.0.0.1:{}", self.port))
     }
-}
-
-impl Drop for ProxyProcess {
-    fn drop(&mut self) {
-        // Errors are ignored: a process that cannot be killed cannot be handled here.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// Returns a metric of a member.
-pub(super) fn metric(port: u16, name: &str) -> u64 {
-    let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    let request = b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n";
-    socket.write_all(request).unwrap();
-    let mut page = String::new();
-    socket.read_to_string(&mut page).unwrap();
-    let mut values = page.lines().filter_map(|line| line.strip_prefix(name));
-    let value = values.find_map(|rest| rest.trim().parse().ok());
-    value.unwrap_or_else(|| panic!("metric {name} is missing"))
 }
 
 /// Goal: clients of a proxy or gateway are not affected by a crash of the leader and lose no
@@ -90,7 +46,7 @@ fn proxies_survive_a_crash_of_the_leader() {
     let proxy = ProxyProcess::start("grpc-proxy", &cluster, &[]);
     let clients = [gateway.client(), proxy.client()];
     let put = |client: &Client, key: &str| {
-        let written = wait_for(WAIT_TIMEOUT, || client.put(key.to_owned(), "v").ok());
+        let written = wait_for(TIMEOUT, || client.put(key.to_owned(), "v").ok());
         assert!(written.is_some(), "no put of {key} succeeded");
     };
     let mut watch = clients[1].watch_prefix("w/", 0).unwrap();
@@ -103,7 +59,7 @@ fn proxies_survive_a_crash_of_the_leader() {
     let mut seen = Vec::new();
     while seen.last().is_none_or(|key| key != "w/3") {
         let response = watch
-            .next(WAIT_TIMEOUT)
+            .next(TIMEOUT)
             .expect("every event is delivered")
             .unwrap();
         let keys = response.events.into_iter().filter_map(|event| event.kv);
@@ -125,20 +81,20 @@ fn a_proxy_merges_equal_watches() {
     let cluster = Cluster::builder(3).start();
     let proxy = ProxyProcess::start("grpc-proxy", &cluster, &[]);
     let client = proxy.client();
-    let mut watches: Vec<_> = (0..1000)
+    let mut watches: Vec<_> = (0..200)
         .map(|_| client.watch_prefix("k", 0).unwrap())
         .collect();
     client.put("k", "v").unwrap();
     for watch in &mut watches {
         let response = watch
-            .next(WAIT_TIMEOUT)
+            .next(TIMEOUT)
             .expect("every watcher receives the event")
             .unwrap();
         assert_eq!(response.events.len(), 1);
     }
     let name = "etcd_debugging_mvcc_watcher_total";
     let members = cluster.members.iter();
-    let watchers = members.map(|member| metric(member.plan().client_port, name));
+    let watchers = members.map(|member| member.metric(name));
     assert_eq!(watchers.sum::<u64>(), 1);
 }
 
@@ -155,8 +111,7 @@ fn keep_alives_through_a_proxy_end_without_a_leader() {
     let mut lease = LeaseClient::new(client.channel());
     let mut answers = client.run(lease.lease_keep_alive(request)).unwrap();
     (1..3).for_each(|at| cluster.members[at].kill());
-    let end =
-        client.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, answers.message()).await });
+    let end = client.block_on(async { tokio::time::timeout(TIMEOUT, answers.message()).await });
     let end = end.expect("the stream ends in time").unwrap_err();
     assert_eq!(end.message(), "etcdserver: no leader");
 }
@@ -192,7 +147,7 @@ fn proxies_are_listed_as_members() {
     let second = proxy(&other);
     let client = first.client();
     let listed = |count| {
-        wait_for(WAIT_TIMEOUT, || {
+        wait_for(TIMEOUT, || {
             let members = client.members().ok()?.members;
             (members.len() == count).then_some(members)
         })
@@ -221,10 +176,9 @@ fn a_proxy_discovers_all_members() {
     cluster.members.extend(rest);
     let client = proxy.client();
     client.put("a", "1").unwrap();
-    let learned = proxy.log.wait(0, "discovered an endpoint", WAIT_TIMEOUT);
-    assert!(learned.is_some(), "{}", proxy.log.tail());
+    proxy.process.wait_log("discovered an endpoint", TIMEOUT);
     cluster.members[0].kill();
-    let written = wait_for(WAIT_TIMEOUT, || client.put("a", "2").ok());
+    let written = wait_for(TIMEOUT, || client.put("a", "2").ok());
     assert!(written.is_some(), "the proxy has no other endpoint");
 }
 

@@ -1,15 +1,13 @@
 //! The Lock and Election services during a change of leader.
 
-use std::{thread, time::Duration};
+use std::thread;
 
 use fated::pb::{
     v3electionpb::{CampaignRequest, LeaderRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 
-use crate::support::{Client, Cluster, wait_for};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::support::{Client, Cluster, TIMEOUT, wait_for};
 
 fn lock_request(lease: i64) -> LockRequest {
     LockRequest {

@@ -10,7 +10,6 @@ use std::{
     process::Command,
     sync::mpsc,
     thread,
-    time::Duration,
 };
 
 use fated::pb::{
@@ -21,9 +20,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::tls::users::{enable_users, log_in, with_token};
-use crate::support::{Client, Cluster, Server, Tool, ports::free_port, wait_for};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::support::{Client, Cluster, Server, TIMEOUT, Tool, ports::free_port, wait_for};
 
 /// Running `fatedctl record`.
 struct RecordProcess {
@@ -41,7 +38,7 @@ impl RecordProcess {
         let command = ["record", &listen, file.to_str().unwrap()];
         let global = ["--command-timeout=60s", "--endpoints", endpoints];
         let tool = Tool::start(&[&command, &global, flags].concat());
-        tool.wait_line("Recording on", WAIT_TIMEOUT);
+        tool.wait_line("Recording on", TIMEOUT);
         Self {
             tool,
             port,
@@ -51,7 +48,7 @@ impl RecordProcess {
     }
 
     fn client(&self) -> Client {
-        Client::new(&format!("http://127.0.0.1:{}", self.port)).with_timeout(WAIT_TIMEOUT)
+        Client::new(&format!("http://127.0.0.1:{}", self.port)).with_timeout(TIMEOUT)
     }
 
     /// Stops the proxy and returns the history, which must pass the check.
@@ -72,7 +69,7 @@ fn check(file: &Path) -> (Option<i32>, String) {
 }
 
 fn retry<T, E>(mut call: impl FnMut() -> Result<T, E>) -> T {
-    wait_for(WAIT_TIMEOUT, || call().ok()).expect("the call succeeds in time")
+    wait_for(TIMEOUT, || call().ok()).expect("the call succeeds in time")
 }
 
 fn parse(history: &str) -> Vec<Value> {
@@ -88,7 +85,7 @@ fn watch_until_end(client: &Client) {
     retry(|| -> Result<(), tonic::Status> {
         let mut watch = client.watch_prefix("k/", next)?;
         loop {
-            let response = watch.next(WAIT_TIMEOUT).expect("events arrive")?;
+            let response = watch.next(TIMEOUT).expect("events arrive")?;
             for pair in response.events.into_iter().filter_map(|event| event.kv) {
                 next = pair.mod_revision + 1;
                 if pair.key == "k/end" {

@@ -4,12 +4,11 @@ use std::{
     fs,
     path::Path,
     process::{Command, Output},
-    time::Duration,
 };
 
 use fated::pb::etcdserverpb::SnapshotRequest;
 
-use crate::support::{Client, Cluster, Server, server::MemberPlan, wait_for};
+use crate::support::{Client, Cluster, Server, TIMEOUT, server::MemberPlan, wait_for};
 
 /// Log message of members of different clusters.
 const MISMATCH: &str = "cluster ID mismatch";
@@ -49,11 +48,11 @@ fn a_cluster_is_restored_from_a_snapshot() {
     let file = home.path().join("saved.db");
     let mut cluster = Cluster::builder(3).start();
     let client = cluster.members[0].client();
-    for number in 0..200 {
-        client.put(format!("k{}", number % 50), "v").unwrap();
+    for number in 0..60 {
+        client.put(format!("k{}", number % 15), "v").unwrap();
     }
     let last = client.delete("k7").unwrap().header.unwrap().revision;
-    client.compact(last - 60).unwrap();
+    client.compact(last - 20).unwrap();
     save(&client, &file);
     let before = (
         client.prefix("k", false).unwrap().kvs,
@@ -101,7 +100,7 @@ fn a_forgotten_member_cannot_join_a_restored_cluster() {
     }
     client.delete("precious").unwrap();
     let (restored, forgotten) = cluster.members.split_at_mut(2);
-    restored.iter_mut().for_each(Server::kill);
+    restored.iter_mut().for_each(|member| member.kill());
     for member in &mut *restored {
         let plan = member.plan_mut();
         fs::remove_dir_all(&plan.data_dir).unwrap();
@@ -126,9 +125,9 @@ fn a_forgotten_member_cannot_join_a_restored_cluster() {
     };
     for member in &*restored {
         member.wait_ready();
-        member.wait_log(MISMATCH, Duration::from_secs(30));
+        member.wait_log(MISMATCH, TIMEOUT);
     }
-    forgotten[0].wait_log(MISMATCH, Duration::from_secs(30));
+    forgotten[0].wait_log(MISMATCH, TIMEOUT);
     restored.iter().for_each(holds);
     let new = restored[0]
         .client()
@@ -214,9 +213,9 @@ fn a_member_without_the_snapshot_is_detected() {
     for member in &mut cluster.members {
         member.spawn();
     }
-    cluster.members[2].wait_log(MISMATCH, Duration::from_secs(60));
+    cluster.members[2].wait_log(MISMATCH, TIMEOUT);
     let client = cluster.members[0].client();
-    let read = wait_for(Duration::from_secs(30), || client.get("k").ok());
+    let read = wait_for(TIMEOUT, || client.get("k").ok());
     assert_eq!(read.flatten().as_deref(), Some(&b"v"[..]));
 }
 

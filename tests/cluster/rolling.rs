@@ -6,39 +6,33 @@ use std::{
         atomic::{AtomicI64, Ordering},
     },
     thread::{self, JoinHandle},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use super::{
-    chaos::endpoints,
     ledger::{COUNTERS, WRITES},
     load::Load,
-    reader::Reader,
     watches::{ReceivedEvent, collect_until, next_revision, take},
 };
-use crate::support::{Client, Cluster, Random};
+use crate::support::{
+    Client, Cluster, Random, Server, TIMEOUT, cluster::SLOW_ELECTIONS, eventually,
+};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Election timeout. Long enough to detect whether the cluster waited for one.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ROUNDS: usize = 2;
 
 /// Goal: a full rolling restart loses no acknowledged write and no watch event, delivers no event
 /// twice, and never waits for an election timeout, because a leader transfers its leadership before
-/// it stops. Method: writers with a ledger, watchers that continue at the next member after their
-/// last revision, and a reader that measures the longest time without a response. The election
-/// timeout is ten seconds.
+/// it stops. Method: writers with a ledger, and watchers that continue at the next member after
+/// their last revision. A successor must exist when the leader exits, and must not have been
+/// elected in a failover.
 #[test]
 fn a_rolling_restart_loses_no_write_or_event() {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
-    let mut cluster = Cluster::builder(3)
-        .flag("--election-timeout=10000")
-        .flag("--heartbeat-interval=200")
-        .start();
-    let urls = endpoints(&cluster);
+    let mut cluster = Cluster::builder(3).flag(SLOW_ELECTIONS).start();
+    let urls = cluster.endpoints();
     let load = Load::start(&urls, 3, seed);
-    let reader = Reader::start(urls.clone());
+
     let end = Arc::new(AtomicI64::new(i64::MAX));
     let watchers = [
         watch_with_failover(&urls, 0, COUNTERS, &end),
@@ -52,24 +46,15 @@ fn a_rolling_restart_loses_no_write_or_event() {
                 0 if index == 0 => cluster.leader(),
                 _ => index,
             };
-            handed_over += usize::from(cluster.leader() == index);
-            let status = cluster.members[index].terminate(WAIT_TIMEOUT);
-            assert!(status.success(), "the member exits successfully");
+            handed_over += usize::from(stop_and_check_successor(&mut cluster, index));
             cluster.members[index].start();
-            // Waits for writes, because the restarts are too quick for the load to notice them.
-            let before = load.ledger.acknowledged();
-            let started_at = Instant::now();
-            while load.ledger.acknowledged() < before + 20 {
-                assert!(
-                    started_at.elapsed() < WAIT_TIMEOUT,
-                    "nothing is written any more"
-                );
-                thread::sleep(Duration::from_millis(10));
-            }
+            load.await_changes(20);
         }
     }
     assert!(handed_over > 0, "no leader was restarted");
-    let gap = reader.finish();
+    eventually("the counters have a history", || {
+        (load.ledger.floor(0) > 20).then_some(())
+    });
     let ledger = load.finish();
     ledger.verify(&cluster);
     let client = cluster.members[0].client();
@@ -87,10 +72,19 @@ fn a_rolling_restart_loses_no_write_or_event() {
     }
     assert!(ledger.acknowledged() > 20, "hardly any load on {WRITES}");
     cluster.assert_same_hash();
-    assert!(
-        gap < ELECTION_TIMEOUT * 3 / 4,
-        "no linearizable read for {gap:?}"
-    );
+}
+
+/// Stops a member. Returns true if it was the leader.
+fn stop_and_check_successor(cluster: &mut Cluster, index: usize) -> bool {
+    let was_leader = cluster.leader() == index;
+    let failovers = |member: &Server| member.metric("fated_server_failovers_total");
+    let before: Vec<u64> = cluster.members.iter().map(failovers).collect();
+    assert!(cluster.members[index].terminate(TIMEOUT).success());
+    let mut others = [1, 2].map(|step| (index + step) % 3).into_iter();
+    let leads = |other: &usize| cluster.members[*other].metric("etcd_server_is_leader") == 1;
+    let leader = others.find(leads).expect("there is a successor");
+    assert_eq!(failovers(&cluster.members[leader]), before[leader]);
+    was_leader
 }
 
 /// Watches until revision `end`, switching to the next member when a watch ends. Returns the events

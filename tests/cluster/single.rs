@@ -1,6 +1,6 @@
 //! Tests of a cluster of one member.
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
+use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Instant};
 
 use bytes::Bytes;
 use fated::pb::{
@@ -11,9 +11,8 @@ use fated::pb::{
     mvccpb::event::EventType,
 };
 
-use crate::support::{Server, server::command};
+use crate::support::{Server, TIMEOUT, server::command};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIB: u64 = 1024 * 1024;
 
 /// Common client calls and their effects.
@@ -51,7 +50,7 @@ fn one_member_answers_the_usual_calls() {
 
     let mut seen = Vec::new();
     while seen.len() < 5 {
-        let response = watch.next(WAIT_TIMEOUT).expect("events arrive").unwrap();
+        let response = watch.next(TIMEOUT).expect("events arrive").unwrap();
         seen.extend(response.events.into_iter().map(|event| {
             let kv = event.kv.as_ref().expect("an event has a key").clone();
             (event.r#type(), kv.key, kv.value, kv.mod_revision)
@@ -85,21 +84,23 @@ fn one_member_ends_leases() {
         };
         client.put_request(request).unwrap();
     };
+    let started_at = Instant::now();
     let long = client.grant(600, 7).unwrap();
     assert_eq!((long.id, long.ttl), (7, 600));
     attach("long", 7);
     let left = client.time_to_live(7).unwrap();
     assert_eq!(left.granted_ttl, 600);
     assert_eq!(left.keys, [Bytes::from("long")]);
-    assert!((590..=600).contains(&left.ttl), "{left:?}");
+    let passed = started_at.elapsed().as_secs().cast_signed() + 1;
+    assert!((600 - passed..=600).contains(&left.ttl), "{left:?}");
     assert_eq!(client.keep_alive(7).unwrap().ttl, 600);
 
-    let short = client.grant(2, 0).unwrap();
-    attach("short", short.id);
+    client.grant(600, 8).unwrap();
     assert_eq!(client.leases().unwrap().leases.len(), 2);
+    let short = client.put_with_new_lease("short", 2);
     client.revoke(7).unwrap();
     assert_eq!(client.get("long").unwrap(), None);
-    let expired = crate::support::wait_for(Duration::from_secs(10), || {
+    let expired = crate::support::wait_for(TIMEOUT, || {
         client.get("short").unwrap().is_none().then_some(())
     });
     expired.expect("the lease expires");
@@ -120,7 +121,7 @@ fn a_restart_keeps_everything() {
     };
     client.put_request(request).unwrap();
     let before = client.hash_kv(0).unwrap();
-    let status = server.terminate(Duration::from_secs(2));
+    let status = server.terminate(TIMEOUT);
     assert_eq!(status.code(), Some(0), "{}", server.log().tail());
 
     server.start();
@@ -168,13 +169,13 @@ fn a_compaction_leaves_the_hash_of_its_revision() {
     assert_eq!(compacted.message(), text);
 }
 
-/// SIGTERM stops a member quickly, even if a client has an open stream that it does not read.
+/// SIGTERM stops a member, even if a client has an open stream that it does not read.
 #[test]
 fn sigterm_ends_a_member_with_open_streams() {
     let mut server = Server::single(&[]);
     let client = server.client();
     let watch = client.watch_prefix("k", 0).unwrap();
-    let status = server.terminate(Duration::from_secs(2));
+    let status = server.terminate(TIMEOUT);
     assert_eq!(status.code(), Some(0), "{}", server.log().tail());
     drop(watch);
 }

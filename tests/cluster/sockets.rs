@@ -1,15 +1,8 @@
 //! Members that communicate over unix sockets.
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
-use crate::support::{
-    Server,
-    permit::Permit,
-    server::{MemberPlan, READY_TIMEOUT},
-    wait_for,
-};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::support::{Server, TIMEOUT, permit::Permit, server::MemberPlan, wait_for};
 
 /// Goal: two members on one machine need no ports for each other. A killed member replaces its
 /// stale socket file when it restarts, and a regular exit removes the file. A member that lost its
@@ -36,7 +29,7 @@ fn members_reach_each_other_by_unix_sockets() {
     });
     members.iter_mut().for_each(Server::spawn);
     for member in &members {
-        member.wait_log("ready to serve client requests", READY_TIMEOUT);
+        member.wait_log("ready to serve client requests", TIMEOUT);
     }
     members[0].client().put("by", "socket").unwrap();
     let list = members[0].client().members().unwrap().members;
@@ -48,15 +41,12 @@ fn members_reach_each_other_by_unix_sockets() {
     assert!(Path::new(&socket("b")).exists());
     members[1].start();
     let read = || members[1].client().get("by").ok().flatten();
-    assert_eq!(
-        wait_for(WAIT_TIMEOUT, read).as_deref(),
-        Some(&b"socket"[..])
-    );
+    assert_eq!(wait_for(TIMEOUT, read).as_deref(), Some(&b"socket"[..]));
 
-    assert!(members[1].terminate(WAIT_TIMEOUT).success());
+    assert!(members[1].terminate(TIMEOUT).success());
     assert!(!Path::new(&socket("b")).exists());
     std::fs::remove_dir_all(&members[1].plan().data_dir).unwrap();
     members[1].spawn();
-    assert_eq!(members[1].wait_exit(WAIT_TIMEOUT).code(), Some(1));
-    members[1].wait_log("has already been bootstrapped", WAIT_TIMEOUT);
+    assert_eq!(members[1].wait_exit(TIMEOUT).code(), Some(1));
+    members[1].wait_log("has already been bootstrapped", TIMEOUT);
 }

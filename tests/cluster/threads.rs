@@ -1,13 +1,11 @@
 //! Members with several API threads.
 
-use std::{collections::BTreeSet, thread, time::Duration};
+use std::{collections::BTreeSet, thread};
 
 use serde_json::Value;
 
 use super::{load::Load, version::http_body};
-use crate::support::{Cluster, Random, Server, Tool, server::command, wait_for};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::support::{Cluster, Random, Server, TIMEOUT, Tool, server::command, wait_for};
 
 /// Returns the values of all series of the metrics page that begin with `prefix`.
 fn values(page: &str, prefix: &str) -> Vec<f64> {
@@ -35,7 +33,7 @@ fn clients_of_all_threads_share_the_store_and_the_metrics() {
     for watch in &mut watches {
         let mut revisions = Vec::new();
         while revisions.len() < 200 {
-            let events = watch.next(WAIT_TIMEOUT).unwrap().unwrap().events;
+            let events = watch.next(TIMEOUT).unwrap().unwrap().events;
             revisions.extend(events.into_iter().map(|it| it.kv.unwrap().mod_revision));
         }
         assert_eq!(revisions, Vec::from_iter(2..202));
@@ -71,7 +69,7 @@ fn busy_shares_are_shown_and_all_threads_stop() {
     let watches = clients.iter().map(|it| it.watch_prefix("k", 0).unwrap());
     let watches: Vec<_> = watches.collect();
     let top = ["top", "--interval=50ms", "--endpoints", &server.endpoint()];
-    let shown = wait_for(WAIT_TIMEOUT, || {
+    let shown = wait_for(TIMEOUT, || {
         Tool::stdout(&top).filter(|text| text.contains("m0 busy:  core "))
     });
     let shown = shown.expect("the shares are shown");
@@ -80,12 +78,12 @@ fn busy_shares_are_shown_and_all_threads_stop() {
         "{shown}"
     );
 
-    assert!(server.terminate(WAIT_TIMEOUT).success());
+    assert!(server.terminate(TIMEOUT).success());
     for mut watch in watches {
-        let end = std::iter::from_fn(|| watch.next(WAIT_TIMEOUT)).find_map(Result::err);
+        let end = std::iter::from_fn(|| watch.next(TIMEOUT)).find_map(Result::err);
         assert!(end.is_some(), "the stream is still open");
     }
-    let line = server.wait_log("busy shares since the start", WAIT_TIMEOUT);
+    let line = server.wait_log("busy shares since the start", TIMEOUT);
     let line: Value = serde_json::from_str(&line).unwrap();
     for name in ["core", "api-0", "api-2", "io-wal"] {
         assert!(line["busy-percent"][name].is_u64(), "{name} in {line}");
@@ -98,12 +96,10 @@ fn a_cluster_with_several_threads_survives_the_end_of_its_leader() {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
     let mut cluster = Cluster::builder(3).flag("--api-threads=3").start();
-    let endpoints: Vec<_> = cluster.members.iter().map(Server::endpoint).collect();
-    let load = Load::start(&endpoints, 6, seed);
+
+    let load = Load::start(&cluster.endpoints(), 6, seed);
     for _ in 0..3 {
-        let before = load.ledger.acknowledged();
-        let progress = || (load.ledger.acknowledged() >= before + 50).then_some(());
-        wait_for(WAIT_TIMEOUT, progress).expect("writes succeed");
+        load.await_changes(50);
         let leader = cluster.leader();
         cluster.members[leader].restart();
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::Cluster;
+use crate::support::{Cluster, cluster::SLOW_ELECTIONS};
 
 /// A linearizable read through any member returns the latest write through any other.
 #[test]
@@ -27,7 +27,7 @@ fn every_member_writes_and_reads() {
 /// All members report the same about the cluster, and each reports its own attributes.
 #[test]
 fn members_agree_about_the_cluster() {
-    let cluster = Cluster::builder(3).start();
+    let cluster = Cluster::builder(3).flag(SLOW_ELECTIONS).start();
     cluster.settle();
     let clients = cluster.clients();
     let mut own = BTreeSet::new();
@@ -72,7 +72,7 @@ fn members_agree_about_the_cluster() {
 /// Only the leader accepts a request to transfer the leadership.
 #[test]
 fn leadership_moves_on_request() {
-    let cluster = Cluster::builder(3).start();
+    let cluster = Cluster::builder(3).flag(SLOW_ELECTIONS).start();
     let clients = cluster.clients();
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let target = clients[follower]

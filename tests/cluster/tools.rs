@@ -4,33 +4,32 @@ use std::{thread, time::Duration};
 
 use super::{
     restoring::restore,
-    tls::users::{code, enable_users, log_in, with_token},
+    tls::users::{enable_users, log_in, with_token},
 };
-use crate::support::{
-    Client, Server, Tool,
-    server::{MemberPlan, READY_TIMEOUT},
-};
+use crate::support::{Client, Server, TIMEOUT, Tool, eventually, server::MemberPlan};
 
-/// Timeout for output that depends only on the machine.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// TTL of a token in seconds, and a delay after which all of them have expired.
 const TOKEN_TTL: &str = "--auth-token-ttl=1";
 const EXPIRED: Duration = Duration::from_millis(2500);
 
 fn start_tool_as_user(endpoint: &str, arguments: &[&str]) -> Tool {
     let user = ["--user=ann:secret of ann", "--endpoints", endpoint];
-    Tool::start(&[&user, arguments].concat())
+    let limits = ["--dial-timeout=60s", "--command-timeout=60s"];
+    Tool::start(&[&user[..], &limits, arguments].concat())
 }
 
 fn put(client: &Client, key: &'static str) {
-    let token = log_in(client, "ann").unwrap();
     let request = fated::pb::etcdserverpb::PutRequest {
         key: key.into(),
         value: "1".into(),
         ..Default::default()
     };
-    let put = client.run(client.kv().put(with_token(request, &token)));
-    assert_eq!(code(put), tonic::Code::Ok);
+    eventually("the put arrives before its token expires", || {
+        let token = log_in(client, "ann").unwrap();
+        client
+            .run(client.kv().put(with_token(request.clone(), &token)))
+            .ok()
+    });
 }
 
 /// Commands that run longer than the TTL of a token authenticate again, after it has expired and
@@ -52,39 +51,49 @@ fn long_commands_replace_expired_tokens() {
         &endpoint,
     ]);
     let copy = ann(&["watch", "--prefix", "app/copy"]);
-    let mut grant = ann(&["lease", "grant", "3"]);
+    let mut grant = ann(&["lease", "grant", "15"]);
     grant.wait_exit();
-    let granted = grant.wait_line("granted", WAIT_TIMEOUT);
+    let granted = grant.wait_line("granted", TIMEOUT);
     let lease = granted.split(' ').nth(1).expect("an id");
     let keep_alive = ann(&["lease", "keep-alive", lease]);
     let mut holder = ann(&["lock", "--ttl=30", "app/lock"]);
-    holder.wait_line("app/lock/", WAIT_TIMEOUT);
+    holder.wait_line("app/lock/", TIMEOUT);
     let mut leader = ann(&["elect", "app/seat", "first"]);
-    leader.wait_line("first", WAIT_TIMEOUT);
+    leader.wait_line("first", TIMEOUT);
     let mut waiting = ann(&["lock", "--ttl=30", "app/lock", "echo", "locked"]);
     let candidate = ann(&["elect", "app/seat", "second"]);
-    keep_alive.wait_line("keepalived", WAIT_TIMEOUT);
+    keep_alive.wait_line("keepalived", TIMEOUT);
 
     thread::sleep(EXPIRED);
-    put(&client, "app/w/1");
-    watch.wait_line("app/w/1", WAIT_TIMEOUT);
-    copy.wait_line("app/copy/1", WAIT_TIMEOUT);
-    let printed = keep_alive.printed();
-    assert!(printed.matches("keepalived").count() > 1, "{printed}");
+    // The watches receive only writes after their start.
+    eventually("the write is watched and mirrored", || {
+        put(&client, "app/w/1");
+        watch
+            .printed()
+            .find("app/w/1")
+            .and(copy.printed().find("app/copy/1"))
+    });
+    eventually("a second renewal", || {
+        keep_alive
+            .printed()
+            .match_indices("keepalived")
+            .nth(1)
+            .map(drop)
+    });
     assert!(holder.terminate().success());
     assert!(waiting.wait_exit().success(), "{}", waiting.printed());
     assert!(waiting.printed().contains("locked"));
     leader.terminate();
-    candidate.wait_line("second", WAIT_TIMEOUT);
+    candidate.wait_line("second", TIMEOUT);
 
     // The tokens expire while the member is stopped.
     server.kill();
     thread::sleep(EXPIRED);
     server.start();
-    server.wait_log("ready to serve", READY_TIMEOUT);
+    server.wait_log("ready to serve", TIMEOUT);
     put(&server.client(), "app/w/2");
-    watch.wait_line("app/w/2", WAIT_TIMEOUT);
-    copy.wait_line("app/copy/2", WAIT_TIMEOUT);
+    watch.wait_line("app/w/2", TIMEOUT);
+    copy.wait_line("app/copy/2", TIMEOUT);
     drop(mirror);
     let printed = keep_alive.printed();
     assert!(!printed.contains("expired or revoked"), "{printed}");
@@ -113,7 +122,7 @@ fn a_move_replaces_an_expired_token() {
         &format!("--from={}", old.endpoint()),
         &format!("--to={}", new.endpoint()),
     ]);
-    moving.wait_line("waiting for", WAIT_TIMEOUT);
+    moving.wait_line("waiting for", TIMEOUT);
     thread::sleep(EXPIRED);
     assert!(restore(&file, new.plan(), &[]).status.success());
     new.start();
@@ -132,10 +141,7 @@ fn an_unreachable_cluster_is_reported_while_a_command_waits() {
     let watch = Tool::start(&["--endpoints", &endpoint, "watch", "a"]);
     let mut keep_alive = Tool::start(&["--endpoints", &endpoint, "lease", "keep-alive", &lease]);
     for tool in [&watch, &keep_alive] {
-        let line = tool.wait_line(
-            "Warning: cannot reach the cluster, trying again",
-            WAIT_TIMEOUT,
-        );
+        let line = tool.wait_line("Warning: cannot reach the cluster, trying again", TIMEOUT);
         assert!(
             line.contains("connection refused; start the member"),
             "{line}"
@@ -148,7 +154,7 @@ fn an_unreachable_cluster_is_reported_while_a_command_waits() {
     server.start();
     let client = server.client();
     // The watch starts after it has reconnected.
-    let seen = crate::support::wait_for(WAIT_TIMEOUT, || {
+    let seen = crate::support::wait_for(TIMEOUT, || {
         client.put("a", "1").unwrap();
         watch.printed().contains("PUT").then_some(())
     });

@@ -5,7 +5,6 @@ use std::{
     io::{Read, Write},
     process::Command,
     sync::{Arc, Mutex},
-    time::Duration,
 };
 
 use rustix::{
@@ -14,9 +13,7 @@ use rustix::{
     termios::{self, LocalModes},
 };
 
-use crate::support::{Cluster, Server, Tool, wait_for};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::support::{Cluster, Server, TIMEOUT, Tool, wait_for};
 
 /// Goal: the command shows a cluster without a quorum, with the reason for each missing member.
 #[test]
@@ -26,7 +23,7 @@ fn a_cluster_without_a_quorum_is_shown_in_80_columns() {
     cluster.members[1].kill();
     cluster.members[2].pause();
     let endpoint = cluster.members[0].endpoint();
-    let shown = wait_for(WAIT_TIMEOUT, || {
+    let shown = wait_for(TIMEOUT, || {
         let flags = [
             "--interval=50ms",
             "--command-timeout=2s",
@@ -91,7 +88,7 @@ fn keys_control_the_screen_and_q_restores_the_terminal() {
         ("q", "\x1b[?1049l"),
     ] {
         keyboard.write_all(keys.as_bytes()).unwrap();
-        let found = wait_for(WAIT_TIMEOUT, || shown().find(expected));
+        let found = wait_for(TIMEOUT, || shown().find(expected));
         assert!(found.is_some(), "no {expected:?} in {:?}", shown());
     }
     assert!(child.wait().unwrap().success());

@@ -1,14 +1,12 @@
 //! Commands that jobs and timers run: `auth apply`, `snapshot backup`, `member drop` and
 //! `member discard-data`. `tests/deploy/run` also runs them in the pods of the Helm chart.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path};
 
 use serde_json::{Value, json};
 
 use super::restoring::restore;
-use crate::support::{Cluster, Server, Tool};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::support::{Cluster, Server, TIMEOUT, Tool};
 
 fn run(endpoint: &str, arguments: &[&str]) -> (i32, String) {
     let global = ["--endpoints", endpoint, "--command-timeout=15s"];
@@ -126,7 +124,7 @@ fn only_the_data_of_a_dropped_member_is_discarded() {
     plan.flags.push(flag);
     let directory = plan.data_dir.clone();
     second.start();
-    second.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
+    second.wait_log("this member was promoted to a voter", TIMEOUT);
     let command = ["member", "discard-data", "--name=m1", path_text(&directory)];
     assert!(succeed(&endpoint, &command).contains("the cluster has a member m1"));
 
@@ -138,7 +136,7 @@ fn only_the_data_of_a_dropped_member_is_discarded() {
     }
     let members = cluster.members[0].client().members().unwrap().members;
     assert_eq!(members.len(), 1);
-    second.wait_exit(WAIT_TIMEOUT);
+    second.wait_exit(TIMEOUT);
 
     let mut other = cluster.joining_member();
     other.plan_mut().join = None;

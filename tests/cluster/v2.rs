@@ -4,7 +4,6 @@ use std::{
     io::{Read, Write},
     net::TcpStream,
     thread,
-    time::Duration,
 };
 
 use fated::pb::etcdserverpb::{
@@ -12,9 +11,7 @@ use fated::pb::etcdserverpb::{
     AuthUserGrantRoleRequest, auth_client::AuthClient,
 };
 
-use crate::support::{Client, Cluster, Server, wait_for};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::support::{Client, Cluster, Server, TIMEOUT, wait_for};
 
 /// Sends a request and returns the complete response, including the headers.
 fn http_request(server: &Server, method: &str, path: &str, headers: &str, form: &str) -> String {

@@ -1,23 +1,14 @@
 //! Goal: every place that reports a version shows fated's own version and commit.
 
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-    process::Command,
-    time::Duration,
-};
+use std::process::Command;
 
 use fated_server::config::{FATED_COMMIT, FATED_VERSION};
 use serde_json::Value;
 
-use crate::support::{Server, Tool};
+use crate::support::{Server, TIMEOUT, Tool, server::http_get};
 
 pub fn http_body(server: &Server, path: &str) -> String {
-    let endpoint = server.endpoint();
-    let mut socket = TcpStream::connect(endpoint.trim_start_matches("http://")).unwrap();
-    write!(socket, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
-    let mut response = String::new();
-    socket.read_to_string(&mut response).unwrap();
+    let response = http_get(&server.endpoint(), path);
     response.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
@@ -30,7 +21,7 @@ fn version_and_commit_are_shown_beside_those_of_etcd() {
         [&page["fated"], &page["fatedcommit"]],
         [FATED_VERSION, FATED_COMMIT]
     );
-    let line = json(&server.wait_log("fated-version", Duration::from_secs(60)));
+    let line = json(&server.wait_log("fated-version", TIMEOUT));
     assert_eq!(
         [&line["fated-version"], &line["git-sha"]],
         [FATED_VERSION, FATED_COMMIT]

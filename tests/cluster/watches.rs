@@ -1,17 +1,15 @@
 //! Watches that continue after a crash of their member.
 
-use std::time::{Duration, Instant};
-
 use bytes::Bytes;
 
 use super::{
-    chaos::endpoints,
     ledger::{COUNTERS, WRITES},
     load::Load,
 };
-use crate::support::{Client, Cluster, Random, Watch, cluster::ClusterBuilder};
+use crate::support::{
+    Client, Cluster, Random, TIMEOUT, Watch, cluster::ClusterBuilder, eventually,
+};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const KILLS: usize = 4;
 
 /// An event: revision, key and value.
@@ -40,14 +38,14 @@ fn resume(plan: ClusterBuilder, step: usize) {
     let seed = Random::seed();
     eprintln!("FATED_SEED={seed}");
     let mut cluster = plan.start();
-    let load = Load::start(&endpoints(&cluster), 3, seed);
+    let load = Load::start(&cluster.endpoints(), 3, seed);
     let mut seen: Vec<ReceivedEvent> = Vec::new();
     let mut index = 0;
     for _ in 0..KILLS {
         {
             let client = cluster.members[index].client();
             let mut watch = client.watch_prefix(COUNTERS, next_revision(&seen)).unwrap();
-            collect_for(&mut watch, Duration::from_secs(1), &mut seen);
+            collect_new(&mut watch, &client, &mut seen);
             cluster.members[index].kill();
             drain(&mut watch, &mut seen);
         }
@@ -55,11 +53,14 @@ fn resume(plan: ClusterBuilder, step: usize) {
         // received.
         let other = cluster.members[(index + 1) % 3].client();
         let mut watch = other.watch_prefix(COUNTERS, next_revision(&seen)).unwrap();
-        collect_for(&mut watch, Duration::from_millis(800), &mut seen);
+        collect_new(&mut watch, &other, &mut seen);
         drop(watch);
         cluster.members[index].start();
         index = (index + step) % cluster.members.len();
     }
+    eventually("the counters have a history", || {
+        (load.ledger.floor(0) > 20).then_some(())
+    });
     load.finish().verify(&cluster);
     let client = cluster.members[index].client();
     let end = client.put(format!("{COUNTERS}end"), "0").unwrap();
@@ -98,20 +99,15 @@ pub fn next_revision(seen: &[ReceivedEvent]) -> i64 {
     seen.last().map_or(1, |last| last.0 + 1)
 }
 
-/// Collects the events that arrive within `length`.
-fn collect_for(watch: &mut Watch<'_>, length: Duration, seen: &mut Vec<ReceivedEvent>) {
-    let end = Instant::now() + length;
-    while let Some(rest) = end.checked_duration_since(Instant::now()) {
-        let Some(response) = watch.next(rest) else {
-            return;
-        };
-        take(response.expect("the member is running"), seen);
-    }
+/// Collects events up to 30 revisions after the current one, more than a short log keeps.
+fn collect_new(watch: &mut Watch<'_>, client: &Client, seen: &mut Vec<ReceivedEvent>) {
+    let read = eventually("a read", || client.prefix(COUNTERS, false).ok());
+    collect_until(watch, read.header.expect("a header").revision + 30, seen);
 }
 
 /// Collects the remaining events of a killed member.
 fn drain(watch: &mut Watch<'_>, seen: &mut Vec<ReceivedEvent>) {
-    while let Some(Ok(response)) = watch.next(WAIT_TIMEOUT) {
+    while let Some(Ok(response)) = watch.next(TIMEOUT) {
         take(response, seen);
     }
 }
@@ -119,7 +115,7 @@ fn drain(watch: &mut Watch<'_>, seen: &mut Vec<ReceivedEvent>) {
 /// Collects events up to a revision.
 pub fn collect_until(watch: &mut Watch<'_>, last: i64, seen: &mut Vec<ReceivedEvent>) {
     while seen.last().is_none_or(|event| event.0 < last) {
-        let response = watch.next(WAIT_TIMEOUT);
+        let response = watch.next(TIMEOUT);
         let response = response.unwrap_or_else(|| panic!("{} events, then none", seen.len()));
         take(response.expect("the member is running"), seen);
     }

@@ -1,11 +1,10 @@
 //! Removed or lost members that start again.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use super::members::assert_voters;
-use crate::support::{Client, Cluster};
+use crate::support::{Client, Cluster, TIMEOUT, cluster::SLOW_ELECTIONS};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 
 /// Returns the leader and the term according to this member.
@@ -20,7 +19,7 @@ fn leader_and_term(client: &Client) -> (u64, u64) {
 /// uses three initial members. The leader and the term must be the same before and after.
 #[test]
 fn a_removed_member_exits_after_a_restart() {
-    let mut cluster = Cluster::builder(3).start();
+    let mut cluster = Cluster::builder(3).flag(SLOW_ELECTIONS).start();
     let leader = cluster.leader();
     let client = cluster.members[leader].client();
     client.put("key", "value").unwrap();
@@ -34,14 +33,14 @@ fn a_removed_member_exits_after_a_restart() {
     let before = leader_and_term(&client);
     for _ in 0..2 {
         removed.spawn();
-        let status = removed.wait_exit(WAIT_TIMEOUT);
+        let status = removed.wait_exit(TIMEOUT);
         assert!(status.success(), "a removed member exits successfully");
-        removed.wait_log(REMOVED, WAIT_TIMEOUT);
+        removed.wait_log(REMOVED, TIMEOUT);
     }
     fs::remove_dir_all(&removed.plan().data_dir).unwrap();
     removed.spawn();
-    assert!(!removed.wait_exit(WAIT_TIMEOUT).success());
-    removed.wait_log("was removed from the running cluster", WAIT_TIMEOUT);
+    assert!(!removed.wait_exit(TIMEOUT).success());
+    removed.wait_log("was removed from the running cluster", TIMEOUT);
     assert_eq!(
         leader_and_term(&client),
         before,
@@ -52,7 +51,7 @@ fn a_removed_member_exits_after_a_restart() {
     cluster.members.push(joined);
     let joined = cluster.members.last_mut().expect("just added");
     joined.start();
-    joined.wait_log("this member was promoted to a voter", WAIT_TIMEOUT);
+    joined.wait_log("this member was promoted to a voter", TIMEOUT);
     assert_voters(&cluster, 3);
     let before = leader_and_term(&client);
     let is_leader = |at: &usize| {
@@ -69,8 +68,8 @@ fn a_removed_member_exits_after_a_restart() {
     lost.kill();
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
     lost.spawn();
-    assert!(!lost.wait_exit(WAIT_TIMEOUT).success());
-    lost.wait_log("has already been bootstrapped", WAIT_TIMEOUT);
+    assert!(!lost.wait_exit(TIMEOUT).success());
+    lost.wait_log("has already been bootstrapped", TIMEOUT);
     assert_eq!(
         leader_and_term(&client),
         before,
@@ -90,16 +89,16 @@ fn a_member_that_removed_itself_stays_removed() {
     let client = leaving.client();
     let id = client.status().unwrap().header.unwrap().member_id;
     client.put("key", "value").unwrap();
-    let removed = crate::support::wait_for(WAIT_TIMEOUT, || client.member_remove(id).ok());
+    let removed = crate::support::wait_for(TIMEOUT, || client.member_remove(id).ok());
     let removed = removed.expect("connected long enough");
     assert_eq!(removed.members.len(), 2);
     for _ in 0..2 {
-        let status = leaving.wait_exit(WAIT_TIMEOUT);
+        let status = leaving.wait_exit(TIMEOUT);
         assert!(status.success(), "a removed member exits successfully");
-        leaving.wait_log(REMOVED, WAIT_TIMEOUT);
+        leaving.wait_log(REMOVED, TIMEOUT);
         leaving.spawn();
     }
-    assert!(leaving.wait_exit(WAIT_TIMEOUT).success());
+    assert!(leaving.wait_exit(TIMEOUT).success());
     assert_voters(&cluster, 2);
     let client = cluster.members[0].client();
     assert_eq!(client.get("key").unwrap(), Some("value".into()));

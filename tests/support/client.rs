@@ -25,8 +25,8 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+use super::{TIMEOUT, eventually};
+
 /// Maximum size of a response. tonic's default is 4 MiB.
 const MESSAGE_MAX: usize = 1 << 30;
 
@@ -42,7 +42,7 @@ impl Client {
     /// Creates a client of `endpoint`, which connects on the first call.
     pub fn new(endpoint: &str) -> Self {
         let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("a URL");
-        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
+        let endpoint = endpoint.connect_timeout(TIMEOUT).tcp_nodelay(true);
         Self::with_channel(|| endpoint.connect_lazy())
     }
 
@@ -59,7 +59,7 @@ impl Client {
         Self {
             runtime,
             channel,
-            limit: CALL_TIMEOUT,
+            limit: TIMEOUT,
         }
     }
 
@@ -164,6 +164,20 @@ impl Client {
     /// Grants a lease. With id 0 the server chooses the id.
     pub fn grant(&self, ttl: i64, id: i64) -> Result<LeaseGrantResponse, Status> {
         self.run(self.lease().lease_grant(LeaseGrantRequest { ttl, id }))
+    }
+
+    /// Writes a key with a new lease and returns the lease. Repeats both calls if the lease expires
+    /// between them, which a short one can on a busy machine.
+    pub fn put_with_new_lease(&self, key: &'static str, ttl: i64) -> LeaseGrantResponse {
+        eventually("the key is written", || {
+            let lease = self.grant(ttl, 0).ok()?;
+            let request = PutRequest {
+                key: key.into(),
+                lease: lease.id,
+                ..Default::default()
+            };
+            self.put_request(request).ok().map(|_| lease)
+        })
     }
 
     /// Revokes a lease.

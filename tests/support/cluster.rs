@@ -1,16 +1,20 @@
 //! A cluster of several member processes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
 use super::{
+    TIMEOUT,
     client::Client,
     permit::{PERMITS, Permit},
     server::{MemberPlan, Server},
     wait_for,
 };
+
+/// Flag for tests that need the leader to stay: no pause of a busy machine causes an election.
+pub const SLOW_ELECTIONS: &str = "--election-timeout=10000";
 
 /// Configuration of a cluster.
 #[derive(Debug)]
@@ -48,16 +52,7 @@ impl ClusterBuilder {
     pub fn start(self) -> Cluster {
         let permit = Permit::take(self.permits);
         let home = tempfile::tempdir().expect("a directory for the cluster");
-        let mut plans: Vec<MemberPlan> = (0..self.members)
-            .map(|number| MemberPlan::new(&format!("m{number}"), home.path(), &self.flags))
-            .collect();
-        let urls: Vec<String> = plans
-            .iter()
-            .map(|plan| plan.initial_cluster.clone())
-            .collect();
-        for plan in &mut plans {
-            plan.initial_cluster = urls.join(",");
-        }
+        let plans = MemberPlan::cluster(self.members, home.path(), &self.flags);
         let mut cluster = Cluster {
             members: plans.into_iter().map(Server::new).collect(),
             home,
@@ -112,8 +107,7 @@ impl Cluster {
             &self.flags,
         );
         self.members_created += 1;
-        let endpoints: Vec<String> = self.members.iter().map(Server::endpoint).collect();
-        plan.join = Some(endpoints.join(","));
+        plan.join = Some(self.endpoints().join(","));
         Server::new(plan)
     }
 
@@ -131,10 +125,10 @@ impl Cluster {
         let id = status.header.expect("a header").member_id;
         let mut leaving = self.members.remove(index);
         self.retry_on_members("remove", |client| client.member_remove(id));
-        let status = leaving.wait_exit(Duration::from_secs(10));
+        let status = leaving.wait_exit(TIMEOUT);
         assert!(status.success(), "a removed member exits successfully");
         let line = "the member has been permanently removed from the cluster";
-        leaving.wait_log(line, Duration::from_secs(1));
+        leaving.wait_log(line, TIMEOUT);
     }
 
     /// Sends a request to one member after the other until one succeeds. Retries only rejections,
@@ -146,7 +140,7 @@ impl Cluster {
     ) -> T {
         let clients = self.clients();
         let mut attempt = 0;
-        let done = wait_for(Duration::from_secs(20), || {
+        let done = wait_for(TIMEOUT, || {
             attempt += 1;
             match call(&clients[attempt % clients.len()]) {
                 Ok(done) => Some(done),
@@ -176,10 +170,13 @@ impl Cluster {
     /// Kills all members.
     pub fn kill_all(&mut self) {
         for member in &mut self.members {
-            if member.is_running() {
-                member.kill();
-            }
+            member.kill();
         }
+    }
+
+    /// Returns the client URL of each member.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.members.iter().map(Server::endpoint).collect()
     }
 
     /// Returns a client of each member.
@@ -189,9 +186,8 @@ impl Cluster {
 
     /// Waits for a leader and returns its index.
     pub fn leader(&self) -> usize {
-        let limit = Duration::from_secs(15);
-        let found = wait_for(limit, || self.current_leader());
-        found.unwrap_or_else(|| panic!("no leader within {limit:?}:\n{}", self.log_tails()))
+        let found = wait_for(TIMEOUT, || self.current_leader());
+        found.unwrap_or_else(|| panic!("no leader within {TIMEOUT:?}:\n{}", self.log_tails()))
     }
 
     /// Returns the index of a member that is not the leader.
@@ -201,9 +197,8 @@ impl Cluster {
 
     /// Waits until all running members have applied the same entries. The cluster must be idle.
     pub fn settle(&self) {
-        let limit = Duration::from_secs(30);
         let clients = self.clients();
-        let equal = wait_for(limit, || {
+        let equal = wait_for(TIMEOUT, || {
             let status: Option<Vec<_>> =
                 clients.iter().map(|client| client.status().ok()).collect();
             let status = status?;
@@ -218,7 +213,7 @@ impl Cluster {
         });
         equal.unwrap_or_else(|| {
             panic!(
-                "members still differ after {limit:?}:\n{}",
+                "members still differ after {TIMEOUT:?}:\n{}",
                 self.log_tails()
             )
         });
@@ -270,9 +265,4 @@ impl Cluster {
         }
         best.map(|(_, index)| index)
     }
-}
-
-/// Returns the time since `start` in milliseconds.
-pub fn elapsed_ms(start: Instant) -> u128 {
-    start.elapsed().as_millis()
 }

@@ -10,7 +10,7 @@ use std::{
 /// Number of last lines shown when a test fails.
 const TAIL_LINES: usize = 30;
 /// Marks the end of an output, which is also the end of its process.
-pub(super) const END_MARKER: &str = "--- end ---";
+pub const END_MARKER: &str = "--- end ---";
 /// Text in the first line of a panic message, and the number of lines shown of it.
 const PANIC: (&str, usize) = ("panicked at", 30);
 
@@ -53,9 +53,14 @@ impl LogLines {
 
     /// Waits until a line from `position` on contains `needle`, or the process ends.
     pub fn wait(&self, position: usize, needle: &str, limit: Duration) -> Option<String> {
+        // Each line is examined once. Standard output and error end separately.
+        let (mut next, mut ends) = (position, 0);
         let open = |lines: &mut Vec<String>| {
-            let mut lines = lines.iter().skip(position);
-            lines.all(|line| line != END_MARKER && !line.contains(needle))
+            lines.iter().skip(next).all(|line| {
+                next += 1;
+                ends += usize::from(line == END_MARKER);
+                ends < 2 && !line.contains(needle)
+            })
         };
         let waited = self.0.1.wait_timeout_while(self.lock(), limit, open);
         drop(waited.unwrap_or_else(PoisonError::into_inner));

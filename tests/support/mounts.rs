@@ -4,10 +4,12 @@
 //! Root can always create them, other users only if user namespaces are allowed.
 
 use std::{
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
+
+use super::report_skipped;
 
 /// Maximum lifetime of a namespace in seconds.
 const NAMESPACE_SECONDS_MAX: &str = "600";
@@ -99,9 +101,4 @@ impl Drop for MountNamespace {
         let _ = self.holder.kill();
         let _ = self.holder.wait();
     }
-}
-
-/// Reports a skipped test on standard error, which the test runner does not capture.
-pub fn report_skipped(test: &str, reason: &str) {
-    let _ = writeln!(std::io::stderr(), "LEFT OUT: {test}: {reason}");
 }

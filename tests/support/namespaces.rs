@@ -3,12 +3,12 @@
 
 use std::{
     env,
-    io::{self, Read, Write},
+    io::{self, Read},
     process::{Command, Stdio},
     thread,
 };
 
-use super::permit::Permit;
+use super::{permit::Permit, report_skipped};
 
 /// Arguments of `unshare` for the test.
 const NAMESPACES: [&str; 6] = [
@@ -30,10 +30,7 @@ pub fn run(name: &str, trial: &str, permits: usize, inside: impl FnOnce()) {
         return inside();
     }
     if let Err(reason) = check_permitted(trial) {
-        // Written directly to standard error, so that the skipped test is visible in the output.
-        let line = format!("test {name} was left out: no network namespaces here: {reason}\n");
-        io::stderr().write_all(line.as_bytes()).expect("stderr");
-        return;
+        return report_skipped(name, &format!("no network namespaces here: {reason}"));
     }
     let _permit = Permit::take(permits);
     let test = env::current_exe().expect("this test has a file");
@@ -56,6 +53,8 @@ pub fn run(name: &str, trial: &str, permits: usize, inside: impl FnOnce()) {
         println!("{}", String::from_utf8_lossy(text));
     }
     assert!(output.status.success(), "see above: {}", output.status);
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains(" 1 passed"), "there is no test {name}");
 }
 
 /// Exits this process, and with it all others in its namespace, when the parent test has ended.

@@ -2,8 +2,9 @@
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// Number of permits. A test with a cluster holds one, a test that measures time holds all.
-pub const PERMITS: usize = 2;
+/// Number of permits. A test with servers holds one. They limit the load if `--test-threads`
+/// exceeds the number in `.cargo/config.toml`.
+pub const PERMITS: usize = 12;
 
 static FREE_PERMITS: Mutex<usize> = Mutex::new(PERMITS);
 static PERMIT_RELEASED: Condvar = Condvar::new();

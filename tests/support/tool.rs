@@ -1,49 +1,25 @@
 //! Runs `fatedctl` as a process.
 
 use std::{
-    process::{Child, Command, ExitStatus, Stdio},
-    thread::JoinHandle,
+    process::{Command, ExitStatus},
     time::Duration,
 };
 
-use super::{
-    log::{END_MARKER, LogLines},
-    wait_for,
-};
-
-/// Timeout for a command to exit.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+use super::{Process, TIMEOUT, log::END_MARKER};
 
 /// A running command and its output. It is killed on drop.
 #[derive(Debug)]
-pub struct Tool {
-    name: String,
-    child: Child,
-    readers: Vec<JoinHandle<()>>,
-    lines: LogLines,
-}
+pub struct Tool(Process);
 
 impl Tool {
     /// Starts the command.
     pub fn start(arguments: &[&str]) -> Self {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_fatedctl"))
-            .args(arguments)
-            .env_clear()
-            .env("PATH", std::env::var_os("PATH").unwrap_or_default())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("the binary was built with this test");
-        let lines = LogLines::default();
-        let errors = lines.collect(child.stderr.take().expect("the stream is piped"));
-        let output = lines.collect(child.stdout.take().expect("the stream is piped"));
-        Self {
-            name: arguments.join(" "),
-            child,
-            readers: vec![errors, output],
-            lines,
-        }
+        let mut command = Command::new(env!("CARGO_BIN_EXE_fatedctl"));
+        command.args(arguments).env_clear();
+        command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
+        let mut process = Process::new(&arguments.join(" "));
+        process.launch(&mut command).unwrap();
+        Self(process)
     }
 
     /// Runs the command until it exits. Returns its exit code and its output.
@@ -64,53 +40,27 @@ impl Tool {
 
     /// Waits until a line with this text is printed.
     pub fn wait_line(&self, needle: &str, limit: Duration) -> String {
-        let found = self.lines.wait(0, needle, limit);
-        found.unwrap_or_else(|| panic!("{}: no {needle:?}:\n{}", self.name, self.lines.tail()))
+        self.0.wait_log(needle, limit)
     }
 
     /// Returns true if it has not exited yet.
     pub fn is_running(&mut self) -> bool {
-        self.child
-            .try_wait()
-            .expect("the child's status is readable")
-            .is_none()
+        self.0.is_running()
     }
 
     /// Sends SIGTERM and waits until it exits.
     pub fn terminate(&mut self) -> ExitStatus {
-        let pid = self.child.id().to_string();
-        let sent = Command::new("kill").args(["-s", "TERM", &pid]).status();
-        assert!(sent.expect("there is a kill command").success());
-        self.wait_exit()
+        self.0.terminate(TIMEOUT)
     }
 
     /// Waits until it exits.
     pub fn wait_exit(&mut self) -> ExitStatus {
-        let status = wait_for(EXIT_TIMEOUT, || {
-            self.child
-                .try_wait()
-                .expect("the child's status is readable")
-        });
-        let status =
-            status.unwrap_or_else(|| panic!("{} did not exit:\n{}", self.name, self.lines.tail()));
-        for reader in self.readers.drain(..) {
-            reader.join().expect("reading lines does not panic");
-        }
-        status
+        self.0.wait_exit(TIMEOUT)
     }
 
     /// Returns the last lines of its output, without the end markers, whose position varies.
     pub fn printed(&self) -> String {
-        self.lines
-            .tail()
-            .replace(&format!("    {END_MARKER}\n"), "")
-    }
-}
-
-impl Drop for Tool {
-    fn drop(&mut self) {
-        // Errors are ignored: a process that cannot be killed cannot be handled here.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let tail = self.0.log().tail();
+        tail.replace(&format!("    {END_MARKER}\n"), "")
     }
 }

@@ -4,10 +4,7 @@
 //! damaged messages or unknown encodings cause etcd's errors. `FATED_WIRE_ENDPOINT` selects a real
 //! etcd as the server.
 
-use std::{
-    io::{Read, Write},
-    time::Duration,
-};
+use std::io::{Read, Write};
 
 use bytes::Bytes;
 use fated::pb::{
@@ -31,8 +28,8 @@ use super::{
     raw::{Connection, RawResponse, framed},
     server::Server,
 };
+use crate::support::TIMEOUT;
 
-const TIMEOUT: Duration = Duration::from_secs(15);
 const GZIP: &[(&str, &[u8])] = &[("grpc-encoding", b"gzip")];
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {

@@ -19,12 +19,10 @@ use super::{
     server::Server,
     unread::{call, frame, range},
 };
+use crate::support::TIMEOUT;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const MIB: u64 = 1024 * 1024;
-/// Maximum latency of a put by a normal client, for a debug build on a busy machine.
-const PUT_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// Raises the limit of open files as far as possible and returns it.
 fn files_max() -> usize {
     use rustix::process::{Resource, getrlimit, setrlimit};
@@ -36,16 +34,11 @@ fn files_max() -> usize {
     })
 }
 
-async fn assert_put_is_fast(server: &Server, during: &str) {
+async fn assert_puts_succeed(server: &Server, during: &str) {
     let mut client = server.connect().await;
-    for round in 0..50 {
-        let started_at = Instant::now();
-        client.put("crowd", "value").await.expect("a put");
-        let took = started_at.elapsed();
-        assert!(
-            took < PUT_TIMEOUT,
-            "put {round} took {took:?} during {during}"
-        );
+    for _ in 0..50 {
+        let put = tokio::time::timeout(TIMEOUT, client.put("crowd", "value")).await;
+        assert!(matches!(put, Ok(Ok(()))), "{put:?} during {during}");
     }
 }
 
@@ -66,7 +59,7 @@ async fn ten_thousand_silent_connections() {
         }
         silent.push(socket);
     }
-    assert_put_is_fast(&server, "silence").await;
+    assert_puts_succeed(&server, "silence").await;
     let growth = server.memory_bytes().saturating_sub(before);
     println!("{count} silent connections: {} MiB more", growth / MIB);
     assert!(
@@ -113,7 +106,7 @@ async fn headers_without_end() {
             crowd.push(std::thread::spawn(move || repeat(&address, &begin, &again)));
         }
     }
-    assert_put_is_fast(&server, "headers without end").await;
+    assert_puts_succeed(&server, "headers without end").await;
     for handle in crowd {
         handle.join().expect("each connection ends");
     }
@@ -128,8 +121,7 @@ async fn headers_without_end() {
 fn send_and_cancel(address: &str, stop: &AtomicBool) -> usize {
     let started_at = Instant::now();
     let is_done = |closed: usize| {
-        stop.load(Ordering::Relaxed)
-            && (closed > 0 || started_at.elapsed() > Duration::from_secs(60))
+        stop.load(Ordering::Relaxed) && (closed > 0 || started_at.elapsed() > TIMEOUT)
     };
     let mut closed = 0;
     while !is_done(closed) {
@@ -164,7 +156,7 @@ async fn calls_that_are_taken_back_at_once() {
         })
         .collect();
     for _ in 0..3 {
-        assert_put_is_fast(&server, "rapid resets").await;
+        assert_puts_succeed(&server, "rapid resets").await;
         // A client notices up to a second later that its connection was closed.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

@@ -3,12 +3,11 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
-    time::Duration,
 };
 
 use super::server::Server;
+use crate::support::TIMEOUT;
 
-const TIMEOUT: Duration = Duration::from_secs(15);
 /// Larger than the socket buffers, so that most of the body is sent after the response.
 const BODY_BYTES: usize = 20 * 1024 * 1024;
 

@@ -12,9 +12,7 @@ use tokio::{net::TcpStream, sync::mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::server::Server;
-use crate::support;
-
-const TIMEOUT: Duration = Duration::from_secs(10);
+use crate::support::{self, TIMEOUT};
 
 type Body = BoxBody<Bytes, std::convert::Infallible>;
 

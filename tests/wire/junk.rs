@@ -13,7 +13,7 @@ use tokio::{io::AsyncWriteExt, net::TcpStream};
 use tonic::Code;
 
 use super::{
-    raw::{Connection, framed, send_raw_bytes},
+    raw::{Connection, NO_RESPONSE, first_raw_response, framed, send_raw_bytes},
     server::Server,
 };
 
@@ -149,7 +149,7 @@ async fn broken_frames_are_refused() {
                     assert_eq!(response.messages(), 0, "{method}, {name}");
                 }
                 // A stream reset is also a valid reaction, a timeout is not.
-                Err(error) => assert!(!error.contains("no answer"), "{method}, {name}: {error}"),
+                Err(error) => assert!(!error.contains(NO_RESPONSE), "{method}, {name}: {error}"),
             }
         }
     }
@@ -315,7 +315,7 @@ async fn deadlines_end_calls() {
                     let known = server.is_external() || code != Code::Unknown;
                     assert!(known, "{method} {timeout}");
                 }
-                Err(error) => assert!(!error.contains("no answer"), "{method} {timeout}: {error}"),
+                Err(error) => assert!(!error.contains(NO_RESPONSE), "{method} {timeout}: {error}"),
             }
         }
     }
@@ -410,14 +410,14 @@ async fn http1_requests_get_http1_answers() {
         ),
     ];
     for (request, expected) in cases {
-        let response = send_raw_bytes(&address, &request).await;
+        let response = first_raw_response(&address, &request).await;
         let label = String::from_utf8_lossy(&request[..request.len().min(60)]).into_owned();
         let got = String::from_utf8_lossy(&response).into_owned();
         assert!(response.starts_with(expected), "{label:?} got {got:?}");
     }
     let grpc = b"POST /etcdserverpb.KV/Range HTTP/1.1\r\nhost: x\r\n\
         content-type: application/grpc\r\ncontent-length: 5\r\n\r\n\0\0\0\0\0";
-    let response = send_raw_bytes(&address, grpc).await;
+    let response = first_raw_response(&address, grpc).await;
     assert!(response.starts_with(b"HTTP/1.1 "), "{response:?}");
     server.assert_healthy("requests of HTTP/1").await;
 }

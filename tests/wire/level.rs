@@ -1,13 +1,10 @@
 //! Changes the log level of a running member.
 
-use std::time::Duration;
-
 use http::{Method, StatusCode};
 
 use super::gateway::{address_of, fetch, request};
-use crate::support::Server;
+use crate::support::{Server, TIMEOUT};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const PATH: &str = "/config/local/log";
 
 async fn put(endpoint: &str, body: &str) -> (StatusCode, String) {
@@ -31,7 +28,7 @@ async fn the_level_of_the_log_can_be_changed() {
     read("YmVmb3Jl").await;
     assert_eq!(put(&endpoint, r#"{"Level":"DEBUG"}"#).await, done);
     read("d2l0aA==").await;
-    let reported = server.wait_log("request stats", WAIT_TIMEOUT);
+    let reported = server.wait_log("request stats", TIMEOUT);
     assert!(
         reported.contains(r#""level":"debug""#) && reported.contains(r#"key:\"with\""#),
         "{reported}"
@@ -51,12 +48,12 @@ async fn the_level_of_the_log_can_be_changed() {
     assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED);
     assert_eq!(headers["allow"], "PUT");
     read("c3RpbGw=").await;
-    server.wait_log("still", WAIT_TIMEOUT);
+    server.wait_log("still", TIMEOUT);
 
     assert_eq!(put(&endpoint, r#"{"Level":"INFO"}"#).await, done);
     read("YWZ0ZXI=").await;
     assert_eq!(put(&endpoint, r#"{"level":"error"}"#).await, done);
-    assert!(server.terminate(WAIT_TIMEOUT).success());
+    assert!(server.terminate(TIMEOUT).success());
     let log = server.log();
     assert_eq!(log.find(0, "before"), None);
     assert_eq!(log.find(0, "after"), None);

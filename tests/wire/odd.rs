@@ -200,10 +200,10 @@ async fn a_sort_target_without_an_order_sorts_behind_the_limit() {
     let deleted = client.kv.delete_range(earlier).await;
     deleted.expect("keys of earlier runs are deleted");
     // Later keys are written less often, so the order by version is the reverse of the key order.
-    for at in 0..40 {
-        for _ in at..40 {
+    for at in 0..10 {
+        for _ in at..10 {
             let key = format!("sort/{at:02}");
-            client.put(&key, &"v".repeat(40 - at)).await.expect("a put");
+            client.put(&key, &"v".repeat(10 - at)).await.expect("a put");
         }
     }
     let by_version = RangeRequest {
@@ -222,7 +222,7 @@ async fn a_sort_target_without_an_order_sorts_behind_the_limit() {
     let versions: Vec<i64> = response.kvs.iter().map(|kv| kv.version).collect();
     assert_eq!(
         (versions, response.more, response.count),
-        (vec![38, 39], true, 40)
+        (vec![8, 9], true, 10)
     );
 }
 

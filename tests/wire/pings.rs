@@ -1,16 +1,13 @@
 //! Clients that send too many HTTP/2 pings.
 
-use std::time::Duration;
-
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
 
 use super::gateway::address_of;
-use crate::support::Server;
+use crate::support::{Server, TIMEOUT};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
 const BEGIN: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0pingping";
 const PONG: &[u8] = b"\0\0\x08\x06\x01\0\0\0\0pingping";

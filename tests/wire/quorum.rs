@@ -2,7 +2,6 @@
 //! the quorum.
 
 use std::{
-    io::{Read, Write},
     net::TcpStream,
     time::{Duration, Instant},
 };
@@ -17,9 +16,7 @@ use super::{
     server::{Client, MemberPlan, Server, code_and_text},
     watches::{Stream, create_request},
 };
-
-/// Timeout to detect the loss of the leader. Longer than three election timeouts on a busy machine.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::support::{TIMEOUT, cluster::SLOW_ELECTIONS, eventually, server::http_get};
 
 fn with_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
@@ -41,6 +38,16 @@ fn timed_out(status: &Status) -> bool {
     status.code() == Code::Unavailable && text.starts_with("etcdserver: request timed out")
 }
 
+/// Starts the first `count` members of a cluster of three.
+fn spawn_members(count: usize, flag: &'static str) -> Vec<Server> {
+    let plans = MemberPlan::for_cluster(3).into_iter().take(count);
+    let spawn = |mut plan: MemberPlan| {
+        plan.flags.push(flag);
+        Server::spawn(&plan)
+    };
+    plans.map(spawn).collect()
+}
+
 /// Returns the index of the leader according to its own status, and all member ids.
 async fn leader_of(servers: &[Server]) -> (usize, Vec<u64>) {
     let started_at = Instant::now();
@@ -60,7 +67,7 @@ async fn leader_of(servers: &[Server]) -> (usize, Vec<u64>) {
         if let Some(leader_index) = leader_index {
             return (leader_index, ids);
         }
-        assert!(started_at.elapsed() < DETECTION_TIMEOUT, "nobody leads");
+        assert!(started_at.elapsed() < TIMEOUT, "nobody leads");
     }
 }
 
@@ -69,10 +76,7 @@ async fn leader_of(servers: &[Server]) -> (usize, Vec<u64>) {
 /// remaining one.
 #[tokio::test]
 async fn errors_without_leader_or_quorum_are_exact() {
-    let mut servers: Vec<Server> = MemberPlan::for_cluster(3)
-        .iter()
-        .map(Server::spawn)
-        .collect();
+    let mut servers = spawn_members(3, SLOW_ELECTIONS);
     for server in &servers {
         server.wait_ready().await;
     }
@@ -112,16 +116,16 @@ async fn errors_without_leader_or_quorum_are_exact() {
             server.kill();
         }
     }
-    let ended = tokio::time::timeout(DETECTION_TIMEOUT, require_leader.message()).await;
+    let ended = tokio::time::timeout(TIMEOUT, require_leader.message()).await;
     let ended = ended
         .expect("the watch is notified in time")
         .expect_err("and ends");
     let no_leader = (Code::Unavailable, "etcdserver: no leader".to_owned());
     assert_eq!(code_and_text(&ended), no_leader);
-    let ended = tokio::time::timeout(DETECTION_TIMEOUT, renewing.message()).await;
+    let ended = tokio::time::timeout(TIMEOUT, renewing.message()).await;
     let ended = ended.expect("keep-alives end as watches do");
     assert_eq!(code_and_text(&ended.expect_err("no leader")), no_leader);
-    let ended = tokio::time::timeout(DETECTION_TIMEOUT, observing.message()).await;
+    let ended = tokio::time::timeout(TIMEOUT, observing.message()).await;
     let ended = ended.expect("an observer is notified too");
     assert_eq!(code_and_text(&ended.expect_err("no leader")), no_leader);
 
@@ -194,41 +198,22 @@ async fn open_watch(client: &Client, require_leader: bool) -> Stream {
     stream
 }
 
-/// Returns the status line of an HTTP response, or `None` if the member does not listen yet.
-fn status_line(server: &Server, path: &str) -> Option<String> {
-    let mut socket = TcpStream::connect(server.address()).ok()?;
-    let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
-    socket
-        .write_all(request.as_bytes())
-        .expect("the port is open");
-    let mut page = String::new();
-    socket.read_to_string(&mut page).expect("a page");
-    page.lines().next().map(str::to_owned)
-}
-
 /// Goal: the probes report that a new member is alive although its peers have not started, and that
-/// it is not ready.
+/// it is not ready. Method: a probe that waited for a quorum would outlast the timeout of the test.
 #[test]
 fn a_member_is_alive_before_its_first_quorum() {
-    let server = Server::spawn(&MemberPlan::for_cluster(3)[0]);
-    let started_at = Instant::now();
-    while status_line(&server, "/livez").is_none() {
-        assert!(
-            started_at.elapsed() < DETECTION_TIMEOUT,
-            "the member does not listen"
-        );
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    let started_at = Instant::now();
+    let server = spawn_members(1, "--election-timeout=50000").remove(0);
+    eventually("the member listens", || {
+        TcpStream::connect(server.address()).ok()
+    });
     for (path, status) in [
         ("/livez", "200 OK"),
         ("/health?serializable=true", "200 OK"),
         ("/health", "503 Service Unavailable"),
         ("/readyz/serializable_read", "200 OK"),
     ] {
-        let line = status_line(&server, path).expect("the port is open");
+        let response = http_get(&server.endpoint, path);
+        let line = response.lines().next().expect("a status line");
         assert!(line.ends_with(status), "{path} answers {line}");
     }
-    let took = started_at.elapsed();
-    assert!(took < Duration::from_secs(3), "probes took {took:?}");
 }

@@ -13,8 +13,10 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-/// Timeout of a response.
-const TIMEOUT: Duration = Duration::from_secs(15);
+use crate::support::TIMEOUT;
+
+/// Error of [`Connection::send`] for a timeout.
+pub const NO_RESPONSE: &str = "no response before the timeout";
 
 /// An HTTP/2 connection.
 pub struct Connection {
@@ -65,7 +67,7 @@ impl Connection {
             })
         };
         let reply = tokio::time::timeout(TIMEOUT, work).await;
-        reply.unwrap_or_else(|_| Err("no response before the timeout".to_owned()))
+        reply.unwrap_or_else(|_| Err(NO_RESPONSE.to_owned()))
     }
 
     /// Creates a gRPC request with this framed body and additional headers.
@@ -117,6 +119,16 @@ pub fn framed(flags: u8, message: &[u8]) -> Bytes {
     out.put_u32(u32::try_from(message.len()).expect("a small message"));
     out.put_slice(message);
     out.freeze()
+}
+
+/// Writes bytes to a new socket and returns the first part of the response.
+pub async fn first_raw_response(address: &str, bytes: &[u8]) -> Vec<u8> {
+    let mut socket = TcpStream::connect(address).await.expect("a connection");
+    socket.write_all(bytes).await.expect("the server reads");
+    let mut response = Vec::with_capacity(4096);
+    let read = tokio::time::timeout(TIMEOUT, socket.read_buf(&mut response)).await;
+    read.expect(NO_RESPONSE).expect("a response");
+    response
 }
 
 /// Writes bytes to a new socket and reads until the server closes it or sends nothing for 200 ms.

@@ -17,8 +17,7 @@ use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
 use super::server::{Client, Server, code_and_text};
-
-const TIMEOUT: Duration = Duration::from_secs(10);
+use crate::support::TIMEOUT;
 
 async fn lease(client: &Client) -> i64 {
     let request = LeaseGrantRequest { ttl: 600, id: 0 };

@@ -1,12 +1,6 @@
 //! Server processes on the loopback interface, and typed clients for them.
 
-use std::{
-    fs::File,
-    net::TcpListener,
-    path::PathBuf,
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use fated::pb::{
     etcdserverpb::{
@@ -22,15 +16,12 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// Timeout for a server to become ready.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for a request of a normal client on a busy machine.
-const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::support::{self, TIMEOUT, launcher};
 
 /// A server: fated, or the one that the environment selects.
 pub struct Server {
-    child: Option<Child>,
-    directory: Option<tempfile::TempDir>,
+    /// The process and its directory. `None` for an external server.
+    own: Option<(support::Server, tempfile::TempDir)>,
     pub endpoint: String,
     pub peer_port: u16,
 }
@@ -49,10 +40,7 @@ pub struct Client {
 
 /// Start parameters of a member.
 pub struct MemberPlan {
-    name: String,
-    client_port: u16,
-    peer_port: u16,
-    initial_cluster: String,
+    base: launcher::MemberPlan,
     /// Maximum number of open files. `None` keeps the limit of the system.
     pub files_max: Option<u32>,
     /// Additional flags.
@@ -64,8 +52,7 @@ impl Server {
     pub async fn start() -> Self {
         if let Ok(endpoint) = std::env::var("FATED_WIRE_ENDPOINT") {
             let server = Self {
-                child: None,
-                directory: None,
+                own: None,
                 endpoint,
                 peer_port: 0,
             };
@@ -85,44 +72,21 @@ impl Server {
     /// Starts a member without waiting until it is ready.
     pub fn spawn(plan: &MemberPlan) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let log = File::create(directory.path().join("log")).expect("a log file");
-        let client = format!("http://127.0.0.1:{}", plan.client_port);
-        let peer = format!("http://127.0.0.1:{}", plan.peer_port);
-        let binary = env!("CARGO_BIN_EXE_fated");
-        let mut command = match plan.files_max {
-            None => Command::new(binary),
-            Some(files) => {
-                let limited = format!("ulimit -n {files} && exec \"$0\" \"$@\"");
-                let mut shell = Command::new("/bin/sh");
-                shell.args(["-c", &limited, binary]);
-                shell
-            }
-        };
-        let child = command
-            .env_clear()
-            .envs(crate::support::api_threads())
-            .arg(format!("--name={}", plan.name))
-            .arg(format!(
-                "--data-dir={}",
-                directory.path().join("data").display()
-            ))
-            .arg(format!("--listen-client-urls={client}"))
-            .arg(format!("--advertise-client-urls={client}"))
-            .arg(format!("--listen-peer-urls={peer}"))
-            .arg(format!("--initial-advertise-peer-urls={peer}"))
-            .arg(format!("--initial-cluster={}", plan.initial_cluster))
-            .args(["--heartbeat-interval=50", "--election-timeout=500"])
-            .args(&plan.flags)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("the binary was built with this test");
+        let mut base = plan.base.clone();
+        base.data_dir = directory.path().join("data");
+        base.flags = plan.flags.iter().map(|flag| (*flag).to_owned()).collect();
+        // Otherwise freed memory counts for a time, and `memory_bytes` depends on the speed.
+        base.variables = vec![("MIMALLOC_PURGE_DELAY".into(), "0".into())];
+        if let Some(files) = plan.files_max {
+            let limited = format!("ulimit -n {files} && exec \"$0\" \"$@\"");
+            base.prefix = vec!["/bin/sh".into(), "-c".into(), limited];
+        }
+        let mut member = support::Server::new(base);
+        member.spawn();
         Self {
-            child: Some(child),
-            directory: Some(directory),
-            endpoint: client,
-            peer_port: plan.peer_port,
+            endpoint: member.endpoint(),
+            peer_port: member.plan().peer_port,
+            own: Some((member, directory)),
         }
     }
 
@@ -137,16 +101,14 @@ impl Server {
                 },
                 Err(error) => error,
             };
-            if started_at.elapsed() > START_TIMEOUT {
-                panic!("no service: {failure}\n{}", self.log_tail());
-            }
+            assert!(started_at.elapsed() < TIMEOUT, "no service: {failure}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     async fn try_connect(&self) -> Result<Client, String> {
         let endpoint = Endpoint::from_shared(self.endpoint.clone()).expect("an address");
-        let channel = endpoint.connect_timeout(HEALTHY_TIMEOUT).connect().await;
+        let channel = endpoint.connect_timeout(TIMEOUT).connect().await;
         Ok(Client::new(channel.map_err(|error| format!("{error:?}"))?))
     }
 
@@ -154,7 +116,7 @@ impl Server {
     pub async fn connect(&self) -> Client {
         match self.try_connect().await {
             Ok(client) => client,
-            Err(error) => panic!("no connection: {error}\n{}", self.log_tail()),
+            Err(error) => panic!("no connection: {error}"),
         }
     }
 
@@ -169,7 +131,7 @@ impl Server {
 
     /// Returns true if this is not a fated process started by the test.
     pub fn is_external(&self) -> bool {
-        self.child.is_none()
+        self.own.is_none()
     }
 
     /// Returns the major and minor version that the server reports.
@@ -186,17 +148,8 @@ impl Server {
 
     /// Returns the private memory of the process in bytes: heap and stacks, without mapped files.
     pub fn memory_bytes(&self) -> u64 {
-        let id = self
-            .child
-            .as_ref()
-            .expect("the child's status is readable")
-            .id();
-        let status = std::fs::read_to_string(format!("/proc/{id}/status")).expect("a process");
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("RssAnon:"));
-        let number = line.expect("a value").split_whitespace().next();
-        number.expect("a value").parse::<u64>().expect("a number") * 1024
+        let (member, _) = self.own.as_ref().expect("the test has started the server");
+        launcher::memory_bytes(member.pid(), "RssAnon:").expect("the process runs on Linux")
     }
 
     /// Asserts that the process is running, has not panicked, and serves a new client.
@@ -216,69 +169,39 @@ impl Server {
                 Err(format!("read {got:?}"))
             }
         };
-        match tokio::time::timeout(HEALTHY_TIMEOUT, work).await {
+        match tokio::time::timeout(TIMEOUT, work).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => panic!("not healthy after {after}: {error}\n{}", self.log_tail()),
-            Err(_) => panic!("no response after {after}\n{}", self.log_tail()),
+            Ok(Err(error)) => panic!("not healthy after {after}: {error}"),
+            Err(_) => panic!("no response after {after}"),
         }
         self.assert_alive(after);
     }
 
     fn assert_alive(&mut self, after: &str) {
-        let tail = self.log_tail();
-        let Some(child) = &mut self.child else { return };
-        let ended = child.try_wait().expect("the child's status is readable");
-        assert!(ended.is_none(), "{ended:?} after {after}\n{tail}");
-        assert!(!tail.contains("panicked"), "a panic after {after}\n{tail}");
+        if let Some((member, _)) = &mut self.own {
+            assert!(member.is_running(), "the process ended after {after}");
+            assert_eq!(member.log().find(0, "panicked"), None, "after {after}");
+        }
     }
 
     /// Kills the process.
     pub fn kill(&mut self) {
-        if let Some(child) = &mut self.child {
-            // The process may have ended already.
-            let _ = child.kill();
-            let _ = child.wait();
+        if let Some((member, _)) = &mut self.own {
+            member.kill();
         }
-    }
-
-    fn log_path(&self) -> Option<PathBuf> {
-        Some(self.directory.as_ref()?.path().join("log"))
-    }
-
-    fn log_tail(&self) -> String {
-        let text = self.log_path().and_then(|path| std::fs::read(path).ok());
-        let text = String::from_utf8_lossy(&text.unwrap_or_default()).into_owned();
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(30)..].join("\n")
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.kill();
     }
 }
 
 impl MemberPlan {
     /// Returns the members of a new cluster on free ports.
     pub fn for_cluster(members: usize) -> Vec<Self> {
-        // Holds all ports until the last one is known, so that all are different.
-        let listeners: Vec<TcpListener> = (0..members * 2)
-            .map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port"))
-            .collect();
-        let port = |index: usize| listeners[index].local_addr().expect("bound").port();
-        let peers = (0..members).map(|at| format!("m{at}=http://127.0.0.1:{}", port(at * 2)));
-        let initial_cluster = peers.collect::<Vec<_>>().join(",");
-        (0..members)
-            .map(|at| Self {
-                name: format!("m{at}"),
-                client_port: port(at * 2 + 1),
-                peer_port: port(at * 2),
-                initial_cluster: initial_cluster.clone(),
-                files_max: None,
-                flags: Vec::new(),
-            })
-            .collect()
+        let plans = launcher::MemberPlan::cluster(members, "".as_ref(), &[]);
+        let plan = |base| Self {
+            base,
+            files_max: None,
+            flags: Vec::new(),
+        };
+        plans.into_iter().map(plan).collect()
     }
 }
 

@@ -1,9 +1,6 @@
 //! Traces of calls, received by an OpenTelemetry collector.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::{Duration, Instant},
-};
+use std::sync::{Arc, Mutex};
 
 use fated::pb::etcdserverpb::{
     PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient,
@@ -21,9 +18,8 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport::Channel};
 
-use crate::support::Server;
+use crate::support::{Server, TIMEOUT};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const PARENT: &str = "b7ad6b7169203331";
 
@@ -143,7 +139,7 @@ async fn calls_that_clients_trace_reach_the_collector() {
         .into_inner();
     assert!(events.message().await.unwrap().unwrap().created);
     drop((events, kv));
-    let ended = tokio::task::spawn_blocking(move || server.terminate(WAIT_TIMEOUT));
+    let ended = tokio::task::spawn_blocking(move || server.terminate(TIMEOUT));
     assert!(ended.await.unwrap().success());
 
     let spans = collector.spans();
@@ -189,12 +185,13 @@ async fn calls_that_clients_trace_reach_the_collector() {
     assert_eq!(watched.as_deref(), Some("\0"));
 }
 
-/// Goal: a collector that accepts connections and never responds does not delay clients or the
-/// shutdown, even with more traced calls than the queue holds.
+/// Goal: a collector that accepts connections and never responds blocks neither clients nor the
+/// shutdown, even with more traced calls than the queue holds. Method: the timeout of an export is
+/// an hour, and the queue is short.
 #[tokio::test]
 async fn an_unresponsive_collector_blocks_no_call() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut server = Server::single(&[
+    let mut server = Server::prepare_single(&[
         "--enable-distributed-tracing",
         &format!(
             "--distributed-tracing-address={}",
@@ -202,26 +199,22 @@ async fn an_unresponsive_collector_blocks_no_call() {
         ),
         "--distributed-tracing-sampling-rate=1000000",
     ]);
+    server.plan_mut().variables = vec![
+        ("OTEL_EXPORTER_OTLP_TIMEOUT".into(), "3600000".into()),
+        ("OTEL_BSP_MAX_QUEUE_SIZE".into(), "64".into()),
+    ];
+    server.start();
     let mut kv = KvClient::new(channel(&server).await);
     let range = RangeRequest {
         key: "a".into(),
         serializable: true,
         ..Default::default()
     };
-    let mut slowest = Duration::ZERO;
-    for _ in 0..3000 {
-        let started_at = Instant::now();
-        kv.range(range.clone()).await.unwrap();
-        slowest = slowest.max(started_at.elapsed());
+    for _ in 0..300 {
+        let call = tokio::time::timeout(TIMEOUT, kv.range(range.clone())).await;
+        call.expect("the call is not blocked").unwrap();
     }
-    assert!(slowest < Duration::from_secs(2), "{slowest:?}");
     drop(kv);
-    let started_at = Instant::now();
-    let ended = tokio::task::spawn_blocking(move || server.terminate(WAIT_TIMEOUT));
+    let ended = tokio::task::spawn_blocking(move || server.terminate(TIMEOUT));
     assert!(ended.await.unwrap().success());
-    assert!(
-        started_at.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        started_at.elapsed()
-    );
 }

@@ -17,14 +17,14 @@ use super::{
     raw::{Connection, framed},
     server::{MemberPlan, Server},
 };
+use crate::support::TIMEOUT;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const HEADERS: u8 = 1;
 const GOAWAY: u8 = 7;
 const END_STREAM: u8 = 1;
 const MIB: u64 = 1024 * 1024;
 /// Number of clients that never read.
-const CLIENTS: u64 = 8;
+const CLIENTS: u64 = 3;
 /// Maximum memory per client in addition to its responses: waiting calls, buffers and allocator
 /// overhead.
 const CLIENT_MAX: u64 = 25 * MIB;

@@ -1,8 +1,6 @@
 //! Tests the gateway over WebSocket, as used by browsers, and server reflection, as used by
 //! grpcurl.
 
-use std::time::Duration;
-
 use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
@@ -16,8 +14,7 @@ use tonic_reflection::pb::v1::{
 };
 
 use super::server::Server;
-
-const TIMEOUT: Duration = Duration::from_secs(10);
+use crate::support::TIMEOUT;
 
 type Socket = WebSocketStream<TcpStream>;
 

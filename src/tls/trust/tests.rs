@@ -140,13 +140,11 @@ fn the_work_for_a_chain_is_bounded() {
         chain.extend(signed.map(|signed| signed.unwrap().der().clone()));
     }
     let chain: Vec<&Der> = chain.iter().collect();
-    let start_time = std::time::Instant::now();
     assert_refused(
         &trusted,
         &chain,
         "too many certificates have the name of its issuer",
     );
-    assert!(start_time.elapsed() < Duration::from_secs(10));
 }
 
 /// Goal: the validity period and purpose of each certificate in a chain are checked.

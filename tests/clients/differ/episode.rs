@@ -1,6 +1,6 @@
 //! A sequence of requests to two new servers.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use fated::pb::etcdserverpb::{RangeRequest, StatusRequest, watch_request::RequestUnion};
@@ -29,9 +29,6 @@ const COMPARE_INTERVAL: Duration = Duration::from_millis(2);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for etcd to sync its unsynced watchers.
 const CATCH_UP: Duration = Duration::from_millis(150);
-
-/// Serializes the start of servers.
-static START_LOCK: Mutex<()> = Mutex::new(());
 
 /// A difference that no rule covers.
 pub struct Finding {
@@ -95,13 +92,11 @@ impl Episode {
         switches: RequestGroups,
         (options, version): (&Options, Reference),
     ) -> Result<Self, String> {
-        let servers = {
-            // Each start selects free ports and binds them slightly later.
-            let _alone = START_LOCK.lock().map_err(|error| error.to_string())?;
-            let reference = Server::start(&options.reference)?;
-            (reference, Server::start(&options.subject)?)
-        };
-        let mut reference = ServerClient::new(&servers.0.endpoint(), options.gateway);
+        let servers = (
+            Server::start(&options.reference)?,
+            Server::start(&options.subject)?,
+        );
+        let mut reference = ServerClient::new(&servers.0.endpoint, options.gateway);
         if version == Reference::Newest {
             wait_for_storage_version(&mut reference).await?;
         }
@@ -112,7 +107,7 @@ impl Episode {
             world: users::prepare_episode(GeneratorState::new(seed, version), switches.users),
             ids: IdMap::default(),
             reference,
-            subject: ServerClient::new(&servers.1.endpoint(), options.gateway),
+            subject: ServerClient::new(&servers.1.endpoint, options.gateway),
             created: BTreeMap::new(),
             compared: BTreeMap::new(),
             requests_sent: 0,
@@ -125,7 +120,7 @@ impl Episode {
 
     /// Returns the end of the reference's log, or its panic message.
     pub fn reference_log_tail(&self) -> String {
-        let log = self.servers.0.log();
+        let log = self.servers.0.process.log().whole();
         let lines: Vec<&str> = log.lines().collect();
         let panic = lines.iter().position(|line| line.contains("panic"));
         let from = panic.unwrap_or(lines.len().saturating_sub(5));

@@ -11,10 +11,11 @@ mod differences;
 mod episode;
 mod gateway;
 mod generate;
+#[path = "../../support/launcher.rs"]
+mod launcher;
 mod locks;
 mod older;
-#[path = "../../support/ports.rs"]
-mod ports;
+
 mod random;
 mod servers;
 mod side;

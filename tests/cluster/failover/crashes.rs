@@ -1,19 +1,14 @@
 //! Calls through the followers while the process of the leader is killed.
 
 pub use super::writers::SLOW_ELECTIONS;
-use super::{
-    super::proxied::metric,
-    writers::{Writers, await_resends},
-};
+use super::writers::{Writers, await_resends};
 use crate::support::{Cluster, Server};
 
 /// Returns the number of failovers that the two members beside `leader` have started.
 pub fn failovers(members: &[Server], leader: usize) -> u64 {
-    let ports = [1, 2].map(|step| members[(leader + step) % 3].plan().client_port);
-    ports
-        .map(|port| metric(port, "fated_server_failovers_total"))
-        .iter()
-        .sum()
+    let others = [1, 2].map(|step| &members[(leader + step) % 3]);
+    let counts = others.map(|member| member.metric("fated_server_failovers_total"));
+    counts.iter().sum()
 }
 
 /// Kills the leader of three members under load, and starts it again.

@@ -3,6 +3,7 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
+    time::{Duration, Instant},
 };
 
 use fated::pb::{
@@ -11,7 +12,6 @@ use fated::pb::{
     v3lockpb::LockRequest,
 };
 use fated_client::ClientOptions;
-use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::{Builder, Runtime};
 use tokio_stream::StreamExt;
 use tonic::Code;
@@ -20,12 +20,12 @@ use super::{
     super::proxied::ProxyProcess,
     writers::{SLOW_ELECTIONS, TIMEOUT, Writers, await_resends, counted_put},
 };
-use crate::support::{Cluster, Server, wait_for};
+use crate::support::{Cluster, Server, eventually, wait_for};
 
 /// Returns a client of all members that is connected to the one at index `first`.
 fn connect(cluster: &Cluster, first: usize) -> (Runtime, fated_client::Client) {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let mut endpoints: Vec<_> = cluster.members.iter().map(Server::endpoint).collect();
+    let mut endpoints = cluster.endpoints();
     endpoints.rotate_left(first);
     let options = ClientOptions::new(endpoints);
     let client = runtime.block_on(fated_client::Client::connect(&options));
@@ -116,6 +116,15 @@ fn waits_keep_their_keys_when_the_member_stops() {
 /// status that clients retry.
 #[test]
 fn a_stop_completes_requests_and_ends_streams() {
+    eventually(
+        "the request ends within the time of a stop",
+        stop_during_a_request,
+    );
+}
+
+/// Returns `None` if a busy machine has delayed the request for longer than a stop waits.
+fn stop_during_a_request() -> Option<()> {
+    const CALLS_TIMEOUT: Duration = Duration::from_millis(700);
     let mut server = Server::single(&[]);
     let client = server.client();
     let mut watch = client.watch_prefix("idle", 0).unwrap();
@@ -130,12 +139,16 @@ fn a_stop_completes_requests_and_ends_streams() {
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let head = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 14\r\n\r\n";
     socket.write_all(head.as_bytes()).unwrap();
-    let pid = Pid::from_raw(server.pid().cast_signed()).unwrap();
-    kill_process(pid, Signal::TERM).unwrap();
+    let signaled_at = Instant::now();
+    server.signal("TERM");
     wait_for(TIMEOUT, || TcpStream::connect(address).err()).expect("the listener closes");
-    socket.write_all(br#"{"key":"YQ=="}"#).unwrap();
     let mut response = String::new();
-    socket.read_to_string(&mut response).unwrap();
+    let sent = socket.write_all(br#"{"key":"YQ=="}"#);
+    let read = sent.and_then(|()| socket.read_to_string(&mut response));
+    if !response.starts_with("HTTP/1.1 200") && signaled_at.elapsed() >= CALLS_TIMEOUT {
+        return None;
+    }
+    read.unwrap();
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     assert!(response.contains("Connection: close"), "{response}");
 
@@ -145,4 +158,5 @@ fn a_stop_completes_requests_and_ends_streams() {
         assert_eq!(status.message(), "etcdserver: server stopped");
     }
     assert!(server.wait_exit(TIMEOUT).success());
+    Some(())
 }

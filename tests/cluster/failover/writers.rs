@@ -6,7 +6,6 @@ use std::{
         atomic::{AtomicBool, AtomicI64, Ordering},
     },
     thread::{self, JoinHandle},
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -16,12 +15,9 @@ use fated::pb::{
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 
-use super::super::proxied::metric;
 use crate::support::{Client, Server, wait_for};
 
-pub const TIMEOUT: Duration = Duration::from_secs(30);
-/// Prevents elections by timeout on a busy machine.
-pub const SLOW_ELECTIONS: &str = "--election-timeout=5000";
+pub use crate::support::{TIMEOUT, cluster::SLOW_ELECTIONS};
 
 /// Threads that repeat one step each, with a key of their own and the number of the repetition.
 #[derive(Default)]
@@ -85,8 +81,7 @@ impl Drop for Writers {
 /// Waits until all members resend writes and follow one leader. Returns its index.
 pub fn await_resends(members: &[Server]) -> usize {
     let leader = wait_for(TIMEOUT, || {
-        let resends =
-            |member: &Server| metric(member.plan().client_port, "fated_server_resends_writes") == 1;
+        let resends = |member: &Server| member.metric("fated_server_resends_writes") == 1;
         members.iter().all(resends).then_some(())?;
         let statuses = members.iter().map(|member| member.client().status().ok());
         let statuses: Vec<_> = statuses.collect::<Option<_>>()?;

@@ -2,19 +2,16 @@
 //!
 //! Everything is inside namespaces of the test and disappears with them.
 
-use std::{
-    env,
-    io::{Read, Write},
-    net::TcpStream,
-    path::PathBuf,
-    process::{Child, Command, Stdio},
-    thread::{self, JoinHandle},
-    time::Duration,
-};
+use std::{env, fs, process::Command};
 
 use tempfile::TempDir;
 
-use crate::support::{Client, log::LogLines, namespaces::command as run, wait_for};
+use crate::support::{
+    Client, Process, TIMEOUT, eventually,
+    namespaces::command as run,
+    server::{MemberPlan, http_get, sum_of_series},
+    wait_for,
+};
 
 /// Shell command that checks the required features of the system.
 pub const FEATURE_PROBE: &str = "mount -t tmpfs tmpfs /run && ip link add bridge type bridge && \
@@ -31,11 +28,8 @@ pub struct Network {
 /// A machine and its member.
 pub struct Machine {
     index: usize,
-    home: PathBuf,
-    initial_cluster: String,
-    child: Option<Child>,
-    readers: Vec<JoinHandle<()>>,
-    log: LogLines,
+    plan: MemberPlan,
+    process: Process,
 }
 
 impl Network {
@@ -52,13 +46,22 @@ impl Network {
         let home = tempfile::tempdir().expect("a directory for the members");
         let urls = (0..count).map(|index| format!("m{index}=http://{}:2380", address(index)));
         let urls: Vec<String> = urls.collect();
-        let machine = |index| Machine {
-            index,
-            home: home.path().to_owned(),
-            initial_cluster: urls.join(","),
-            child: None,
-            readers: Vec::new(),
-            log: LogLines::default(),
+        let machine = |index| {
+            let mut plan = MemberPlan::new(&format!("m{index}"), home.path(), &[]);
+            let own = address(index);
+            plan.initial_cluster = urls.join(",");
+            plan.flags = vec![
+                format!("--listen-client-urls=http://{own}:2379"),
+                format!("--advertise-client-urls=http://{own}:2379"),
+                format!("--listen-peer-urls=http://{own}:2380"),
+                format!("--initial-advertise-peer-urls=http://{own}:2380"),
+            ];
+            let process = Process::new(&plan.name);
+            Machine {
+                index,
+                plan,
+                process,
+            }
         };
         let machines: Vec<Machine> = (0..count).map(machine).collect();
         machines.iter().for_each(Machine::install);
@@ -81,7 +84,7 @@ impl Network {
                 members.position(|header| header.is_some_and(|header| header.member_id == leader));
             index.filter(|_| same)
         };
-        wait_for(Duration::from_secs(20), agreed).expect("the members agree on a leader")
+        wait_for(TIMEOUT, agreed).expect("the members agree on a leader")
     }
 
     /// Returns the member ids in the order of the machines.
@@ -115,31 +118,13 @@ impl Machine {
 
     /// Starts the member.
     pub fn start(&mut self) {
-        let own = address(self.index);
         let binary = env::var_os("FATED_MACHINES_BINARY");
         let binary = binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_fated").into());
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name()]).arg(binary);
-        command.args([
-            format!("--name={}", self.name()),
-            format!("--data-dir={}", self.home.join(self.name()).display()),
-            format!("--listen-client-urls=http://{own}:2379"),
-            format!("--advertise-client-urls=http://{own}:2379"),
-            format!("--listen-peer-urls=http://{own}:2380"),
-            format!("--initial-advertise-peer-urls=http://{own}:2380"),
-            format!("--initial-cluster={}", self.initial_cluster),
-        ]);
-        command.stdin(Stdio::null());
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("the ip command is installed");
-        let errors = self
-            .log
-            .collect(child.stderr.take().expect("the stream is piped"));
-        let output = self
-            .log
-            .collect(child.stdout.take().expect("the stream is piped"));
-        self.readers = vec![errors, output];
-        self.child = Some(child);
+        self.process
+            .launch(command.args(self.plan.arguments()))
+            .unwrap();
     }
 
     /// Disconnects the machine without a link failure on either side: its port is moved to an
@@ -156,7 +141,7 @@ impl Machine {
     /// Simulates a power failure. No connection is closed, neither now nor after the recovery.
     pub fn lose_power(&mut self) {
         self.unplug();
-        self.end();
+        self.process.kill();
         let index = self.index;
         // Deleting the port prevents the kernel from closing the connections.
         run(&format!("ip link delete v{index}"));
@@ -183,53 +168,24 @@ impl Machine {
         Client::new(&self.endpoint())
     }
 
-    /// Returns the member's metric for connected peers.
-    pub fn active_peers(&self) -> usize {
-        self.sum("etcd_network_active_peers{")
+    /// Returns the sum of all series of a metric.
+    pub fn metric(&self, name: &str) -> u64 {
+        sum_of_series(&http_get(&self.endpoint(), "/metrics"), name)
     }
 
-    /// Returns the member's metric for known peers.
-    pub fn known_peers(&self) -> usize {
-        self.sum("etcd_network_known_peers{")
-    }
-
-    /// Returns the sum of all values of a metric.
-    fn sum(&self, metric: &str) -> usize {
-        let page = self.metrics().expect("the member shows its metrics");
-        let lines = page.lines().filter(|line| line.starts_with(metric));
-        let values = lines.map(|line| line.rsplit(' ').next().and_then(|value| value.parse().ok()));
-        values
-            .map(|value: Option<usize>| value.expect("a whole number"))
-            .sum()
-    }
-
-    fn metrics(&self) -> std::io::Result<String> {
-        let mut stream = TcpStream::connect((address(self.index), 2379))?;
-        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: m\r\nConnection: close\r\n\r\n")?;
-        let mut page = String::new();
-        stream.read_to_string(&mut page)?;
-        Ok(page)
-    }
-
-    fn end(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // Errors are ignored: a process that cannot be killed cannot be handled here.
-            let _ = child.kill();
-            let _ = child.wait();
-            self.readers
-                .drain(..)
-                .for_each(|reader| drop(reader.join()));
-        }
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        self.end();
-        if thread::panicking() {
-            eprintln!("last lines of {}:\n{}", self.name(), self.log.tail());
-        }
+    /// Waits until the member has no established connection that it has dialed.
+    pub fn await_isolation(&self) {
+        // The table belongs to the namespace of the member. Its columns are the slot, the local
+        // and the remote address, and the state. 094C is the peer port, and 01 is established.
+        let path = format!("/proc/{}/net/tcp", self.process.pid());
+        let is_link = |line: &str| {
+            let columns: Vec<&str> = line.split_whitespace().collect();
+            columns[2].ends_with(":094C") && columns[3] == "01"
+        };
+        eventually("the member closes its silent links", || {
+            let table = fs::read_to_string(&path).unwrap();
+            (!table.lines().any(is_link)).then_some(())
+        });
     }
 }
 

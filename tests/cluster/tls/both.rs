@@ -3,17 +3,14 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
-    time::Duration,
 };
 
 use super::{TlsMember, visitor::TlsClient};
-use crate::support::Client;
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::support::{Client, TIMEOUT};
 
 fn exchange(port: u16, request: &[u8]) -> Vec<u8> {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.write_all(request).unwrap();
     let mut reply = Vec::new();
     socket.read_to_end(&mut reply).unwrap();
@@ -37,9 +34,9 @@ fn one_port_serves_clients_with_tls_and_without() {
         assert!(reply.contains(text), "{request}: {reply}");
     }
     let reason = "first record does not look like a TLS handshake";
-    tls_member.server.wait_log(reason, WAIT_TIMEOUT);
+    tls_member.server.wait_log(reason, TIMEOUT);
 
-    tls_member.server.terminate(WAIT_TIMEOUT);
+    tls_member.server.terminate(TIMEOUT);
     let urls = format!("http://127.0.0.1:{port},https://127.0.0.1:{port}");
     let flags = &mut tls_member.server.plan_mut().flags;
     flags.push(format!("--listen-client-urls={urls}"));
@@ -56,7 +53,7 @@ fn one_port_serves_clients_with_tls_and_without() {
     );
     assert!(health.starts_with(b"HTTP/1.1 200"), "{health:?}");
 
-    tls_member.server.terminate(WAIT_TIMEOUT);
+    tls_member.server.terminate(TIMEOUT);
     let flags = &mut tls_member.server.plan_mut().flags;
     flags.push(format!("--listen-client-urls=http://127.0.0.1:{port}"));
     tls_member.server.start();

@@ -1,14 +1,13 @@
 //! TLS at client URLs: authentication of clients, and the served endpoints.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use super::{
     TlsMember,
     certificates::{Authority, CertificateOptions, HOSTS},
     visitor::TlsClient,
 };
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::support::TIMEOUT;
 
 /// Goal: TLS needs only a server certificate, and all endpoints are available over HTTP/1 and
 /// HTTP/2 and with any host name.
@@ -17,7 +16,7 @@ fn everything_is_served_behind_tls() {
     let tls_member = TlsMember::start(&["--host-whitelist=known.example"], |_, _| {});
     tls_member
         .server
-        .wait_log("serving client traffic securely", WAIT_TIMEOUT);
+        .wait_log("serving client traffic securely", TIMEOUT);
     let tls_client = TlsClient::new(tls_member.port(), &tls_member.authority.pem());
     let client = tls_client.client();
     client.put("a", "1").unwrap();
@@ -25,7 +24,7 @@ fn everything_is_served_behind_tls() {
     let mut watch = client.watch_prefix("a", 0).unwrap();
     let large = "x".repeat(1_000_000);
     client.put("a", large.clone()).unwrap();
-    let seen = watch.next(WAIT_TIMEOUT).unwrap().unwrap();
+    let seen = watch.next(TIMEOUT).unwrap().unwrap();
     assert_eq!(seen.events[0].kv.as_ref().unwrap().value, large);
     for (path, part) in [
         ("/health", "\"health\":\"true\""),
@@ -137,7 +136,7 @@ fn only_valid_client_certificates_are_accepted() {
         if let Some(reason) = error {
             let line = tls_member
                 .server
-                .wait_log(&format!("\"common-name\":\"{name}\""), WAIT_TIMEOUT);
+                .wait_log(&format!("\"common-name\":\"{name}\""), TIMEOUT);
             assert!(
                 line.contains("rejected connection on client endpoint"),
                 "{line}"
@@ -151,7 +150,7 @@ fn only_valid_client_certificates_are_accepted() {
     assert!(!TlsClient::new(tls_member.port(), &trusted).is_served());
     tls_member
         .server
-        .wait_log("client didn't provide a certificate", WAIT_TIMEOUT);
+        .wait_log("client didn't provide a certificate", TIMEOUT);
 }
 
 /// Goal: clients with a valid certificate can be restricted to certain names.
@@ -178,7 +177,7 @@ fn clients_can_be_chosen_by_name() {
         assert_eq!(is_served, [true, false], "{flag}");
         tls_member
             .server
-            .wait_log("client certificate authentication failed", WAIT_TIMEOUT);
+            .wait_log("client certificate authentication failed", TIMEOUT);
     }
 }
 

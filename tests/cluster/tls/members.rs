@@ -1,6 +1,6 @@
 //! TLS between members.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use tempfile::TempDir;
 
@@ -11,9 +11,7 @@ use super::{
     client_tls_flags,
     visitor::TlsClient,
 };
-use crate::support::{Server, permit::Permit, server::MemberPlan, wait_for};
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::support::{Server, TIMEOUT, permit::Permit, server::MemberPlan, wait_for};
 
 fn tcp_peer_url(plan: &MemberPlan) -> String {
     format!("https://127.0.0.1:{}", plan.peer_port)
@@ -25,7 +23,7 @@ fn start_three(
     url: impl Fn(&MemberPlan) -> String,
     flags: impl Fn(&MemberPlan) -> Vec<String>,
 ) -> Vec<Server> {
-    let mut plans = ["m0", "m1", "m2"].map(|name| MemberPlan::new(name, home.path(), &[]));
+    let mut plans = MemberPlan::cluster(3, home.path(), &[]);
     let names = plans
         .iter()
         .map(|plan| format!("{}={}", plan.name, url(plan)));
@@ -106,7 +104,7 @@ fn members_verify_each_other() {
         let tls_client = TlsClient::with_certificate(port, &authority.pem(), own.as_ref());
         // With TLS 1.3 the client's handshake completes before the member checks its certificate.
         drop(tls_client.connect());
-        let line = members[1].wait_log(reason, WAIT_TIMEOUT);
+        let line = members[1].wait_log(reason, TIMEOUT);
         assert!(
             line.contains("rejected connection on peer endpoint"),
             "{line}"
@@ -117,8 +115,8 @@ fn members_verify_each_other() {
     members[2].kill();
     fs::remove_dir_all(&members[2].plan().data_dir).unwrap();
     members[2].spawn();
-    assert_eq!(members[2].wait_exit(WAIT_TIMEOUT).code(), Some(1));
-    members[2].wait_log("has already been bootstrapped", WAIT_TIMEOUT);
+    assert_eq!(members[2].wait_exit(TIMEOUT).code(), Some(1));
+    members[2].wait_log("has already been bootstrapped", TIMEOUT);
 }
 
 /// Goal: `--auto-tls` and `--peer-auto-tls` enable TLS without certificate files, and the generated
@@ -148,7 +146,7 @@ fn members_make_their_own_certificates() {
     members[0].restart();
     assert_eq!(fs::read_to_string(&created).unwrap(), before);
     let client = tls_client.client();
-    let read = wait_for(WAIT_TIMEOUT, || client.get("a").ok().flatten());
+    let read = wait_for(TIMEOUT, || client.get("a").ok().flatten());
     assert_eq!(read.expect("the member has rejoined"), "1");
 }
 
@@ -187,7 +185,7 @@ fn a_member_joins_by_tls() {
     let tls_client =
         TlsClient::with_certificate(second.plan().client_port, &authority.pem(), Some(&own));
     let client = tls_client.client();
-    let votes = wait_for(WAIT_TIMEOUT, || {
+    let votes = wait_for(TIMEOUT, || {
         let members = client.members().ok()?.members;
         (members.len() == 2 && members.iter().all(|member| !member.is_learner)).then_some(())
     });

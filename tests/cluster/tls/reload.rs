@@ -1,23 +1,16 @@
 //! Reloading of certificate files while a member runs.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::fs;
 
 use super::{
     TlsMember,
     certificates::{Authority, CertificateOptions},
     visitor::TlsClient,
 };
-use crate::support::wait_for;
+use crate::support::{TIMEOUT, wait_for};
 
-/// Maximum time until a changed file takes effect.
-const TIMEOUT: Duration = Duration::from_secs(10);
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Goal: a new certificate and a new CA apply to new connections within ten seconds. An invalid
-/// file changes nothing and is logged once, and existing connections stay open.
+/// Goal: a new certificate and a new CA apply to new connections. An invalid file changes nothing
+/// and is logged once, and existing connections stay open.
 #[test]
 fn changed_certificate_files_are_reloaded() {
     let tls_member = TlsMember::start(&["--trusted-ca-file={home}/ca.crt"], |_, _| {});
@@ -33,17 +26,23 @@ fn changed_certificate_files_are_reloaded() {
     tls_member
         .authority
         .issue(tls_member.home.path(), "server", &options);
-    let changed = Instant::now();
-    let seen = wait_for(WAIT_TIMEOUT, || {
+
+    let seen = wait_for(TIMEOUT, || {
         Some(tls_client.server_certificate()).filter(|seen| *seen != first)
     });
     let second = seen.expect("the new certificate is shown");
-    assert!(changed.elapsed() < TIMEOUT, "{:?}", changed.elapsed());
 
-    fs::write(tls_member.path("server.crt"), "rubbish").unwrap();
-    let line = tls_member
-        .server
-        .wait_log("keeping the previous content", WAIT_TIMEOUT);
+    // A reload between the writes of the certificate and the key may have logged a warning.
+    let log = tls_member.server.log();
+    let start = log.position();
+    let replace = |name, content: &str| {
+        fs::write(tls_member.path("new"), content).unwrap();
+        fs::rename(tls_member.path("new"), tls_member.path(name)).unwrap();
+    };
+    replace("server.crt", "rubbish");
+    let line = log
+        .wait(start, "keeping the previous content", TIMEOUT)
+        .unwrap();
     assert!(line.contains("server.crt"), "{line}");
     let log_position = tls_member.server.log().position();
     assert_eq!(tls_client.server_certificate(), second);
@@ -57,15 +56,15 @@ fn changed_certificate_files_are_reloaded() {
     let next =
         TlsClient::with_certificate(tls_member.port(), &tls_member.authority.pem(), Some(&next));
     assert!(!next.is_served());
-    fs::write(tls_member.path("ca.crt"), other.pem()).unwrap();
-    let changed = Instant::now();
-    wait_for(WAIT_TIMEOUT, || next.is_served().then_some(())).expect("the new CA is trusted");
-    assert!(changed.elapsed() < TIMEOUT, "{:?}", changed.elapsed());
+    replace("ca.crt", &other.pem());
+
+    wait_for(TIMEOUT, || next.is_served().then_some(())).expect("the new CA is trusted");
+
     assert!(!tls_client.is_served(), "the old CA is no longer trusted");
 
     client.put("a", "1").unwrap();
     watch
-        .next(WAIT_TIMEOUT)
+        .next(TIMEOUT)
         .unwrap()
         .expect("the connection stays open");
     let again = tls_member
@@ -75,8 +74,8 @@ fn changed_certificate_files_are_reloaded() {
     assert_eq!(again, None, "the message is logged once");
 }
 
-/// Goal: a client with a revoked certificate is disconnected within ten seconds, also on existing
-/// connections, and other clients are not affected.
+/// Goal: a client with a revoked certificate is disconnected, also on existing connections, and
+/// other clients are not affected.
 #[test]
 fn revoked_clients_are_out_at_once() {
     let flags = [
@@ -106,22 +105,25 @@ fn revoked_clients_are_out_at_once() {
         tls_member.authority.revoke(&[2]).0,
     )
     .unwrap();
-    let changed = Instant::now();
-    let ended = ends.next(WAIT_TIMEOUT).expect("the watch ends");
+
+    let ended = ends.next(TIMEOUT).expect("the watch ends");
     assert!(ended.is_err(), "{ended:?}");
     let read = std::io::Read::read(&mut idle, &mut [0; 8]);
-    assert!(matches!(read, Ok(0) | Err(_)), "{read:?}");
-    assert!(changed.elapsed() < TIMEOUT, "{:?}", changed.elapsed());
-    assert!(!bad_again.is_served());
-    let line = tls_member.server.wait_log(
-        "closed a connection whose certificate was revoked",
-        WAIT_TIMEOUT,
+    let is_closed = read.map_or_else(
+        |error| error.kind() != std::io::ErrorKind::WouldBlock,
+        |length| length == 0,
     );
+    assert!(is_closed, "the idle connection is still open");
+
+    assert!(!bad_again.is_served());
+    let line = tls_member
+        .server
+        .wait_log("closed a connection whose certificate was revoked", TIMEOUT);
     assert!(line.contains("\"common-name\":\"bad\""), "{line}");
 
     good.put("a", "1").unwrap();
     open_watch
-        .next(WAIT_TIMEOUT)
+        .next(TIMEOUT)
         .unwrap()
         .expect("the watch stays open");
 }

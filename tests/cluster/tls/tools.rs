@@ -1,16 +1,13 @@
 //! `fatedctl` with wrong TLS settings: the error contains the cause and the remedy, and the log of
 //! the member contains the address and the cause.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use super::{
     TlsMember,
     certificates::{Authority, CertificateOptions},
 };
-use crate::support::{Server, Tool};
-
-/// Timeout for a log line.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::support::{Server, TIMEOUT, Tool};
 
 /// Returns the TLS flags for files in the directory of the member.
 fn files(home: &str, ca: &str, pair: &str) -> Vec<String> {
@@ -91,7 +88,7 @@ fn connection_errors_have_a_cause_and_a_remedy() {
         "didn't provide a certificate",
         "first record",
     ] {
-        let line = tls_member.server.wait_log(cause, WAIT_TIMEOUT);
+        let line = tls_member.server.wait_log(cause, TIMEOUT);
         assert!(
             line.contains("rejected connection on client endpoint"),
             "{line}"

@@ -6,7 +6,6 @@ use std::{
     os::unix::net::UnixStream,
     path::Path,
     sync::Arc,
-    time::Duration,
 };
 
 use fated::pb::etcdserverpb::RangeRequest;
@@ -20,9 +19,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Endpoint, Uri};
 
 use super::certificates::CertificateFiles;
-use crate::support::Client;
-
-const TIMEOUT: Duration = Duration::from_secs(10);
+use crate::support::{Client, TIMEOUT};
 
 /// A TLS client that trusts certain CAs and may have a certificate.
 #[derive(Clone, Debug)]

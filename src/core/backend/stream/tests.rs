@@ -71,7 +71,10 @@ fn sample() -> Contents {
 }
 
 fn pairs() -> impl Strategy<Value = Vec<(u8, Vec<u8>, Vec<u8>)>> {
-    let value = prop_oneof![4 => vec(any::<u8>(), 0..40), 1 => vec(any::<u8>(), 30_000..40_000)];
+    // A large value repeats a short one, because generating each of its bytes is slow.
+    let large = (vec(any::<u8>(), 1..40), 30_000..40_000_usize)
+        .prop_map(|(part, length)| part.repeat(length / part.len()));
+    let value = prop_oneof![4 => vec(any::<u8>(), 0..40), 1 => large];
     vec((any::<u8>(), vec(any::<u8>(), 1..6), value), 0..30)
 }
 

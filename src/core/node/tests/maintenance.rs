@@ -353,6 +353,7 @@ fn a_defragmentation_delays_no_request() {
         world.put(0, &key, &number.to_string()).expect("written");
         assert_eq!(world.get(0, &key), Some(number.to_string().into()));
         longest = longest.max(world.now - started_at);
+        world.run_for(SECOND / 50);
         if world.now > end {
             break;
         }

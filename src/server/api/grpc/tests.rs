@@ -224,7 +224,8 @@ async fn a_deadline_cancels_the_call() {
         key: Bytes::from_static(b"k"),
         ..Default::default()
     });
-    request.set_timeout(Duration::from_millis(100));
+    // Long enough that the call reaches the core on a busy machine.
+    request.set_timeout(Duration::from_secs(2));
     let pending_call = tokio::spawn(async move { client.range(request).await });
     let (waiting, _, _) = next_call(&mut fixture.events).await;
     let cancelled = fixture.events.recv().await;

@@ -159,7 +159,7 @@ fn spawn_worker() -> SyncSender<HashJob> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use std::task::{Context, Poll, Waker};
 
     use futures_util::FutureExt;
     use tokio::task::coop::unconstrained;
@@ -173,12 +173,10 @@ mod tests {
         assert!(hash.starts_with("$2a$11$"), "{hash}");
         let stored = Some(hash.as_bytes());
         assert!(passwords.verify("secret".to_owned(), stored).await.unwrap());
-        let start = Instant::now();
-        for _ in 0..1000 {
-            assert!(passwords.verify("secret".to_owned(), stored).await.unwrap());
-        }
-        // A thousand bcrypt operations at this cost would take a minute.
-        assert!(start.elapsed().as_secs() < 10);
+        // A comparison would wait for the worker thread.
+        let again = std::pin::pin!(passwords.verify("secret".to_owned(), stored));
+        let polled = again.poll(&mut Context::from_waker(Waker::noop()));
+        assert!(matches!(polled, Poll::Ready(Ok(true))));
         assert!(!passwords.verify("Secret".to_owned(), stored).await.unwrap());
         assert!(!passwords.verify("secret".to_owned(), None).await.unwrap());
         let other = passwords.hash("other".to_owned()).await.unwrap();

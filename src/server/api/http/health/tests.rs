@@ -42,7 +42,8 @@ fn start(core: Core) -> Handle {
         std::sync::Arc::new(move || stalled),
     );
     let limits = ApiLimits {
-        health_timeout: Duration::from_millis(50),
+        // A short timeout could expire before a response on a busy machine.
+        health_timeout: Duration::from_secs(if core.reads.contains(&None) { 2 } else { 60 }),
         ..ApiLimits::default()
     };
     let handle = Handle::with_metrics(sender, limits, instruments);

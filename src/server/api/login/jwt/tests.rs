@@ -127,12 +127,19 @@ fn claims_are_validated() {
 #[test]
 fn a_cached_token_expires() {
     let signer = signer("HS256", Some("secret"), None).unwrap();
-    let token = with_claims(
-        &signer,
-        &json!({"username": "a", "revision": 1, "exp": now() + 0.2}),
-    );
-    assert_eq!(signer.identity(&token), signed("a", 1));
-    std::thread::sleep(Duration::from_millis(250));
+    // On a busy machine, a token can expire before its first use.
+    let cached = (0..8).find_map(|attempt| {
+        let end = now() + 0.2 * f64::from(1 << attempt);
+        let token = with_claims(
+            &signer,
+            &json!({"username": "a", "revision": 1, "exp": end}),
+        );
+        (signer.identity(&token) == signed("a", 1)).then_some((token, end))
+    });
+    let (token, end) = cached.expect("a new token is valid");
+    while now() <= end {
+        std::thread::sleep(Duration::from_millis(20));
+    }
     assert_eq!(signer.identity(&token), Identity::Forged);
 }
 
