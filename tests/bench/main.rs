@@ -21,7 +21,7 @@ mod flood;
 mod generator;
 mod heartbeats;
 mod kubernetes;
-#[path = "../support/launcher.rs"]
+#[path = "../support/launcher/mod.rs"]
 mod launcher;
 mod leases;
 #[cfg(target_os = "linux")]

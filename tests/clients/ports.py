@@ -2,7 +2,7 @@
 
 A port that is free when it is probed can be taken before the server binds it, or while the server restarts. Each
 process therefore reserves blocks of ports, by holding the UDP port at the start of the block until it ends.
-tests/support/ports.rs uses the same blocks. They lie below the range for outgoing connections.
+tests/support/launcher/ports.rs uses the same blocks. They lie below the range for outgoing connections.
 """
 
 import os

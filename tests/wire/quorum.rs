@@ -7,7 +7,7 @@ use std::{
 };
 
 use fated::pb::{
-    etcdserverpb::{MemberListRequest, MoveLeaderRequest, RangeRequest, StatusRequest},
+    etcdserverpb::{MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest},
     v3electionpb::LeaderRequest,
 };
 use tonic::{Code, Request, Status};
@@ -103,14 +103,22 @@ async fn errors_without_leader_or_quorum_are_exact() {
     let response = client.kv.range(with_leader(range(false))).await;
     response.expect("there is a leader");
 
+    let candidate = PutRequest {
+        key: "election/1".into(),
+        ..PutRequest::default()
+    };
+    client.kv.put(candidate).await.expect("there is a leader");
     let mut require_leader = open_watch(&client, true).await;
     let mut plain_watch = open_watch(&client, false).await;
     let requests = with_leader(tokio_stream::pending());
     let renewing = client.lease.lease_keep_alive(requests).await;
     let mut renewing = renewing.expect("there is a leader").into_inner();
-    let name = "nobody's".into();
+    let name = "election".into();
     let observing = client.election.observe(with_leader(LeaderRequest { name }));
     let mut observing = observing.await.expect("there is a leader").into_inner();
+    // As in etcd, the stream would end without an error if its first read failed.
+    let elected = observing.message().await.expect("there is a leader");
+    assert!(elected.is_some());
     for (at, server) in servers.iter_mut().enumerate() {
         if at != follows {
             server.kill();

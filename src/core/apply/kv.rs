@@ -20,7 +20,7 @@ use crate::{
     lease::Lessor,
     mutant,
     mvcc::{
-        PartLimits, RangeQuery, RangeResult, RangeWalk, ReadMeter, Store, StoreReader, WalkResult,
+        PartLimits, RangeQuery, RangeResult, RangeWalk, ReadBudget, Store, StoreReader, WalkResult,
         WriteTxn,
     },
 };
@@ -80,13 +80,13 @@ impl<B: Backend> StateMachine<B> {
     pub(super) fn put(
         &mut self,
         request: PutRequest,
-        meter: &mut ReadMeter,
+        budget: &mut ReadBudget,
         revisions: &mut Vec<(i64, Vec<Event>)>,
     ) -> Result<PutResponse, ApplyError> {
         check_lease(&self.lessor, &request)?;
         let mut txn = self.store.write(&mut self.view);
         check_previous(&txn, &request)?;
-        let response = put_in_txn(&mut txn, &mut self.lessor, request, meter)?;
+        let response = put_in_txn(&mut txn, &mut self.lessor, request, budget)?;
         commit(txn, revisions);
         Ok(response)
     }
@@ -94,11 +94,11 @@ impl<B: Backend> StateMachine<B> {
     pub(super) fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
-        meter: &mut ReadMeter,
+        budget: &mut ReadBudget,
         revisions: &mut Vec<(i64, Vec<Event>)>,
     ) -> Result<DeleteRangeResponse, ApplyError> {
         let mut txn = self.store.write(&mut self.view);
-        let response = delete_in_txn(&mut txn, &mut self.lessor, request, meter)?;
+        let response = delete_in_txn(&mut txn, &mut self.lessor, request, budget)?;
         commit(txn, revisions);
         Ok(response)
     }
@@ -278,20 +278,20 @@ pub(super) fn check_previous_in_store(store: &Store, request: &PutRequest) -> Re
 }
 
 /// Puts a key within a transaction whose checks have passed. Returns the previous record only while
-/// the meter permits it.
+/// the budget permits it.
 pub(super) fn put_in_txn<B: Backend>(
     txn: &mut WriteTxn<'_, B>,
     lessor: &mut Lessor,
     mut request: PutRequest,
-    meter: &mut ReadMeter,
+    budget: &mut ReadBudget,
 ) -> Result<PutResponse, ApplyError> {
-    request.prev_kv &= !meter.is_exceeded();
+    request.prev_kv &= !budget.is_exceeded();
     let previous = match reads_previous(&request) {
         true => txn.get(&request.key)?,
         false => None,
     };
     if let Some(previous) = previous.as_ref().filter(|_| request.prev_kv) {
-        meter.add_record(previous.key.len() + previous.value.len());
+        budget.add_record(previous.key.len() + previous.value.len());
     }
     let mut value = request.value;
     let mut lease = LeaseId::new(request.lease);
@@ -320,17 +320,18 @@ pub(super) fn put_in_txn<B: Backend>(
     })
 }
 
-/// Deletes a range within a transaction. Returns the previous records only if the meter permits it.
+/// Deletes a range within a transaction. Returns the previous records only if the budget permits
+/// it.
 pub(super) fn delete_in_txn<B: Backend>(
     txn: &mut WriteTxn<'_, B>,
     lessor: &mut Lessor,
     request: &DeleteRangeRequest,
-    meter: &mut ReadMeter,
+    budget: &mut ReadBudget,
 ) -> Result<DeleteRangeResponse, ApplyError> {
     let mut previous = Vec::new();
     let query = span_query(&request.key, &request.range_end);
     if request.prev_kv
-        && let Some(walked) = txn.reader().read_encoded(&query, meter)?
+        && let Some(walked) = txn.reader().read_encoded(&query, budget)?
     {
         previous = EncodedRange::records(walked.parts);
     }
@@ -345,21 +346,21 @@ pub(super) fn delete_in_txn<B: Backend>(
     })
 }
 
-/// Appends the response to a range of a transaction. It is empty if the meter is exceeded.
+/// Appends the response to a range of a transaction. It is empty if the budget is exceeded.
 pub(super) fn range_in_txn<B: Backend>(
     reader: &StoreReader<'_, B>,
     request: &RangeRequest,
-    meter: &mut ReadMeter,
+    budget: &mut ReadBudget,
     answer: &mut EncodedTxn,
 ) -> Result<(), ApplyError> {
     let query = query(request, read_limit(request));
     let response = if request.count_only || request.range_end.is_empty() {
-        let result = reader.read_decoded(&query, meter)?;
+        let result = reader.read_decoded(&query, budget)?;
         result.map(|result| build_range_response(request, result))
     } else if ranked::is_ranked(request) {
-        ranked::serve_metered(reader, request, meter)?
+        ranked::serve_within(reader, request, budget)?
     } else {
-        match reader.read_encoded(&query, meter)? {
+        match reader.read_encoded(&query, budget)? {
             Some(walked) if order::is_plain(request) => {
                 answer.push_range(encoded_response(request, walked));
                 return Ok(());

@@ -59,7 +59,7 @@ use crate::{
     lease::Lessor,
     membership::Cluster,
     mutant,
-    mvcc::{ReadMeter, SliceLimits, SliceResult, Store},
+    mvcc::{ReadBudget, SliceLimits, SliceResult, Store},
     raft::{ConfChange, ConfState, Entry, EntryKind, SnapshotMeta},
 };
 
@@ -191,11 +191,11 @@ impl<B: Backend> StateMachine<B> {
         };
         let changes = entry.kind == EntryKind::ConfChange;
         let before = changes.then(|| self.conf_state());
-        let mut meter = None;
+        let mut budget = None;
         match entry.kind {
             EntryKind::Normal if entry.data.is_empty() => {}
             EntryKind::Normal | EntryKind::Auth => {
-                meter = self.apply_command(&entry.data, now, callers, &mut applied)?;
+                budget = self.apply_command(&entry.data, now, callers, &mut applied)?;
             }
             EntryKind::ConfChange => self.apply_conf_change(&entry.data, &mut applied)?,
         }
@@ -206,23 +206,23 @@ impl<B: Backend> StateMachine<B> {
         self.fold(&applied);
         self.view.advance(entry.id, self.hash.value());
         // Follows the hash, because this error exists only at this member.
-        if let Some(meter) = meter {
-            callers.on_read(&meter);
-            if meter.is_exceeded() {
+        if let Some(budget) = budget {
+            callers.on_read(&budget);
+            if budget.is_exceeded() {
                 applied.result = Err(ApiError::ResponseDropped);
             }
         }
         Ok(applied)
     }
 
-    /// Applies a command. Returns the meter of its results if a caller waits for them.
+    /// Applies a command. Returns the budget of its results if a caller waits for them.
     fn apply_command(
         &mut self,
         data: &Bytes,
         now: Instant,
         callers: &Callers,
         applied: &mut AppliedEntry,
-    ) -> Result<Option<ReadMeter>, Fault> {
+    ) -> Result<Option<ReadBudget>, Fault> {
         let (mut command, session) = decode_command(data).map_err(|error| {
             Fault::State(format!(
                 "entry {} of the log cannot be decoded ({error}); it was written by a newer \
@@ -240,8 +240,8 @@ impl<B: Backend> StateMachine<B> {
             applied.result = Err(SKIPPED);
             return Ok(None);
         }
-        let awaited = callers.meter(origin, command.body.as_ref());
-        let mut meter = awaited.unwrap_or(ReadMeter::CLOSED);
+        let awaited = callers.budget(origin, command.body.as_ref());
+        let mut budget = awaited.unwrap_or(ReadBudget::CLOSED);
         applied.op = command.body.as_ref().map(op_name);
         let outcome = match command.body.take() {
             Some(body) => {
@@ -249,7 +249,7 @@ impl<B: Backend> StateMachine<B> {
                 match permitted.and_then(|()| self.authorize_command(&command, &body)) {
                     Ok(()) => {
                         self.record_writer(&command, &body);
-                        self.run(body, now, &mut meter, applied)
+                        self.run(body, now, &mut budget, applied)
                     }
                     Err(error) => Err(error.into()),
                 }
@@ -257,7 +257,7 @@ impl<B: Backend> StateMachine<B> {
             None => Err(ApiError::NotCapable.into()),
         };
         applied.result = split_error(outcome)?;
-        Ok(awaited.and(Some(meter)))
+        Ok(awaited.and(Some(budget)))
     }
 
     /// Rejects commands that a raised alarm forbids.
@@ -304,7 +304,7 @@ impl<B: Backend> StateMachine<B> {
         &mut self,
         body: Body,
         now: Instant,
-        meter: &mut ReadMeter,
+        budget: &mut ReadBudget,
         applied: &mut AppliedEntry,
     ) -> Result<Response, ApplyError> {
         let grant_index = applied.id.index;
@@ -315,11 +315,11 @@ impl<B: Backend> StateMachine<B> {
             ..
         } = applied;
         Ok(match body {
-            Body::Put(request) => Response::Put(self.put(request, meter, revisions)?),
+            Body::Put(request) => Response::Put(self.put(request, budget, revisions)?),
             Body::DeleteRange(request) => {
-                Response::DeleteRange(self.delete_range(&request, meter, revisions)?)
+                Response::DeleteRange(self.delete_range(&request, budget, revisions)?)
             }
-            Body::Txn(request) => txn::into_response(self.txn(request, meter, revisions)?),
+            Body::Txn(request) => txn::into_response(self.txn(request, budget, revisions)?),
             Body::Compact(request) => Response::Compact(self.compact(&request, notices)?),
             Body::LeaseGrant(request) => {
                 Response::LeaseGrant(self.lease_grant(&request, grant_index, now, notices)?)

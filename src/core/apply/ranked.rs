@@ -11,7 +11,7 @@ use super::{ApplyError, StateMachine, kv, order};
 use crate::{
     backend::{Backend, View},
     kernel::reads::KeyMeta,
-    mvcc::{ReadMeter, Store, StoreReader},
+    mvcc::{ReadBudget, Store, StoreReader},
 };
 
 /// Highest limit of a ranked range. Its records are read at once, whatever their size.
@@ -57,19 +57,19 @@ fn serve_ranked_range<B: Backend>(
     Ok(kv::build_range_response(request, result))
 }
 
-/// Serves such a Range within a transaction. Returns `None` if the meter is exceeded before.
-pub(super) fn serve_metered<B: Backend>(
+/// Serves such a Range within a transaction. Returns `None` if the budget is exceeded before.
+pub(super) fn serve_within<B: Backend>(
     reader: &StoreReader<'_, B>,
     request: &RangeRequest,
-    meter: &mut ReadMeter,
+    budget: &mut ReadBudget,
 ) -> Result<Option<RangeResponse>, ApplyError> {
-    reader.add_keys(&kv::query(request, 0), 1, meter)?;
-    if meter.is_exceeded() {
+    reader.add_keys(&kv::query(request, 0), 1, budget)?;
+    if budget.is_exceeded() {
         return Ok(None);
     }
     let response = serve_ranked_range((reader.store, reader.view, reader.current), request)?;
     for kv in &response.kvs {
-        meter.add_record(kv.key.len() + kv.value.len());
+        budget.add_record(kv.key.len() + kv.value.len());
     }
     Ok(Some(response))
 }

@@ -20,7 +20,7 @@ use crate::{
     backend::Backend,
     bound,
     kernel::{ApiError, Request},
-    mvcc::{KeyRange, RangeQuery, ReadCost, ReadMeter, StoreReader},
+    mvcc::{KeyRange, RangeQuery, ReadBudget, ReadCost, StoreReader},
 };
 
 /// Number of single records that a request may read without being counted. Covers the
@@ -39,9 +39,9 @@ pub(crate) fn cost_max() -> ReadCost {
     }
 }
 
-/// Returns the error for a request that has exceeded the meter before it had any effect.
-pub(crate) fn error_of(meter: &ReadMeter) -> ApiError {
-    match meter.has_too_many_keys() {
+/// Returns the error for a request that has exceeded the budget before it had any effect.
+pub(crate) fn error_of(budget: &ReadBudget) -> ApiError {
+    match budget.has_too_many_keys() {
         true => ApiError::TooManyKeys,
         false => ApiError::ResponseTooLarge,
     }
@@ -99,9 +99,9 @@ impl Callers {
         Self { first, bytes_left }
     }
 
-    /// Returns the meter for the results of an entry, or `None` if no call waits for them. This
+    /// Returns the budget for the results of an entry, or `None` if no call waits for them. This
     /// includes the entries of this member that it applies again after a restart.
-    pub(super) fn meter(&self, origin: Origin, body: Option<&Body>) -> Option<ReadMeter> {
+    pub(super) fn budget(&self, origin: Origin, body: Option<&Body>) -> Option<ReadBudget> {
         let is_awaited = self.first.is_none_or(|first| {
             let number = origin.request.get().wrapping_sub(first.request.get());
             origin.proposer == first.proposer && number < REQUESTS_PER_RUN
@@ -109,31 +109,31 @@ impl Callers {
         let limited = || {
             let max = cost_max();
             let bytes = max.bytes.min(self.bytes_left);
-            ReadMeter::new(ReadCost { bytes, ..max })
+            ReadBudget::new(ReadCost { bytes, ..max })
         };
         is_awaited.then(|| match body {
             Some(Body::Txn(txn)) if is_counted_txn(txn) => limited(),
             Some(Body::DeleteRange(delete)) if is_counted_delete(delete) => limited(),
-            Some(_) | None => ReadMeter::UNLIMITED,
+            Some(_) | None => ReadBudget::UNLIMITED,
         })
     }
 
-    pub(super) fn on_read(&mut self, meter: &ReadMeter) {
-        self.bytes_left = self.bytes_left.saturating_sub(meter.used.bytes);
+    pub(super) fn on_read(&mut self, budget: &ReadBudget) {
+        self.bytes_left = self.bytes_left.saturating_sub(budget.used.bytes);
     }
 }
 
 impl<B: Backend> StateMachine<B> {
     /// Counts the reads of a write on the current state. Both branches of a transaction count,
     /// because the compares can have another result when the write is applied.
-    pub(crate) fn estimate_write(&self, request: &Request, meter: &mut ReadMeter) {
+    pub(crate) fn estimate_write(&self, request: &Request, budget: &mut ReadBudget) {
         let mut estimate = WriteEstimate {
             reader: self.store.reader(&self.view),
             written: BTreeMap::new(),
-            meter,
+            budget,
         };
         if let Request::Txn(txn) = request {
-            estimate_compares(&estimate.reader, txn, estimate.meter);
+            estimate_compares(&estimate.reader, txn, estimate.budget);
             estimate.add_txn(txn);
         } else if let Request::DeleteRange(delete) = request {
             estimate.add_range(&kv::span_query(&delete.key, &delete.range_end));
@@ -145,7 +145,7 @@ impl<B: Backend> StateMachine<B> {
 pub(super) fn estimate_compares<B: Backend>(
     reader: &StoreReader<'_, B>,
     txn: &TxnRequest,
-    meter: &mut ReadMeter,
+    budget: &mut ReadBudget,
 ) {
     for_each_compare(txn, &mut |compare| {
         let times = match compare.target() {
@@ -154,7 +154,7 @@ pub(super) fn estimate_compares<B: Backend>(
             CompareTarget::Version | CompareTarget::Create | CompareTarget::Mod => 1,
         };
         let query = kv::span_query(&compare.key, &compare.range_end);
-        let counted = reader.add_keys(&query, times, meter);
+        let counted = reader.add_keys(&query, times, budget);
         counted.expect("the current revision is readable");
     });
 }
@@ -164,7 +164,7 @@ struct WriteEstimate<'a, B: Backend> {
     reader: StoreReader<'a, B>,
     /// Sizes of the values that earlier operations put. Later reads return them.
     written: BTreeMap<&'a [u8], usize>,
-    meter: &'a mut ReadMeter,
+    budget: &'a mut ReadBudget,
 }
 
 impl<'a, B: Backend> WriteEstimate<'a, B> {
@@ -173,7 +173,7 @@ impl<'a, B: Backend> WriteEstimate<'a, B> {
             match &op.request {
                 Some(Operation::RequestRange(range)) if ranked::is_ranked(range) => {
                     // Its few records are known only after the selection.
-                    let _ = ranked::serve_metered(&self.reader, range, self.meter);
+                    let _ = ranked::serve_within(&self.reader, range, self.budget);
                 }
                 Some(Operation::RequestRange(range)) => {
                     self.add_range(&kv::query(range, kv::read_limit(range)));
@@ -196,16 +196,16 @@ impl<'a, B: Backend> WriteEstimate<'a, B> {
 
     fn add_range(&mut self, query: &RangeQuery<'_>) {
         // A range that cannot be read costs nothing. Its error is reported when it is applied.
-        if self.reader.estimate(query, self.meter).is_err() || query.count_only {
+        if self.reader.estimate(query, self.budget).is_err() || query.count_only {
             return;
         }
         let range = KeyRange::new(query.key, query.range_end);
         for (key, value_bytes) in self.written.range::<&[u8], _>(query.key..) {
-            if self.meter.is_exceeded() || !range.contains(key) {
+            if self.budget.is_exceeded() || !range.contains(key) {
                 break;
             }
             let value_bytes = if query.keys_only { 0 } else { *value_bytes };
-            self.meter.add_record(key.len() + value_bytes);
+            self.budget.add_record(key.len() + value_bytes);
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     backend::Backend,
     kernel::{ApiError, DiskError, EncodedTxn, Response as Answer},
     lease::Lessor,
-    mvcc::{ReadMeter, WriteTxn},
+    mvcc::{ReadBudget, WriteTxn},
 };
 
 /// The branches that the compares chose: one for the transaction itself and, depth first, one for
@@ -57,36 +57,36 @@ fn operations(txn: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
 }
 
 impl<B: Backend> StateMachine<B> {
-    /// Runs a transaction that writes. The meter limits its results, never its writes.
+    /// Runs a transaction that writes. The budget limits its results, never its writes.
     pub(super) fn txn(
         &mut self,
         mut request: TxnRequest,
-        meter: &mut ReadMeter,
+        budget: &mut ReadBudget,
         revisions: &mut Vec<(i64, Vec<Event>)>,
     ) -> Result<EncodedTxn, ApplyError> {
         let mut path = self.checked_path(&request)?;
         let mut txn = self.store.write(&mut self.view);
-        let answer = execute(&mut txn, &mut self.lessor, &mut request, &mut path, meter)?;
+        let answer = execute(&mut txn, &mut self.lessor, &mut request, &mut path, budget)?;
         kv::commit(txn, revisions);
         Ok(answer)
     }
 
     /// Runs a transaction of ranges only, without a limit.
     pub fn read_txn(&self, request: &TxnRequest) -> Result<Answer, ApplyError> {
-        let mut meter = ReadMeter::UNLIMITED;
-        self.read_txn_within(request, &mut meter)
+        let mut budget = ReadBudget::UNLIMITED;
+        self.read_txn_within(request, &mut budget)
     }
 
-    /// Runs a transaction of ranges only. The response is incomplete if the meter is exceeded.
+    /// Runs a transaction of ranges only. The response is incomplete if the budget is exceeded.
     pub(crate) fn read_txn_within(
         &self,
         request: &TxnRequest,
-        meter: &mut ReadMeter,
+        budget: &mut ReadBudget,
     ) -> Result<Answer, ApplyError> {
         let reader = self.store.reader(&self.view);
-        read_limits::estimate_compares(&reader, request, meter);
-        if meter.is_exceeded() {
-            return Err(read_limits::error_of(meter).into());
+        read_limits::estimate_compares(&reader, request, budget);
+        if budget.is_exceeded() {
+            return Err(read_limits::error_of(budget).into());
         }
         let mut path = self.checked_path(request)?;
         let succeeded = path.next_branch();
@@ -100,7 +100,7 @@ impl<B: Backend> StateMachine<B> {
             let Some(Request::RequestRange(range)) = &op.request else {
                 unreachable!("a transaction with another operation is not read-only")
             };
-            kv::range_in_txn(&reader, range, meter, &mut answer)?;
+            kv::range_in_txn(&reader, range, budget, &mut answer)?;
         }
         answer.rest.header = header(self.store.revision());
         answer.rest.succeeded = succeeded;
@@ -180,7 +180,7 @@ fn execute<B: Backend>(
     lessor: &mut Lessor,
     request: &mut TxnRequest,
     path: &mut BranchPath,
-    meter: &mut ReadMeter,
+    budget: &mut ReadBudget,
 ) -> Result<EncodedTxn, ApplyError> {
     let succeeded = path.next_branch();
     let branch = if succeeded {
@@ -192,17 +192,17 @@ fn execute<B: Backend>(
     for op in branch.drain(..) {
         let response = match op.request {
             Some(Request::RequestRange(range)) => {
-                kv::range_in_txn(&txn.reader(), &range, meter, &mut answer)?;
+                kv::range_in_txn(&txn.reader(), &range, budget, &mut answer)?;
                 continue;
             }
             Some(Request::RequestPut(put)) => Some(Response::ResponsePut(kv::put_in_txn(
-                txn, lessor, put, meter,
+                txn, lessor, put, budget,
             )?)),
             Some(Request::RequestDeleteRange(delete)) => Some(Response::ResponseDeleteRange(
-                kv::delete_in_txn(txn, lessor, &delete, meter)?,
+                kv::delete_in_txn(txn, lessor, &delete, budget)?,
             )),
             Some(Request::RequestTxn(mut nested)) => {
-                let mut response = execute(txn, lessor, &mut nested, path, meter)?.joined();
+                let mut response = execute(txn, lessor, &mut nested, path, budget)?.joined();
                 // Only the outermost response carries a revision.
                 response.header = header(0);
                 Some(Response::ResponseTxn(response))

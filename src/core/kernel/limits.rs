@@ -12,11 +12,11 @@ pub const REQUEST_BYTES_MAX: usize = 1_572_864;
 pub const REQUEST_OVERHEAD_BYTES: usize = 512 * 1024;
 /// Default of `--max-txn-ops`. Transactions with more operations are rejected with TooManyOps.
 pub const TXN_OPS_MAX: usize = 128;
-/// Levels of transactions below the outermost one. Deeper ones are rejected with TooManyOps. Members
-/// of earlier versions stop at a deeper entry, which they cannot decode.
+/// Levels of transactions below the outermost one. Deeper ones are rejected with TooManyOps.
+/// Members of earlier versions stop at a deeper entry, which they cannot decode.
 pub const TXN_DEPTH_MAX: usize = 48;
-/// Compares and operations of a transaction on all levels, or three times `--max-txn-ops` if that is
-/// more. More are rejected with TooManyOps, before the request is decoded.
+/// Compares and operations of a transaction on all levels, or three times `--max-txn-ops` if that
+/// is more. More are rejected with TooManyOps, before the request is decoded.
 pub const TXN_PARTS_MAX: usize = 65_536;
 /// Index entries that the compares and ranges of a transaction examine. More are rejected with
 /// TooManyKeys.
@@ -24,13 +24,13 @@ pub const TXN_KEYS_MAX: usize = 32_000_000;
 /// Bytes of the records that a transaction or a deletion reads. More are rejected with
 /// ResponseTooLarge.
 pub const TXN_READ_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Bytes of the records that a range reads. More fail with ResponseTooLarge. No client of gRPC in Go
-/// can receive more.
+/// Bytes of the records that a range reads. More fail with ResponseTooLarge. No client of gRPC in
+/// Go can receive more.
 pub const RANGE_BYTES_MAX: usize = i32::MAX as usize;
 /// Bytes of the keys in the response to LeaseTimeToLive. More fail with ResponseTooLarge.
 pub const LEASE_KEYS_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Bytes of the permissions of a role, or of the role names of a user. A grant beyond it is rejected
-/// with RequestTooLarge.
+/// Bytes of the permissions of a role, or of the role names of a user. A grant beyond it is
+/// rejected with RequestTooLarge.
 pub const GRANTS_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Bytes of entries in one append message to a peer, unless a single entry is larger.

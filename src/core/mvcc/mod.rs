@@ -13,6 +13,7 @@
 //!   the compaction is recorded, even if their records still exist.
 //! - Results never depend on the progress of a running compaction.
 
+mod budget;
 mod compact;
 mod files;
 mod hash;
@@ -20,7 +21,6 @@ mod history;
 mod index;
 mod key;
 mod key_index;
-mod metered;
 mod prefixes;
 mod ranked;
 mod read;
@@ -36,6 +36,7 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use budget::{ReadBudget, ReadCost, StoreReader};
 pub use compact::{
     CompactError, FINISHED_KEY, QUARTERS_PER_PAGE, RAISED_KEY, SCHEDULED_KEY, SliceLimits,
     SliceResult,
@@ -46,7 +47,6 @@ pub use hash::{HashKv, HashResult};
 pub use history::{History, HistoryQuery};
 pub use key::KeyRange;
 pub use key_index::KeyMeta;
-pub(crate) use metered::{ReadCost, ReadMeter, StoreReader};
 pub use prefixes::{PrefixCount, PrefixQuery};
 pub use read::{RangeQuery, RangeResult, ReadError};
 pub(crate) use read_many::read_records;

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use fated_proto::mvccpb::{Event, KeyValue, event::EventType};
 
 use super::{
+    budget::StoreReader,
     key::KeyRange,
     key_index::KeyMeta,
-    metered::StoreReader,
     read::{RangeQuery, RangeResult, ReadError, fetch},
     record,
     revision::{RecordKey, Revision},

@@ -23,6 +23,7 @@
 //! - The sender repeats the last chunk until the snapshot is installed. If the receiver restarts
 //!   between the last chunk and the installation, its response to the repeated chunk reveals that.
 
+mod chunks;
 mod metrics;
 #[cfg(test)]
 mod tests;
@@ -36,10 +37,7 @@ use std::{
 use bytes::Bytes;
 use fated_proto::fated::peer::{SnapshotAck, SnapshotChunk};
 
-use self::{
-    metrics::SnapshotMetrics,
-    wire::{meta_from_wire, meta_to_wire},
-};
+use self::{metrics::SnapshotMetrics, wire::meta_from_wire};
 use super::{
     mail::{ApplierInput, ConsensusInput, FrontendInput, Mail, PeersInput, SnapshotsInput},
     ticket::{TicketOwner, Tickets},
@@ -115,31 +113,6 @@ struct OutgoingTransfer {
     window: VecDeque<SnapshotChunk>,
     resend_at: Instant,
     abort_at: Instant,
-}
-
-impl OutgoingTransfer {
-    fn has_room(&self) -> bool {
-        (self.window.len() as u64) < bound!(limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX)
-    }
-
-    /// Moves unsent bytes into the window. A record can be larger than a frame, and the receiver
-    /// decodes a stream that is divided at any position.
-    fn next_chunk(&mut self) -> Option<SnapshotChunk> {
-        let mut rest = self.unsent.take()?;
-        let data = rest.split_to(rest.len().min(bound!(limits::SNAPSHOT_FRAME_BYTES_MAX)));
-        let chunk = SnapshotChunk {
-            snapshot_id: self.id.get(),
-            term: self.term.get(),
-            meta: Some(meta_to_wire(&self.meta)),
-            sequence: self.next_sequence,
-            data,
-            last: self.read_all && rest.is_empty(),
-        };
-        self.unsent = (!rest.is_empty()).then_some(rest);
-        self.next_sequence += 1;
-        self.window.push_back(chunk.clone());
-        Some(chunk)
-    }
 }
 
 /// An incoming transfer.

@@ -11,7 +11,7 @@ mod differences;
 mod episode;
 mod gateway;
 mod generate;
-#[path = "../../support/launcher.rs"]
+#[path = "../../support/launcher/mod.rs"]
 mod launcher;
 mod locks;
 mod older;

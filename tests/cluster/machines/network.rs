@@ -130,7 +130,12 @@ impl Machine {
     /// Disconnects the machine without a link failure on either side: its port is moved to an
     /// isolated bridge.
     pub fn unplug(&self) {
-        run(&format!("ip link set v{} master void", self.index));
+        let index = self.index;
+        run(&format!("ip link set v{index} master void"));
+        // Disconnected machines do not reach each other either.
+        run(&format!(
+            "ip link set v{index} type bridge_slave isolated on"
+        ));
     }
 
     /// Reconnects the machine.

@@ -117,10 +117,10 @@ fn readers_of_all() -> Vec<TxnRequest> {
 }
 
 fn estimate(machine: &StateMachine<Memory>, txn: TxnRequest) -> ReadCost {
-    let (request, mut meter) = (Request::Txn(txn), ReadMeter::UNLIMITED);
+    let (request, mut budget) = (Request::Txn(txn), ReadBudget::UNLIMITED);
     assert!(is_counted(&request));
-    machine.estimate_write(&request, &mut meter);
-    meter.used
+    machine.estimate_write(&request, &mut budget);
+    budget.used
 }
 
 fn response_bytes(applied: &AppliedEntry) -> usize {
@@ -225,13 +225,13 @@ fn deleted_keys_cost_only_at_earlier_revisions() {
 fn a_read_only_transaction_stops_at_its_limit() {
     let machine = filled();
     let request = txn(vec![Operation::RequestRange(range_of_all()); 100]);
-    let mut meter = ReadMeter::new(ReadCost {
+    let mut budget = ReadBudget::new(ReadCost {
         keys: usize::MAX,
         bytes: 250_000,
     });
-    machine.read_txn_within(&request, &mut meter).unwrap();
-    assert!((250_001..252_000).contains(&meter.used.bytes));
-    assert_eq!(error_of(&meter), ApiError::ResponseTooLarge);
+    machine.read_txn_within(&request, &mut budget).unwrap();
+    assert!((250_001..252_000).contains(&budget.used.bytes));
+    assert_eq!(error_of(&budget), ApiError::ResponseTooLarge);
 }
 
 /// Evaluates a compare by its definition.

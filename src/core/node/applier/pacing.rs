@@ -16,7 +16,7 @@ use crate::{
     apply::{ApplyError, read_limits, txn},
     backend::Backend,
     kernel::{ApiError, Instant, Request, Response},
-    mvcc::{ReadCost, ReadMeter},
+    mvcc::{ReadBudget, ReadCost},
 };
 
 /// Estimated work that may be admitted at once. Far below an election timeout.
@@ -39,29 +39,29 @@ pub(super) struct ReadPacer {
 }
 
 impl ReadPacer {
-    /// Runs `read` with a meter for the cost that is currently permitted. Returns an error if it
-    /// exceeds the meter.
+    /// Runs `read` with a budget for the cost that is currently permitted. Returns an error if it
+    /// exceeds the budget.
     fn run<T>(
         &mut self,
         now: Instant,
-        read: impl FnOnce(&mut ReadMeter) -> T,
+        read: impl FnOnce(&mut ReadBudget) -> T,
     ) -> Result<T, ApiError> {
         let idle_at = self.idle_at.map_or(now, |at| at.max(now));
         let is_busy = idle_at.since(now) > BACKLOG_MAX;
-        let mut meter = ReadMeter::new(match is_busy {
+        let mut budget = ReadBudget::new(match is_busy {
             true => CHEAP_MAX,
             false => read_limits::cost_max(),
         });
-        let output = read(&mut meter);
-        let ReadCost { keys, bytes } = meter.used;
+        let output = read(&mut budget);
+        let ReadCost { keys, bytes } = budget.used;
         if !is_busy && (keys > CHEAP_MAX.keys || bytes > CHEAP_MAX.bytes) {
             let nanos = keys * NANOS_PER_KEY + bytes / BYTES_PER_NANO;
             self.idle_at = Some(idle_at.after(Duration::from_nanos(nanos as u64)));
         }
-        match (meter.is_exceeded(), is_busy) {
+        match (budget.is_exceeded(), is_busy) {
             (false, _) => Ok(output),
             (true, true) => Err(ApiError::TooManyRequests),
-            (true, false) => Err(read_limits::error_of(&meter)),
+            (true, false) => Err(read_limits::error_of(&budget)),
         }
     }
 }
@@ -77,7 +77,7 @@ impl<B: Backend> Applier<B> {
             && !matches!(request, Request::Txn(request) if txn::is_read_only(request))
         {
             self.pacer
-                .run(now, |meter| machine.estimate_write(request, meter))
+                .run(now, |budget| machine.estimate_write(request, budget))
         } else {
             Ok(())
         };
@@ -95,7 +95,7 @@ impl<B: Backend> Applier<B> {
     ) -> Result<Response, ApplyError> {
         let machine = &self.machine;
         match read_limits::is_counted_txn(request) {
-            true => (self.pacer).run(now, |meter| machine.read_txn_within(request, meter))?,
+            true => (self.pacer).run(now, |budget| machine.read_txn_within(request, budget))?,
             false => machine.read_txn(request),
         }
     }
@@ -107,7 +107,7 @@ mod tests {
 
     fn read(pacer: &mut ReadPacer, millis: u64, bytes: usize) -> Result<(), ApiError> {
         let now = Instant::ZERO.after(Duration::from_millis(millis));
-        pacer.run(now, |meter| meter.used.bytes = bytes)
+        pacer.run(now, |budget| budget.used.bytes = bytes)
     }
 
     /// Goal: a burst of costly reads is cut off, cheap ones pass, and the backlog ends by itself.

@@ -93,7 +93,8 @@ fn a_range_keeps_its_revision() {
             ..all_keys()
         },
         rpc::RangeRequest {
-            limit: 5,
+            // A smaller limit would be served from the index, in one step.
+            limit: 17,
             sort_order: SortOrder::Descend as i32,
             sort_target: SortTarget::Mod as i32,
             ..all_keys()

@@ -204,11 +204,8 @@ impl CoreService {
         credentials: Credentials,
         request: Request,
     ) -> Result<Response, Status> {
-        // Defragmentation without enough disk space for the new copy raises no alarm.
-        let may_raise_alarm =
-            !matches!(request, Request::Defragment(_)) && self.handle.upstream().is_none();
         let response = paced::call(&self.handle, credentials, request).await;
-        if may_raise_alarm && matches!(response, Err(ApiError::NoSpace)) {
+        if matches!(response, Err(ApiError::NoSpace)) && self.handle.upstream().is_none() {
             no_space::wait_for_alarm(&self.handle).await;
         }
         response.map_err(status::from_error)

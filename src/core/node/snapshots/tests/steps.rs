@@ -1,6 +1,9 @@
 //! Tests of single steps of the actor. Disk operations complete only on request.
 
-use super::{super::*, RECEIVER, SENDER, cursor_at, meta};
+use super::{
+    super::{wire::meta_to_wire, *},
+    RECEIVER, SENDER, cursor_at, meta,
+};
 use crate::{
     kernel::{Outbox, limits},
     raft::Role,

@@ -1,8 +1,8 @@
 //! Reads whose work and memory are counted, so that a request can be stopped at a limit.
 //!
-//! A [`ReadMeter`] counts the entries of the index that reads examine, and the bytes of the records
-//! that they return. The number of examined entries depends on the progress of compactions, which
-//! differs between members. A meter must therefore never decide the outcome of a write.
+//! A [`ReadBudget`] counts the entries of the index that reads examine, and the bytes of the
+//! records that they return. The number of examined entries depends on the progress of compactions,
+//! which differs between members. A budget must therefore never decide the outcome of a write.
 
 use std::ops::ControlFlow;
 
@@ -36,19 +36,19 @@ pub(crate) struct ReadCost {
 
 /// Counts the cost of the reads of one request against a limit.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReadMeter {
+pub(crate) struct ReadBudget {
     /// Cost so far. Exceeds `max` by at most one pass over the index or one record.
     pub used: ReadCost,
     max: ReadCost,
 }
 
-impl ReadMeter {
-    /// Meter that never stops a read.
+impl ReadBudget {
+    /// Budget that never stops a read.
     pub const UNLIMITED: Self = Self::new(ReadCost {
         keys: usize::MAX,
         bytes: usize::MAX,
     });
-    /// Meter that permits no read.
+    /// Budget that permits no read.
     pub const CLOSED: Self = Self {
         used: ReadCost { keys: 1, bytes: 1 },
         max: ReadCost { keys: 0, bytes: 0 },
@@ -99,17 +99,21 @@ impl Store {
 }
 
 impl<'a, B: Backend> StoreReader<'a, B> {
-    /// Counts the cost of a range without copying its records. Stops when the meter is exceeded.
-    pub fn estimate(&self, query: &RangeQuery<'_>, meter: &mut ReadMeter) -> Result<(), ReadError> {
+    /// Counts the cost of a range without copying its records. Stops when the budget is exceeded.
+    pub fn estimate(
+        &self,
+        query: &RangeQuery<'_>,
+        budget: &mut ReadBudget,
+    ) -> Result<(), ReadError> {
         let mut lookups = Vec::new();
-        self.examine(query, meter, |key, meta| {
+        self.examine(query, budget, |key, meta| {
             lookups.push(RecordLookup { key, meta });
         })?;
         for some in lookups.chunks(BATCH_RECORDS_MAX) {
-            if meter.is_exceeded() {
+            if budget.is_exceeded() {
                 break;
             }
-            meter.used.bytes += match query.keys_only {
+            budget.used.bytes += match query.keys_only {
                 true => some.iter().map(|it| it.key.len() + NUMBERS_BYTES_MAX).sum(),
                 false => read_many::find(self.view, some)?
                     .into_iter()
@@ -120,47 +124,47 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         Ok(())
     }
 
-    /// Reads one key, or only the number of keys. Returns `None` if the meter is exceeded.
+    /// Reads one key, or only the number of keys. Returns `None` if the budget is exceeded.
     pub fn read_decoded(
         &self,
         query: &RangeQuery<'_>,
-        meter: &mut ReadMeter,
+        budget: &mut ReadBudget,
     ) -> Result<Option<RangeResult>, ReadError> {
         assert!(query.count_only || query.range_end.is_empty());
         if query.count_only {
-            self.examine(query, meter, |_, _| {})?;
+            self.examine(query, budget, |_, _| {})?;
         }
-        if meter.is_exceeded() {
+        if budget.is_exceeded() {
             return Ok(None);
         }
         let result = self.store.range_seen_at(self.view, query, self.current)?;
         for kv in &result.kvs {
-            meter.add_record(kv.key.len() + kv.value.len());
+            budget.add_record(kv.key.len() + kv.value.len());
         }
         Ok(Some(result))
     }
 
-    /// Reads the encoded records of a range. Returns `None` if the meter is exceeded.
+    /// Reads the encoded records of a range. Returns `None` if the budget is exceeded.
     pub fn read_encoded(
         &self,
         query: &RangeQuery<'_>,
-        meter: &mut ReadMeter,
+        budget: &mut ReadBudget,
     ) -> Result<Option<WalkResult>, ReadError> {
-        self.examine(query, meter, |_, _| {})?;
+        self.examine(query, budget, |_, _| {})?;
         let mut walk = self.store.walk_seen_at(query, self.current)?;
-        while !meter.is_exceeded() {
+        while !budget.is_exceeded() {
             let part = PartLimits {
                 keys_max: BATCH_RECORDS_MAX,
-                bytes_max: meter.bytes_left().saturating_add(1),
+                bytes_max: budget.bytes_left().saturating_add(1),
             };
             let parts_before = walk.parts().len();
             let has_more = walk.step(self.store, self.view, part)?;
-            meter.used.bytes += walk.parts().get(parts_before).map_or(0, |part| part.len());
+            budget.used.bytes += walk.parts().get(parts_before).map_or(0, |part| part.len());
             if !has_more {
                 break;
             }
         }
-        Ok((!meter.is_exceeded()).then(|| walk.finish(self.store)))
+        Ok((!budget.is_exceeded()).then(|| walk.finish(self.store)))
     }
 
     /// Counts the work of visiting all keys of a range `times` times, without visiting them.
@@ -168,13 +172,13 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         &self,
         query: &RangeQuery<'_>,
         times: usize,
-        meter: &mut ReadMeter,
+        budget: &mut ReadBudget,
     ) -> Result<(), ReadError> {
         let at = self.store.readable(query.revision, self.current)?;
-        if !meter.is_exceeded() {
+        if !budget.is_exceeded() {
             let (index, range) = (&self.store.index, KeyRange::new(query.key, query.range_end));
-            let keys = index.count_examined(range, at, &mut meter.used.keys);
-            meter.used.keys += keys as usize * times;
+            let keys = index.count_examined(range, at, &mut budget.used.keys);
+            budget.used.keys += keys as usize * times;
         }
         Ok(())
     }
@@ -203,26 +207,26 @@ impl<'a, B: Backend> StoreReader<'a, B> {
     fn examine(
         &self,
         query: &RangeQuery<'_>,
-        meter: &mut ReadMeter,
+        budget: &mut ReadBudget,
         mut found: impl FnMut(&'a [u8], KeyMeta),
     ) -> Result<(), ReadError> {
         let at = self.store.readable(query.revision, self.current)?;
         let (index, range) = (&self.store.index, KeyRange::new(query.key, query.range_end));
-        if (query.count_only || query.limit > 0) && !meter.is_exceeded() {
-            index.count_examined(range, at, &mut meter.used.keys);
+        if (query.count_only || query.limit > 0) && !budget.is_exceeded() {
+            index.count_examined(range, at, &mut budget.used.keys);
         }
-        if query.count_only || meter.is_exceeded() {
+        if query.count_only || budget.is_exceeded() {
             return Ok(());
         }
         let mut records = 0;
         index.examine(range, at, |key, meta| {
-            meter.used.keys += 1;
+            budget.used.keys += 1;
             if let Some(meta) = meta {
                 records += 1;
-                meter.add_record(0);
+                budget.add_record(0);
                 found(key, meta);
             }
-            match meter.is_exceeded() || (query.limit > 0 && records == query.limit) {
+            match budget.is_exceeded() || (query.limit > 0 && records == query.limit) {
                 true => ControlFlow::Break(()),
                 false => ControlFlow::Continue(()),
             }

@@ -5,9 +5,7 @@
 
 #![allow(dead_code, reason = "each program uses another part")]
 
-#[path = "log.rs"]
 pub mod log;
-#[path = "ports.rs"]
 pub mod ports;
 
 use std::{
