@@ -1,6 +1,10 @@
 //! Checks invariants across all members after each step, and reports the guarantee that the step
 //! violates. The recorded facts persist across crashes of members.
 
+#[cfg_attr(
+    not(madsim),
+    expect(dead_code, reason = "the world reports most of them")
+)]
 pub(crate) mod guarantees;
 pub mod relevant;
 pub(crate) mod resends;
