@@ -18,6 +18,13 @@ const PURGE_DELAY_MS: std::ffi::c_long = 100;
 fn main() -> std::process::ExitCode {
     // SAFETY: no other thread exists yet. This precedes the first allocation.
     unsafe { fated_platform::conserve_address_space() };
+    let command = std::env::args_os().nth(1);
+    let is_chaos = command.as_ref().is_some_and(|command| command == "chaos");
+    let is_proxy = fated_cli::proxy::is_proxy_command(command.as_deref());
+    if !is_chaos && !is_proxy {
+        // A restarted server needs the variables of the supervisor, which are removed below.
+        fated_platform::restart::prepare();
+    }
     let supervisor = Supervisor::from_environment();
     for name in VARIABLES {
         // SAFETY: no other thread exists yet that could read the environment.
@@ -30,11 +37,10 @@ fn main() -> std::process::ExitCode {
         eprintln!("fated: cannot install handlers of signals: {error}");
         return std::process::ExitCode::FAILURE;
     }
-    let command = std::env::args_os().nth(1);
-    if command.as_ref().is_some_and(|command| command == "chaos") {
+    if is_chaos {
         return fated_chaos::main();
     }
-    match fated_cli::proxy::is_proxy_command(command.as_deref()) {
+    match is_proxy {
         true => fated_cli::proxy::main(&supervisor),
         false => fated_server::startup::main(&supervisor),
     }

@@ -9,11 +9,14 @@
 
 #[cfg(feature = "process")]
 mod address_space;
+pub mod crash;
 pub mod failpoint;
 #[cfg(all(target_os = "linux", not(portable)))]
 mod linux;
 #[cfg(not(all(target_os = "linux", not(portable))))]
 mod portable;
+#[cfg(feature = "process")]
+pub mod restart;
 
 #[cfg(all(target_os = "linux", not(portable)))]
 use linux as system;
@@ -22,7 +25,7 @@ use portable as system;
 
 #[cfg(feature = "process")]
 pub use address_space::conserve_address_space;
-pub use system::{UNCACHED, prefetch, release_pages, reserve};
+pub use system::{UNCACHED, detach_map, prefetch, release_pages, reserve};
 #[cfg(feature = "process")]
 pub use system::{
     lock_memory, lower_thread_priority, platform_signals, process_metrics, set_tcp_timeout,

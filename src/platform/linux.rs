@@ -4,7 +4,7 @@ mod memory_map;
 
 use std::{fs::File, io};
 
-pub use self::memory_map::release_pages;
+pub use self::memory_map::{detach_map, release_pages};
 
 /// Flag to open a file for I/O without the page cache, if the system has one.
 pub const UNCACHED: Option<i32> = Some(rustix::fs::OFlags::DIRECT.bits().cast_signed());

@@ -8,6 +8,13 @@ pub const UNCACHED: Option<i32> = None;
 /// Does nothing: the system reclaims the pages of a map when memory is short.
 pub fn release_pages(_path: &Path, _from: u64) {}
 
+/// Does nothing, because there is no portable way to find a map.
+///
+/// # Safety
+///
+/// No other thread may use the map during the call.
+pub unsafe fn detach_map(_path: &Path) {}
+
 /// Appends zeros until the file has a length of `bytes`, which allocates its disk space.
 pub fn reserve(file: &File, bytes: u64) -> io::Result<()> {
     let zeros = [0; 4096];

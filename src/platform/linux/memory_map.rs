@@ -1,4 +1,4 @@
-//! Releases the resident pages of a memory-mapped file, in slices.
+//! Releases the resident pages of a memory-mapped file in slices, and detaches a map from its file.
 //!
 //! A page that was read stays in the page table of the process until the file is unmapped.
 //! Releasing hundreds of megabytes in one call locks the address space for a long time and blocks
@@ -12,7 +12,7 @@
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
-use rustix::mm::{Advice, madvise};
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous};
 
 /// File with the memory maps of this process. If it cannot be read, no pages are released.
 const MAPS: &str = "/proc/self/maps";
@@ -38,6 +38,39 @@ pub fn release_pages(path: &Path, from: u64) {
             // call only drops pages that can be read from the file again, and changes no data.
             if unsafe { madvise(at as *mut _, length, Advice::LinuxDontNeed) }.is_err() {
                 return;
+            }
+        }
+    }
+}
+
+/// Replaces the writable map of a file by anonymous memory with the same content and address.
+/// Changes of the file no longer reach the process, and vice versa. Does nothing if the map is not
+/// found.
+///
+/// # Safety
+///
+/// No other thread may use or remove the map during the call.
+pub unsafe fn detach_map(path: &Path) {
+    let (Ok(maps), Ok(path)) = (fs::read_to_string(MAPS), fs::canonicalize(path)) else {
+        return;
+    };
+    let Ok(file) = fs::metadata(&path) else {
+        return;
+    };
+    let name = format!(" {}", path.display());
+    let is_named = |line: &&str| line.ends_with(&name) && line.contains(" rw-s ");
+    let line = maps.lines().find(is_named).unwrap_or_default();
+    for (begin, end) in shared_maps(line, file.ino()) {
+        let (address, length) = (begin as *mut u8, end - begin);
+        let used = length.min(usize::try_from(file.len()).unwrap_or(usize::MAX));
+        let rights = ProtFlags::READ | ProtFlags::WRITE;
+        let flags = MapFlags::PRIVATE | MapFlags::FIXED;
+        // SAFETY: according to the kernel this address range maps the file, which has `used` bytes.
+        // The caller ensures that nothing else accesses the range.
+        unsafe {
+            let content = std::slice::from_raw_parts(address, used).to_vec();
+            if mmap_anonymous(address.cast(), length, rights, flags).is_ok() {
+                address.copy_from_nonoverlapping(content.as_ptr(), used);
             }
         }
     }
