@@ -307,7 +307,10 @@ pub(super) const STATE: &[PlantedBug] = &[
         "stopped-walk-goes-on-in-the-overlay",
         "review of the backend",
         "A watch that catches up during writes misses revisions.",
-        &[Holds("WatchReliable")],
+        &[
+            Holds("WatchReliable"),
+            Holds("a member halts only for a fault of its own disk"),
+        ],
     ),
     biased(
         planted(

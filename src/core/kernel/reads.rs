@@ -112,6 +112,8 @@ pub struct HistoryHash {
     /// First revision of the next slice, or `None` after the last slice.
     pub(crate) next: Option<(i64, u32)>,
     pub(crate) sum: u32,
+    /// Number of records read so far that are in `kept` or above `listed_up_to`.
+    pub(crate) found: usize,
     /// Number of records after which a slice ends.
     pub(crate) records_max: usize,
     /// Size of keys and values in bytes after which a slice ends.

@@ -201,6 +201,7 @@ impl Store {
         assert!(target > self.finished, "a finished compaction ran again");
         put_revision(view, FINISHED_KEY, target);
         self.finished = target;
+        self.counts.forget_before(target);
         self.pass = None;
         self.start_pass();
         sliced.more = self.pass.is_some();

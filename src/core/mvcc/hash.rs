@@ -27,6 +27,7 @@ pub(super) mod workers;
 use std::ops::ControlFlow;
 
 use super::{
+    counts::check_count,
     read::ReadError,
     record,
     revision::{RecordKey, Revision},
@@ -72,6 +73,8 @@ pub struct HashKv {
     /// Number of records read so far.
     records: usize,
     bytes: usize,
+    /// Value of `Store::removed` at the start.
+    removed: u64,
 }
 
 /// Result of `HashKV`.
@@ -189,6 +192,7 @@ impl HashKv {
             raised,
             records: 0,
             bytes: 0,
+            removed: store.removed,
         }
     }
 
@@ -246,6 +250,12 @@ impl HashKv {
         })?;
         if let Some(error) = failed {
             return Err(error.into());
+        }
+        // Only a compaction and offline tools hash this way, and no records are removed meanwhile.
+        if !more && store.removed == self.removed && self.revision >= store.finished {
+            let end = self.revision + 1;
+            let stored = store.counts.below(end).saturating_sub(store.removed);
+            check_count(1..end, stored, self.records)?;
         }
         Ok((!more).then(|| self.result()))
     }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use fated_proto::mvccpb::{Event, KeyValue, event::EventType};
 
 use super::{
+    counts::check_count,
     key::KeyRange,
     read::ReadError,
     record,
@@ -84,13 +85,15 @@ impl Store {
                 ControlFlow::Break(())
             })
         })?;
-        match failed {
-            Some(error) => Err(error.into()),
-            None => {
-                assert!(replay.history.next > from, "every call must make progress");
-                Ok(replay.history)
-            }
-        }
+        failed.map_or(Ok(()), Err)?;
+        let replayed = from..replay.history.next;
+        assert!(!replayed.is_empty(), "every call must make progress");
+        check_count(
+            replayed.clone(),
+            self.counts.within(replayed),
+            replay.scanned,
+        )?;
+        Ok(replay.history)
     }
 }
 

@@ -11,10 +11,13 @@
 //! - The revision never decreases, not even by a restart or compaction.
 //! - Revisions at or above the compact revision are readable. Lower ones are rejected as soon as
 //!   the compaction is recorded, even if their records still exist.
+//! - A read that misses a record returns a corruption error. Lookups compare with the index, and
+//!   scans with the numbers in `counts`.
 //! - Results never depend on the progress of a running compaction.
 
 mod budget;
 mod compact;
+mod counts;
 mod files;
 mod hash;
 mod history;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::{
     compact::{CompactionPass, FINISHED_KEY, RAISED_KEY, SCHEDULED_KEY},
+    counts::RecordCounts,
     files::compaction_of,
     hash::{HashKv, HashResult},
     index::Index,
@@ -30,6 +31,7 @@ pub(super) const NEVER_COMPACTED: i64 = -1;
 #[derive(Debug)]
 pub struct Store {
     pub(super) index: Index,
+    pub(super) counts: RecordCounts,
     /// Main revision of the last transaction that changed something.
     pub(super) revision: i64,
     /// Invariant: finished <= compacted <= revision.
@@ -69,6 +71,7 @@ impl Store {
         let scheduled = read_revision(view, SCHEDULED_KEY)?;
         let finished = read_revision(view, FINISHED_KEY)?;
         let mut loader = IndexLoader::default();
+        loader.counts.forget_before(finished);
         let mut failed = None;
         view.range(
             Bucket::Key,
@@ -90,6 +93,7 @@ impl Store {
         let compacted = scheduled.max(finished);
         let mut store = Self {
             index: loader.index,
+            counts: loader.counts,
             revision: loader.last.max(compacted).max(1),
             compacted,
             finished: match finished < compacted && !mutant!("interrupted-compaction-never-ends") {
@@ -162,6 +166,7 @@ pub(super) fn read_revision<B: Backend>(view: &View<B>, key: &[u8]) -> Result<i6
 #[derive(Default)]
 struct IndexLoader {
     index: Index,
+    counts: RecordCounts,
     last: i64,
     leases: BTreeMap<Bytes, i64>,
 }
@@ -198,6 +203,7 @@ impl IndexLoader {
             )));
         }
         self.last = revision.main;
+        self.counts.add(revision.main);
         self.record_lease(header.key, header.lease);
         Ok(())
     }

@@ -175,6 +175,7 @@ impl<B: Backend> WriteTxn<'_, B> {
     fn next(&mut self) -> Revision {
         self.store.writing = true;
         let sub = u32::try_from(self.events.len()).expect("a transaction's changes fit in memory");
+        self.store.counts.add(self.store.revision + 1);
         Revision::new(self.store.revision + 1, sub)
     }
 }

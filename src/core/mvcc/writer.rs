@@ -14,6 +14,7 @@ use fated_proto::{
 use prost::encoding::{WireType, decode_varint, message};
 
 use super::{
+    counts::check_count,
     read::ReadError,
     record,
     revision::{RecordKey, Revision, corrupt},
@@ -94,7 +95,7 @@ impl Store {
             ..RevisionResponse::default()
         };
         let bytes_max = bound!(limits::REVISION_BYTES_MAX);
-        let (mut bytes, mut failed) = (0, None);
+        let (mut records, mut bytes, mut failed) = (0, 0, None);
         let (first, end) = (Revision::floor(at), Revision::floor(at + 1));
         let range = (first.as_slice(), Some(end.as_slice()));
         view.range(Bucket::Key, range.0, range.1, &mut |key, value| {
@@ -102,6 +103,7 @@ impl Store {
                 found.more = true;
                 return ControlFlow::Break(());
             }
+            records += 1;
             match self.add_change(&mut found, key, value) {
                 Ok(key_bytes) => bytes += key_bytes + CHANGE_BYTES,
                 Err(error) => {
@@ -113,6 +115,9 @@ impl Store {
         })?;
         if let Some(error) = failed {
             return Err(error.into());
+        }
+        if at >= self.compacted && !found.more {
+            check_count(at..at + 1, self.counts.within(at..at + 1), records)?;
         }
         let is_removed = found.changes.is_empty() && !found.more;
         match is_removed && at < self.compacted {

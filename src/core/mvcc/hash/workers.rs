@@ -15,7 +15,9 @@ use crate::{
     kernel::{DiskError, reads::HistoryHash},
     mutant,
     mvcc::{
-        FINISHED_KEY, KeyRange, PartLimits, ReadError, SCHEDULED_KEY, Store, record,
+        FINISHED_KEY, KeyRange, PartLimits, ReadError, SCHEDULED_KEY, Store,
+        counts::check_count,
+        record,
         revision::{RecordKey, Revision},
         store::{after, read_revision},
         writer,
@@ -70,6 +72,7 @@ impl HashWalk {
                 raised: origin.raised,
                 next: (revision > 0).then_some((0, 0)),
                 sum: origin.strict,
+                found: 0,
                 records_max: part.keys_max.saturating_mul(PARTS_PER_SLICE),
                 bytes_max: part.bytes_max.saturating_mul(PARTS_PER_SLICE),
             },
@@ -101,6 +104,15 @@ impl HashWalk {
         if self.is_outdated(store) {
             let origin = HashKv::new(store, self.origin.requested, self.origin.revision)?;
             *self = Self::from_origin(store, origin, self.part);
+        }
+        // A worker cannot check this, because a later compaction may have removed the records.
+        if self.state.next.is_none() && self.state.revision > 0 {
+            let state = &self.state;
+            let listed: usize = state.kept.iter().map(Vec::len).sum();
+            let later = store
+                .counts
+                .within(state.listed_up_to + 1..state.revision + 1);
+            check_count(1..state.revision + 1, listed as u64 + later, state.found)?;
         }
         Ok(self.state.next.is_none().then_some(HashResult {
             hash: self.state.sum,
@@ -199,13 +211,16 @@ fn add_record(
         tombstone,
     } = RecordKey::decode(key)?;
     add_raised(state, revision.main);
+    state.found += usize::from(revision.main > state.listed_up_to);
     let counts = if tombstone {
         revision.main > state.compacted
     } else if revision.main <= state.listed_up_to {
         record::header(value)?;
         let at = (revision.main, revision.sub);
         *kept = &kept[kept.iter().take_while(|listed| **listed < at).count()..];
-        kept.first() == Some(&at) || mutant!("hash-counts-what-compaction-removes")
+        let is_listed = kept.first() == Some(&at);
+        state.found += usize::from(is_listed);
+        is_listed || mutant!("hash-counts-what-compaction-removes")
     } else {
         true
     };
