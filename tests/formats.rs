@@ -5,6 +5,7 @@
 //! are therefore only added, together with the message, record or command that they show.
 
 mod state;
+mod store;
 
 use std::{fmt::Write, fs, path::Path};
 

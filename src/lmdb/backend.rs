@@ -3,32 +3,36 @@
 use std::{
     fmt,
     fs::OpenOptions,
+    ops::ControlFlow,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard},
 };
 
 use fated_core::{
-    backend::{Backend, WriteBatch},
+    backend::{Backend, ReadSnapshot, WriteBatch},
     kernel::{BackendSize, DiskError, DiskErrorKind, EntryId, SnapshotId},
 };
 use fated_platform as platform;
-use fated_platform::failpoint;
+use fated_platform::{crash::StoreAccess, failpoint};
 use heed::{Env, EnvFlags, EnvOpenOptions, WithoutTls};
 
 #[cfg(test)]
 use super::tests;
 use super::{
+    checksum::DataFormat,
     defragmentation::{self, StoreCopy},
-    environment::{self, Environment, LmdbSnapshot},
+    environment::{self, Environment},
     layout::{self, DirectoryLayout},
     map_size::MapSize,
     os_error::disk_error,
-    pages,
+    snapshot::LmdbSnapshot,
+    verify::{self, CheckDepth, Verified},
 };
 
 /// Concurrently open snapshots of all threads.
 const READERS_MAX: u32 = 512;
+const LOCK_FILE: &str = "lock.mdb";
 /// Size of LMDB's lock file: a header and a table of `READERS_MAX` entries.
 const LOCK_FILE_BYTES: u64 = 64 * READERS_MAX as u64 + 4096;
 /// Bytes of one part of a defragmentation by [`Lmdb::defragment`], during which no commits wait.
@@ -72,7 +76,10 @@ enum Durability {
 
 impl Lmdb {
     /// Opens the store in `dir`, or creates an empty one. Removes the remains of operations that a
-    /// crash interrupted.
+    /// crash interrupted. An existing store keeps its data format.
+    ///
+    /// Returns `Corrupt` if a page is damaged, or a record outside of `Bucket::Key`. The first
+    /// iteration over that bucket verifies its records and its digest, so they are not read twice.
     pub fn open(dir: &Path) -> Result<Self, DiskError> {
         Self::open_with_quota(dir, None)
     }
@@ -87,7 +94,7 @@ impl Lmdb {
             // Opens the store before anything is removed. Opening fails if this process already has
             // the store open, and then the other directories are still in use.
             Some(generation) => {
-                let store = open_store(&layout.store(generation), map_size)?;
+                let store = open_store(&layout.store(generation), map_size, CheckDepth::Structure)?;
                 // The rename to this generation may not be durable if the process crashed. The
                 // previous generation must not be removed before.
                 layout.sync()?;
@@ -96,9 +103,14 @@ impl Lmdb {
             }
             None => {
                 layout.discard_all(&scan.obsolete)?;
-                seal_store(&layout, create_store(layout.fresh(), map_size.reduced())?)?;
+                let store =
+                    create_store(layout.fresh(), map_size.reduced(), DataFormat::Checksummed)?;
+                seal_store(&layout, store)?;
                 layout.rename(&layout.fresh(), &layout.store(1))?;
-                (1, open_store(&layout.store(1), map_size)?)
+                (
+                    1,
+                    open_store(&layout.store(1), map_size, CheckDepth::Outline)?,
+                )
             }
         };
         let store = Arc::new(store);
@@ -131,13 +143,44 @@ impl Lmdb {
     /// Defragments the whole store, which returns free pages to the file system. Used at startup
     /// and in tests.
     pub fn defragment(&self) -> Result<BackendSize, DiskError> {
-        let size = loop {
-            if let Some(size) = self.defragment_part(DEFRAGMENT_BYTES)? {
-                break size;
+        self.rewrite(self.data_format())
+    }
+
+    /// Returns the data format of the live store.
+    pub fn data_format(&self) -> DataFormat {
+        self.live().store.format()
+    }
+
+    /// Rewrites the live store and a sealed snapshot in a data format, unless they have it. Each of
+    /// them needs space for a copy, and has either format after a crash or an error. No commit may
+    /// run meanwhile.
+    pub fn convert(&self, format: DataFormat) -> Result<(), DiskError> {
+        self.abort_copy()?;
+        if self.data_format() != format {
+            if format == DataFormat::Plain {
+                // A copy without checksums cannot be compared with the digest.
+                self.verify(&mut |_| ControlFlow::Continue(()))?;
             }
-        };
+            self.rewrite(format)?;
+        }
+        let converted = self.convert_sealed(format);
+        converted.and(self.abort_copy())
+    }
+
+    /// Verifies the structure, every checksum and the digest of the live store, as the disk has
+    /// them. Returns `Corrupt` at the first damage, after which commits fail too.
+    ///
+    /// Calls `pace` with the bytes read since its last call. If it breaks, the result covers the
+    /// part that was read. Commits continue meanwhile, but reuse no page that they free, so the
+    /// file grows. Once it has grown by a sixteenth, and by 32 MiB, `pace` receives zero bytes.
+    pub fn verify(
+        &self,
+        pace: &mut dyn FnMut(u64) -> ControlFlow<()>,
+    ) -> Result<Verified, DiskError> {
+        let verified = verify::verify_live(&self.live().store, pace)?;
+        // This may have been the last reader of a replaced store.
         self.remove_replaced()?;
-        Ok(size)
+        Ok(verified)
     }
 
     /// Releases the resident pages of the store's memory map. Called after reading the whole store.
@@ -168,21 +211,88 @@ impl Lmdb {
         let before = self.live();
         let generation = before.generation + 1;
         let path = layout.store(generation);
-        pages::check_length(&from.join(layout::DATA_FILE))?;
+        verify::check_file(from, CheckDepth::Outline)?;
         self.crash_point("switch: before the rename")?;
         layout.rename_unsynced(from, &path)?;
         self.crash_point("switch: before the rename is durable")?;
         layout.sync()?;
         self.crash_point("switch: before the new store is open")?;
-        let store = Arc::new(open_store(&path, self.shared.map_size)?);
+        let store = Arc::new(open_store(
+            &path,
+            self.shared.map_size,
+            CheckDepth::Outline,
+        )?);
         let size = store.size()?;
         *lock(&self.shared.live) = LiveStore { generation, store };
         lock(&self.shared.replaced).push(before);
         Ok(size)
     }
 
+    /// Replaces the live store by a copy in a data format.
+    fn rewrite(&self, format: DataFormat) -> Result<BackendSize, DiskError> {
+        let size = loop {
+            if let Some(size) = self.rewrite_part(DEFRAGMENT_BYTES, format)? {
+                break size;
+            }
+        };
+        self.remove_replaced()?;
+        Ok(size)
+    }
+
+    fn rewrite_part(
+        &self,
+        bytes_max: usize,
+        format: DataFormat,
+    ) -> Result<Option<BackendSize>, DiskError> {
+        self.check()?;
+        match self.copy_part(bytes_max, format) {
+            Ok(false) => Ok(None),
+            Ok(true) => {
+                failpoint::hit("defragBeforeRename");
+                let fresh = self.shared.layout.fresh();
+                self.fatal(self.switch(&fresh)).map(Some)
+            }
+            Err(error) => {
+                self.crash_point("copy: before its remains are removed")?;
+                self.abort_copy()?;
+                Err(error)
+            }
+        }
+    }
+
+    /// Replaces the data file of a sealed snapshot by a copy in a data format.
+    fn convert_sealed(&self, format: DataFormat) -> Result<(), DiskError> {
+        let layout = &self.shared.layout;
+        let Some(dir) = layout.scan()?.sealed.map(|id| layout.sealed(id)) else {
+            return Ok(());
+        };
+        let source = open_store(&dir, self.shared.map_size, CheckDepth::Records)?;
+        if source.format() == format {
+            return Ok(());
+        }
+        let mut copy = self.start_copy(&source, format)?;
+        while !copy.copy(&source, DEFRAGMENT_BYTES)? {}
+        seal_store(layout, copy.into_store())?;
+        source.close();
+        self.crash_point("sealed copy: before the rename")?;
+        let [from, to] = [&layout.fresh(), &dir].map(|dir| dir.join(layout::DATA_FILE));
+        layout.rename_unsynced(&from, &to)?;
+        layout::sync_path(&dir)
+    }
+
+    fn start_copy(&self, source: &Environment, format: DataFormat) -> Result<StoreCopy, DiskError> {
+        let layout = &self.shared.layout;
+        layout.discard(&layout.fresh())?;
+        let used_bytes = source.size()?.used_bytes;
+        defragmentation::check_free_space(self.dir(), used_bytes)?;
+        self.crash_point("copy: before the directory")?;
+        // A lack of address space shows here, before the switch depends on it.
+        let map_size = self.shared.map_size.with_data(used_bytes);
+        create_store(layout.fresh(), map_size, format).map(StoreCopy::new)
+    }
+
     /// Copies a part of the live store. Returns true if the copy is complete and durable.
-    fn copy_part(&self, bytes_max: usize) -> Result<bool, DiskError> {
+    fn copy_part(&self, bytes_max: usize, format: DataFormat) -> Result<bool, DiskError> {
         let layout = &self.shared.layout;
         let mut running = lock(&self.shared.defragmentation);
         let live = self.live().store;
@@ -191,15 +301,7 @@ impl Lmdb {
                 defragmentation::check_free_space(self.dir(), 0)?;
                 started?
             }
-            None => {
-                layout.discard(&layout.fresh())?;
-                let used_bytes = live.size()?.used_bytes;
-                defragmentation::check_free_space(self.dir(), used_bytes)?;
-                self.crash_point("copy: before the directory")?;
-                // A lack of address space shows here, before the switch depends on it.
-                let map_size = self.shared.map_size.with_data(used_bytes);
-                StoreCopy::new(create_store(layout.fresh(), map_size)?)
-            }
+            None => self.start_copy(&live, format)?,
         };
         self.crash_point("copy: before the data")?;
         if !defragmentation.copy(&live, bytes_max)? {
@@ -237,7 +339,17 @@ impl Backend for Lmdb {
 
     fn commit(&self, batch: &WriteBatch) -> Result<BackendSize, DiskError> {
         self.check()?;
-        let size = self.fatal(self.live().store.write(batch))?;
+        let live = self.live().store;
+        // A damaged free list makes LMDB write at impossible offsets, which looks like a full or
+        // failing disk.
+        let size = self.fatal(live.write(batch).map_err(|error| {
+            let damage = verify::check_file(live.dir(), CheckDepth::Outline).err();
+            let damage = damage.filter(|damage| damage.kind == DiskErrorKind::Corrupt);
+            damage
+                .filter(|_| error.kind != DiskErrorKind::Corrupt)
+                .unwrap_or(error)
+        }))?;
+        drop(live);
         let mut running = lock(&self.shared.defragmentation);
         if let Some(Ok(defragmentation)) = &mut *running
             && let Err(error) = defragmentation.apply_commit(batch)
@@ -251,20 +363,7 @@ impl Backend for Lmdb {
     /// Copies the next part. If copying fails, for example because the disk is full, the live store
     /// is unchanged and remains usable.
     fn defragment_part(&self, bytes_max: usize) -> Result<Option<BackendSize>, DiskError> {
-        self.check()?;
-        match self.copy_part(bytes_max) {
-            Ok(false) => Ok(None),
-            Ok(true) => {
-                failpoint::hit("defragBeforeRename");
-                let fresh = self.shared.layout.fresh();
-                self.fatal(self.switch(&fresh)).map(Some)
-            }
-            Err(error) => {
-                self.crash_point("copy: before its remains are removed")?;
-                self.abort_copy()?;
-                Err(error)
-            }
-        }
+        self.rewrite_part(bytes_max, self.data_format())
     }
 
     fn remove_replaced(&self) -> Result<(), DiskError> {
@@ -298,10 +397,9 @@ impl Backend for Lmdb {
         *staged = None;
         layout.discard_all(&layout.scan()?.snapshots)?;
         self.crash_point("stage: before the directory")?;
-        *staged = Some((
-            id,
-            create_store(layout.stage(id), self.shared.map_size.reduced())?,
-        ));
+        let map_size = self.shared.map_size.reduced();
+        let store = create_store(layout.stage(id), map_size, DataFormat::Checksummed)?;
+        *staged = Some((id, store));
         Ok(())
     }
 
@@ -330,8 +428,9 @@ impl Backend for Lmdb {
         let Some(id) = self.shared.layout.scan()?.sealed else {
             return Ok(None);
         };
-        let store = open_store(&self.shared.layout.sealed(id), self.shared.map_size)?;
-        let consistent = store.consistent()?;
+        let dir = self.shared.layout.sealed(id);
+        let store = open_store(&dir, self.shared.map_size, CheckDepth::Structure)?;
+        let consistent = store.snapshot()?.consistent()?;
         Ok(Some((id, consistent)))
     }
 
@@ -363,22 +462,25 @@ impl fmt::Debug for Lmdb {
     }
 }
 
-/// Opens an existing store after a check of its length.
-fn open_store(dir: &Path, map_size: MapSize) -> Result<Environment, DiskError> {
+/// Opens an existing store, after a check of its file that does not use LMDB.
+fn open_store(dir: &Path, map_size: MapSize, depth: CheckDepth) -> Result<Environment, DiskError> {
+    verify::check_file(dir, depth)?;
     let file = dir.join(layout::DATA_FILE);
-    pages::check_length(&file)?;
     let file_bytes = file.metadata().map_or(0, |file| file.len());
     let map_size = map_size.reduced().with_data(file_bytes);
-    Environment::new(
-        open_env(dir, Durability::EachCommit, map_size)?,
-        dir.to_owned(),
-    )
+    let env = open_env(dir, Durability::EachCommit, map_size)?;
+    Environment::new(env, dir.to_owned(), None)
 }
 
 /// Creates an empty store in a new directory.
-fn create_store(dir: PathBuf, map_size: MapSize) -> Result<Environment, DiskError> {
+fn create_store(
+    dir: PathBuf,
+    map_size: MapSize,
+    format: DataFormat,
+) -> Result<Environment, DiskError> {
     layout::create_dir(&dir)?;
-    Environment::new(open_env(&dir, Durability::WhenSealed, map_size)?, dir)
+    let env = open_env(&dir, Durability::WhenSealed, map_size)?;
+    Environment::new(env, dir, Some(format))
 }
 
 /// Syncs a store with its directory, and closes it.
@@ -396,6 +498,7 @@ fn open_env(
     map_size: MapSize,
 ) -> Result<Env<WithoutTls>, DiskError> {
     reserve_lock_file(dir)?;
+    let _access = StoreAccess::begin();
     let mut map_bytes = map_size.preferred;
     loop {
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
@@ -409,10 +512,15 @@ fn open_env(
             unsafe { options.flags(EnvFlags::NO_SYNC) };
         }
         // SAFETY: no other process or environment writes to the mapped file. The directory belongs
-        // to this process, heed rejects a path that is already open, and the length of the file was
-        // checked.
+        // to this process, heed rejects a path that is already open, and the file was checked.
         match unsafe { options.open(dir) } {
-            Ok(env) => return Ok(env),
+            Ok(env) => {
+                // LMDB keeps its mutexes and its readers in the lock file, where damage would block
+                // the member or free pages that are being read. No other process needs them.
+                // SAFETY: no other thread has the new environment.
+                unsafe { platform::detach_map(&dir.join(LOCK_FILE)) };
+                return Ok(env);
+            }
             Err(heed::Error::Io(error)) if cannot_map(&error) && map_bytes > map_size.minimum => {
                 map_bytes = map_size.next_smaller(map_bytes);
             }
@@ -425,7 +533,7 @@ fn open_env(
 /// through a memory map. If the file system had no space for one of its pages, the write access
 /// would kill the process without an error message.
 fn reserve_lock_file(dir: &Path) -> Result<(), DiskError> {
-    let path = dir.join("lock.mdb");
+    let path = dir.join(LOCK_FILE);
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)

@@ -1,28 +1,28 @@
 //! Online defragmentation: copies a store in parts, between commits.
 //!
 //! Records are copied to an empty store in the order of tables and keys. Each part reads the state
-//! of the last commit. The cursor is the last copied key. A commit writes changes up to the cursor
+//! of the last commit. The cursor follows the last copied key. A commit writes changes before it
 //! to both stores, and later parts copy the changes after it. The size of a part grows by the
 //! number of bytes committed since the previous part, so the copy completes under any write load.
 //! Each part is synced, so that neither the final sync nor a concurrent sync of the log has much to
 //! write.
 //!
-//! Invariants: between two calls, both stores have the same records up to the cursor. The last part
-//! copies the state record, so it is that of the last commit.
+//! Invariants: between two calls, both stores have the same records before the cursor. The last
+//! part copies the position of the last commit. The copy computes its own digest, and is complete
+//! only if that equals the digest of the source. The two stores may have different data formats.
 
-use std::{ops::Bound, path::Path};
+use std::{ops::ControlFlow, path::Path};
 
 use fated_core::{
-    backend::WriteBatch,
+    backend::{Bucket, ReadSnapshot, WriteBatch},
     kernel::{DiskError, DiskErrorKind},
 };
-use heed::RwTxn;
 
 use super::{
-    environment::{Environment, LmdbSnapshot, LmdbTable, TxnError, write_table},
-    longkey::PREFIX_BYTES,
+    environment::{Environment, TxnError},
     os_error::disk_error,
-    repack,
+    snapshot::LmdbSnapshot,
+    table::TableWriter,
 };
 
 /// Free space that a copy must leave on the file system for the log and for commits.
@@ -36,12 +36,10 @@ pub struct StoreCopy {
     fresh: Environment,
     /// Index of the table that is being copied.
     table: usize,
-    /// Last copied key of that table.
-    last: Option<Vec<u8>>,
+    /// First key of that table that has not been copied.
+    next: Vec<u8>,
     /// Bytes committed since the last part.
     committed: usize,
-    /// Bytes that the entries of the copy occupy in leaf pages.
-    filled: u64,
     /// File offset up to which resident pages of the copy have been released.
     released_offset: u64,
 }
@@ -52,9 +50,8 @@ impl StoreCopy {
         Self {
             fresh,
             table: 0,
-            last: None,
+            next: Vec::new(),
             committed: 0,
-            filled: 0,
             released_offset: 0,
         }
     }
@@ -65,26 +62,14 @@ impl StoreCopy {
     pub fn copy(&mut self, live: &Environment, bytes_max: usize) -> Result<bool, DiskError> {
         let mut left = bytes_max.saturating_add(std::mem::take(&mut self.committed));
         let source = live.snapshot()?;
-        let tables: Vec<(LmdbTable, LmdbTable)> =
-            live.buckets().zip(self.fresh.buckets()).collect();
         while left > 0
-            && let Some((from, to)) = tables.get(self.table)
+            && let Some(bucket) = Bucket::ALL.get(self.table)
         {
-            let last = self.last.take();
-            let page_bytes = self.fresh.page_bytes();
-            let part = self
-                .fresh
-                .transact(|txn| copy_entries(&source, *from, txn, *to, &last, left, page_bytes))?;
-            left = left.saturating_sub(part.bytes);
-            self.filled += part.filled;
-            self.last = part.last;
-            if self.last.is_none() {
-                self.table += 1;
-            }
+            left = self.copy_records(&source, *bucket, left)?;
         }
-        let is_complete = self.table == tables.len();
+        let is_complete = self.table == Bucket::ALL.len();
         if is_complete {
-            self.fresh.put_state(&source, self.filled)?;
+            self.finish(&source)?;
         }
         self.fresh.sync()?;
         let bytes = self.fresh.file_bytes()?;
@@ -101,83 +86,69 @@ impl StoreCopy {
         self.write_copied_keys(batch)
     }
 
-    fn write_copied_keys(&mut self, batch: &WriteBatch) -> Result<(), DiskError> {
-        let Self {
-            fresh, table, last, ..
-        } = self;
-        let page_bytes = fresh.page_bytes();
-        let filled = fresh.transact(|txn| {
-            let mut filled = 0;
+    fn write_copied_keys(&self, batch: &WriteBatch) -> Result<(), DiskError> {
+        self.fresh.transact(|txn, state| {
             for (bucket, writes) in &batch.writes {
-                let place = usize::from(bucket.number());
-                // Long keys are stored in the entry of their prefix.
-                let is_behind = |key: &[u8]| match place.cmp(table) {
-                    std::cmp::Ordering::Less => true,
-                    std::cmp::Ordering::Equal => last
-                        .as_ref()
-                        .is_some_and(|last| key[..key.len().min(PREFIX_BYTES)] <= last[..]),
-                    std::cmp::Ordering::Greater => false,
-                };
-                let behind = writes.iter().take_while(|(key, _)| is_behind(key));
-                let table = fresh.bucket(*bucket);
-                filled += write_table(txn, table, behind, page_bytes)?.filled;
+                let cursor = (self.table, &self.next[..]);
+                let is_behind = |key: &[u8]| (usize::from(bucket.number()), key) < cursor;
+                let mut writer = TableWriter::new(txn, self.fresh.table(*bucket), state)?;
+                for (key, value) in writes.iter().take_while(|(key, _)| is_behind(key)) {
+                    writer.write(txn, key, value.as_deref())?;
+                }
             }
-            Ok(filled)
+            Ok(())
+        })
+    }
+
+    /// Copies about `left` bytes of the current table and advances the cursor. Returns the bytes
+    /// that remain for the next table.
+    fn copy_records(
+        &mut self,
+        source: &LmdbSnapshot,
+        bucket: Bucket,
+        mut left: usize,
+    ) -> Result<usize, DiskError> {
+        let next = self.fresh.transact(|txn, state| {
+            let mut writer = TableWriter::new(txn, self.fresh.table(bucket), state)?;
+            let walk = source.walk(bucket, &self.next, None, |key, record| {
+                left = left.saturating_sub(key.len() + record.value.len());
+                match writer.write(txn, key, Some(record.value)) {
+                    Ok(()) if left > 0 => ControlFlow::Continue(()),
+                    written => ControlFlow::Break(written.map(|()| [key, &[0]].concat())),
+                }
+            });
+            walk.map_err(TxnError::Source)?.transpose()
         })?;
-        let filled = self.filled.checked_add_signed(filled);
-        self.filled = filled.expect("removed entries were copied before");
-        Ok(())
+        self.table += usize::from(next.is_none());
+        self.next = next.unwrap_or_default();
+        Ok(left)
+    }
+
+    /// Compares the complete copy with its source, and stores the position of the source in it.
+    fn finish(&self, source: &LmdbSnapshot) -> Result<(), DiskError> {
+        let copy = self.fresh.snapshot()?;
+        for bucket in Bucket::ALL {
+            if let Some(copied) = copy.state.table(bucket) {
+                source.check_digest(bucket, copied)?;
+            }
+        }
+        let (copied, counted) = (copy.extent()?.records, source.extent()?.records);
+        if copied != counted {
+            let text = format!("the store has {copied} records, but {counted} were committed");
+            return Err(source.health.report(TxnError::Damaged(text)));
+        }
+        drop(copy);
+        self.fresh.transact(|_, state| {
+            state.consistent = source.state.consistent;
+            state.state_hash = source.state.state_hash;
+            Ok(())
+        })
     }
 
     /// Returns the copy, which must be complete.
     pub fn into_store(self) -> Environment {
         self.fresh
     }
-}
-
-/// The result of copying in one transaction.
-struct CopyProgress {
-    bytes: usize,
-    /// Bytes occupied in leaf pages.
-    filled: u64,
-    last: Option<Vec<u8>>,
-}
-
-/// Appends the entries after `last`, up to about `bytes_max` bytes. `CopyProgress::last` is `None`
-/// at the end of the table.
-fn copy_entries(
-    source: &LmdbSnapshot,
-    from: LmdbTable,
-    txn: &mut RwTxn<'_>,
-    to: LmdbTable,
-    last: &Option<Vec<u8>>,
-    bytes_max: usize,
-    page_bytes: usize,
-) -> Result<CopyProgress, TxnError> {
-    let lower = match last {
-        Some(last) => Bound::Excluded(&last[..]),
-        None => Bound::Unbounded,
-    };
-    let (mut bytes, mut filled) = (0, 0);
-    for entry in source.entries(from, lower)? {
-        let (key, value) = entry?;
-        to.put_with_flags(txn, heed::PutFlags::APPEND, key, value)?;
-        bytes += key.len() + value.len();
-        filled += repack::record_bytes(key.len(), value.len(), page_bytes);
-        if bytes >= bytes_max {
-            let last = Some(key.to_vec());
-            return Ok(CopyProgress {
-                bytes,
-                filled,
-                last,
-            });
-        }
-    }
-    Ok(CopyProgress {
-        bytes,
-        filled,
-        last: None,
-    })
 }
 
 /// Returns an error if the file system would have less than `SPARE_BYTES` left after writing

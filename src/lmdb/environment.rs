@@ -1,199 +1,248 @@
-//! An LMDB environment with its databases, write transactions and read snapshots.
+//! An LMDB environment with its databases and write transactions.
+//!
+//! LMDB reads its meta page and the roots of the tables from the file for each transaction, so
+//! damage there could silently return the store to an earlier state. The environment therefore
+//! keeps the result of its last commit in memory, and each write transaction must start from it.
+//!
+//! Invariants: every call of LMDB runs within a `StoreAccess`. After any reader has found damage,
+//! nothing is written.
 
 use std::{
-    fmt,
-    ops::{Bound, ControlFlow},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
-use bytes::Bytes;
 use fated_core::{
-    backend::{Bucket, Extent, ReadSnapshot, Visit, WriteBatch},
-    kernel::{BackendSize, DiskError, DiskErrorKind, EntryId, Writes, order::compare},
+    backend::{Bucket, WriteBatch},
+    kernel::{BackendSize, DiskError, DiskErrorKind, EntryId},
 };
-use fated_platform as platform;
-use heed::{
-    CommitOrAbort, Database, DatabaseOpener, Env, PutFlags, RoTxn, RwTxn, WithoutTls, types,
-};
+use fated_platform::{self as platform, crash::StoreAccess};
+use heed::{CommitOrAbort, Database, DatabaseOpener, Env, RoTxn, RwTxn, WithoutTls, types};
 
 use super::{
+    checksum::DataFormat,
     comparator::BytewiseComparator,
     layout::DATA_FILE,
-    longkey::{self, PREFIX_BYTES},
     os_error::store_error,
-    read_ahead::Prefetcher,
+    pages::META_PAGES,
     repack::{self, Sweep},
-    state::{CounterDelta, StateRecord},
+    snapshot::LmdbSnapshot,
+    state::{INTERNAL_NAME, STATE_KEY, StateRecord},
+    table::{LmdbTable, Table, TableWriter},
 };
-
-/// An LMDB database of the environment.
-pub type LmdbTable = Database<'static, types::Bytes, types::Bytes, BytewiseComparator>;
-
-const INTERNAL_NAME: &str = "internal";
-const STATE_KEY: &[u8] = b"state";
-/// Number of meta pages.
-const META_PAGES: usize = 2;
 
 /// An open environment and its databases.
 pub struct Environment {
     env: Env<WithoutTls>,
     tables: Tables,
-    dir: PathBuf,
+    /// Shared with the snapshots, so that its reference count reveals them.
+    pub health: Arc<StoreHealth>,
     /// Repacking state of `Bucket::Key`, the only table from which many records are removed.
     sweep: Mutex<Sweep>,
-    /// Reference count of the snapshots.
-    readers: Arc<()>,
+    /// Locked during a write transaction.
+    last_commit: Mutex<LastCommit>,
 }
 
+/// The databases of a store, and the properties that they have in common.
 #[derive(Clone, Copy)]
-struct Tables {
+pub struct Tables {
     buckets: [LmdbTable; Bucket::ALL.len()],
     internal: LmdbTable,
+    format: DataFormat,
+    page_bytes: usize,
+}
+
+/// The state of the file after the last commit.
+pub struct LastCommit {
+    pub state: StateRecord,
+    pub transaction: u64,
+    last_page: u64,
+    file_bytes: u64,
+}
+
+/// The directory of a store, and the first damage that was found in it.
+pub struct StoreHealth {
+    pub dir: PathBuf,
+    damage: OnceLock<DiskError>,
 }
 
 impl Environment {
-    /// Opens the databases, and creates missing ones.
-    pub fn new(env: Env<WithoutTls>, dir: PathBuf) -> Result<Self, DiskError> {
-        let tables = open_tables(&env).map_err(|failure| error(&dir, failure))?;
-        Ok(Self {
+    /// Opens the databases. If the environment is new, creates them with the data format `create`.
+    pub fn new(
+        env: Env<WithoutTls>,
+        dir: PathBuf,
+        create: Option<DataFormat>,
+    ) -> Result<Self, DiskError> {
+        let _access = StoreAccess::begin();
+        let damage = OnceLock::new();
+        let health = Arc::new(StoreHealth { dir, damage });
+        let opened = open_tables(&env, create);
+        let (tables, state) = opened.map_err(|failure| health.report(failure))?;
+        let (transaction, last_page) = newest_meta(&env);
+        let store = Self {
             env,
             tables,
-            dir,
+            health,
             sweep: Mutex::default(),
-            readers: Arc::default(),
-        })
+            last_commit: Mutex::new(LastCommit {
+                state,
+                transaction,
+                last_page,
+                file_bytes: 0,
+            }),
+        };
+        store.pause_commits().file_bytes = store.file_bytes()?;
+        Ok(store)
     }
 
     pub fn dir(&self) -> &Path {
-        &self.dir
+        &self.health.dir
+    }
+
+    pub fn format(&self) -> DataFormat {
+        self.tables.format
+    }
+
+    pub fn table(&self, bucket: Bucket) -> Table {
+        self.tables.bucket(bucket)
     }
 
     /// Applies a batch in one transaction, and repacks sparse pages.
     pub fn write(&self, batch: &WriteBatch) -> Result<BackendSize, DiskError> {
-        let page_bytes = self.page_bytes();
-        let sparse = self.sparse(page_bytes, batch.writes.get(&Bucket::Key));
-        let sparse = sparse.map_err(|failure| failure.at(&self.dir))?;
-        let mut size = self.transact(|txn| {
-            let mut state = self.tables.state(txn)?;
+        let committed = self.pause_commits().state.consistent;
+        assert!(
+            batch.consistent == EntryId::ZERO || batch.consistent.index >= committed.index,
+            "the consistent index decreased"
+        );
+        let (keys, key_writes) = (self.table(Bucket::Key), batch.writes.get(&Bucket::Key));
+        let mut sweep = self.sweep.lock().expect("the lock is not poisoned");
+        self.transact(|txn, state| {
+            // No page is changed yet, so the addresses of the records are those in the map.
+            let sparse =
+                sweep.find_sparse_ranges(txn, keys.database, keys.page_bytes, key_writes)?;
             for (bucket, writes) in &batch.writes {
-                let table = self.tables.bucket(*bucket);
-                let change = write_table(txn, table, writes.iter(), page_bytes)?;
-                let changed = state.changed(change);
-                state = changed.ok_or(TxnError::Damaged("its state record"))?;
-            }
-            for range in &sparse {
-                repack::rewrite(txn, self.tables.bucket(Bucket::Key), range, page_bytes)?;
+                let mut writer = TableWriter::new(txn, self.table(*bucket), state)?;
+                for (key, value) in writes.iter() {
+                    writer.write(txn, key, value.as_deref())?;
+                }
             }
             if batch.consistent != EntryId::ZERO {
-                assert!(
-                    batch.consistent.index >= state.consistent.index,
-                    "the consistent index decreased"
-                );
                 state.consistent = batch.consistent;
                 state.state_hash = batch.state_hash;
             }
-            self.tables.internal.put(txn, STATE_KEY, &state.encode())?;
-            Ok(self.tables.size(&self.env, txn, state)?)
+            sparse
+                .iter()
+                .try_for_each(|range| repack::rewrite(txn, keys, range))
         })?;
-        if let Some(writes) = batch.writes.get(&Bucket::Key) {
-            self.lock_sweep().add_credit(writes.removals());
-        }
-        size.file_bytes = self.file_bytes()?;
-        Ok(size)
+        sweep.add_credit(key_writes.map_or(0, |writes| writes.removals()));
+        self.size()
     }
 
-    /// Returns the ranges of records whose pages are sparse, or will be after these writes.
-    fn sparse(
+    /// Runs a write transaction, which is aborted if `body` fails. The transaction also stores the
+    /// state record as `body` leaves it.
+    pub fn transact<T>(
         &self,
-        page_bytes: usize,
-        writes: Option<&Writes>,
-    ) -> Result<Vec<repack::Range>, TxnError> {
-        let txn = self.env.read_txn()?;
-        let table = self.tables.bucket(Bucket::Key);
-        self.lock_sweep()
-            .find_sparse_ranges(&txn, table, page_bytes, writes)
+        body: impl FnOnce(&mut RwTxn<'_>, &mut StateRecord) -> Result<T, TxnError>,
+    ) -> Result<T, DiskError> {
+        #[cfg(test)]
+        super::call_recorder::record_call(super::call_recorder::FileCall::Write(
+            self.dir().to_owned(),
+        ));
+        self.health.check()?;
+        let mut last = self.pause_commits();
+        let _access = StoreAccess::begin();
+        let run = || {
+            if newest_meta(&self.env) != (last.transaction, last.last_page) {
+                return Err(TxnError::damaged("a meta page has changed"));
+            }
+            let mut txn = self.env.write_txn()?;
+            let mut state = read_state(self.tables.internal, &txn)?;
+            if state != last.state {
+                return Err(TxnError::outdated_state());
+            }
+            let answer = body(&mut txn, &mut state)?;
+            let record = state.encode(txn.id() as u64);
+            self.tables.internal.put(&mut txn, STATE_KEY, &record)?;
+            txn.commit()?;
+            last.state = state;
+            (last.transaction, last.last_page) = newest_meta(&self.env);
+            let file_bytes = self.file_bytes().map_err(TxnError::Source)?;
+            let before = std::mem::replace(&mut last.file_bytes, file_bytes);
+            let allocated = last
+                .last_page
+                .saturating_add(1)
+                .saturating_mul(self.page_bytes() as u64);
+            // The quota would otherwise raise an alarm for the whole cluster.
+            if file_bytes > before.max(allocated) {
+                return Err(TxnError::damaged("a page was written after the last page"));
+            }
+            Ok(answer)
+        };
+        run().map_err(|failure| self.health.report(failure))
     }
 
-    fn lock_sweep(&self) -> MutexGuard<'_, Sweep> {
-        self.sweep.lock().expect("the lock is not poisoned")
+    /// Returns the last commit. No other one starts until the guard is dropped.
+    pub fn pause_commits(&self) -> MutexGuard<'_, LastCommit> {
+        self.last_commit.lock().expect("the lock is not poisoned")
     }
 
     /// Creates a snapshot of the last commit.
     pub fn snapshot(&self) -> Result<LmdbSnapshot, DiskError> {
-        let txn = self.env.clone().static_read_txn();
-        let txn = txn.map_err(|failure| error(&self.dir, failure))?;
-        let state = self.tables.state(&txn);
-        let state = state.map_err(|failure| failure.at(&self.dir))?;
-        Ok(LmdbSnapshot {
-            state,
-            size: self
-                .tables
-                .size(&self.env, &txn, state)
-                .map_err(|failure| error(&self.dir, failure))?,
-            txn,
-            tables: self.tables,
-            dir: self.dir.clone(),
-            _reader: Arc::clone(&self.readers),
-        })
-    }
-
-    pub fn consistent(&self) -> Result<EntryId, DiskError> {
-        Ok(self.snapshot()?.state.consistent)
+        let _access = StoreAccess::begin();
+        let open = || {
+            let txn = self.env.clone().static_read_txn()?;
+            let state = read_state(self.tables.internal, &txn)?;
+            // A reader that is interrupted while it starts can get a later state than its id shows.
+            let is_outdated = state
+                .digest
+                .is_some_and(|digest| digest.transaction < txn.id() as u64);
+            if is_outdated || state.format() != self.format() {
+                return Err(TxnError::outdated_state());
+            }
+            let size = self.tables.size(&txn, &state)?;
+            let health = Arc::clone(&self.health);
+            Ok(LmdbSnapshot::new(txn, self.tables, state, size, health))
+        };
+        open().map_err(|failure| self.health.report(failure))
     }
 
     pub fn size(&self) -> Result<BackendSize, DiskError> {
-        Ok(BackendSize {
-            file_bytes: self.file_bytes()?,
-            ..self.snapshot()?.size
-        })
+        let (size, _) = self.snapshot()?.size;
+        let file_bytes = self.file_bytes()?;
+        if size.used_bytes > file_bytes {
+            let text = "the tables count more pages than the file has";
+            return Err(self.health.report(TxnError::damaged(text)));
+        }
+        Ok(BackendSize { file_bytes, ..size })
     }
 
     /// Returns the size of the memory map in bytes.
     pub fn map_bytes(&self) -> u64 {
+        let _access = StoreAccess::begin();
         self.env.info().map_size as u64
     }
 
     pub fn page_bytes(&self) -> usize {
-        self.env.unnamed_database_stat().page_size as usize
-    }
-
-    /// Writes the state record of the copied store `source`, with the value of `filled` that was
-    /// counted during the copy.
-    pub fn put_state(&self, source: &LmdbSnapshot, filled: u64) -> Result<(), DiskError> {
-        let state = StateRecord {
-            filled: Some(filled),
-            ..source.state
-        };
-        self.transact(|txn| Ok(self.tables.internal.put(txn, STATE_KEY, &state.encode())?))
+        self.tables.page_bytes
     }
 
     /// Returns true if the store has no snapshots.
     pub fn has_no_snapshots(&self) -> bool {
-        Arc::strong_count(&self.readers) == 1
-    }
-
-    /// Returns the tables of all buckets, in the order of the bucket numbers.
-    pub fn buckets(&self) -> impl Iterator<Item = LmdbTable> {
-        self.tables.buckets.into_iter()
-    }
-
-    pub fn bucket(&self, bucket: Bucket) -> LmdbTable {
-        self.tables.bucket(bucket)
+        Arc::strong_count(&self.health) == 1
     }
 
     /// Syncs all commits.
     pub fn sync(&self) -> Result<(), DiskError> {
         self.env
             .force_sync()
-            .map_err(|failure| error(&self.dir, failure))
+            .map_err(|failure| error(self.dir(), failure))
     }
 
     /// Releases the resident pages of the memory map from the file offset `from` on. Later accesses
     /// read them from the file again.
     pub fn release_map_pages(&self, from: u64) {
-        platform::release_pages(&self.dir.join(DATA_FILE), from);
+        platform::release_pages(&self.dir().join(DATA_FILE), from);
     }
 
     /// Closes the store. Returns true if the environment is closed, and false if another handle
@@ -207,248 +256,111 @@ impl Environment {
         closing.wait_timeout(Duration::ZERO)
     }
 
-    /// Runs a write transaction, which is aborted if `body` fails.
-    pub fn transact<T>(
-        &self,
-        body: impl FnOnce(&mut RwTxn<'_>) -> Result<T, TxnError>,
-    ) -> Result<T, DiskError> {
-        #[cfg(test)]
-        super::call_recorder::record_call(super::call_recorder::FileCall::Write(self.dir.clone()));
-        let run = || {
-            let mut txn = self.env.write_txn()?;
-            let answer = body(&mut txn)?;
-            txn.commit()?;
-            Ok::<T, TxnError>(answer)
-        };
-        run().map_err(|failure| failure.at(&self.dir))
-    }
-
     /// Returns the length of the data file. It is read by path, because LMDB would open another
     /// file descriptor, and the process may have none left. If the path does not exist any more,
     /// LMDB still has the file open.
     pub fn file_bytes(&self) -> Result<u64, DiskError> {
-        if let Ok(file_metadata) = std::fs::metadata(self.dir.join(DATA_FILE)) {
+        if let Ok(file_metadata) = std::fs::metadata(self.dir().join(DATA_FILE)) {
             return Ok(file_metadata.len());
         }
         self.env
             .real_disk_size()
-            .map_err(|failure| error(&self.dir, failure))
+            .map_err(|failure| error(self.dir(), failure))
     }
 }
 
 impl Tables {
-    fn bucket(&self, bucket: Bucket) -> LmdbTable {
-        self.buckets[usize::from(bucket.number())]
-    }
-
-    fn all(&self) -> impl Iterator<Item = LmdbTable> {
-        self.buckets.into_iter().chain([self.internal])
-    }
-
-    fn state(&self, txn: &RoTxn<'_>) -> Result<StateRecord, TxnError> {
-        match self.internal.get(txn, STATE_KEY)? {
-            None => Ok(StateRecord::default()),
-            Some(record) => {
-                StateRecord::decode(record).ok_or(TxnError::Damaged("its state record"))
-            }
+    pub fn bucket(&self, bucket: Bucket) -> Table {
+        Table {
+            database: self.buckets[usize::from(bucket.number())],
+            bucket,
+            format: self.format,
+            page_bytes: self.page_bytes,
         }
     }
 
-    /// Returns the bytes of all used pages, and an estimate for full pages. The caller sets
-    /// `file_bytes`.
-    fn size(
-        &self,
-        env: &Env<WithoutTls>,
-        txn: &RoTxn<'_>,
-        state: StateRecord,
-    ) -> Result<BackendSize, heed::Error> {
-        let main = env.unnamed_database_stat();
-        let page_bytes = main.page_size as usize;
-        let mut used = META_PAGES + main.branch_pages + main.leaf_pages + main.overflow_pages;
+    /// Returns the bytes of all used pages with an estimate for full pages, and the number of
+    /// records. The caller sets `file_bytes`.
+    fn size(&self, txn: &RoTxn<'_>, state: &StateRecord) -> Result<(BackendSize, u64), TxnError> {
+        // The list of the tables and the state record have one page each.
+        let mut used = META_PAGES + 1 + self.internal.stat(txn)?.leaf_pages.min(1) as u64;
         let mut packed = used;
-        let mut records = 0;
-        for table in self.all() {
+        let mut entries = 0_u64;
+        for table in self.buckets {
             let stat = table.stat(txn)?;
-            used += stat.branch_pages + stat.leaf_pages + stat.overflow_pages;
+            for pages in [stat.branch_pages, stat.leaf_pages, stat.overflow_pages] {
+                used = used.saturating_add(pages as u64);
+            }
             // The last leaf of each table is partly filled.
-            packed += stat.overflow_pages + usize::from(stat.leaf_pages > 0);
-            records += stat.entries as u64;
+            packed = packed
+                .saturating_add(stat.overflow_pages as u64)
+                .saturating_add(u64::from(stat.leaf_pages > 0));
+            entries = entries.saturating_add(stat.entries as u64);
         }
-        let bytes = |pages: u64| pages * page_bytes as u64;
-        let used_bytes = bytes(used as u64);
+        let records = entries.saturating_add(state.surplus);
+        if let Some(digest) = &state.digest
+            && records
+                != digest
+                    .tables
+                    .iter()
+                    .map(|table| table.records)
+                    .fold(0, u64::wrapping_add)
+        {
+            return Err(TxnError::damaged(
+                "the tables count other records than were committed",
+            ));
+        }
+        let bytes = |pages: u64| pages.saturating_mul(self.page_bytes as u64);
+        let used_bytes = bytes(used);
         let packed_bytes = state.filled.map_or(used_bytes, |filled| {
-            bytes(packed as u64 + repack::packed_pages(records, filled, page_bytes))
+            bytes(packed.saturating_add(repack::packed_pages(entries, filled, self.page_bytes)))
         });
-        Ok(BackendSize {
+        let size = BackendSize {
             file_bytes: 0,
             used_bytes,
             packed_bytes: packed_bytes.min(used_bytes),
-        })
-    }
-}
-
-/// A snapshot of an LMDB store. It keeps the environment open.
-pub struct LmdbSnapshot {
-    txn: RoTxn<'static, WithoutTls>,
-    tables: Tables,
-    state: StateRecord,
-    size: BackendSize,
-    dir: PathBuf,
-    /// Declared after `txn`, so that the snapshot counts as a reader until the transaction has
-    /// ended.
-    _reader: Arc<()>,
-}
-
-impl LmdbSnapshot {
-    /// Returns the stored entries of a table from a lower bound on.
-    pub fn entries(
-        &self,
-        table: LmdbTable,
-        from: Bound<&[u8]>,
-    ) -> Result<heed::RoRange<'_, types::Bytes, types::Bytes, BytewiseComparator>, heed::Error>
-    {
-        table.range(&self.txn, &(from, Bound::Unbounded))
-    }
-
-    /// Returns the bytes that entries occupy in leaf pages: the stored counter and the actual
-    /// value.
-    #[cfg(test)]
-    pub fn filled(&self, page_bytes: usize) -> (Option<u64>, u64) {
-        let mut walked = 0;
-        for table in self.tables.buckets {
-            for entry in table.iter(&self.txn).expect("read") {
-                let (key, value) = entry.expect("read");
-                walked += repack::record_bytes(key.len(), value.len(), page_bytes);
-            }
-        }
-        (self.state.filled, walked)
-    }
-
-    fn walk<'s>(
-        &'s self,
-        bucket: Bucket,
-        from: &[u8],
-        to: Option<&[u8]>,
-        visit: Visit<'_, 's>,
-    ) -> Result<(), TxnError> {
-        let start = &from[..from.len().min(PREFIX_BYTES)];
-        let lower = if start.is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Included(start)
         };
-        let bounds = (lower, Bound::Unbounded);
-        let mut ahead = Prefetcher::default();
-        for entry in self.tables.bucket(bucket).range(&self.txn, &bounds)? {
-            let (key, value) = entry?;
-            ahead.prefetch_after(key, value);
-            if to.is_some_and(|to| compare(key, to).is_ge()) {
-                return Ok(());
-            }
-            if key.len() < PREFIX_BYTES {
-                if visit(key, value).is_break() {
-                    return Ok(());
-                }
-                continue;
-            }
-            let mut flow = ControlFlow::Continue(());
-            for record in longkey::records(value) {
-                let (suffix, value) = record.ok_or(TxnError::Damaged("a long key"))?;
-                let whole = [key, suffix].concat();
-                if to.is_some_and(|to| whole[..] >= *to) {
-                    return Ok(());
-                }
-                if whole[..] >= *from {
-                    flow = visit(&whole, value);
-                }
-                if flow.is_break() {
-                    return Ok(());
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the value of a key as a slice of the memory map.
-    fn entry(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, TxnError> {
-        let table = self.tables.bucket(bucket);
-        Ok(match key.split_at_checked(PREFIX_BYTES) {
-            None if key.is_empty() => None,
-            None => table.get(&self.txn, key)?,
-            Some((prefix, suffix)) => match table.get(&self.txn, prefix)? {
-                None => None,
-                Some(bin) => longkey::find(bin, suffix).ok_or(TxnError::Damaged("a long key"))?,
-            },
-        })
+        Ok((size, records))
     }
 }
 
-impl ReadSnapshot for LmdbSnapshot {
-    fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, DiskError> {
-        Ok(self.find(bucket, key)?.map(Bytes::copy_from_slice))
+impl StoreHealth {
+    /// Returns the damage that was found earlier, if any.
+    pub fn check(&self) -> Result<(), DiskError> {
+        self.damage.get().cloned().map_or(Ok(()), Err)
     }
 
-    fn find(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, DiskError> {
-        let found = self.entry(bucket, key);
-        found.map_err(|failure| failure.at(&self.dir))
-    }
-
-    fn range<'s>(
-        &'s self,
-        bucket: Bucket,
-        from: &[u8],
-        to: Option<&[u8]>,
-        visit: Visit<'_, 's>,
-    ) -> Result<(), DiskError> {
-        self.walk(bucket, from, to, visit)
-            .map_err(|failure| failure.at(&self.dir))
-    }
-
-    fn consistent(&self) -> Result<EntryId, DiskError> {
-        Ok(self.state.consistent)
-    }
-
-    fn state_hash(&self) -> Result<u64, DiskError> {
-        Ok(self.state.state_hash)
-    }
-
-    fn extent(&self) -> Result<Extent, DiskError> {
-        let mut records = self.state.surplus;
-        for table in self.tables.buckets {
-            let entries = table.len(&self.txn);
-            records += entries.map_err(|failure| error(&self.dir, failure))?;
+    /// Converts an error, and keeps it if it is the first damage.
+    #[cold]
+    pub fn report(&self, failure: TxnError) -> DiskError {
+        let error = match failure {
+            TxnError::Lmdb(failure) => error(&self.dir, failure),
+            TxnError::Damaged(text) => damage_error(&self.dir.join(DATA_FILE), &text),
+            TxnError::Source(error) => return error,
+        };
+        if error.kind == DiskErrorKind::Corrupt {
+            self.damage.get_or_init(|| error.clone());
         }
-        Ok(Extent {
-            records,
-            bytes: self.size.used_bytes,
-        })
-    }
-}
-
-impl fmt::Debug for LmdbSnapshot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LmdbSnapshot")
-            .field("dir", &self.dir)
-            .field("state", &self.state)
-            .finish_non_exhaustive()
+        error
     }
 }
 
 /// An error in a transaction, without the path of the store.
 pub enum TxnError {
     Lmdb(heed::Error),
-    Damaged(&'static str),
+    /// The description of a damage.
+    Damaged(String),
+    /// A complete error, such as that of another store.
+    Source(DiskError),
 }
 
 impl TxnError {
-    fn at(self, dir: &Path) -> DiskError {
-        match self {
-            Self::Lmdb(failure) => error(dir, failure),
-            Self::Damaged(what) => DiskError::new(
-                DiskErrorKind::Corrupt,
-                format!("{}: {what} is damaged", dir.join(DATA_FILE).display()),
-            ),
-        }
+    pub fn damaged(text: &str) -> Self {
+        Self::Damaged(text.to_owned())
+    }
+
+    pub fn outdated_state() -> Self {
+        Self::damaged("the state record is not that of the last commit")
     }
 }
 
@@ -458,7 +370,23 @@ impl From<heed::Error> for TxnError {
     }
 }
 
-fn open_tables(env: &Env<WithoutTls>) -> Result<Tables, heed::Error> {
+/// Returns the id of the last transaction and the last allocated page. No commit may be running.
+fn newest_meta(env: &Env<WithoutTls>) -> (u64, u64) {
+    let info = env.info();
+    (info.last_txn_id as u64, info.last_page_number as u64)
+}
+
+/// Reads the state record. A store of format 1 has none before its first commit.
+fn read_state(internal: LmdbTable, txn: &RoTxn<'_>) -> Result<StateRecord, TxnError> {
+    let state = internal.get(txn, STATE_KEY)?.map(StateRecord::decode);
+    let state = state.unwrap_or(Ok(StateRecord::empty(DataFormat::Plain)));
+    state.map_err(|_| TxnError::damaged("the state record fails its checksum"))
+}
+
+fn open_tables(
+    env: &Env<WithoutTls>,
+    create: Option<DataFormat>,
+) -> Result<(Tables, StateRecord), TxnError> {
     let txn = env.write_txn()?;
     let opened = env.create_databases_and_commit(txn, |opener, txn| {
         let mut buckets = Vec::with_capacity(Bucket::ALL.len());
@@ -469,10 +397,22 @@ fn open_tables(env: &Env<WithoutTls>) -> Result<Tables, heed::Error> {
             .try_into()
             .unwrap_or_else(|_| unreachable!("one database was opened for each bucket"));
         let internal = open_table(opener, txn, INTERNAL_NAME)?;
+        if let Some(format) = create {
+            let record = StateRecord::empty(format).encode(txn.id() as u64);
+            internal.put(txn, STATE_KEY, &record)?;
+        }
         Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit((buckets, internal)))
     })?;
     let (buckets, internal) = opened.commit().expect("the closure above never aborts");
-    Ok(Tables { buckets, internal })
+    let txn = env.read_txn()?;
+    let state = read_state(internal, &txn)?;
+    let tables = Tables {
+        buckets,
+        internal,
+        format: state.format(),
+        page_bytes: env.unnamed_database_stat().page_size as usize,
+    };
+    Ok((tables, state))
 }
 
 fn open_table<'e>(
@@ -485,74 +425,12 @@ fn open_table<'e>(
     options.name(name).create(txn)
 }
 
-/// Applies writes, which must be in key order. Keys after the end of the table are written in
-/// append mode, which fills pages completely.
-pub fn write_table<'a>(
-    txn: &mut RwTxn<'_>,
-    table: LmdbTable,
-    writes: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
-    page_bytes: usize,
-) -> Result<CounterDelta, TxnError> {
-    let end = table.last(txn)?.map(|(key, _)| key.to_vec());
-    let mut change = CounterDelta::default();
-    let mut appending = end.is_none();
-    for (key, value) in writes {
-        assert!(!key.is_empty(), "a write to the empty key");
-        appending = appending || end.as_ref().is_some_and(|end| compare(key, end).is_gt());
-        if key.len() >= PREFIX_BYTES {
-            let long = write_long(txn, table, key, value.as_ref(), page_bytes)?;
-            change.surplus += long.surplus;
-            change.filled += long.filled;
-            continue;
-        }
-        if !appending && let Some(before) = table.get(txn, key)? {
-            change.filled -= entry_bytes(key, before, page_bytes);
-        }
-        match value {
-            None => {
-                table.delete(txn, key)?;
-                continue;
-            }
-            Some(value) if appending => {
-                table.put_with_flags(txn, PutFlags::APPEND, key, value)?;
-            }
-            Some(value) => table.put(txn, key, value)?,
-        }
-        change.filled += entry_bytes(key, value.as_deref().unwrap_or_default(), page_bytes);
-    }
-    Ok(change)
-}
-
-/// Returns the bytes that an entry occupies in a leaf page.
-pub fn entry_bytes(key: &[u8], value: &[u8], page_bytes: usize) -> i64 {
-    repack::record_bytes(key.len(), value.len(), page_bytes) as i64
-}
-
-/// Changes the entry that stores all long keys with the same prefix.
-fn write_long(
-    txn: &mut RwTxn<'_>,
-    table: LmdbTable,
-    key: &[u8],
-    value: Option<&Bytes>,
-    page_bytes: usize,
-) -> Result<CounterDelta, TxnError> {
-    let (prefix, suffix) = key.split_at(PREFIX_BYTES);
-    let before = table.get(txn, prefix)?;
-    let mut filled = before.map_or(0, |bin| -entry_bytes(prefix, bin, page_bytes));
-    let value = value.map(|value| &value[..]);
-    let edit = longkey::edit(before.unwrap_or_default(), suffix, value);
-    let edit = edit.ok_or(TxnError::Damaged("a long key"))?;
-    if edit.records_after == 0 {
-        table.delete(txn, prefix)?;
-    } else {
-        table.put(txn, prefix, &edit.bin)?;
-        filled += entry_bytes(prefix, &edit.bin, page_bytes);
-    }
-    let surplus = |records: usize| records.saturating_sub(1) as i64;
-    Ok(CounterDelta {
-        surplus: surplus(edit.records_after) - surplus(edit.records_before),
-        filled,
-    })
+/// Returns the error for a damaged data file.
+pub fn damage_error(path: &Path, text: &str) -> DiskError {
+    DiskError::new(
+        DiskErrorKind::Corrupt,
+        format!("{}: {text}", path.display()),
+    )
 }
 
 /// Converts an LMDB error. The text contains the path, and a remedy if the error does not imply it.
@@ -570,15 +448,13 @@ pub fn error(dir: &Path, failure: heed::Error) -> DiskError {
             return DiskError::new(DiskErrorKind::Full, text);
         }
         heed::Error::Mdb(
-            heed::MdbError::PageNotFound
-            | heed::MdbError::Corrupted
-            | heed::MdbError::Invalid
-            | heed::MdbError::VersionMismatch,
-        ) => DiskErrorKind::Corrupt,
-        heed::Error::Mdb(_)
+            heed::MdbError::Panic | heed::MdbError::ReadersFull | heed::MdbError::TxnFull,
+        )
         | heed::Error::Encoding(_)
         | heed::Error::Decoding(_)
         | heed::Error::EnvAlreadyOpened => DiskErrorKind::Io,
+        // The calls of this package cause no other error in an intact file.
+        heed::Error::Mdb(_) => DiskErrorKind::Corrupt,
     };
     DiskError::new(kind, format!("{}: {failure}", path.display()))
 }

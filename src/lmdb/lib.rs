@@ -12,7 +12,13 @@
 //! synced. A bucket is one LMDB database. The consistent index and the state hash are one record of
 //! an additional database, written in the same transaction.
 //!
+//! LMDB itself detects little damage. Each record therefore has a checksum and each table a digest
+//! (`checksum`), and `verify` checks a file without LMDB.
+//!
 //! Invariants:
+//! - A record is returned only after it has passed its checksum. An iteration to the end of a table
+//!   succeeds only if the table matches its digest. A lookup or a bounded range in `Bucket::Key`
+//!   can miss a record, which the caller detects with its index.
 //! - A directory is complete before it is renamed to `store-…`.
 //! - Only one process opens a directory. The lock of the data directory ensures it.
 //! - After a failed commit or switch it is undefined which data are durable, so every later write
@@ -24,7 +30,10 @@
 mod backend;
 #[cfg(test)]
 mod call_recorder;
+mod checksum;
 mod comparator;
+#[cfg(test)]
+mod damage_tests;
 mod defragmentation;
 mod deprecated;
 mod environment;
@@ -35,11 +44,17 @@ mod os_error;
 mod pages;
 mod read_ahead;
 mod repack;
+mod snapshot;
 mod state;
+mod table;
 #[cfg(test)]
 mod tests;
+mod tree_walk;
+mod verify;
 
 pub use backend::Lmdb;
-pub use environment::LmdbSnapshot;
+pub use checksum::DataFormat;
 pub use layout::sync_path;
 pub use os_error::disk_error;
+pub use snapshot::LmdbSnapshot;
+pub use verify::{StoreItem, StoreReport, Verified, inspect};

@@ -8,6 +8,8 @@
 //! record := suffix length u32 | suffix | value length u32 | value   (big-endian)
 //! ```
 
+use std::ops::ControlFlow;
+
 /// Maximum length of an LMDB key. Shorter keys are stored directly. An LMDB key of this length is
 /// the prefix of long keys.
 pub const PREFIX_BYTES: usize = 511;
@@ -28,6 +30,27 @@ pub fn records(bin: &[u8]) -> impl Iterator<Item = Option<(&[u8], &[u8])>> {
         rest = record.map(|(_, _, after)| after);
         Some(record.map(|(suffix, value, _)| (suffix, value)))
     })
+}
+
+/// Calls `visit` with the whole key and the stored value of each record in an LMDB entry, until it
+/// breaks. Returns `None` if the entry is a malformed bin.
+#[inline]
+pub fn visit_entry<'a, B>(
+    key: &[u8],
+    stored: &'a [u8],
+    mut visit: impl FnMut(&[u8], &'a [u8]) -> ControlFlow<B>,
+) -> Option<ControlFlow<B>> {
+    if key.len() < PREFIX_BYTES {
+        return Some(visit(key, stored));
+    }
+    for record in records(stored) {
+        let (suffix, stored) = record?;
+        let flow = visit(&[key, suffix].concat(), stored);
+        if flow.is_break() {
+            return Some(flow);
+        }
+    }
+    Some(ControlFlow::Continue(()))
 }
 
 /// Returns the value of a suffix, `Some(None)` if it does not exist, or `None` if the bin is

@@ -1,220 +1,292 @@
-//! Checks that a data file contains all pages of its trees. LMDB reads through a memory map, and an
-//! access after the end of the file kills the process, so the check runs before the file is opened.
-//!
-//! A valid file can end before the last allocated page if the pages at the end are free. Only in
-//! this case the check visits every page of the trees, with normal reads.
+//! Reads and parses the pages of a data file without LMDB. No content causes a panic.
 //!
 //! ```text
-//! page := number u64 | pad u16 | flags u16 | lower u16 | upper u16 | offsets u16* ... nodes
-//! meta := magic u32 | version u32 | address u64 | map size u64 | free tree | main tree
-//!         | last page u64 | transaction u64                         (behind a page header)
-//! tree := pad u32 (of the free tree: page size) | flags u16 | depth u16 | branches u64
-//!         | leaves u64 | overflows u64 | entries u64 | root u64
-//! node := number u32 (value length, or low part of a child's page) | flags u16 (its high part)
-//!         | key length u16 | key | data
+//! page     := number u64 | pad u16 | flags u16 | lower u16 | upper u16 | offsets u16* ... nodes
+//! overflow := number u64 | pad u16 | flags u16 | pages u32 | value
+//! meta     := magic u32 | version u32 | address u64 | map size u64 | free tree | main tree
+//!             | last page u64 | transaction u64                     (behind a page header)
+//! tree     := pad u32 (of the free tree: page size) | flags u16 | depth u16 | branches u64
+//!             | leaves u64 | overflows u64 | entries u64 | root u64
+//! node     := number u32 (value length, or low part of a child's page) | flags u16 (its high part)
+//!             | key length u16 | key | value, or its first overflow page u64
 //! ```
 //!
-//! Numbers are in native byte order.
+//! Numbers are in native byte order. The main tree maps the names of the tables to their trees. The
+//! free tree maps the id of a transaction to a count and a descending list of free pages.
 
-use std::{fs::File, os::unix::fs::FileExt, path::Path};
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::{FileExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+};
 
-use fated_core::kernel::{DiskError, DiskErrorKind};
+use fated_core::kernel::DiskError;
+use fated_platform::UNCACHED;
+use rustix::io::Errno;
 
-use super::os_error::disk_error;
+use super::{environment::damage_error, os_error::disk_error};
+
+pub const HEADER_BYTES: usize = 16;
+/// Number of meta pages, which are the first pages of a file.
+pub const META_PAGES: u64 = 2;
+pub const FLAG_BRANCH: u16 = 0x01;
+pub const FLAG_LEAF: u16 = 0x02;
+const FLAG_OVERFLOW: u16 = 0x04;
+const FLAG_META: u16 = 0x08;
+pub const NODE_BIG: u16 = 0x01;
+pub const NODE_TREE: u16 = 0x02;
+/// Flag of the free tree, whose keys are numbers.
+pub const TREE_INTEGER_KEYS: u16 = 0x08;
 
 const MAGIC: u32 = 0xBEEF_C0DE;
-const HEADER_BYTES: usize = 16;
-const META_BYTES: usize = 152;
+const VERSION: u32 = 1;
 const TREE_BYTES: usize = 48;
 const META_TREES: usize = HEADER_BYTES + 24;
-const ROOT_OFFSET: usize = 40;
-const PAGE_BYTES_MAX: u64 = 65536;
-const NO_PAGE: u64 = u64::MAX;
-const FLAG_BRANCH: u16 = 0x01;
-const FLAG_LEAF: u16 = 0x02;
-const NODE_BIG: u16 = 0x01;
-const NODE_TREE: u16 = 0x02;
 const NODE_BYTES: usize = 8;
+/// Possible sizes of a page. The first is also the alignment of reads without the page cache.
+const PAGE_SIZES: [usize; 4] = [4096, 8192, 16384, 32768];
 
-/// Returns an error if the file is missing, is not an LMDB file or has been truncated.
-pub fn check_length(path: &Path) -> Result<(), DiskError> {
-    let file = File::open(path).map_err(|error| disk_error(path, &error))?;
-    let bytes = file
-        .metadata()
-        .map_err(|error| disk_error(path, &error))?
-        .len();
-    let reader = PageReader { file, path, bytes };
-    let meta = reader.newest_meta()?;
-    let needed = meta
-        .last_page
-        .checked_add(1)
-        .and_then(|pages| pages.checked_mul(meta.page_bytes));
-    if needed.is_some_and(|needed| needed <= bytes) {
-        return Ok(());
-    }
-    reader.check_trees(&meta)
+/// Reason why a walk has ended early.
+pub enum WalkEnd {
+    /// The caller has stopped it.
+    Cancelled,
+    /// The description of a damage.
+    Damaged(String),
+    /// The system has denied a read for another reason than the content of the disk.
+    Failed(DiskError),
 }
 
-struct PageReader<'a> {
+/// A data file that is open for reading.
+pub struct DataFile {
     file: File,
-    path: &'a Path,
-    bytes: u64,
+    path: PathBuf,
+    pub bytes: u64,
 }
 
-struct LmdbMeta {
-    page_bytes: u64,
-    last_page: u64,
-    transaction: u64,
-    roots: [u64; 2],
+/// Aligned memory for reads.
+#[derive(Default)]
+pub struct PageBuffer(Vec<u8>);
+
+#[derive(Clone, Copy)]
+pub struct LmdbMeta {
+    pub page_bytes: usize,
+    pub last_page: u64,
+    pub transaction: u64,
+    pub free: Tree,
+    pub main: Tree,
 }
 
-impl PageReader<'_> {
-    fn newest_meta(&self) -> Result<LmdbMeta, DiskError> {
-        let first = self.meta(0)?;
-        let second = self.meta(first.page_bytes)?;
-        if second.transaction > first.transaction {
-            Ok(second)
-        } else {
-            Ok(first)
-        }
+#[derive(Clone, Copy)]
+pub struct Tree {
+    pub flags: u16,
+    pub depth: u16,
+    /// Numbers of branches, leaves, overflow pages and entries.
+    pub counts: [u64; 4],
+    pub root: u64,
+}
+
+/// A node of a branch or leaf page.
+pub struct PageNode<'a> {
+    /// Length of the value, or low part of the child's page.
+    pub number: u32,
+    pub flags: u16,
+    pub key: &'a [u8],
+    /// The value, or the number of its overflow page. Empty in a branch.
+    pub data: &'a [u8],
+}
+
+impl DataFile {
+    /// Opens a file for reads through the page cache.
+    pub fn open(path: &Path) -> Result<Self, DiskError> {
+        Self::with_flags(path, 0).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => damage_error(path, "the file is missing"),
+            _ => disk_error(path, &error),
+        })
     }
 
-    fn meta(&self, offset: u64) -> Result<LmdbMeta, DiskError> {
-        let page = self.read(offset, META_BYTES)?;
-        let meta = LmdbMeta {
-            page_bytes: u64::from(read_u32(&page, META_TREES)),
-            last_page: read_u64(&page, META_TREES + 2 * TREE_BYTES),
-            transaction: read_u64(&page, META_TREES + 2 * TREE_BYTES + 8),
-            roots: [0, 1].map(|tree| read_u64(&page, META_TREES + tree * TREE_BYTES + ROOT_OFFSET)),
+    /// Opens a file for reads from the disk itself, if its file system supports them.
+    pub fn open_uncached(path: &Path) -> Result<Self, DiskError> {
+        let file = UNCACHED.and_then(|flags| Self::with_flags(path, flags).ok());
+        let is_readable = |file: &Self| {
+            file.read(0, PAGE_SIZES[0], &mut PageBuffer::default())
+                .is_ok()
         };
-        let sane = read_u32(&page, HEADER_BYTES) == MAGIC
-            && meta.page_bytes.is_power_of_two()
-            && meta.page_bytes <= PAGE_BYTES_MAX
-            && meta.page_bytes as usize >= META_BYTES;
-        if sane {
-            Ok(meta)
-        } else {
-            Err(self.corrupt("is not an LMDB file"))
-        }
+        file.filter(is_readable)
+            .map_or_else(|| Self::open(path), Ok)
     }
 
-    /// Visits every reachable page.
-    fn check_trees(&self, meta: &LmdbMeta) -> Result<(), DiskError> {
-        let mut pending: Vec<u64> = meta.roots.to_vec();
-        let mut visited = 0;
-        while let Some(number) = pending.pop() {
-            if number == NO_PAGE {
-                continue;
-            }
-            visited += 1;
-            if visited > meta.last_page {
-                return Err(self.corrupt("has a page that is reached twice"));
-            }
-            let offset = number.checked_mul(meta.page_bytes);
-            let offset = offset.ok_or_else(|| self.corrupt("refers to an invalid page number"))?;
-            let page = self.read(offset, meta.page_bytes as usize)?;
-            self.check_page(&page, meta, &mut pending)?;
-        }
-        Ok(())
+    fn with_flags(path: &Path, flags: i32) -> io::Result<Self> {
+        let file = File::options().read(true).custom_flags(flags).open(path)?;
+        let (bytes, path) = (file.metadata()?.len(), path.to_owned());
+        Ok(Self { file, path, bytes })
     }
 
-    fn check_page(
+    /// Reads whole pages. A sector that the disk cannot read counts as damage.
+    pub fn read<'b>(
         &self,
-        page: &[u8],
-        meta: &LmdbMeta,
-        pending: &mut Vec<u64>,
-    ) -> Result<(), DiskError> {
-        let damaged = || self.corrupt("has a damaged page");
-        let flags = read_u16(page, 10).ok_or_else(damaged)?;
-        let lower = usize::from(read_u16(page, 12).ok_or_else(damaged)?);
-        if flags & (FLAG_BRANCH | FLAG_LEAF) == 0 || lower < HEADER_BYTES {
-            return Err(damaged());
-        }
-        for slot in (HEADER_BYTES..lower).step_by(2) {
-            let at = usize::from(read_u16(page, slot).ok_or_else(damaged)?);
-            let node = page.get(at..).ok_or_else(damaged)?;
-            if node.len() < NODE_BYTES {
-                return Err(damaged());
-            }
-            if flags & FLAG_BRANCH != 0 {
-                let top = u64::from(read_u16(node, 4).ok_or_else(damaged)?);
-                let low = node_number(node).ok_or_else(damaged)?;
-                pending.push(top << 32 | low);
-            } else {
-                self.check_leaf(node, meta, pending).ok_or_else(damaged)??;
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks the pages referenced by a node of a leaf. Returns `None` if the node is malformed.
-    fn check_leaf(
-        &self,
-        node: &[u8],
-        meta: &LmdbMeta,
-        pending: &mut Vec<u64>,
-    ) -> Option<Result<(), DiskError>> {
-        let flags = read_u16(node, 4)?;
-        let data = node.get(NODE_BYTES + usize::from(read_u16(node, 6)?)..)?;
-        if flags & NODE_TREE != 0 {
-            let root = data.get(ROOT_OFFSET..ROOT_OFFSET + 8)?;
-            pending.push(read_u64(root, 0));
-        } else if flags & NODE_BIG != 0 {
-            let value_bytes = node_number(node)?;
-            let first = read_u64(data.get(..8)?, 0);
-            let pages = (HEADER_BYTES as u64 + value_bytes).div_ceil(meta.page_bytes);
-            let end = first.checked_add(pages)?.checked_mul(meta.page_bytes)?;
-            if end > self.bytes {
-                return Some(Err(self.truncated()));
-            }
-        }
-        Some(Ok(()))
-    }
-
-    fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>, DiskError> {
+        offset: u64,
+        length: usize,
+        buffer: &'b mut PageBuffer,
+    ) -> Result<&'b [u8], WalkEnd> {
+        let truncated = || {
+            WalkEnd::Damaged(format!(
+                "the file is truncated to {} bytes, or a page number is wrong",
+                self.bytes
+            ))
+        };
         if offset.saturating_add(length as u64) > self.bytes {
-            return Err(self.truncated());
+            return Err(truncated());
         }
-        let mut bytes = vec![0; length];
-        self.file
-            .read_exact_at(&mut bytes, offset)
-            .map_err(|error| disk_error(self.path, &error))?;
-        Ok(bytes)
+        let alignment = PAGE_SIZES[0];
+        if buffer.0.len() < length + alignment {
+            buffer.0 = vec![0; length + alignment];
+        }
+        let start = buffer.0.as_ptr().addr().wrapping_neg() % alignment;
+        let bytes = &mut buffer.0[start..start + length];
+        match self.file.read_exact_at(bytes, offset) {
+            Ok(()) => Ok(bytes),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(truncated()),
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Err(WalkEnd::Damaged(
+                format!("the disk cannot read {length} bytes at offset {offset}: {error}"),
+            )),
+            Err(error) => Err(WalkEnd::Failed(disk_error(&self.path, &error))),
+        }
     }
 
-    fn truncated(&self) -> DiskError {
-        self.corrupt("is truncated; restore it from another member")
-    }
-
-    fn corrupt(&self, what: &str) -> DiskError {
-        let detail = format!("{} {what} ({} bytes)", self.path.display(), self.bytes);
-        DiskError::new(DiskErrorKind::Corrupt, detail)
+    /// Returns the newest usable meta page, and whether both are intact. Transactions write them
+    /// alternately, so their ids differ by one.
+    pub fn newest_meta(&self) -> Result<(LmdbMeta, bool), WalkEnd> {
+        let mut buffer = PageBuffer::default();
+        let mut read =
+            |number: u64, offset: usize| match self.read(offset as u64, PAGE_SIZES[0], &mut buffer)
+            {
+                Ok(page) => Ok(parse_meta(page, number)),
+                Err(WalkEnd::Damaged(_)) => Ok(None),
+                Err(end) => Err(end),
+            };
+        let (first, mut second) = (read(0, 0)?, None);
+        for page_bytes in PAGE_SIZES {
+            if second.is_none() {
+                second = read(1, page_bytes)?.filter(|meta| meta.page_bytes == page_bytes);
+            }
+        }
+        match (first, second) {
+            (Some(first), Some(second)) if first.page_bytes == second.page_bytes => {
+                let newest = std::cmp::max_by_key(first, second, |meta| meta.transaction);
+                Ok((newest, first.transaction.abs_diff(second.transaction) == 1))
+            }
+            (_, Some(meta)) | (Some(meta), None) => Ok((meta, false)),
+            (None, None) => Err(WalkEnd::Damaged(format!(
+                "the file of {} bytes has no meta page of LMDB",
+                self.bytes
+            ))),
+        }
     }
 }
 
-/// Returns the first four bytes of a node as a number. Nodes are aligned to two bytes.
-fn node_number(node: &[u8]) -> Option<u64> {
-    let bytes = node.first_chunk::<4>()?;
-    Some(u64::from(u32::from_ne_bytes(*bytes)))
+fn parse_meta(page: &[u8], number: u64) -> Option<LmdbMeta> {
+    let meta = LmdbMeta {
+        page_bytes: read_u32(page, META_TREES)? as usize,
+        free: Tree::parse(page.get(META_TREES..)?.get(..TREE_BYTES)?)?,
+        main: Tree::parse(page.get(META_TREES + TREE_BYTES..)?.get(..TREE_BYTES)?)?,
+        last_page: read_u64(page, META_TREES + 2 * TREE_BYTES)?,
+        transaction: read_u64(page, META_TREES + 2 * TREE_BYTES + 8)?,
+    };
+    let is_valid = has_header(page, number, FLAG_META)
+        && (
+            read_u32(page, HEADER_BYTES)?,
+            read_u32(page, HEADER_BYTES + 4)?,
+        ) == (MAGIC, VERSION)
+        && PAGE_SIZES.contains(&meta.page_bytes)
+        && meta.transaction % META_PAGES == number;
+    is_valid.then_some(meta)
 }
 
+impl Tree {
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let count = |index: usize| read_u64(bytes, 8 + 8 * index);
+        let tree = Self {
+            flags: read_u16(bytes, 4)?,
+            depth: read_u16(bytes, 6)?,
+            counts: [count(0)?, count(1)?, count(2)?, count(3)?],
+            root: count(4)?,
+        };
+        (bytes.len() == TREE_BYTES).then_some(tree)
+    }
+}
+
+/// Returns true if a page has this number and exactly these flags.
+pub fn has_header(page: &[u8], number: u64, flags: u16) -> bool {
+    read_u64(page, 0) == Some(number) && read_u16(page, 10) == Some(flags)
+}
+
+/// Returns the number of pages of the overflow value that starts with this page.
+pub fn overflow_pages(page: &[u8], number: u64) -> Option<u64> {
+    let pages = read_u32(page, 12).filter(|_| has_header(page, number, FLAG_OVERFLOW));
+    pages.map(u64::from)
+}
+
+/// Returns the nodes of a page, with `None` for each one that exceeds the page.
+pub fn nodes(page: &[u8], flags: u16) -> impl Iterator<Item = Option<PageNode<'_>>> {
+    let lower = usize::from(read_u16(page, 12).unwrap_or(0)).min(page.len());
+    let offsets = page.get(HEADER_BYTES..lower).unwrap_or_default();
+    offsets.chunks_exact(2).map(move |offset| {
+        let node = page.get(usize::from(read_u16(offset, 0)?)..)?;
+        let (number, node_flags) = (read_u32(node, 0)?, read_u16(node, 4)?);
+        let key_bytes = usize::from(read_u16(node, 6)?);
+        let (key, rest) = node.get(NODE_BYTES..)?.split_at_checked(key_bytes)?;
+        let data_bytes = match flags {
+            FLAG_BRANCH => 0,
+            _ if node_flags & NODE_BIG != 0 => size_of::<u64>(),
+            _ => number as usize,
+        };
+        Some(PageNode {
+            number,
+            flags: node_flags,
+            key,
+            data: rest.get(..data_bytes)?,
+        })
+    })
+}
+
+/// Returns true if nodes of `bytes` bytes fill the end of a page as its header states. LMDB leaves
+/// no gaps between nodes.
+pub fn is_filled_by(page: &[u8], bytes: usize) -> bool {
+    let bounds = read_u16(page, 12).zip(read_u16(page, 14));
+    bounds.is_some_and(|(lower, upper)| {
+        lower % 2 == 0 && lower <= upper && usize::from(upper) + bytes == page.len()
+    })
+}
+
+impl PageNode<'_> {
+    /// Returns the bytes that the node occupies, without its offset.
+    pub fn bytes(&self) -> usize {
+        (NODE_BYTES + self.key.len() + self.data.len()).next_multiple_of(2)
+    }
+
+    /// Returns the page to which the node of a branch refers.
+    pub fn child(&self) -> u64 {
+        u64::from(self.flags) << 32 | u64::from(self.number)
+    }
+
+    /// Returns the first page of the value, if the node of a leaf does not contain it.
+    pub fn overflow(&self) -> Option<u64> {
+        read_u64(self.data, 0).filter(|_| self.flags & NODE_BIG != 0)
+    }
+}
+
+#[inline]
 fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
-    let bytes = bytes.get(at..)?.first_chunk::<2>()?;
-    Some(u16::from_ne_bytes(*bytes))
+    Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Returns the `u32` at an offset. Panics if `bytes` is too short.
-fn read_u32(bytes: &[u8], at: usize) -> u32 {
-    let read_u32 = bytes[at..]
-        .first_chunk::<4>()
-        .expect("the caller checked the length");
-    u32::from_ne_bytes(*read_u32)
+#[inline]
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Returns the `u64` at an offset. Panics if `bytes` is too short.
-fn read_u64(bytes: &[u8], at: usize) -> u64 {
-    let read_u32 = bytes[at..]
-        .first_chunk::<8>()
-        .expect("the caller checked the length");
-    u64::from_ne_bytes(*read_u32)
+#[inline]
+pub fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
+    Some(u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }

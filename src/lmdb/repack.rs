@@ -20,7 +20,10 @@ use std::{collections::VecDeque, iter::Peekable, ops::Bound};
 use fated_core::kernel::Writes;
 use heed::{RoTxn, RwTxn};
 
-use super::environment::{LmdbTable, TxnError};
+use super::{
+    environment::TxnError,
+    table::{LmdbTable, Table},
+};
 
 /// Number of leaves in a window.
 const WINDOW_PAGES: usize = 16;
@@ -95,7 +98,9 @@ impl Sweep {
         }
         let leaves = table.stat(txn)?.leaf_pages;
         // Examining the whole table more often since the last removal would find nothing new.
-        self.credit = self.credit.min(leaves.max(1) * SWEEP_CREDIT_FACTOR);
+        self.credit = self
+            .credit
+            .min(leaves.max(1).saturating_mul(SWEEP_CREDIT_FACTOR));
         let write_max = (leaves / WRITE_SHARE).clamp(WRITE_PAGES_MIN, WRITE_PAGES_MAX);
         let examined_max = self.credit.min(EXAMINED_PAGES_MAX).min(leaves.max(1));
         let (mut looked, mut written) = (0, 0);
@@ -146,26 +151,27 @@ fn sparse_windows_at_removals(
     }
 }
 
-/// Rewrites the records of a range into full pages.
-pub fn rewrite(
-    txn: &mut RwTxn<'_>,
-    table: LmdbTable,
-    range: &Range,
-    page_bytes: usize,
-) -> Result<(), TxnError> {
+/// Rewrites the records of a range into full pages. They keep their checksums, so the digest stays
+/// the same.
+pub fn rewrite(txn: &mut RwTxn<'_>, table: Table, range: &Range) -> Result<(), TxnError> {
     let bounds = (Bound::Included(&range.0[..]), Bound::Included(&range.1[..]));
-    let mut records = VecDeque::new();
-    for entry in table.range(txn, &bounds)? {
+    let mut records: VecDeque<StoredRecord> = VecDeque::new();
+    for entry in table.database.range(txn, &bounds)? {
         let (key, value) = entry?;
+        table.check_entry(records.back().map_or(&[], |(last, _)| last), key, value)?;
         records.push_back((key.to_vec(), value.to_vec()));
     }
-    table.delete_range(txn, &bounds)?;
-    let mut packer = Packer::new(table, page_bytes);
+    table.database.delete_range(txn, &bounds)?;
+    let mut packer = Packer::new(table.database, table.page_bytes);
     while let Some((key, value)) = records.pop_front() {
         packer.put(txn, &key, &value)?;
         if packer.may_pull() {
             let last = records.back().map_or(&key, |(last, _)| last);
             let behind = packer.pull(txn, last)?;
+            let mut previous = &last[..];
+            for (key, value) in &behind {
+                table.check_entry(std::mem::replace(&mut previous, key), key, value)?;
+            }
             records.extend(behind);
         }
     }

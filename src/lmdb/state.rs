@@ -3,22 +3,34 @@
 //! The internal database has one record with the key `state`:
 //!
 //! ```text
-//! version u32 | term u64 | index u64 | state hash u64 | surplus u64 | filled u64 | crc32 u32
+//! state  := version u32 | term u64 | index u64 | state hash u64 | surplus u64
+//!           | filled u64 (from version 2) | digest (from version 3) | crc32 u32
+//! digest := transaction u64 | (records u64 | sum u64) for each bucket
 //! ```
 //!
 //! Numbers are big-endian. `surplus` is the number of records minus the number of LMDB entries in
 //! the buckets, because one entry can contain several long keys (see `longkey`). `filled` is the
-//! number of bytes that the entries of the buckets occupy in leaf pages. It exists from version 2
-//! on. A store of version 1 keeps its version until it is defragmented.
+//! number of bytes that the entries of the buckets occupy in leaf pages. A store of version 1 keeps
+//! its version until it is defragmented.
+//!
+//! Versions 1 and 2 belong to data format 1, and version 3 to data format 2 (see `checksum`).
+//! Releases without format 2 reject version 3 before they read any record.
 
 use bytes::BufMut;
-use fated_core::kernel::{EntryId, LogIndex, Term};
+use fated_core::{
+    backend::Bucket,
+    kernel::{EntryId, LogIndex, Term},
+};
 
-const STATE_VERSION: u32 = 2;
-const STATE_BYTES: usize = 48;
-/// Version without `filled`.
-const STATE_VERSION_UNFILLED: u32 = 1;
-const STATE_BYTES_UNFILLED: usize = 40;
+use super::checksum::{DataFormat, TableDigest};
+
+/// Name of the internal database.
+pub const INTERNAL_NAME: &str = "internal";
+/// Key of the state record.
+pub const STATE_KEY: &[u8] = b"state";
+
+const STATE_VERSION: u32 = 3;
+
 /// The content of the state record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StateRecord {
@@ -26,46 +38,56 @@ pub struct StateRecord {
     pub state_hash: u64,
     pub surplus: u64,
     pub filled: Option<u64>,
+    /// Present in data format 2.
+    pub digest: Option<StoreDigest>,
 }
 
-impl Default for StateRecord {
-    fn default() -> Self {
+/// Digest of a whole store.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct StoreDigest {
+    /// Id of the LMDB transaction that wrote the record. It reveals a meta page that leads to an
+    /// earlier state, which is consistent in itself.
+    pub transaction: u64,
+    /// Digests in the order of the bucket numbers.
+    pub tables: [TableDigest; Bucket::ALL.len()],
+}
+
+/// Reason why a state record cannot be decoded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StateError {
+    Damaged,
+    /// The record is intact, and a later release has written it.
+    UnknownVersion,
+}
+
+impl StateRecord {
+    /// Returns the state of a store without records.
+    pub fn empty(format: DataFormat) -> Self {
         Self {
             consistent: EntryId::default(),
             state_hash: 0,
             surplus: 0,
             filled: Some(0),
+            digest: (format == DataFormat::Checksummed).then(StoreDigest::default),
         }
     }
-}
 
-/// Changes of `StateRecord::surplus` and `StateRecord::filled` by writes to a table.
-#[derive(Clone, Copy, Default, Debug)]
-pub struct CounterDelta {
-    pub surplus: i64,
-    pub filled: i64,
-}
-
-impl StateRecord {
-    /// Returns the state after a change, or `None` if a counter would overflow.
-    pub fn changed(self, change: CounterDelta) -> Option<Self> {
-        let filled = match self.filled {
-            Some(filled) => Some(filled.checked_add_signed(change.filled)?),
-            None => None,
-        };
-        Some(Self {
-            surplus: self.surplus.checked_add_signed(change.surplus)?,
-            filled,
-            ..self
-        })
+    pub fn format(&self) -> DataFormat {
+        match self.digest {
+            Some(_) => DataFormat::Checksummed,
+            None => DataFormat::Plain,
+        }
     }
 
-    pub fn encode(&self) -> Vec<u8> {
-        let mut record = Vec::with_capacity(STATE_BYTES);
-        record.put_u32(match self.filled {
-            Some(_) => STATE_VERSION,
-            None => STATE_VERSION_UNFILLED,
-        });
+    /// Returns the digest of a table, if the format has one.
+    pub fn table(&self, bucket: Bucket) -> Option<TableDigest> {
+        Some(self.digest.as_ref()?.tables[usize::from(bucket.number())])
+    }
+
+    /// Encodes the record for an LMDB transaction, whose id it keeps.
+    pub fn encode(&mut self, transaction: u64) -> Vec<u8> {
+        let mut record = Vec::with_capacity(size_of::<Self>());
+        record.put_u32(1 + u32::from(self.filled.is_some()) + u32::from(self.digest.is_some()));
         record.put_u64(self.consistent.term.get());
         record.put_u64(self.consistent.index.get());
         record.put_u64(self.state_hash);
@@ -73,31 +95,48 @@ impl StateRecord {
         if let Some(filled) = self.filled {
             record.put_u64(filled);
         }
+        if let Some(digest) = &mut self.digest {
+            digest.transaction = transaction;
+            record.put_u64(transaction);
+            for table in digest.tables {
+                record.put_u64(table.records);
+                record.put_u64(table.sum);
+            }
+        }
         record.put_u32(crc32fast::hash(&record));
         record
     }
 
-    pub fn decode(record: &[u8]) -> Option<Self> {
-        let (body, crc) = record.split_last_chunk::<4>()?;
-        let (version, body_rest) = body.split_first_chunk::<4>()?;
-        let is_filled = match (u32::from_be_bytes(*version), record.len()) {
-            (STATE_VERSION, STATE_BYTES) => true,
-            (STATE_VERSION_UNFILLED, STATE_BYTES_UNFILLED) => false,
-            _ => return None,
-        };
+    pub fn decode(record: &[u8]) -> Result<Self, StateError> {
+        let (body, crc) = record.split_last_chunk().ok_or(StateError::Damaged)?;
+        let (version, words) = body.split_first_chunk().ok_or(StateError::Damaged)?;
         if crc32fast::hash(body) != u32::from_be_bytes(*crc) {
-            return None;
+            return Err(StateError::Damaged);
         }
-        let mut words = body_rest
-            .chunks_exact(8)
-            .map(|word| u64::from_be_bytes(word.try_into().expect("chunks of eight")));
-        let (term, index) = (Term::new(words.next()?), LogIndex::new(words.next()?));
-        Some(Self {
-            consistent: EntryId::new(term, index),
-            state_hash: words.next()?,
-            surplus: words.next()?,
-            filled: words.next().filter(|_| is_filled),
-        })
+        match u32::from_be_bytes(*version) {
+            version @ 1..=STATE_VERSION => {
+                Self::from_words(version, words).ok_or(StateError::Damaged)
+            }
+            _ => Err(StateError::UnknownVersion),
+        }
+    }
+
+    fn from_words(version: u32, mut rest: &[u8]) -> Option<Self> {
+        let mut next = || Some(u64::from_be_bytes(rest.split_off(..8)?.try_into().ok()?));
+        let mut state = Self {
+            consistent: EntryId::new(Term::new(next()?), LogIndex::new(next()?)),
+            state_hash: next()?,
+            surplus: next()?,
+            filled: if version >= 2 { Some(next()?) } else { None },
+            digest: (version >= 3).then(StoreDigest::default),
+        };
+        if let Some(digest) = &mut state.digest {
+            digest.transaction = next()?;
+            for table in &mut digest.tables {
+                (table.records, table.sum) = (next()?, next()?);
+            }
+        }
+        rest.is_empty().then_some(state)
     }
 }
 
@@ -105,32 +144,46 @@ impl StateRecord {
 mod tests {
     use super::*;
 
-    fn state(filled: Option<u64>) -> StateRecord {
-        StateRecord {
-            consistent: EntryId::new(Term::new(3), LogIndex::new(77)),
-            state_hash: 0xABCD_EF01_2345_6789,
-            surplus: 12,
-            filled,
-        }
-    }
-
-    /// Goal: records of both versions are read and keep their version, and damaged ones are
+    /// Goal: records of all versions are read and keep their version, and damaged ones are
     /// rejected.
     #[test]
-    fn state_records_of_both_versions_decode() {
-        for (state, bytes, version) in [
-            (state(Some(4711)), STATE_BYTES, 2),
-            (state(None), STATE_BYTES_UNFILLED, 1),
+    fn state_records_of_all_versions_decode() {
+        let mut digest = StoreDigest::default();
+        digest.tables[9].add(5);
+        for (filled, digest, bytes, version) in [
+            (Some(4711), Some(digest), 216, 3),
+            (Some(4711), None, 48, 2),
+            (None, None, 40, 1),
         ] {
-            let record = state.encode();
+            let mut state = StateRecord {
+                consistent: EntryId::new(Term::new(3), LogIndex::new(77)),
+                state_hash: 0xABCD_EF01_2345_6789,
+                surplus: 12,
+                filled,
+                digest,
+            };
+            let record = state.encode(9);
             assert_eq!((record.len(), record[3]), (bytes, version));
-            assert_eq!(StateRecord::decode(&record), Some(state));
+            assert_eq!(StateRecord::decode(&record), Ok(state));
             for at in 0..record.len() {
                 let mut corrupted = record.clone();
                 corrupted[at] ^= 0x10;
-                assert_eq!(StateRecord::decode(&corrupted), None, "corrupted at {at}");
-                assert_eq!(StateRecord::decode(&record[..at]), None, "cut at {at}");
+                for damaged in [&corrupted[..], &record[..at]] {
+                    assert_eq!(StateRecord::decode(damaged), Err(StateError::Damaged));
+                }
             }
         }
+    }
+
+    /// Goal: the store of a later release is not mistaken for a damaged one, which a repair would
+    /// replace.
+    #[test]
+    fn later_versions_are_not_damage() {
+        let mut record = vec![0, 0, 0, 4, 1, 2, 3];
+        record.put_u32(crc32fast::hash(&record));
+        assert_eq!(
+            StateRecord::decode(&record),
+            Err(StateError::UnknownVersion)
+        );
     }
 }

@@ -14,7 +14,11 @@ use fated_core::{
     kernel::{DiskError, DiskErrorKind, EntryId, LogIndex, SnapshotId, Term},
 };
 
-use super::{Lmdb, environment, layout::DATA_FILE, pages};
+use super::{
+    DataFormat, Lmdb, environment,
+    layout::DATA_FILE,
+    verify::{self, CheckDepth},
+};
 
 /// Simulates a crash after a number of steps, or the failure of a single step.
 #[derive(Debug)]
@@ -84,6 +88,10 @@ fn state(lmdb: &Lmdb) -> u64 {
     assert_eq!(keys, if state == 0 { 0 } else { 50 });
     assert_eq!(snapshot.consistent().unwrap().index.get(), state);
     state
+}
+
+fn check_length(file: &Path) -> Result<(), DiskError> {
+    verify::check_file(file.parent().unwrap(), CheckDepth::Outline)
 }
 
 fn names(dir: &Path) -> Vec<String> {
@@ -166,6 +174,39 @@ fn commits_between_parts_are_kept() {
     assert_eq!(steps, 9, "a part more than in one go");
 }
 
+/// Goal: after a crash during a conversion, the store and a sealed snapshot have all their data in
+/// either format, and the conversion can be repeated. Method: stop before each step.
+#[test]
+fn an_interrupted_conversion_keeps_data() {
+    let id = SnapshotId::new(5);
+    let formats = [DataFormat::Plain, DataFormat::Checksummed];
+    for [from, to] in [formats, [formats[1], formats[0]]] {
+        let converted = Cell::new(0);
+        let steps = crash_everywhere(
+            |lmdb| {
+                let left = lmdb
+                    .shared
+                    .crash_points
+                    .left
+                    .swap(u64::MAX, Ordering::SeqCst);
+                stage(lmdb, id).unwrap();
+                lmdb.convert(from).unwrap();
+                lmdb.shared.crash_points.after(left);
+                lmdb.convert(to)
+            },
+            |lmdb, _| {
+                assert_eq!(state(lmdb), 1);
+                converted.set(converted.get() + u64::from(lmdb.data_format() == to));
+                lmdb.convert(to).unwrap();
+                assert_eq!((state(lmdb), lmdb.data_format()), (1, to));
+                lmdb.stage_install(id).unwrap();
+                assert_eq!((state(lmdb), lmdb.data_format()), (2, to));
+            },
+        );
+        assert_eq!((steps, converted.get()), (10, 7));
+    }
+}
+
 /// Goal: the files of a replaced store are removed when it has no more snapshots.
 #[test]
 fn replaced_stores_are_removed_when_unused() {
@@ -186,8 +227,8 @@ fn replaced_stores_are_removed_when_unused() {
     assert_eq!(state(&lmdb), 2);
 }
 
-/// Goal: the stored number of bytes in leaf pages is exact, also during defragmentations. Method:
-/// compare it with the entries after random writes.
+/// Goal: the stored number of bytes in leaf pages and the digest are exact, also during
+/// defragmentations. Method: compare them with the entries after random writes.
 #[test]
 fn the_stored_leaf_page_size_is_exact() {
     let dir = tempfile::tempdir().unwrap();
@@ -196,6 +237,8 @@ fn the_stored_leaf_page_size_is_exact() {
         let snapshot = lmdb.snapshot().unwrap();
         let (counted, walked) = snapshot.filled(lmdb.live().store.page_bytes());
         assert_eq!(counted, Some(walked));
+        let verified = lmdb.verify(&mut |_| ControlFlow::Continue(())).unwrap();
+        assert_eq!(verified.records, snapshot.extent().unwrap().records);
     };
     for round in 0..40_u64 {
         let mut batch = WriteBatch::default();
@@ -325,10 +368,14 @@ fn a_store_opens_after_interrupted_creation() {
     fs::create_dir_all(path.join("fresh")).unwrap();
     fs::write(path.join("fresh").join(DATA_FILE), b"half").unwrap();
     fs::create_dir(path.join("stage-1")).unwrap();
+    fs::create_dir_all(path.join("damaged-1/store-0000000000000009")).unwrap();
     fs::write(path.join("notes.txt"), b"not ours").unwrap();
     let lmdb = Lmdb::open(&path).unwrap();
     assert_eq!(state(&lmdb), 0);
-    assert_eq!(names(&path), ["notes.txt", "store-0000000000000001"]);
+    assert_eq!(
+        names(&path),
+        ["damaged-1", "notes.txt", "store-0000000000000001"]
+    );
 }
 
 /// Goal: all writes fail after a failed switch.
@@ -377,7 +424,7 @@ fn truncated_files_are_rejected() {
     drop(lmdb);
     let file = dir.path().join("store-0000000000000002").join(DATA_FILE);
     let whole = fs::read(&file).unwrap();
-    pages::check_length(&file).unwrap();
+    check_length(&file).unwrap();
     let mut refused = 0;
     for length in (0..whole.len()).step_by(page) {
         fs::write(&file, &whole[..length]).unwrap();
@@ -394,35 +441,35 @@ fn truncated_files_are_rejected() {
     }
     assert!(refused >= 10, "only {refused} cuts were refused");
     fs::remove_file(&file).unwrap();
-    assert!(Lmdb::open(dir.path()).is_err());
+    assert_eq!(
+        Lmdb::open(dir.path()).unwrap_err().kind,
+        DiskErrorKind::Corrupt
+    );
 }
 
-/// Goal: a file without its last free pages is accepted. Method: increase the number of pages in
-/// both meta pages, so that the check visits the trees.
+/// Goal: a file without its last free pages is accepted, because LMDB does not write all of them.
+/// Method: remove a large value from the end of the file, and cut off its last page.
 #[test]
 fn a_file_may_lack_its_last_free_pages() {
     let dir = tempfile::tempdir().unwrap();
     let lmdb = Lmdb::open(dir.path()).unwrap();
-    let mut many = WriteBatch::default();
-    for key in 0..5_000_u64 {
-        let key = Bytes::copy_from_slice(&key.to_be_bytes());
-        many.put(Bucket::Key, key, Bytes::from_static(&[1; 100]));
+    for state in 1..20 {
+        lmdb.commit(&batch(state)).unwrap();
     }
-    many.put(Bucket::Auth, Bytes::from_static(b"a"), vec![1; 9000].into());
-    lmdb.commit(&many).unwrap();
+    let (mut put, mut delete) = (WriteBatch::default(), WriteBatch::default());
+    put.put(Bucket::Auth, "a".into(), vec![1; 90_000].into());
+    delete.delete(Bucket::Auth, "a".into());
+    for batch in [put, delete, batch(20), batch(21), batch(22)] {
+        lmdb.commit(&batch).unwrap();
+    }
     let file = lmdb.live().store.dir().join(DATA_FILE);
     let page = lmdb.live().store.page_bytes();
     drop(lmdb);
-    let mut bytes = fs::read(&file).unwrap();
-    for meta in [0, page] {
-        let claimed = (bytes.len() / page + 100) as u64;
-        bytes[meta + 136..meta + 144].copy_from_slice(&claimed.to_ne_bytes());
-    }
-    fs::write(&file, &bytes).unwrap();
-    pages::check_length(&file).unwrap();
-    let half = bytes.len() / 2 / page * page;
-    fs::write(&file, &bytes[..half]).unwrap();
-    assert!(pages::check_length(&file).is_err());
+    let bytes = fs::read(&file).unwrap();
+    fs::write(&file, &bytes[..bytes.len() - page]).unwrap();
+    let lmdb = Lmdb::open(dir.path()).unwrap();
+    assert_eq!(state(&lmdb), 22);
+    lmdb.commit(&batch(23)).unwrap();
 }
 
 /// Goal: a missing last page of a large value is detected. Method: create free pages for the tree
@@ -444,7 +491,7 @@ fn truncated_large_values_are_detected() {
     let file = lmdb.live().store.dir().join(DATA_FILE);
     let page = lmdb.live().store.page_bytes();
     drop(lmdb);
-    pages::check_length(&file).unwrap();
+    check_length(&file).unwrap();
     let bytes = fs::read(&file).unwrap();
     assert_eq!(bytes.len() as u64, size.file_bytes);
     assert_eq!(
@@ -454,7 +501,7 @@ fn truncated_large_values_are_detected() {
     );
     assert_eq!(bytes[bytes.len() - page], 1, "the value comes last");
     fs::write(&file, &bytes[..bytes.len() - page]).unwrap();
-    let error = pages::check_length(&file).unwrap_err();
+    let error = check_length(&file).unwrap_err();
     assert_eq!(error.kind, DiskErrorKind::Corrupt);
     assert!(error.detail.contains("is truncated"), "{error}");
 }

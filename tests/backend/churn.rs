@@ -217,6 +217,8 @@ impl ChurnWorkload {
         let directory = super::directory();
         let lmdb = Lmdb::open(directory.path()).expect("opened");
         let run = ChurnRun::new(lmdb.clone()).run_workload(self, reference.as_deref_mut());
+        lmdb.verify(&mut |_| ControlFlow::Continue(()))
+            .expect("intact");
         if let Some(memory) = reference {
             assert_eq!(
                 run.machine.hash_backend().expect("read"),

@@ -1,0 +1,415 @@
+//! Tests that a damaged file gives the right records or a corruption error.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    ops::ControlFlow,
+    os::unix::fs::FileExt,
+    path::PathBuf,
+};
+
+use bytes::Bytes;
+use fated_core::{
+    backend::{Backend, Bucket, ReadSnapshot, WriteBatch, stream},
+    kernel::{DiskError, DiskErrorKind, Entropy},
+};
+
+use super::{
+    DataFormat, Lmdb, StoreItem, inspect,
+    layout::DATA_FILE,
+    pages::{self, FLAG_BRANCH, FLAG_LEAF},
+    verify::{self, CheckDepth},
+};
+
+type Records = BTreeMap<(Bucket, Vec<u8>), Vec<u8>>;
+
+/// A closed store with branches, large values, long keys and free pages.
+struct Sample {
+    dir: tempfile::TempDir,
+    path: PathBuf,
+    page_bytes: usize,
+    file: Vec<u8>,
+    /// The file some commits earlier.
+    earlier: Vec<u8>,
+    records: Records,
+}
+
+fn key(number: u64) -> Bytes {
+    Bytes::copy_from_slice(&number.to_be_bytes())
+}
+
+impl Sample {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let lmdb = Lmdb::open(dir.path()).unwrap();
+        let path = lmdb.live().store.dir().join(DATA_FILE);
+        let mut earlier = Vec::new();
+        for round in 0..8_u8 {
+            let mut batch = WriteBatch::default();
+            for number in (0..20).map(|number| u64::from(round) * 20 + number) {
+                let bytes = if number % 50 == 7 { 5000 } else { 300 };
+                batch.put(Bucket::Key, key(number), vec![number as u8; bytes].into());
+            }
+            batch.delete(Bucket::Key, key(u64::from(round) * 7));
+            batch.put(Bucket::Meta, "round".into(), vec![round].into());
+            batch.put(Bucket::Lease, key(u64::from(round % 3)), vec![round].into());
+            let name = [vec![b'u'; 600], vec![round % 3]].concat();
+            batch.put(Bucket::AuthUsers, name.into(), vec![round].into());
+            lmdb.commit(&batch).unwrap();
+            if round == 4 {
+                earlier = fs::read(&path).unwrap();
+            }
+        }
+        Self {
+            records: transfer(&lmdb).unwrap(),
+            page_bytes: lmdb.live().store.page_bytes(),
+            file: fs::read(&path).unwrap(),
+            dir,
+            path,
+            earlier,
+        }
+    }
+
+    /// Restores the file, and opens it.
+    fn open(&self) -> Lmdb {
+        fs::write(&self.path, &self.file).unwrap();
+        Lmdb::open(self.dir.path()).unwrap()
+    }
+
+    fn write(&self, offset: usize, bytes: &[u8]) {
+        let file = File::options().write(true).open(&self.path).unwrap();
+        file.write_all_at(bytes, offset as u64).unwrap();
+    }
+
+    /// Returns the offset and the content of each page with these flags, free ones too.
+    fn pages(&self, flags: u16) -> impl Iterator<Item = (usize, &[u8])> {
+        let pages = self.file.chunks(self.page_bytes).enumerate();
+        let pages =
+            pages.filter(move |(number, page)| pages::has_header(page, *number as u64, flags));
+        pages.map(|(number, page)| (number * self.page_bytes, page))
+    }
+
+    /// Returns a copy of the file with one random damage.
+    fn damaged(&self, random: &mut Entropy) -> Vec<u8> {
+        let mut below = |bound: usize| (random.next_u64() % bound as u64) as usize;
+        let (mut file, size) = (self.file.clone(), self.page_bytes);
+        let [page, other] = [(); 2].map(|()| below(file.len() / size) * size);
+        match below(8) {
+            0 => file.truncate(below(file.len())),
+            1 => file[page..page + size].fill(0),
+            2 => file.copy_within(other..other + size, page),
+            3 if page < self.earlier.len() => {
+                file[page..page + size].copy_from_slice(&self.earlier[page..page + size])
+            }
+            4 => file[below(2) * size + below(152)] ^= 1 << below(8),
+            5 => file[page + below(40)] ^= 1 << below(8),
+            6 => file[page + size - 1 - below(200)] ^= 1 << below(8),
+            _ => file[page + below(size)] ^= 1 << below(8),
+        }
+        file
+    }
+}
+
+/// Reads all records in small chunks, as a transfer does. Only the sender checks them.
+fn transfer(lmdb: &Lmdb) -> Result<Records, DiskError> {
+    let (snapshot, mut records, mut cursor) = (lmdb.snapshot()?, Records::new(), None);
+    loop {
+        let (chunk, next) = stream::read_chunk(&snapshot, cursor.as_ref(), 2000)?;
+        let (batch, trailer) = stream::decode_chunk(&chunk).unwrap();
+        for (bucket, writes) in &batch.writes {
+            for (key, value) in writes.iter() {
+                records.insert((*bucket, key.to_vec()), value.clone().unwrap().to_vec());
+            }
+        }
+        cursor = next;
+        if let Some(trailer) = trailer {
+            assert_eq!(trailer.records, records.len() as u64);
+            return Ok(records);
+        }
+    }
+}
+
+fn verify(lmdb: &Lmdb) -> Result<u64, DiskError> {
+    Ok(lmdb.verify(&mut |_| ControlFlow::Continue(()))?.records)
+}
+
+/// Returns the value, or `None` for a corruption error.
+fn unless_corrupt<T>(result: Result<T, DiskError>) -> Option<T> {
+    let check = |error: &DiskError| assert_eq!(error.kind, DiskErrorKind::Corrupt, "{error}");
+    result.inspect_err(check).ok()
+}
+
+/// Goal: a stopped store with any damage is rejected, or has all records and stays intact under
+/// writes. The inspection agrees with the start, and returns no record that is wrong if it reports
+/// the table as complete.
+#[test]
+fn random_damage_is_harmless_or_detected() {
+    let (sample, mut random) = (Sample::new(), Entropy::from_seed(41));
+    let (mut harmless, mut recovered) = (0, 0);
+    for round in 0..400 {
+        fs::write(&sample.path, sample.damaged(&mut random)).unwrap();
+        let (mut found, mut is_damaged) = (Records::new(), false);
+        let report = unless_corrupt(inspect(sample.dir.path(), &mut |item| match item {
+            StoreItem::Record(bucket, key, value) => {
+                drop(found.insert((bucket, key.to_vec()), value.to_vec()))
+            }
+            StoreItem::DamagedRecord(..) | StoreItem::Damage(_) => is_damaged = true,
+            StoreItem::Read(_) => {}
+        }));
+        let is_complete = report.as_ref().is_some_and(|it| it.incomplete.is_empty());
+        // The other meta page has the commit before the last one.
+        let is_last = found.get(&(Bucket::Meta, b"round".to_vec())) == Some(&vec![7]);
+        assert!(
+            !is_complete || !is_last || found == sample.records,
+            "round {round}"
+        );
+        recovered += u32::from(is_damaged && is_complete);
+        let started = Lmdb::open(sample.dir.path()).and_then(|lmdb| Ok((transfer(&lmdb)?, lmdb)));
+        let Some((records, lmdb)) = unless_corrupt(started) else {
+            assert!(is_damaged || report.is_none(), "round {round}");
+            continue;
+        };
+        assert!(!is_damaged && records == sample.records, "round {round}");
+        harmless += 1;
+        let mut batch = WriteBatch::default();
+        batch.put(Bucket::Key, key(3), vec![1; 30_000].into());
+        lmdb.commit(&batch).unwrap();
+        assert_eq!(verify(&lmdb), Ok(records.len() as u64), "round {round}");
+    }
+    assert!((50..300).contains(&harmless), "{harmless} were harmless");
+    assert!(recovered > 20, "{recovered} were recovered");
+}
+
+/// Goal: no operation returns, copies or overwrites a changed value, and none hides it from a later
+/// verification.
+#[test]
+fn a_changed_value_fails_every_access() {
+    type Access = fn(&Lmdb) -> Result<(), DiskError>;
+    fn write(lmdb: &Lmdb, value: Option<&'static str>) -> Result<(), DiskError> {
+        let mut batch = WriteBatch::default();
+        match value {
+            Some(value) => batch.put(Bucket::Key, key(100), value.into()),
+            None => batch.delete(Bucket::Key, key(100)),
+        }
+        lmdb.commit(&batch).map(drop)
+    }
+    let sample = Sample::new();
+    let accesses: [Access; 7] = [
+        |lmdb| lmdb.snapshot()?.get(Bucket::Key, &key(100)).map(drop),
+        |lmdb| transfer(lmdb).map(drop),
+        |lmdb| verify(lmdb).map(drop),
+        |lmdb| lmdb.defragment().map(drop),
+        |lmdb| lmdb.convert(DataFormat::Plain),
+        |lmdb| write(lmdb, Some("new")),
+        |lmdb| write(lmdb, None),
+    ];
+    for access in accesses {
+        let lmdb = sample.open();
+        let copies = sample.file.chunks(100).enumerate();
+        for (at, _) in copies.filter(|(_, bytes)| *bytes == [100; 100]) {
+            sample.write(at * 100, &[101]);
+        }
+        let error = access(&lmdb).unwrap_err();
+        assert!(
+            error.detail.ends_with("revision 100 fails its checksum"),
+            "{error}"
+        );
+        assert_eq!(lmdb.commit(&WriteBatch::default()), Err(error));
+        let check = verify::check_file(sample.path.parent().unwrap(), CheckDepth::Records);
+        assert_eq!(unless_corrupt(check), None);
+    }
+}
+
+/// Goal: a leaf that loses its last record under a running store fails a transfer, a copy and a
+/// verification, although every remaining record is intact.
+#[test]
+fn a_lost_record_fails_transfers_and_copies() {
+    let (sample, mut detected) = (Sample::new(), 0);
+    for (offset, page) in sample.pages(FLAG_LEAF) {
+        let lower = u16::from_ne_bytes([page[12], page[13]]);
+        if pages::nodes(page, FLAG_LEAF).count() < 2 {
+            continue;
+        }
+        let damage = || {
+            let lmdb = sample.open();
+            sample.write(offset + 12, &(lower - 2).to_ne_bytes());
+            lmdb
+        };
+        let records = unless_corrupt(transfer(&damage()));
+        assert!(records.as_ref().is_none_or(|it| *it == sample.records));
+        if records.is_none() {
+            assert_eq!(unless_corrupt(verify(&damage())), None);
+            assert_eq!(unless_corrupt(damage().defragment()), None);
+            detected += 1;
+        }
+    }
+    assert!(detected > 10, "{detected} leaves were in use");
+}
+
+/// Goal: a removal that a wrong key in a branch leads to another leaf fails, and does not leave the
+/// record in the store.
+#[test]
+fn a_removal_cannot_miss_its_record() {
+    let (sample, mut detected) = (Sample::new(), 0);
+    for (offset, page) in sample.pages(FLAG_BRANCH) {
+        for (node, change) in pages::nodes(page, FLAG_BRANCH)
+            .skip(1)
+            .zip([2, -2].repeat(3))
+        {
+            let separator = node.unwrap().key;
+            let number = u64::from_be_bytes(separator.try_into().unwrap());
+            let lmdb = sample.open();
+            let at = offset + separator.as_ptr().addr() - page.as_ptr().addr();
+            sample.write(at, &key(number.wrapping_add_signed(change)));
+            let (mut batch, mut expected) = (WriteBatch::default(), sample.records.clone());
+            for number in number - 2..number + 2 {
+                batch.delete(Bucket::Key, key(number));
+                expected.remove(&(Bucket::Key, key(number).to_vec()));
+            }
+            match unless_corrupt(lmdb.commit(&batch)) {
+                Some(_) => assert!(transfer(&lmdb).unwrap() == expected),
+                None => detected += 1,
+            }
+        }
+    }
+    assert!(detected >= 6, "{detected} separators were in use");
+}
+
+/// Goal: a running store notices that its file has returned to an earlier, consistent state.
+#[test]
+fn an_earlier_file_fails_reads_and_commits() {
+    let sample = Sample::new();
+    let accesses: [fn(&Lmdb) -> bool; 3] = [
+        |lmdb| unless_corrupt(lmdb.snapshot()).is_none(),
+        |lmdb| unless_corrupt(verify(lmdb)).is_none(),
+        |lmdb| unless_corrupt(lmdb.commit(&WriteBatch::default())).is_none(),
+    ];
+    for is_detected in accesses {
+        let lmdb = sample.open();
+        sample.write(0, &sample.earlier);
+        assert!(is_detected(&lmdb));
+    }
+}
+
+/// Goal: the lock file matters neither to a start nor to a running store.
+#[test]
+fn a_damaged_lock_file_is_harmless() {
+    let sample = Sample::new();
+    let lock_file = sample.path.with_file_name("lock.mdb");
+    for content in [&[0xff; 50_000][..], &[1; 10], &[]] {
+        fs::write(&lock_file, content).unwrap();
+        let lmdb = sample.open();
+        // Other systems keep using the file.
+        if fated_platform::UNCACHED.is_some() {
+            fs::write(&lock_file, content).unwrap();
+        }
+        lmdb.commit(&WriteBatch::default()).unwrap();
+        assert!(transfer(&lmdb).unwrap() == sample.records);
+    }
+}
+
+/// Goal: a verification reports its progress, can be stopped, and is not disturbed by commits and a
+/// defragmentation.
+#[test]
+fn a_verification_runs_beside_commits() {
+    let sample = Sample::new();
+    let (lmdb, mut paced) = (sample.open(), 0);
+    let mut batch = WriteBatch::default();
+    for number in 0..40 {
+        batch.put(Bucket::Key, key(number), vec![1; 9000].into());
+    }
+    lmdb.commit(&batch).unwrap();
+    let whole = lmdb.verify(&mut |bytes| {
+        paced += bytes;
+        lmdb.commit(&batch).unwrap();
+        lmdb.defragment().unwrap();
+        ControlFlow::Continue(())
+    });
+    let whole = whole.unwrap();
+    assert_eq!((whole.bytes, Ok(whole.records)), (paced, verify(&lmdb)));
+    assert_eq!(fs::read_dir(sample.dir.path()).unwrap().count(), 1);
+    let part = lmdb.verify(&mut |_| ControlFlow::Break(())).unwrap();
+    assert!(part.records < whole.records);
+}
+
+/// Goal: the threads that share the check of a large table find damage in each of its parts.
+/// Method: long keys give a deep tree with few pages.
+#[test]
+fn a_start_checks_every_part_of_a_deep_tree() {
+    let dir = tempfile::tempdir().unwrap();
+    let lmdb = Lmdb::open(dir.path()).unwrap();
+    let mut batch = WriteBatch::default();
+    for number in 0..2000 {
+        batch.put(
+            Bucket::Key,
+            key(number).repeat(20).into(),
+            vec![7; 1000].into(),
+        );
+    }
+    lmdb.commit(&batch).unwrap();
+    let (store_dir, page_bytes) = (
+        lmdb.live().store.dir().to_owned(),
+        lmdb.live().store.page_bytes(),
+    );
+    drop(lmdb);
+    let check = || unless_corrupt(verify::check_file(&store_dir, CheckDepth::Structure));
+    assert_eq!(check(), Some(()));
+    let file = File::options()
+        .write(true)
+        .open(store_dir.join(DATA_FILE))
+        .unwrap();
+    let pages = file.metadata().unwrap().len() / page_bytes as u64;
+    for page in (1..10).map(|tenth| tenth * pages / 10) {
+        let renumber =
+            |number: u64| file.write_all_at(&number.to_ne_bytes(), page * page_bytes as u64);
+        renumber(page + 1).unwrap();
+        assert_eq!(check(), None);
+        renumber(page).unwrap();
+    }
+}
+
+/// Goal: no file that LMDB writes counts as damaged. Method: a reader makes the free list a tree,
+/// a mass removal gives it large entries, and later commits consume them.
+#[test]
+fn long_free_lists_are_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    let lmdb = Lmdb::open(dir.path()).unwrap();
+    let (mut random, mut reader) = (Entropy::from_seed(3), None);
+    for round in 0..150 {
+        let mut batch = WriteBatch::default();
+        for number in 0..if round % 50 == 10 { 600 } else { 10 } {
+            let bytes = (random.next_u64() % 9000) as usize;
+            batch.put(Bucket::Key, key(number * 7 % 600), vec![1; bytes].into());
+            batch.delete(Bucket::Key, key(random.next_u64() % 600));
+        }
+        if round % 50 == 30 {
+            (0..600).for_each(|number| batch.delete(Bucket::Key, key(number)));
+        }
+        lmdb.commit(&batch).unwrap();
+        reader = (round < 70).then(|| reader.unwrap_or_else(|| lmdb.snapshot().unwrap()));
+        verify::check_file(lmdb.live().store.dir(), CheckDepth::Structure).unwrap();
+    }
+    verify(&lmdb).unwrap();
+}
+
+/// Goal: a verification stops pausing when its reader has made the file grow too much.
+#[test]
+fn a_verification_hurries_when_the_file_grows() {
+    let dir = tempfile::tempdir().unwrap();
+    let lmdb = Lmdb::open(dir.path()).unwrap();
+    let mut batch = WriteBatch::default();
+    for number in 0..7 {
+        batch.put(Bucket::Key, key(number), vec![1; 1 << 20].into());
+    }
+    lmdb.commit(&batch).unwrap();
+    let mut paced = Vec::new();
+    let verified = lmdb.verify(&mut |bytes| {
+        if bytes > 1 << 20 {
+            lmdb.commit(&batch).unwrap();
+            paced.push(bytes);
+        }
+        ControlFlow::Continue(())
+    });
+    // The fifth commit exceeds 32 MiB.
+    assert_eq!((verified.unwrap().records, paced.len()), (7, 5));
+}

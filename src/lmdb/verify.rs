@@ -1,0 +1,453 @@
+//! Verifies a store without LMDB: meta pages, trees, free list, checksums and digests.
+//!
+//! The start and the scrub end at the first damage. [`inspect`] continues, for tools that list the
+//! damage or save the remaining records.
+//!
+//! A damaged branch page hides intact leaves. `inspect` therefore also reads the pages that are
+//! neither in a tree nor free. The checksum of a record there shows its table. Free pages are never
+//! read, because they contain records that were removed.
+
+use std::{collections::BTreeSet, ops::ControlFlow, path::Path};
+
+use fated_core::{
+    backend::Bucket,
+    kernel::{DiskError, DiskErrorKind, EntryId},
+};
+
+use super::{
+    checksum::{DataFormat, TableDigest, damaged_record_text},
+    environment::{Environment, TxnError, damage_error},
+    layout::{DATA_FILE, DirectoryLayout},
+    longkey,
+    pages::{self, DataFile, FLAG_LEAF, META_PAGES, PageBuffer, Tree, WalkEnd},
+    state::{INTERNAL_NAME, STATE_KEY, StateError, StateRecord},
+    tree_walk::{PageSet, TreeKind, WalkEvent},
+};
+
+/// Bytes that the verification of a live store reads before it calls `pace`.
+const PACE_BYTES: u64 = 64 * 1024;
+/// Free space that such a verification may add to the file before it stops pausing: this size, or
+/// 1 / `GROWTH_SHARE` of the file if that is more. Free space counts towards the quota.
+const GROWTH_BYTES_MIN: u64 = 32 << 20;
+const GROWTH_SHARE: u64 = 16;
+
+/// Extent of a check. Each one includes the previous ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum CheckDepth {
+    /// Meta pages, state record, free list and the length of the file.
+    Outline,
+    /// All pages, and the records of all tables except `Bucket::Key`.
+    Structure,
+    /// All records.
+    Records,
+}
+
+/// Amount of data that a verification has read.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct Verified {
+    /// Number of records.
+    pub records: u64,
+    /// Bytes read from the file.
+    pub bytes: u64,
+}
+
+/// An observation of [`inspect`].
+#[derive(Clone, Copy, Debug)]
+pub enum StoreItem<'a> {
+    /// Bucket, key and value of a record that has passed its checksum, if its format has one.
+    Record(Bucket, &'a [u8], &'a [u8]),
+    /// Bucket, key and value of a record that has failed its checksum. Any byte may be wrong.
+    DamagedRecord(Bucket, &'a [u8], &'a [u8]),
+    /// The description of any other damage.
+    Damage(&'a str),
+    /// Number of bytes that have been read.
+    Read(u64),
+}
+
+/// Result of [`inspect`].
+#[derive(Clone, Debug)]
+pub struct StoreReport {
+    /// Data format, or `None` if the state record is lost.
+    pub format: Option<DataFormat>,
+    /// Last applied entry and the state hash, or `None` if the state record is lost.
+    pub position: Option<(EntryId, u64)>,
+    /// Buckets whose intact records may differ from the committed ones. Each has the number of
+    /// records that are missing, if it is known.
+    pub incomplete: Vec<(Bucket, Option<u64>)>,
+}
+
+type ItemVisitor<'v> = &'v mut dyn FnMut(StoreItem<'_>) -> Result<(), WalkEnd>;
+
+/// Checks the store in the directory of a stopped member, and passes all its records and all damage
+/// to `visit`. Records may come in any order. Changes no file, and does not use LMDB.
+///
+/// Returns `Corrupt` only if nothing can be read.
+pub fn inspect(dir: &Path, visit: &mut dyn FnMut(StoreItem<'_>)) -> Result<StoreReport, DiskError> {
+    let layout = DirectoryLayout::open(dir)?;
+    let Some(generation) = layout.scan()?.generation else {
+        let detail = format!("{} has no store", dir.display());
+        return Err(DiskError::new(DiskErrorKind::Missing, detail));
+    };
+    let path = layout.store(generation).join(DATA_FILE);
+    let file = DataFile::open(&path)?;
+    let mut visit = |item: StoreItem<'_>| {
+        visit(item);
+        Ok(())
+    };
+    let run = || {
+        let pages = open_pages(file, &mut visit)?;
+        let mut check = StoreCheck::new(&pages, &mut visit);
+        let has_free_list = check.check_trees(CheckDepth::Records)?;
+        if has_free_list
+            && check.format() == DataFormat::Checksummed
+            && !check.report().incomplete.is_empty()
+        {
+            check.read_unreached_pages()?;
+        }
+        check.check_digests(CheckDepth::Records)?;
+        Ok(check.report())
+    };
+    run().map_err(|end| disk_error_of(&path, end))
+}
+
+/// Checks the file of a store, which has no running commit.
+pub fn check_file(dir: &Path, depth: CheckDepth) -> Result<(), DiskError> {
+    let path = dir.join(DATA_FILE);
+    let file = DataFile::open(&path)?;
+    let checked = open_pages(file, &mut reject_damage).and_then(|pages| {
+        let mut visit = reject_damage;
+        let mut check = StoreCheck::new(&pages, &mut visit);
+        check.check_trees(depth)?;
+        check.check_digests(depth)
+    });
+    checked.map_err(|end| disk_error_of(&path, end))
+}
+
+/// Checks the last commit of an open store. See `Lmdb::verify`.
+pub fn verify_live(
+    store: &Environment,
+    pace: &mut dyn FnMut(u64) -> ControlFlow<()>,
+) -> Result<Verified, DiskError> {
+    store.health.check()?;
+    let free_bytes = || store.size().map(|size| size.file_bytes - size.used_bytes);
+    let free_bytes_max = free_bytes()? + GROWTH_BYTES_MIN.max(store.file_bytes()? / GROWTH_SHARE);
+    let (mut verified, mut unpaced) = (Verified::default(), 0);
+    let mut visit = |item: StoreItem<'_>| {
+        verified.records += u64::from(matches!(item, StoreItem::Record(..)));
+        if let StoreItem::Read(bytes) = item {
+            verified.bytes += bytes;
+            unpaced += bytes;
+        }
+        if unpaced >= PACE_BYTES {
+            let bytes = std::mem::take(&mut unpaced);
+            // An error of the file recurs in the walk or in the next commit.
+            let is_urgent = free_bytes().is_ok_and(|free| free > free_bytes_max);
+            if pace(if is_urgent { 0 } else { bytes }).is_break() {
+                return Err(WalkEnd::Cancelled);
+            }
+        }
+        reject_damage(item)
+    };
+    let mut run = || {
+        // The reader protects the pages of its commit, except for the meta page.
+        let last_commit = store.pause_commits();
+        let reader = store.snapshot().map_err(WalkEnd::Failed)?;
+        let file = DataFile::open_uncached(&store.dir().join(DATA_FILE));
+        let pages = open_pages(file.map_err(WalkEnd::Failed)?, &mut reject_damage)?;
+        if pages.meta.transaction != last_commit.transaction {
+            return Err(WalkEnd::Damaged(
+                "the meta page is not that of the last commit".to_owned(),
+            ));
+        }
+        drop(last_commit);
+        let mut check = StoreCheck::new(&pages, &mut visit);
+        check.check_trees(CheckDepth::Records)?;
+        let checked = check.check_digests(CheckDepth::Records);
+        drop(reader);
+        checked
+    };
+    match run() {
+        Ok(()) => {
+            // Nothing is left to stop.
+            let _ = pace(unpaced);
+            Ok(verified)
+        }
+        Err(WalkEnd::Cancelled) => Ok(verified),
+        Err(WalkEnd::Damaged(text)) => Err(store.health.report(TxnError::Damaged(text))),
+        Err(WalkEnd::Failed(error)) => Err(error),
+    }
+}
+
+fn reject_damage(item: StoreItem<'_>) -> Result<(), WalkEnd> {
+    match item {
+        StoreItem::Record(..) | StoreItem::Read(_) => Ok(()),
+        StoreItem::DamagedRecord(bucket, key, _) => {
+            Err(WalkEnd::Damaged(damaged_record_text(bucket, key)))
+        }
+        StoreItem::Damage(text) => Err(WalkEnd::Damaged(text.to_owned())),
+    }
+}
+
+fn disk_error_of(path: &Path, end: WalkEnd) -> DiskError {
+    match end {
+        WalkEnd::Cancelled => unreachable!("only the verification of a live store is cancelled"),
+        WalkEnd::Damaged(text) => damage_error(path, &text),
+        WalkEnd::Failed(error) => error,
+    }
+}
+
+fn open_pages(file: DataFile, visit: ItemVisitor<'_>) -> Result<PageSet, WalkEnd> {
+    let (meta, is_intact) = file.newest_meta()?;
+    if !is_intact {
+        visit(StoreItem::Damage(
+            "a meta page is invalid, or the file is truncated",
+        ))?;
+    }
+    Ok(PageSet::new(file, meta))
+}
+
+/// The progress of a check.
+struct StoreCheck<'a> {
+    pages: &'a PageSet,
+    visit: ItemVisitor<'a>,
+    state: Option<StateRecord>,
+    /// Digests of the intact records, in the order of the bucket numbers.
+    found: [TableDigest; Bucket::ALL.len()],
+    /// Buckets whose trees are intact.
+    intact_trees: BTreeSet<Bucket>,
+}
+
+impl<'a> StoreCheck<'a> {
+    fn new(pages: &'a PageSet, visit: ItemVisitor<'a>) -> Self {
+        Self {
+            pages,
+            visit,
+            state: None,
+            found: Default::default(),
+            intact_trees: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the data format. Without the state record, only a checksum makes a record credible.
+    fn format(&self) -> DataFormat {
+        self.state
+            .map_or(DataFormat::Checksummed, |state| state.format())
+    }
+
+    /// Walks all trees. Returns true if the free list is intact.
+    fn check_trees(&mut self, depth: CheckDepth) -> Result<bool, WalkEnd> {
+        let mut tables = Vec::new();
+        self.walk(
+            self.pages.meta.main,
+            TreeKind::TableList,
+            |_, name, tree| {
+                tables.extend(Tree::parse(tree).map(|tree| (name.to_vec(), tree)));
+                Ok(())
+            },
+        )?;
+        let table = |name: &str| {
+            let mut named = tables
+                .iter()
+                .filter(|(stored, _)| stored == name.as_bytes());
+            named.next().map(|(_, tree)| *tree)
+        };
+        let trees = Bucket::ALL.map(|bucket| table(bucket.name()));
+        let internal = table(INTERNAL_NAME);
+        if internal.is_none() || trees.iter().any(Option::is_none) {
+            self.damage("the list of tables is incomplete")?;
+        }
+        if let Some(internal) = internal {
+            self.walk(internal, TreeKind::Table(INTERNAL_NAME), Self::read_state)?;
+            // In format 1, only the first commit writes the state record.
+            if internal.depth == 0 && self.pages.meta.transaction == 1 {
+                self.state = Some(StateRecord::empty(DataFormat::Plain));
+            }
+        }
+        if self.state.is_none() {
+            self.damage("the state record is missing or fails its checksum")?;
+        }
+        for (bucket, tree) in Bucket::ALL.into_iter().zip(trees) {
+            let kind = match (depth, bucket) {
+                (CheckDepth::Outline, _) => break,
+                (CheckDepth::Structure, Bucket::Key) => TreeKind::TableStructure(bucket.name()),
+                (CheckDepth::Structure | CheckDepth::Records, _) => TreeKind::Table(bucket.name()),
+            };
+            if let Some(tree) = tree
+                && self.walk(tree, kind, |check, key, stored| {
+                    check.check_entry(bucket, key, stored)
+                })?
+            {
+                self.intact_trees.insert(bucket);
+            }
+        }
+        self.check_free_list()
+    }
+
+    fn walk(
+        &mut self,
+        tree: Tree,
+        kind: TreeKind,
+        mut on_entry: impl FnMut(&mut Self, &[u8], &[u8]) -> Result<(), WalkEnd>,
+    ) -> Result<bool, WalkEnd> {
+        let pages = self.pages;
+        pages.walk(tree, kind, &mut |event| match event {
+            WalkEvent::Entry(key, value) => on_entry(self, key, value),
+            WalkEvent::Damage(text) => self.damage(&text),
+            WalkEvent::Read(bytes) => (self.visit)(StoreItem::Read(bytes)),
+        })
+    }
+
+    fn read_state(&mut self, key: &[u8], record: &[u8]) -> Result<(), WalkEnd> {
+        match StateRecord::decode(record) {
+            Ok(state) if key == STATE_KEY => self.state = Some(state),
+            Ok(_) | Err(StateError::Damaged) => return Ok(()),
+            Err(StateError::UnknownVersion) => {
+                let detail = "the store was written by a newer version; run that version, or \
+                              convert the store with its fatedutl rewrite";
+                return Err(WalkEnd::Failed(DiskError::new(
+                    DiskErrorKind::Refused,
+                    detail,
+                )));
+            }
+        }
+        match self.state.and_then(|state| state.digest) {
+            Some(digest) if digest.transaction != self.pages.meta.transaction => {
+                self.damage("the state record is not that of the last commit")
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn check_entry(&mut self, bucket: Bucket, key: &[u8], stored: &[u8]) -> Result<(), WalkEnd> {
+        let format = self.format();
+        let flow = longkey::visit_entry(key, stored, |key, stored| {
+            let item = match format.decode(bucket, key, stored) {
+                Some(record) => {
+                    self.found[usize::from(bucket.number())].add(record.checksum);
+                    StoreItem::Record(bucket, key, record.value)
+                }
+                None => {
+                    let value = stored
+                        .split_last_chunk::<4>()
+                        .map_or(stored, |(value, _)| value);
+                    StoreItem::DamagedRecord(bucket, key, value)
+                }
+            };
+            (self.visit)(item).map_or_else(ControlFlow::Break, ControlFlow::Continue)
+        });
+        match flow {
+            Some(flow) => flow.break_value().map_or(Ok(()), Err),
+            None => (self.visit)(StoreItem::DamagedRecord(bucket, key, &[])),
+        }
+    }
+
+    /// Checks that no free page is in use, which LMDB would overwrite, and that the file lacks only
+    /// free pages. Returns true if the free list is intact.
+    fn check_free_list(&mut self) -> Result<bool, WalkEnd> {
+        let (pages, meta) = (self.pages, self.pages.meta);
+        let (mut is_valid, mut after_end) = (true, BTreeSet::new());
+        let is_intact = self.walk(meta.free, TreeKind::FreeList, |_, key, list| {
+            let transaction = pages::read_u64(key, 0).filter(|_| key.len() == 8);
+            let mut numbers = list
+                .chunks_exact(8)
+                .filter_map(|word| pages::read_u64(word, 0));
+            let count = numbers
+                .next()
+                .filter(|count| *count < (list.len() / 8) as u64);
+            is_valid &= count.is_some() && transaction.is_some_and(|id| id <= meta.transaction);
+            let mut previous = meta.last_page.saturating_add(1);
+            for page in numbers.take(count.unwrap_or(0) as usize) {
+                is_valid &= page < std::mem::replace(&mut previous, page)
+                    && (pages.claim(page) || (page >= pages.count() && after_end.insert(page)));
+            }
+            Ok(())
+        })?;
+        let missing = meta
+            .last_page
+            .saturating_add(1)
+            .saturating_sub(pages.count());
+        if !is_valid {
+            self.damage("the free list is malformed, or has a page that is in use")?;
+        } else if is_intact && missing != after_end.len() as u64 {
+            let bytes = pages.file.bytes;
+            self.damage(&format!(
+                "the file is truncated to {bytes} bytes, or the number of its last page is wrong"
+            ))?;
+        }
+        Ok(is_intact && is_valid)
+    }
+
+    /// Reads the records on pages that no tree has reached, and that are not free.
+    fn read_unreached_pages(&mut self) -> Result<(), WalkEnd> {
+        let pages = self.pages;
+        let (mut buffer, mut large) = (PageBuffer::default(), PageBuffer::default());
+        // Later pages are remains of a commit that was not completed.
+        let end = pages.count().min(pages.meta.last_page.saturating_add(1));
+        for number in (META_PAGES..end).filter(|number| pages.claim(*number)) {
+            let page = match pages.read(number, 1, &mut buffer) {
+                Ok(page) if pages::has_header(page, number, FLAG_LEAF) => page,
+                Ok(_) | Err(WalkEnd::Damaged(_)) => continue,
+                Err(end) => return Err(end),
+            };
+            let mut bucket = None;
+            for node in pages::nodes(page, FLAG_LEAF).flatten() {
+                let stored = pages.value(&node, &mut large)?;
+                if self.state.is_none() && node.key == STATE_KEY {
+                    self.read_state(node.key, stored)?;
+                }
+                let is_owner = |bucket: &Bucket| {
+                    DataFormat::Checksummed
+                        .decode(*bucket, node.key, stored)
+                        .is_some()
+                };
+                bucket = bucket.or_else(|| Bucket::ALL.into_iter().find(is_owner));
+            }
+            // A copy of a page of an intact tree would add removed records.
+            let Some(bucket) = bucket.filter(|bucket| !self.intact_trees.contains(bucket)) else {
+                continue;
+            };
+            for node in pages::nodes(page, FLAG_LEAF).flatten() {
+                self.check_entry(bucket, node.key, pages.value(&node, &mut large)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_digests(&mut self, depth: CheckDepth) -> Result<(), WalkEnd> {
+        for (bucket, found) in Bucket::ALL.into_iter().zip(self.found) {
+            let is_read = depth == CheckDepth::Records
+                || (depth == CheckDepth::Structure && bucket != Bucket::Key);
+            if let Some(committed) = self.state.and_then(|state| state.table(bucket))
+                && let Some(text) = committed.difference(bucket, found).filter(|_| is_read)
+            {
+                self.damage(&text)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn report(&self) -> StoreReport {
+        let incomplete = Bucket::ALL
+            .into_iter()
+            .zip(self.found)
+            .filter_map(
+                |(bucket, found)| match self.state.map(|state| state.table(bucket)) {
+                    Some(Some(committed)) if committed == found => None,
+                    Some(Some(committed)) => {
+                        Some((bucket, committed.records.checked_sub(found.records)))
+                    }
+                    Some(None) if self.intact_trees.contains(&bucket) => None,
+                    Some(None) | None => Some((bucket, None)),
+                },
+            );
+        StoreReport {
+            format: self.state.map(|state| state.format()),
+            position: self.state.map(|state| (state.consistent, state.state_hash)),
+            incomplete: incomplete.collect(),
+        }
+    }
+
+    fn damage(&mut self, text: &str) -> Result<(), WalkEnd> {
+        (self.visit)(StoreItem::Damage(text))
+    }
+}
