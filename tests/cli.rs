@@ -3,6 +3,7 @@
 mod check;
 mod configured;
 mod damaged_keys;
+mod damaged_store;
 mod data_dir;
 mod disks;
 mod embedded;

@@ -3,5 +3,6 @@
 fn main() -> std::process::ExitCode {
     // On failure, signals keep their default actions.
     let _ = fated_server::host::signal::ignore_unused();
+    fated_platform::crash::install(None);
     fated_cli::utl::main()
 }

@@ -81,11 +81,36 @@ def wait_for_resends(members, value):
             time.sleep(0.1)
 
 
-def exchange(cluster, binary, writer, flags=(), users=True):
-    """Restarts one member after the other. `users` is whether the replaced binary has users."""
+def rewrite(member, tool):
+    """Converts the store of a stopped member to data format 1."""
+    argv = [tool, "rewrite", "--data-dir", member.settings["data-dir"], "--data-format", "1"]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    if done.returncode != 0:
+        raise Broken(f"fatedutl rewrite: {done.stderr}")
+
+
+def must_refuse(member, former, reason):
+    """Starts the earlier version, which must exit for this reason. Returns its message."""
+    member.binary = former
+    member.start()
+    try:
+        status = member.process.wait(30)
+    except subprocess.TimeoutExpired:
+        raise Broken(f"the earlier version did not stop with {reason!r}") from None
+    message = member.output().splitlines()[-1]
+    if status != 1 or reason not in message:
+        raise Broken(f"the earlier version ended with status {status}: {message}")
+    return message
+
+
+def exchange(cluster, binary, writer, flags=(), users=True, tool=None):
+    """Restarts one member after the other. `users` is whether the replaced binary has users. `tool`
+    is the `fatedutl` that converts each store to data format 1."""
     cluster.binary, cluster.flags = binary, flags
     for member in cluster.members:
         cluster.stop([member])
+        if tool:
+            rewrite(member, tool)
         cluster.start([member])
         wait_for_writes(cluster, writer)
         if not users and member is not cluster.members[-1]:
@@ -95,41 +120,45 @@ def exchange(cluster, binary, writer, flags=(), users=True):
             print(f"ok  {member.name} is exchanged; users are refused")
 
 
-def downgrade_unprepared(cluster, former, writer):
+def downgrade_unprepared(cluster, former, writer, tool):
     """Checks that the earlier version stops at an envelope, and that this version recovers."""
     member = cluster.members[0]
     wait_for_resends(cluster.members, 1)
     wait_for_writes(cluster, writer)
     cluster.stop([member], signal.SIGKILL)
     wait_for_writes(cluster, writer)
-    member.binary = former
-    member.start()
-    try:
-        status = member.process.wait(30)
-    except subprocess.TimeoutExpired:
-        raise Broken("the earlier version did not stop at log format 4") from None
-    message = member.output().splitlines()[-1]
-    if status != 1 or "written by a newer version" not in message:
-        raise Broken(f"the earlier version ended with status {status}: {message}")
+    rewrite(member, tool)
+    message = must_refuse(member, former, "written by a newer version")
     cluster.stop([member])
     cluster.start([member])
     print(f"ok  an unprepared downgrade stops, and this version recovers: {message}")
 
 
 def downgrade(cluster, former, writer):
+    tool = os.path.join(os.path.dirname(cluster.binary), "fatedutl")
+    if "--auto-repair" in subprocess.check_output([former, "--help"], text=True):
+        # The earlier version supports data format 2.
+        tool = None
+    else:
+        member = cluster.members[0]
+        cluster.stop([member])
+        must_refuse(member, former, "its state record is damaged")
+        cluster.stop([member])
+        cluster.start([member])
+        print("ok  the earlier version refuses data format 2, and this version still starts")
     if "--resend-writes" in subprocess.check_output([former, "--help"], text=True):
         # The earlier version supports log format 4: it needs no preparation, and replays the log
         # that this version leaves in a crash.
         wait_for_resends(cluster.members, 1)
         wait_for_writes(cluster, writer)
         cluster.stop(cluster.members[:1], signal.SIGKILL)
-        exchange(cluster, former, writer)
+        exchange(cluster, former, writer, tool=tool)
         wait_for_resends(cluster.members, 1)
     else:
-        downgrade_unprepared(cluster, former, writer)
+        downgrade_unprepared(cluster, former, writer, tool)
         exchange(cluster, cluster.binary, writer, ["--resend-writes=false"])
         wait_for_resends(cluster.members, 0)
-        exchange(cluster, former, writer)
+        exchange(cluster, former, writer, tool=tool)
     print("ok  all members run the earlier version again")
 
 

@@ -3,20 +3,30 @@
 use std::{fmt::Display, path::Path, time::Duration};
 
 use clap::Args;
-use fated_core::{apply::StateMachine, backend::Backend, kernel::MemberId, wal::RecoveredLog};
-use fated_lmdb::Lmdb;
+use fated_core::{
+    apply::StateMachine,
+    backend::Backend,
+    kernel::{DiskErrorKind, MemberId},
+    wal::RecoveredLog,
+};
+use fated_lmdb::{DataFormat, Lmdb};
 use fated_proto::etcdserverpb::{AlarmType, RangeRequest};
 use fated_server::{
     size_text,
     startup::data_dir::{etcd_data_error, find_etcd_data, has_incomplete_restore, has_member},
 };
 
-use super::offline::{MemberDirs, OfflineMember};
+use super::{
+    damage::StoreDamage,
+    offline::{MemberDirs, OfflineMember, lock_member},
+};
 
 /// Percentage of data in a store below which a defragmentation is recommended.
 const USED_MIN_PERCENT: u64 = 50;
 /// Size in bytes up to which a store needs no defragmentation.
 const SMALL_BYTES: u64 = 64 << 20;
+/// Maximum number of damages that are listed.
+const DAMAGES_LISTED_MAX: usize = 50;
 
 /// Checks a data directory and recommends what to do
 #[derive(Args, Debug)]
@@ -56,7 +66,9 @@ impl Doctor {
                 ),
             });
         }
-        let member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        let lock = lock_member(&self.dirs, lock_timeout)?;
+        self.check_store()?;
+        let member = OfflineMember::open_locked(&self.dirs, lock)?;
         let mut findings = Findings::default();
         log(&mut findings, member.log.as_ref());
         let machine = member.state().map_err(text)?;
@@ -73,6 +85,43 @@ impl Doctor {
                 .for_each(|advice| println!("- {advice}")),
         }
         Ok(())
+    }
+
+    /// Verifies every page and record of the store. If one is damaged, lists the damage, checks the
+    /// log too, and returns an error with the ways out.
+    fn check_store(&self) -> Result<(), String> {
+        let mut damage = StoreDamage::default();
+        let position = match fated_lmdb::inspect(&self.dirs.store(), &mut |item| damage.add(item)) {
+            Ok(report) => report.position,
+            Err(error) if error.kind == DiskErrorKind::Corrupt => {
+                damage.others.push(error.detail);
+                None
+            }
+            // The recovery reports it in its context.
+            Err(_) => None,
+        };
+        let lines = damage.lines();
+        if lines.is_empty() {
+            return Ok(());
+        }
+        for line in lines.iter().take(DAMAGES_LISTED_MAX) {
+            println!("  {:<12} {line}", "damaged");
+        }
+        if let Some(more @ 1..) = lines.len().checked_sub(DAMAGES_LISTED_MAX) {
+            println!(
+                "  {:<12} {more} more, which fatedutl salvage lists",
+                "damaged"
+            );
+        }
+        if let Some(Err(fault)) = position.map(|(applied, _)| self.dirs.read_log(applied)) {
+            println!("  {:<12} {fault}", "log");
+        }
+        Err(format!(
+            "the store is damaged; check the disk. If the cluster has a healthy member, start this \
+             one, which then repairs itself. Otherwise restore a backup, or save the intact \
+             records with fatedutl salvage FILE --data-dir {}",
+            self.dirs.data_dir.display()
+        ))
     }
 }
 
@@ -194,6 +243,11 @@ fn size(findings: &mut Findings, store: &Lmdb, directory: &Path) {
         size_text(used)
     );
     findings.add_fact("store", text);
+    let format = match store.data_format() {
+        DataFormat::Plain => "1, without checksums; the next start of the member adds them",
+        DataFormat::Checksummed => "2, all checksums and digests are correct",
+    };
+    findings.add_fact("data format", format);
     if size.file_bytes > SMALL_BYTES && used * 100 < size.file_bytes * USED_MIN_PERCENT {
         findings.advice.push(format!(
             "More than half of the store is free space: fatedutl defrag --data-dir {}",

@@ -39,7 +39,7 @@ pub struct Export {
 impl Export {
     /// Writes the file. On failure, an existing file remains unchanged.
     pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
-        let part = partial_path(&self.filename)?;
+        partial_path(&self.filename)?;
         let member = OfflineMember::open(&self.dirs, lock_timeout)?;
         let machine = member.state().map_err(|fault| fault.to_string())?;
         let revision = machine.store().revision();
@@ -55,23 +55,32 @@ impl Export {
         }
         member.warn_of_missing_writes()?;
         let snapshot = member.store.snapshot().map_err(|error| error.to_string())?;
-        let result = write(&snapshot, &part).and_then(|()| {
-            fs::rename(&part, &self.filename).map_err(|error| path_error(&self.filename, &error))
-        });
-        if result.is_err() {
-            // An incomplete file is useless.
-            let _ = fs::remove_file(&part);
-        }
-        result?;
-        let parent = self
-            .filename
-            .parent()
-            .filter(|parent| !parent.as_os_str().is_empty());
-        sync_path(parent.unwrap_or(Path::new("."))).map_err(|error| error.to_string())?;
-        println!("Snapshot saved at {}", self.filename.display());
-        eprintln!("it holds revision {revision}");
-        Ok(())
+        save(&snapshot, &self.filename, revision)
     }
+}
+
+/// Saves a snapshot that has this revision. On failure, an existing file remains unchanged.
+pub fn save<S: ReadSnapshot>(snapshot: &S, filename: &Path, revision: i64) -> Result<(), String> {
+    let part = partial_path(filename)?;
+    let result = write(snapshot, &part)
+        .and_then(|()| fs::rename(&part, filename).map_err(|error| path_error(filename, &error)));
+    if result.is_err() {
+        // An incomplete file is useless.
+        let _ = fs::remove_file(&part);
+    }
+    result?;
+    sync_path(directory_of(filename)).map_err(|error| error.to_string())?;
+    println!("Snapshot saved at {}", filename.display());
+    eprintln!("it holds revision {revision}");
+    Ok(())
+}
+
+/// Returns the directory that contains a file.
+pub fn directory_of(file: &Path) -> &Path {
+    let parent = file
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
 }
 
 fn path_error(path: &Path, error: &io::Error) -> String {

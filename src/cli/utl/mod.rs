@@ -2,6 +2,7 @@
 
 mod certificates;
 mod check;
+mod damage;
 mod doctor;
 mod dump;
 mod etcd_log;
@@ -11,6 +12,7 @@ mod hashkv;
 pub(crate) mod offline;
 mod restore;
 mod restore_target;
+mod salvage;
 mod status;
 
 use std::{
@@ -26,6 +28,7 @@ use clap::{
 };
 use clap_complete::Shell;
 use fated_core::kernel::redact::redact;
+use fated_lmdb::DataFormat;
 use fated_server::config::{ETCD_VERSION, FATED_VERSION, values::parse_duration};
 
 use self::{
@@ -78,6 +81,8 @@ enum Command {
     Migrate(Migrate),
     Check(check::CheckCommand),
     Doctor(doctor::Doctor),
+    Salvage(salvage::Salvage),
+    Rewrite(Rewrite),
     Certificates(certificates::Certificates),
     Log(dump::Log),
     Store(dump::Records),
@@ -148,6 +153,37 @@ impl Migrate {
             "nothing to migrate: this store serves clients of {api_version} and of all versions \
              before it. To go back to etcd, use fatedutl snapshot export"
         );
+        Ok(())
+    }
+}
+
+/// Rewrites the store of a member that does not run in another data format
+///
+/// Earlier versions need format 1. This version converts it to format 2 when it starts.
+#[derive(Args, Debug)]
+struct Rewrite {
+    #[command(flatten)]
+    dirs: MemberDirs,
+    /// 1 has no checksums, and 2 has them.
+    #[arg(long, value_parser = data_format)]
+    data_format: DataFormat,
+}
+
+fn data_format(text: &str) -> Result<DataFormat, String> {
+    match text {
+        "1" => Ok(DataFormat::Plain),
+        "2" => Ok(DataFormat::Checksummed),
+        _ => Err("expected 1 or 2".to_owned()),
+    }
+}
+
+impl Rewrite {
+    fn run(&self, lock_timeout: Duration) -> Result<(), String> {
+        let member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        let converted = member.store.convert(self.data_format);
+        converted.map_err(|error| error.to_string())?;
+        let (directory, format) = (self.dirs.data_dir.display(), self.data_format as u8);
+        println!("the store in {directory} has data format {format}");
         Ok(())
     }
 }
@@ -232,6 +268,8 @@ pub fn main() -> ExitCode {
         Command::Migrate(migrate) => return exit_code(migrate.run(timeout)),
         Command::Check(check) => return exit_code(check.run(write_out)),
         Command::Doctor(doctor) => doctor.run(timeout),
+        Command::Salvage(salvage) => salvage.run(timeout),
+        Command::Rewrite(rewrite) => rewrite.run(timeout),
         Command::Certificates(certificates) => certificates.run(),
         Command::Log(log) => log.run(timeout),
         Command::Store(records) => records.run(timeout),

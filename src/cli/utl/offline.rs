@@ -10,9 +10,9 @@ use clap::Args;
 use fated_core::{
     apply::StateMachine,
     backend::{Backend, ReadSnapshot},
-    kernel::{self, Fault},
+    kernel::{self, EntryId, Fault},
     node::boot::recover,
-    wal::RecoveredLog,
+    wal::{RecoveredLog, read_log},
 };
 use fated_lmdb::Lmdb;
 use fated_server::{
@@ -42,6 +42,17 @@ impl MemberDirs {
         let inside = || self.data_dir.join("member").join("wal");
         self.wal_dir.clone().unwrap_or_else(inside)
     }
+
+    /// Returns the directory that contains the store.
+    pub fn store(&self) -> PathBuf {
+        self.data_dir.join("member")
+    }
+
+    /// Reads the log without opening the store, which contains the entries up to `applied`.
+    pub fn read_log(&self, applied: EntryId) -> Result<Option<RecoveredLog>, Fault> {
+        let wal = WalDir::open(&self.log(), true)?;
+        Ok(read_log(&mut wal.files())?.finish(applied)?)
+    }
 }
 
 /// Opened and locked data directory of a stopped member.
@@ -57,23 +68,14 @@ impl OfflineMember {
     /// Locks and recovers the directory as a start of the member does. Waits up to `lock_timeout`
     /// for another process to release the lock, without limit if it is zero.
     pub fn open(dirs: &MemberDirs, lock_timeout: Duration) -> Result<Self, String> {
+        Self::open_locked(dirs, lock_member(dirs, lock_timeout)?)
+    }
+
+    /// Recovers a directory that [`lock_member`] has locked.
+    pub fn open_locked(dirs: &MemberDirs, lock: DirLock) -> Result<Self, String> {
         let text = |fault: Fault| fault.to_string();
-        let directory = &dirs.data_dir;
-        if has_incomplete_restore(directory).map_err(text)? {
-            return Err(format!(
-                "a restore into {} was interrupted or still runs; run it again",
-                directory.display()
-            ));
-        }
-        if !has_member(directory).map_err(text)? {
-            return Err(match find_etcd_data(directory).map_err(text)? {
-                Some(found) => etcd_data_error(directory, &found, ""),
-                None => format!("{} holds no member", directory.display()),
-            });
-        }
-        let lock = lock(directory, lock_timeout).map_err(text)?;
         let wal = WalDir::open(&dirs.log(), true).map_err(text)?;
-        let store = Lmdb::open(&directory.join("member")).map_err(|error| text(error.into()))?;
+        let store = Lmdb::open(&dirs.store()).map_err(|error| text(error.into()))?;
         let log = recover(&mut wal.files(), &store).map_err(text)?;
         Ok(Self {
             store,
@@ -82,46 +84,16 @@ impl OfflineMember {
         })
     }
 
-    /// Returns the state after all entries that the log records as committed. If the member is the
-    /// only voter, all entries in its log are committed.
+    /// Returns the state after all committed entries of the log.
     pub fn state(&self) -> Result<StateMachine<Lmdb>, Fault> {
-        let mut machine = StateMachine::load(self.store.clone(), 1)?;
-        let Some(log) = &self.log else {
-            return Ok(machine);
-        };
-        let conf = machine.conf_state();
-        let is_sole_voter = conf.voters.len() == 1 && conf.voters_outgoing.is_empty();
-        let commit = match log.entries.last() {
-            Some(last) if is_sole_voter => last.id.index,
-            Some(_) | None => log.hard_state.commit,
-        };
-        let applied = machine.applied().index;
-        let missing = log.entries.iter().filter(|entry| entry.id.index > applied);
-        let committed = missing.take_while(|entry| entry.id.index <= commit);
-        for (at, entry) in committed.enumerate() {
-            machine.apply(entry, kernel::Instant::ZERO)?;
-            if (at + 1) % ENTRIES_PER_COMMIT == 0 {
-                machine.commit_now()?;
-            }
-        }
-        machine.commit_now()?;
-        Ok(machine)
+        replay(&self.store, self.log.as_ref())
     }
 
-    /// Returns the reason why the store may lack acknowledged writes, if there is one. The commit
-    /// index in the log may be older than the last acknowledgment, so every later entry counts.
+    /// Returns the reason why the store may lack acknowledged writes, if there is one.
     pub fn missing_writes(&self) -> Result<Option<String>, String> {
-        let Some(log) = &self.log else {
-            let reason = "the directory has no log (--wal-dir names a log that is elsewhere)";
-            return Ok(Some(reason.to_owned()));
-        };
         let applied = self.store.snapshot().and_then(|store| store.consistent());
-        let applied = applied.map_err(|error| error.to_string())?.index;
-        let later = log.entries.iter().filter(|entry| entry.id.index > applied);
-        let count = later.filter(|entry| !entry.data.is_empty()).count();
-        Ok((count > 0).then(|| {
-            format!("the log has later entries ({count}), which the running member applies")
-        }))
+        let applied = applied.map_err(|error| error.to_string())?;
+        Ok(missing_writes(self.log.as_ref(), applied))
     }
 
     /// Prints a warning if the store may lack acknowledged writes.
@@ -131,6 +103,69 @@ impl OfflineMember {
         }
         Ok(())
     }
+}
+
+/// Locks a directory that has a member. Waits up to `lock_timeout` for another process to release
+/// the lock, without limit if it is zero.
+pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock, String> {
+    let text = |fault: Fault| fault.to_string();
+    let directory = &dirs.data_dir;
+    if has_incomplete_restore(directory).map_err(text)? {
+        return Err(format!(
+            "a restore into {} was interrupted or still runs; run it again",
+            directory.display()
+        ));
+    }
+    if !has_member(directory).map_err(text)? {
+        return Err(match find_etcd_data(directory).map_err(text)? {
+            Some(found) => etcd_data_error(directory, &found, ""),
+            None => format!("{} holds no member", directory.display()),
+        });
+    }
+    lock(directory, lock_timeout).map_err(text)
+}
+
+/// Applies all entries that the log records as committed to a store. If the member is the only
+/// voter, all entries in its log are committed.
+pub fn replay(store: &Lmdb, log: Option<&RecoveredLog>) -> Result<StateMachine<Lmdb>, Fault> {
+    let mut machine = StateMachine::load(store.clone(), 1)?;
+    let Some(log) = log else {
+        return Ok(machine);
+    };
+    let conf = machine.conf_state();
+    let is_sole_voter = conf.voters.len() == 1 && conf.voters_outgoing.is_empty();
+    let commit = match log.entries.last() {
+        Some(last) if is_sole_voter => last.id.index,
+        Some(_) | None => log.hard_state.commit,
+    };
+    let applied = machine.applied().index;
+    let missing = log.entries.iter().filter(|entry| entry.id.index > applied);
+    let committed = missing.take_while(|entry| entry.id.index <= commit);
+    for (at, entry) in committed.enumerate() {
+        machine.apply(entry, kernel::Instant::ZERO)?;
+        if (at + 1) % ENTRIES_PER_COMMIT == 0 {
+            machine.commit_now()?;
+        }
+    }
+    machine.commit_now()?;
+    Ok(machine)
+}
+
+/// Returns the reason why a store with the entries up to `applied` may lack acknowledged writes, if
+/// there is one. The commit index in the log may be older than the last acknowledgment, so every
+/// later entry counts.
+pub fn missing_writes(log: Option<&RecoveredLog>, applied: EntryId) -> Option<String> {
+    let Some(log) = log else {
+        let reason = "the directory has no log (--wal-dir names a log that is elsewhere)";
+        return Some(reason.to_owned());
+    };
+    let later = log
+        .entries
+        .iter()
+        .filter(|entry| entry.id.index > applied.index);
+    let count = later.filter(|entry| !entry.data.is_empty()).count();
+    (count > 0)
+        .then(|| format!("the log has later entries ({count}), which the running member applies"))
 }
 
 fn lock(directory: &Path, lock_timeout: Duration) -> Result<DirLock, Fault> {

@@ -1,0 +1,271 @@
+//! `salvage`: saves the intact records of a damaged store as a snapshot, and lists what is lost.
+//!
+//! The records are copied to a temporary store, to which the committed entries of the log are
+//! applied. A history with gaps would give watches and reads of earlier revisions wrong results, so
+//! after a loss only the newest record of each key is kept, and the rest counts as compacted.
+
+use std::{
+    collections::BTreeMap,
+    ops::{ControlFlow, RangeInclusive},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use clap::Args;
+use fated_core::{
+    backend::{Backend, Bucket, View, WriteBatch},
+    kernel::{DiskError, EntryId},
+    mvcc,
+};
+use fated_lmdb::{DataFormat, Lmdb, StoreItem, StoreReport};
+
+use super::{
+    damage::{DamagedRecord, StoreDamage, key_of},
+    export,
+    file::partial_path,
+    offline::{self, MemberDirs},
+};
+
+/// Bytes of one commit to the temporary store.
+const BATCH_BYTES: usize = 16 << 20;
+
+/// Saves the intact records of a damaged member as a snapshot, and lists the lost keys
+///
+/// Use it if no other member and no backup has the data. The store is not changed.
+#[derive(Args, Debug)]
+pub struct Salvage {
+    /// File to create. Its directory needs twice the space of the data.
+    filename: PathBuf,
+    #[command(flatten)]
+    dirs: MemberDirs,
+}
+
+/// The newest intact record of a key.
+struct NewestRecord {
+    stored_key: Bytes,
+    revision: i64,
+    is_deletion: bool,
+}
+
+/// The intact part of a history.
+#[derive(Default)]
+struct IntactHistory {
+    newest: BTreeMap<Bytes, NewestRecord>,
+    /// Stored keys of the earlier records.
+    superseded: Vec<Bytes>,
+    /// Revisions above the compact revision without any record.
+    gaps: Vec<RangeInclusive<i64>>,
+    revision: i64,
+}
+
+impl Salvage {
+    /// Writes the file and prints the losses.
+    pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
+        let text = |error: DiskError| error.to_string();
+        partial_path(&self.filename)?;
+        let _lock = offline::lock_member(&self.dirs, lock_timeout)?;
+        let parent = export::directory_of(&self.filename);
+        let temporary = tempfile::tempdir_in(parent);
+        let temporary = temporary.map_err(|error| format!("{}: {error}", parent.display()))?;
+        let store = Lmdb::open(temporary.path()).map_err(text)?;
+        let (report, damage) = copy_records(&self.dirs.store(), &store).map_err(text)?;
+        for line in damage.lines() {
+            println!("damaged: {line}");
+        }
+        let is_incomplete = |bucket| report.incomplete.iter().any(|(lost, _)| *lost == bucket);
+        if is_incomplete(Bucket::Key) || is_incomplete(Bucket::Meta) {
+            remove_history(&store, &damage).map_err(text)?;
+        }
+        if is_incomplete(Bucket::Lease) {
+            detach_lost_leases(&store).map_err(text)?;
+        }
+        print_incomplete_tables(&report);
+        if let Err(reason) = self.apply_log(&store, &report) {
+            println!("warning: the last writes may be missing, and their keys outdated: {reason}");
+        }
+        let view = View::new(store).map_err(text)?;
+        let revision = mvcc::Store::load(&view).map_err(text)?.revision();
+        if report.position.is_none() && revision == 1 {
+            return Err("the store has no intact keys; restore a backup".to_owned());
+        }
+        export::save(view.base(), &self.filename, revision)
+    }
+
+    /// Applies the committed entries that the store lacks. Returns the reason if some may be
+    /// missing.
+    fn apply_log(&self, store: &Lmdb, report: &StoreReport) -> Result<(), String> {
+        let is_data = |(bucket, _): &(Bucket, _)| matches!(bucket, Bucket::Key | Bucket::Lease);
+        let position = report
+            .position
+            .filter(|_| report.incomplete.iter().all(is_data));
+        let (applied, _) = position.ok_or("the log cannot be applied without the lost records")?;
+        let log = self
+            .dirs
+            .read_log(applied)
+            .map_err(|fault| fault.to_string())?;
+        let machine = offline::replay(store, log.as_ref()).map_err(|fault| fault.to_string())?;
+        if machine.applied() != applied && !report.incomplete.is_empty() {
+            println!(
+                "warning: the entries of the log after index {} were applied without the lost \
+                 records, so their conditions may have had other results",
+                applied.index
+            );
+        }
+        offline::missing_writes(log.as_ref(), machine.applied()).map_or(Ok(()), Err)
+    }
+}
+
+/// Copies the intact records of the store in a directory, with its position in the log.
+fn copy_records(dir: &Path, store: &Lmdb) -> Result<(StoreReport, StoreDamage), DiskError> {
+    let (mut damage, mut batch, mut written) =
+        (StoreDamage::default(), WriteBatch::default(), Ok(()));
+    let report = fated_lmdb::inspect(dir, &mut |item| {
+        damage.add(item);
+        if let (StoreItem::Record(bucket, key @ [_, ..], value), Ok(())) = (item, &written) {
+            batch.put(
+                bucket,
+                Bytes::copy_from_slice(key),
+                Bytes::copy_from_slice(value),
+            );
+            if batch.bytes >= BATCH_BYTES {
+                written = store.commit(&std::mem::take(&mut batch)).map(drop);
+            }
+        }
+    })?;
+    written?;
+    (batch.consistent, batch.state_hash) = report.position.unwrap_or((EntryId::ZERO, 0));
+    store.commit(&batch)?;
+    Ok((report, damage))
+}
+
+/// Keeps only the newest record of each key, and prints the keys and revisions that are affected.
+fn remove_history(store: &Lmdb, damage: &StoreDamage) -> Result<(), DiskError> {
+    let mut history = IntactHistory::read(&View::new(store.clone())?)?;
+    for gap in &history.gaps {
+        println!("lost: revisions {} to {}", gap.start(), gap.end());
+    }
+    for record in &damage.records {
+        let DamagedRecord::Change { revision, key } = record else {
+            continue;
+        };
+        // Any other number is damaged itself.
+        if *revision - 1 == history.revision {
+            history.revision = *revision;
+        }
+        match history.newest.get(key) {
+            _ if key.is_empty() => {}
+            Some(newest) if newest.revision > *revision => {}
+            Some(newest) if !newest.is_deletion => println!(
+                "outdated: key \"{}\" has its value of revision {}, and changed later",
+                key.escape_ascii(),
+                newest.revision
+            ),
+            Some(_) | None => println!("lost: key \"{}\"", key.escape_ascii()),
+        }
+    }
+    println!(
+        "warning: the history up to revision {} is marked as compacted; restore with \
+         --bump-revision and --mark-compacted, so that clients read all keys again",
+        history.revision
+    );
+    let mut batch = WriteBatch::default();
+    let deletions = history
+        .newest
+        .into_values()
+        .filter(|newest| newest.is_deletion);
+    for stored_key in deletions
+        .map(|newest| newest.stored_key)
+        .chain(history.superseded)
+    {
+        batch.delete(Bucket::Key, stored_key);
+    }
+    for name in [mvcc::SCHEDULED_KEY, mvcc::FINISHED_KEY] {
+        batch.put(
+            Bucket::Meta,
+            name.into(),
+            mvcc::compaction_record(history.revision),
+        );
+    }
+    store.commit(&batch).map(drop)
+}
+
+impl IntactHistory {
+    fn read(view: &View<Lmdb>) -> Result<Self, DiskError> {
+        let compacted = view.find(Bucket::Meta, mvcc::SCHEDULED_KEY)?;
+        let mut history = Self {
+            revision: compacted.map_or(Ok(1), mvcc::compaction_of)?.max(1),
+            ..Self::default()
+        };
+        view.range(Bucket::Key, b"", None, &mut |stored_key, record| {
+            history.add(Bytes::copy_from_slice(stored_key), record);
+            ControlFlow::Continue(())
+        })?;
+        Ok(history)
+    }
+
+    fn add(&mut self, stored_key: Bytes, record: &[u8]) {
+        // Only a store without checksums can have passed a record that cannot be decoded.
+        let Ok(outline) = mvcc::outline(&stored_key, record) else {
+            return self.superseded.push(stored_key);
+        };
+        if outline.revision - 1 > self.revision {
+            self.gaps.push(self.revision + 1..=outline.revision - 1);
+        }
+        self.revision = self.revision.max(outline.revision);
+        let newest = NewestRecord {
+            stored_key,
+            revision: outline.revision,
+            is_deletion: outline.is_deletion,
+        };
+        let earlier = self.newest.insert(key_of(record), newest);
+        self.superseded
+            .extend(earlier.map(|earlier| earlier.stored_key));
+    }
+}
+
+/// Removes the lost leases from their keys, and prints these keys.
+fn detach_lost_leases(store: &Lmdb) -> Result<(), DiskError> {
+    let mut view = View::new(store.clone())?;
+    let (keys, leases) = mvcc::Store::load_with_leases(&view)?;
+    for (key, lease) in leases {
+        if view.find(Bucket::Lease, &lease.to_be_bytes())?.is_none() {
+            println!(
+                "lost: lease {lease:x} of key \"{}\", which no longer expires",
+                key.escape_ascii()
+            );
+            keys.forget_lease(&mut view, &key)?;
+        }
+    }
+    view.cut()
+        .map_or(Ok(()), |batch| store.commit(&batch).map(drop))
+}
+
+fn print_incomplete_tables(report: &StoreReport) {
+    if report.format == Some(DataFormat::Plain) {
+        println!("warning: the store has data format 1, so changed keys and values go undetected");
+    } else if report.incomplete.is_empty() {
+        println!("all records of the store are intact");
+    }
+    for (bucket, missing) in &report.incomplete {
+        let consequence = match bucket {
+            Bucket::Key => {
+                "; names in damaged records can be wrong and others are unknown, so any key can be \
+                 missing, have an older value, or exist although it was deleted"
+            }
+            Bucket::Auth | Bucket::AuthUsers | Bucket::AuthRoles => {
+                "; check users, roles and whether authentication is enabled before clients connect"
+            }
+            _ => "",
+        };
+        let name = bucket.name();
+        match missing.filter(|missing| *missing > 0) {
+            Some(missing) => {
+                println!("warning: table {name} lacks {missing} of its records{consequence}")
+            }
+            None => {
+                println!("warning: table {name} may differ from what was committed{consequence}")
+            }
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! A single member with a damaged store refuses with a message, the tools name the damage and save
+//! the rest, and stores of data format 1 are converted.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+
+use super::programs::{Exit, FATEDUTL, WAIT_TIMEOUT, assert_no_start, ctl, names, plan_in, run};
+use crate::support::{Server, mounts::MountNamespace, permit::Permit, server::MemberPlan};
+
+fn utl(dir: &Path, line: &str) -> Exit {
+    run(dir, FATEDUTL, line)
+}
+
+fn start(dir: &Path, data_dir: &str) -> Server {
+    let mut server = Server::new(plan_in(dir, data_dir, &[]));
+    server.start();
+    server
+}
+
+fn stop(mut server: Server) {
+    assert!(server.terminate(WAIT_TIMEOUT).success());
+}
+
+/// Stops a member, and applies the rest of its log to its store.
+fn stop_and_commit(dir: &Path, server: Server) {
+    stop(server);
+    utl(dir, "doctor --data-dir m").assert_success("No problems found");
+}
+
+fn data_file(dir: &Path) -> PathBuf {
+    let member = dir.join("m/member");
+    let stores = names(&member).into_iter();
+    let newest = stores.filter(|name| name.starts_with("store-")).max();
+    member.join(newest.unwrap()).join("data.mdb")
+}
+
+/// Changes the last byte of every copy of a text in the data file.
+fn change_text(dir: &Path, text: &str) {
+    let bytes = fs::read(data_file(dir)).unwrap();
+    let file = File::options().write(true).open(data_file(dir)).unwrap();
+    for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())) {
+        file.write_all_at(b"?", (at + text.len() - 1) as u64)
+            .unwrap();
+    }
+}
+
+fn value(server: &Server, key: &'static str) -> Option<String> {
+    let value = server.client().get(key).unwrap();
+    value.map(|value| super::text(&value))
+}
+
+/// Goal: the damaged keys are named, an older value is reported as such, and the writes that only
+/// the log has are saved too.
+#[test]
+fn salvage_saves_the_intact_records_and_names_the_others() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    for (key, value) in [
+        ("a", "old-a"),
+        ("b", "old-b"),
+        ("a", "new-a"),
+        ("b", "new-b"),
+        ("c", "new-c"),
+        ("d", "new-d"),
+    ] {
+        server.client().put(key, value).unwrap();
+    }
+    stop_and_commit(dir, server);
+    // The store of this copy lacks the next write, as after a crash.
+    let before = fs::read(data_file(dir)).unwrap();
+    let server = start(dir, "m");
+    server.client().put("e", "logged").unwrap();
+    stop(server);
+    fs::write(data_file(dir), before).unwrap();
+    utl(dir, "salvage whole.db --data-dir m").assert_success("all records of the store are intact");
+    for text in ["old-a", "new-b", "new-c"] {
+        change_text(dir, text);
+    }
+    let damaged = fs::read(data_file(dir)).unwrap();
+    assert_no_start(plan_in(dir, "m", &[]), "revision 2 fails its checksum");
+    utl(dir, "snapshot export no.db --data-dir m").assert_failure("fails its checksum");
+    utl(dir, "rewrite --data-dir m --data-format 1").assert_failure("fails its checksum");
+    let doctor = utl(dir, "doctor --data-dir m");
+    doctor.assert_failure("revision 5 of key \"b\" fails its checksum");
+    doctor.assert_failure("fatedutl salvage");
+    let salvage = utl(dir, "salvage rest.db --data-dir m");
+    salvage.assert_success("outdated: key \"b\" has its value of revision 3");
+    salvage.assert_success("lost: key \"c\"");
+    salvage.assert_success("table key lacks 3 of its records");
+    assert!(
+        !salvage.printed.contains(": key \"a\""),
+        "{}",
+        salvage.printed
+    );
+    assert!(fs::read(data_file(dir)).unwrap() == damaged);
+    assert_eq!(names(dir), ["m", "rest.db", "whole.db"]);
+
+    utl(dir, "snapshot restore rest.db --data-dir new").assert_success("restored revision 8");
+    let server = start(dir, "new");
+    let values = ["a", "b", "c", "d", "e"].map(|key| value(&server, key).unwrap_or_default());
+    assert_eq!(values, ["new-a", "old-b", "", "new-d", "logged"]);
+    ctl(dir, &server, "get a --rev 4").assert_failure("compacted");
+}
+
+/// Goal: a read of a truncated file does not end the member with a signal. It restarts, finds the
+/// damage without LMDB, and exits with a message.
+#[test]
+fn a_crash_in_the_store_ends_with_a_message() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("key", "value").unwrap();
+    stop_and_commit(dir, server);
+    let mut server = start(dir, "m");
+    let file = File::options().write(true).open(data_file(dir)).unwrap();
+    file.set_len(0).unwrap();
+    assert!(server.client().get("key").is_err());
+    assert_eq!(server.wait_exit(WAIT_TIMEOUT).code(), Some(1));
+    server.wait_log("crashed with SIGBUS", WAIT_TIMEOUT);
+    server.wait_log("has no meta page", WAIT_TIMEOUT);
+    assert!(dir.join("m/member/DAMAGED").exists());
+    utl(dir, "doctor --data-dir m").assert_failure("has no meta page");
+    utl(dir, "salvage rest.db --data-dir m").assert_failure("has no meta page");
+}
+
+/// Goal: only a start and `rewrite` change the data format, and the history stays the same.
+#[test]
+fn a_start_converts_data_format_1() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("key", "value").unwrap();
+    stop(server);
+    let hash = utl(dir, "hashkv m").printed;
+    utl(dir, "rewrite --data-dir m --data-format 3").assert_failure("expected 1 or 2");
+    utl(dir, "rewrite --data-dir m --data-format 1").assert_success("has data format 1");
+    utl(dir, "hashkv m").assert_success(&hash);
+    utl(dir, "defrag --data-dir m").assert_success("finished");
+    utl(dir, "salvage plain.db --data-dir m").assert_success("go undetected");
+    utl(dir, "doctor --data-dir m").assert_success("1, without checksums");
+    let server = start(dir, "m");
+    server.wait_log("converted the store to data format 2", WAIT_TIMEOUT);
+    assert_eq!(value(&server, "key").as_deref(), Some("value"));
+    stop(server);
+    utl(dir, "doctor --data-dir m").assert_success("2, all checksums");
+    utl(dir, "hashkv m").assert_success(&hash);
+}
+
+/// Goal: a member whose disk has no space for the conversion serves in data format 1.
+#[test]
+fn a_member_without_space_keeps_data_format_1() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let (dir, disk) = (home.path(), home.path().join("disk"));
+    let test = "a_member_without_space_keeps_data_format_1";
+    fs::create_dir(&disk).unwrap();
+    let Some(namespace) = MountNamespace::disk(test, &disk, "size=8m") else {
+        return;
+    };
+    let server = start(dir, "m");
+    server.client().put("key", "value").unwrap();
+    stop(server);
+    utl(dir, "rewrite --data-dir m --data-format 1").assert_success("has data format 1");
+    let store = namespace.path(&disk).join("member/store-0000000000000002");
+    fs::create_dir_all(&store).unwrap();
+    fs::copy(data_file(dir), store.join("data.mdb")).unwrap();
+    let flags = [format!("--wal-dir={}", dir.join("m/member/wal").display())];
+    let mut server = Server::new(MemberPlan {
+        data_dir: disk,
+        prefix: namespace.prefix(),
+        ..MemberPlan::new("default", dir, &flags)
+    });
+    server.start();
+    server.wait_log("cannot convert the store to data format 2", WAIT_TIMEOUT);
+    server.client().put("other", "1").unwrap();
+    assert_eq!(value(&server, "key").as_deref(), Some("value"));
+    stop(server);
+}
