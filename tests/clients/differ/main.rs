@@ -33,6 +33,8 @@ use generate::RequestGroups;
 use older::Reference;
 use tally::Tally;
 
+/// Default number of requests. A run of this length meets every known difference.
+const FULL_RUN_REQUESTS: usize = 100_000;
 /// Requests per episode.
 const EPISODE_REQUESTS: usize = 2500;
 /// Requests per episode with users. The episode must end within a minute, before the leases that
@@ -66,7 +68,7 @@ impl Options {
             reference: PathBuf::from("etcd"),
             subject: PathBuf::from("target/debug/fated"),
             seed: 1,
-            requests: 100_000,
+            requests: FULL_RUN_REQUESTS,
             from: 0,
             trace: false,
             users: false,
@@ -168,7 +170,8 @@ fn run(options: &Options) -> Result<bool, String> {
         ended.collect::<Result<Vec<_>, _>>()
     })?;
     let mut whole = Tally::new(reference);
-    whole.expects_all_rules = !options.users && !options.gateway;
+    whole.expects_all_rules =
+        !options.users && !options.gateway && options.requests >= FULL_RUN_REQUESTS;
     for tally in tallies {
         whole.add(tally);
     }

@@ -19,7 +19,7 @@ pub struct Tally {
     pub requests_sent: usize,
     /// Number of hashes that etcd returned correctly only after it had deleted compacted records.
     pub early_hashes: usize,
-    /// Whether every rule must be used. Runs with users or the gateway do not cover all of them.
+    /// Whether every rule must be used. Short runs, users and the gateway do not cover all of them.
     pub expects_all_rules: bool,
 }
 
