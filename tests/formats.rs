@@ -15,7 +15,7 @@ use fated_core::{
     host::wire::{self as link, DecodedHandshake, Handshake, HandshakeVerdict},
     kernel::{ApiError, ClusterId, ConfState, EntryId, LogIndex, MemberId, ReadId, Term},
     node::wire::{self, Frame},
-    raft::{Body, Entry, EntryKind, HardState, Message, SnapshotMeta},
+    raft::{Amnesia, Body, Entry, EntryKind, HardState, Message, SnapshotMeta},
     wal::{Encoder, FIRST_SEGMENT, Format, Record, Recovery, SEGMENT_BYTES_MIN, segment_name},
 };
 use fated_proto::fated::peer::{self, PeerMessage, peer_call, peer_message, peer_reply};
@@ -142,10 +142,6 @@ fn joint_configuration() -> ConfState {
     }
 }
 
-#[expect(
-    clippy::needless_update,
-    reason = "new fields must not change the examples"
-)]
 fn peer_bodies() -> Vec<peer_message::Body> {
     use peer_message::Body;
     let call = |request| {
@@ -208,6 +204,31 @@ fn peer_bodies() -> Vec<peer_message::Body> {
             level: 2,
             wall_nanos: 3,
             ..Default::default()
+        }),
+        Body::Ping(peer::Ping {
+            receiver_applied: 4,
+            ..Default::default()
+        }),
+        Body::Pong(peer::Pong {
+            reports_positions: true,
+            ..Default::default()
+        }),
+        Body::PositionRequest(peer::PositionRequest {
+            round: 1,
+            last_index: 2,
+        }),
+        Body::Position(peer::Position {
+            round: 1,
+            term: 2,
+            last_term: 3,
+            last_index: 4,
+            promised_term: 5,
+            promised_index: 6,
+            applied: 7,
+            conf_state: Some((&joint_configuration()).into()),
+            has_bounds: true,
+            has_led_term: true,
+            has_seen_requester: true,
         }),
     ]
 }
@@ -280,12 +301,15 @@ fn log_records_are_unchanged() {
         Record::Format(Format::Writers),
     ];
     let third = vec![Record::Snapshot(&beyond)];
+    let lost = Some(Amnesia::UpTo(id(3, 12)));
+    let kinds = [None, Some(Amnesia::Total), Some(Amnesia::LastWrite), lost];
+    let fourth = Vec::from(kinds.map(|kind| Record::Amnesia(&last_state, kind)));
 
     let mut encoder = Encoder::create(CLUSTER, A, SEGMENT_BYTES_MIN);
     let prepare = encoder.take_prepare(0).unwrap();
     encoder.on_prepared(prepare.segment);
     let (mut segment, mut lines, mut recovered) = (Vec::new(), Vec::new(), Vec::new());
-    for records in [first, second, third] {
+    for records in [first, second, third, fourth] {
         records
             .into_iter()
             .for_each(|record| encoder.append(record));
@@ -313,4 +337,5 @@ fn log_records_are_unchanged() {
     assert_eq!(recovered[1].snapshot, within);
     assert_eq!(recovered[2].snapshot, beyond);
     assert_eq!(recovered[2].entries, []);
+    assert_eq!(recovered[3].amnesia(), lost);
 }

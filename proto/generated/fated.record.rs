@@ -22,6 +22,20 @@ pub struct HardState {
     pub vote: u64,
     #[prost(uint64, tag = "3")]
     pub commit: u64,
+    /// Set if the amnesia of the member changes, and in the first hard state of a segment during one.
+    #[prost(message, optional, tag = "4")]
+    pub amnesia: ::core::option::Option<Amnesia>,
+}
+/// Extent to which a member may have lost votes or acknowledged entries.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Amnesia {
+    /// 0: none. 1: any. 2: those of one write. 3: the entries up to this term and index.
+    #[prost(uint32, tag = "1")]
+    pub kind: u32,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
 }
 /// The log may start after this index: the backend contains the state up to it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -275,7 +275,7 @@ impl Proxy {
             Event::LeaderRequired { stream } => {
                 self.leader.require(stream, &self.endpoints, out);
             }
-            Event::Signal(Signal::Terminate) => {
+            Event::Signal(Signal::Terminate | Signal::Damage) => {
                 let halt = Effect::Halt(Fault::Stopped);
                 out.effects.push(ProxyEffect::Client(halt));
             }

@@ -180,7 +180,7 @@ pub enum Fault {
     /// A disk operation failed. An fsync is never retried, because after a failure it is undefined
     /// which data are durable.
     Disk(DiskError),
-    /// The log is damaged. The text names the file, the offset and a remedy.
+    /// The log is damaged. The text names the file and the offset.
     Log(String),
     /// The stored state is inconsistent or contradicts the configuration.
     State(String),
@@ -205,6 +205,17 @@ impl fmt::Display for Fault {
 
 impl std::error::Error for Fault {}
 
+impl Fault {
+    /// Returns true if the store or the log is damaged, so that a copy from another member helps.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Disk(error) => error.kind == DiskErrorKind::Corrupt,
+            Self::Log(_) => true,
+            Self::State(_) | Self::Stopped | Self::Removed => false,
+        }
+    }
+}
+
 /// Writes the cause and a remedy. Only an I/O error suggests replacing the disk, because a full
 /// disk or missing permissions have other remedies.
 fn write_disk_fault(error: &DiskError, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -226,12 +237,7 @@ fn write_disk_fault(error: &DiskError, f: &mut fmt::Formatter<'_>) -> fmt::Resul
             "the system does not let the member use its files ({})",
             error.detail
         ),
-        DiskErrorKind::Corrupt => write!(
-            f,
-            "the data on disk is damaged, so the member cannot continue ({error}); if the cluster \
-             has other members, remove this one, empty its data directory and add it again, else \
-             restore a copy of the directory"
-        ),
+        DiskErrorKind::Corrupt => write!(f, "the data on disk is damaged ({error})"),
         DiskErrorKind::Missing => write!(
             f,
             "a file of the member is missing ({error}); mount or restore the data directory and \

@@ -65,6 +65,8 @@ pub enum Event {
 pub enum Signal {
     /// Transfers leadership, completes the requests in flight, and stops.
     Terminate,
+    /// Halts at once, because a check outside of the core has found damage in the member's files.
+    Damage,
 }
 
 /// Properties of the client, sent with every request.

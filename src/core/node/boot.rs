@@ -17,6 +17,7 @@ use super::{
     log_bytes::LogBytes,
     maintenance::Maintenance,
     peers::Peers,
+    refill::Refill,
     refusals::Refusals,
     respond::MemberNames,
     snapshots::Snapshots,
@@ -29,8 +30,8 @@ use crate::{
     bound,
     kernel::{DiskError, Entropy, EntryId, Fault, LogIndex, MemberId, Outbox, RequestId},
     mutant,
-    raft::{self, HardState, Raft, SnapshotMeta},
-    wal::{Encoder, LogFiles, RecoveredLog, read_log},
+    raft::{self, Amnesia, HardState, Raft, SnapshotMeta},
+    wal::{Encoder, LogFiles, RecoveredLog, Remains, read_log},
 };
 
 impl<B: Backend> Node<B> {
@@ -46,32 +47,18 @@ impl<B: Backend> Node<B> {
         let mut machine = StateMachine::load(backend, config.min_lease_ttl_seconds())?;
         let new = log.is_none();
         if new && machine.applied() != EntryId::ZERO {
-            return Err(Fault::State(
-                "the data directory holds a store but no log: acknowledged writes may be missing; \
-                 restore the log, or remove the data directory and let the member join again"
-                    .to_owned(),
-            ));
+            let text = "the data directory holds a store but no log";
+            return Err(Fault::Log(text.to_owned()));
         }
+        let founds = new && !config.joining;
+        let amnesia = log.as_ref().and_then(RecoveredLog::amnesia);
+        let amnesia = amnesia.or(founds.then_some(Amnesia::Total));
+        let recorded = log.as_ref().and_then(RecoveredLog::recorded_amnesia);
+        let refill = Refill::new(config, recorded, founds, random_start(&entropy, "refill"));
         let forces_new_cluster = force_new_cluster::prepare(config, log.as_mut(), &machine)?;
         let (snapshot_at, log_bytes) = log_usage(log.as_ref(), machine.applied_index());
         let (recovered, journal) = match log {
-            None => {
-                // The initial members are durable before the log exists, so any log has a matching
-                // store. A joining member has none: its first state is a snapshot from the leader.
-                if !config.joining {
-                    machine.bootstrap(config.cluster, config.member, &config.initial_members)?;
-                    machine.commit_now()?;
-                }
-                let encoder = Encoder::create(config.cluster, config.member, config.segment_bytes);
-                let empty = raft::RecoveredState {
-                    hard_state: HardState::default(),
-                    first: EntryId::ZERO,
-                    entries: Vec::new(),
-                    applied: machine.applied_index(),
-                    conf_state: machine.conf_state(),
-                };
-                (empty, Journal::new(encoder))
-            }
+            None => create(config, &mut machine)?,
             Some(log) => restore(config, log, &machine)?,
         };
         let boot_peers = match forces_new_cluster {
@@ -80,8 +67,15 @@ impl<B: Backend> Node<B> {
         };
         let raft_config = raft_config(config);
         let mut raft = Raft::new(raft_config, recovered, entropy.fork("raft"));
+        let conf = raft.conf_state();
+        let is_sole_voter = conf
+            .voters
+            .union(&conf.voters_outgoing)
+            .eq([&config.member]);
         if forces_new_cluster {
             raft.force_new_cluster();
+        } else if let Some(amnesia) = amnesia.filter(|_| !is_sole_voter) {
+            raft.set_amnesia(amnesia);
         }
         let (first_request, first_forward) = random_first_ids(&entropy);
         let peers = Peers::new(config.member).with_pings(random_start(&entropy, "pings"));
@@ -112,6 +106,7 @@ impl<B: Backend> Node<B> {
             peers,
             snapshots: Snapshots::default(),
             integrity,
+            refill,
             maintenance: Maintenance::new(config),
             refusals: Refusals::default(),
             tokens,
@@ -123,6 +118,21 @@ impl<B: Backend> Node<B> {
             advance_ticks: advance_ticks(config, new),
             boot_peers,
         })
+    }
+
+    /// Marks a member that was booted without data as one that has run before. It keeps the term
+    /// and the vote of its earlier log, and helps no candidate that may lack its writes.
+    #[must_use]
+    pub fn with_remains(mut self, remains: Remains) -> Self {
+        assert!(!self.started, "the member has made promises already");
+        let raft = self.consensus.raft_mut();
+        raft.bound_amnesia(remains.term, remains.vote, remains.last.unwrap_or_default());
+        if remains.last.is_none() {
+            raft.set_amnesia(Amnesia::Total);
+        }
+        self.refill.exclude_founding();
+        self.peers.set_start_term(remains.term);
+        self
     }
 }
 
@@ -246,6 +256,28 @@ fn raft_config(config: &NodeConfig) -> raft::Config {
     }
 }
 
+/// Creates the state and the log of a member that has none.
+fn create<B: Backend>(
+    config: &NodeConfig,
+    machine: &mut StateMachine<B>,
+) -> Result<(raft::RecoveredState, Journal), Fault> {
+    // The initial members are durable before the log exists, so any log has a matching store. A
+    // joining member has none: its first state is a snapshot from the leader.
+    if !config.joining {
+        machine.bootstrap(config.cluster, config.member, &config.initial_members)?;
+        machine.commit_now()?;
+    }
+    let encoder = Encoder::create(config.cluster, config.member, config.segment_bytes);
+    let empty = raft::RecoveredState {
+        hard_state: HardState::default(),
+        first: EntryId::ZERO,
+        entries: Vec::new(),
+        applied: machine.applied_index(),
+        conf_state: machine.conf_state(),
+    };
+    Ok((empty, Journal::new(encoder)))
+}
+
 /// Checks the log against the backend. The log may be ahead of the backend, but never behind it,
 /// and there must be no gap between them.
 fn restore<B: Backend>(
@@ -261,11 +293,8 @@ fn restore<B: Backend>(
     // A joining member that stopped before its first snapshot arrived has only persisted votes.
     let is_empty = log.first == EntryId::ZERO && log.entries.is_empty();
     if machine.members().next().is_none() && !is_empty {
-        return Err(Fault::State(
-            "the data directory holds a log but no store: restore both from one backup, or remove \
-             the data directory and let the member join again"
-                .to_owned(),
-        ));
+        let text = "the data directory holds a log but no store";
+        return Err(Fault::Log(text.to_owned()));
     }
     let encoder = Encoder::resume(&log, config.segment_bytes);
     let recovered = raft::RecoveredState {

@@ -31,6 +31,12 @@ pub struct NodeConfig {
     /// `--force-new-cluster`: this member forms a new cluster, because the others are permanently
     /// lost.
     pub force_new_cluster: bool,
+    /// `--founding-timeout`: time for which an initial member with an empty directory waits for all
+    /// initial members. Afterwards a majority is enough.
+    pub founding_timeout: Duration,
+    /// `--torn-write-timeout`: time for which a member whose last log write is incomplete waits for
+    /// the members that may have that write. Afterwards a majority is enough. `None` has no limit.
+    pub torn_write_timeout: Option<Duration>,
     /// Whether this member requests its own promotion while it is a learner.
     pub promote_itself: bool,
     /// `--strict-reconfig-check`: rejects member changes that could cost the quorum.
@@ -172,6 +178,8 @@ impl Default for NodeConfig {
             client_urls: Vec::new(),
             initial_members: Vec::new(),
             joining: false,
+            founding_timeout: Duration::from_secs(30),
+            torn_write_timeout: None,
             promote_itself: false,
             force_new_cluster: false,
             strict_reconfig: true,

@@ -103,6 +103,11 @@ impl Consensus {
         &self.raft
     }
 
+    /// Returns the raft core for the refill actor.
+    pub(super) fn raft_mut(&mut self) -> &mut Raft {
+        &mut self.raft
+    }
+
     /// Returns the latest member removal that no quorum has acknowledged.
     pub(super) fn unacknowledged_removal(&self) -> Option<LogIndex> {
         self.unacknowledged_removal

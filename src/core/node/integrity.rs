@@ -7,8 +7,8 @@
 //! At every tick, a member sends the hash at its last applied index to the others. Members that
 //! have applied that index compare it with their own. On a difference, both members broadcast their
 //! hash at that index, so that all can count the votes. A member whose hash differs from that of a
-//! majority of the voters is corrupt and refuses to serve. If all voters have reported and no hash
-//! has a majority, all members refuse to serve and raise the CORRUPT alarm, which survives a
+//! majority of the voters is corrupt and halts for a repair. If all voters have reported and no
+//! hash has a majority, all members refuse to serve and raise the CORRUPT alarm, which survives a
 //! restart.
 //!
 //! Inputs: `IntegrityInput`. Timers: none, consensus sends the ticks.
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::mail::{FrontendInput, IntegrityInput, Mail, MaintenanceInput, PeersInput};
 use crate::kernel::{
-    Context, Effect, LogIndex, MemberId,
+    Context, DiskError, DiskErrorKind, Effect, LogIndex, MemberId,
     effect::{Caller, LogLevel, LogLine},
 };
 use crate::{mutant, raft::ConfState};
@@ -201,18 +201,16 @@ impl Integrity {
         };
         if is_divergent && !self.corrupt {
             self.corrupt = true;
-            log(
-                cx,
-                LogLevel::Error,
-                "the state of this member differs from the cluster's; it refuses to serve: remove \
-                 its data directory and let it join again",
-                index,
-                own_hash,
-            );
-            cx.send(Mail::Frontend(FrontendInput::Corrupt));
-            if majority_hash.is_none() {
-                cx.send(Mail::Maintenance(MaintenanceInput::Divided));
+            if majority_hash.is_some() {
+                let detail = format!("the state at index {index} differs from the majority's");
+                let error = DiskError::new(DiskErrorKind::Corrupt, detail);
+                return cx.emit(Effect::Halt(error.into()));
             }
+            let message = "the states of the members differ, and none has a majority; this member \
+                           refuses to serve: restore the cluster from a backup";
+            log(cx, LogLevel::Error, message, index, own_hash);
+            cx.send(Mail::Frontend(FrontendInput::Corrupt));
+            cx.send(Mail::Maintenance(MaintenanceInput::Divided));
         }
     }
 

@@ -22,7 +22,7 @@ use crate::{
         Ticket,
     },
     mutant,
-    raft::SnapshotMeta,
+    raft::{Amnesia, HardState, SnapshotMeta},
     wal::{Encoder, Format, Record},
 };
 
@@ -54,6 +54,8 @@ enum JournalItem {
         then: Vec<Mail>,
     },
     Format(Format),
+    /// The commit index is the largest possible one until the record is encoded.
+    Amnesia(HardState, Option<Amnesia>),
 }
 
 impl JournalItem {
@@ -69,6 +71,7 @@ impl JournalItem {
                 entries + hard_state.map_or(0, |state| Record::HardState(state).encoded_bytes())
             }
             Self::Snapshot { meta, .. } => Record::Snapshot(meta).encoded_bytes(),
+            Self::Amnesia(state, amnesia) => Record::Amnesia(state, *amnesia).encoded_bytes(),
             Self::Format(format) => Record::Format(*format).encoded_bytes(),
         }
     }
@@ -110,6 +113,15 @@ impl Journal {
                     keep_after,
                     then,
                 });
+            }
+            JournalInput::Amnesia {
+                term,
+                vote,
+                amnesia,
+            } => {
+                let commit = LogIndex::new(u64::MAX);
+                let item = JournalItem::Amnesia(HardState { term, vote, commit }, amnesia);
+                self.queue.push_back(item);
             }
             JournalInput::Remove { keep_after } => self.remove_old_segments(keep_after, cx),
             JournalInput::Done { ticket, outcome } => self.on_done(ticket, outcome, cx),
@@ -241,6 +253,10 @@ impl Journal {
                 // Old segments may be removed only once the snapshot record is durable.
                 self.then
                     .push(Mail::Journal(JournalInput::Remove { keep_after }));
+            }
+            JournalItem::Amnesia(mut hard_state, amnesia) => {
+                hard_state.commit = self.encoder.commit();
+                self.encoder.append(Record::Amnesia(&hard_state, amnesia));
             }
             JournalItem::Format(format) => self.encoder.append(Record::Format(format)),
         }

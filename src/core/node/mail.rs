@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use fated_proto::fated::{
     command,
-    peer::{SnapshotAck, SnapshotChunk},
+    peer::{self, SnapshotAck, SnapshotChunk},
 };
 
 use crate::{
@@ -35,6 +35,26 @@ pub enum Mail {
     Maintenance(MaintenanceInput),
     Refusals(RefusalsInput),
     Tokens(TokensInput),
+    Refill(RefillInput),
+}
+
+/// Input of the actor that ends the amnesia of a member.
+#[derive(Debug)]
+pub enum RefillInput {
+    /// A member with amnesia requests the position of this one.
+    Request {
+        from: MemberId,
+        request: peer::PositionRequest,
+    },
+    /// Response to a request of this member.
+    Report {
+        from: MemberId,
+        position: peer::Position,
+    },
+    /// A peer has received the report that this member had applied this index.
+    Seen { from: MemberId, applied: LogIndex },
+    /// A peer runs a version that does not report its position.
+    Unsupported { from: MemberId },
 }
 
 /// A request with its caller, to be served from local state.
@@ -250,6 +270,12 @@ pub enum JournalInput {
         keep_after: LogIndex,
         then: Vec<Mail>,
     },
+    /// Records a changed amnesia, together with the current term and vote.
+    Amnesia {
+        term: Term,
+        vote: Option<MemberId>,
+        amnesia: Option<raft::Amnesia>,
+    },
     /// Segments whose entries all lie at or before this index may be removed.
     Remove {
         keep_after: LogIndex,
@@ -405,6 +431,11 @@ pub enum PeersInput {
         to: MemberId,
         id: u64,
         result: Result<Response, ApiError>,
+    },
+    /// Message of the refill actor for one member, or for all connected ones.
+    Refill {
+        to: Option<MemberId>,
+        body: peer::peer_message::Body,
     },
     /// The members with their peer URLs, and the removed members. Sent whenever they may have
     /// changed.

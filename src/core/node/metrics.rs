@@ -54,6 +54,9 @@ impl<B: Backend> Node<B> {
             u64::from(self.peers.allow_resends()),
             help,
         );
+        let help = "1 while this member may lack acknowledged writes and cannot lead.";
+        let is_refilling = self.consensus.raft().amnesia().is_some();
+        report.gauge("fated_member_refilling", u64::from(is_refilling), help);
         let watches = self.watches.counters();
         let streams = watches.streams as u64;
         let name = "etcd_debugging_mvcc_watch_stream_total";

@@ -34,6 +34,7 @@ pub(crate) mod peers;
 pub(crate) mod pending;
 pub(crate) mod query;
 pub(crate) mod reconfigure;
+mod refill;
 mod refusals;
 pub(crate) mod respond;
 pub(crate) mod snapshots;
@@ -64,6 +65,7 @@ use self::{
     },
     maintenance::Maintenance,
     peers::Peers,
+    refill::Refill,
     refusals::Refusals,
     snapshots::Snapshots,
     ticket::{TicketOwner, owner_of},
@@ -73,8 +75,8 @@ use self::{
 use crate::{
     backend::Backend,
     kernel::{
-        ApiError, Context, Effect, Entropy, Event, Instant, MemberId, Outbox, Request, Signal,
-        WallTime,
+        ApiError, Context, DiskError, DiskErrorKind, Effect, Entropy, Event, Instant, MemberId,
+        Outbox, Request, Signal, WallTime,
         effect::{Caller, LogLevel, LogLine},
         limits,
         trace::TraceLine,
@@ -106,6 +108,7 @@ pub struct Node<B: Backend> {
     peers: Peers,
     snapshots: Snapshots,
     integrity: Integrity,
+    refill: Refill,
     maintenance: Maintenance,
     /// Requests rejected by authorization on possibly stale state.
     refusals: Refusals,
@@ -170,6 +173,7 @@ impl<B: Backend> Node<B> {
             } else if machine.auth().is_used() {
                 self.journal.ensure_format(Format::Users);
             }
+            self.refill.flush(self.consensus.raft(), &mut cx);
             // A flush may create mail for another actor, so this repeats until all are idle.
             let busy = self.frontend.flush(&mut cx)
                 | self.consensus.flush(&mut cx)
@@ -290,7 +294,17 @@ impl<B: Backend> Node<B> {
                 }
                 self.frontend.on_input(input, cx);
             }
-            Mail::Consensus(input) => self.consensus.on_input(input, cx),
+            Mail::Consensus(mut input) => {
+                if let ConsensusInput::Step(message) = &mut input {
+                    self.refill
+                        .check_heartbeat(message, self.consensus.raft_mut());
+                }
+                self.consensus.on_input(input, cx);
+            }
+            Mail::Refill(input) => {
+                let (raft, cluster) = (self.consensus.raft_mut(), self.applier.machine().cluster());
+                self.refill.on_input(input, raft, cluster, cx);
+            }
             Mail::Journal(input) => self.journal.on_input(input, cx),
             Mail::Applier(input) => self.applier.on_input(input, cx),
             Mail::Watches(input) => self.watches.on_input(input, self.applier.machine(), cx),
@@ -324,6 +338,9 @@ impl<B: Backend> Node<B> {
                     .map(|(full, commits)| full.max(commits)),
             };
             self.consensus.on_deadline(disk, cx);
+        }
+        if due(self.refill.deadline(), cx.now) {
+            self.refill.on_deadline(self.consensus.raft_mut(), cx);
         }
         if due(self.frontend.deadline(), cx.now) {
             self.frontend.on_deadline(cx);
@@ -371,6 +388,7 @@ impl<B: Backend> Node<B> {
     pub fn deadline(&self) -> Option<Instant> {
         [
             self.consensus.deadline(),
+            self.refill.deadline(),
             self.frontend.deadline(),
             self.peers.deadline(),
             self.leases.deadline(self.applier.machine()),
@@ -401,6 +419,7 @@ impl<B: Backend> Node<B> {
         self.snapshots.check();
         self.refusals.check();
         self.integrity.check();
+        self.refill.check(self.consensus.raft());
         self.tokens.check();
         let machine = self.applier.machine();
         self.leases.check(machine.lessor());
@@ -539,6 +558,10 @@ fn deliver_event(event: Event, cx: &mut Context<'_, Mail>) {
             None => panic!("the host returned an unknown ticket: {ticket}"),
         },
         Event::Signal(Signal::Terminate) => Mail::Frontend(FrontendInput::Terminate),
+        Event::Signal(Signal::Damage) => {
+            let error = DiskError::new(DiskErrorKind::Corrupt, "found by a scrub");
+            return cx.emit(Effect::Halt(error.into()));
+        }
     };
     cx.send(mail);
 }

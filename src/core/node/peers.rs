@@ -8,6 +8,7 @@
 
 mod clocks;
 mod counters;
+mod delivery;
 mod departure;
 mod liveness;
 mod replies;
@@ -25,16 +26,11 @@ use fated_proto::fated::peer::{
 };
 
 use self::{
-    counters::ConnectionCounters,
-    departure::DepartureProbe,
-    liveness::Liveness,
-    replies::{reply_from_wire, reply_to_wire},
+    counters::ConnectionCounters, delivery::deliver, departure::DepartureProbe, liveness::Liveness,
+    replies::reply_to_wire,
 };
 use super::{
-    mail::{
-        ConsensusInput, FrontendInput, IntegrityInput, Mail, PeerRequest, PeersInput,
-        SnapshotsInput,
-    },
+    mail::{ConsensusInput, FrontendInput, Mail, PeerRequest, PeersInput},
     wire::{self, Frame},
 };
 use crate::{
@@ -108,6 +104,8 @@ struct Peer {
     vote_request: Option<(Instant, Bytes)>,
     /// Feature level of the peer. `None` until it has reported one.
     level: Option<u32>,
+    /// Highest index that the peer has reported as applied, in any of its processes.
+    applied: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -199,6 +197,14 @@ impl Peers {
             PeersInput::Reply { to, id, result } => {
                 self.send_body(to, Body::Reply(reply_to_wire(id, result)), cx);
             }
+            PeersInput::Refill { to, body } => {
+                let outgoing = self.peers.iter().filter(|(_, peer)| peer.is_up());
+                let linked = outgoing.map(|(id, _)| id).chain(self.incoming.values());
+                let receivers = linked.filter(|id| to.is_none_or(|to| to == **id));
+                for id in receivers.copied().collect::<BTreeSet<_>>() {
+                    self.send_body(id, body.clone(), cx);
+                }
+            }
             PeersInput::Members { members, removed } => {
                 self.removed.extend(removed);
                 self.on_members(members, cx);
@@ -255,6 +261,7 @@ impl Peers {
                 counters: ConnectionCounters::default(),
                 vote_request: None,
                 level: None,
+                applied: 0,
             });
             let linked = matches!(peer.state, LinkState::Up(_));
             if peer.urls == urls || (linked && mutant!("moved-member-dialled-at-its-old-place")) {
@@ -347,13 +354,14 @@ impl Peers {
                     peer,
                     "",
                 );
+                // The ping comes first, because it can show the peer that it must not vote.
+                self.send_ping(peer, cx);
                 // Resends a recent vote request that could not be delivered. Otherwise members
                 // would wait for another election timeout after a network failure.
                 if let Some((_, bytes)) = vote_request {
                     self.send(peer, bytes, cx);
                 }
                 cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer }));
-                self.send_ping(peer, cx);
             }
             Some(_) | None => cx.emit(Effect::Link(LinkOp::Close { link })),
         }
@@ -434,7 +442,13 @@ impl Peers {
                 Some(body @ (Body::Ping(_) | Body::Pong(_))) => {
                     self.on_ping_or_pong(from, &body, cx);
                 }
-                Some(body) => deliver(self.member, from, body, cx),
+                Some(body) => {
+                    if let (Body::StateHash(hash), Some(peer)) = (&body, self.peers.get_mut(&from))
+                    {
+                        peer.applied = peer.applied.max(hash.index);
+                    }
+                    deliver(self.member, from, body, cx);
+                }
                 None => {}
             },
             None => {
@@ -610,43 +624,6 @@ fn send_removal_notice(link: LinkId, peer: MemberId, cx: &mut Context<'_, Mail>)
     let body = Body::Removed(Removed { member: peer.get() });
     let bytes = wire::encode_peer(&PeerMessage { body: Some(body) });
     cx.emit(Effect::Link(LinkOp::Send { link, bytes }));
-}
-
-fn deliver(member: MemberId, from: MemberId, body: Body, cx: &mut Context<'_, Mail>) {
-    let mail = match body {
-        Body::Removed(removed) if removed.member == member.get() => {
-            Mail::Frontend(FrontendInput::Removed { told: true })
-        }
-        Body::Removed(_) | Body::Ping(_) | Body::Pong(_) => return,
-        Body::SnapshotChunk(chunk) => Mail::Snapshots(SnapshotsInput::Chunk { from, chunk }),
-        Body::SnapshotAck(ack) => Mail::Snapshots(SnapshotsInput::Ack { from, ack }),
-        Body::StateHash(report) => Mail::Integrity(IntegrityInput::Report {
-            from,
-            index: LogIndex::new(report.index),
-            hash: report.hash,
-        }),
-        Body::Call(call) => {
-            let request = match call.request {
-                Some(peer_call::Request::KeepAlive(request)) => PeerRequest::KeepAlive(request),
-                Some(peer_call::Request::TimeToLive(request)) => PeerRequest::TimeToLive(request),
-                Some(peer_call::Request::Promote(request)) => PeerRequest::Promote(request),
-                None => return,
-            };
-            Mail::Frontend(FrontendInput::PeerCall {
-                from,
-                id: call.id,
-                request,
-            })
-        }
-        Body::Reply(reply) => {
-            let id = reply.id;
-            let Some(result) = reply_from_wire(reply) else {
-                return;
-            };
-            Mail::Frontend(FrontendInput::PeerReply { id, result })
-        }
-    };
-    cx.send(mail);
 }
 
 #[track_caller]

@@ -134,6 +134,10 @@ impl TestCluster {
     }
 
     fn boot(&mut self, at: usize) {
+        self.boot_with(at, None);
+    }
+
+    fn boot_with(&mut self, at: usize, remains: Option<crate::wal::Remains>) {
         let member = &mut self.members[at];
         let initial = &self.config.initial_members;
         let config = NodeConfig {
@@ -158,7 +162,10 @@ impl TestCluster {
         let entropy = Entropy::from_seed(at as u64 * 1000 + member.boots);
         match Node::boot(&config, log, backend, entropy) {
             Ok(node) => {
-                member.node = Some(node);
+                member.node = Some(match remains {
+                    Some(remains) => node.with_remains(remains),
+                    None => node,
+                });
                 self.step(at, Vec::new());
             }
             Err(fault) => member.stopped = Some(fault),
@@ -493,5 +500,6 @@ mod maintenance;
 mod members;
 mod newcomers;
 mod reads;
+mod refill;
 mod stalls;
 mod wiring;

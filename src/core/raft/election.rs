@@ -372,6 +372,7 @@ impl Raft {
         self.enter_term(self.term);
         self.role = Role::Leader;
         self.leader = Some(self.config.id);
+        self.led = Some(self.term);
         let last = self.log.last().index;
         for id in self.conf.members() {
             let progress = Progress::new(last.next(), self.new_inflights());
@@ -412,7 +413,8 @@ impl Raft {
     }
 
     fn may_campaign(&self) -> bool {
-        self.conf.is_voter(self.config.id) && !self.stalled && !self.stopping
+        let is_fit = self.amnesia.is_none() && !self.stalled && !self.stopping;
+        is_fit && self.conf.is_voter(self.config.id)
     }
 
     fn may_vote_for(&self, id: MemberId) -> bool {
@@ -421,7 +423,7 @@ impl Raft {
 
     /// Returns true if a log that ends with `last` contains every entry that may be committed.
     fn is_log_up_to_date(&self, last: EntryId) -> bool {
-        last >= self.log.last() || mutant!("votes-ignore-the-log")
+        (self.has_bounds() && last >= self.last_promised()) || mutant!("votes-ignore-the-log")
     }
 
     /// Returns true if this member received a message from the leader within the shortest election

@@ -5,7 +5,9 @@
 
 use crate::kernel::{EntryId, LogIndex, MemberId, ReadId, Term};
 
-use super::{Body, Entry, Raft, ReadState, Role, SnapshotMeta, election::TERM_OR_INDEX_MAX};
+use super::{
+    Amnesia, Body, Entry, Raft, ReadState, Role, SnapshotMeta, election::TERM_OR_INDEX_MAX,
+};
 
 impl Raft {
     /// Handles a staged snapshot up to `meta.id`, sent by `from` as leader of `term`. Returns true
@@ -19,7 +21,7 @@ impl Raft {
             || meta.id.term > term
             || meta.id.term.is_zero()
             || term.get().max(meta.id.index.get()) >= TERM_OR_INDEX_MAX;
-        if is_invalid || term < self.term {
+        if is_invalid || term < self.term || self.amnesia == Some(Amnesia::Total) {
             return false;
         }
         if term > self.term {

@@ -15,6 +15,7 @@
 //! - Messages are batched: the entries, commits and reads of one step are sent in one message per
 //!   peer.
 
+mod amnesia;
 mod confchange;
 mod config;
 mod election;
@@ -40,6 +41,7 @@ use bytes::Bytes;
 
 use crate::kernel::{Entropy, EntryId, LogIndex, MemberId, Term};
 
+pub use amnesia::Amnesia;
 pub use confchange::{ChangeKind, ConfChange, ConfChangeError, LEAVE_JOINT, Transition};
 pub use config::{Config, RecoveredState};
 pub use entry::{ConfState, Entry, EntryKind, HardState, SnapshotMeta};
@@ -72,6 +74,9 @@ pub struct Raft {
     /// Whether `force_new_cluster` made this member the only voter and the corresponding
     /// configuration change is not applied yet.
     forces_new_cluster: bool,
+    amnesia: Option<Amnesia>,
+    /// Latest term that this member has led since its boot.
+    led: Option<Term>,
 
     election_elapsed: u32,
     heartbeat_elapsed: u32,
@@ -145,6 +150,8 @@ impl Raft {
             log,
             conf: recovered.conf_state,
             forces_new_cluster: false,
+            amnesia: None,
+            led: None,
             election_elapsed: 0,
             heartbeat_elapsed: 0,
             election_timeout: 0,
@@ -190,7 +197,7 @@ impl Raft {
     /// Processes a message from the network. Malformed and stale messages never cause a panic or
     /// break a safety invariant.
     pub fn step(&mut self, message: Message) {
-        if !self.is_well_formed(&message) {
+        if !self.is_well_formed(&message) || self.amnesia == Some(Amnesia::Total) {
             return;
         }
         if message.term > self.term {
@@ -239,7 +246,9 @@ impl Raft {
     /// Records that the log up to this entry is durable, and with it every hard state returned in
     /// the same or an earlier output.
     pub fn on_durable(&mut self, id: EntryId) {
-        if !self.log.on_durable(id) || self.role != Role::Leader {
+        let advanced = self.log.on_durable(id);
+        self.maybe_end_amnesia();
+        if !advanced || self.role != Role::Leader {
             return;
         }
         if id.term == self.term {
@@ -407,6 +416,7 @@ impl Raft {
             (self.role == Role::Leader) == (self.leader == Some(self.config.id)),
             "the role and the known leader are inconsistent"
         );
+        assert!(self.amnesia.is_none() || self.role == Role::Follower);
         assert!(self.transferee.is_none() || self.role == Role::Leader);
         assert!(self.next_transferee.is_none() || self.transferee.is_some());
         match self.role {

@@ -202,6 +202,16 @@ impl Progress {
         self.sent_commit = self.sent_commit.min(self.matched);
     }
 
+    /// Discards the acknowledgments of a member whose log now ends at `last`.
+    pub fn forget_after(&mut self, last: LogIndex) {
+        // The remaining entries may be those of an older log.
+        self.matched = LogIndex::ZERO;
+        if self.state != ProgressState::Snapshot {
+            self.become_probe();
+            self.next = last.next();
+        }
+    }
+
     /// Initializes the leader's own state. Nothing is sent to it, and `matched` is its durable
     /// index.
     pub fn initialize_as_leader(&mut self, durable: LogIndex) {

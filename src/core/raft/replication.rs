@@ -254,7 +254,7 @@ impl Raft {
         }
     }
 
-    fn peer_mut(&mut self, peer: MemberId) -> Option<&mut Progress> {
+    pub(super) fn peer_mut(&mut self, peer: MemberId) -> Option<&mut Progress> {
         if self.role != Role::Leader || peer == self.config.id {
             return None;
         }

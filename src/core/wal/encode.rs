@@ -225,7 +225,9 @@ impl Encoder {
         }
         let kind = match record {
             Record::Snapshot(snapshot) => self.outline.snapshot_kind(snapshot),
-            Record::Entry(_) | Record::HardState(_) | Record::Format(_) => SnapshotKind::WithinLog,
+            Record::Entry(_) | Record::HardState(_) | Record::Format(_) | Record::Amnesia(..) => {
+                SnapshotKind::WithinLog
+            }
         };
         if let Err(contradiction) = self.outline.admit(record) {
             panic!("the record contradicts the log: {contradiction}");
@@ -239,6 +241,11 @@ impl Encoder {
     /// Returns the highest data format recorded in the log.
     pub fn format(&self) -> Format {
         self.outline.format()
+    }
+
+    /// Returns the highest commit index recorded in the log.
+    pub fn commit(&self) -> LogIndex {
+        self.outline.hard_state().commit
     }
 
     /// Returns true if a batch was taken and is not durable yet.
@@ -367,7 +374,10 @@ impl Encoder {
             previous: self.outline.last(),
         };
         header.encode(&mut self.buffer);
-        let hard_state = Record::HardState(self.outline.hard_state());
+        let hard_state = match self.outline.amnesia() {
+            None => Record::HardState(self.outline.hard_state()),
+            amnesia => Record::Amnesia(self.outline.hard_state(), amnesia),
+        };
         hard_state.encode(SnapshotKind::WithinLog, &mut self.buffer);
         assert!(
             self.buffer.len() - HEADER_BYTES <= CARRY_BYTES as usize,

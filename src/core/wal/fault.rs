@@ -1,4 +1,4 @@
-//! Errors in the log that prevent a start, with file, offset, cause and remedy.
+//! Errors in the log that prevent a start, with file, offset and cause.
 
 use std::fmt;
 
@@ -56,9 +56,7 @@ impl fmt::Display for LogFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the write-ahead log cannot be trusted: file {}, offset {}: {}; \
-             bring back the file exactly as this member last wrote it, or remove the member from \
-             the cluster, delete its data directory and add it again as a new member",
+            "the write-ahead log cannot be trusted: file {}, offset {}: {}",
             segment_name(self.segment),
             self.offset,
             self.finding
@@ -70,7 +68,13 @@ impl std::error::Error for LogFault {}
 
 impl From<LogFault> for Fault {
     fn from(fault: LogFault) -> Self {
-        Self::Log(fault.to_string())
+        match fault.finding {
+            // The files are intact, so a repair must not replace them.
+            Finding::RecordUnreadable(_) | Finding::FormatUnknown(_) => {
+                Self::State(format!("{fault}; start the version that wrote the log"))
+            }
+            _ => Self::Log(fault.to_string()),
+        }
     }
 }
 

@@ -23,7 +23,7 @@
 //! record:   | length u32 | kind u8 | entry kind u8 | 0 u16 | body | zeros to the next 8 bytes |
 //!   1 header      fated.record.SegmentHeader: format, cluster, member, and the entry before
 //!   2 entry       term u64, index u64, data
-//!   3 hard state  fated.record.HardState
+//!   3 hard state  fated.record.HardState, with the amnesia of the member if that changes
 //!   4 snapshot    fated.record.SnapshotRecord; the log holds the entry
 //!   5 snapshot    the same; a snapshot takes the place of the log
 //!   6 format      u32, the data format that a version must support
@@ -61,8 +61,9 @@
 //! Some corruption cannot be distinguished from a torn tail, because the bytes are the same: an
 //! acknowledged last write with sectors or its end blanked later, several last writes blanked up to
 //! the end, and a last segment that was emptied. Recovery treats these as incomplete writes unless
-//! the backend or the snapshot record proves that more entries existed. In every other doubtful
-//! case the member does not start. This includes a torn write without a header that contains a
+//! the backend or the snapshot record proves that more entries existed. After a torn tail, the
+//! member therefore votes only when the other members have reported their logs. In every other
+//! doubtful case the log is rejected. This includes a torn write without a header that contains a
 //! value resembling a later header.
 //!
 //! # Invariants
@@ -93,7 +94,7 @@ pub use fault::{Finding, LogFault};
 pub use files::{LogFiles, read_log, remove_unfinished, unfinished_name};
 pub use outline::{Contradiction, Outline};
 pub use record::{Format, Record};
-pub use recover::{RecoveredLog, Recovery, TornTail};
+pub use recover::{RecoveredLog, Recovery, Remains, TornTail};
 pub use segment::{
     FIRST_SEGMENT, Position, SECTOR_BYTES, SEGMENT_BYTES_MIN, parse_segment_name, segment_name,
 };

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, fmt};
 use super::{Format, Record};
 use crate::{
     kernel::{EntryId, LogIndex, Term},
-    raft::{EntryKind, HardState, SnapshotMeta},
+    raft::{Amnesia, EntryKind, HardState, SnapshotMeta},
 };
 
 /// Metadata of a log.
@@ -21,6 +21,7 @@ pub struct Outline {
     hard_state: HardState,
     snapshot: Option<SnapshotMeta>,
     format: Format,
+    amnesia: Option<Amnesia>,
 }
 
 /// Effect of a snapshot record on the log. It is stored, because a reader that begins at a later
@@ -83,6 +84,10 @@ impl Outline {
                 self.admit_snapshot(snapshot, self.snapshot_kind(snapshot))?
             }
             Record::Format(format) => self.admit_format(format),
+            Record::Amnesia(hard_state, amnesia) => {
+                self.admit_hard_state(hard_state)?;
+                self.amnesia = amnesia;
+            }
         }
         assert!(
             self.first.index <= self.last.index,
@@ -170,6 +175,11 @@ impl Outline {
         &self.hard_state
     }
 
+    /// Returns the latest recorded amnesia.
+    pub fn amnesia(&self) -> Option<Amnesia> {
+        self.amnesia
+    }
+
     /// Returns the highest data format recorded in the log.
     pub fn format(&self) -> Format {
         self.format
@@ -237,6 +247,7 @@ impl Outline {
                 hard_state: self.hard_state,
                 snapshot: self.snapshot.take(),
                 format: self.format,
+                amnesia: self.amnesia,
             };
             return Ok(());
         }

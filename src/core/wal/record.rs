@@ -11,7 +11,7 @@ use super::{Finding, outline::SnapshotKind};
 use crate::{
     kernel::{ClusterId, EntryId, LogIndex, MemberId, Term},
     mutant,
-    raft::{Entry, EntryKind, HardState, SnapshotMeta},
+    raft::{Amnesia, Entry, EntryKind, HardState, SnapshotMeta},
 };
 
 const RECORD_HEADER_BYTES: usize = 8;
@@ -62,6 +62,9 @@ pub enum Record<'a> {
     /// Format required by the data from here on. Used if the data came with a snapshot, so that no
     /// entry implies the format.
     Format(Format),
+    /// Hard state with which the amnesia of the member begins, changes or ends. Older versions read
+    /// only the hard state.
+    Amnesia(&'a HardState, Option<Amnesia>),
 }
 
 impl Record<'_> {
@@ -71,6 +74,7 @@ impl Record<'_> {
             Self::Entry(entry) => ENTRY_FIXED_BYTES + entry.data.len(),
             Self::HardState(hard_state) => hard_state_to_wire(hard_state).encoded_len(),
             Self::Snapshot(snapshot) => snapshot_to_wire(snapshot).encoded_len(),
+            Self::Amnesia(state, amnesia) => amnesia_to_wire(state, *amnesia).encoded_len(),
             Self::Format(_) => size_of::<u32>(),
         };
         (RECORD_HEADER_BYTES + body.next_multiple_of(RECORD_ALIGN)) as u64
@@ -82,6 +86,10 @@ impl Record<'_> {
             Self::Entry(entry) => encode_entry(entry, buffer),
             Self::HardState(hard_state) => {
                 let body = hard_state_to_wire(hard_state).encode_to_vec();
+                encode_body(KIND_HARD_STATE, &body, buffer);
+            }
+            Self::Amnesia(hard_state, amnesia) => {
+                let body = amnesia_to_wire(hard_state, *amnesia).encode_to_vec();
                 encode_body(KIND_HARD_STATE, &body, buffer);
             }
             Self::Snapshot(snapshot) => {
@@ -127,6 +135,7 @@ pub(super) enum DecodedRecord {
     Header(SegmentHeader),
     Entry(Entry),
     HardState(HardState),
+    Amnesia(HardState, Option<Amnesia>),
     Snapshot(SnapshotMeta, SnapshotKind),
     Format(Format),
 }
@@ -148,7 +157,12 @@ pub(super) fn decode(records: &mut &[u8]) -> Result<DecodedRecord, Finding> {
         KIND_ENTRY => decode_entry(header[5], body),
         KIND_HEADER => decode_header(body),
         KIND_HARD_STATE => wire::HardState::decode(body)
-            .map(|wire| DecodedRecord::HardState(hard_state_from_wire(&wire)))
+            .map(|wire| match &wire.amnesia {
+                Some(amnesia) => {
+                    DecodedRecord::Amnesia(hard_state_from_wire(&wire), amnesia_from_wire(amnesia))
+                }
+                None => DecodedRecord::HardState(hard_state_from_wire(&wire)),
+            })
             .map_err(|_| unreadable("a hard state that cannot be decoded")),
         KIND_SNAPSHOT => decode_snapshot(body, SnapshotKind::WithinLog),
         KIND_REPLACE => decode_snapshot(body, SnapshotKind::ReplacesLog),
@@ -251,6 +265,32 @@ fn hard_state_to_wire(hard_state: &HardState) -> wire::HardState {
         term: hard_state.term.get(),
         vote: hard_state.vote.map_or(0, MemberId::get),
         commit: hard_state.commit.get(),
+        amnesia: None,
+    }
+}
+
+fn amnesia_to_wire(hard_state: &HardState, amnesia: Option<Amnesia>) -> wire::HardState {
+    let (kind, last) = match amnesia {
+        None => (0, EntryId::ZERO),
+        Some(Amnesia::Total) => (1, EntryId::ZERO),
+        Some(Amnesia::LastWrite) => (2, EntryId::ZERO),
+        Some(Amnesia::UpTo(last)) => (3, last),
+    };
+    let (term, index) = (last.term.get(), last.index.get());
+    wire::HardState {
+        amnesia: Some(wire::Amnesia { kind, term, index }),
+        ..hard_state_to_wire(hard_state)
+    }
+}
+
+/// Decodes a kind of a later version as the most cautious one.
+fn amnesia_from_wire(wire: &wire::Amnesia) -> Option<Amnesia> {
+    let last = EntryId::new(Term::new(wire.term), LogIndex::new(wire.index));
+    match wire.kind {
+        0 => None,
+        2 => Some(Amnesia::LastWrite),
+        3 => Some(Amnesia::UpTo(last)),
+        _ => Some(Amnesia::Total),
     }
 }
 

@@ -18,9 +18,9 @@ use super::{
     segment_name,
 };
 use crate::{
-    kernel::{ClusterId, EntryId, MemberId, SegmentId},
+    kernel::{ClusterId, EntryId, MemberId, SegmentId, Term},
     mutant,
-    raft::{Entry, HardState, SnapshotMeta},
+    raft::{Amnesia, Entry, HardState, SnapshotMeta},
 };
 
 /// State of a log recovery.
@@ -60,7 +60,35 @@ pub struct RecoveredLog {
     pub(super) resume: ResumeState,
 }
 
-/// Incomplete write. It was never acknowledged.
+impl RecoveredLog {
+    /// Returns the amnesia that the log records.
+    pub fn recorded_amnesia(&self) -> Option<Amnesia> {
+        self.resume.outline.amnesia()
+    }
+
+    /// Returns the amnesia with which the member starts, which includes a torn tail.
+    pub fn amnesia(&self) -> Option<Amnesia> {
+        match (self.recorded_amnesia(), self.torn) {
+            (recorded, None) => recorded,
+            (None | Some(Amnesia::LastWrite), Some(_)) => Some(Amnesia::LastWrite),
+            (Some(Amnesia::Total | Amnesia::UpTo(_)), Some(_)) => Some(Amnesia::Total),
+        }
+    }
+}
+
+/// The part of its log that a member keeps when it discards its data for a repair. The default is
+/// that of a member whose log is lost.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct Remains {
+    /// Latest term in the log.
+    pub term: Term,
+    /// Vote in that term.
+    pub vote: Option<MemberId>,
+    /// Last entry that the member may have acknowledged. `None` if the log may be incomplete.
+    pub last: Option<EntryId>,
+}
+
+/// Incomplete write. It was never acknowledged, unless the disk has damaged it later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TornTail {
     /// Segment id.
@@ -137,6 +165,21 @@ impl Recovery {
     /// [`Self::finish`].
     pub fn snapshot(&self) -> Option<&SnapshotMeta> {
         self.outline.snapshot()
+    }
+
+    /// Returns the term, the vote and the end of the log that was read.
+    pub fn remains(&self) -> Remains {
+        let (hard_state, last) = (self.outline.hard_state(), self.outline.last());
+        let is_whole = self.cursor.is_some() && self.torn.is_none();
+        Remains {
+            term: hard_state.term.max(last.term),
+            vote: hard_state.vote.filter(|_| hard_state.term >= last.term),
+            last: match self.outline.amnesia() {
+                None if is_whole => Some(last),
+                Some(Amnesia::UpTo(lost)) if is_whole => Some(lost.max(last)),
+                None | Some(_) => None,
+            },
+        }
     }
 
     /// Ends the recovery and compares the log with the last entry applied to the backend. Returns
@@ -253,6 +296,7 @@ impl Recovery {
                 DecodedRecord::Header(header) => self.replay_header(segment, header),
                 DecodedRecord::Entry(entry) => self.replay_entry(entry),
                 DecodedRecord::HardState(hard_state) => self.admit(Record::HardState(&hard_state)),
+                DecodedRecord::Amnesia(state, lost) => self.admit(Record::Amnesia(&state, lost)),
                 DecodedRecord::Snapshot(snapshot, kind) => self.replay_snapshot(&snapshot, kind),
                 DecodedRecord::Format(format) => self.admit(Record::Format(format)),
             };

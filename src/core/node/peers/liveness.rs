@@ -21,11 +21,11 @@ use fated_proto::fated::peer::{Ping, Pong, peer_message::Body};
 use super::{LinkState, Peer, Peers};
 use crate::{
     bound,
-    kernel::{Context, Instant, MemberId, Term},
+    kernel::{Context, Instant, LogIndex, MemberId, Term},
     mutant,
     node::{
         NodeConfig,
-        mail::{ConsensusInput, Mail},
+        mail::{ConsensusInput, Mail, RefillInput},
     },
 };
 
@@ -183,6 +183,11 @@ impl Peers {
         }
     }
 
+    /// Sets the start term of a member whose log does not contain it.
+    pub(in crate::node) fn set_start_term(&mut self, start_term: Term) {
+        self.start_term = start_term;
+    }
+
     /// Sets the number before that of the first `Ping`. It is random, so that a late `Pong` for an
     /// earlier process of this member confirms no link and measures no clock.
     #[must_use]
@@ -226,6 +231,7 @@ impl Peers {
             number,
             level: self.level,
             start_term: self.start_term.get(),
+            receiver_applied: self.peers.get(&id).map_or(0, |peer| peer.applied),
         };
         self.send_body(id, Body::Ping(ping), cx);
         if let Some(peer) = self.peers.get_mut(&id) {
@@ -267,22 +273,34 @@ impl Peers {
             peer.level = Some(*level);
         }
         if let Body::Ping(Ping {
-            number, start_term, ..
+            number,
+            start_term,
+            receiver_applied,
+            ..
         }) = body
         {
             let (peer, term) = (from, Term::new(*start_term));
             cx.send(Mail::Consensus(ConsensusInput::PeerStarted { peer, term }));
+            let applied = LogIndex::new(*receiver_applied);
+            cx.send(Mail::Refill(RefillInput::Seen { from, applied }));
             let pong = Pong {
                 number: *number,
                 level: self.level,
                 wall_nanos: cx.wall.as_nanos(),
+                reports_positions: true,
             };
             self.send_body(from, Body::Pong(pong), cx);
         } else if let Body::Pong(Pong {
-            number, wall_nanos, ..
+            number,
+            wall_nanos,
+            reports_positions,
+            ..
         }) = body
             && let Some(peer) = self.peers.get_mut(&from)
         {
+            if !reports_positions {
+                cx.send(Mail::Refill(RefillInput::Unsupported { from }));
+            }
             let liveness = &mut peer.liveness;
             let last_ping = liveness.last_ping.take_if(|(sent, _)| sent == number);
             let first_ping = match &liveness.suspicion {

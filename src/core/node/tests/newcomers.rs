@@ -64,6 +64,7 @@ fn revision(answer: &Result<Response, ApiError>) -> Option<i64> {
 fn a_late_member_serves_no_empty_store() {
     let mut world = TestCluster::new(3, NodeConfig::default());
     world.kill(2);
+    world.run_for(30_000_000_000); // the founding timeout
     world.run_until("the others are ready", |world| {
         world.members[..2].iter().all(|member| member.ready)
     });

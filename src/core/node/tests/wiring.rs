@@ -303,7 +303,7 @@ fn a_stopping_leader_transfers_leadership() {
 }
 
 #[test]
-fn a_corrupt_member_rejects_requests() {
+fn a_member_that_differs_from_the_majority_halts_for_a_repair() {
     let mut world = TestCluster::new(3, NodeConfig::default());
     world.run_until("ready", TestCluster::all_ready);
     world.put(0, "a", "1").expect("written");
@@ -327,14 +327,13 @@ fn a_corrupt_member_rejects_requests() {
     world
         .put((wrong + 1) % 3, "b", "2")
         .expect("the others go on");
-    world.run_until("found out", |world| {
+    world.run_until("found out", |world| world.members[wrong].stopped.is_some());
+    assert!(
         world.members[wrong]
-            .node
+            .stopped
             .as_ref()
-            .is_some_and(Node::is_corrupt)
-    });
-    let answer = world.put(wrong, "c", "3");
-    assert_eq!(answer, Err(ApiError::Corrupt));
+            .is_some_and(Fault::is_damage)
+    );
     assert!(world.put((wrong + 1) % 3, "c", "3").is_ok());
     let healthy = (0..3).filter(|at| *at != wrong);
     for at in healthy {

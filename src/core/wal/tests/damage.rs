@@ -404,17 +404,12 @@ fn the_backend_must_fit_the_log() {
 }
 
 #[test]
-fn a_fault_names_file_offset_and_remedy() {
+fn a_fault_names_file_offset_and_cause() {
     let log = sample();
     let mut disk = log.disk.clone();
     disk.0.get_mut(&FIRST_SEGMENT).unwrap()[100] ^= 1;
     let text = disk.recover(EntryId::ZERO).unwrap_err().to_string();
-    for part in [
-        "0000000000000001.wal",
-        "offset 0",
-        "checksum",
-        "add it again as a new member",
-    ] {
+    for part in ["0000000000000001.wal", "offset 0", "checksum"] {
         assert!(text.contains(part), "{text}");
     }
 }

@@ -216,7 +216,7 @@ impl WalFixture {
                     self.model.format = self.model.format.max(Format::Users);
                 }
             }
-            Record::HardState(state) => self.model.hard_state = *state,
+            Record::HardState(state) | Record::Amnesia(state, _) => self.model.hard_state = *state,
             Record::Format(format) => self.model.format = self.model.format.max(format),
             Record::Snapshot(snapshot) => {
                 let inside = self.model.id_at(snapshot.id.index.get()) == snapshot.id;

@@ -1,0 +1,361 @@
+//! The actor that brings back a member that may have lost votes or acknowledged entries.
+//!
+//! Such a member has [`Amnesia`]: after a repair, with an incomplete last write, with an empty
+//! directory, or when a peer has seen it further than its log reaches. It requests the term and the
+//! last entry of the other voters. Their highest values are bounds of what it has lost, once
+//! - all voters have reported, or
+//! - the leader of the highest term has reported, and each quorum contains a member whose report is
+//!   reliable.
+//!
+//! An empty directory may also belong to a new cluster. Its member therefore accepts the reports of
+//! a quorum after the founding timeout, unless one of them shows that it has run before. A
+//! member with a torn write does the same only if the operator has set a timeout for that.
+//!
+//! Inputs: `RefillInput`. Timers: the repetition of the requests.
+//! Invariants: only reports that were made after the loss count. Each change of the amnesia reaches
+//! the log before any record that depends on it.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use fated_proto::fated::peer::{Position, PositionRequest, peer_message};
+
+use super::{
+    NodeConfig,
+    mail::{JournalInput, Mail, PeersInput, RefillInput},
+};
+use crate::{
+    kernel::{
+        Context, Effect, EntryId, Instant, LogIndex, MemberId, Term,
+        effect::{Caller, LogLevel, LogLine},
+    },
+    membership::Cluster,
+    mutant,
+    raft::{
+        Amnesia, Body, ConfState, Message, Raft,
+        quorum::{self, VoteResult},
+    },
+};
+
+/// Interval of the warnings about members whose reports are missing.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The actor that ends the amnesia of this member, and reports its position to others.
+#[derive(Debug)]
+pub struct Refill {
+    request_interval: Duration,
+    /// Time for which this member waits for all initial members. `None` unless its directory was
+    /// empty and no report shows that it has run before.
+    founding_timeout: Option<Duration>,
+    torn_write_timeout: Option<Duration>,
+    /// Number of the current requests. It is random for each boot and grows with each loss.
+    round: u64,
+    inquiry: Option<Inquiry>,
+    /// Amnesia in the log.
+    recorded: Option<Amnesia>,
+}
+
+/// Requests and reports since the loss.
+#[derive(Debug)]
+struct Inquiry {
+    since: Instant,
+    request_at: Instant,
+    warn_at: Instant,
+    /// Latest report of each member. `None` once the bounds are set.
+    reports: Option<BTreeMap<MemberId, Position>>,
+}
+
+impl Refill {
+    /// Creates the actor. `is_new` is set for an initial member without a log.
+    pub fn new(config: &NodeConfig, recorded: Option<Amnesia>, is_new: bool, round: u64) -> Self {
+        Self {
+            request_interval: config.heartbeat,
+            founding_timeout: is_new.then_some(config.founding_timeout),
+            torn_write_timeout: config.torn_write_timeout,
+            round,
+            inquiry: None,
+            recorded,
+        }
+    }
+
+    /// Records that this member has run before, although it has no log.
+    pub fn exclude_founding(&mut self) {
+        self.founding_timeout = None;
+    }
+
+    /// Handles one input.
+    pub fn on_input(
+        &mut self,
+        input: RefillInput,
+        raft: &mut Raft,
+        cluster: &Cluster,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        match input {
+            RefillInput::Request { from, request } => {
+                raft.report_log_end(from, LogIndex::new(request.last_index));
+                let has_run = cluster.get(from);
+                let has_run = has_run.is_some_and(|member| !member.client_urls.is_empty());
+                let body = peer_message::Body::Position(position(raft, request.round, has_run));
+                let to = Some(from);
+                cx.send(Mail::Peers(PeersInput::Refill { to, body }));
+            }
+            RefillInput::Report { from, position } if position.round == self.round => {
+                self.on_report(from, position, raft, cx);
+            }
+            RefillInput::Report { .. } => {}
+            RefillInput::Seen { from, applied } => {
+                self.on_evidence(applied, raft);
+                if self.inquiry.is_some() {
+                    self.request(Some(from), raft, cx);
+                }
+            }
+            // An older version cannot report. At a founding and after a torn write it counts as a
+            // report without content, so that mixed clusters start.
+            RefillInput::Unsupported { from } => {
+                self.on_report(from, Position::default(), raft, cx)
+            }
+        }
+    }
+
+    /// Checks the commit index of a heartbeat, which never exceeds what this member acknowledged.
+    pub fn check_heartbeat(&mut self, message: &mut Message, raft: &mut Raft) {
+        let Body::Heartbeat { commit, .. } = &mut message.body else {
+            return;
+        };
+        self.on_evidence(*commit, raft);
+        // An older copy of the log may have another entry at this index. Appends also carry the
+        // commit index, and compare the entries.
+        if raft.term_at(*commit) != Some(message.term) {
+            *commit = LogIndex::ZERO;
+        }
+    }
+
+    /// Handles the evidence that this member once had the committed entry at `index`.
+    fn on_evidence(&mut self, index: LogIndex, raft: &mut Raft) {
+        if index <= raft.last_promised().index {
+            return;
+        }
+        self.exclude_founding();
+        if raft.amnesia() != Some(Amnesia::Total) {
+            raft.set_amnesia(Amnesia::Total);
+            self.inquiry = None;
+        }
+    }
+
+    fn on_report(
+        &mut self,
+        from: MemberId,
+        position: Position,
+        raft: &mut Raft,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let inquiry = self.inquiry.as_mut();
+        let Some(reports) = inquiry.and_then(|inquiry| inquiry.reports.as_mut()) else {
+            return;
+        };
+        if position.has_seen_requester {
+            self.founding_timeout = None;
+        }
+        reports.insert(from, position);
+        self.maybe_set_bounds(raft, cx);
+    }
+
+    fn maybe_set_bounds(&mut self, raft: &mut Raft, cx: &mut Context<'_, Mail>) {
+        let (Some(inquiry), Some(amnesia)) = (&mut self.inquiry, raft.amnesia()) else {
+            return;
+        };
+        let Some(reports) = &mut inquiry.reports else {
+            return;
+        };
+        if self.founding_timeout.is_none() && amnesia != Amnesia::LastWrite {
+            // Reports without content have no round. They must not bound a real loss.
+            reports.retain(|_, report| report.round != 0);
+        }
+        let (own, conf) = (raft.id(), newest_conf(raft, reports));
+        if conf.voters.is_empty() {
+            return;
+        }
+        let term = reports.values().map(|report| Term::new(report.term));
+        let term = term.fold(raft.term(), Term::max);
+        let is_reliable = |id| match reports.get(&id) {
+            Some(report) => report.has_bounds,
+            // One write holds either a vote, or entries of a term that was durable before.
+            None => id == own && amnesia == Amnesia::LastWrite,
+        };
+        let covers_quorums = quorum::vote(&conf, |id| Some(!is_reliable(id))) == VoteResult::Lost;
+        let leads = |report: &Position| report.has_led_term && report.term == term.get();
+        let has_reported = |id| Some(id == own || reports.contains_key(&id));
+        let timeout = match amnesia {
+            Amnesia::Total => self.founding_timeout,
+            Amnesia::LastWrite => self.torn_write_timeout,
+            Amnesia::UpTo(_) if covers_quorums => None,
+            Amnesia::UpTo(_) => return,
+        };
+        let is_late = timeout.is_some_and(|limit| cx.now.since(inquiry.since) >= limit)
+            && quorum::vote(&conf, has_reported) == VoteResult::Won;
+        let missing = missing_voters(&conf, own, reports);
+        let is_certain = missing.is_empty() || (covers_quorums && reports.values().any(leads));
+        if !is_certain && !is_late && !mutant!("refill-without-reports") {
+            return;
+        }
+        if !is_certain {
+            let message = "taking part in elections without the reports of these members";
+            log(LogLevel::Warn, message, &missing, cx);
+        }
+        // An entry that no report covers is not committed, even if this member had it. After a torn
+        // write, entries that another member has lost do not count: nobody could supply them.
+        let last = reports.values().map(|report| {
+            let (term, index) = match amnesia {
+                Amnesia::LastWrite => (report.last_term, report.last_index),
+                Amnesia::Total | Amnesia::UpTo(_) => (report.promised_term, report.promised_index),
+            };
+            EntryId::new(Term::new(term), LogIndex::new(index))
+        });
+        let last = last.max().unwrap_or_default();
+        // The vote for itself excludes a second vote in that term.
+        let vote = (!raft.has_bounds()).then_some(own);
+        raft.bound_amnesia(term, vote, last);
+        inquiry.reports = None;
+    }
+
+    fn request(&self, to: Option<MemberId>, raft: &Raft, cx: &mut Context<'_, Mail>) {
+        let body = peer_message::Body::PositionRequest(PositionRequest {
+            round: self.round,
+            last_index: raft.last().index.get(),
+        });
+        cx.send(Mail::Peers(PeersInput::Refill { to, body }));
+    }
+
+    /// Starts or ends the requests, and writes a changed amnesia to the log. Called before the
+    /// output of raft is taken.
+    pub fn flush(&mut self, raft: &Raft, cx: &mut Context<'_, Mail>) {
+        let amnesia = raft.amnesia();
+        if amnesia.is_some() && self.inquiry.is_none() {
+            self.round += 1;
+            self.inquiry = Some(Inquiry {
+                since: cx.now,
+                request_at: cx.now.after(self.request_interval),
+                warn_at: cx.now.after(WARNING_INTERVAL),
+                reports: Some(BTreeMap::new()),
+            });
+            self.request(None, raft, cx);
+        }
+        if amnesia.is_none() {
+            (self.inquiry, self.founding_timeout) = (None, None);
+        }
+        // A new member creates its log with its first vote or entry. Until then, its flags apply.
+        let is_founding = self.founding_timeout.is_some();
+        if amnesia == self.recorded || (is_founding && amnesia == Some(Amnesia::Total)) {
+            return;
+        }
+        match (std::mem::replace(&mut self.recorded, amnesia), amnesia) {
+            (None, Some(_)) if !is_founding => {
+                let message = "this member may have lost writes; it cannot lead, and its missing \
+                               entries help no candidate, until it is refilled";
+                log(LogLevel::Warn, message, &[], cx);
+            }
+            (Some(_), None) => {
+                let message = "this member has all entries that it may have acknowledged";
+                log(LogLevel::Info, message, &[], cx);
+            }
+            _ => {}
+        }
+        let (term, vote) = (raft.term(), raft.vote());
+        cx.send(Mail::Journal(JournalInput::Amnesia {
+            term,
+            vote,
+            amnesia,
+        }));
+    }
+
+    /// Returns the time of the next requests.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.inquiry.as_ref().map(|inquiry| inquiry.request_at)
+    }
+
+    /// Repeats the requests. They continue after the bounds are set, because they also reset the
+    /// leader's record of this member's log.
+    pub fn on_deadline(&mut self, raft: &mut Raft, cx: &mut Context<'_, Mail>) {
+        self.request(None, raft, cx);
+        self.maybe_set_bounds(raft, cx);
+        let Some(inquiry) = &mut self.inquiry else {
+            return;
+        };
+        inquiry.request_at = cx.now.after(self.request_interval);
+        let is_due = inquiry.warn_at <= cx.now && !raft.has_bounds();
+        if let Some(reports) = inquiry.reports.as_ref().filter(|_| is_due) {
+            inquiry.warn_at = cx.now.after(WARNING_INTERVAL);
+            let message = match self.founding_timeout {
+                Some(_) => {
+                    "waiting for the other initial members, which may have data; after \
+                     --founding-timeout, a majority is enough"
+                }
+                None => {
+                    "this member does not vote until these members report, because they may have \
+                     the only copy of a write; start them, or if they are lost, restart the member \
+                     with the most data with --force-new-cluster"
+                }
+            };
+            let missing = missing_voters(&newest_conf(raft, reports), raft.id(), reports);
+            log(LogLevel::Warn, message, &missing, cx);
+        }
+    }
+
+    /// Asserts every invariant.
+    pub fn check(&self, raft: &Raft) {
+        assert!(
+            self.inquiry.is_none() || raft.amnesia().is_some(),
+            "a member without amnesia requests positions"
+        );
+    }
+}
+
+fn position(raft: &Raft, round: u64, has_seen_requester: bool) -> Position {
+    let (last, promised) = (raft.last(), raft.last_promised());
+    Position {
+        round,
+        term: raft.term().get(),
+        last_term: last.term.get(),
+        last_index: last.index.get(),
+        promised_term: promised.term.get(),
+        promised_index: promised.index.get(),
+        applied: raft.applied().get(),
+        conf_state: Some(raft.conf_state().into()),
+        has_bounds: raft.has_bounds(),
+        has_led_term: raft.has_led_term(),
+        has_seen_requester,
+    }
+}
+
+/// Returns the configuration of the member that has applied the most entries.
+fn newest_conf(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> ConfState {
+    let reported = reports
+        .values()
+        .filter_map(|report| Some((report.applied, ConfState::from(report.conf_state.as_ref()?))));
+    let all = reported.chain([(raft.applied().get(), raft.conf_state().clone())]);
+    let newest = all.max_by_key(|(applied, conf)| (!conf.voters.is_empty(), *applied));
+    newest.expect("the own configuration is among them").1
+}
+
+fn missing_voters(
+    conf: &ConfState,
+    own: MemberId,
+    reports: &BTreeMap<MemberId, Position>,
+) -> Vec<MemberId> {
+    let voters = conf.voters.union(&conf.voters_outgoing).copied();
+    voters
+        .filter(|id| *id != own && !reports.contains_key(id))
+        .collect()
+}
+
+#[track_caller]
+fn log(level: LogLevel, message: &str, missing: &[MemberId], cx: &mut Context<'_, Mail>) {
+    let ids: Vec<String> = missing.iter().map(|id| format!("{:x}", id.get())).collect();
+    let fields = (!ids.is_empty()).then(|| ("missing-member-ids", ids.join(",")));
+    cx.emit(Effect::Log(LogLine {
+        level,
+        caller: Caller::here(),
+        message: message.to_owned(),
+        fields: fields.into_iter().collect(),
+    }));
+}

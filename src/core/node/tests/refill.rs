@@ -1,0 +1,191 @@
+//! Tests of members that have lost votes or acknowledged entries.
+
+use super::*;
+use crate::{
+    raft::Amnesia,
+    wal::{Remains, SECTOR_BYTES},
+};
+
+const SECOND: u64 = 1_000_000_000;
+
+/// Returns a stopped cluster in which only the first two of the returned members have the key
+/// `paid`. The first one was the leader.
+fn with_a_write_on_two(config: NodeConfig) -> (TestCluster, [usize; 3]) {
+    let config = NodeConfig {
+        batch_interval: Duration::from_secs(2),
+        ..config
+    };
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(3 * SECOND);
+    let a = world.leader().expect("a leader");
+    let (b, c) = ((a + 1) % 3, (a + 2) % 3);
+    world.kill(c);
+    world.put(a, "paid", &"y".repeat(2000)).expect("written");
+    world.kill(a);
+    world.kill(b);
+    (world, [a, b, c])
+}
+
+impl TestCluster {
+    fn amnesia(&self, at: usize) -> Option<Amnesia> {
+        let node = self.members[at].node.as_ref().expect("the member runs");
+        node.raft().amnesia()
+    }
+
+    /// Blanks the last sector of the log.
+    fn tear(&mut self, at: usize) {
+        let mut segments = self.members[at].disk.segments.values_mut().rev();
+        let (end, bytes) = segments
+            .find_map(|bytes| Some((bytes.iter().rposition(|byte| *byte != 0)?, bytes)))
+            .expect("the log has a write");
+        bytes[end - end % SECTOR_BYTES as usize..].fill(0);
+    }
+
+    /// Replaces the data of a stopped member by the remains of its log, and starts it.
+    fn repair(&mut self, at: usize) {
+        let mut recovery = Recovery::new();
+        for (segment, bytes) in std::mem::take(&mut self.members[at].disk).segments {
+            recovery.feed(segment, &bytes).expect("an undamaged log");
+        }
+        self.members[at].joined = Some(self.config.initial_members.clone());
+        self.boot_with(at, Some(recovery.remains()));
+    }
+
+    fn assert_stays_without_leader(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.run_for(SECOND);
+            assert_eq!(self.leader(), None);
+        }
+    }
+
+    fn assert_heals(&mut self) {
+        let has_no_amnesia = |world: &Self| (0..3).all(|at| world.amnesia(at).is_none());
+        self.run_until("refilled", |world| {
+            world.all_ready() && has_no_amnesia(world)
+        });
+        for at in 0..3 {
+            assert!(
+                self.get(at, "paid").is_some(),
+                "member {at} lacks the write"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_member_that_lost_a_write_helps_no_candidate_without_it() {
+    let losses: [fn(&mut TestCluster, usize); 4] = [
+        |world, at| {
+            world.members[at].disk = Disk::default();
+            world.boot(at);
+        },
+        |world, at| {
+            world.tear(at);
+            world.boot(at);
+        },
+        |world, at| world.repair(at),
+        |world, at| {
+            world.members[at].disk = Disk::default();
+            world.boot_with(at, Some(Remains::default()));
+        },
+    ];
+    for lose in losses {
+        let (mut world, [a, b, c]) = with_a_write_on_two(NodeConfig::default());
+        lose(&mut world, b);
+        world.boot(c);
+        world.assert_stays_without_leader(40);
+        // The amnesia survives a restart.
+        world.kill(b);
+        world.boot(b);
+        world.assert_stays_without_leader(5);
+        world.boot(a);
+        world.assert_heals();
+    }
+}
+
+#[test]
+fn two_empty_members_wait_for_the_third() {
+    let (mut world, [a, b, c]) = with_a_write_on_two(NodeConfig::default());
+    for at in [b, c] {
+        world.members[at].disk = Disk::default();
+        world.boot(at);
+    }
+    world.assert_stays_without_leader(25);
+    world.boot(a);
+    world.assert_heals();
+}
+
+#[test]
+fn a_majority_founds_a_cluster_after_the_timeout() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.kill(2);
+    world.assert_stays_without_leader(29);
+    world.run_until("a leader", |world| world.leader().is_some());
+    world.put(0, "paid", "y").expect("written");
+    world.boot(2);
+    world.assert_heals();
+}
+
+#[test]
+fn a_repair_with_an_intact_log_needs_one_other_member() {
+    let (mut world, [a, b, _]) = with_a_write_on_two(NodeConfig::default());
+    world.repair(a);
+    world.boot(b);
+    world.run_until("refilled", |world| world.members[a].ready);
+    assert_eq!(world.amnesia(a), None);
+    assert!(world.get(a, "paid").is_some());
+}
+
+#[test]
+fn after_a_torn_write_the_report_of_the_leader_is_enough() {
+    let (mut world, [a, b, _]) = with_a_write_on_two(NodeConfig::default());
+    world.boot(a);
+    world.boot(b);
+    world.run_until("ready", |world| world.members[b].ready);
+    let leader = world.leader().expect("a leader");
+    let follower = a + b - leader;
+    world
+        .put(leader, "next", &"y".repeat(2000))
+        .expect("written");
+    world.kill(follower);
+    world.tear(follower);
+    world.run_for(5 * SECOND);
+    world.boot(follower);
+    world.run_until("ready", |world| world.members[follower].ready);
+    assert!(world.get(follower, "next").is_some());
+}
+
+#[test]
+fn the_timeout_for_torn_writes_lets_a_majority_go_on() {
+    let (mut world, [_, b, c]) = with_a_write_on_two(NodeConfig {
+        torn_write_timeout: Some(Duration::from_secs(5)),
+        ..NodeConfig::default()
+    });
+    world.tear(b);
+    world.boot(b);
+    world.boot(c);
+    world.assert_stays_without_leader(4);
+    world.run_until("a leader", |world| world.leader().is_some());
+}
+
+#[test]
+fn a_member_with_an_older_directory_is_noticed_and_refilled() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let a = world.leader().expect("a leader");
+    let b = (a + 1) % 3;
+    let older = Disk {
+        segments: world.members[b].disk.segments.clone(),
+        backend: world.members[b].disk.backend.after_crash(),
+        executor: None,
+    };
+    world.put(a, "paid", "y").expect("written");
+    world.run_for(SECOND);
+    world.kill(b);
+    world.members[b].disk = older;
+    world.boot(b);
+    world.run_until("noticed", |world| world.amnesia(b).is_some());
+    world.assert_heals();
+    assert_eq!(world.leader(), Some(a));
+}
