@@ -19,7 +19,7 @@ use fated_core::{
         Node,
         wire::{self, Frame},
     },
-    raft::{Body, ConfState, Entry, EntryKind, Message, Role},
+    raft::{Body, ConfState, Entry, EntryKind, Message, Raft, Role},
     wal::Recovery,
     watch,
 };
@@ -87,6 +87,8 @@ pub struct Observer {
     claimed: BTreeMap<MemberId, EntryId>,
     /// Highest term that each member has confirmed to others.
     promised: BTreeMap<MemberId, Term>,
+    /// Members that have lost their log. They replace an unknown vote by one for themselves.
+    forgetful: BTreeSet<MemberId>,
     observations: BTreeMap<MemberId, MemberObservation>,
     /// Time of the last election.
     pub elected_at: u64,
@@ -165,6 +167,22 @@ impl Observer {
         self.durable.get(&member).copied().unwrap_or_default()
     }
 
+    /// Releases a member that starts after a loss of data from the promises that it admits to have
+    /// lost.
+    pub fn on_data_loss(&mut self, raft: &Raft) {
+        let member = raft.id();
+        if raft.amnesia().is_some() {
+            self.claimed.remove(&member);
+        }
+        if !raft.has_bounds() {
+            self.promised.remove(&member);
+            self.forgetful.insert(member);
+            // A campaign whose requests were lost has left no trace at the other members.
+            self.votes
+                .retain(|(voter, _), voted| (*voter, *voted) != (member, member));
+        }
+    }
+
     /// Checks that a started member has everything that it confirmed to others. A member with a
     /// damaged disk may refuse to start, but must not start with missing data.
     pub fn on_booted(&mut self, node: &Node<Store>) -> Verdict {
@@ -183,6 +201,8 @@ impl Observer {
         }
         let promised = self.promised.get(&member).copied().unwrap_or_default();
         let voted = self.votes.get(&(member, promised)).copied();
+        let abstains = self.forgetful.contains(&member) && raft.vote() == Some(member);
+        let voted = voted.filter(|_| !abstains);
         let kept = raft.term() > promised
             || (raft.term() == promised && (voted.is_none() || raft.vote() == voted));
         if !kept {
@@ -229,7 +249,15 @@ impl Observer {
             );
             return Err(Violation::new("a term never goes back", message));
         }
-        self.durable.insert(member, raft.durable());
+        // A leader may still count the acknowledgments from before a loss.
+        let lost = self
+            .durable
+            .get(&member)
+            .filter(|_| raft.amnesia().is_some());
+        self.durable.insert(
+            member,
+            raft.durable().max(lost.copied().unwrap_or_default()),
+        );
         if raft.durable().index > raft.first().index {
             self.claimed.insert(member, raft.durable());
         } else {
@@ -567,7 +595,7 @@ impl Observer {
             }
             message += &format!("{:x?}: {holds:?}; ", disk.member);
         }
-        // Members with lost or damaged disks never vote again. Count them as if they had the entry.
+        // Members with lost or damaged disks help no candidate without the entry, so they count.
         let has_quorum = |base| roster::reached(base, |id| !without.contains(&id));
         if !self.bases.is_empty() && !self.bases.iter().any(has_quorum) {
             let bases = &self.bases;
@@ -615,7 +643,7 @@ pub struct DiskImage<'a> {
     /// Last entry of the sealed snapshot, if there is one.
     pub sealed: Option<EntryId>,
     /// Whether the disk was damaged or lost. It then counts as if it had all entries: the plan
-    /// ensures that a quorum remains, and such a member never votes again.
+    /// ensures that a quorum remains, and such a member votes only after a repair.
     pub gone: bool,
 }
 

@@ -14,6 +14,7 @@ mod network;
 mod proxies;
 mod reads;
 pub mod recipes;
+mod repairs;
 mod silence;
 mod space;
 mod stalls;
@@ -525,6 +526,7 @@ pub fn all() -> Vec<RequiredCounter> {
         CHECKS,
         space::LINES,
         reads::LINES,
+        repairs::LINES,
         LIMITS,
         silence::LINES,
         stalls::LINES,

@@ -5,6 +5,7 @@
 
 pub mod crashes;
 pub mod quiet;
+pub mod repairs;
 pub mod rolling;
 pub mod sizes;
 pub mod slow_leaders;
@@ -33,6 +34,9 @@ pub struct Circumstances {
     pub early_cancels: bool,
     /// Whether a second operator sends a request about the same member at the same time.
     pub rival_operator: bool,
+    /// Whether damaged members repair themselves. Otherwise they stay down, and members with a torn
+    /// write wait for them only for a short time.
+    pub repairs: bool,
 }
 
 impl Circumstances {
@@ -74,6 +78,7 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     ("uncommitted", 12, sizes::limit_uncommitted_bytes),
     ("slow leaders", 30, slow_leaders::add_slow_leaders),
     ("rolling", 5, rolling::add_rolling_change),
+    ("repairs", 2, repairs::add_repairs),
     ("spells", 5, quiet::add_quiet_spells),
     ("long outage", 2, quiet::add_long_outage),
 ];

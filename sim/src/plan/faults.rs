@@ -85,6 +85,10 @@ pub enum FaultKind {
     Misread { member: usize },
     /// The data directory is lost, partly or completely.
     LostDisk { member: usize, part: DataDirPart },
+    /// A running member finds damage in its store.
+    DamagedStore { member: usize },
+    /// The process is killed, and the last write of its log loses its last sector.
+    BlankedWrite { member: usize },
     /// The wall clock jumps. If it jumps forward, the monotonic clock does too.
     ClockJump { target: Target, ms: i64 },
     /// Only the wall clock jumps.
@@ -138,6 +142,8 @@ impl FaultKind {
             | Self::Miswrite { member }
             | Self::Misread { member }
             | Self::LostDisk { member, .. }
+            | Self::DamagedStore { member }
+            | Self::BlankedWrite { member }
             | Self::WallJump { member, .. } => Some(Target::Member(*member)),
             Self::PowerCutAll
             | Self::Block { .. }

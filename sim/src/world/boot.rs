@@ -11,7 +11,10 @@ use fated_core::{
     host::executor::Executor,
     kernel::{DiskError, Entropy, Fault, SegmentId},
     node::{Node, boot::recover},
-    wal::{LogFault, LogFiles, SECTOR_BYTES, remove_unfinished, segment_name},
+    wal::{
+        LogFault, LogFiles, Recovery, Remains, SECTOR_BYTES, parse_segment_name, remove_unfinished,
+        segment_name,
+    },
 };
 
 use crate::{
@@ -144,6 +147,7 @@ impl World {
         let member = &mut self.hosts[at];
         member.store = member.store.after_crash();
         let backend = member.store.clone();
+        let remains = std::mem::take(&mut member.remains);
         let mut files = BootFiles { world: self, at };
         remove_unfinished(&mut files)?;
         let log = recover(&mut files, &backend)?;
@@ -156,7 +160,10 @@ impl World {
         member.executor = Some(Executor::new(member.store.clone()));
         let seed = member.entropy.next_u64();
         let founded = log.is_none();
-        let node = Node::boot(&config, log, backend, Entropy::from_seed(seed))?;
+        let mut node = Node::boot(&config, log, backend, Entropy::from_seed(seed))?;
+        if founded && member.has_identity_file {
+            node = node.with_remains(remains);
+        }
         if founded {
             self.boot_point(at, CrashPoint::BootFounded)?;
         }
@@ -164,6 +171,15 @@ impl World {
             let message = format!("{:x?} started from a damaged log", self.hosts[at].id);
             let guarantee = "a damaged log is never accepted";
             self.env.fail(Violation::new(guarantee, message));
+        }
+        let member = &mut self.hosts[at];
+        if self.env.plan.circumstances.repairs && std::mem::take(&mut member.disk_damaged) {
+            let is_repeated = std::mem::replace(&mut member.awaits_refill, true);
+            let name = "repair: damaged again before its end";
+            self.env.counters.add(name, u64::from(is_repeated));
+        }
+        if self.hosts[at].awaits_refill {
+            self.hosts.observer_mut(at).on_data_loss(node.raft());
         }
         if let Err(violation) = self.hosts.observer_mut(at).on_booted(&node) {
             self.env.fail(violation);
@@ -179,6 +195,32 @@ impl World {
         }
     }
 
+    /// Discards the data of a stopped member as the repair of a server does.
+    fn discard_data(&mut self, at: usize, fault: &Fault) {
+        let member = &mut self.hosts[at];
+        let names = member.disk.names();
+        let mut recovery = Recovery::new();
+        let is_readable = names.iter().all(|name| {
+            let segment = parse_segment_name(name).zip(member.disk.read(name).ok());
+            segment.is_none_or(|(segment, bytes)| recovery.feed(segment, &bytes).is_ok())
+        });
+        let mut remains = if is_readable {
+            recovery.remains()
+        } else {
+            Remains::default()
+        };
+        remains.last.take_if(|_| matches!(fault, Fault::Log(_)));
+        self.env.counters.hit(match remains.last {
+            Some(_) => "repair: begun with the end of the log",
+            None => "repair: begun without the log",
+        });
+        member.disk = Disk::default();
+        member.store = member.store.after_loss();
+        member.log_writes = Default::default();
+        (member.remains, member.has_identity_file) = (remains, true);
+        (member.disk_damaged, member.must_reject_log) = (true, false);
+    }
+
     /// Handles a member that failed to start or halted, and checks that an injected fault explains
     /// it.
     pub fn on_halt(&mut self, at: usize, fault: &Fault) {
@@ -188,7 +230,7 @@ impl World {
         self.drill.check_halt(&mut self.env, &self.hosts, at);
         let member = &self.hosts[at];
         let expected = match fault {
-            Fault::Disk(_) => member.expects_halt,
+            Fault::Disk(_) => member.expects_halt || member.finds_damage,
             Fault::Log(_) | Fault::State(_) => member.disk_damaged,
             Fault::Stopped => member.terminating,
             Fault::Removed => self.hosts.observer().roster.has_left(member.id),
@@ -199,7 +241,9 @@ impl World {
             self.env.fail(Violation::new(guarantee, message));
         }
         let pause = self.hosts[at].entropy.between(50_000_000, 2_000_000_000);
-        if self.hosts[at].disk_damaged && matches!(fault, Fault::Log(_) | Fault::State(_)) {
+        let repairs = self.env.plan.circumstances.repairs && fault.is_damage();
+        let is_refused = matches!(fault, Fault::Log(_) | Fault::State(_)) && !repairs;
+        if self.hosts[at].disk_damaged && is_refused {
             let partial_data_loss = std::mem::take(&mut self.hosts[at].partial_data_loss);
             self.env.counters.hit(match partial_data_loss {
                 true => "boot: half a data directory refused",
@@ -222,6 +266,9 @@ impl World {
             &mut self.workload,
             at,
         );
+        if repairs {
+            self.discard_data(at, fault);
+        }
         if *fault == Fault::Removed {
             self.env.counters.hit("members: removed member stopped");
         } else {

@@ -336,6 +336,7 @@ impl Hosts {
         member.busy_until = 0;
         member.executor = None;
         member.io_misdirected = false;
+        member.finds_damage = false;
     }
 
     /// Checks from the disk contents alone that every committed entry is on a quorum.
@@ -374,6 +375,9 @@ impl Hosts {
         member.has_been_removed = has_been_removed;
         member.leader = node.raft().leader();
         member.applied_before = member.view.applied;
+        if node.raft().amnesia().is_none() && std::mem::take(&mut member.awaits_refill) {
+            env.counters.hit("repair: completed");
+        }
         member.is_leader = line.role == "leader";
         member.state_hash = node.machine().state_hash();
         member.leases = node.machine().lessor().len();

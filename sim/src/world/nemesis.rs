@@ -308,6 +308,8 @@ impl Nemesis {
             | FaultKind::Rot { .. }
             | FaultKind::Miswrite { .. }
             | FaultKind::Misread { .. }
+            | FaultKind::DamagedStore { .. }
+            | FaultKind::BlankedWrite { .. }
             | FaultKind::LostDisk { .. } => {
                 inject_disk_fault(env, hosts, network, workload, operator, fault)
             }

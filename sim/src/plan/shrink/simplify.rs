@@ -233,6 +233,8 @@ fn restrict_to_members(fault: &mut Fault, members: usize) -> bool {
         | FaultKind::Miswrite { member }
         | FaultKind::Misread { member }
         | FaultKind::LostDisk { member, .. }
+        | FaultKind::DamagedStore { member }
+        | FaultKind::BlankedWrite { member }
         | FaultKind::WallJump { member, .. } => {
             *member %= members;
             true

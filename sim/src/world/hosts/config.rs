@@ -79,12 +79,17 @@ impl Hosts {
             name: format!("m{other} as m{at} calls it"),
             peer_urls: vec![peer_url(other, 0)],
         };
+        // With repairs, every member returns. Otherwise a minority may be lost for good.
+        let timeout = Duration::from_millis(cluster.election_ms);
+        let timeout = Some(timeout).filter(|_| !env.plan.circumstances.repairs);
         let mut config = NodeConfig {
+            founding_timeout: timeout.unwrap_or(Duration::MAX),
+            torn_write_timeout: timeout,
             cluster: self.cluster_id(at),
             member: self.members[at].id,
             name: format!("m{at}"),
             client_urls: vec![format!("http://m{at}:2379")],
-            joining: joined.is_some(),
+            joining: joined.is_some() || self.members[at].has_identity_file,
             promote_itself: self.members[at].self_promotes,
             force_new_cluster: self.members[at].forces_new_cluster,
             initial_members: joined.unwrap_or_else(|| (0..cluster.members).map(initial).collect()),

@@ -13,6 +13,7 @@ use fated_core::{
         SegmentId,
     },
     node::{InitialMember, NodeConfig},
+    wal::Remains,
 };
 
 use super::{admission::CallTracker, connections::Connections, io_queues::IoQueueState};
@@ -102,6 +103,14 @@ pub struct SimMember {
     pub must_reject_log: bool,
     /// Whether either its log or its store was lost while the other is intact.
     pub partial_data_loss: bool,
+    /// Whether its running process was notified of damage in its store.
+    pub finds_damage: bool,
+    /// Whether it has lost data, and the leader has not refilled it yet.
+    pub awaits_refill: bool,
+    /// Whether a start without a log can tell that the member has run before.
+    pub has_identity_file: bool,
+    /// Remains of the discarded log, for the next start only.
+    pub remains: Remains,
     /// Whether the next boot reads one log sector from the wrong location.
     pub misdirect_next_read: bool,
     /// Whether the next log write goes to the wrong location.
@@ -234,7 +243,7 @@ pub fn disk_image(member: &SimMember) -> DiskImage<'_> {
         segments: member.disk.worst_case(),
         backend: live.expect("a snapshot does not fail"),
         sealed: sealed.map(|(_, id)| id),
-        gone: member.disk_damaged || member.slot_state == SlotState::Lost,
+        gone: member.disk_damaged || member.awaits_refill || member.slot_state == SlotState::Lost,
     }
 }
 
@@ -277,6 +286,10 @@ pub(super) fn new_member(
         disk_damaged: false,
         must_reject_log: false,
         partial_data_loss: false,
+        finds_damage: false,
+        awaits_refill: false,
+        has_identity_file: false,
+        remains: Remains::default(),
         receives_snapshot: false,
         sends_snapshot: false,
         misdirect_next_read: false,

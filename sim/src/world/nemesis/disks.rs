@@ -1,6 +1,10 @@
 //! Injects faults of disks: delays, errors, lack of space, corruption and loss.
 
-use fated_core::{backend::ReadSnapshot, kernel::EntryId};
+use fated_core::{
+    backend::ReadSnapshot,
+    kernel::{EntryId, Event, Signal},
+    wal::{SECTOR_BYTES, segment_name},
+};
 
 use super::{Undo, block_start, kill_temporarily, resolve_target};
 use crate::{
@@ -9,7 +13,7 @@ use crate::{
     world::{
         crash,
         env::Environment,
-        hosts::{Hosts, io_queues::IO_QUEUES},
+        hosts::{Hosts, io_queues::IO_QUEUES, member::SimMember},
         network::Network,
         operator::Operator,
         workload::Workload,
@@ -81,13 +85,47 @@ pub(super) fn inject_disk_fault(
             }
             Some(block_start(hosts, vec![at]))
         }
+        FaultKind::DamagedStore { member } => {
+            if hosts[*member].up {
+                hosts[*member].finds_damage = true;
+                hosts.deliver(env, *member, Event::Signal(Signal::Damage));
+            }
+            None
+        }
+        FaultKind::BlankedWrite { member } => {
+            let undo = kill_temporarily(env, hosts, network, workload, *member);
+            let blanked = blank_last_sector(&mut hosts[*member]).is_some();
+            hosts[*member].disk_damaged |= blanked;
+            env.counters
+                .add("fault: acknowledged write blanked", u64::from(blanked));
+            Some(undo)
+        }
         _ => unreachable!("not a disk fault: {kind:?}"),
     }
 }
 
+/// Blanks the last sector of the last log write. A write of one sector stays, because its loss would
+/// leave no trace.
+fn blank_last_sector(member: &mut SimMember) -> Option<()> {
+    let (segment, start) = member.log_writes[0];
+    let name = segment_name(segment);
+    let end = member
+        .disk
+        .read(&name)
+        .ok()?
+        .iter()
+        .rposition(|byte| *byte != 0)? as u64;
+    let sector = Some(end - end % SECTOR_BYTES).filter(|sector| *sector > start)?;
+    member
+        .disk
+        .write(&name, sector, &[0; SECTOR_BYTES as usize])
+        .ok()?;
+    member.disk.sync(&name).ok()
+}
+
 /// Deletes a part of a data directory, or all of it. A member that finds only the other part
-/// refuses to start. A member with an empty directory cannot detect that it has voted before,
-/// so it must not start with its old ID: it stays down until the operator replaces it.
+/// refuses to start. Without repairs, a member with an empty directory stays down until the
+/// operator replaces it.
 fn lose_disk(
     env: &mut Environment,
     hosts: &mut Hosts,
@@ -113,10 +151,16 @@ fn lose_disk(
         DataDirPart::Store => logged,
         DataDirPart::All => false,
     };
-    member.must_reject_log = left;
-    member.partial_data_loss = left;
-    if !left {
-        member.retired = true;
+    if env.plan.circumstances.repairs {
+        member.has_identity_file &= part != DataDirPart::All;
+        member.must_reject_log &= part == DataDirPart::Store;
+        if part != DataDirPart::Store {
+            member.log_writes = Default::default();
+        }
+    } else {
+        member.must_reject_log = left;
+        member.partial_data_loss = left;
+        member.retired |= !left;
     }
     env.counters.hit(match part {
         _ if !left => "fault: whole data directory lost",

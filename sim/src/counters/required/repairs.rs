@@ -1,0 +1,32 @@
+//! Required counters of members that have lost data.
+
+use super::CounterSpec;
+
+/// Counters with their meaning and minimum.
+pub const LINES: &[CounterSpec] = &[
+    (
+        "repair: begun with the end of the log",
+        "a member discarded its data and kept term, vote and last entry",
+        20,
+    ),
+    (
+        "repair: begun without the log",
+        "a member discarded a damaged log",
+        50,
+    ),
+    (
+        "repair: damaged again before its end",
+        "a member lost data while it was refilled",
+        5,
+    ),
+    (
+        "repair: completed",
+        "a member that lost data was refilled",
+        100,
+    ),
+    (
+        "fault: acknowledged write blanked",
+        "the last write of a log lost a sector after it was durable",
+        2,
+    ),
+];

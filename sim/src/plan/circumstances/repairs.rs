@@ -1,0 +1,73 @@
+//! Members that lose data and are repaired from the others, instead of being replaced.
+
+use fated_core::kernel::Entropy;
+
+use crate::plan::{
+    Plan, draw,
+    faults::{DataDirPart, Fault, FaultKind, Target},
+};
+
+/// Enables repairs, and damages a minority of the members repeatedly, also during their repairs.
+pub fn add_repairs(plan: &mut Plan, entropy: &mut Entropy) {
+    let members = plan.cluster.members;
+    let is_plain = plan.membership.is_nothing() && plan.restore_majority.is_none();
+    if members < 3 || !is_plain {
+        return;
+    }
+    plan.circumstances.repairs = true;
+    // A member without its log needs more than a majority.
+    plan.core = (0..members).collect();
+    let (first, victims) = (draw::index(members, entropy), (members - 1) / 2);
+    for fault in &mut plan.faults {
+        if let FaultKind::Rot { member }
+        | FaultKind::Miswrite { member }
+        | FaultKind::Misread { member }
+        | FaultKind::LostDisk { member, .. } = &mut fault.kind
+        {
+            *member = (first + *member % victims) % members;
+        }
+    }
+    let election_ms = plan.cluster.election_ms;
+    let mut add = |at_ms, for_ms, kind| {
+        plan.faults.push(Fault {
+            at_ms,
+            for_ms,
+            kind,
+        })
+    };
+    let mut at_ms = 4 * election_ms + entropy.below(10_000);
+    while at_ms < plan.faults_ms {
+        let member = (first + draw::index(victims, entropy)) % members;
+        // The members that are down before the damage return just when the others are down, so
+        // that only the damaged member could have the latest writes.
+        if entropy.one_in(2) {
+            let (before_ms, after_ms) = (at_ms.min(3 * election_ms), 5 * election_ms);
+            let start = draw::index(members - 1, entropy);
+            for nth in 0..members - 1 {
+                let target = Target::Member((member + 1 + (start + nth) % (members - 1)) % members);
+                match nth < victims {
+                    true => add(at_ms - before_ms, before_ms, FaultKind::Kill { target }),
+                    false if nth < members - 1 - (members / 2 - victims) => {
+                        add(at_ms, after_ms, FaultKind::Kill { target });
+                    }
+                    false => {}
+                }
+            }
+        }
+        let parts = [DataDirPart::Log, DataDirPart::Store, DataDirPart::All];
+        let kind = match draw::index(7, entropy) {
+            part @ 0..3 => FaultKind::LostDisk {
+                member,
+                part: parts[part],
+            },
+            3 => FaultKind::Rot { member },
+            4 => FaultKind::BlankedWrite { member },
+            _ => FaultKind::DamagedStore { member },
+        };
+        add(at_ms, draw::log_uniform(10, election_ms, entropy), kind);
+        at_ms += match entropy.one_in(4) {
+            true => draw::log_uniform(10, 2 * election_ms, entropy),
+            false => 10 * election_ms + entropy.below(20_000),
+        };
+    }
+}
