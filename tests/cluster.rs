@@ -28,6 +28,7 @@ mod proxied;
 mod recipes;
 mod record;
 mod reference;
+mod repair;
 mod restoring;
 mod rolling;
 mod single;

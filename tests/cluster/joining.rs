@@ -36,11 +36,12 @@ fn one_flag_adds_a_member_that_becomes_a_voter() {
     assert_voters(&cluster, 3);
     cluster.assert_same_hash();
 
-    // A member that lost its data directory can rejoin neither with its old identity nor with a new
-    // one.
+    // Without a repair, a member that lost its data directory can rejoin neither with its old
+    // identity nor with a new one.
     let mut lost = cluster.members.pop().expect("three members");
     lost.kill();
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
+    lost.plan_mut().flags.push("--auto-repair=false".to_owned());
     lost.spawn();
     assert!(!lost.wait_exit(TIMEOUT).success());
     let line = lost.wait_log("cannot join", TIMEOUT);

@@ -54,7 +54,7 @@ fn a_cluster_grows_shrinks_and_replaces_a_member_under_load() {
     assert_eq!(term(&cluster), first_term);
 }
 
-/// Checks that a member without its disk cannot return with its old identity, and replaces it.
+/// Checks that a member without its disk cannot return without a repair, and replaces it.
 fn replace_lost(cluster: &mut Cluster) {
     let index = cluster.members.len() - 1;
     let status = cluster.members[index].client().status().unwrap();
@@ -62,6 +62,7 @@ fn replace_lost(cluster: &mut Cluster) {
     let mut lost = cluster.members.remove(index);
     lost.kill();
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
+    lost.plan_mut().flags.push("--auto-repair=false".to_owned());
     lost.spawn();
     let status = lost.wait_exit(TIMEOUT);
     assert!(!status.success(), "the member was bootstrapped before");

@@ -46,6 +46,10 @@ fn members_reach_each_other_by_unix_sockets() {
     assert!(members[1].terminate(TIMEOUT).success());
     assert!(!Path::new(&socket("b")).exists());
     std::fs::remove_dir_all(&members[1].plan().data_dir).unwrap();
+    members[1]
+        .plan_mut()
+        .flags
+        .push("--auto-repair=false".to_owned());
     members[1].spawn();
     assert_eq!(members[1].wait_exit(TIMEOUT).code(), Some(1));
     members[1].wait_log("has already been bootstrapped", TIMEOUT);

@@ -15,7 +15,7 @@ fn leader_and_term(client: &Client) -> (u64, u64) {
 
 /// Goal: a member that was removed while it was down does not disturb the cluster when it restarts,
 /// and exits with status 0 and a log line with the reason. After its disk was erased it cannot
-/// return with its old id, and neither can a member that lost its disk and was not removed. Method:
+/// return with its old id, and without a repair neither can a member that lost its disk. Method:
 /// uses three initial members. The leader and the term must be the same before and after.
 #[test]
 fn a_removed_member_exits_after_a_restart() {
@@ -67,6 +67,7 @@ fn a_removed_member_exits_after_a_restart() {
     let mut lost = cluster.members.remove(follower);
     lost.kill();
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
+    lost.plan_mut().flags.push("--auto-repair=false".to_owned());
     lost.spawn();
     assert!(!lost.wait_exit(TIMEOUT).success());
     lost.wait_log("has already been bootstrapped", TIMEOUT);

@@ -136,6 +136,7 @@ table! {
         Supported, Signed, "compaction-batch-limit", "1000", "Maximum number of revisions per compaction batch.";
         Supported, Duration, "compaction-sleep-interval", "10ms", "Pause between compaction batches.";
         Supported, Unsigned, "bootstrap-defrag-threshold-megabytes", "0", "Defragment at startup if that frees at least this many megabytes; 0 means never.";
+        Supported, Bool, "auto-repair", "true", "Replace damaged data by a copy from the other members. If false, a damaged member exits.";
         Supported, Text, "auto-compaction-mode", "periodic", "Mode of automatic compaction: periodic or revision.";
         Ignored, Deprecation, "v2-deprecation", "write-only", "Deprecation stage of etcd's v2 store, which fated does not have.";
         Supported, Text, "auto-compaction-retention", "0", "History to keep: a duration (hours if it has no unit) or a number of revisions; 0 keeps all.";
@@ -146,6 +147,7 @@ table! {
         Supported, Text, "initial-cluster", "", "Members of a new cluster: name=url,name=url,...";
         Supported, ClusterState, "initial-cluster-state", "new", "State of the cluster at the first start: new or existing.";
         Supported, Text, "initial-cluster-token", "etcd-cluster", "Token that distinguishes clusters whose members have the same URLs.";
+        Supported, Duration, "founding-timeout", "30s", "Time for which a member without data waits for all initial members before it founds the cluster with a majority.";
         Supported, List, "join", "", "Client URLs of a running cluster to join. This member is added as a learner and promoted once it has caught up.";
         Supported, List, "join-fallback", "", "Like --join, but beside --initial-cluster: a member without data joins if the cluster already runs without it. Only the member whose name sorts first starts while no other one responds.";
         Supported, Text, "join-user", "", "User with the role root, for joining a cluster with authentication.";
@@ -238,6 +240,7 @@ table! {
     }
     "Unsafe" {
         Supported, Bool, "unsafe-no-fsync", "false", "Disable fsync; a power failure can then lose data.";
+        Supported, Duration, "torn-write-timeout", "0s", "Time for which a member whose last log write is incomplete waits for the members that may have that write, before it votes with a majority only; 0 means no limit.";
         Supported, Bool, "force-new-cluster", "false", "Remove all other members and start a single-member cluster with the local data. Use only if they are permanently lost.";
     }
     "Others" {

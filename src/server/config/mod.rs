@@ -42,7 +42,7 @@ use crate::{
         args::Args,
         bootstrap::Bootstrap,
         security::{ConfiguredUrls, Security},
-        settings::{AutoCompaction, ServerSettings},
+        settings::{AutoCompaction, ServerSettings, non_negative_duration},
         urls::Url,
         values::valid_values_text,
     },
@@ -307,6 +307,9 @@ fn node_config(
         client_urls: advertise_client.iter().map(Url::to_string).collect(),
         heartbeat: Duration::from_millis(args.unsigned("heartbeat-interval")),
         election: Duration::from_millis(args.unsigned("election-timeout")),
+        founding_timeout: non_negative_duration(args, "founding-timeout")?,
+        torn_write_timeout: Some(non_negative_duration(args, "torn-write-timeout")?)
+            .filter(|timeout| !timeout.is_zero()),
         pre_vote: args.bool("pre-vote"),
         strict_reconfig: args.bool("strict-reconfig-check"),
         force_new_cluster: args.bool("force-new-cluster"),
@@ -497,6 +500,8 @@ mod tests {
             "--auto-compaction-retention=1000",
             "--heartbeat-interval=10",
             "--election-timeout=50",
+            "--founding-timeout=2s",
+            "--torn-write-timeout=3s",
             "--watch-progress-notify-interval=10ms",
             "--grpc-keepalive-timeout=0",
             "--max-request-bytes=10485760",
@@ -512,6 +517,8 @@ mod tests {
         let kept = maintenance::AutoCompaction::Revision { keep: 1000, every };
         assert_eq!(config.node.auto_compaction, Some(kept));
         assert_eq!(config.node.election, Duration::from_millis(50));
+        assert_eq!(config.node.torn_write_timeout, Some(Duration::from_secs(3)));
+        assert_eq!(config.node.founding_timeout, Duration::from_secs(2));
         assert_eq!(config.node.progress_interval, PROGRESS_INTERVAL_MIN);
         assert_eq!(config.api.keepalive_interval, None);
         assert_eq!(config.api.request_bytes_max, 10 * 1024 * 1024);
@@ -552,7 +559,11 @@ mod tests {
 
     #[test]
     fn invalid_settings_are_rejected_with_a_reason() {
-        let cases: [(&[&str], &str); 12] = [
+        let cases: [(&[&str], &str); 13] = [
+            (
+                &["--founding-timeout=-1s"],
+                "--founding-timeout must be >=0 (set to -1s)",
+            ),
             (
                 &["--heartbeat-interval=0"],
                 "--heartbeat-interval must be >0 (set to 0ms)",

@@ -96,6 +96,8 @@ pub struct ServerSettings {
     pub auth: AuthSettings,
     /// `--force-new-cluster`.
     pub force_new_cluster: bool,
+    /// `--auto-repair`.
+    pub(crate) auto_repair: bool,
     /// `--memory-mlock`.
     pub memory_lock: bool,
     /// `--bootstrap-defrag-threshold-megabytes`; zero means never.
@@ -146,6 +148,7 @@ impl ServerSettings {
             audit: audit_output(args)?,
             auth: auth(args)?,
             force_new_cluster: args.bool("force-new-cluster"),
+            auto_repair: args.bool("auto-repair"),
             memory_lock: args.bool("memory-mlock"),
             bootstrap_defrag_megabytes: args.unsigned("bootstrap-defrag-threshold-megabytes"),
             shared_ports: args.bool("socket-reuse-port"),
@@ -213,6 +216,14 @@ fn auto_compaction(args: &Args) -> Result<AutoCompaction, String> {
         }
         (value, false) => AutoCompaction::Periodic(value),
     })
+}
+
+/// Returns the value of a flag for a duration. Rejects a negative one.
+pub(super) fn non_negative_duration(args: &Args, name: &str) -> Result<Duration, String> {
+    match args.nanos(name) {
+        0.. => Ok(args.duration(name)),
+        _ => Err(format!("--{name} must be >=0 (set to {})", args.text(name))),
+    }
 }
 
 /// Parses a number without a prefix or unit.
@@ -424,6 +435,7 @@ mod tests {
             "--metrics=extensive",
             "--enable-grpc-gateway=false",
             "--bcrypt-cost=99",
+            "--auto-repair=false",
             "--raft-read-timeout=1s",
             "--warning-unary-request-duration=0",
             "--enable-distributed-tracing",
@@ -435,6 +447,7 @@ mod tests {
         assert_eq!(value.http.host_whitelist, ["x", "y"]);
         assert!(value.http.extensive_metrics && !value.http.gateway);
         assert_eq!(value.auth.bcrypt_cost, 10);
+        assert!(!value.auto_repair && settings(&[]).unwrap().auto_repair);
         assert_eq!(value.raft_read_timeout, RAFT_TIMEOUT_MIN);
         assert_eq!(value.slow_request, Duration::from_millis(300));
         assert_eq!(value.tracing.unwrap().samples_per_million, 7);

@@ -5,12 +5,13 @@ use std::{net::IpAddr, time::Duration};
 
 use fated_core::{
     backend::{Backend, View},
-    kernel::{ClusterId, Entropy, EntryId, Fault},
+    kernel::{ClusterId, Entropy, EntryId, Fault, MemberId},
     membership::{
         BootstrapError, Cluster, InitialCluster, Member, assign_ids, cluster_id, initial_members,
         parse_initial_cluster, parse_urls, verify_advertised, verify_local,
     },
     node::{InitialMember, Node, NodeConfig, boot::recover},
+    wal::RecoveredLog,
 };
 use fated_lmdb::sync_path;
 use fated_platform::failpoint;
@@ -18,8 +19,9 @@ use serde_json::{Value, json};
 
 use super::{
     bootstrap,
-    cluster_info::{self, PeerAccess},
-    join,
+    cluster_info::{self, PeerAccess, RunningCluster},
+    identity::MemberIdentity,
+    join, repair,
     resolve::PeerUrlResolver,
     storage::{self, Store},
 };
@@ -53,6 +55,12 @@ pub struct NodeResources {
     pub io_queues: IoWorkers,
     /// Lock that prevents other processes from using the data.
     pub lock: DirLock,
+    /// The store, for scrubs.
+    pub store: Store,
+    /// The directory of the log, for scrubs.
+    pub wal: WalDir,
+    /// Unix times of the repairs of this member, in seconds.
+    pub(super) repairs: Vec<u64>,
 }
 
 /// Creates a node from the data directory, or founds a new member there.
@@ -92,49 +100,41 @@ pub(super) fn boot_locked(
             sync_path(directory)?;
         }
     }
+    let mut identity = repair::repairable_identity(config);
+    let mut remains = match &mut identity {
+        Some(identity) => repair::discard_if_marked(config, identity, &wal, access, log)?,
+        None => None,
+    };
     let store = storage::open_store(&member_dir, config.node.quota_bytes, log)?;
     let recovered = recover(&mut wal.files(), &store)?;
     maybe_defragment(config, &store, log)?;
     let mut node_config = config.node.clone();
-    match &recovered {
-        Some(stored) => {
-            let (cluster, member) = stored.header;
-            let fields = [
-                ("cluster-id", json!(format!("{:x}", cluster.get()))),
-                ("local-member-id", json!(format!("{:x}", member.get()))),
-                ("commit-index", json!(stored.hard_state.commit.get())),
-            ];
-            let message = "restarting local member; bootstrap flags are ignored";
-            log.info(message, &fields);
-            if let Some(torn) = &stored.torn {
-                log.warn(&torn.to_string(), &[]);
-            }
-            node_config.cluster = cluster;
-            node_config.member = member;
-            // Ids are derived from URLs and the token, so flags for another cluster match no member
-            // of this one.
-            if let Ok((_, initial)) = configured_members(config, None) {
-                node_config.initial_members = initial;
-            }
-            let is_empty =
-                stored.first == EntryId::ZERO && stored.entries.is_empty() && !has_members(&store)?;
+    if let Some(stored) = &recovered {
+        restart_member(config, stored, &mut node_config, log);
+    }
+    let is_empty =
+        |stored: &RecoveredLog| stored.first == EntryId::ZERO && stored.entries.is_empty();
+    let has_data = !recovered.as_ref().is_none_or(is_empty) || has_members(&store)?;
+    match (&recovered, &identity) {
+        (None, _) if has_data && MemberIdentity::load(&config.data_dir).is_some() => {
+            let text = "the data directory holds a store but no log";
+            return Err(Fault::Log(text.to_owned()));
+        }
+        (_, Some(identity)) if !has_data => {
+            resume_identity(identity, recovered.is_none(), &mut node_config);
+            remains = recovered.is_none().then(|| remains.unwrap_or_default());
+        }
+        (Some(_), _) => {
             let mut initial = node_config.initial_members.iter();
-            let has_joined = has_join_urls(config) && initial.all(|other| other.id != member);
-            if is_empty && (config.cluster_state == ClusterState::Existing || has_joined) {
+            let has_joined =
+                has_join_urls(config) && initial.all(|other| other.id != node_config.member);
+            if !has_data && (config.cluster_state == ClusterState::Existing || has_joined) {
                 refresh_peer_addresses(config, tls, access, &mut node_config, log)?;
             }
         }
-        None if must_join(config, access, log)? => {
-            add_self_to_cluster(config, tls, &mut node_config, log)?;
-        }
-        None => {
-            let mut resolver = PeerUrlResolver::new(log);
-            bootstrap_member(
-                &bootstrap::resolve(config, log)?,
-                access,
-                &mut node_config,
-                &mut resolver,
-            )?;
+        (None, _) => {
+            let has_run = start_without_data(config, tls, access, &mut node_config, log)?;
+            remains = has_run.then(Default::default);
         }
     }
     if config.node.force_new_cluster && recovered.is_some() {
@@ -147,15 +147,85 @@ pub(super) fn boot_locked(
         false => io_queues,
     };
     let entropy = Entropy::from_seed(random_seed());
-    let node = Node::boot(&node_config, recovered, store.clone(), entropy)?;
+    let mut node = Node::boot(&node_config, recovered, store.clone(), entropy)?;
+    if let Some(remains) = remains {
+        let message = "this member has run before and has no data; the leader will refill it";
+        log.warn(message, &ids(&node_config));
+        node = node.with_remains(remains);
+    }
+    repair::unmark(&config.data_dir)?;
     // Each record has been read once, and most of them will not be needed soon.
     store.release_map_pages();
+    let identity = MemberIdentity::load(&config.data_dir);
     Ok(NodeResources {
         node,
         config: node_config,
         io_queues,
         lock,
+        store,
+        wal,
+        repairs: identity.unwrap_or_default().repairs,
     })
+}
+
+/// Determines the ids of a member without a log. Returns true if it has run before.
+fn start_without_data(
+    config: &ServerConfig,
+    tls: &LoadedTls,
+    access: PeerAccess<'_>,
+    node: &mut NodeConfig,
+    log: &Log,
+) -> Result<bool, Fault> {
+    if MemberIdentity::load(&config.data_dir).is_some() {
+        return Err(Fault::State(format!(
+            "the member in {} has run before, and its store and log are missing; restore the \
+             directory, or empty it to start without data",
+            config.data_dir.display()
+        )));
+    }
+    let has_run = match must_join(config, access, log)? {
+        true => add_self_to_cluster(config, tls, node, log)?,
+        false => {
+            let resolved = bootstrap::resolve(config, log)?;
+            bootstrap_member(&resolved, access, node, &mut PeerUrlResolver::new(log))?
+        }
+    };
+    if has_run {
+        reject_duplicate(node, access)?;
+    }
+    Ok(has_run)
+}
+
+/// Takes the ids from the log of a member that has run before.
+fn restart_member(config: &ServerConfig, stored: &RecoveredLog, node: &mut NodeConfig, log: &Log) {
+    (node.cluster, node.member) = stored.header;
+    let [cluster, member] = ids(node);
+    let commit = ("commit-index", json!(stored.hard_state.commit.get()));
+    let message = "restarting local member; bootstrap flags are ignored";
+    log.info(message, &[cluster, member, commit]);
+    if let Some(torn) = &stored.torn {
+        log.warn(&torn.to_string(), &[]);
+    }
+    // Ids are derived from URLs and the token, so flags for another cluster match no member of this
+    // one.
+    if let Ok((_, initial)) = configured_members(config, None) {
+        node.initial_members = initial;
+    }
+}
+
+/// Takes the other voters from the identity file, and also the ids if there is no log.
+fn resume_identity(identity: &MemberIdentity, takes_ids: bool, node: &mut NodeConfig) {
+    if takes_ids {
+        node.cluster = ClusterId::new(identity.cluster);
+        node.member = MemberId::new(identity.member);
+    }
+    node.joining = true;
+    let voters = identity.voters.iter().map(|(id, urls)| InitialMember {
+        id: MemberId::new(*id),
+        name: String::new(),
+        peer_urls: urls.clone(),
+    });
+    node.initial_members = voters.collect();
 }
 
 /// Returns true if the store contains members. After a restore from a backup, it does. If the
@@ -199,13 +269,14 @@ fn maybe_defragment(config: &ServerConfig, store: &Store, log: &Log) -> Result<(
     }
 }
 
-/// Determines the ids and members of a new cluster, or joins an existing one.
+/// Determines the ids and members of a new cluster, or joins an existing one. Returns true if this
+/// member has run before.
 fn bootstrap_member(
     config: &ServerConfig,
     access: PeerAccess<'_>,
     node: &mut NodeConfig,
     resolver: &mut PeerUrlResolver<'_>,
-) -> Result<(), Fault> {
+) -> Result<bool, Fault> {
     if config.cluster_state == ClusterState::Existing {
         return join_cluster(config, access, node, resolver);
     }
@@ -218,27 +289,40 @@ fn bootstrap_member(
     node.cluster = cluster;
     let others = members.iter().filter(|member| member.id != node.member);
     let urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
-    if let Ok(running) = cluster_info::fetch(&urls, access, INITIAL_TIMEOUT)
-        && let Some(reason) = cluster_info::initial_member_conflict(&running, cluster, node.member)
-    {
-        return Err(Fault::State(reason));
+    if let Ok(running) = cluster_info::fetch(&urls, access, INITIAL_TIMEOUT) {
+        let has_run = running.cluster == cluster && running.has_run(node.member);
+        if has_run && config.settings.auto_repair {
+            return Ok(enter_cluster(&running, node.member, node));
+        }
+        if let Some(reason) = cluster_info::initial_member_conflict(&running, cluster, node.member)
+        {
+            return Err(Fault::State(reason));
+        }
     }
     if matches!(config.bootstrap, Bootstrap::Srv { .. }) {
         // The records have no names, and the numbers that replace them differ between members.
         members.iter_mut().for_each(|member| member.name.clear());
     }
     node.initial_members = members;
-    Ok(())
+    Ok(false)
+}
+
+/// Makes this process a member of a running cluster. Returns true if that member has run before.
+fn enter_cluster(running: &RunningCluster, member: MemberId, node: &mut NodeConfig) -> bool {
+    (node.cluster, node.member) = (running.cluster, member);
+    node.joining = true;
+    node.initial_members = to_initial_members(running);
+    running.has_run(member)
 }
 
 /// Determines the id and the peers of a member that was added to a running cluster, by a request to
-/// that cluster.
+/// that cluster. Returns true if this member has run before.
 fn join_cluster(
     config: &ServerConfig,
     access: PeerAccess<'_>,
     node: &mut NodeConfig,
     resolver: &mut PeerUrlResolver<'_>,
-) -> Result<(), Fault> {
+) -> Result<bool, Fault> {
     let to_fault = |error: BootstrapError| Fault::State(error.to_string());
     let mut initial = parse_initial_cluster(&config.initial_cluster).map_err(to_fault)?;
     verify_local(&initial, &node.name).map_err(to_fault)?;
@@ -248,9 +332,13 @@ fn join_cluster(
     let same_urls = |member: &&Member| member.peer_urls == initial[&node.name];
     let existing = running.members.iter().find(same_urls);
     if let Some(existing) = existing.filter(|existing| existing.started()) {
+        if config.settings.auto_repair && existing.name == node.name {
+            return Ok(enter_cluster(&running, existing.id, node));
+        }
         return Err(Fault::State(format!(
             "member {:x} has run before, and its data is not in this data directory; restore the \
-             directory, or remove the member and add it again",
+             directory, or start it under its name with --auto-repair to copy the data from the \
+             other members",
             existing.id.get()
         )));
     }
@@ -258,11 +346,7 @@ fn join_cluster(
         let detail = unresolved.map(|reason| format!(", last resolver error ({reason})"));
         Fault::State(format!("{error}{}", detail.unwrap_or_default()))
     })?;
-    node.member = ids[&node.name];
-    node.cluster = running.cluster;
-    node.joining = true;
-    node.initial_members = to_initial_members(&running);
-    Ok(())
+    Ok(enter_cluster(&running, ids[&node.name], node))
 }
 
 /// Replaces URLs in `initial` by those of the running members if both resolve to the same
@@ -326,26 +410,27 @@ fn members<'a>(config: &'a ServerConfig, tls: &'a LoadedTls) -> join::JoinEndpoi
 }
 
 /// Has this member added to a running cluster, and takes its id and its peers from the response.
+/// Returns true if the cluster has it already, and it has run before.
 fn add_self_to_cluster(
     config: &ServerConfig,
     tls: &LoadedTls,
     node: &mut NodeConfig,
     log: &Log,
-) -> Result<(), Fault> {
+) -> Result<bool, Fault> {
     let advertised = config.advertise_peer.iter().map(ToString::to_string);
     let advertised: Vec<String> = advertised.collect();
     let peer_urls = parse_urls(&advertised).map_err(|error| Fault::State(error.to_string()))?;
     let applicant = join::JoiningMember {
         name: &node.name,
         peer_urls: &peer_urls,
+        may_return: config.settings.auto_repair,
     };
     let slot = join::join_cluster(members(config, tls), &applicant, log)?;
-    node.member = slot.member;
-    node.cluster = slot.running.cluster;
-    node.joining = true;
-    node.initial_members = to_initial_members(&slot.running);
-    log.info("the cluster has added this member", &ids(node));
-    Ok(())
+    let has_run = enter_cluster(&slot.running, slot.member, node);
+    if !has_run {
+        log.info("the cluster has added this member", &ids(node));
+    }
+    Ok(has_run)
 }
 
 fn ids(node: &NodeConfig) -> [(&'static str, Value); 2] {
@@ -353,6 +438,24 @@ fn ids(node: &NodeConfig) -> [(&'static str, Value); 2] {
         ("cluster-id", json!(format!("{:x}", node.cluster.get()))),
         ("local-member-id", json!(format!("{:x}", node.member.get()))),
     ]
+}
+
+/// Rejects the id of a member that still runs. Two processes with one id could both vote.
+fn reject_duplicate(node: &NodeConfig, access: PeerAccess<'_>) -> Result<(), Fault> {
+    let own = node
+        .initial_members
+        .iter()
+        .filter(|own| own.id == node.member);
+    let urls: Vec<String> = own.flat_map(|own| own.peer_urls.clone()).collect();
+    match cluster_info::fetch(&urls, access, INITIAL_TIMEOUT) {
+        Ok(_) => Err(Fault::State(format!(
+            "member {:x} has already been bootstrapped, and runs at {}; give this process its own \
+             --name and --initial-advertise-peer-urls",
+            node.member.get(),
+            urls.join(",")
+        ))),
+        Err(_) => Ok(()),
+    }
 }
 
 /// Rejects `--force-new-cluster` while another member runs. Both would continue as separate
@@ -410,7 +513,7 @@ fn fetch_running_cluster(
     initial: &InitialCluster,
     access: PeerAccess<'_>,
     local: &str,
-) -> Result<cluster_info::RunningCluster, Fault> {
+) -> Result<RunningCluster, Fault> {
     let others = initial.iter().filter(|(name, _)| *name != local);
     let urls: Vec<String> = others.flat_map(|(_, urls)| urls.clone()).collect();
     cluster_info::fetch(&urls, access, JOIN_TIMEOUT).map_err(|reasons| {
@@ -422,7 +525,7 @@ fn fetch_running_cluster(
     })
 }
 
-fn to_initial_members(running: &cluster_info::RunningCluster) -> Vec<InitialMember> {
+fn to_initial_members(running: &RunningCluster) -> Vec<InitialMember> {
     let members = running.members.iter();
     let initial = members.map(|member| InitialMember {
         id: member.id,

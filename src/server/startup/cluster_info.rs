@@ -1,7 +1,7 @@
 //! Requests the list of members from running members, before this process has data.
 //!
 //! A new member of a running cluster takes its id from the response. An initial member sends the
-//! request as well. If it has lost its data, it must not start again under its old id: it may have
+//! request as well. If it has lost its data, it must not start like a new member: it may have
 //! voted, and it may have acknowledged writes that only one other member has.
 //!
 //! Nothing else runs in this process yet, so these functions may block.
@@ -37,6 +37,14 @@ const SECURE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 pub(crate) struct RunningCluster {
     pub cluster: ClusterId,
     pub members: Vec<Member>,
+}
+
+impl RunningCluster {
+    /// Returns true if this member of the cluster has published its client URLs.
+    pub fn has_run(&self, id: MemberId) -> bool {
+        let mut members = self.members.iter();
+        members.any(|member| member.id == id && !member.client_urls.is_empty())
+    }
 }
 
 /// Settings for connections to other members before this one runs.
@@ -196,8 +204,8 @@ pub(crate) fn initial_member_conflict(
         Some(member) if member.client_urls.is_empty() => None,
         Some(_) => Some(format!(
             "member {:x} has already been bootstrapped, and its data is not in this data \
-             directory; restore the directory, or remove the member from the cluster and add a \
-             new one with --initial-cluster-state=existing",
+             directory; restore the directory, or start with --auto-repair to copy the data from \
+             the other members",
             local.get()
         )),
         None => Some(format!(

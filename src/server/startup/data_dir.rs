@@ -281,7 +281,7 @@ fn has_segments(dir: &Path) -> Result<bool, Fault> {
 }
 
 /// Returns the sorted names in a directory. Empty if the directory does not exist.
-fn names(dir: &Path) -> Result<Vec<String>, Fault> {
+pub(super) fn names(dir: &Path) -> Result<Vec<String>, Fault> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) => {

@@ -66,6 +66,8 @@ pub(crate) struct JoiningMember<'a> {
     pub name: &'a str,
     /// Peer URLs, in the form in which members store them.
     pub peer_urls: &'a [String],
+    /// Whether it takes the place of a member with this name and these URLs that has run before.
+    pub may_return: bool,
 }
 
 /// Running members that can add this one.
@@ -377,9 +379,16 @@ fn find_slot(
     members: &[Member],
     applicant: &JoiningMember<'_>,
 ) -> Result<Option<MemberId>, String> {
-    let JoiningMember { name, peer_urls } = applicant;
+    let JoiningMember {
+        name,
+        peer_urls,
+        may_return,
+    } = applicant;
     let has_name = |member: &&Member| member.name == *name;
     if let Some(other) = members.iter().find(has_name) {
+        if *may_return && other.peer_urls == *peer_urls && members.len() > 1 {
+            return Ok(Some(other.id));
+        }
         return Err(format!(
             "cannot join: member {:x} at {} has the name {name:?} already; give this one another \
              --name, or, if that member no longer exists, remove it first (etcdctl member remove \
@@ -446,6 +455,7 @@ mod tests {
     fn slot(members: &[Member], name: &str, url: &str) -> Result<Option<u64>, String> {
         let urls = [url.to_owned()];
         let applicant = JoiningMember {
+            may_return: false,
             name,
             peer_urls: &urls,
         };

@@ -18,7 +18,7 @@ use super::{
     api_layer::{self, ApiLayer},
     boot::{self, NodeResources},
     custom_loop::MemberParts,
-    data_dir, hash_check, listen, reporting,
+    data_dir, hash_check, identity, listen, repair, reporting,
 };
 use crate::{
     api::{
@@ -39,6 +39,7 @@ use crate::{
         metrics::Metrics,
         socket::PeerListener,
         starting,
+        supervisor::Supervisor,
     },
 };
 
@@ -54,6 +55,7 @@ pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Res
         .build()
         .map_err(|error| format!("cannot start the runtime: {error}"))?;
     match serve(config, log, lifecycle, &runtime).unwrap_or_else(|fault| fault) {
+        fault if fault.is_damage() => Err(repair::quarantine(config, &fault, true, log)),
         Fault::Stopped => {
             log.info("closed the server", &[]);
             Ok(())
@@ -145,6 +147,8 @@ async fn run_member(
         config: node_config,
         io_queues,
         lock,
+        repairs,
+        ..
     } = booted;
     let (queue, signals) = (events(), events());
     let (supervisor, custom_loop) = (lifecycle.supervisor.clone(), lifecycle.custom_loop.take());
@@ -162,6 +166,7 @@ async fn run_member(
     let audit = reporting::start(&handle, &config.settings, log)?;
     hash_check::start(&handle, &config.settings, node_config.member, log);
     maybe_start_v2(&handle);
+    identity::maintain(&handle, &config.data_dir, &node_config, repairs, log);
     let links = Links::open(
         identity,
         peer_tls,
@@ -196,7 +201,7 @@ async fn run_member(
     let monitor = LoadMonitor::start(&metrics, log);
     let (_node, mut host, fault) = api.run(node, host).await;
     monitor.stop();
-    supervisor.stopping();
+    let fault = on_halt(fault, *stop.borrow(), config, &supervisor, log);
     api.close();
     stop.send_replace(true);
     host.close_links().await;
@@ -211,6 +216,26 @@ async fn run_member(
     remove_peer_sockets(config);
     drop(lock);
     Ok(fault)
+}
+
+/// Notifies the supervisor of the end, unless the process continues with a repair. A member that
+/// was asked to stop leaves its repair to the next start.
+fn on_halt(
+    fault: Fault,
+    is_terminated: bool,
+    config: &ServerConfig,
+    supervisor: &Supervisor,
+    log: &Log,
+) -> Fault {
+    if fault.is_damage() && !is_terminated {
+        supervisor.status("damaged; not serving");
+        return fault;
+    }
+    supervisor.stopping();
+    match fault.is_damage() {
+        true => Fault::State(repair::quarantine(config, &fault, false, log)),
+        false => fault,
+    }
 }
 
 /// Starts a task for each listener, which accepts clients until `stop` is set.

@@ -114,6 +114,10 @@ fn members_verify_each_other() {
     // A member that lost its data gets the error from the others.
     members[2].kill();
     fs::remove_dir_all(&members[2].plan().data_dir).unwrap();
+    members[2]
+        .plan_mut()
+        .flags
+        .push("--auto-repair=false".to_owned());
     members[2].spawn();
     assert_eq!(members[2].wait_exit(TIMEOUT).code(), Some(1));
     members[2].wait_log("has already been bootstrapped", TIMEOUT);

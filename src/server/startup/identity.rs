@@ -1,0 +1,158 @@
+//! Keeps the file `member/identity.json`, from which a member whose store and log are unreadable
+//! takes its id and the addresses of the other voters.
+//!
+//! Invariant: the file exists only after the member has run in its cluster.
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use fated_core::{
+    kernel::{Credentials, DiskError, Request, Response},
+    node::NodeConfig,
+};
+use fated_lmdb::{disk_error, sync_path};
+use fated_proto::etcdserverpb::MemberListRequest;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::{api::Handle, host::log::Log};
+
+/// Interval at which the file is compared with the member list.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Content of the file.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct MemberIdentity {
+    pub cluster: u64,
+    pub member: u64,
+    /// Ids and peer URLs of the other voters.
+    pub voters: Vec<(u64, Vec<String>)>,
+    /// Unix times of the repairs of this member, in seconds.
+    pub repairs: Vec<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct IdentityFile {
+    identity: MemberIdentity,
+    crc32: u32,
+}
+
+impl MemberIdentity {
+    /// Returns the stored identity, or `None` if the file is missing or damaged.
+    pub fn load(data_dir: &Path) -> Option<Self> {
+        let file: IdentityFile = serde_json::from_slice(&fs::read(path(data_dir)).ok()?).ok()?;
+        (file.identity.checksum() == file.crc32).then_some(file.identity)
+    }
+
+    /// Replaces the file durably.
+    pub fn store(&self, data_dir: &Path) -> Result<(), DiskError> {
+        let (identity, crc32) = (self.clone(), self.checksum());
+        let text = json!(IdentityFile { identity, crc32 }).to_string();
+        replace_file(&path(data_dir), &text)
+    }
+
+    fn checksum(&self) -> u32 {
+        let text = serde_json::to_vec(self).expect("numbers and strings have a JSON form");
+        crc32fast::hash(&text)
+    }
+}
+
+fn path(data_dir: &Path) -> PathBuf {
+    data_dir.join("member/identity.json")
+}
+
+/// Writes a file atomically and durably.
+pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), DiskError> {
+    let temporary = path.with_extension("tmp");
+    let directory = path
+        .parent()
+        .expect("the file is in the member's directory");
+    let write = || {
+        // The directory is missing if the volume was emptied under the running member.
+        if !directory.exists() {
+            fs::DirBuilder::new().mode(0o700).create(directory)?;
+        }
+        let mut file = File::create(&temporary)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)
+    };
+    write().map_err(|error| disk_error(path, &error))?;
+    sync_path(directory)
+}
+
+/// Starts a task that updates the file while the member serves. It also replaces a damaged file.
+pub(super) fn maintain(
+    handle: &Handle,
+    data_dir: &Path,
+    node: &NodeConfig,
+    repairs: Vec<u64>,
+    log: &Log,
+) {
+    let identity = MemberIdentity {
+        cluster: node.cluster.get(),
+        member: node.member.get(),
+        voters: Vec::new(),
+        repairs,
+    };
+    tokio::spawn(update(
+        handle.clone(),
+        data_dir.to_owned(),
+        identity,
+        log.clone(),
+    ));
+}
+
+async fn update(handle: Handle, data_dir: PathBuf, mut identity: MemberIdentity, log: Log) {
+    if handle.readiness().wait_for(|ready| *ready).await.is_err() {
+        return;
+    }
+    let mut has_failed = false;
+    loop {
+        let request = Request::MemberList(MemberListRequest::default());
+        if let Ok(Response::MemberList(list)) = handle.call(Credentials::MEMBER, request).await {
+            let others = list.members.into_iter();
+            let others = others.filter(|other| other.id != identity.member && !other.is_learner);
+            identity.voters = others.map(|other| (other.id, other.peer_ur_ls)).collect();
+            let (identity, data_dir) = (identity.clone(), data_dir.clone());
+            let write = move || match MemberIdentity::load(&data_dir) {
+                Some(stored) if stored == identity => Ok(()),
+                Some(_) | None => identity.store(&data_dir),
+            };
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await
+                && !std::mem::replace(&mut has_failed, true)
+            {
+                let message = "cannot record the other members, which a repair needs";
+                log.warn(message, &[("error", json!(error.to_string()))]);
+            }
+        }
+        tokio::time::sleep(UPDATE_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_changed_file_is_not_used() {
+        let home = tempfile::tempdir().unwrap();
+        fs::create_dir(home.path().join("member")).unwrap();
+        let identity = MemberIdentity {
+            cluster: u64::MAX,
+            member: 77,
+            voters: vec![(2, vec!["http://b:2380".to_owned()])],
+            repairs: vec![5],
+        };
+        identity.store(home.path()).unwrap();
+        assert_eq!(MemberIdentity::load(home.path()), Some(identity));
+        let text = fs::read_to_string(path(home.path())).unwrap();
+        fs::write(path(home.path()), text.replace(":77", ":76")).unwrap();
+        assert_eq!(MemberIdentity::load(home.path()), None);
+    }
+}

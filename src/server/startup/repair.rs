@@ -1,0 +1,292 @@
+//! Quarantines a member that has found damage, and prepares its repair.
+//!
+//! The member writes the marker `member/DAMAGED` and replaces its process, so that nothing of the
+//! damaged state stays in memory. The next start opens no store. It waits for a running member,
+//! moves store and log aside, and boots without data. The leader then refills it.
+//!
+//! Invariants:
+//! - No file is moved before another voter with data has responded.
+//! - The marker is removed after all files are moved. Segments are moved oldest first, so a
+//!   repeated repair finds the end of the log or no log.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant, SystemTime},
+};
+
+use fated_core::{
+    kernel::{DiskError, Fault, MemberId},
+    wal::{Remains, parse_segment_name, read_log},
+};
+use fated_lmdb::{disk_error, sync_path};
+use fated_platform::restart;
+use serde_json::json;
+
+use super::{
+    cluster_info::{self, PeerAccess},
+    data_dir::names,
+    identity::{MemberIdentity, replace_file},
+};
+use crate::{
+    config::ServerConfig,
+    host::{
+        log::Log,
+        wal::{WalDir, create_private},
+    },
+};
+
+/// Start of a marker that was written for the log. Such a log may lack its end.
+pub(super) const LOG_PREFIX: &str = "log: ";
+/// Start of the names of the directories with damaged files.
+const ASIDE_PREFIX: &str = "damaged-";
+/// Maximum number of those directories.
+const ASIDE_MAX: usize = 3;
+/// Maximum size of those directories together. The newest one is kept whatever its size.
+const ASIDE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+/// Time limit of a request to another member, and the pause before the next one.
+const INQUIRY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Interval of the warnings while no member responds.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of repairs within an hour that start at once. Each further one waits twice as long.
+const PROMPT_REPAIRS_MAX: usize = 3;
+/// Longest delay of a repair.
+const DELAY_MAX: Duration = Duration::from_secs(300);
+/// Maximum number of recorded times of repairs.
+const RECORDED_REPAIRS_MAX: usize = 1000;
+
+fn marker(data_dir: &Path) -> PathBuf {
+    data_dir.join("member/DAMAGED")
+}
+
+/// Writes the marker, unless it exists.
+pub(crate) fn mark(data_dir: &Path, reason: &str) -> Result<(), DiskError> {
+    match marker(data_dir).exists() {
+        true => Ok(()),
+        false => replace_file(&marker(data_dir), reason),
+    }
+}
+
+/// Removes the marker of a member whose files have passed the checks of a start.
+pub(super) fn unmark(data_dir: &Path) -> Result<(), DiskError> {
+    match fs::remove_file(marker(data_dir)) {
+        Ok(()) => sync_path(&data_dir.join("member")),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(disk_error(&marker(data_dir), &error)),
+    }
+}
+
+/// Returns the identity of a member that can be repaired from others.
+pub(super) fn repairable_identity(config: &ServerConfig) -> Option<MemberIdentity> {
+    let is_allowed = config.settings.auto_repair && !config.node.force_new_cluster;
+    let identity = MemberIdentity::load(&config.data_dir);
+    identity.filter(|identity| is_allowed && !identity.voters.is_empty())
+}
+
+/// Marks a damaged member and restarts its process for the repair. If that is not possible, returns
+/// the cause and the remedies.
+pub(super) fn quarantine(
+    config: &ServerConfig,
+    fault: &Fault,
+    restarts: bool,
+    log: &Log,
+) -> String {
+    let dir = config.data_dir.display();
+    let reason = match fault {
+        Fault::Log(text) => format!("{LOG_PREFIX}{text}"),
+        other => other.to_string(),
+    };
+    if let Err(error) = mark(&config.data_dir, &reason) {
+        return format!("{fault}; cannot mark the member for a repair ({error})");
+    }
+    if repairable_identity(config).is_none() {
+        return format!(
+            "{fault}; the files are unchanged, and `fatedutl doctor --data-dir {dir}` lists the \
+             damage. If the cluster has other voters, start with --auto-repair and an empty data \
+             directory to copy their data. Otherwise restore a backup, or save the intact records \
+             with `fatedutl salvage`"
+        );
+    }
+    if restarts && restart::is_prepared() {
+        let message = "this member is damaged and has stopped serving; restarting for a repair";
+        let fields = [
+            ("error", json!(fault.to_string())),
+            ("data-dir", json!(config.data_dir)),
+        ];
+        log.error(message, &fields);
+        log.flush();
+        let error = restart::exec();
+        return format!("{fault}; cannot restart ({error}); the next start repairs the member");
+    }
+    format!("{fault}; the next start repairs the member")
+}
+
+/// Moves the files of a marked member aside. Returns what it keeps of its log, or `None` if it is
+/// not marked. Blocks until another voter responds.
+pub(super) fn discard_if_marked(
+    config: &ServerConfig,
+    identity: &mut MemberIdentity,
+    wal: &WalDir,
+    access: PeerAccess<'_>,
+    log: &Log,
+) -> Result<Option<Remains>, Fault> {
+    let Ok(reason) = fs::read(marker(&config.data_dir)) else {
+        return Ok(None);
+    };
+    let reason = String::from_utf8_lossy(&reason);
+    let fields = [
+        ("reason", json!(reason)),
+        ("data-dir", json!(config.data_dir)),
+    ];
+    let delay = delay(&identity.repairs, since_epoch().as_secs());
+    if !delay.is_zero() {
+        let message = format!(
+            "this member was damaged repeatedly, so its repair waits {delay:?}; check or replace \
+             its disk"
+        );
+        log.error(&message, &fields);
+        thread::sleep(delay);
+    }
+    wait_for_source(identity, access, &marker(&config.data_dir), log);
+    let mut remains =
+        read_log(&mut wal.files()).map_or_else(|_| Remains::default(), |log| log.remains());
+    remains.last.take_if(|_| reason.starts_with(LOG_PREFIX));
+    let now = since_epoch();
+    identity.repairs.push(now.as_secs());
+    let excess = identity.repairs.len().saturating_sub(RECORDED_REPAIRS_MAX);
+    identity.repairs.drain(..excess);
+    identity.store(&config.data_dir)?;
+    let aside = move_aside(config, &format!("{ASIDE_PREFIX}{}", now.as_millis()))?;
+    unmark(&config.data_dir)?;
+    let message = "moved the damaged files aside; copying the data from the other members";
+    log.warn(message, &[fields[0].clone(), ("path", json!(aside))]);
+    for dir in [config.data_dir.join("member"), config.wal_dir.clone()] {
+        remove_excess(&dir)?;
+    }
+    Ok(Some(remains))
+}
+
+fn since_epoch() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// Returns the delay of a repair after the earlier ones at these times.
+fn delay(repairs: &[u64], now: u64) -> Duration {
+    let recent = repairs.iter().filter(|at| now.abs_diff(**at) < 3600);
+    match recent.count().checked_sub(PROMPT_REPAIRS_MAX) {
+        Some(excess) => DELAY_MAX.min(Duration::from_secs(2 << excess.min(16))),
+        None => Duration::ZERO,
+    }
+}
+
+/// Blocks until a voter of the cluster responds that has the data of a time when this member ran.
+fn wait_for_source(identity: &MemberIdentity, access: PeerAccess<'_>, marker: &Path, log: &Log) {
+    let mut warned_at: Option<Instant> = None;
+    loop {
+        let mut reasons = Vec::new();
+        for (_, urls) in &identity.voters {
+            reasons.push(match cluster_info::fetch(urls, access, INQUIRY_TIMEOUT) {
+                Ok(running) if running.cluster.get() != identity.cluster => {
+                    format!("{}: belongs to another cluster", urls.join(","))
+                }
+                Ok(running) if running.has_run(MemberId::new(identity.member)) => return,
+                Ok(_) => format!("{}: has no record of this member", urls.join(",")),
+                Err(reason) => reason,
+            });
+        }
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            warned_at = Some(Instant::now());
+            let message = format!(
+                "this member is damaged and waits for another voter to copy from. If none has \
+                 the data, restore a backup, or save the intact records with `fatedutl salvage`. \
+                 To try the present files again, remove {} and restart",
+                marker.display()
+            );
+            log.warn(&message, &[("reasons", json!(reasons.join("; ")))]);
+        }
+        thread::sleep(INQUIRY_TIMEOUT);
+    }
+}
+
+/// Moves store and log to a new directory that has the layout of a data directory, and returns it.
+/// A log on another file system stays in its own directory.
+fn move_aside(config: &ServerConfig, name: &str) -> Result<PathBuf, Fault> {
+    let member = config.data_dir.join("member");
+    let aside = member.join(name);
+    let is_store = |name: &str| name.starts_with("store-") || name.starts_with("sealed-");
+    move_files(&member, &aside.join("member"), is_store)?;
+    let is_segment = |name: &str| parse_segment_name(name).is_some();
+    move_files(&config.wal_dir, &aside.join("member/wal"), is_segment)
+        .or_else(|_| move_files(&config.wal_dir, &config.wal_dir.join(name), is_segment))?;
+    Ok(aside)
+}
+
+fn move_files(from: &Path, to: &Path, is_moved: impl Fn(&str) -> bool) -> Result<(), Fault> {
+    create_private(to)?;
+    for name in names(from)?.iter().filter(|name| is_moved(name)) {
+        let moved = fs::rename(from.join(name), to.join(name));
+        moved.map_err(|error| disk_error(&from.join(name), &error))?;
+        sync_path(to)?;
+        sync_path(from)?;
+    }
+    Ok(())
+}
+
+/// Removes the oldest directories with damaged files that exceed the limits.
+fn remove_excess(dir: &Path) -> Result<(), Fault> {
+    let names = names(dir)?;
+    let newest_first = names
+        .iter()
+        .rev()
+        .filter(|name| name.starts_with(ASIDE_PREFIX));
+    let mut bytes = 0;
+    for (newer, path) in newest_first.map(|name| dir.join(name)).enumerate() {
+        bytes += tree_bytes(&path);
+        if newer > 0 && (newer >= ASIDE_MAX || bytes > ASIDE_BYTES_MAX) {
+            fs::remove_dir_all(&path).map_err(|error| disk_error(&path, &error))?;
+        }
+    }
+    Ok(())
+}
+
+fn tree_bytes(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries
+            .flatten()
+            .map(|entry| tree_bytes(&entry.path()))
+            .sum(),
+        Err(_) => fs::symlink_metadata(path).map_or(0, |file| file.len()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_repeated_repairs_within_an_hour_are_delayed() {
+        let seconds = |recent: usize| {
+            let repairs = [vec![1; 50], vec![9000; recent]].concat();
+            delay(&repairs, 10_000).as_secs()
+        };
+        assert_eq!([0, 2, 3, 4, 5, 999].map(seconds), [0, 0, 2, 4, 8, 300]);
+    }
+
+    #[test]
+    fn damaged_files_are_limited_in_number_and_size() {
+        let home = tempfile::tempdir().unwrap();
+        let add = |name: &str, bytes| {
+            fs::create_dir(home.path().join(name)).unwrap();
+            let file = fs::File::create(home.path().join(name).join("data.mdb")).unwrap();
+            file.set_len(bytes).unwrap();
+            remove_excess(home.path()).unwrap();
+            names(home.path()).unwrap().join(" ")
+        };
+        for name in ["store-1", "damaged-1", "damaged-2", "damaged-3"] {
+            add(name, 1);
+        }
+        assert_eq!(add("damaged-4", 1), "damaged-2 damaged-3 damaged-4 store-1");
+        assert_eq!(add("damaged-5", ASIDE_BYTES_MAX + 1), "damaged-5 store-1");
+    }
+}

@@ -1,0 +1,127 @@
+//! Members whose files are damaged or lost, and their repair.
+
+use std::{fs, os::unix::fs::FileExt, path::PathBuf};
+
+use crate::support::{Cluster, Server, TIMEOUT, wait_for};
+
+const MOVED: &str = "moved the damaged files aside";
+
+fn member_files(member: &Server, prefix: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(member.plan().data_dir.join("member")).unwrap();
+    let named = entries.flatten().filter(|entry| {
+        let name = entry.file_name();
+        name.to_string_lossy().starts_with(prefix)
+    });
+    named.map(|entry| entry.path()).collect()
+}
+
+/// Waits until the member has recorded its identity, stops it, and damages the start of its log.
+fn stop_and_damage(member: &mut Server) {
+    let recorded = || member_files(member, "identity.json").pop();
+    wait_for(TIMEOUT, recorded).expect("the member records its identity");
+    member.kill();
+    let segment = member
+        .plan()
+        .data_dir
+        .join("member/wal/0000000000000001.wal");
+    let file = fs::OpenOptions::new().write(true).open(segment).unwrap();
+    file.write_all_at(b"damage", 60).unwrap();
+}
+
+fn id(member: &Server) -> u64 {
+    member.client().status().unwrap().header.unwrap().member_id
+}
+
+/// Waits until a member has the key and may vote.
+fn assert_refilled(member: &Server) {
+    member.wait_ready();
+    assert_eq!(member.client().get("key").unwrap(), Some("value".into()));
+    let is_done = || (member.metric("fated_member_refilling") == 0).then_some(());
+    wait_for(TIMEOUT, is_done).expect("the refill ends");
+}
+
+#[test]
+fn a_member_with_a_damaged_log_waits_for_the_others_and_is_refilled() {
+    let mut cluster = Cluster::builder(3).start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    cluster.settle();
+    let before = id(&cluster.members[0]);
+    stop_and_damage(&mut cluster.members[0]);
+    cluster.members[1..]
+        .iter_mut()
+        .for_each(|other| other.kill());
+
+    cluster.members[0].spawn();
+    cluster.members[0].wait_log("waits for another voter to copy from", TIMEOUT);
+    assert_eq!(member_files(&cluster.members[0], "store-").len(), 1);
+    cluster.members[1].spawn();
+    cluster.members[0].wait_log(MOVED, TIMEOUT);
+    // A kill during the repair does not make the member look new.
+    cluster.members[0].kill();
+    cluster.members[0].spawn();
+    cluster.members[0].wait_log("does not vote until these members report", TIMEOUT);
+    cluster.members[2].spawn();
+
+    assert_refilled(&cluster.members[0]);
+    assert_eq!(id(&cluster.members[0]), before);
+    let aside = member_files(&cluster.members[0], "damaged-");
+    assert!(aside[0].join("member/wal/0000000000000001.wal").exists());
+    cluster.assert_same_hash();
+}
+
+#[test]
+fn a_member_that_lost_its_volume_returns_under_its_id() {
+    let mut cluster = Cluster::builder(3).start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    let joined = cluster.joining_member();
+    cluster.members.push(joined);
+    cluster.members[3].start();
+    cluster.members[3].wait_log("this member was promoted to a voter", TIMEOUT);
+    // An initial member, whose flags do not list the fourth one, and a member with `--join`.
+    for at in [cluster.leader(), 3] {
+        cluster.settle();
+        let member = &mut cluster.members[at];
+        let before = id(member);
+        member.kill();
+        fs::remove_dir_all(&member.plan().data_dir).unwrap();
+        member.spawn();
+        member.wait_log("this member has run before and has no data", TIMEOUT);
+        assert_refilled(member);
+        assert_eq!(id(member), before);
+    }
+    cluster.assert_same_hash();
+}
+
+#[test]
+fn without_a_repair_the_member_exits_and_keeps_its_files() {
+    let mut single = Server::single(&[]);
+    let mut cluster = Cluster::builder(2).flag("--auto-repair=false").start();
+    for member in [&mut single, &mut cluster.members[0]] {
+        stop_and_damage(member);
+        for _ in 0..2 {
+            member.spawn();
+            assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
+            let line = member.wait_log("fatedutl salvage", TIMEOUT);
+            assert!(line.contains("0000000000000001.wal"), "{line}");
+        }
+        assert_eq!(member_files(member, "store-").len(), 1);
+        assert_eq!(member_files(member, "damaged-").len(), 0);
+    }
+}
+
+#[test]
+fn a_single_member_without_store_and_log_founds_no_empty_cluster() {
+    let mut member = Server::single(&[]);
+    stop_and_damage(&mut member);
+    for path in [
+        member_files(&member, "store-"),
+        member_files(&member, "wal"),
+    ]
+    .concat()
+    {
+        fs::remove_dir_all(path).unwrap();
+    }
+    member.spawn();
+    assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
+    member.wait_log("its store and log are missing", TIMEOUT);
+}
