@@ -340,15 +340,8 @@ impl Backend for Lmdb {
     fn commit(&self, batch: &WriteBatch) -> Result<BackendSize, DiskError> {
         self.check()?;
         let live = self.live().store;
-        // A damaged free list makes LMDB write at impossible offsets, which looks like a full or
-        // failing disk.
-        let size = self.fatal(live.write(batch).map_err(|error| {
-            let damage = verify::check_file(live.dir(), CheckDepth::Outline).err();
-            let damage = damage.filter(|damage| damage.kind == DiskErrorKind::Corrupt);
-            damage
-                .filter(|_| error.kind != DiskErrorKind::Corrupt)
-                .unwrap_or(error)
-        }))?;
+        let written = live.write(batch);
+        let size = self.fatal(written.map_err(|error| find_cause(live.dir(), error)))?;
         drop(live);
         let mut running = lock(&self.shared.defragmentation);
         if let Some(Ok(defragmentation)) = &mut *running
@@ -470,6 +463,23 @@ fn open_store(dir: &Path, map_size: MapSize, depth: CheckDepth) -> Result<Enviro
     let map_size = map_size.reduced().with_data(file_bytes);
     let env = open_env(dir, Durability::EachCommit, map_size)?;
     Environment::new(env, dir.to_owned(), None)
+}
+
+/// Returns the damage that has caused the error of a commit, or else the error itself. A damaged
+/// page can make LMDB write at impossible offsets, which looks like a full or failing disk.
+fn find_cause(dir: &Path, error: DiskError) -> DiskError {
+    let depth = match error.kind {
+        DiskErrorKind::Corrupt => return error,
+        // A full disk is common, and should stop the member without a long check.
+        DiskErrorKind::Full => CheckDepth::Outline,
+        DiskErrorKind::Io | DiskErrorKind::Missing | DiskErrorKind::Refused => {
+            CheckDepth::Structure
+        }
+    };
+    let damage = verify::check_file(dir, depth).err();
+    damage
+        .filter(|damage| damage.kind == DiskErrorKind::Corrupt)
+        .unwrap_or(error)
 }
 
 /// Creates an empty store in a new directory.
