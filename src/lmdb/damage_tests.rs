@@ -413,3 +413,26 @@ fn a_verification_hurries_when_the_file_grows() {
     // The fifth commit exceeds 32 MiB.
     assert_eq!((verified.unwrap().records, paced.len()), (7, 5));
 }
+
+/// Goal: the keys in the first half of a truncated file are found, although no tree leads to them.
+#[test]
+fn a_truncated_file_yields_its_remaining_keys() {
+    let (sample, mut found) = (Sample::new(), Records::new());
+    let mut file = sample.file[..sample.file.len() / 2].to_vec();
+    // The roots and the free list may be in the first half.
+    let meta = [0, sample.page_bytes];
+    for root in meta.into_iter().flat_map(|meta| [meta + 80, meta + 128]) {
+        file[root..root + 8].copy_from_slice(&1000_u64.to_ne_bytes());
+    }
+    fs::write(&sample.path, file).unwrap();
+    let report = inspect(sample.dir.path(), &mut |item| {
+        if let StoreItem::Record(bucket, key, value) = item {
+            found.insert((bucket, key.to_vec()), value.to_vec());
+        }
+    });
+    assert_eq!(report.unwrap().incomplete, Bucket::ALL.map(|it| (it, None)));
+    assert!(found.len() > 30, "{} records", found.len());
+    for ((bucket, key), value) in found {
+        assert!(bucket == Bucket::Key && value.iter().all(|byte| *byte == key[7]));
+    }
+}

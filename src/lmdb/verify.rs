@@ -4,8 +4,9 @@
 //! damage or save the remaining records.
 //!
 //! A damaged branch page hides intact leaves. `inspect` therefore also reads the pages that are
-//! neither in a tree nor free. The checksum of a record there shows its table. Free pages are never
-//! read, because they contain records that were removed.
+//! neither in a tree nor free. The checksum of a record there shows its table. If the free list is
+//! lost too, as in a truncated file, these pages include earlier copies. Then only the records of
+//! `Bucket::Key` are used, which never change, and that table counts as incomplete.
 
 use std::{collections::BTreeSet, ops::ControlFlow, path::Path};
 
@@ -79,7 +80,8 @@ pub struct StoreReport {
 type ItemVisitor<'v> = &'v mut dyn FnMut(StoreItem<'_>) -> Result<(), WalkEnd>;
 
 /// Checks the store in the directory of a stopped member, and passes all its records and all damage
-/// to `visit`. Records may come in any order. Changes no file, and does not use LMDB.
+/// to `visit`. Records may come in any order, and repeatedly. Changes no file, and does not use
+/// LMDB.
 ///
 /// Returns `Corrupt` only if nothing can be read.
 pub fn inspect(dir: &Path, visit: &mut dyn FnMut(StoreItem<'_>)) -> Result<StoreReport, DiskError> {
@@ -97,11 +99,8 @@ pub fn inspect(dir: &Path, visit: &mut dyn FnMut(StoreItem<'_>)) -> Result<Store
     let run = || {
         let pages = open_pages(file, &mut visit)?;
         let mut check = StoreCheck::new(&pages, &mut visit);
-        let has_free_list = check.check_trees(CheckDepth::Records)?;
-        if has_free_list
-            && check.format() == DataFormat::Checksummed
-            && !check.report().incomplete.is_empty()
-        {
+        check.check_trees(CheckDepth::Records)?;
+        if check.format() == DataFormat::Checksummed && !check.report().incomplete.is_empty() {
             check.read_unreached_pages()?;
         }
         check.check_digests(CheckDepth::Records)?;
@@ -215,6 +214,8 @@ struct StoreCheck<'a> {
     found: [TableDigest; Bucket::ALL.len()],
     /// Buckets whose trees are intact.
     intact_trees: BTreeSet<Bucket>,
+    /// Whether the free list has been read and is intact.
+    has_free_list: bool,
 }
 
 impl<'a> StoreCheck<'a> {
@@ -225,6 +226,7 @@ impl<'a> StoreCheck<'a> {
             state: None,
             found: Default::default(),
             intact_trees: BTreeSet::new(),
+            has_free_list: false,
         }
     }
 
@@ -234,8 +236,7 @@ impl<'a> StoreCheck<'a> {
             .map_or(DataFormat::Checksummed, |state| state.format())
     }
 
-    /// Walks all trees. Returns true if the free list is intact.
-    fn check_trees(&mut self, depth: CheckDepth) -> Result<bool, WalkEnd> {
+    fn check_trees(&mut self, depth: CheckDepth) -> Result<(), WalkEnd> {
         let mut tables = Vec::new();
         self.walk(
             self.pages.meta.main,
@@ -342,8 +343,8 @@ impl<'a> StoreCheck<'a> {
     }
 
     /// Checks that no free page is in use, which LMDB would overwrite, and that the file lacks only
-    /// free pages. Returns true if the free list is intact.
-    fn check_free_list(&mut self) -> Result<bool, WalkEnd> {
+    /// free pages.
+    fn check_free_list(&mut self) -> Result<(), WalkEnd> {
         let (pages, meta) = (self.pages, self.pages.meta);
         let (mut is_valid, mut after_end) = (true, BTreeSet::new());
         let is_intact = self.walk(meta.free, TreeKind::FreeList, |_, key, list| {
@@ -374,7 +375,8 @@ impl<'a> StoreCheck<'a> {
                 "the file is truncated to {bytes} bytes, or the number of its last page is wrong"
             ))?;
         }
-        Ok(is_intact && is_valid)
+        self.has_free_list = is_intact && is_valid;
+        Ok(())
     }
 
     /// Reads the records on pages that no tree has reached, and that are not free.
@@ -392,7 +394,7 @@ impl<'a> StoreCheck<'a> {
             let mut bucket = None;
             for node in pages::nodes(page, FLAG_LEAF).flatten() {
                 let stored = pages.value(&node, &mut large)?;
-                if self.state.is_none() && node.key == STATE_KEY {
+                if self.has_free_list && self.state.is_none() && node.key == STATE_KEY {
                     self.read_state(node.key, stored)?;
                 }
                 let is_owner = |bucket: &Bucket| {
@@ -407,7 +409,12 @@ impl<'a> StoreCheck<'a> {
                 continue;
             };
             for node in pages::nodes(page, FLAG_LEAF).flatten() {
-                self.check_entry(bucket, node.key, pages.value(&node, &mut large)?)?;
+                let stored = pages.value(&node, &mut large)?;
+                if self.has_free_list {
+                    self.check_entry(bucket, node.key, stored)?;
+                } else if let Some(record) = self.format().decode(Bucket::Key, node.key, stored) {
+                    (self.visit)(StoreItem::Record(Bucket::Key, node.key, record.value))?;
+                }
             }
         }
         Ok(())
@@ -433,6 +440,7 @@ impl<'a> StoreCheck<'a> {
             .filter_map(
                 |(bucket, found)| match self.state.map(|state| state.table(bucket)) {
                     Some(Some(committed)) if committed == found => None,
+                    Some(Some(_)) if !self.has_free_list => Some((bucket, None)),
                     Some(Some(committed)) => {
                         Some((bucket, committed.records.checked_sub(found.records)))
                     }

@@ -75,7 +75,12 @@ impl Salvage {
         }
         let is_incomplete = |bucket| report.incomplete.iter().any(|(lost, _)| *lost == bucket);
         if is_incomplete(Bucket::Key) || is_incomplete(Bucket::Meta) {
-            remove_history(&store, &damage).map_err(text)?;
+            let mut history = IntactHistory::read(&store).map_err(text)?;
+            if is_incomplete(Bucket::Meta) {
+                // Without the compact revision, the gaps may be those of a compaction.
+                history.gaps.clear();
+            }
+            remove_history(&store, history, &damage).map_err(text)?;
         }
         if is_incomplete(Bucket::Lease) {
             detach_lost_leases(&store).map_err(text)?;
@@ -140,8 +145,11 @@ fn copy_records(dir: &Path, store: &Lmdb) -> Result<(StoreReport, StoreDamage), 
 }
 
 /// Keeps only the newest record of each key, and prints the keys and revisions that are affected.
-fn remove_history(store: &Lmdb, damage: &StoreDamage) -> Result<(), DiskError> {
-    let mut history = IntactHistory::read(&View::new(store.clone())?)?;
+fn remove_history(
+    store: &Lmdb,
+    mut history: IntactHistory,
+    damage: &StoreDamage,
+) -> Result<(), DiskError> {
     for gap in &history.gaps {
         println!("lost: revisions {} to {}", gap.start(), gap.end());
     }
@@ -191,7 +199,8 @@ fn remove_history(store: &Lmdb, damage: &StoreDamage) -> Result<(), DiskError> {
 }
 
 impl IntactHistory {
-    fn read(view: &View<Lmdb>) -> Result<Self, DiskError> {
+    fn read(store: &Lmdb) -> Result<Self, DiskError> {
+        let view = View::new(store.clone())?;
         let compacted = view.find(Bucket::Meta, mvcc::SCHEDULED_KEY)?;
         let mut history = Self {
             revision: compacted.map_or(Ok(1), mvcc::compaction_of)?.max(1),
