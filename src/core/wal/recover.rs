@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use super::{
-    Contradiction, FIRST_SEGMENT, Finding, LogFault, Outline, Record, SECTOR_BYTES,
+    Contradiction, FIRST_SEGMENT, Finding, LogFault, Outline, Position, Record, SECTOR_BYTES,
     frame::{self, FramePosition, FrameRead},
     outline::SnapshotKind,
     record::{self, DecodedRecord, SegmentHeader},
@@ -158,6 +158,27 @@ impl Recovery {
             self.spares.insert(segment, spare_bytes(bytes));
         }
         Ok(())
+    }
+
+    /// Validates the next segment like [`Self::feed`], but keeps no entries in memory.
+    /// [`Self::finish`] must not be called afterwards.
+    pub fn verify(&mut self, segment: SegmentId, bytes: &[u8]) -> Result<(), LogFault> {
+        self.feed(segment, bytes)?;
+        self.entries.clear();
+        Ok(())
+    }
+
+    /// Returns the position after the last complete write read so far.
+    pub fn end(&self) -> Option<Position> {
+        self.cursor.map(|cursor| Position {
+            segment: cursor.segment,
+            offset: cursor.offset,
+        })
+    }
+
+    /// Returns the incomplete write at the end of the segments read so far.
+    pub fn torn(&self) -> Option<TornTail> {
+        self.torn
     }
 
     /// Returns the latest snapshot record read so far. If it is ahead of the backend, the

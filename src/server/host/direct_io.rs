@@ -1,6 +1,6 @@
 //! Direct I/O, which bypasses the page cache.
 //!
-//! The log is synced after each write and read only at the next start, so caching its pages has
+//! The log is synced after each write, and only starts and scrubs read it, so caching its pages has
 //! only costs. Each segment would allocate page cache memory, a write of one sector would dirty a
 //! page of eight, and the sync would have to find and write that page. A file system may not
 //! support direct I/O, or only in larger units, so a trial write determines whether it is used.
@@ -24,6 +24,8 @@ const PAGE_BYTES: usize = 4096;
 
 /// Bytes of one direct read. Large enough for several concurrent requests to the device.
 const READ_BYTES: usize = 2 * 1024 * 1024;
+/// Bytes of one read in the background. Small, because a write to the same file may wait for it.
+const PIECE_BYTES: usize = 64 * 1024;
 
 /// The I/O mode of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,6 +34,14 @@ pub(super) enum IoMode {
     Direct,
     /// I/O through the page cache, with any offset and length.
     Cached,
+}
+
+/// A file that is read in pieces: directly if the system supports that for whole pages, and through
+/// the page cache otherwise.
+#[derive(Debug)]
+pub(super) struct InputFile {
+    file: File,
+    memory: Vec<u8>,
 }
 
 /// A file that is open for writing.
@@ -133,6 +143,38 @@ impl IoMode {
             io_mode: self,
             memory: Vec::new(),
         })
+    }
+}
+
+impl InputFile {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        let direct = IoMode::Direct.open_to_read(path).and_then(|file| {
+            let mut memory = Vec::new();
+            file.read_at(aligned(&mut memory, PAGE_BYTES), 0)?;
+            Ok(file)
+        });
+        Ok(Self {
+            // An error that is not specific to direct I/O recurs.
+            file: direct.or_else(|_| File::open(path))?,
+            memory: Vec::new(),
+        })
+    }
+
+    /// Appends the next piece of the file to `content`, which holds all earlier ones. Returns its
+    /// length, which is zero at the end.
+    pub(super) fn read_piece(&mut self, content: &mut Vec<u8>) -> io::Result<usize> {
+        if content.len() as u64 >= self.file.metadata()?.len() {
+            return Ok(0);
+        }
+        let buffer = aligned(&mut self.memory, PIECE_BYTES);
+        let read = loop {
+            match self.file.read_at(buffer, content.len() as u64) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                result => break result?,
+            }
+        };
+        content.extend_from_slice(&buffer[..read]);
+        Ok(read)
     }
 }
 

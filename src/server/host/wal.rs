@@ -5,18 +5,23 @@
 //! sync is reported once and never retried. Writes use direct I/O if it is supported (`direct_io`),
 //! unless syncs are disabled.
 
+mod verify;
+
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     fs::{self, DirBuilder, File},
     io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard},
     time::Instant,
 };
 
 use fated_core::{
     kernel::{DiskError, DiskErrorKind, DiskOp, DiskOutcome, Fault, SegmentId},
-    wal::{LogFiles, parse_segment_name, remove_unfinished, segment_name, unfinished_name},
+    wal::{
+        LogFiles, Position, parse_segment_name, remove_unfinished, segment_name, unfinished_name,
+    },
 };
 use fated_lmdb::{disk_error, sync_path};
 use fated_platform::failpoint;
@@ -39,6 +44,17 @@ pub struct WalDir {
     path: PathBuf,
     fsync: bool,
     io_mode: IoMode,
+    bounds: Arc<Mutex<LogBounds>>,
+}
+
+/// The part of the log that must be on the disk. The workers update it, so that the log can be
+/// verified while they run.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+struct LogBounds {
+    /// First and last segment. No segment between them is being removed or still being created.
+    segments: Option<(SegmentId, SegmentId)>,
+    /// End of the last write of this process. The lock is held during a write.
+    end: Option<Position>,
 }
 
 impl WalDir {
@@ -49,6 +65,7 @@ impl WalDir {
             path: path.to_owned(),
             fsync,
             io_mode: IoMode::Cached,
+            bounds: Arc::default(),
         };
         remove_unfinished(&mut dir.files())?;
         // Direct I/O has no benefit without syncs, because writes do not wait for the disk.
@@ -71,6 +88,10 @@ impl WalDir {
         self.path.join(segment_name(segment))
     }
 
+    fn bounds(&self) -> MutexGuard<'_, LogBounds> {
+        self.bounds.lock().expect("the lock is not poisoned")
+    }
+
     fn prepare(&self, segment: SegmentId, bytes: u64) -> Result<(), DiskError> {
         let target = self.file(segment);
         let temporary = self.path.join(unfinished_name(&segment_name(segment)));
@@ -88,19 +109,15 @@ impl WalDir {
             let _ = fs::remove_file(&temporary);
             error
         })?;
+        self.bounds().on_prepared(segment);
         self.sync_directory()
     }
 
     fn remove(&self, before: SegmentId) -> Result<(), DiskError> {
-        let names = names(&self.path)?;
-        let mut old: Vec<SegmentId> = names
-            .iter()
-            .filter_map(|name| parse_segment_name(name))
-            .filter(|segment| *segment < before)
-            .collect();
+        self.bounds().on_removal(before);
         // Removes the oldest first, so that a crash in between leaves no gap.
-        old.sort_unstable();
-        for segment in old {
+        let all = segments(&self.path)?.into_iter();
+        for segment in all.take_while(|segment| *segment < before) {
             self.remove_file(&segment_name(segment))?;
         }
         self.sync_directory()
@@ -116,6 +133,19 @@ impl WalDir {
             return Ok(());
         }
         sync_path(&self.path)
+    }
+}
+
+impl LogBounds {
+    fn on_prepared(&mut self, segment: SegmentId) {
+        let (first, last) = self.segments.unwrap_or((segment, segment));
+        self.segments = Some((first, last.max(segment)));
+    }
+
+    fn on_removal(&mut self, before: SegmentId) {
+        if let Some((first, _)) = &mut self.segments {
+            *first = before.max(*first);
+        }
     }
 }
 
@@ -221,7 +251,14 @@ impl WalWriter {
             Entry::Vacant(vacant) => vacant.insert(self.dir.io_mode.open(&path).map_err(to_error)?),
         };
         let start_time = Instant::now();
+        let mut bounds = self.dir.bounds();
         output.write_all_at(bytes, offset).map_err(to_error)?;
+        // A write without a header zeros a torn tail, which is not part of the log.
+        if bytes.first().is_some_and(|byte| *byte != 0) {
+            let offset = offset + bytes.len() as u64;
+            bounds.end = Some(Position { segment, offset });
+        }
+        drop(bounds);
         let written = Instant::now();
         self.metrics.on_write(bytes.len(), written - start_time);
         if sync && self.dir.fsync {
@@ -316,6 +353,14 @@ pub(super) fn wrong_queue_error(queue: &str, op: &DiskOp) -> DiskError {
         op.queue()
     );
     DiskError::new(DiskErrorKind::Io, detail)
+}
+
+/// Returns the segments in the directory, in order.
+fn segments(path: &Path) -> Result<Vec<SegmentId>, DiskError> {
+    let names = names(path)?.into_iter();
+    let mut segments: Vec<_> = names.filter_map(|name| parse_segment_name(&name)).collect();
+    segments.sort_unstable();
+    Ok(segments)
 }
 
 fn names(path: &Path) -> Result<Vec<String>, DiskError> {
