@@ -15,7 +15,8 @@ use std::{
 };
 
 use fated_core::kernel::{
-    ApiError, CallId, Credentials, Event, Request, Response, StreamId, StreamItem, effect::LogLevel,
+    ApiError, CallId, Credentials, Event, Request, Response, StreamId, StreamItem,
+    effect::LogLevel, metric::MetricValue,
 };
 use fated_http2::{ResponseSink, StreamCloser};
 use fated_proto::etcdserverpb::WatchRequest;
@@ -376,6 +377,18 @@ impl Handle {
     /// Returns the members behind this process if it is a proxy.
     pub fn upstream(&self) -> Option<&Arc<dyn UpstreamMembers>> {
         self.shared.common.upstream.get()
+    }
+
+    /// Returns a gauge of the core. `None` if the core lacks it or has stopped.
+    pub(crate) async fn gauge(&self, name: &str) -> Option<u64> {
+        let Ok(Response::Metrics(all)) = self.call(Credentials::MEMBER, Request::Metrics).await
+        else {
+            return None;
+        };
+        match all.iter().find(|metric| metric.name == name)?.value {
+            MetricValue::Gauge(value) => Some(value),
+            MetricValue::Counter(_) | MetricValue::Histogram(_) => None,
+        }
     }
 
     /// Sends a request and discards the response.

@@ -3,8 +3,9 @@
 //! The checks cover only this member, except `linearizable_read`. A lost quorum therefore fails
 //! `/health` and `/readyz` but never `/livez`, because a restart would not restore it. In addition
 //! to etcd's checks, `/livez` has `write_path`, which fails when a write to the disk has taken
-//! longer than `WRITE_STALL_MAX`. Invariants: each check has a timeout. A slow client delays no
-//! other client.
+//! longer than `WRITE_STALL_MAX`. `non_learner` also fails while the member is being refilled, so
+//! that a rolling restart waits until it counts for the quorum again. Invariants: each check has a
+//! timeout. A slow client delays no other client.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -62,7 +63,10 @@ impl HealthCheck {
             Self::LinearizableRead => read(handle, false).await,
             Self::NonLearner => match status(handle).await?.is_learner {
                 true => Err("not supported for learner".to_owned()),
-                false => Ok(()),
+                false => match handle.gauge("fated_member_refilling").await {
+                    Some(1) => Err("the member does not vote until it is refilled".to_owned()),
+                    Some(_) | None => Ok(()),
+                },
             },
             Self::WritePath => match handle.instruments().stalled() {
                 stalled if stalled < WRITE_STALL_MAX => Ok(()),

@@ -1,6 +1,9 @@
 //! Tests the texts and status codes of the checks against a core with fixed responses.
 
-use fated_core::kernel::Event;
+use fated_core::kernel::{
+    Event,
+    metric::{Metric, MetricValue},
+};
 use fated_proto::etcdserverpb::RangeResponse;
 use http::header;
 use http_body_util::BodyExt;
@@ -19,6 +22,7 @@ struct Core {
     /// Results of a linearizable and of a serializable read. `None` means no response.
     reads: [Option<Result<(), ApiError>>; 2],
     stalled: Duration,
+    is_refilling: bool,
 }
 
 fn healthy() -> Core {
@@ -29,6 +33,7 @@ fn healthy() -> Core {
         },
         reads: [Some(Ok(())); 2],
         stalled: Duration::ZERO,
+        is_refilling: false,
     }
 }
 
@@ -63,6 +68,15 @@ fn start(core: Core) -> Handle {
                         let response = response.map(|()| Response::Range(RangeResponse::default()));
                         replies.reply(call, response);
                     }
+                }
+                Request::Metrics => {
+                    let metric = Metric {
+                        name: "fated_member_refilling",
+                        help: "",
+                        labels: Vec::new(),
+                        value: MetricValue::Gauge(core.is_refilling.into()),
+                    };
+                    replies.reply(call, Ok(Response::Metrics(vec![metric])));
                 }
                 other => panic!("a health check asks for {other:?}"),
             }
@@ -160,6 +174,19 @@ async fn readiness_reports_each_failed_check() {
     let no = "{\"health\":\"false\",\"reason\":\"RANGE ERROR:etcdserver: request timed out\"}\n";
     let path = "/health?exclude=NOSPACE&exclude=CORRUPT";
     assert_eq!(fetch(&handle, path).await, (503, no.to_owned()));
+}
+
+#[tokio::test]
+async fn a_member_is_alive_and_not_ready_during_a_refill() {
+    let handle = start(Core {
+        is_refilling: true,
+        ..healthy()
+    });
+    assert_eq!(fetch(&handle, "/livez").await.0, 200);
+    let (code, message) = fetch(&handle, "/readyz").await;
+    assert_eq!(code, 503);
+    let failed = "[-]non_learner failed: the member does not vote until it is refilled";
+    assert!(message.contains(failed), "{message}");
 }
 
 #[tokio::test]
