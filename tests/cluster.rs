@@ -31,6 +31,7 @@ mod reference;
 mod repair;
 mod restoring;
 mod rolling;
+mod scrub;
 mod single;
 mod sockets;
 mod space;

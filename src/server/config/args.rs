@@ -627,10 +627,10 @@ mod tests {
 
     #[test]
     fn ignored_flags_are_reported_only_if_changed() {
-        let args = parse(&["--cors=*", "--corrupt-check-time=1m", "--max-wals=9"]);
+        let args = parse(&["--cors=*", "--downgrade-check-time=1m", "--max-wals=9"]);
         let mut inert = args.unwrap().inert();
         inert.sort_unstable();
-        assert_eq!(inert, ["corrupt-check-time", "max-wals"]);
+        assert_eq!(inert, ["downgrade-check-time", "max-wals"]);
     }
 
     #[test]

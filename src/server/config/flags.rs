@@ -136,6 +136,8 @@ table! {
         Supported, Signed, "compaction-batch-limit", "1000", "Maximum number of revisions per compaction batch.";
         Supported, Duration, "compaction-sleep-interval", "10ms", "Pause between compaction batches.";
         Supported, Unsigned, "bootstrap-defrag-threshold-megabytes", "0", "Defragment at startup if that frees at least this many megabytes; 0 means never.";
+        Supported, Duration, "scrub-interval", "24h", "Time between two verifications of the store and the log on the disk; 0 means only at the start.";
+        Supported, Unsigned, "scrub-bytes-per-second", "16777216", "Maximum rate at which a scrub reads; 0 means no limit.";
         Supported, Bool, "auto-repair", "true", "Replace damaged data by a copy from the other members. If false, a damaged member exits.";
         Supported, Text, "auto-compaction-mode", "periodic", "Mode of automatic compaction: periodic or revision.";
         Ignored, Deprecation, "v2-deprecation", "write-only", "Deprecation stage of etcd's v2 store, which fated does not have.";
@@ -230,8 +232,8 @@ table! {
     "Features" {
         Supported, Gates, "feature-gates", "", "Feature gates to set: Name=true,Name=false,...";
         Supported, Duration, "watch-progress-notify-interval", "10m", "Time between two progress notifications of a watch.";
-        Ignored, Duration, "corrupt-check-time", "0s", "Time between two checks of all members for corruption.";
-        Ignored, Duration, "compact-hash-check-time", "1m", "Time between two comparisons of the members' hashes.";
+        Supported, Duration, "corrupt-check-time", "0s", "Time between two checks of this member for corruption, if shorter than --scrub-interval; 0 adds no checks.";
+        Supported, Duration, "compact-hash-check-time", "1m", "With the feature gate CompactHashCheck, interval at which the store is verified if it was compacted.";
         Ignored, Duration, "downgrade-check-time", "5s", "Time between two checks of the downgrade status.";
         Ignored, Duration, "raft-read-timeout", "5s", "Read timeout of peer connections.";
         Ignored, Duration, "raft-write-timeout", "5s", "Write timeout of peer connections.";

@@ -1,6 +1,6 @@
 //! Settings outside of the core: HTTP, checks, compaction, authentication and traces.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
 
 use super::{
     args::Args,
@@ -66,6 +66,15 @@ pub struct CheckIntervals {
     pub downgrade: Duration,
 }
 
+/// Settings of the scrub.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ScrubSettings {
+    /// The shorter one of `--scrub-interval` and `--corrupt-check-time`. `None` if both are zero.
+    pub interval: Option<Duration>,
+    /// `--scrub-bytes-per-second`. `None` if the rate has no limit.
+    pub bytes_per_second: Option<NonZeroU64>,
+}
+
 /// Settings of tokens and passwords.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuthSettings {
@@ -96,6 +105,8 @@ pub struct ServerSettings {
     pub auth: AuthSettings,
     /// `--force-new-cluster`.
     pub force_new_cluster: bool,
+    /// Settings of the scrub.
+    pub(crate) scrub: ScrubSettings,
     /// `--auto-repair`.
     pub(crate) auto_repair: bool,
     /// `--memory-mlock`.
@@ -148,6 +159,7 @@ impl ServerSettings {
             audit: audit_output(args)?,
             auth: auth(args)?,
             force_new_cluster: args.bool("force-new-cluster"),
+            scrub: scrub(args)?,
             auto_repair: args.bool("auto-repair"),
             memory_lock: args.bool("memory-mlock"),
             bootstrap_defrag_megabytes: args.unsigned("bootstrap-defrag-threshold-megabytes"),
@@ -276,6 +288,17 @@ fn checks(args: &Args) -> Result<CheckIntervals, String> {
     })
 }
 
+fn scrub(args: &Args) -> Result<ScrubSettings, String> {
+    let intervals = [
+        non_negative_duration(args, "scrub-interval")?,
+        args.duration("corrupt-check-time"),
+    ];
+    Ok(ScrubSettings {
+        interval: intervals.into_iter().filter(|time| !time.is_zero()).min(),
+        bytes_per_second: NonZeroU64::new(args.unsigned("scrub-bytes-per-second")),
+    })
+}
+
 fn tracing(args: &Args) -> Result<Option<trace::TracingConfig>, String> {
     if !args.bool("enable-distributed-tracing") {
         return Ok(None);
@@ -357,6 +380,26 @@ mod tests {
             let value = settings(arguments).unwrap().auto_compaction;
             assert_eq!(value, expected, "{arguments:?}");
         }
+    }
+
+    #[test]
+    fn the_shorter_interval_determines_the_scrub() {
+        let cases: [(&[&str], Option<Duration>); 5] = [
+            (&[], Some(24 * HOUR)),
+            (&["--scrub-interval=0"], None),
+            (&["--corrupt-check-time=48h"], Some(24 * HOUR)),
+            (&["--experimental-corrupt-check-time=1h"], Some(HOUR)),
+            (
+                &["--scrub-interval=0", "--corrupt-check-time=1h"],
+                Some(HOUR),
+            ),
+        ];
+        for (arguments, expected) in cases {
+            let interval = settings(arguments).unwrap().scrub.interval;
+            assert_eq!(interval, expected, "{arguments:?}");
+        }
+        let refused = settings(&["--scrub-interval=-1h"]).unwrap_err();
+        assert_eq!(refused, "--scrub-interval must be >=0 (set to -1h)");
     }
 
     #[test]

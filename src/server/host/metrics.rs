@@ -304,7 +304,7 @@ pub(super) fn histogram(
     register(registry, collector.expect("the metric name is valid"))
 }
 
-pub(super) fn register<C: Collector + Clone + 'static>(registry: &Registry, collector: C) -> C {
+pub(crate) fn register<C: Collector + Clone + 'static>(registry: &Registry, collector: C) -> C {
     let registered = registry.register(Box::new(collector.clone()));
     registered.expect("each metric is registered once");
     collector

@@ -7,7 +7,6 @@ mod bootstrap;
 mod cluster_info;
 mod discovery;
 mod failpoints;
-mod hash_check;
 mod identity;
 mod join;
 mod listen;
@@ -15,6 +14,7 @@ mod process;
 mod repair;
 mod reporting;
 mod resolve;
+mod scrub;
 mod storage;
 
 // Only for the other packages of this workspace.

@@ -2,8 +2,9 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use fated_core::kernel::{
-    ApiError, CallId, Credentials, Fault, Request, Response, StreamId, StreamItem,
+use fated_core::{
+    kernel::{ApiError, CallId, Credentials, Fault, Request, Response, StreamId, StreamItem},
+    node::NodeConfig,
 };
 use fated_net::ListenOptions;
 use fated_platform as platform;
@@ -18,7 +19,8 @@ use super::{
     api_layer::{self, ApiLayer},
     boot::{self, NodeResources},
     custom_loop::MemberParts,
-    data_dir, hash_check, identity, listen, repair, reporting,
+    data_dir, identity, listen, repair, reporting,
+    scrub::{Scrub, ScrubTarget, register_repairs},
 };
 use crate::{
     api::{
@@ -147,28 +149,30 @@ async fn run_member(
         config: node_config,
         io_queues,
         lock,
+        store,
+        wal,
         repairs,
-        ..
     } = booted;
     let (queue, signals) = (events(), events());
     let (supervisor, custom_loop) = (lifecycle.supervisor.clone(), lifecycle.custom_loop.take());
     lifecycle
         .on_started(&signals.0, log)
         .map_err(signal_handler_error)?;
-    let identity = LinkIdentity {
-        cluster: node_config.cluster,
-        member: node_config.member,
-        timeout: node_config.election,
-        source,
-    };
-    let instruments = instruments(config, registry, &metrics);
+    register_repairs(&registry, &config.data_dir, repairs.clone());
+    let instruments = instruments(config, registry.clone(), &metrics);
     let handle = Handle::with_metrics(queue.0.clone(), config.api.clone(), instruments);
     let audit = reporting::start(&handle, &config.settings, log)?;
-    hash_check::start(&handle, &config.settings, node_config.member, log);
+    let target = ScrubTarget {
+        member: node_config.member,
+        store,
+        wal,
+        events: queue.0.clone(),
+    };
+    let scrub = Scrub::start(target, config, &handle, &registry, log)?;
     maybe_start_v2(&handle);
     identity::maintain(&handle, &config.data_dir, &node_config, repairs, log);
     let links = Links::open(
-        identity,
+        link_identity(&node_config, source),
         peer_tls,
         listeners.peers,
         queue.0.clone(),
@@ -205,13 +209,11 @@ async fn run_member(
     api.close();
     stop.send_replace(true);
     host.close_links().await;
-    // Each connection holds a receiver until it is closed.
-    let drain = async {
-        servers.join_all().await;
-        stop.closed().await;
-    };
-    handle.drain().flush(drain).await;
-    drop(api);
+    handle
+        .drain()
+        .flush(connections_closed(servers, &stop))
+        .await;
+    drop((api, scrub));
     reporting::stop(handle, audit).await;
     remove_peer_sockets(config);
     drop(lock);
@@ -238,6 +240,15 @@ fn on_halt(
     }
 }
 
+fn link_identity(node: &NodeConfig, source: Option<IpAddr>) -> LinkIdentity {
+    LinkIdentity {
+        cluster: node.cluster,
+        member: node.member,
+        timeout: node.election,
+        source,
+    }
+}
+
 /// Starts a task for each listener, which accepts clients until `stop` is set.
 fn serve_clients(
     service: ClientService,
@@ -250,6 +261,13 @@ fn serve_clients(
             .serve(listener, stop.subscribe())
     };
     listeners.into_iter().map(serve).collect()
+}
+
+/// Waits until the listeners and all their connections are closed.
+async fn connections_closed(servers: JoinSet<()>, stop: &watch::Sender<bool>) {
+    servers.join_all().await;
+    // Each connection holds a receiver until it is closed.
+    stop.closed().await;
 }
 
 /// Starts the tasks of the v2 API if it is enabled.
@@ -272,7 +290,7 @@ fn signal_handler_error(error: std::io::Error) -> Fault {
     Fault::State(format!("cannot listen for signals: {error}"))
 }
 
-fn thread_error(threads: &str, error: &std::io::Error) -> Fault {
+pub(super) fn thread_error(threads: &str, error: &std::io::Error) -> Fault {
     Fault::State(format!(
         "cannot start {threads}: {error}; raise the limit of threads (ulimit -u, or TasksMax=)"
     ))
