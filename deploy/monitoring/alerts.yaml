@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. All series have etcd's names, so the rules also work for etcd. The
+# Alert rules for Prometheus. Except for those about damaged data, they also work for etcd. The
 # label `job` identifies a cluster: scrape each cluster with a job of its own.
 groups:
   - name: fated
@@ -26,7 +26,7 @@ groups:
           summary: "{{ $labels.job }} has {{ $value }} members, and not all of them show their metrics"
           runbook: >-
             Cause: a member is down, or Prometheus does not reach it. The cluster can lose fewer others than usual.
-            Remedy: look at the member's log and start it; if its disk is lost, remove the member and add it anew;
+            Remedy: look at the member's log and start it; if its disk is lost, start it with an empty directory;
             if it runs, put it on the list that Prometheus scrapes.
       - alert: FatedPeerUnreachable
         expr: etcd_network_active_peers == 0
@@ -46,10 +46,9 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has the alarm {{ $labels.alarm_type }} for the member {{ $labels.server_id }}"
           runbook: >-
-            Cause: NOSPACE says that the store has reached its quota, and writes are refused; CORRUPT says that a
-            member's data differ from those of the majority, and it refuses to serve. Remedy for NOSPACE: compact
-            history, delete keys or raise --quota-backend-bytes. Remedy for CORRUPT: remove the member, empty its
-            data directory and add it anew.
+            Cause: NOSPACE says that the store has reached its quota, and writes are refused; CORRUPT says that the
+            data of the members differ and none has a majority. Remedy for NOSPACE: compact history, delete keys or
+            raise --quota-backend-bytes. Remedy for CORRUPT: restore a backup.
       - alert: FatedLeaderChangesOften
         expr: max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4
         for: 2m
@@ -61,6 +60,51 @@ groups:
             Cause: heartbeats come too late, because of a slow disk, a network that loses packets, or a machine without
             processor time to spare. Remedy: see which of the alerts about disks and round trips fire too. Between
             distant places, raise --heartbeat-interval above the round trip and --election-timeout to ten times that.
+
+      # Damaged data.
+      - alert: FatedMemberRepaired
+        expr: fated_member_repairs_last_hour > 0
+        labels:
+          severity: info
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has replaced damaged data in {{ $labels.data_dir }}"
+          runbook: >-
+            Cause: the store or the log differed from what the member had written. It has copied the data from the
+            other members. Remedy: read the reason in its log, and look for errors of that disk in the kernel log.
+      - alert: FatedDamageRepeats
+        expr: fated_member_repairs_last_hour > 1 or increase(fated_member_repairs_total[7d]) > 2.5
+        labels:
+          severity: critical
+        annotations:
+          summary: "The disk with {{ $labels.data_dir }} at {{ $labels.instance }} of {{ $labels.job }} damages data repeatedly"
+          runbook: >-
+            Cause: a failing disk, controller or memory module, or another program that writes to this directory.
+            After three repairs in an hour, the member delays further ones. Remedy: replace the disk or the machine,
+            and start the member with an empty data directory.
+      - alert: FatedRefillStuck
+        expr: fated_member_refilling == 1
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has lost data and still does not vote"
+          runbook: >-
+            Cause: the member was damaged or lost its directory, and no leader has refilled it. The cluster can lose
+            fewer others than usual. Remedy: start all other members, and do not stop any. If a majority has lost its
+            data, start the member that has kept it with --force-new-cluster.
+      - alert: FatedScrubOverdue
+        expr: >-
+          time() - fated_scrub_last_success_timestamp_seconds
+          > 2 * (fated_scrub_interval_seconds > 0) + 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has not verified its data for {{ $value | humanizeDuration }}"
+          runbook: >-
+            Cause: the scrub lacks a resource, such as file descriptors, or reads too slowly for the size of the store.
+            Damage in data that no client reads stays undetected. Remedy: look for "cannot complete the scrub" in the
+            log, or raise --scrub-bytes-per-second.
 
       # Errors and latency of client requests.
       - alert: FatedRequestsFail

@@ -214,3 +214,49 @@ tests:
         eval_time: 10m
         exp_samples: [{labels: 'ALERTS{alertname="FatedFilesRunOut", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedFilesRunOut", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedMemberRepaired: one repair after five minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_member_repairs_last_hour{job="a", instance="bad", data_dir="/d"}', values: '0x5 1x35'}
+      - {series: 'fated_member_repairs_last_hour{job="a", instance="good", data_dir="/d"}', values: '0x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedMemberRepaired", alertstate="firing"}
+        eval_time: 8m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedMemberRepaired", alertstate="firing", data_dir="/d", instance="bad", job="a", severity="info"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedMemberRepaired", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedDamageRepeats: two repairs in an hour, three in some hours, and a single one.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_member_repairs_last_hour{job="a", instance="fast", data_dir="/d"}', values: '0x180 2x30'}
+      - {series: 'fated_member_repairs_total{job="a", instance="slow", data_dir="/d"}', values: '0x5 1x70 2x70 3x70'}
+      - {series: 'fated_member_repairs_last_hour{job="a", instance="once", data_dir="/d"}', values: '0x180 1x30'}
+      - {series: 'fated_member_repairs_total{job="a", instance="once", data_dir="/d"}', values: '4x180 5x30'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedDamageRepeats", alertstate="firing"}
+        eval_time: 200m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedDamageRepeats", alertstate="firing", data_dir="/d", instance="fast", job="a", severity="critical"}', value: 1}, {labels: 'ALERTS{alertname="FatedDamageRepeats", alertstate="firing", data_dir="/d", instance="slow", job="a", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedDamageRepeats", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedRefillStuck: a refill without end, and one of three minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_member_refilling{job="a", instance="bad"}', values: '1x40'}
+      - {series: 'fated_member_refilling{job="a", instance="good"}', values: '0x12 1x3 0x25'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedRefillStuck", alertstate="firing"}
+        eval_time: 15m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedRefillStuck", alertstate="firing", instance="bad", job="a", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedRefillStuck", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedScrubOverdue: no success since the start, regular ones, and a disabled scrub.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_scrub_last_success_timestamp_seconds{job="a", instance="bad"}', values: '0x100'}
+      - {series: 'fated_scrub_interval_seconds{job="a", instance="bad"}', values: '600x100'}
+      - {series: 'fated_scrub_last_success_timestamp_seconds{job="a", instance="good"}', values: '0+60x100'}
+      - {series: 'fated_scrub_interval_seconds{job="a", instance="good"}', values: '600x100'}
+      - {series: 'fated_scrub_last_success_timestamp_seconds{job="a", instance="off"}', values: '0x100'}
+      - {series: 'fated_scrub_interval_seconds{job="a", instance="off"}', values: '0x100'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedScrubOverdue", alertstate="firing"}
+        eval_time: 95m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedScrubOverdue", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedScrubOverdue", alertstate="firing"}', eval_time: 0m, exp_samples: []}

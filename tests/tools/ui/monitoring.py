@@ -147,9 +147,11 @@ def check_panels(report, prometheus, is_etcd):
         report.tell(f"panel {title}", wrong)
 
 
-def check_alerts(report, prometheus):
+def check_alerts(report, prometheus, is_etcd):
     rules = [rule for group in prometheus.ask("rules")["groups"] for rule in group["rules"]]
     for rule in rules:
+        if is_etcd and "fated_" in rule["query"]:
+            continue
         wrong = list(missing(prometheus, rule["query"]))
         if rule["health"] != "ok":
             wrong.append(rule.get("lastError", rule["health"]))
@@ -204,7 +206,7 @@ def main():
             raised = 'ALERTS{alertname="FatedAlarmRaised"}'
             metrics.wait(lambda: prometheus.query(raised), "no alert is raised")
             check_panels(report, prometheus, options.etcd)
-            check_alerts(report, prometheus)
+            check_alerts(report, prometheus, options.etcd)
         finally:
             prometheus.process.end()
 

@@ -28,6 +28,23 @@ def members_are_listed_with_their_figures(look):
     expect(look.page.locator("header")).to_contain_text("3 members, healthy")
 
 
+def repairs_and_refills_are_shown(look):
+    rows = look.page.get_by_role("table", name="Members").locator("tbody tr")
+    expect(rows.filter(has_text=" ago")).to_have_count(3)
+
+    def as_repaired(route):
+        response = route.fetch()
+        pattern = r"(?m)^(fated_member_(?:refilling|repairs_last_hour\{.*\})) 0$"
+        route.fulfill(response=response, body=re.sub(pattern, r"\1 1", response.text()))
+
+    look.page.route("**/metrics", as_repaired)
+    try:
+        expect(look.page.get_by_text("has needed 1 repair in the last hour")).to_have_count(3)
+        expect(rows.filter(has_text="refilling, does not vote")).to_have_count(2)
+    finally:
+        look.page.unroute_all(behavior="ignoreErrors")
+
+
 def plots_have_a_line_for_each_member(look):
     plots = look.page.locator(".plot svg")
     expect(plots).to_have_count(8)

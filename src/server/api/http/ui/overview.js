@@ -10,6 +10,7 @@ import {
   h,
   link,
   over,
+  quantity,
   shownText,
   size,
   table,
@@ -17,7 +18,7 @@ import {
 
 export const REMEDIES = {
   NOSPACE: "Its store has reached the quota: compact history or delete keys.",
-  CORRUPT: "Its data differ from those of the others: remove it and add it again.",
+  CORRUPT: "The data of the members differ, and none has a majority: restore a backup.",
 };
 const COLORS = 7;
 const PLOTS = [
@@ -104,6 +105,21 @@ function complaints() {
       ),
     );
   }
+  for (const member of ordered()) {
+    const [repairs] = member.latest?.get("fated_member_repairs_last_hour") ?? [];
+    if (!repairs?.value) continue;
+    notes.push(
+      h(
+        "p",
+        { class: repairs.value > 1 ? "bad" : "note" },
+        "Member ",
+        shownText(nameOf(member)),
+        ` has needed ${quantity(repairs.value, "repair")} in the last hour. Check the disk with `,
+        shownText(repairs.labels.data_dir),
+        ".",
+      ),
+    );
+  }
   if (cluster.isBehindProxy) {
     notes.push(
       h(
@@ -171,6 +187,7 @@ function listed(members) {
     ">File",
     ">Memory",
     ">Up",
+    ">Verified",
   ];
   const rows = members.map((member) => {
     const { latest, color, raft, health } = member;
@@ -187,6 +204,7 @@ function listed(members) {
     const applied = total(latest, "etcd_server_proposals_applied_total");
     const lag = committedBefore(members, member.series.at(-1).at) - applied;
     const up = Date.now() / 1000 - total(latest, "process_start_time_seconds");
+    const verified = total(latest, "fated_scrub_last_success_timestamp_seconds");
     return [
       name,
       roleOf(member),
@@ -200,6 +218,7 @@ function listed(members) {
       size(total(latest, "etcd_mvcc_db_total_size_in_bytes")),
       size(total(latest, "process_resident_memory_bytes")),
       duration(Math.max(0, up)),
+      verified ? `${duration(Math.max(0, Date.now() / 1000 - verified))} ago` : "–",
     ];
   });
   return table("Members", columns, rows, { class: "stacked" });
@@ -216,6 +235,8 @@ function committedBefore(members, moment) {
 
 function roleOf({ latest }) {
   if (total(latest, "etcd_server_is_leader")) return "leader";
+  if (total(latest, "fated_member_refilling"))
+    return h("span", { class: "bad" }, "refilling, does not vote");
   if (total(latest, "etcd_server_is_learner")) return "learner";
   return total(latest, "etcd_server_has_leader")
     ? "follower"
