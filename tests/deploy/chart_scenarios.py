@@ -86,7 +86,7 @@ def back_up_and_restore(bench, cluster, scheduled):
 
 
 def released_chart_is_upgraded(bench, folder):
-    """Upgrades four members of the released chart to three of this one, then replaces a lost volume."""
+    """Upgrades four members of the released chart to three of this one, then refills a lost volume."""
     with Cluster(bench, folder, "10.88.0.0/24") as cluster:
         cluster.sync(released_objects())
         before = voters(cluster)
@@ -97,9 +97,6 @@ def released_chart_is_upgraded(bench, folder):
         cluster.members["fated-0"].running.stop()
         cluster.delete_volume("data-fated-0")
         cluster.replace_pod("fated-0", cluster.members["fated-0"].template)
-        cluster.wait("the rejected join", lambda: "remove it first" in cluster.members["fated-0"].log())
-        host = "fated-0.fated-peers.blue.svc.cluster.local"
-        fatedctl(cluster, "fated-1", "member", "drop", host, "--retry-for=1m")
         cluster.wait_until_ready("fated-0")
-        assert voters(cluster)["fated-0"] != before["fated-0"]
+        assert voters(cluster)["fated-0"] == before["fated-0"]
         assert fatedctl(cluster, "fated-0", "get", "greeting") == "greeting\nhello\n"
