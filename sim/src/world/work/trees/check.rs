@@ -67,7 +67,9 @@ pub struct TreeChange {
 /// Requests and responses of all clients.
 #[derive(Debug, Default)]
 pub struct TreeHistory {
-    sent: BTreeMap<Vec<u8>, TreeRequest>,
+    /// Request of each transaction, and whether it replaces one that was too large. Only then may
+    /// its stored events lack their values.
+    sent: BTreeMap<Vec<u8>, (TreeRequest, bool)>,
     /// Events returned to the clients that made the changes, by index.
     written: BTreeMap<u64, Event>,
     /// Other responses, by the index of the tree that they describe.
@@ -87,8 +89,8 @@ impl TreeHistory {
         self.changed.get(path).copied().unwrap_or(1)
     }
 
-    pub(super) fn on_sent(&mut self, tag: Vec<u8>, operation: TreeRequest) {
-        self.sent.insert(tag, operation);
+    pub(super) fn on_sent(&mut self, tag: Vec<u8>, operation: TreeRequest, is_reduced: bool) {
+        self.sent.insert(tag, (operation, is_reduced));
     }
 
     pub(super) fn on_written(&mut self, path: Path, written: WriteResult) {
@@ -122,7 +124,7 @@ impl TreeHistory {
         let mut replay = TreeReplay::default();
         self.check_answers(&replay)?;
         for change in changes {
-            let Some(operation) = self.sent.get(&change.tag) else {
+            let Some((operation, is_reduced)) = self.sent.get(&change.tag) else {
                 return Err(format!("no client sent {}", change.tag.escape_ascii()));
             };
             let mut events = Vec::new();
@@ -136,7 +138,7 @@ impl TreeHistory {
                 };
             }
             events.sort_by_key(fated_v2::index_of);
-            self.check_events(&mut replay, operation, &events)?;
+            self.check_events(&mut replay, operation, *is_reduced, &events)?;
         }
         if let Some((index, _)) = self.answers.range(replay.tree.index + 1..).next() {
             return Err(format!(
@@ -154,6 +156,7 @@ impl TreeHistory {
         &self,
         replay: &mut TreeReplay,
         operation: &TreeRequest,
+        is_reduced: bool,
         events: &[Event],
     ) -> Result<(), String> {
         let (mut writes, now) = match operation {
@@ -175,14 +178,19 @@ impl TreeHistory {
                     return Err(format!("{operation:?} has changed something"));
                 }
             };
-            if reported_event(event) != Some(expected.clone()) {
+            let mut reduced = expected.clone();
+            let nodes = reduced.before.iter_mut().chain([&mut reduced.now]);
+            nodes.for_each(|node| node.value = None);
+            let is_allowed = |one: &TreeEvent| *one == expected || (is_reduced && *one == reduced);
+            let Some(stored) = reported_event(event).filter(is_allowed) else {
                 return Err(format!(
                     "{operation:?} produced {event:?} instead of {expected:?}"
                 ));
-            }
-            replay.events.push(expected);
+            };
+            replay.events.push(stored);
             let received = self.written.get(&replay.tree.index);
-            if received.is_some_and(|received| received != event) {
+            let is_complete = |one| reported_event(one).as_ref() == Some(&expected);
+            if received.is_some_and(|one| one != event && !(is_reduced && is_complete(one))) {
                 return Err(format!("a client received {received:?} for {event:?}"));
             }
             self.check_answers(replay)?;
