@@ -1,6 +1,6 @@
 //! Members whose files are damaged or lost, and their repair.
 
-use std::{fs, os::unix::fs::FileExt, path::PathBuf};
+use std::{fs, os::unix::fs::FileExt, path::PathBuf, process::Command};
 
 use crate::support::{Cluster, Server, TIMEOUT, wait_for};
 
@@ -90,6 +90,34 @@ fn a_member_that_lost_its_volume_returns_under_its_id() {
         assert_eq!(id(member), before);
     }
     cluster.assert_same_hash();
+}
+
+#[test]
+fn a_restarted_member_reveals_the_older_directory_of_another() {
+    let mut cluster = Cluster::builder(3).start();
+    let dir = cluster.members[0].plan().data_dir.clone();
+    let older = dir.with_extension("older");
+    cluster.members[0].kill();
+    let copied = Command::new("cp").arg("-R").args([&dir, &older]).status();
+    assert!(copied.unwrap().success());
+    cluster.members[0].start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    let status = cluster.members[0].client().status().unwrap();
+    let id = status.header.unwrap().member_id.to_string();
+    let recorded = || {
+        let text = fs::read(member_files(&cluster.members[1], "identity.json").pop()?).ok()?;
+        let file: serde_json::Value = serde_json::from_slice(&text).ok()?;
+        (file["identity"]["applied"][&id].as_u64()? >= status.raft_applied_index).then_some(())
+    };
+    wait_for(TIMEOUT, recorded).expect("the progress is recorded");
+    cluster.kill_all();
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(&older, &dir).unwrap();
+
+    cluster.members[..2].iter_mut().for_each(Server::spawn);
+    cluster.members[0].wait_log("does not vote until these members report", TIMEOUT);
+    cluster.members[2].spawn();
+    assert_refilled(&cluster.members[0]);
 }
 
 #[test]

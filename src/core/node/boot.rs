@@ -120,6 +120,14 @@ impl<B: Backend> Node<B> {
         })
     }
 
+    /// Sets the applied indexes that other members reported to an earlier process of this one. A
+    /// member whose log ends before its index is notified that it has lost writes.
+    #[must_use]
+    pub fn with_peer_progress(mut self, applied: impl Iterator<Item = (MemberId, u64)>) -> Self {
+        self.peers.applied.extend(applied);
+        self
+    }
+
     /// Marks a member that was booted without data as one that has run before. It keeps the term
     /// and the vote of its earlier log, and helps no candidate that may lack its writes.
     #[must_use]

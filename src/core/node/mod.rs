@@ -86,6 +86,10 @@ use crate::{
     wal::Format,
 };
 
+/// Name of the metric whose values a host keeps for [`Node::with_peer_progress`]. Its label is the
+/// hexadecimal id of the member.
+pub const PEER_APPLIED_METRIC: &str = "fated_network_peer_applied_index";
+
 /// One member of the cluster, without clock, threads, files or sockets.
 ///
 /// - [`Node::boot`] creates it from the state on disk, after [`boot::recover`].

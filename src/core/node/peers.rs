@@ -79,6 +79,8 @@ pub struct Peers {
     level: u32,
     /// Term in which this process started.
     start_term: Term,
+    /// Latest index that each member has reported as applied, in any of its processes.
+    pub(super) applied: BTreeMap<MemberId, u64>,
     /// Detected clock differences that are not logged yet.
     drifts: Vec<ClockDrift>,
 }
@@ -104,8 +106,6 @@ struct Peer {
     vote_request: Option<(Instant, Bytes)>,
     /// Feature level of the peer. `None` until it has reported one.
     level: Option<u32>,
-    /// Highest index that the peer has reported as applied, in any of its processes.
-    applied: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -142,6 +142,7 @@ impl Peers {
             pings: 0,
             level: liveness::RESENDS_LEVEL,
             start_term: Term::ZERO,
+            applied: BTreeMap::new(),
             drifts: Vec::new(),
         }
     }
@@ -242,6 +243,7 @@ impl Peers {
             .collect();
         for id in former_peers {
             let peer = self.peers.remove(&id).expect("the key was just seen");
+            self.applied.remove(&id);
             if let LinkState::Up(link) | LinkState::Dialing(link) = peer.state {
                 cx.emit(Effect::Link(LinkOp::Close { link }));
             }
@@ -261,7 +263,6 @@ impl Peers {
                 counters: ConnectionCounters::default(),
                 vote_request: None,
                 level: None,
-                applied: 0,
             });
             let linked = matches!(peer.state, LinkState::Up(_));
             if peer.urls == urls || (linked && mutant!("moved-member-dialled-at-its-old-place")) {
@@ -443,9 +444,8 @@ impl Peers {
                     self.on_ping_or_pong(from, &body, cx);
                 }
                 Some(body) => {
-                    if let (Body::StateHash(hash), Some(peer)) = (&body, self.peers.get_mut(&from))
-                    {
-                        peer.applied = peer.applied.max(hash.index);
+                    if let Body::StateHash(hash) = &body {
+                        self.applied.insert(from, hash.index);
                     }
                     deliver(self.member, from, body, cx);
                 }

@@ -50,6 +50,9 @@ pub struct Refill {
     /// Number of the current requests. It is random for each boot and grows with each loss.
     round: u64,
     inquiry: Option<Inquiry>,
+    /// Highest index that has shown a loss. If no member has that entry any more, the same evidence
+    /// must not stop this member again.
+    evidence: LogIndex,
     /// Amnesia in the log.
     recorded: Option<Amnesia>,
 }
@@ -73,6 +76,7 @@ impl Refill {
             torn_write_timeout: config.torn_write_timeout,
             round,
             inquiry: None,
+            evidence: LogIndex::ZERO,
             recorded,
         }
     }
@@ -132,9 +136,10 @@ impl Refill {
 
     /// Handles the evidence that this member once had the committed entry at `index`.
     fn on_evidence(&mut self, index: LogIndex, raft: &mut Raft) {
-        if index <= raft.last_promised().index {
+        if index <= raft.last_promised().index.max(self.evidence) {
             return;
         }
+        self.evidence = index;
         self.exclude_founding();
         if raft.amnesia() != Some(Amnesia::Total) {
             raft.set_amnesia(Amnesia::Total);

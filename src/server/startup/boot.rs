@@ -156,15 +156,17 @@ pub(super) fn boot_locked(
     repair::unmark(&config.data_dir)?;
     // Each record has been read once, and most of them will not be needed soon.
     store.release_map_pages();
-    let identity = MemberIdentity::load(&config.data_dir);
+    let identity = MemberIdentity::load(&config.data_dir).unwrap_or_default();
+    let is_same_cluster = identity.cluster == node_config.cluster.get();
+    let progress = identity.applied.into_iter().filter(|_| is_same_cluster);
     Ok(NodeResources {
-        node,
+        node: node.with_peer_progress(progress.map(|(id, index)| (MemberId::new(id), index))),
         config: node_config,
         io_queues,
         lock,
         store,
         wal,
-        repairs: identity.unwrap_or_default().repairs,
+        repairs: identity.repairs,
     })
 }
 

@@ -4,6 +4,7 @@
 //! Invariant: the file exists only after the member has run in its cluster.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     io::Write,
     os::unix::fs::DirBuilderExt,
@@ -12,8 +13,11 @@ use std::{
 };
 
 use fated_core::{
-    kernel::{Credentials, DiskError, Request, Response},
-    node::NodeConfig,
+    kernel::{
+        Credentials, DiskError, Request, Response,
+        metric::{Metric, MetricValue},
+    },
+    node::{NodeConfig, PEER_APPLIED_METRIC},
 };
 use fated_lmdb::{disk_error, sync_path};
 use fated_proto::etcdserverpb::MemberListRequest;
@@ -25,6 +29,9 @@ use crate::{api::Handle, host::log::Log};
 /// Interval at which the file is compared with the member list.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Number of those intervals after which the progress of the other members is recorded again.
+const PROGRESS_INTERVALS: u64 = 10;
+
 /// Content of the file.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct MemberIdentity {
@@ -32,6 +39,9 @@ pub(super) struct MemberIdentity {
     pub member: u64,
     /// Ids and peer URLs of the other voters.
     pub voters: Vec<(u64, Vec<String>)>,
+    /// Latest index that each other member has reported as applied. It reveals a member whose
+    /// directory is rolled back later.
+    pub applied: BTreeMap<u64, u64>,
     /// Unix times of the repairs of this member, in seconds.
     pub repairs: Vec<u64>,
 }
@@ -97,8 +107,8 @@ pub(super) fn maintain(
     let identity = MemberIdentity {
         cluster: node.cluster.get(),
         member: node.member.get(),
-        voters: Vec::new(),
         repairs,
+        ..MemberIdentity::default()
     };
     tokio::spawn(update(
         handle.clone(),
@@ -113,7 +123,13 @@ async fn update(handle: Handle, data_dir: PathBuf, mut identity: MemberIdentity,
         return;
     }
     let mut has_failed = false;
-    loop {
+    for round in 0_u64.. {
+        if round.is_multiple_of(PROGRESS_INTERVALS)
+            && let Ok(Response::Metrics(metrics)) =
+                handle.call(Credentials::MEMBER, Request::Metrics).await
+        {
+            identity.applied = metrics.iter().filter_map(peer_progress).collect();
+        }
         let request = Request::MemberList(MemberListRequest::default());
         if let Ok(Response::MemberList(list)) = handle.call(Credentials::MEMBER, request).await {
             let others = list.members.into_iter();
@@ -135,6 +151,15 @@ async fn update(handle: Handle, data_dir: PathBuf, mut identity: MemberIdentity,
     }
 }
 
+fn peer_progress(metric: &Metric) -> Option<(u64, u64)> {
+    match (metric.name, &metric.labels[..], &metric.value) {
+        (PEER_APPLIED_METRIC, [(_, id)], MetricValue::Gauge(index)) => {
+            Some((u64::from_str_radix(id, 16).ok()?, *index))
+        }
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,6 +172,7 @@ mod tests {
             cluster: u64::MAX,
             member: 77,
             voters: vec![(2, vec!["http://b:2380".to_owned()])],
+            applied: BTreeMap::from([(2, 9)]),
             repairs: vec![5],
         };
         identity.store(home.path()).unwrap();

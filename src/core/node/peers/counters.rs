@@ -4,7 +4,7 @@
 //! A round trip includes the event loops of both members, so it also shows a member that is running
 //! but overloaded. Only `/metrics` reads these counters.
 
-use super::Peers;
+use super::{super::PEER_APPLIED_METRIC, Peers};
 use crate::kernel::metric::{Histogram, MetricReport, MetricValue, Scale};
 
 const ROUND_TRIP: Scale = Scale::seconds(100, 16);
@@ -75,6 +75,9 @@ impl Peers {
             let help = "Round-trip time to another member.";
             let name = "etcd_network_peer_round_trip_time_seconds";
             report.add(name, to("To"), trips, help);
+            let applied = MetricValue::Gauge(self.applied.get(id).copied().unwrap_or(0));
+            let help = "Latest log index that another member has reported as applied.";
+            report.add(PEER_APPLIED_METRIC, to("From"), applied, help);
         }
     }
 }

@@ -231,7 +231,7 @@ impl Peers {
             number,
             level: self.level,
             start_term: self.start_term.get(),
-            receiver_applied: self.peers.get(&id).map_or(0, |peer| peer.applied),
+            receiver_applied: self.applied.get(&id).copied().unwrap_or(0),
         };
         self.send_body(id, Body::Ping(ping), cx);
         if let Some(peer) = self.peers.get_mut(&id) {
