@@ -87,7 +87,7 @@ pub enum FaultKind {
     LostDisk { member: usize, part: DataDirPart },
     /// A running member finds damage in its store.
     DamagedStore { member: usize },
-    /// The process is killed, and the last write of its log loses its last sector.
+    /// The process is killed, and the last write of its log loses its end.
     BlankedWrite { member: usize },
     /// The wall clock jumps. If it jumps forward, the monotonic clock does too.
     ClockJump { target: Target, ms: i64 },

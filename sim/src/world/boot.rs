@@ -119,6 +119,19 @@ impl LogFiles for BootFiles<'_> {
     }
 }
 
+/// Returns the part of a log that a repair keeps.
+pub fn remains(disk: &mut Disk) -> Remains {
+    let mut recovery = Recovery::new();
+    let is_readable = disk.names().iter().all(|name| {
+        let segment = parse_segment_name(name).zip(disk.read(name).ok());
+        segment.is_none_or(|(segment, bytes)| recovery.feed(segment, &bytes).is_ok())
+    });
+    match is_readable {
+        true => recovery.remains(),
+        false => Remains::default(),
+    }
+}
+
 impl World {
     /// Boots a member. Returns `None` if it crashed during the boot.
     pub fn boot_node(&mut self, at: usize) -> Result<Option<Node<Store>>, Fault> {
@@ -198,17 +211,7 @@ impl World {
     /// Discards the data of a stopped member as the repair of a server does.
     fn discard_data(&mut self, at: usize, fault: &Fault) {
         let member = &mut self.hosts[at];
-        let names = member.disk.names();
-        let mut recovery = Recovery::new();
-        let is_readable = names.iter().all(|name| {
-            let segment = parse_segment_name(name).zip(member.disk.read(name).ok());
-            segment.is_none_or(|(segment, bytes)| recovery.feed(segment, &bytes).is_ok())
-        });
-        let mut remains = if is_readable {
-            recovery.remains()
-        } else {
-            Remains::default()
-        };
+        let mut remains = remains(&mut member.disk);
         remains.last.take_if(|_| matches!(fault, Fault::Log(_)));
         self.env.counters.hit(match remains.last {
             Some(_) => "repair: begun with the end of the log",

@@ -26,7 +26,7 @@ pub const LINES: &[CounterSpec] = &[
     ),
     (
         "fault: acknowledged write blanked",
-        "the last write of a log lost a sector after it was durable",
+        "the last write of a log lost its end after it was durable",
         2,
     ),
 ];

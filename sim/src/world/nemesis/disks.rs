@@ -11,6 +11,7 @@ use crate::{
     device::disk::Disk,
     plan::faults::{DataDirPart, DiskFault, Fault, FaultKind},
     world::{
+        boot::remains,
         crash,
         env::Environment,
         hosts::{Hosts, io_queues::IO_QUEUES, member::SimMember},
@@ -19,6 +20,9 @@ use crate::{
         workload::Workload,
     },
 };
+
+/// Size of the trailer that ends a log write.
+const TRAILER_BYTES: u64 = 8;
 
 pub(super) fn inject_disk_fault(
     env: &mut Environment,
@@ -94,7 +98,7 @@ pub(super) fn inject_disk_fault(
         }
         FaultKind::BlankedWrite { member } => {
             let undo = kill_temporarily(env, hosts, network, workload, *member);
-            let blanked = blank_last_sector(&mut hosts[*member]).is_some();
+            let blanked = blank_last_write(&mut hosts[*member]).is_some();
             hosts[*member].disk_damaged |= blanked;
             env.counters
                 .add("fault: acknowledged write blanked", u64::from(blanked));
@@ -104,23 +108,19 @@ pub(super) fn inject_disk_fault(
     }
 }
 
-/// Blanks the last sector of the last log write. A write of one sector stays, because its loss would
-/// leave no trace.
-fn blank_last_sector(member: &mut SimMember) -> Option<()> {
+/// Blanks the end of the last log write, unless that write holds a term or a vote, whose loss is a
+/// documented limit. The header stays, because the loss of a whole write leaves no trace.
+fn blank_last_write(member: &mut SimMember) -> Option<()> {
     let (segment, start) = member.log_writes[0];
-    let name = segment_name(segment);
-    let end = member
-        .disk
-        .read(&name)
-        .ok()?
-        .iter()
-        .rposition(|byte| *byte != 0)? as u64;
-    let sector = Some(end - end % SECTOR_BYTES).filter(|sector| *sector > start)?;
-    member
-        .disk
-        .write(&name, sector, &[0; SECTOR_BYTES as usize])
-        .ok()?;
-    member.disk.sync(&name).ok()
+    let (name, mut disk) = (segment_name(segment), member.disk.clone());
+    let end = disk.read(&name).ok()?.iter().rposition(|byte| *byte != 0)? as u64;
+    let from = Some(end - end % SECTOR_BYTES).filter(|sector| *sector > start);
+    let from = from.unwrap_or(end - end % TRAILER_BYTES);
+    let zeros = vec![0; usize::try_from(end + 1 - from).ok()?];
+    disk.write(&name, from, &zeros).and(disk.sync(&name)).ok()?;
+    let (before, after) = (remains(&mut member.disk), remains(&mut disk));
+    let keeps_vote = (before.term, before.vote) == (after.term, after.vote);
+    (keeps_vote && before.last.is_some()).then(|| member.disk = disk)
 }
 
 /// Deletes a part of a data directory, or all of it. A member that finds only the other part
