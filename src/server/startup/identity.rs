@@ -9,6 +9,7 @@ use std::{
     io::Write,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
+    sync::Mutex,
     time::Duration,
 };
 
@@ -23,6 +24,7 @@ use fated_lmdb::{disk_error, sync_path};
 use fated_proto::etcdserverpb::MemberListRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::sync::watch;
 
 use crate::{api::Handle, host::log::Log};
 
@@ -78,6 +80,9 @@ fn path(data_dir: &Path) -> PathBuf {
 
 /// Writes a file atomically and durably.
 pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), DiskError> {
+    // The quarantine and the periodic update may write the same file at the same time.
+    static WRITER: Mutex<()> = Mutex::new(());
+    let _writer = WRITER.lock().expect("the lock is not poisoned");
     let temporary = path.with_extension("tmp");
     let directory = path
         .parent()
@@ -97,28 +102,33 @@ pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), DiskError> {
 }
 
 /// Starts a task that updates the file while the member serves. It also replaces a damaged file.
+/// Returns the latest content, which is `None` until the member serves.
 pub(super) fn maintain(
     handle: &Handle,
     data_dir: &Path,
     node: &NodeConfig,
     repairs: Vec<u64>,
     log: &Log,
-) {
+) -> watch::Receiver<Option<MemberIdentity>> {
+    let (latest, receiver) = watch::channel(None);
     let identity = MemberIdentity {
         cluster: node.cluster.get(),
         member: node.member.get(),
         repairs,
         ..MemberIdentity::default()
     };
-    tokio::spawn(update(
-        handle.clone(),
-        data_dir.to_owned(),
-        identity,
-        log.clone(),
-    ));
+    let (handle, data_dir, log) = (handle.clone(), data_dir.to_owned(), log.clone());
+    tokio::spawn(update(handle, data_dir, identity, latest, log));
+    receiver
 }
 
-async fn update(handle: Handle, data_dir: PathBuf, mut identity: MemberIdentity, log: Log) {
+async fn update(
+    handle: Handle,
+    data_dir: PathBuf,
+    mut identity: MemberIdentity,
+    latest: watch::Sender<Option<MemberIdentity>>,
+    log: Log,
+) {
     if handle.readiness().wait_for(|ready| *ready).await.is_err() {
         return;
     }
@@ -135,6 +145,7 @@ async fn update(handle: Handle, data_dir: PathBuf, mut identity: MemberIdentity,
             let others = list.members.into_iter();
             let others = others.filter(|other| other.id != identity.member && !other.is_learner);
             identity.voters = others.map(|other| (other.id, other.peer_ur_ls)).collect();
+            latest.send_replace(Some(identity.clone()));
             let (identity, data_dir) = (identity.clone(), data_dir.clone());
             let write = move || match MemberIdentity::load(&data_dir) {
                 Some(stored) if stored == identity => Ok(()),

@@ -11,6 +11,7 @@
 
 use std::{
     fs, io,
+    ops::ControlFlow,
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant, SystemTime},
@@ -82,6 +83,24 @@ pub(super) fn repairable_identity(config: &ServerConfig) -> Option<MemberIdentit
     let is_allowed = config.settings.auto_repair && !config.node.force_new_cluster;
     let identity = MemberIdentity::load(&config.data_dir);
     identity.filter(|identity| is_allowed && !identity.voters.is_empty())
+}
+
+/// Saves what only the halted process has: its identity, whose file may be damaged too, and whether
+/// the log still has its end. Returns the fault, with the finding of a scrub if there is one.
+pub(super) fn save_findings(
+    data_dir: &Path,
+    fault: Fault,
+    identity: Option<MemberIdentity>,
+    wal: &WalDir,
+) -> Fault {
+    // `quarantine` reports a directory that cannot be written.
+    let _ = identity.map(|identity| identity.store(data_dir));
+    let finding = fs::read_to_string(marker(data_dir)).ok();
+    let cause = finding.clone().unwrap_or_else(|| fault.to_string());
+    if !cause.starts_with(LOG_PREFIX) && wal.verify(&mut |_| ControlFlow::Continue(())).is_err() {
+        let _ = replace_file(&marker(data_dir), &format!("{LOG_PREFIX}{cause}"));
+    }
+    finding.map_or(fault, Fault::Log)
 }
 
 /// Marks a damaged member and restarts its process for the repair. If that is not possible, returns

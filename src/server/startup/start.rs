@@ -19,7 +19,9 @@ use super::{
     api_layer::{self, ApiLayer},
     boot::{self, NodeResources},
     custom_loop::MemberParts,
-    data_dir, identity, listen, repair, reporting,
+    data_dir,
+    identity::{self, MemberIdentity},
+    listen, repair, reporting,
     scrub::{Scrub, ScrubTarget, register_repairs},
 };
 use crate::{
@@ -42,6 +44,7 @@ use crate::{
         socket::PeerListener,
         starting,
         supervisor::Supervisor,
+        wal::WalDir,
     },
 };
 
@@ -165,12 +168,12 @@ async fn run_member(
     let target = ScrubTarget {
         member: node_config.member,
         store,
-        wal,
+        wal: wal.clone(),
         events: queue.0.clone(),
     };
     let scrub = Scrub::start(target, config, &handle, &registry, log)?;
     maybe_start_v2(&handle);
-    identity::maintain(&handle, &config.data_dir, &node_config, repairs, log);
+    let identity = identity::maintain(&handle, &config.data_dir, &node_config, repairs, log);
     let links = Links::open(
         link_identity(&node_config, source),
         peer_tls,
@@ -205,39 +208,51 @@ async fn run_member(
     let monitor = LoadMonitor::start(&metrics, log);
     let (_node, mut host, fault) = api.run(node, host).await;
     monitor.stop();
-    let fault = on_halt(fault, *stop.borrow(), config, &supervisor, log);
+    let restarts = fault.is_damage() && !*stop.borrow();
+    notify_halt(&supervisor, restarts);
     api.close();
     stop.send_replace(true);
     host.close_links().await;
-    handle
-        .drain()
-        .flush(connections_closed(servers, &stop))
-        .await;
+    let closed = connections_closed(servers, &stop);
+    handle.drain().flush(closed).await;
     drop((api, scrub));
     reporting::stop(handle, audit).await;
     remove_peer_sockets(config);
+    let fault = on_end(
+        fault,
+        restarts,
+        identity.borrow().clone(),
+        &wal,
+        config,
+        log,
+    );
     drop(lock);
     Ok(fault)
 }
 
-/// Notifies the supervisor of the end, unless the process continues with a repair. A member that
-/// was asked to stop leaves its repair to the next start.
-fn on_halt(
+/// Reports the halt. After `STOPPING`, systemd would not let the process continue with a repair.
+fn notify_halt(supervisor: &Supervisor, restarts: bool) {
+    match restarts {
+        true => supervisor.status("damaged; not serving"),
+        false => supervisor.stopping(),
+    }
+}
+
+/// Quarantines a member that has halted for damage. One that was asked to stop leaves its repair to
+/// the next start.
+fn on_end(
     fault: Fault,
-    is_terminated: bool,
+    restarts: bool,
+    identity: Option<MemberIdentity>,
+    wal: &WalDir,
     config: &ServerConfig,
-    supervisor: &Supervisor,
     log: &Log,
 ) -> Fault {
-    if fault.is_damage() && !is_terminated {
-        supervisor.status("damaged; not serving");
+    if !fault.is_damage() {
         return fault;
     }
-    supervisor.stopping();
-    match fault.is_damage() {
-        true => Fault::State(repair::quarantine(config, &fault, false, log)),
-        false => fault,
-    }
+    let fault = repair::save_findings(&config.data_dir, fault, identity, wal);
+    Fault::State(repair::quarantine(config, &fault, restarts, log))
 }
 
 fn link_identity(node: &NodeConfig, source: Option<IpAddr>) -> LinkIdentity {
