@@ -1,6 +1,6 @@
 //! Members inside the process of another program.
 
-use std::time::Duration;
+use std::{net::TcpStream, time::Duration};
 
 use fated::{
     ClientError, ClientOptions, Config, Server,
@@ -11,7 +11,7 @@ use fated::{
     },
 };
 
-use crate::support::{Client, TIMEOUT, ports::free_port};
+use crate::support::{Client, TIMEOUT, ports::free_port, wait_for};
 
 fn url() -> String {
     format!("http://127.0.0.1:{}", free_port())
@@ -53,6 +53,23 @@ fn a_program_runs_members_of_its_own() {
     );
     drop(again);
     Server::start(&first).unwrap().stop().unwrap();
+}
+
+/// Goal: a finding of the scrub stops the member with an error, and does not end the program.
+#[test]
+fn damage_is_returned_to_the_program() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = Config::new(directory.path()).set("scrub-interval", "50ms");
+    let endpoint = url();
+    let mut server = Server::start(&config.client_url(&endpoint).peer_url(&url())).unwrap();
+    server.wait_ready(TIMEOUT).unwrap();
+    let member = directory.path().join("member");
+    std::fs::remove_file(member.join("wal/0000000000000001.wal")).unwrap();
+    let address = endpoint.trim_start_matches("http://");
+    wait_for(TIMEOUT, || TcpStream::connect(address).err()).expect("the member stops serving");
+    assert!(member.join("DAMAGED").exists());
+    let error = server.stop().unwrap_err().to_string();
+    assert!(error.contains("salvage"), "{error}");
 }
 
 /// Goal: invalid settings and a missing quorum are errors, and do not end the program.
