@@ -299,6 +299,9 @@ impl<V: CallService> FrameReader<V> {
             && let Ok(response) = self.service.begin(plan, body.slice(PREFIX_BYTES..))
         {
             let responder = StreamResponder::new(self.shared.clone(), id);
+            // Without the box, the task would have room for the future twice, and be copied several
+            // times. That costs a tenth of a small call.
+            let response = Box::pin(response);
             let task = tokio::spawn(async move {
                 let (reply, _permit) = response.await;
                 responder.reply(reply).await;

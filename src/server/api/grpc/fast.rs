@@ -2,7 +2,7 @@
 //! the bytes of the response, without an HTTP request or response. Keep-alive streams use a similar
 //! path.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
 use fated_core::{
@@ -146,12 +146,13 @@ impl GrpcServices {
             (self.api.clone(), plan.credentials.current(), plan.timeout);
         let permits = permits.clone();
         Ok(async move {
-            let future = async {
+            // Pinned in place, so that this future contains it only once.
+            let future = pin!(async {
                 let permit = permits
                     .wait(call.permit_class(), api.handle.large_reads())
                     .await;
                 (api.respond(credentials, call).await, permit)
-            };
+            });
             let (response, permit) = match timeout {
                 None => future.await,
                 Some(timeout) => tokio::time::timeout(timeout, future)

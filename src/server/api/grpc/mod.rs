@@ -206,7 +206,7 @@ impl CoreService {
     ) -> Result<Response, Status> {
         let response = paced::call(&self.handle, credentials, request).await;
         if matches!(response, Err(ApiError::NoSpace)) && self.handle.upstream().is_none() {
-            no_space::wait_for_alarm(&self.handle).await;
+            Box::pin(no_space::wait_for_alarm(&self.handle)).await;
         }
         response.map_err(status::from_error)
     }
