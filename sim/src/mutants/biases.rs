@@ -4,7 +4,7 @@ use fated_core::kernel::Entropy;
 
 use crate::plan::{
     ClockPlan, HostilePlan, MaintenancePlan, Plan, WatchLimits,
-    circumstances::{quiet::add_quiet_spells, rolling, users},
+    circumstances::{quiet::add_quiet_spells, repairs::add_repairs, rolling, users},
     connections::ConnectionPlan,
     draw, failover,
     faults::{CrashPoint, DiskFault, Fault, FaultKind, Target, silence},
@@ -48,6 +48,12 @@ pub(super) fn snapshots(plan: &mut Plan) {
             },
         }
     });
+}
+
+/// Adds the repairs that a quarter of the regular seeds have.
+pub(super) fn repairs(plan: &mut Plan) {
+    add_repairs(plan, &mut Entropy::from_seed(plan.seed).fork("repairs"));
+    plan.faults.sort_by_key(|fault| fault.at_ms);
 }
 
 /// Sets at least three members, and limits the fault phase to the time that these bugs need.

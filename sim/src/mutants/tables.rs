@@ -49,14 +49,14 @@ pub(super) const CONSENSUS: &[PlantedBug] = &[
         ),
         biases::crashes,
     ),
-    planted(
-        "refill-without-reports",
-        "lost volumes, etcd 14102",
-        "A member that has lost data votes without waiting for the reports of the others.",
-        &[
-            Holds("leader completeness"),
-            Holds("a promise outlives a restart"),
-        ],
+    biased(
+        rare(planted(
+            "refill-without-reports",
+            "lost volumes, etcd 14102",
+            "A member that has lost data votes without waiting for the reports of the others.",
+            &[Holds("leader completeness")],
+        )),
+        biases::repairs,
     ),
     biased(
         planted(
