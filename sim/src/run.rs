@@ -441,14 +441,17 @@ impl Runner {
             // permanently.
             let mut candidates = world.hosts.voters();
             candidates.sort_by_key(|at| !plan.core.contains(at));
-            candidates.truncate(world.operator.core_size(&world.hosts));
+            // A member that has lost its log, or a write of it, needs more than a majority.
+            if !plan.circumstances.repairs {
+                candidates.truncate(world.operator.core_size(&world.hosts));
+            }
             if world.operator.voters_may_change(&world.hosts) {
                 // Every member that may become a voter is needed.
                 world
                     .env
                     .counters
                     .hit("members: healed with a change under way");
-            } else {
+            } else if !plan.circumstances.repairs {
                 world.restrict_to_core(&candidates);
             }
             for at in &candidates {

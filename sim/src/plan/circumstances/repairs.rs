@@ -15,8 +15,6 @@ pub fn add_repairs(plan: &mut Plan, entropy: &mut Entropy) {
         return;
     }
     plan.circumstances.repairs = true;
-    // A member without its log needs more than a majority.
-    plan.core = (0..members).collect();
     let (first, victims) = (draw::index(members, entropy), (members - 1) / 2);
     for fault in &mut plan.faults {
         if let FaultKind::Rot { member }
