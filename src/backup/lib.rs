@@ -1,0 +1,1 @@
+//! Continuous backups in object storage.
