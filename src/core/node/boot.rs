@@ -28,23 +28,50 @@ use crate::{
     apply::StateMachine,
     backend::{Backend, ReadSnapshot},
     bound,
-    kernel::{DiskError, Entropy, EntryId, Fault, LogIndex, MemberId, Outbox, RequestId},
+    kernel::{
+        BackendSize, DiskError, Entropy, EntryId, Fault, LogIndex, MemberId, Outbox, RequestId,
+    },
     mutant,
     raft::{self, Amnesia, HardState, Raft, SnapshotMeta},
-    wal::{Encoder, LogFiles, RecoveredLog, Remains, read_log},
+    wal::{Encoder, LogFault, LogFiles, RecoveredLog, Recovery, Remains, read_log},
 };
+
+/// The state of a backend in memory. A host can load it while it reads the log, unless the backend
+/// has a sealed snapshot, which [`recover`] may install.
+#[derive(Debug)]
+pub struct LoadedStore<B: Backend> {
+    machine: StateMachine<B>,
+    size: BackendSize,
+}
+
+impl<B: Backend> LoadedStore<B> {
+    /// Reads and verifies all records. The backend must not change until the node has booted.
+    pub fn load(config: &NodeConfig, backend: B) -> Result<Self, Fault> {
+        let size = backend.size()?;
+        let machine = StateMachine::load(backend, config.min_lease_ttl_seconds())?;
+        Ok(Self { machine, size })
+    }
+}
 
 impl<B: Backend> Node<B> {
     /// Creates a member from its recovered state, or a new one if there is no log. The ids of
     /// cluster and member in `config` must match those in the log.
     pub fn boot(
         config: &NodeConfig,
-        mut log: Option<RecoveredLog>,
+        log: Option<RecoveredLog>,
         backend: B,
         entropy: Entropy,
     ) -> Result<Self, Fault> {
-        let size = backend.size()?;
-        let mut machine = StateMachine::load(backend, config.min_lease_ttl_seconds())?;
+        Self::boot_loaded(config, log, LoadedStore::load(config, backend)?, entropy)
+    }
+
+    /// Runs [`Node::boot`] with a store that is already loaded.
+    pub fn boot_loaded(
+        config: &NodeConfig,
+        mut log: Option<RecoveredLog>,
+        LoadedStore { mut machine, size }: LoadedStore<B>,
+        entropy: Entropy,
+    ) -> Result<Self, Fault> {
         let new = log.is_none();
         if new && machine.applied() != EntryId::ZERO {
             let text = "the data directory holds a store but no log";
@@ -214,7 +241,14 @@ pub fn recover<F: LogFiles, B: Backend>(
     files: &mut F,
     backend: &B,
 ) -> Result<Option<RecoveredLog>, F::Stop> {
-    let recovery = read_log(files)?;
+    finish_recovery(read_log(files)?, backend)
+}
+
+/// Runs [`recover`] for a log that is already read.
+pub fn finish_recovery<E: From<DiskError> + From<LogFault>>(
+    recovery: Recovery,
+    backend: &impl Backend,
+) -> Result<Option<RecoveredLog>, E> {
     let applied = settle_snapshot(backend, recovery.snapshot())?;
     Ok(recovery.finish(applied)?)
 }

@@ -1,7 +1,7 @@
 //! Creates a node from a validated configuration: locks the data directory, recovers the log and
 //! determines the ids.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, thread, time::Duration};
 
 use fated_core::{
     backend::{Backend, View},
@@ -10,8 +10,11 @@ use fated_core::{
         BootstrapError, Cluster, InitialCluster, Member, assign_ids, cluster_id, initial_members,
         parse_initial_cluster, parse_urls, verify_advertised, verify_local,
     },
-    node::{InitialMember, Node, NodeConfig, boot::recover},
-    wal::RecoveredLog,
+    node::{
+        InitialMember, Node, NodeConfig,
+        boot::{LoadedStore, finish_recovery},
+    },
+    wal::{RecoveredLog, read_log},
 };
 use fated_lmdb::sync_path;
 use fated_platform::failpoint;
@@ -23,6 +26,7 @@ use super::{
     identity::MemberIdentity,
     join, repair,
     resolve::PeerUrlResolver,
+    start::thread_error,
     storage::{self, Store},
 };
 use crate::{
@@ -105,9 +109,7 @@ pub(super) fn boot_locked(
         Some(identity) => repair::discard_if_marked(config, identity, &wal, access, log)?,
         None => None,
     };
-    let store = storage::open_store(&member_dir, config.node.quota_bytes, log)?;
-    let recovered = recover(&mut wal.files(), &store)?;
-    maybe_defragment(config, &store, log)?;
+    let (store, recovered, loaded) = read_data(config, &wal, log)?;
     let mut node_config = config.node.clone();
     if let Some(stored) = &recovered {
         restart_member(config, stored, &mut node_config, log);
@@ -147,7 +149,7 @@ pub(super) fn boot_locked(
         false => io_queues,
     };
     let entropy = Entropy::from_seed(random_seed());
-    let mut node = Node::boot(&node_config, recovered, store.clone(), entropy)?;
+    let mut node = Node::boot_loaded(&node_config, recovered, loaded, entropy)?;
     if let Some(remains) = remains {
         let message = "this member has run before and has no data; the leader will refill it";
         log.warn(message, &ids(&node_config));
@@ -167,6 +169,30 @@ pub(super) fn boot_locked(
         store,
         wal,
         repairs: identity.repairs,
+    })
+}
+
+/// Opens and loads the store, while another thread reads the log.
+fn read_data(
+    config: &ServerConfig,
+    wal: &WalDir,
+    log: &Log,
+) -> Result<(Store, Option<RecoveredLog>, LoadedStore<Store>), Fault> {
+    thread::scope(|scope| {
+        let reader = thread::Builder::new().spawn_scoped(scope, || read_log(&mut wal.files()));
+        let reader = reader.map_err(|error| thread_error("a thread for the log", &error))?;
+        let member_dir = config.data_dir.join("member");
+        let store = storage::open_store(&member_dir, config.node.quota_bytes, log)?;
+        let load = || {
+            maybe_defragment(config, &store, log)?;
+            LoadedStore::load(&config.node, store.clone())
+        };
+        let loaded = store.sealed()?.is_none().then(load);
+        // An error of the log comes first, because a repair then keeps less of it.
+        let recovery = reader.join().expect("reading the log does not panic")?;
+        let recovered = finish_recovery::<Fault>(recovery, &store)?;
+        let loaded = loaded.unwrap_or_else(load)?;
+        Ok((store, recovered, loaded))
     })
 }
 
