@@ -208,7 +208,7 @@ impl Refill {
             log(LogLevel::Warn, message, &missing, cx);
         }
         // An entry that no report covers is not committed, even if this member had it. After a torn
-        // write, entries that another member has lost do not count: nobody could supply them.
+        // write, entries that another member has lost do not count, because no log contains them.
         let last = reports.values().map(|report| {
             let (term, index) = match amnesia {
                 Amnesia::LastWrite => (report.last_term, report.last_index),
@@ -287,9 +287,20 @@ impl Refill {
             return;
         };
         inquiry.request_at = cx.now.after(self.request_interval);
-        let is_due = inquiry.warn_at <= cx.now && !raft.has_bounds();
-        if let Some(reports) = inquiry.reports.as_ref().filter(|_| is_due) {
-            inquiry.warn_at = cx.now.after(WARNING_INTERVAL);
+        if cx.now < inquiry.warn_at {
+            return;
+        }
+        inquiry.warn_at = cx.now.after(WARNING_INTERVAL);
+        if raft.last_promised() > raft.last() && raft.leader().is_none() {
+            let message = format!(
+                "this member has lost the entries up to index {}, and votes only for a member \
+                 that has them; start all members, or if none has the entries, restart the member \
+                 with the most data with --force-new-cluster",
+                raft.last_promised().index
+            );
+            log(LogLevel::Warn, &message, &[], cx);
+        }
+        if let Some(reports) = inquiry.reports.as_ref().filter(|_| !raft.has_bounds()) {
             let message = match self.founding_timeout {
                 Some(_) => {
                     "waiting for the other initial members, which may have data; after \
