@@ -33,6 +33,7 @@ mod restoring;
 mod rolling;
 mod scrub;
 mod single;
+mod slow_calls;
 mod sockets;
 mod space;
 mod threads;

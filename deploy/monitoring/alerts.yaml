@@ -132,9 +132,8 @@ groups:
         annotations:
           summary: "One in a hundred requests of type {{ $labels.type }} takes {{ $value | humanizeDuration }} at {{ $labels.instance }}"
           runbook: >-
-            Cause: a slow disk or network for writes; ranges over very many keys for reads. Remedy: see whether
-            FatedLogSyncSlow or FatedRoundTripsSlow fires. If neither does, the log names slow requests with their
-            keys: have clients read in pages.
+            Cause: a slow disk or network for writes; ranges over very many keys for reads. Remedy: `fatedctl why`
+            names the cause, the member and the prefix of slow requests.
       - alert: FatedProposalsFail
         expr: rate(etcd_server_proposals_failed_total[15m]) > 0.01
         for: 15m

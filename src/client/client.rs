@@ -93,6 +93,15 @@ impl Client {
         self.dialer.fetch_metrics().await
     }
 
+    /// Reads a page of the first endpoint with the token of this client.
+    #[doc(hidden)]
+    pub async fn fetch_page(&self, path: &str) -> Result<String, String> {
+        let token = self.credentials.token().value;
+        let token = token.as_ref().and_then(|token| token.to_str().ok());
+        let header = token.map(|token| format!("Authorization: {token}\r\n"));
+        (self.dialer.fetch_page(path, &header.unwrap_or_default())).await
+    }
+
     /// Returns the error for an expired deadline of the caller: that of the last connection attempt
     /// if it failed, otherwise [`ClientError::Timeout`].
     pub fn timeout_error(&self) -> ClientError {

@@ -230,12 +230,20 @@ impl Dialer {
 
     /// Reads the metrics page of the first endpoint.
     pub async fn fetch_metrics(&self) -> Result<String, String> {
+        self.fetch_page("/metrics", "").await
+    }
+
+    /// Reads a page of the first endpoint. `headers` are whole lines.
+    pub(crate) async fn fetch_page(&self, path: &str, headers: &str) -> Result<String, String> {
         let fetch_error = |error: io::Error| format!("fetch error: {error}");
         // Without a protocol in the TLS handshake, the server uses HTTP/1.
         let socket = self.dial(&self.targets[0], Protocol::Link).await;
         let mut socket = socket.map_err(|reason| format!("fetch error: {reason}"))?;
-        let request = b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n";
-        socket.write_all(request).await.map_err(fetch_error)?;
+        let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n{headers}\r\n");
+        socket
+            .write_all(request.as_bytes())
+            .await
+            .map_err(fetch_error)?;
         let mut response = Vec::new();
         socket
             .read_to_end(&mut response)

@@ -29,4 +29,5 @@ pub use system::{UNCACHED, detach_map, prefetch, release_pages, reserve};
 #[cfg(feature = "process")]
 pub use system::{
     lock_memory, lower_thread_priority, platform_signals, process_metrics, set_tcp_timeout,
+    thread_times,
 };

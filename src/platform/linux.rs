@@ -44,6 +44,14 @@ pub fn lower_thread_priority() {
     let _ = rustix::process::nice(5);
 }
 
+/// Returns the time for which this thread has run, and for which it has waited for a processor.
+#[cfg(feature = "process")]
+pub fn thread_times() -> Option<[std::time::Duration; 2]> {
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    let mut nanos = text.split(' ').map(|number| number.parse().ok());
+    Some([nanos.next()??, nanos.next()??].map(std::time::Duration::from_nanos))
+}
+
 /// Locks all current and future pages in memory once they have been accessed.
 #[cfg(feature = "process")]
 pub fn lock_memory() -> io::Result<()> {

@@ -41,6 +41,12 @@ pub fn platform_signals() -> impl Iterator<Item = i32> {
 #[cfg(feature = "process")]
 pub fn lower_thread_priority() {}
 
+/// Returns `None`: there is no portable source for the time that a thread waits for a processor.
+#[cfg(feature = "process")]
+pub fn thread_times() -> Option<[std::time::Duration; 2]> {
+    None
+}
+
 /// Fails: there is no portable function to lock all memory.
 #[cfg(feature = "process")]
 pub fn lock_memory() -> io::Result<()> {

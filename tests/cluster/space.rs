@@ -214,3 +214,47 @@ fn a_file_becomes_shorter_by_itself() {
     let large = client.get("large019").expect("read").expect("not deleted");
     assert_eq!(large.len(), 100_000);
 }
+
+/// Overwrites five keys until the history is several times the quota. Returns the last revision.
+fn overwrite(client: &Client) -> Result<i64, Status> {
+    let put = |number| client.put(format!("key{}", number % 5), vec![b'v'; 16 * 1024]);
+    (0..200).try_fold(0, |_, number| Ok(put(number)?.header.unwrap().revision))
+}
+
+/// Goal: no write fails while history can be compacted, also at a follower. Current data still
+/// raises the alarm.
+#[test]
+fn compactions_by_size_keep_a_cluster_writable() {
+    let cluster = Cluster::builder(3).flag(QUOTA);
+    let cluster = cluster.flag("--auto-compaction-mode=size");
+    let cluster = cluster.flag("--auto-compaction-min-retention=0s").start();
+    let client = cluster.members[cluster.follower()].client();
+    overwrite(&client).expect("there is always space");
+    for member in &cluster.members {
+        assert_eq!(member.log().find(0, "raising alarm"), None);
+    }
+    fill(&client);
+    assert!(!alarm(&client, AlarmAction::Get, 0).alarms.is_empty());
+}
+
+/// Goal: young history raises the alarm. Once it is old enough, a member that is full of it accepts
+/// writes without an operator, and keeps the newer part.
+#[test]
+fn a_store_full_of_history_is_compacted_after_the_minimum_retention() {
+    let mut member = Server::single(&[QUOTA, "--auto-compaction-mode=periodic,size"]);
+    let minimum = |value| format!("--auto-compaction-min-retention={value}");
+    member.plan_mut().flags.push(minimum("1h"));
+    member.restart();
+    assert_rejected(overwrite(&member.client()));
+    assert_eq!(member.metric("etcd_debugging_mvcc_compact_revision"), 0);
+    member.plan_mut().flags.push(minimum("200ms"));
+    member.restart();
+    let client = member.client();
+    let put = eventually("the alarm is cleared", || client.put("again", "1").ok());
+    let compacted = member.metric("etcd_debugging_mvcc_compact_revision");
+    let revision = put.header.unwrap().revision.cast_unsigned();
+    assert!(
+        (2..revision - 5).contains(&compacted),
+        "{compacted} of {revision}"
+    );
+}

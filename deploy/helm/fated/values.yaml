@@ -24,7 +24,7 @@ replaced: []
 
 # Settings of all members, with the keys of etcd's configuration file.
 config:
-  auto-compaction-mode: periodic
+  auto-compaction-mode: periodic,size
   auto-compaction-retention: 1h
 
 # Additions to the members' container and pod, in the form of Kubernetes. Members ignore ETCD_ variables, because

@@ -31,6 +31,7 @@ mod snapshot;
 mod top;
 mod txn;
 mod watch;
+mod why;
 mod words;
 
 use std::{
@@ -109,6 +110,7 @@ enum CtlCommand {
     Move(relocation::Move),
     Record(record::RecordCommand),
     Top(top::Top),
+    Why(why::Why),
     #[command(subcommand)]
     Check(check::Check),
     /// Generate completion script
@@ -277,6 +279,7 @@ impl CtlCommand {
             Self::Move(relocation) => relocation.run(context).await,
             Self::Record(record) => record.run(context).await,
             Self::Top(top) => top.run(context).await,
+            Self::Why(why) => why.run(context).await,
             Self::Check(check) => check.run(context).await,
             // These commands need no cluster and are handled by the caller.
             Self::Completion { .. } | Self::Man { .. } | Self::Options | Self::Version => Ok(()),

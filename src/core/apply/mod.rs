@@ -41,6 +41,8 @@ pub use identity::identity_of;
 #[doc(hidden)]
 pub use read_limits::is_counted;
 pub use result::{AppliedEntry, ApplyError, Notice, Origin, split_error};
+#[doc(hidden)]
+pub use txn::{is_read_only, is_serializable};
 
 use fated_proto::{
     etcdserverpb::AlarmType,

@@ -99,6 +99,9 @@ pub struct NodeConfig {
     pub quota_alarm_clears: bool,
     /// `--auto-compaction-mode` and `--auto-compaction-retention`.
     pub auto_compaction: Option<AutoCompaction>,
+    /// `--auto-compaction-mode=size`: history that is kept even if the store approaches its quota.
+    /// `None` disables compactions by size.
+    pub size_compaction_keep: Option<Duration>,
     /// Rules for the defragmentation of the store.
     pub defragment: DefragmentRules,
     /// `--audit-log`: whether writes proposed by this member record the user and the time of the
@@ -216,6 +219,7 @@ impl Default for NodeConfig {
             quota_bytes: 2 * 1024 * 1024 * 1024,
             quota_alarm_clears: true,
             auto_compaction: None,
+            size_compaction_keep: None,
             defragment: DefragmentRules::default(),
             keeps_writers: false,
             resends_writes: true,

@@ -416,6 +416,10 @@ impl Frontend {
         self.barrier.retries()
     }
 
+    pub(super) fn barrier_progress(&self) -> (u64, u64) {
+        self.barrier.progress()
+    }
+
     /// Returns the number of proposals resent since boot.
     pub fn proposals_resent(&self) -> u64 {
         self.proposer.resends.count()

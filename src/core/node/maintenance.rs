@@ -7,6 +7,7 @@
 //! repeated.
 
 pub(crate) mod compaction;
+mod size_compaction;
 pub(crate) mod space;
 
 use std::time::Duration;
@@ -18,7 +19,11 @@ use fated_proto::{
     fated::command::{ClusterVersion, command::Body},
 };
 
-use self::{compaction::Compactor, space::SpaceMonitor};
+use self::{
+    compaction::Compactor,
+    size_compaction::{HistoryStatus, SizeCompactor},
+    space::SpaceMonitor,
+};
 use super::{
     NodeConfig,
     applier::Applier,
@@ -48,6 +53,7 @@ pub struct Maintenance {
     leader_term: Option<Term>,
     space: SpaceMonitor,
     compactor: Option<Compactor>,
+    size_compactor: Option<SizeCompactor>,
     /// Whether the states of the members differ and no majority has the same state.
     diverged: bool,
     /// Earliest time of the next proposal about corruption. `next_version_at` is the same for the
@@ -65,6 +71,7 @@ impl Maintenance {
             leader_term: None,
             space: SpaceMonitor::new(config),
             compactor: config.auto_compaction.map(Compactor::new),
+            size_compactor: config.size_compaction_keep.map(SizeCompactor::new),
             diverged: false,
             next_alarm_at: Instant::ZERO,
             next_version_at: Instant::ZERO,
@@ -108,8 +115,10 @@ impl Maintenance {
 
     fn check_space<B: Backend>(&mut self, applier: &Applier<B>, cx: &mut Context<'_, Mail>) {
         let machine = applier.machine();
+        let can_free_space = self.compact_by_size(applier, cx);
         let proposal = self.space.poll(space::SpaceStatus {
             now: cx.now,
+            can_free_space: can_free_space && !mutant!("alarm-before-compaction"),
             live_bytes: applier.live_bytes(),
             alarms: machine.alarms(),
             cluster: machine.cluster(),
@@ -118,6 +127,39 @@ impl Maintenance {
         if let Some(request) = proposal {
             self.propose_alarm(request, cx);
         }
+    }
+
+    /// Proposes a compaction if the store approaches its quota. Returns true if compactions may
+    /// free space.
+    fn compact_by_size<B: Backend>(
+        &mut self,
+        applier: &Applier<B>,
+        cx: &mut Context<'_, Mail>,
+    ) -> bool {
+        let Some(compactor) = &mut self.size_compactor else {
+            return false;
+        };
+        let store = applier.machine().store();
+        let status = HistoryStatus {
+            revision: store.revision(),
+            compacted: store.compact_revision(),
+            is_compacting: applier.is_compacting(),
+            used_percent: self.space.used_percent(applier.live_bytes()),
+            is_leader: self.leader_term.is_some(),
+        };
+        let proposal = compactor.poll(cx.now, status);
+        let can_free_space = compactor.can_free_space(status);
+        if let Some(revision) = proposal {
+            let fields = vec![
+                ("revision", revision.to_string()),
+                ("quota-used-percent", status.used_percent.to_string()),
+            ];
+            let message = "proposing a compaction, because the store approaches its quota";
+            log(cx, LogLevel::Info, message, fields);
+            let physical = false;
+            self.propose(Body::Compact(CompactionRequest { revision, physical }), cx);
+        }
+        can_free_space
     }
 
     /// Raises the CORRUPT alarm if no majority of the members has the same state. This blocks
@@ -221,6 +263,9 @@ impl Maintenance {
         if let Some(compactor) = &self.compactor {
             compactor.check(revision);
         }
+        if let Some(compactor) = &self.size_compactor {
+            compactor.check(revision);
+        }
     }
 
     fn propose_alarm(&self, request: AlarmRequest, cx: &mut Context<'_, Mail>) {
@@ -234,7 +279,8 @@ impl Maintenance {
         ];
         if request.action() == AlarmAction::Activate && request.alarm() == AlarmType::Nospace {
             let remedy = "the quota is full: delete keys with `fatedctl del` and free their \
-                          history with `fatedctl compaction REVISION`, or raise \
+                          history with `fatedctl compaction REVISION` or \
+                          --auto-compaction-mode=size, or raise \
                           --quota-backend-bytes; with --quota-alarm-clear=manual, then run \
                           `fatedctl alarm disarm`";
             fields.push(("remedy", remedy.to_owned()));

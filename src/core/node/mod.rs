@@ -471,6 +471,16 @@ impl<B: Backend> Node<B> {
         self.frontend.barriers_repeated()
     }
 
+    /// Returns the numbers of read barriers that have started and that have ended, for observers.
+    pub fn barrier_progress(&self) -> (u64, u64) {
+        self.frontend.barrier_progress()
+    }
+
+    /// Returns the values for [`Node::with_peer_progress`], for observers.
+    pub fn peer_progress(&self) -> impl Iterator<Item = (MemberId, u64)> {
+        self.peers.applied.iter().map(|(id, index)| (*id, *index))
+    }
+
     /// Returns the number of proposals resent since boot, for observers.
     pub fn proposals_resent(&self) -> u64 {
         self.frontend.proposals_resent()

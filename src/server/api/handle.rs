@@ -25,16 +25,16 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::{
     audit::AuditLog,
     drain::ClientDrain,
-    http::v2,
+    http::{recent::MetricHistory, v2},
     internal::InternalRequests,
     large::LargeReadPermits,
     limits::ApiLimits,
     login::Authenticator,
     metrics::ApiMetrics,
-    slow::SlowLog,
+    slow::{RequestTimer, SlowLog},
     status,
     stream_queue::{SharedResponse, StreamQueue},
-    trace,
+    trace::{self, Span},
     upstream::UpstreamMembers,
 };
 
@@ -72,6 +72,9 @@ struct CommonState {
     limits: ApiLimits,
     ready: watch::Sender<bool>,
     slow: OnceLock<SlowLog>,
+    metric_history: MetricHistory,
+    /// Whether the core compacts history before it raises the NOSPACE alarm.
+    compacts_by_size: AtomicBool,
     audit: OnceLock<Arc<AuditLog>>,
     has_origins: AtomicBool,
     log_level: OnceLock<LogLevelCallback>,
@@ -171,6 +174,8 @@ impl Handle {
             limits,
             ready: watch::Sender::new(false),
             slow: OnceLock::new(),
+            metric_history: MetricHistory::default(),
+            compacts_by_size: AtomicBool::new(false),
             audit: OnceLock::new(),
             has_origins: AtomicBool::new(false),
             log_level: OnceLock::new(),
@@ -245,25 +250,18 @@ impl Handle {
         credentials: Credentials,
         request: Request,
     ) -> impl Future<Output = CallResult> + Send + 'static {
-        let started = self
-            .shared
-            .common
-            .slow
-            .get()
-            .and_then(|log| log.begin(&request));
+        let timer = self.slow_log().and_then(|log| log.begin(&request));
         let audit = self.shared.common.audit.get();
         let audited = audit.and_then(|audit| audit.begin(&credentials, &request));
         let span = trace::request_span(&request);
-        let pending = self.start_pending_call(credentials, request);
+        let mut pending = self.start_pending_call(credentials, request, timer);
         async move {
-            let Some(mut call) = pending else {
+            let Some(call) = &mut pending else {
                 return Err(ApiError::Stopped);
             };
             let result = call.wait().await;
+            call.end_timer(&result, span.as_ref());
             drop(span);
-            if let (Some(started), Some(log)) = (started, call.shared.common.slow.get()) {
-                log.end(started, &result);
-            }
             if let Some(started) = audited {
                 started.end(&result);
             }
@@ -325,6 +323,26 @@ impl Handle {
     /// Reports slow requests to `log` from now on. Only the first call has an effect.
     pub fn set_slow_log(&self, log: SlowLog) {
         let _ = self.shared.common.slow.set(log);
+    }
+
+    /// Returns the log of slow requests, if there is one.
+    pub(super) fn slow_log(&self) -> Option<&SlowLog> {
+        self.shared.common.slow.get()
+    }
+
+    /// Returns the samples of the metrics that `/ui` plots.
+    pub(super) fn metric_history(&self) -> &MetricHistory {
+        &self.shared.common.metric_history
+    }
+
+    /// Sets whether the core compacts history before it raises the NOSPACE alarm.
+    pub(crate) fn set_compacts_by_size(&self, compacts: bool) {
+        (self.shared.common.compacts_by_size).store(compacts, Ordering::Relaxed);
+    }
+
+    /// Returns true if a request that finds no space may succeed after a compaction.
+    pub(super) fn compacts_by_size(&self) -> bool {
+        self.shared.common.compacts_by_size.load(Ordering::Relaxed)
     }
 
     /// Records calls in the audit log from now on. Only the first call has an effect. Entries for
@@ -393,7 +411,7 @@ impl Handle {
 
     /// Sends a request and discards the response.
     pub fn call_detached(&self, credentials: Credentials, request: Request) {
-        if let Some(mut call) = self.start_pending_call(credentials, request) {
+        if let Some(mut call) = self.start_pending_call(credentials, request, None) {
             call.completed = true; // Prevents the cancellation on drop.
         }
     }
@@ -473,6 +491,7 @@ impl Handle {
         &self,
         credentials: Credentials,
         request: Request,
+        timer: Option<RequestTimer>,
     ) -> Option<PendingCall> {
         let (sender, result) = oneshot::channel();
         let call = self.begin_call(credentials, request, CallWaiter::Future(sender))?;
@@ -481,6 +500,7 @@ impl Handle {
             call,
             result,
             completed: false,
+            timer,
         })
     }
 
@@ -576,6 +596,7 @@ struct PendingCall {
     call: CallId,
     result: oneshot::Receiver<CallResult>,
     completed: bool,
+    timer: Option<RequestTimer>,
 }
 
 impl PendingCall {
@@ -584,6 +605,12 @@ impl PendingCall {
         self.completed = true;
         result.unwrap_or(Err(ApiError::Stopped))
     }
+
+    fn end_timer(&self, result: &CallResult, span: Option<&Span>) {
+        if let Some((timer, log)) = self.timer.as_ref().zip(self.shared.common.slow.get()) {
+            log.end(timer, result, span);
+        }
+    }
 }
 
 impl Drop for PendingCall {
@@ -591,6 +618,8 @@ impl Drop for PendingCall {
         if self.completed {
             return;
         }
+        // The slowest calls end this way, at the deadline of their client.
+        self.end_timer(&Err(ApiError::Canceled), None);
         self.shared.cancel(self.call);
     }
 }

@@ -18,6 +18,7 @@ mod internal;
 pub(crate) mod large;
 mod limits;
 mod lingering;
+mod no_space;
 mod paced;
 mod pacer;
 pub(crate) mod placement;
@@ -57,4 +58,7 @@ pub use self::{
     },
     login::Signer,
 };
+#[doc(hidden)]
+pub use slow::recent::{SlowCallGroup, SlowCallReport};
+
 pub use fated_tls::ClientCertificate;

@@ -6,14 +6,18 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use fated_core::{
     apply::is_counted,
-    kernel::{ApiError, Credentials, Request, Response},
+    kernel::{ApiError, Credentials, Load, Request, Response},
 };
 use fated_proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request as Operation};
 use tokio::time::{Instant, sleep};
 
-use super::Handle;
+use super::{
+    Handle, no_space,
+    slow::{self, WaitTimer, waits::WaitKind},
+};
 
 /// Time after which a waiting request fails. Equals the request timeout.
 const WAIT_MAX: Duration = Duration::from_secs(7);
@@ -24,20 +28,27 @@ const PAUSE_MAX: Duration = Duration::from_millis(320);
 /// and elections work beside them.
 const FEW_RECORDS: u64 = 32;
 
-/// Calls the core, and retries a request that it paces. A proxy leaves this to its members.
+/// Calls the core, and retries a request that it paces or that waits for space. A proxy leaves
+/// this to its members.
 pub(super) async fn call(
     handle: &Handle,
     credentials: Credentials,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match is_counted(&request) && handle.upstream().is_none() {
+    let may_grow = handle.compacts_by_size() && request.kind().load == Load::Write;
+    let retry = may_grow.then(|| Box::new((credentials.clone(), request.clone())));
+    let result = match is_counted(&request) && handle.upstream().is_none() {
         // Boxed, so that the future of every other call stays small.
         true => Box::pin(call_until_admitted(handle, credentials, request)).await,
         false => handle.call(credentials, request).await,
+    };
+    if !matches!(result, Err(ApiError::NoSpace)) || handle.upstream().is_some() {
+        return result;
     }
+    Box::pin(no_space::retry_until_alarm(handle, retry)).await
 }
 
-async fn call_until_admitted(
+pub(super) async fn call_until_admitted(
     handle: &Handle,
     credentials: Credentials,
     request: Request,
@@ -46,8 +57,14 @@ async fn call_until_admitted(
         matches!(&request, Request::Txn(txn) if returned_records_max(txn) <= FEW_RECORDS);
     let unsent = handle.large_reads().unsent();
     let (mut deadline, mut pause) = (None, PAUSE_MIN);
+    let timer = |kind| {
+        let key = Bytes::copy_from_slice(slow::first_key(&request));
+        WaitTimer::start(handle, kind, request.kind().rpc.unwrap_or_default(), key)
+    };
+    let mut paced = None;
     loop {
         if !is_small && !unsent.has_space() {
+            let _waiting = timer(WaitKind::Client);
             unsent.wait_for_space().await?;
             deadline = None;
         }
@@ -57,6 +74,7 @@ async fn call_until_admitted(
         {
             return result;
         }
+        paced.get_or_insert_with(|| timer(WaitKind::Queue));
         sleep(pause).await;
         pause = PAUSE_MAX.min(pause * 2);
     }

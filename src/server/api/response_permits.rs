@@ -89,6 +89,11 @@ impl Default for ResponsePermits {
 }
 
 impl ResponsePermits {
+    /// Returns true if a call of this class may have to wait.
+    pub(super) fn is_exhausted(&self, class: PermitClass) -> bool {
+        self.0[class as usize].available_permits() < PERMITS_UNDER_PRESSURE as usize
+    }
+
     /// Waits for a permit. Returns `None` if the call needs none.
     pub async fn wait(
         &self,

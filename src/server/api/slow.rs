@@ -1,16 +1,36 @@
 //! Reports slow requests in the format of etcd. With a limit of zero, reports all requests for
-//! debugging.
+//! debugging. `timeline` finds the waits of a request, and `recent` summarizes them.
 //!
 //! Invariant: keys are reported in full, but only the sizes of values.
+
+pub(crate) mod recent;
+pub(crate) mod timeline;
+pub(crate) mod waits;
 
 use std::{
     fmt::{self, Write},
     time::{Duration, Instant},
 };
 
-use fated_core::kernel::{ApiError, Request, Response};
-use fated_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
+use bytes::Bytes;
+use fated_core::{
+    apply,
+    kernel::{ApiError, Load, Request, Response},
+};
+use fated_proto::etcdserverpb::{
+    PutRequest, RangeRequest, RequestOp, TxnRequest, alarm_request::AlarmAction, request_op,
+};
 use prost::Message;
+
+use self::{
+    recent::RecentSlowCalls,
+    timeline::{CallBarrier, CallPath, Timeline},
+    waits::{CallWaits, WaitKind},
+};
+use super::{Handle, trace::Span};
+
+/// Path of the method whose large responses and waits for permits are timed.
+pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// Report of one slow request.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,28 +58,51 @@ pub trait SlowRequestSink: Send + Sync {
 
     /// Reports one slow request.
     fn report(&self, slow: SlowRequest);
+
+    /// Reports one slow request whose waits are known.
+    #[doc(hidden)]
+    fn report_with_waits(&self, slow: SlowRequest, _waits: &CallWaits) {
+        self.report(slow);
+    }
 }
 
 /// Measures requests and reports those that take longer than a limit.
-pub struct SlowLog(Box<dyn SlowRequestSink>);
+pub struct SlowLog {
+    sink: Box<dyn SlowRequestSink>,
+    causes: Option<(Timeline, RecentSlowCalls)>,
+}
 
 impl fmt::Debug for SlowLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SlowLog({:?})", self.0.limit())
+        write!(f, "SlowLog({:?})", self.sink.limit())
     }
 }
 
 impl SlowLog {
     /// Creates a log that reports to `listener`.
     pub fn new(listener: impl SlowRequestSink + 'static) -> Self {
-        Self(Box::new(listener))
+        Self {
+            sink: Box::new(listener),
+            causes: None,
+        }
+    }
+
+    /// Finds the waits of slow requests in the timeline of the member, and counts them.
+    pub(crate) fn with_causes(self, timeline: Timeline, recent: RecentSlowCalls) -> Self {
+        let causes = Some((timeline, recent));
+        Self { causes, ..self }
+    }
+
+    /// Returns the slow calls of the last minutes, if their causes are recorded.
+    pub(crate) fn recent(&self) -> Option<&RecentSlowCalls> {
+        self.causes.as_ref().map(|(_, recent)| recent)
     }
 
     /// Starts to measure a request. Returns `None` for requests that are not client calls.
     pub(super) fn begin(&self, request: &Request) -> Option<RequestTimer> {
         // Requests without an RPC are internal or belong to streams, whose duration the client
         // determines.
-        let method = request.kind().rpc?;
+        let kind = request.kind();
         let kv_request = match request {
             Request::Range(_) | Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_) => {
                 Some(request.clone()) // Increments reference counts, copies no value.
@@ -67,32 +110,83 @@ impl SlowLog {
             _ => None,
         };
         Some(RequestTimer {
+            method: kind.rpc?,
             at: Instant::now(),
-            method,
+            barrier: match request {
+                Request::MemberList(list) if !list.linearizable => CallBarrier::None,
+                Request::Alarm(alarm) if alarm.action() == AlarmAction::Get => {
+                    CallBarrier::ReadIndex
+                }
+                _ if kind.load == Load::Write => CallBarrier::Commit,
+                _ => CallBarrier::ReadIndex,
+            },
             kv_request,
         })
     }
 
-    /// Ends the measurement and reports the request if it was slow.
-    pub(super) fn end(&self, timer: RequestTimer, response: &Result<Response, ApiError>) {
-        let took = timer.at.elapsed();
-        if took <= self.0.limit() {
+    /// Ends the measurement. Reports the request if it was slow, and adds its waits to its span.
+    pub(super) fn end(
+        &self,
+        timer: &RequestTimer,
+        response: &Result<Response, ApiError>,
+        span: Option<&Span>,
+    ) {
+        let now = Instant::now();
+        let took = now - timer.at;
+        let is_slow = took > self.sink.limit();
+        if !is_slow && span.is_none() {
             return;
         }
-        let mut slow = SlowRequest {
+        let waits = self.causes.as_ref().map(|(timeline, _)| {
+            let is_answered = !response.as_ref().is_err_and(is_unanswered);
+            timeline.waits((timer.at, now), timer.path(), is_answered)
+        });
+        if let Some((span, waits)) = span.zip(waits.as_ref()) {
+            span.set_waits(waits);
+        }
+        if is_slow {
+            let mut slow = SlowRequest::new(timer.method, took);
+            if let Some(request) = &timer.kv_request {
+                describe(&mut slow, request, response.as_ref().ok());
+            }
+            self.report(slow, timer.key(), waits.as_ref());
+        }
+    }
+
+    fn report(&self, slow: SlowRequest, key: &[u8], waits: Option<&CallWaits>) {
+        let Some((waits, recent)) = waits.zip(self.recent()) else {
+            return self.sink.report(slow);
+        };
+        if slow.took > recent.limit() {
+            recent.record(slow.method, key, waits, Instant::now());
+        }
+        self.sink.report_with_waits(slow, waits);
+    }
+}
+
+impl SlowRequest {
+    fn new(method: &'static str, took: Duration) -> Self {
+        Self {
             took,
-            method: timer.method,
+            method,
             request_count: -1,
             request_size: -1,
             response_count: -1,
             response_size: -1,
             content: String::new(),
-        };
-        if let Some(request) = &timer.kv_request {
-            describe(&mut slow, request, response.as_ref().ok());
         }
-        self.0.report(slow);
     }
+}
+
+/// Returns true if a call with this error has ended before the core had its result.
+fn is_unanswered(error: &ApiError) -> bool {
+    use ApiError::{
+        Canceled, Stopped, Timeout, TimeoutDueToConnectionLost, TimeoutDueToLeaderFail,
+    };
+    matches!(
+        *error,
+        Canceled | Stopped | Timeout | TimeoutDueToConnectionLost | TimeoutDueToLeaderFail
+    )
 }
 
 /// A request that is being measured.
@@ -100,7 +194,110 @@ impl SlowLog {
 pub(super) struct RequestTimer {
     at: Instant,
     method: &'static str,
+    /// Barrier of the request, unless its method or its keys require another one.
+    barrier: CallBarrier,
     kv_request: Option<Request>,
+}
+
+impl RequestTimer {
+    fn path(&self) -> CallPath {
+        use CallBarrier::{Commit, None as Local, ReadIndex};
+        use WaitKind::{Apply, Read};
+        let read = |is_serializable| if is_serializable { Local } else { ReadIndex };
+        let method = self.method.rsplit('/').next().unwrap_or_default();
+        let (barrier, work, is_long) = match (&self.kv_request, method) {
+            (Some(Request::Range(range)), _) => {
+                (read(range.serializable), Read, !range.range_end.is_empty())
+            }
+            (Some(Request::Txn(request)), _) if apply::is_read_only(request) => {
+                (read(apply::is_serializable(request)), Read, false)
+            }
+            (_, "Compact" | "MemberAdd" | "MemberRemove" | "MemberUpdate") => (Commit, Apply, true),
+            (_, "Defragment") => (Local, Apply, true),
+            (_, "Hash" | "HashKV") => (Local, Read, true),
+            (_, "Status" | "LeaseLeases" | "Prefixes") => (Local, Read, false),
+            (_, "MoveLeader") => (Local, WaitKind::Election, true),
+            _ if self.barrier == Commit => (Commit, Apply, false),
+            _ => (self.barrier, Read, false),
+        };
+        CallPath {
+            barrier,
+            work,
+            is_long,
+        }
+    }
+
+    fn key(&self) -> &[u8] {
+        self.kv_request.as_ref().map_or(&[], first_key)
+    }
+}
+
+/// Returns the first key that a request names.
+pub(super) fn first_key(request: &Request) -> &[u8] {
+    fn of_txn(txn: &TxnRequest) -> Option<&Bytes> {
+        let mut operations = txn.success.iter().chain(&txn.failure);
+        let of_operations = || {
+            operations.find_map(|operation| match operation.request.as_ref()? {
+                request_op::Request::RequestRange(range) => Some(&range.key),
+                request_op::Request::RequestPut(put) => Some(&put.key),
+                request_op::Request::RequestDeleteRange(delete) => Some(&delete.key),
+                request_op::Request::RequestTxn(nested) => of_txn(nested),
+            })
+        };
+        let compared = txn.compare.first().map(|compare| &compare.key);
+        compared.or_else(of_operations)
+    }
+    match request {
+        Request::Range(range) => &range.key,
+        Request::Put(put) => &put.key,
+        Request::DeleteRange(delete) => &delete.key,
+        Request::Txn(txn) => of_txn(txn).map_or(&[], |key| key),
+        _ => &[],
+    }
+}
+
+/// Measures a wait of a call outside the core, before its request or after its response. Reports
+/// the wait when it is dropped, if that alone was slow.
+#[derive(Debug)]
+pub(super) struct WaitTimer {
+    handle: Handle,
+    at: Instant,
+    kind: WaitKind,
+    method: &'static str,
+    key: Bytes,
+}
+
+impl WaitTimer {
+    /// Ends a wait for a permit. If the calls that held the permits were slow, it has their cause.
+    pub fn end_behind_calls(mut self) {
+        let recent = self.handle.slow_log().and_then(SlowLog::recent);
+        let slow = recent.filter(|recent| self.at.elapsed() > recent.limit());
+        let cause = slow.and_then(|recent| recent.cause_since(self.at));
+        self.kind = cause.unwrap_or(self.kind);
+    }
+
+    /// Starts to measure a wait of a call of `method` for `key`.
+    pub fn start(handle: &Handle, kind: WaitKind, method: &'static str, key: Bytes) -> Self {
+        Self {
+            handle: handle.clone(),
+            at: Instant::now(),
+            kind,
+            method,
+            key,
+        }
+    }
+}
+
+impl Drop for WaitTimer {
+    fn drop(&mut self) {
+        let took = self.at.elapsed();
+        let is_slow = |log: &&SlowLog| log.recent().is_some_and(|recent| took > recent.limit());
+        if let Some(log) = self.handle.slow_log().filter(is_slow) {
+            let mut slow = SlowRequest::new(self.method, took);
+            put_bytes(&mut slow.content, "key", &self.key);
+            log.report(slow, &self.key, Some(&CallWaits::only(self.kind, took)));
+        }
+    }
 }
 
 fn size(length: usize) -> i64 {
@@ -270,7 +467,7 @@ mod tests {
         let (sender, reported) = channel();
         let log = SlowLog::new(TestSink(limit, sender));
         let timer = log.begin(request)?;
-        log.end(timer, &Ok(response));
+        log.end(&timer, &Ok(response), None);
         reported.try_recv().ok()
     }
 

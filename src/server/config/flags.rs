@@ -139,7 +139,8 @@ table! {
         Supported, Duration, "scrub-interval", "24h", "Time between two verifications of the store and the log on the disk; 0 means only at the start.";
         Supported, Unsigned, "scrub-bytes-per-second", "16777216", "Maximum rate at which a scrub reads; 0 means no limit.";
         Supported, Bool, "auto-repair", "true", "Replace damaged data by a copy from the other members. If false, a damaged member exits.";
-        Supported, Text, "auto-compaction-mode", "periodic", "Mode of automatic compaction: periodic or revision.";
+        Supported, Text, "auto-compaction-mode", "periodic", "Mode of automatic compaction: periodic, revision, size (when the store approaches its quota), periodic,size or revision,size.";
+        Supported, Duration, "auto-compaction-min-retention", "1m", "History that the mode size keeps even if the store is full.";
         Ignored, Deprecation, "v2-deprecation", "write-only", "Deprecation stage of etcd's v2 store, which fated does not have.";
         Supported, Text, "auto-compaction-retention", "0", "History to keep: a duration (hours if it has no unit) or a number of revisions; 0 keeps all.";
     }

@@ -329,6 +329,7 @@ fn node_config(
         quota_bytes,
         quota_alarm_clears: quota_alarm_clears(args)?,
         auto_compaction: auto_compaction(settings.auto_compaction),
+        size_compaction_keep: settings::auto_compaction(args)?.1,
         resends_writes: args.bool("resend-writes"),
         keeps_writers: settings.audit.is_some(),
         lease_checkpoints: settings.gates.enabled("LeaseCheckpoint"),

@@ -152,7 +152,7 @@ impl ServerSettings {
             configured_files: files.map(PathBuf::from).collect(),
             api_threads: api_threads(args)?,
             gates: gates(args)?,
-            auto_compaction: auto_compaction(args)?,
+            auto_compaction: auto_compaction(args)?.0,
             http: http(args)?,
             checks: checks(args)?,
             tracing: tracing(args)?,
@@ -195,19 +195,46 @@ fn gates(args: &Args) -> Result<FeatureGates, String> {
     Ok(gates)
 }
 
-/// Parses the settings of automatic compaction. A number without a unit means hours, or revisions
+/// Returns the schedule of automatic compactions, and the minimum retention of compactions by size.
+/// In the mode `size` alone, `--auto-compaction-retention` sets that minimum.
+pub(super) fn auto_compaction(args: &Args) -> Result<(AutoCompaction, Option<Duration>), String> {
+    const MINIMUM: &str = "auto-compaction-min-retention";
+    let (mode, retention) = (args.text("auto-compaction-mode"), retention(args)?);
+    let minimum = non_negative_duration(args, MINIMUM)?;
+    match (mode, retention) {
+        ("size", AutoCompaction::Periodic(_)) if args.is_set(MINIMUM) => Err(format!(
+            "--auto-compaction-retention and --{MINIMUM} are the same setting in the mode size; \
+             remove one, or set --auto-compaction-mode=periodic,size"
+        )),
+        ("size", AutoCompaction::Periodic(keep)) => Ok((AutoCompaction::Off, Some(keep))),
+        _ if mode.contains("size") => Ok((retention, Some(minimum))),
+        _ if args.is_set(MINIMUM) => Err(format!(
+            "--{MINIMUM} has no effect in the mode {mode}; set --auto-compaction-mode={mode},size"
+        )),
+        _ => Ok((retention, None)),
+    }
+}
+
+/// Parses the retention of automatic compaction. A number without a unit means hours, or revisions
 /// in the mode `revision`. A duration in the mode `revision` means as many revisions as it has
 /// nanoseconds, as in etcd.
-fn auto_compaction(args: &Args) -> Result<AutoCompaction, String> {
+fn retention(args: &Args) -> Result<AutoCompaction, String> {
     let retention = match args.text("auto-compaction-retention") {
         "" => "0",
         value => value,
     };
     let bare = bare_number(retention);
-    let modes = valid_values_text(&["periodic", "revision"]);
+    let modes = [
+        "periodic",
+        "revision",
+        "size",
+        "periodic,size",
+        "revision,size",
+    ];
+    let modes = valid_values_text(&modes);
     let by_revisions = match args.text("auto-compaction-mode") {
-        "periodic" => false,
-        "revision" => true,
+        "periodic" | "size" | "periodic,size" | "size,periodic" => false,
+        "revision" | "revision,size" | "size,revision" => true,
         "" => return Err(format!("undefined auto-compaction-mode; {modes}")),
         other => return Err(format!("unknown auto-compaction-mode {other:?}; {modes}")),
     };
@@ -343,6 +370,41 @@ mod tests {
     fn settings(arguments: &[&str]) -> Result<ServerSettings, String> {
         let arguments = arguments.iter().map(|text| (*text).to_owned());
         ServerSettings::from_args(&Args::parse(arguments, []).unwrap())
+    }
+
+    #[test]
+    fn the_mode_size_has_a_minimum_retention() {
+        let parse = |line: &str| {
+            let arguments = line
+                .split(' ')
+                .map(|flag| format!("--auto-compaction-{flag}"));
+            auto_compaction(&Args::parse(arguments, []).unwrap())
+        };
+        let (off, minute) = (AutoCompaction::Off, Some(Duration::from_secs(60)));
+        for (line, expected) in [
+            ("mode=size", (off, minute)),
+            ("mode=size retention=2", (off, Some(2 * HOUR))),
+            ("mode=size min-retention=0s", (off, Some(Duration::ZERO))),
+            (
+                "mode=periodic,size retention=1",
+                (AutoCompaction::Periodic(HOUR), minute),
+            ),
+            (
+                "mode=revision,size retention=9",
+                (AutoCompaction::Revision(9), minute),
+            ),
+            ("mode=revision", (off, None)),
+        ] {
+            assert_eq!(parse(line), Ok(expected), "{line}");
+        }
+        for line in [
+            "mode=size retention=1h min-retention=1m",
+            "mode=size min-retention=-1s",
+            "mode=periodic,revision",
+            "min-retention=1m",
+        ] {
+            assert!(parse(line).is_err(), "{line}");
+        }
     }
 
     #[test]

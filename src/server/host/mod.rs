@@ -23,6 +23,7 @@ pub(crate) mod starting;
 pub mod supervisor;
 pub(crate) mod threads;
 mod time_slice;
+pub(crate) mod timed_node;
 mod timer;
 mod wire;
 

@@ -3,13 +3,17 @@
 use std::time::{Duration, Instant};
 
 use fated_core::kernel::{Fault, WallTime, effect::LogLevel};
-use serde_json::json;
+use prometheus::Registry;
+use serde_json::{Value, json};
 
 use super::audit::AuditWriter;
 use crate::{
     api::{
         Handle,
-        slow::{SlowLog, SlowRequest, SlowRequestSink},
+        slow::{
+            SlowLog, SlowRequest, SlowRequestSink, recent::RecentSlowCalls, timeline::Timeline,
+            waits::CallWaits,
+        },
         trace::{self, Tracer},
     },
     config::settings::ServerSettings,
@@ -21,16 +25,20 @@ use crate::{
 };
 
 /// Connects the reports of the API layer to the log. Returns the writer of the audit log if that is
-/// enabled.
+/// enabled, and the timeline in which the steps of the core must be recorded.
 pub(crate) fn start(
     handle: &Handle,
+    registry: &Registry,
     settings: &ServerSettings,
     log: &Log,
-) -> Result<Option<AuditWriter>, Fault> {
-    handle.set_slow_log(SlowLog::new(SlowRequestLogger {
+) -> Result<(Option<AuditWriter>, Timeline), Fault> {
+    let timeline = Timeline::default();
+    let slow_log = SlowLog::new(SlowRequestLogger {
         limit: settings.slow_request,
         log: log.clone(),
-    }));
+    });
+    let recent = RecentSlowCalls::new(settings.slow_request, registry);
+    handle.set_slow_log(slow_log.with_causes(timeline.clone(), recent));
     let disconnect_log = log.clone();
     let on_disconnect = move |client: &str, reason: &str| {
         let fields = [("remote-addr", json!(client)), ("reason", json!(reason))];
@@ -55,7 +63,8 @@ pub(crate) fn start(
     let audit = audit
         .map(|output| AuditWriter::start(handle, output, log))
         .transpose();
-    audit.map_err(|error| Fault::State(format!("cannot open --audit-log: {error}")))
+    let audit = audit.map_err(|error| Fault::State(format!("cannot open --audit-log: {error}")))?;
+    Ok((audit, timeline))
 }
 
 /// Sends the last traces and writes the last lines of the audit log.
@@ -87,6 +96,34 @@ impl SlowRequestSink for SlowRequestLogger {
     }
 
     fn report(&self, request: SlowRequest) {
+        self.write(&request, Vec::new());
+    }
+
+    fn report_with_waits(&self, request: SlowRequest, waits: &CallWaits) {
+        let (cause, text) = (waits.cause(), |time: Duration| json!(format!("{time:?}")));
+        let all = waits
+            .iter()
+            .map(|(kind, time)| (kind.name().to_owned(), text(time)));
+        let mut fields = vec![
+            ("cause", json!(cause.name())),
+            ("cause time", text(waits[cause])),
+        ];
+        fields.extend(
+            waits
+                .slowest_member()
+                .map(|id| ("slowest member", json!(id))),
+        );
+        fields.push(("waits", Value::Object(all.collect())));
+        if request.took > self.limit {
+            fields.push(("advice", json!(cause.advice())));
+        }
+        self.write(&request, fields);
+    }
+}
+
+impl SlowRequestLogger {
+    /// Writes etcd's line, followed by further fields.
+    fn write(&self, request: &SlowRequest, further: Vec<(&'static str, Value)>) {
         let took = u64::try_from(request.took.as_nanos()).unwrap_or(u64::MAX);
         let start_time = WallTime::from_nanos(Clock::wall().as_nanos().saturating_sub(took));
         let fields = [
@@ -99,6 +136,7 @@ impl SlowRequestSink for SlowRequestLogger {
             ("response size", json!(request.response_size)),
             ("request content", json!(request.content)),
         ];
+        let fields = [&fields[..], &further].concat();
         match self.log.writes(LogLevel::Debug) {
             true => self.log.debug("request stats", &fields),
             false => self.log.warn("request stats", &fields),

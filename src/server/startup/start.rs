@@ -29,7 +29,7 @@ use crate::{
         Handle, dispatch_v2_events,
         drain::relay_signal,
         expire_v2_nodes,
-        http::peer,
+        http::{peer, recent::MetricHistory},
         metrics::{ApiMetrics, FEATURES, FeatureGate, MetricsLevel},
         serve::{ClientListener, ClientService, Traffic},
     },
@@ -44,6 +44,7 @@ use crate::{
         socket::PeerListener,
         starting,
         supervisor::Supervisor,
+        timed_node::TimedNode,
         wal::WalDir,
     },
 };
@@ -164,7 +165,7 @@ async fn run_member(
     register_repairs(&registry, &config.data_dir, repairs.clone());
     let instruments = instruments(config, registry.clone(), &metrics);
     let handle = Handle::with_metrics(queue.0.clone(), config.api.clone(), instruments);
-    let audit = reporting::start(&handle, &config.settings, log)?;
+    let (audit, timeline) = reporting::start(&handle, &registry, &config.settings, log)?;
     let target = ScrubTarget {
         member: node_config.member,
         store,
@@ -172,7 +173,7 @@ async fn run_member(
         events: queue.0.clone(),
     };
     let scrub = Scrub::start(target, config, &handle, &registry, log)?;
-    maybe_start_v2(&handle);
+    start_api_tasks(&handle, &node_config);
     let identity = identity::maintain(&handle, &config.data_dir, &node_config, repairs, log);
     let links = Links::open(
         link_identity(&node_config, source),
@@ -206,7 +207,7 @@ async fn run_member(
         return Ok(run(MemberParts { node, host, handle }).await);
     }
     let monitor = LoadMonitor::start(&metrics, log);
-    let (_node, mut host, fault) = api.run(node, host).await;
+    let (_node, mut host, fault) = api.run(TimedNode::new(node, timeline), host).await;
     monitor.stop();
     let restarts = fault.is_damage() && !*stop.borrow();
     notify_halt(&supervisor, restarts);
@@ -285,8 +286,12 @@ async fn connections_closed(servers: JoinSet<()>, stop: &watch::Sender<bool>) {
     stop.closed().await;
 }
 
-/// Starts the tasks of the v2 API if it is enabled.
-fn maybe_start_v2(handle: &Handle) {
+/// Passes the settings of the node to the API layer, and starts the tasks of its optional parts.
+fn start_api_tasks(handle: &Handle, node: &NodeConfig) {
+    handle.set_compacts_by_size(node.size_compaction_keep.is_some());
+    if handle.limits().ui {
+        tokio::spawn(MetricHistory::record(handle.clone()));
+    }
     if handle.limits().v2 {
         tokio::spawn(expire_v2_nodes(handle.clone()));
         tokio::spawn(dispatch_v2_events(handle.clone()));

@@ -32,6 +32,10 @@ pub(super) struct MemberLoad {
     pub watchers: Option<f64>,
     /// Busy share in percent of the core, then of each thread, with their names. Empty for etcd.
     pub busy: Vec<(String, f64)>,
+    /// Number of slow calls since the previous sample.
+    pub slow_calls: f64,
+    /// Seconds that those calls have spent in each kind of wait.
+    pub waits: Vec<(String, f64)>,
 }
 
 /// One member at one time.
@@ -198,6 +202,13 @@ impl MonitoredMember {
                 (name.to_owned(), 100.0 * share.min(1.0))
             });
             load.busy = busy.collect();
+            let slow_calls = metrics.increases(&previous, "fated_slow_calls_total");
+            load.slow_calls = slow_calls.iter().map(|(_, calls)| calls).sum();
+            let waits = metrics.increases(&previous, "fated_slow_call_wait_seconds_total");
+            let waits = waits
+                .into_iter()
+                .map(|(name, time)| (name.to_owned(), time));
+            load.waits = waits.collect();
             load.fsync = metrics.quantile(&previous, "etcd_disk_wal_fsync_duration_seconds", 0.99);
         }
         self.metrics = Some((at, metrics));

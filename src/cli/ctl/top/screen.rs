@@ -205,7 +205,7 @@ impl TopScreen {
         ScreenLine::new(&text, style, width)
     }
 
-    /// Returns a line for each member that has errors or does not respond.
+    /// Returns a line for each member that has errors or does not respond, or had slow calls.
     fn problems(&self, width: usize) -> Vec<ScreenLine> {
         let problems = self.members.iter().filter_map(|member| {
             let problem = match &member.load {
@@ -215,7 +215,9 @@ impl TopScreen {
             let text = format!("{}: {problem}", member.name);
             (!problem.is_empty()).then(|| ScreenLine::new(&text, TextStyle::Bad, width))
         });
-        problems.collect()
+        let slow_calls = self.members.iter().filter_map(slow_calls_text);
+        let slow_calls = slow_calls.map(|text| ScreenLine::new(&text, TextStyle::Warning, width));
+        problems.chain(slow_calls).collect()
     }
 
     fn keyspace_summary(&self, width: usize, shows_position: bool) -> ScreenLine {
@@ -314,6 +316,22 @@ fn busy_lines(member: &MemberSample, width: usize) -> Vec<ScreenLine> {
     }
     let line = |text: &String| ScreenLine::new(text, TextStyle::Faint, width);
     lines.iter().map(line).collect()
+}
+
+/// Returns the number of slow calls of a member and the shares of their waits, if it had any.
+fn slow_calls_text(member: &MemberSample) -> Option<String> {
+    let load = member.load.as_ref().ok().filter(|it| it.slow_calls > 0.0)?;
+    let total: f64 = load.waits.iter().map(|(_, seconds)| seconds).sum();
+    let mut waits: Vec<_> = load.waits.iter().collect();
+    waits.sort_by(|one, other| other.1.total_cmp(&one.1));
+    waits.retain(|(_, seconds)| *seconds >= total / 100.0);
+    let share =
+        |(name, seconds): &(String, f64)| format!("  {name} {:.0}%", 100.0 * seconds / total);
+    let shares: String = waits.into_iter().map(share).collect();
+    Some(format!(
+        "{} slow calls: {}{shares}",
+        member.name, load.slow_calls
+    ))
 }
 
 /// Returns the values of the columns that a narrow screen omits.

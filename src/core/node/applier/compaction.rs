@@ -56,6 +56,11 @@ impl BatchRemovals {
 }
 
 impl<B: Backend> Applier<B> {
+    /// Returns true if a compaction has removals that are not committed to the backend.
+    pub(crate) fn is_compacting(&self) -> bool {
+        self.machine.store().compaction_running() || self.compaction_done.is_some()
+    }
+
     /// Returns the time of the next slice. Returns `None` if the slice has to wait for a commit,
     /// for an installation, or for a range that still reads the revisions to be removed.
     pub(super) fn slice_at(&self) -> Option<Instant> {

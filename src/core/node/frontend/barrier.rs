@@ -144,6 +144,12 @@ impl ReadBarrier {
         }
     }
 
+    /// Returns the ids of the latest barrier that has started and of the latest that has ended.
+    pub fn progress(&self) -> (u64, u64) {
+        let started = self.last_id.get();
+        (started, started - u64::from(self.round.is_some()))
+    }
+
     pub fn retries(&self) -> u64 {
         self.retries
     }

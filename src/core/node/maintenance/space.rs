@@ -6,6 +6,8 @@
 //! `ALARM_CLEAR_DELAY`. The required free space covers the largest rejected request and a share of
 //! the quota, so that the alarm is not raised again at once.
 //!
+//! No alarm is raised while compactions by size may free space.
+//!
 //! The leader clears the alarm of a member that was removed or is permanently unreachable, based on
 //! the size of its own store.
 //!
@@ -71,6 +73,8 @@ pub struct SpaceStatus<'a> {
     pub now: Instant,
     /// Used space of this member in bytes.
     pub live_bytes: u64,
+    /// Whether compactions by size may free space.
+    pub can_free_space: bool,
     /// Active alarms.
     pub alarms: &'a Alarms,
     /// Members of the cluster.
@@ -103,6 +107,14 @@ impl SpaceMonitor {
         self.rejected_bytes = self.rejected_bytes.max(cost);
     }
 
+    /// Returns the share of the quota in percent that the used space and a request that was just
+    /// rejected need. Returns zero without a quota.
+    pub fn used_percent(&self, live_bytes: u64) -> u64 {
+        let quota = u64::try_from(self.quota_bytes).unwrap_or(0);
+        let needed = live_bytes.saturating_add(self.rejected_bytes * u64::from(self.must_raise));
+        needed.saturating_mul(100).checked_div(quota).unwrap_or(0)
+    }
+
     /// Updates the set of members that have not responded to the leader recently.
     pub fn update_silent_members(&mut self, silent: &BTreeSet<MemberId>, now: Instant) {
         self.silent_since.retain(|id, _| silent.contains(id));
@@ -125,7 +137,7 @@ impl SpaceMonitor {
         let was_active = mem::replace(&mut self.was_active, is_active);
         self.is_tolerated = !is_low && !is_active && (was_active || self.is_tolerated);
         self.must_raise |= quota > 0 && live >= quota && !self.is_tolerated;
-        if is_active || quota == 0 {
+        if is_active || quota == 0 || status.can_free_space {
             self.must_raise = false;
         } else if !self.must_raise {
             self.rejected_bytes = 0;

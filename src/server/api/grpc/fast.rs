@@ -24,11 +24,13 @@ use super::{
     CoreService, GrpcServices, keep_alive::KeepAliveHandler, kv::ReadResponse, message, unary,
 };
 use crate::api::{
+    Handle,
     client::RemoteClient,
     large::EncodedMessage,
     login::CachedCredentials,
     metrics::{CallMetrics, FastPathMetrics},
     response_permits::{self, PermitClass, ResponsePermit, ResponsePermits},
+    slow::{self, WaitTimer, waits::WaitKind},
     status,
 };
 
@@ -148,9 +150,13 @@ impl GrpcServices {
         Ok(async move {
             // Pinned in place, so that this future contains it only once.
             let future = pin!(async {
-                let permit = permits
-                    .wait(call.permit_class(), api.handle.large_reads())
-                    .await;
+                let class = call.permit_class();
+                let is_waiting = class.is_some_and(|class| permits.is_exhausted(class));
+                let timer = is_waiting.then(|| Box::new(call.wait_timer(&api.handle)));
+                let permit = permits.wait(class, api.handle.large_reads()).await;
+                if let Some(timer) = timer {
+                    timer.end_behind_calls();
+                }
                 (api.respond(credentials, call).await, permit)
             });
             let (response, permit) = match timeout {
@@ -176,6 +182,20 @@ enum UnaryRequest {
 }
 
 impl UnaryRequest {
+    /// Starts to measure the wait for the earlier responses of the connection.
+    fn wait_timer(&self, handle: &Handle) -> WaitTimer {
+        let (method, key) = match self {
+            Self::Range(range) => (slow::RANGE, &range.key),
+            Self::Put(put) => ("/etcdserverpb.KV/Put", &put.key),
+            Self::DeleteRange(delete) => ("/etcdserverpb.KV/DeleteRange", &delete.key),
+            // The calls for leases need no permit.
+            Self::Txn(_) | Self::LeaseGrant(_) | Self::LeaseRevoke(_) => {
+                ("/etcdserverpb.KV/Txn", &Bytes::new())
+            }
+        };
+        WaitTimer::start(handle, WaitKind::Client, method, key.clone())
+    }
+
     fn permit_class(&self) -> Option<PermitClass> {
         match self {
             Self::Range(request) => response_permits::range_class(request),

@@ -14,9 +14,10 @@ use fated_proto::etcdserverpb::{
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
     kv_server::Kv,
 };
+use http_body_util::BodyExt;
 use prost::Message;
 use tokio::sync::mpsc;
-use tonic::{Request as Incoming, Response as Outgoing, Status};
+use tonic::{Request as Incoming, Response as Outgoing, Status, body::Body};
 
 use super::{
     CoreService, GrpcResult, Stream, grpc_response, message, stream, unary::BodyOverride,
@@ -25,6 +26,7 @@ use super::{
 use crate::api::{
     large::{self, EncodedMessage, LargeReadPermit},
     shares::ClientShare,
+    slow::{self, WaitTimer, waits::WaitKind},
     status,
 };
 
@@ -120,8 +122,9 @@ impl CoreService {
             // Boxed, so that the futures of small calls stay small.
             return Box::pin(self.execute_large_range(credentials, request)).await;
         }
+        let key = request.key.clone();
         let response = self.read_range(credentials, request).await?;
-        self.encode_range(response, None).await
+        self.encode_range(response, None, key).await
     }
 
     /// Reads a range without a known size. While no memory is free for a large response, the range
@@ -133,7 +136,11 @@ impl CoreService {
     ) -> Result<ReadResponse<RangeResponse>, Status> {
         let large_reads = self.handle.large_reads();
         let mut work = self.handle.drain().work();
+        let key = request.key.clone();
+        let timer = |kind| WaitTimer::start(&self.handle, kind, slow::RANGE, key.clone());
+        let waiting = timer(WaitKind::Queue);
         let permit = large_reads.ranges().acquire().await;
+        waiting.end_behind_calls();
         let mut permit = Some(permit.map_err(status::from_error)?);
         if !large_reads.unsent().has_space() {
             let page = RangeRequest {
@@ -142,14 +149,15 @@ impl CoreService {
             };
             let page = self.read_range(credentials.clone(), page).await?;
             if is_short_list(&page) {
-                return self.encode_range(page, permit).await;
+                return self.encode_range(page, permit, key).await;
             }
             drop((page, permit, work));
+            let _waiting = timer(WaitKind::Client);
             permit = (large_reads.wait(&request).await).map_err(status::from_error)?;
             work = self.handle.drain().work();
         }
         let response = self.read_range(credentials, request).await?;
-        let response = self.encode_range(response, permit).await;
+        let response = self.encode_range(response, permit, key).await;
         drop(work);
         response
     }
@@ -170,6 +178,7 @@ impl CoreService {
         &self,
         response: Response,
         permit: Option<LargeReadPermit>,
+        key: Bytes,
     ) -> Result<ReadResponse<RangeResponse>, Status> {
         let response = match response {
             Response::Range(whole) if large::is_small(&whole) => {
@@ -179,10 +188,18 @@ impl CoreService {
             Response::EncodedRange(encoded) => encoded,
             _ => return Err(status::unexpected_response()),
         };
-        self.handle
-            .large_reads()
-            .range(response, permit)
-            .map(ReadResponse::Encoded)
+        let message = match self.handle.large_reads().range(response, permit)? {
+            EncodedMessage::Pieces(body) => {
+                let timer = WaitTimer::start(&self.handle, WaitKind::Client, slow::RANGE, key);
+                // The body owns the timer until it is sent or dropped.
+                EncodedMessage::Pieces(Body::new(body.map_err(move |error| {
+                    let _ = &timer;
+                    error
+                })))
+            }
+            whole @ EncodedMessage::Whole(_) => whole,
+        };
+        Ok(ReadResponse::Encoded(message))
     }
 
     pub(super) async fn execute_put(

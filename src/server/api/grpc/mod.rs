@@ -13,7 +13,6 @@ mod leader_loss;
 mod lease;
 mod lock;
 mod maintenance;
-mod no_space;
 mod recipe;
 mod txn_codec;
 mod unary;
@@ -205,9 +204,6 @@ impl CoreService {
         request: Request,
     ) -> Result<Response, Status> {
         let response = paced::call(&self.handle, credentials, request).await;
-        if matches!(response, Err(ApiError::NoSpace)) && self.handle.upstream().is_none() {
-            Box::pin(no_space::wait_for_alarm(&self.handle)).await;
-        }
         response.map_err(status::from_error)
     }
 }

@@ -30,7 +30,6 @@ use tokio::{runtime::Handle as Runtime, task::JoinHandle};
 use tokio_stream::StreamExt;
 use tonic::{Code, Status};
 
-use super::no_space;
 use crate::api::{
     Handle,
     drain::HoldSuspension,
@@ -112,9 +111,6 @@ impl RecipeClient {
     pub async fn execute(&self, request: Request) -> Result<Response, Status> {
         let credentials = self.credentials.current();
         let response = crate::api::paced::call(&self.handle, credentials, request).await;
-        if matches!(response, Err(ApiError::NoSpace)) {
-            no_space::wait_for_alarm(&self.handle).await;
-        }
         response.map_err(to_status)
     }
 

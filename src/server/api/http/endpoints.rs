@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use fated_core::kernel::{
     Credentials, Request, Response,
+    metric::Metric,
     redact::{REDACTED, redact, redact_url},
 };
 use http::{HeaderMap, Method, Request as Incoming, StatusCode};
@@ -49,11 +50,7 @@ pub async fn version<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
 /// Serves `/metrics` for any method. If the core does not respond, only its own metrics are
 /// missing.
 pub async fn metrics(handle: &Handle, request_headers: &HeaderMap) -> Page {
-    let call = handle.call(Credentials::MEMBER, Request::Metrics);
-    let core = match tokio::time::timeout(TIMEOUT, call).await {
-        Ok(Ok(Response::Metrics(core))) => core,
-        Ok(Ok(_)) | Ok(Err(_)) | Err(_) => Vec::new(),
-    };
+    let core = core_metrics(handle).await.unwrap_or_default();
     let text = handle.instruments().text(&core);
     match gzip::accepts_gzip(request_headers) {
         true => {
@@ -61,6 +58,15 @@ pub async fn metrics(handle: &Handle, request_headers: &HeaderMap) -> Page {
             gzip::with_compressed_body(page, text).await
         }
         false => page(StatusCode::OK, metrics::CONTENT_TYPE, text),
+    }
+}
+
+/// Returns the metrics of the core, or `None` if it does not respond.
+pub(super) async fn core_metrics(handle: &Handle) -> Option<Vec<Metric>> {
+    let call = handle.call(Credentials::MEMBER, Request::Metrics);
+    match tokio::time::timeout(TIMEOUT, call).await {
+        Ok(Ok(Response::Metrics(core))) => Some(core),
+        Ok(Ok(_)) | Ok(Err(_)) | Err(_) => None,
     }
 }
 

@@ -12,6 +12,7 @@ pub(crate) mod level;
 pub(crate) mod paths;
 pub(crate) mod peer;
 mod proxy;
+pub(crate) mod recent;
 pub(crate) mod redirect;
 pub(crate) mod router;
 mod ui;

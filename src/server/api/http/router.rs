@@ -5,7 +5,8 @@ use tokio::sync::watch;
 use tonic::body::Body;
 
 use super::{
-    Page, TEXT, access, endpoints, gateway, health, level, page, proxy, redirect, ui, v2, websocket,
+    Page, TEXT, access, endpoints, gateway, health, level, page, proxy, recent, redirect, ui, v2,
+    websocket,
 };
 use crate::api::{Handle, grpc::GrpcServices};
 
@@ -61,6 +62,12 @@ async fn route(
         }
         "/debug/vars" => {
             into_response(endpoints::variables(services.handle(), &without_body(request)).await)
+        }
+        "/debug/slow-calls" => {
+            into_response(recent::slow_calls(services.handle(), &without_body(request)).await)
+        }
+        "/debug/history" if services.handle().limits().ui => {
+            into_response(recent::history(services.handle(), &without_body(request)).await)
         }
         "/config/local/log" => into_response(level::respond(services.handle(), request).await),
         _ if services.handle().limits().ui && ui::is_ui_path(path) => {

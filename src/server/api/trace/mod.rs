@@ -27,6 +27,8 @@ use opentelemetry_sdk::{
 };
 use tokio::sync::oneshot;
 
+use super::slow::waits::CallWaits;
+
 const PER_MILLION: f64 = 1_000_000.0;
 /// Time that the process waits at exit for the last spans to be sent.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -175,6 +177,19 @@ impl Span {
     /// Returns the context in which this span is the current one.
     pub fn context(&self) -> Context {
         self.0.clone()
+    }
+
+    /// Adds the time of each wait in seconds, and the longest one.
+    pub(super) fn set_waits(&self, waits: &CallWaits) {
+        let span = self.0.span();
+        for (kind, time) in waits.iter() {
+            let name = format!("fated.wait.{}", kind.name());
+            span.set_attribute(KeyValue::new(name, time.as_secs_f64()));
+        }
+        span.set_attribute(KeyValue::new("fated.cause", waits.cause().name()));
+        if let Some(member) = waits.slowest_member() {
+            span.set_attribute(KeyValue::new("fated.slowest_member", member));
+        }
     }
 
     /// Ends the span with the status code of the call.

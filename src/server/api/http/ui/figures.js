@@ -4,7 +4,7 @@
 import { address, call, onSession, setHasUsers } from "./api.js";
 
 const EVERY_MS = 2000;
-const KEPT = 300;
+const KEPT_MS = 600_000;
 /** Number of readings over which latencies are computed. With fewer, rare requests would not
  * appear. */
 const WINDOW = 5;
@@ -209,18 +209,23 @@ async function reading(base, withHealth) {
     return response.text();
   };
   try {
-    const [metrics, variables, health, version] = await Promise.all([
+    const [metrics, variables, health, version, slowCalls] = await Promise.all([
       get("metrics"),
       get("debug/vars"),
       withHealth ? get("health") : undefined,
       withHealth ? get("version") : undefined,
+      withHealth ? get(`debug/slow-calls?seconds=${KEPT_MS / 1000}`) : undefined,
     ]);
     const figures = parse(metrics);
     const id = figures.get("etcd_server_id")?.[0].labels.server_id;
     if (!id) return undefined;
+    const at = Date.now();
+    const isNew = !cluster.members.get(id)?.series;
     return {
       id,
-      at: Date.now(),
+      at,
+      earlier: isNew ? parseHistory(await get("debug/history")) : [],
+      slowCalls: slowCalls && parseJson(slowCalls)?.groups,
       figures,
       raft: JSON.parse(variables)["raft.status"],
       health: health && JSON.parse(health),
@@ -242,8 +247,25 @@ function parseVersion(text) {
   }
 }
 
+/** Returns the value of a page that older members lack, or undefined. */
+function parseJson(text) {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return undefined;
+  }
+}
+
+/** Returns the readings that a member has taken of itself in the last ten minutes. */
+function parseHistory(text) {
+  const { ages_ms: ages = [], series = {} } = parseJson(text) ?? {};
+  const lines = (at) => Object.entries(series).map(([name, values]) => `${name} ${values[at]}`);
+  return ages.map((age, at) => ({ at: Date.now() - age, figures: parse(lines(at).join("\n")) }));
+}
+
 function keep(id, found, url) {
   const of = member(id);
+  of.slowCalls = found.slowCalls ?? of.slowCalls;
   of.url = url;
   of.unread = "";
   of.silentUntil = 0;
@@ -251,6 +273,10 @@ function keep(id, found, url) {
   of.version = found.version ?? of.version;
   of.raft = found.raft ?? of.raft;
   of.latest = found.figures;
+  for (const one of [...found.earlier, found]) addPoint(of, one);
+}
+
+function addPoint(of, found) {
   if (found.at - (of.readings.at(-1)?.at ?? 0) < POINT_MS) return;
   of.readings.push({ at: found.at, figures: found.figures });
   // Only the last readings are kept completely; of earlier ones, only the plotted values.
@@ -258,7 +284,7 @@ function keep(id, found, url) {
   const now = drawn(readings.slice(-WINDOW - 1));
   (of.series ??= []).push({ at: found.at, ...now });
   if (readings.length > WINDOW) readings.shift();
-  if (of.series.length > KEPT) of.series.shift();
+  while (found.at - of.series[0].at > KEPT_MS) of.series.shift();
 }
 
 // Metrics format.
@@ -318,6 +344,7 @@ function drawn(readings) {
     writeTime: slowest(REQUESTS, WRITES),
     syncTime: slowest("etcd_disk_wal_fsync_duration_seconds"),
     events: rate("etcd_debugging_mvcc_events_total"),
+    slowCalls: rate("fated_slow_calls_total"),
   };
 }
 

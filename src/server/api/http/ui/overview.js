@@ -30,6 +30,7 @@ const PLOTS = [
   ["writeTime", "Write latency, 99th percentile", duration],
   ["syncTime", "Sync of the log, 99th percentile", duration],
   ["memory", "Memory", size],
+  ["slowCalls", "Slow calls a second", brief],
 ];
 
 /** Returns the members sorted by name. Each keeps its color while the page is open. */
@@ -51,6 +52,7 @@ export function overview() {
     h("div"),
     h("div", { class: "card wide" }),
   ];
+  const causes = h("div");
   const plots = PLOTS.map(([key, title, format]) => [key, plot(title, format)]);
   const element = h(
     "div",
@@ -58,6 +60,7 @@ export function overview() {
     notes,
     summary,
     places,
+    causes,
     h(
       "div",
       { class: "plots" },
@@ -71,6 +74,7 @@ export function overview() {
     if (!read.length) return;
     summary.replaceChildren(summed(members, read));
     places.replaceChildren(listed(members));
+    causes.replaceChildren(...slowCallCauses(members));
     for (const [key, { update }] of plots) {
       update(
         members
@@ -84,6 +88,29 @@ export function overview() {
     }
   });
   return { element, leave };
+}
+
+/** Returns a table of the causes of slow calls in the last ten minutes, if there were any. */
+function slowCallCauses(members) {
+  const rows = members.flatMap((member) =>
+    (member.slowCalls ?? []).map((group) => {
+      const id = group.slowest_member;
+      return [
+        shownText(nameOf(member)),
+        shownText(group.method),
+        shownText(group.cause),
+        id ? shownText(nameOf(cluster.members.get(id) ?? { id })) : "–",
+        count(group.calls),
+        duration(group.longest_seconds),
+        group.advice,
+      ];
+    }),
+  );
+  if (!rows.length) return [];
+  const title = "Slow calls of the last ten minutes";
+  const columns = ["Member", "Method", "Cause", "Slowest member", ">Calls", ">Longest", "Advice"];
+  const listing = table(title, columns, rows, { class: "stacked" });
+  return [h("section", { class: "card wide" }, h("h2", {}, title), listing)];
 }
 
 function complaints() {
