@@ -11,13 +11,16 @@ use std::{
     fs, io,
     ops::ControlFlow,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
 use fated_core::{
     backend::{Backend, Bucket, Contents, Extent, Memory, ReadSnapshot, Visit, WriteBatch},
-    kernel::{BackendSize, DiskError, EntryId, SnapshotId},
+    kernel::{BackendSize, DiskError, DiskErrorKind, EntryId, SnapshotId},
 };
 use fated_lmdb::{Lmdb, LmdbSnapshot};
 
@@ -55,6 +58,31 @@ impl RunDirectory {
 pub struct Store {
     memory: Memory,
     mirror: Option<LmdbBackend>,
+    damage: RecordDamage,
+}
+
+/// Selects the stored revisions whose records fail their checksums. Clones share the selection.
+#[derive(Clone, Debug, Default)]
+pub struct RecordDamage(Arc<AtomicU64>);
+
+impl RecordDamage {
+    /// Damages one in `divisor` records, or none for zero. Returns the previous divisor.
+    pub fn replace(&self, divisor: u64) -> u64 {
+        self.0.swap(divisor, Ordering::Relaxed)
+    }
+
+    fn is_active(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > 0
+    }
+
+    fn check(&self, bucket: Bucket, key: &[u8]) -> Result<(), DiskError> {
+        let sum = || key.iter().map(|byte| u64::from(*byte)).sum::<u64>();
+        let divisor = self.0.load(Ordering::Relaxed);
+        match divisor > 0 && bucket == Bucket::Key && sum().is_multiple_of(divisor) {
+            true => Err(DiskError::new(DiskErrorKind::Corrupt, "a damaged record")),
+            false => Ok(()),
+        }
+    }
 }
 
 /// LMDB backend, with a separate directory for each run of the member.
@@ -90,8 +118,8 @@ impl Store {
     pub fn new(home: Option<&RunDirectory>, member: usize) -> Self {
         let mirror = home.map(|home| LmdbBackend::open(home.0.join(format!("m{member}")), 0));
         Self {
-            memory: Memory::default(),
             mirror,
+            ..Self::default()
         }
     }
 
@@ -105,7 +133,21 @@ impl Store {
         Self {
             memory: self.memory.after_crash(),
             mirror: self.mirror.as_ref().map(LmdbBackend::after_crash),
+            ..Self::default()
         }
+    }
+
+    /// Returns an independent copy of the state after a crash, without LMDB.
+    pub fn copy(&self) -> Self {
+        Self {
+            memory: self.memory.after_crash(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the damage that reads find until the next crash.
+    pub fn damage(&self) -> &RecordDamage {
+        &self.damage
     }
 
     /// Returns an empty store that replaces this one, as after the loss of its directory.
@@ -114,8 +156,8 @@ impl Store {
         let mirror =
             mirror.map(|mirror| LmdbBackend::open(mirror.home.clone(), mirror.incarnation + 1));
         Self {
-            memory: Memory::default(),
             mirror,
+            ..Self::default()
         }
     }
 
@@ -144,6 +186,7 @@ impl Backend for Store {
         Ok(Snapshot {
             memory: self.memory.snapshot()?,
             lmdb: lmdb.transpose()?,
+            damage: self.damage.clone(),
         })
     }
 
@@ -230,6 +273,7 @@ impl Backend for Store {
 pub struct Snapshot {
     memory: Contents,
     lmdb: Option<LmdbSnapshot>,
+    damage: RecordDamage,
 }
 
 impl Snapshot {
@@ -249,11 +293,13 @@ impl Snapshot {
 
 impl ReadSnapshot for Snapshot {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, DiskError> {
+        self.damage.check(bucket, key)?;
         let memory = self.memory.get(bucket, key)?;
         self.compare_read("value", memory, |lmdb| lmdb.get(bucket, key))
     }
 
     fn find(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, DiskError> {
+        self.damage.check(bucket, key)?;
         let memory = self.memory.find(bucket, key)?;
         let Some(lmdb) = &self.lmdb else {
             return Ok(memory);
@@ -270,6 +316,17 @@ impl ReadSnapshot for Snapshot {
         to: Option<&[u8]>,
         visit: Visit<'_, 's>,
     ) -> Result<(), DiskError> {
+        if self.damage.is_active() {
+            let mut checked = Ok(());
+            self.memory.range(bucket, from, to, &mut |key, value| {
+                checked = self.damage.check(bucket, key);
+                match checked {
+                    Ok(()) => visit(key, value),
+                    Err(_) => ControlFlow::Break(()),
+                }
+            })?;
+            return checked;
+        }
         let Some(lmdb) = &self.lmdb else {
             return self.memory.range(bucket, from, to, visit);
         };

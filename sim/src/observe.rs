@@ -168,13 +168,13 @@ impl Observer {
     }
 
     /// Releases a member that starts after a loss of data from the promises that it admits to have
-    /// lost.
-    pub fn on_data_loss(&mut self, raft: &Raft) {
+    /// lost. After a rollback, it learns of the loss only from the other members.
+    pub fn on_data_loss(&mut self, raft: &Raft, is_rolled_back: bool) {
         let member = raft.id();
-        if raft.amnesia().is_some() {
+        if raft.amnesia().is_some() || is_rolled_back {
             self.claimed.remove(&member);
         }
-        if !raft.has_bounds() {
+        if !raft.has_bounds() || is_rolled_back {
             self.promised.remove(&member);
             self.forgetful.insert(member);
             // A campaign whose requests were lost has left no trace at the other members.

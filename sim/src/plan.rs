@@ -177,6 +177,9 @@ pub struct MaintenancePlan {
     /// Interval of revision-based compaction in milliseconds.
     #[serde(default)]
     pub every_ms: u64,
+    /// Minimum retention of compactions by size in milliseconds. 0 disables them.
+    #[serde(default)]
+    pub size_keep_ms: u64,
 }
 
 impl MaintenancePlan {
@@ -185,7 +188,7 @@ impl MaintenancePlan {
     }
 
     /// Draws a small quota for a quarter of the seeds, and independently automatic compaction for a
-    /// quarter.
+    /// quarter. Half of the seeds with a quota also compact by size.
     fn draw(entropy: &mut Entropy) -> Self {
         let mut plan = Self::default();
         if entropy.one_in(4) {
@@ -198,6 +201,9 @@ impl MaintenancePlan {
                 plan.every_ms = draw::log_uniform(500, 20_000, entropy);
             }
             _ => {}
+        }
+        if plan.quota_bytes > 0 && entropy.one_in(2) {
+            plan.size_keep_ms = draw::log_uniform(100, 10_000, entropy);
         }
         plan
     }

@@ -407,6 +407,12 @@ pub(super) const STATE: &[PlantedBug] = &[
         biases::small_quota_with_txns,
     ),
     planted(
+        "alarm-before-compaction",
+        "review of the node",
+        "A member raises the NOSPACE alarm although it can compact old history.",
+        &[Holds("old history raises no alarm")],
+    ),
+    planted(
         "clock-compacts-the-newest-sample",
         "review of the node",
         "Periodic compaction removes history that is to be kept.",

@@ -87,6 +87,14 @@ pub enum FaultKind {
     LostDisk { member: usize, part: DataDirPart },
     /// A running member finds damage in its store.
     DamagedStore { member: usize },
+    /// Reads of one in `one_in` stored revisions fail their checksums. A scrub finds the damage at
+    /// the end of the fault, unless a read has.
+    DamagedRecords { member: usize, one_in: u64 },
+    /// The process is killed, and its data directory is copied.
+    CopiedDisk { member: usize },
+    /// The process is killed, and that copy replaces its data directory. This happens only if all
+    /// other members have seen it beyond the copy, because otherwise the loss leaves no trace.
+    RolledBackDisk { member: usize },
     /// The process is killed, and the last write of its log loses its end.
     BlankedWrite { member: usize },
     /// The wall clock jumps. If it jumps forward, the monotonic clock does too.
@@ -143,6 +151,9 @@ impl FaultKind {
             | Self::Misread { member }
             | Self::LostDisk { member, .. }
             | Self::DamagedStore { member }
+            | Self::DamagedRecords { member, .. }
+            | Self::CopiedDisk { member }
+            | Self::RolledBackDisk { member }
             | Self::BlankedWrite { member }
             | Self::WallJump { member, .. } => Some(Target::Member(*member)),
             Self::PowerCutAll

@@ -174,6 +174,7 @@ impl World {
         let seed = member.entropy.next_u64();
         let founded = log.is_none();
         let mut node = Node::boot(&config, log, backend, Entropy::from_seed(seed))?;
+        node = node.with_peer_progress(member.peer_progress.clone().into_iter());
         if founded && member.has_identity_file {
             node = node.with_remains(remains);
         }
@@ -192,7 +193,8 @@ impl World {
             self.env.counters.add(name, u64::from(is_repeated));
         }
         if self.hosts[at].awaits_refill {
-            self.hosts.observer_mut(at).on_data_loss(node.raft());
+            let is_rolled_back = self.hosts[at].rolled_back_from.is_some();
+            (self.hosts.observer_mut(at)).on_data_loss(node.raft(), is_rolled_back);
         }
         if let Err(violation) = self.hosts.observer_mut(at).on_booted(&node) {
             self.env.fail(violation);
@@ -270,6 +272,9 @@ impl World {
             at,
         );
         if repairs {
+            let is_read = fault.to_string().contains("a damaged record");
+            let name = "repair: begun by a read of a damaged record";
+            self.env.counters.add(name, u64::from(is_read));
             self.discard_data(at, fault);
         }
         if *fault == Fault::Removed {

@@ -291,6 +291,9 @@ fn log_counter(message: &str) -> Option<&'static str> {
         "refused a damaged snapshot" => "snapshot: refused as damaged",
         "skip compaction since there is an inflight snapshot" => "sizes: log kept for a receiver",
         "finished scheduled compaction" => "compaction: finished",
+        "proposing a compaction, because the store approaches its quota" => {
+            "compaction: proposed for space"
+        }
         "starting auto compaction" => "compaction: begun by the clock",
         "the disk is too slow; looking for another leader" => "stall: leader fell behind",
         "raising alarm" => "space: alarm proposed",

@@ -375,7 +375,13 @@ impl Hosts {
         member.has_been_removed = has_been_removed;
         member.leader = node.raft().leader();
         member.applied_before = member.view.applied;
-        if node.raft().amnesia().is_none() && std::mem::take(&mut member.awaits_refill) {
+        if env.plan.circumstances.repairs {
+            member.peer_progress.extend(node.peer_progress());
+        }
+        let has_caught_up = |seen: &mut u64| line.applied.get() >= *seen;
+        member.rolled_back_from.take_if(has_caught_up);
+        let is_whole = node.raft().amnesia().is_none() && member.rolled_back_from.is_none();
+        if is_whole && std::mem::take(&mut member.awaits_refill) {
             env.counters.hit("repair: completed");
         }
         member.is_leader = line.role == "leader";

@@ -59,6 +59,8 @@ enum Undo {
     Unblock(Vec<(usize, usize)>, Partition),
     RestoreDiskSpeed(usize),
     RestoreCapacity(usize),
+    /// Lets a scrub find the damaged records of a member.
+    Scrub(usize),
     Unthrottle(usize),
     RemoveFirewall(Vec<(usize, usize)>),
 }
@@ -309,6 +311,9 @@ impl Nemesis {
             | FaultKind::Miswrite { .. }
             | FaultKind::Misread { .. }
             | FaultKind::DamagedStore { .. }
+            | FaultKind::DamagedRecords { .. }
+            | FaultKind::CopiedDisk { .. }
+            | FaultKind::RolledBackDisk { .. }
             | FaultKind::BlankedWrite { .. }
             | FaultKind::LostDisk { .. } => {
                 inject_disk_fault(env, hosts, network, workload, operator, fault)
@@ -545,6 +550,11 @@ fn revert(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, undo:
         }
         Undo::RestoreDiskSpeed(at) => hosts[at].disk_slowdown = 1,
         Undo::RestoreCapacity(at) => hosts[at].disk.capacity = None,
+        Undo::Scrub(at) => {
+            if hosts[at].store.damage().replace(0) > 0 {
+                disks::report_damage(env, hosts, at);
+            }
+        }
         Undo::RemoveFirewall(pairs) => network.remove_firewall(&pairs),
         Undo::Unthrottle(at) => network.unthrottle(at),
     }

@@ -94,15 +94,20 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
         at,
     };
     let (mut events, mut effects) = (Vec::new(), Vec::new());
+    let damage = shared.world().hosts[at].store.damage().clone();
     loop {
         // Same loop as `reactor::run`, with a check of the node after each turn.
-        if let Some(fault) = reactor::run_once(&mut node, &mut host, &mut events, &mut effects) {
+        let halt = reactor::run_once(&mut node, &mut host, &mut events, &mut effects);
+        // The checks read the intact records.
+        let divisor = damage.replace(0);
+        if let Some(fault) = halt {
             if matches!(fault, Fault::Stopped | Fault::Removed) {
                 shared.world().observe_last_turn(at, &node);
             }
             return shared.world().on_halt(at, &fault);
         }
         shared.world().observe(at, &node);
+        damage.replace(divisor);
         host.wait(node.deadline(), &mut events).await;
     }
 }

@@ -15,6 +15,16 @@ pub const LINES: &[CounterSpec] = &[
         50,
     ),
     (
+        "repair: begun by a read of a damaged record",
+        "a call, a watch, a snapshot or a compaction read a record that failed its checksum",
+        10,
+    ),
+    (
+        "fault: data directory rolled back",
+        "a member started from an older copy of its directory",
+        5,
+    ),
+    (
         "repair: damaged again before its end",
         "a member lost data while it was refilled",
         5,

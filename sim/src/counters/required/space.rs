@@ -30,6 +30,11 @@ pub const LINES: &[CounterSpec] = &[
         5,
     ),
     (
+        "compaction: proposed for space",
+        "a member proposed a compaction because its store approached the quota",
+        100,
+    ),
+    (
         "compaction: begun by the clock",
         "a leader started an automatic compaction",
         200,

@@ -53,16 +53,29 @@ pub fn add_repairs(plan: &mut Plan, entropy: &mut Entropy) {
             }
         }
         let parts = [DataDirPart::Log, DataDirPart::Store, DataDirPart::All];
-        let kind = match draw::index(7, entropy) {
+        let kind = match draw::index(10, entropy) {
             part @ 0..3 => FaultKind::LostDisk {
                 member,
                 part: parts[part],
             },
             3 => FaultKind::Rot { member },
             4 => FaultKind::BlankedWrite { member },
-            _ => FaultKind::DamagedStore { member },
+            5 => FaultKind::DamagedStore { member },
+            6 | 7 => {
+                let copied_ms = at_ms.saturating_sub(4 * election_ms + entropy.below(5000));
+                add(copied_ms, 10, FaultKind::CopiedDisk { member });
+                FaultKind::RolledBackDisk { member }
+            }
+            _ => FaultKind::DamagedRecords {
+                member,
+                one_in: draw::log_uniform(1, 30, entropy),
+            },
         };
-        add(at_ms, draw::log_uniform(10, election_ms, entropy), kind);
+        let for_ms = match kind {
+            FaultKind::DamagedRecords { .. } => 4 * election_ms,
+            _ => draw::log_uniform(10, election_ms, entropy),
+        };
+        add(at_ms, for_ms, kind);
         at_ms += match entropy.one_in(4) {
             true => draw::log_uniform(10, 2 * election_ms, entropy),
             false => 10 * election_ms + entropy.below(20_000),

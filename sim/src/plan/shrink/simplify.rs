@@ -234,6 +234,9 @@ fn restrict_to_members(fault: &mut Fault, members: usize) -> bool {
         | FaultKind::Misread { member }
         | FaultKind::LostDisk { member, .. }
         | FaultKind::DamagedStore { member }
+        | FaultKind::DamagedRecords { member, .. }
+        | FaultKind::CopiedDisk { member }
+        | FaultKind::RolledBackDisk { member }
         | FaultKind::BlankedWrite { member }
         | FaultKind::WallJump { member, .. } => {
             *member %= members;

@@ -282,15 +282,17 @@ impl Clients {
             revision,
             compacted,
         } = compaction;
-        let newest = if plan.keep_ms > 0 {
+        let revision_before = |keep_ms: u64| {
             // Fast or jumping clocks shorten the retention time.
-            let kept = plan.keep_ms * (1_000_000 - shared.drift_ppm.min(1_000_000));
+            let kept = keep_ms * (1_000_000 - shared.drift_ppm.min(1_000_000));
             let clock_jumps: u64 = shared.clock_jumps.iter().map(|(_, by)| *by).sum();
             let kept = kept.saturating_sub(clock_jumps);
             self.replica.revision_at(time.saturating_sub(kept))
-        } else {
-            revision - plan.keep_revisions
         };
+        let times = [plan.keep_ms, plan.size_keep_ms].into_iter();
+        let by_time = times.filter(|ms| *ms > 0).map(revision_before);
+        let by_count = (plan.keep_revisions > 0).then_some(revision - plan.keep_revisions);
+        let newest = by_time.chain(by_count).max().unwrap_or(revision);
         if compacted > newest {
             let message = format!("{compaction:?} goes beyond {newest}, of {plan:?}");
             env.fail(Violation::new(

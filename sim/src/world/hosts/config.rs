@@ -115,6 +115,8 @@ impl Hosts {
             fragment_bytes_max: cluster.watch.fragment_bytes,
             quota_bytes: cluster.maintenance.quota_bytes,
             auto_compaction: auto_compaction(&cluster.maintenance),
+            size_compaction_keep: (cluster.maintenance.size_keep_ms > 0)
+                .then_some(Duration::from_millis(cluster.maintenance.size_keep_ms)),
             defragment: DEFRAGMENT,
             keeps_writers: cluster.writers >> at & 1 == 1,
             lease_checkpoints: cluster.checkpoints >> at & 1 == 1,

@@ -107,6 +107,12 @@ pub struct SimMember {
     pub finds_damage: bool,
     /// Whether it has lost data, and the leader has not refilled it yet.
     pub awaits_refill: bool,
+    /// Earlier copy of the data directory.
+    pub copy: Option<(Disk, Store)>,
+    /// Index that the member had applied before it was rolled back, until it has applied it again.
+    pub rolled_back_from: Option<u64>,
+    /// Applied indexes of the other members in the identity file. Only plans with repairs have them.
+    pub peer_progress: BTreeMap<MemberId, u64>,
     /// Whether a start without a log can tell that the member has run before.
     pub has_identity_file: bool,
     /// Remains of the discarded log, for the next start only.
@@ -288,6 +294,9 @@ pub(super) fn new_member(
         partial_data_loss: false,
         finds_damage: false,
         awaits_refill: false,
+        copy: None,
+        rolled_back_from: None,
+        peer_progress: BTreeMap::new(),
         has_identity_file: false,
         remains: Remains::default(),
         receives_snapshot: false,

@@ -1,5 +1,6 @@
 //! Checks that the NOSPACE alarm does not flutter: a member clears its alarm only after it has had
-//! room for a while, also for the requests that it has rejected.
+//! room for a while, also for the requests that it has rejected. With compactions by size, it
+//! raises the alarm only after the old history is compacted.
 
 use fated_core::{
     kernel::{Instant, Request, effect::LogLine},
@@ -29,6 +30,12 @@ pub(super) struct AlarmMonitor {
     full_since: Option<Instant>,
     /// Last time at which the member had lacked room for long enough to notice it.
     full_at: Instant,
+    /// Whether the member has proposed its alarm in this turn.
+    is_raising: bool,
+    /// A revision of the member with its time, and the time by which the member has sampled it.
+    aging: Option<(i64, Instant, Option<Instant>)>,
+    /// Revision that the member must regard as older than the minimum retention.
+    old_revision: i64,
 }
 
 impl AlarmMonitor {
@@ -36,7 +43,30 @@ impl AlarmMonitor {
         self.rejected_now.extend(quota::cost(request));
     }
 
-    pub fn on_turn(&mut self, env: &Environment, member: &SimMember, node: &Node<Store>) {
+    /// Checks that the member raises no alarm while it has history that is old enough.
+    fn check_old_history(&mut self, env: &mut Environment, member: &SimMember, node: &Node<Store>) {
+        let Some(keep) = member.config.size_compaction_keep else {
+            return;
+        };
+        let (store, now) = (node.machine().store(), member.clock.now(env.now()));
+        let compacted = store.compact_revision();
+        if std::mem::take(&mut self.is_raising) && compacted.max(1) < self.old_revision {
+            let (id, old) = (member.id, self.old_revision);
+            let message = format!("{id:x?} raises its alarm at {compacted}, but {old} is old");
+            env.fail(Violation::new("old history raises no alarm", message));
+        }
+        let (revision, since, sampled) = self.aging.get_or_insert((store.revision(), now, None));
+        // Samples are taken at heartbeats.
+        if since.after(keep / 10 + 2 * member.config.heartbeat) < now {
+            sampled.get_or_insert(now);
+        }
+        if sampled.is_some_and(|sampled| sampled.after(keep) <= now) {
+            (self.old_revision, self.aging) = (*revision, None);
+        }
+    }
+
+    pub fn on_turn(&mut self, env: &mut Environment, member: &SimMember, node: &Node<Store>) {
+        self.check_old_history(env, member, node);
         let quota = env.plan.cluster.maintenance.quota_bytes.cast_unsigned();
         if quota == 0 {
             return;
@@ -75,8 +105,9 @@ impl AlarmMonitor {
         }
     }
 
-    pub fn on_log(&self, env: &mut Environment, member: &SimMember, line: &LogLine) {
+    pub fn on_log(&mut self, env: &mut Environment, member: &SimMember, line: &LogLine) {
         let is_own = |(_, id): &(_, String)| *id == format!("{:x}", member.id.get());
+        self.is_raising |= line.message == "raising alarm" && line.fields.iter().any(is_own);
         if line.message != "clearing alarm" || !line.fields.iter().any(is_own) {
             return;
         }

@@ -90,11 +90,21 @@ pub(super) fn inject_disk_fault(
             Some(block_start(hosts, vec![at]))
         }
         FaultKind::DamagedStore { member } => {
-            if hosts[*member].up {
-                hosts[*member].finds_damage = true;
-                hosts.deliver(env, *member, Event::Signal(Signal::Damage));
-            }
+            report_damage(env, hosts, *member);
             None
+        }
+        FaultKind::DamagedRecords { member, one_in } => {
+            hosts[*member].finds_damage = true;
+            hosts[*member].store.damage().replace(*one_in);
+            Some(Undo::Scrub(*member))
+        }
+        FaultKind::CopiedDisk { member } | FaultKind::RolledBackDisk { member } => {
+            let undo = kill_temporarily(env, hosts, network, workload, *member);
+            match kind {
+                FaultKind::CopiedDisk { .. } => copy_disk(&mut hosts[*member]),
+                _ => drop(roll_back_disk(env, hosts, *member)),
+            }
+            Some(undo)
         }
         FaultKind::BlankedWrite { member } => {
             let undo = kill_temporarily(env, hosts, network, workload, *member);
@@ -106,6 +116,36 @@ pub(super) fn inject_disk_fault(
         }
         _ => unreachable!("not a disk fault: {kind:?}"),
     }
+}
+
+/// Halts a running member as a scrub does.
+pub(super) fn report_damage(env: &mut Environment, hosts: &mut Hosts, at: usize) {
+    if hosts[at].up {
+        hosts[at].finds_damage = true;
+        hosts.deliver(env, at, Event::Signal(Signal::Damage));
+    }
+}
+
+/// Copies the data directory of a stopped member, unless it has lost data.
+fn copy_disk(member: &mut SimMember) {
+    let is_whole = !member.disk_damaged && !member.awaits_refill;
+    member.copy = is_whole.then(|| (member.disk.clone(), member.store.copy()));
+}
+
+/// Replaces the data directory of a stopped member by its copy.
+fn roll_back_disk(env: &mut Environment, hosts: &mut Hosts, at: usize) -> Option<()> {
+    let (mut disk, store) = hosts[at].copy.take()?;
+    let (id, end) = (hosts[at].id, remains(&mut disk).last?.index.get());
+    let others = (0..env.plan.cluster.members).filter(|other| *other != at);
+    let seen = others.map(|other| hosts[other].peer_progress.get(&id).copied());
+    let seen = seen.min()?.filter(|seen| *seen > end)?;
+    let member = &mut hosts[at];
+    (member.disk, member.store, member.log_writes) = (disk, store, Default::default());
+    (member.disk_damaged, member.must_reject_log) = (true, false);
+    member.rolled_back_from = Some(seen);
+    env.counters.hit("fault: data directory rolled back");
+    env.note(&format!("member {at} is rolled back to index {end}"));
+    Some(())
 }
 
 /// Blanks the end of the last log write, unless that write holds a term or a vote, whose loss is a
@@ -153,6 +193,7 @@ fn lose_disk(
     };
     if env.plan.circumstances.repairs {
         member.has_identity_file &= part != DataDirPart::All;
+        member.peer_progress.retain(|_, _| part != DataDirPart::All);
         member.must_reject_log &= part == DataDirPart::Store;
         if part != DataDirPart::Store {
             member.log_writes = Default::default();
