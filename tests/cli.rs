@@ -20,6 +20,7 @@ mod restore_places;
 mod secrets;
 mod signals;
 mod supervised;
+mod takeover;
 mod text_files;
 
 use std::process::{Command, Output};

@@ -281,6 +281,10 @@ mod table {
         "raftBeforeSaveSnap",
         "raftBeforeWALSaveSnaphot",
         "raftDropHeartbeat",
+        "takeoverAfterConversion",
+        "takeoverAfterRecord",
+        "takeoverAfterVote",
+        "takeoverBeforeRecord",
         "walAfterSync",
         "walBeforeSync",
     ];

@@ -17,7 +17,7 @@ use fated_core::{
 };
 use fated_tls as tls;
 
-use crate::{api, config};
+use crate::{api, config, etcd};
 
 /// A decoder with its samples.
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +44,7 @@ pub const DECODERS: &[Decoder] = &[
     decoder("snapshot", snapshot_samples, snapshot),
     decoder("store", store_samples, store),
     decoder("saved", etcd_snapshot_samples, etcd_snapshot),
+    decoder("takeover", etcd::fuzz::samples, etcd::fuzz::directory),
     decoder(
         "configuration",
         config::fuzz::samples,
@@ -307,6 +308,7 @@ mod tests {
     }
 
     test_decoders! {
-        http1 http2 grpc gateway token certificate peer log snapshot store saved configuration
+        http1 http2 grpc gateway token certificate peer log snapshot store saved takeover
+        configuration
     }
 }

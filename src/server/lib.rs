@@ -9,6 +9,8 @@ pub mod api;
 pub mod config;
 mod deprecated;
 mod embedded;
+#[doc(hidden)]
+pub mod etcd;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod host;

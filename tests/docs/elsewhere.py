@@ -16,6 +16,7 @@ FOLLOWED_BY = {
     "docs/installing.md#Three members with TLS": "tests/deploy/release/run",
     "docs/installing.md#Docker Compose": "tests/deploy/run",
     "docs/installing.md#Debian and Ubuntu": "tests/deploy/run",
+    "docs/switching-guides.md": "tests/switch/run",
 }
 # Page, first line of the block, and the reason.
 NOT_RUN = [

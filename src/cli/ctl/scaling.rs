@@ -128,7 +128,7 @@ impl DiscardData {
             return Some(format!("the cluster has a member {}", self.name));
         }
         let dirs = MemberDirs {
-            data_dir: self.data_dir.clone(),
+            data_dir: fated_server::startup::takeover::member_dir(&self.data_dir),
             wal_dir: None,
         };
         let stored = OfflineMember::open(&dirs, LOCK_TIMEOUT);

@@ -12,12 +12,14 @@ use fated_core::{
 use fated_lmdb::{DataFormat, Lmdb};
 use fated_proto::etcdserverpb::{AlarmType, RangeRequest};
 use fated_server::{
+    etcd::EtcdPaths,
     size_text,
     startup::data_dir::{etcd_data_error, find_etcd_data, has_incomplete_restore, has_member},
 };
 
 use super::{
     damage::StoreDamage,
+    etcd_dir::{ConvertedDirectory, V2_WARNING},
     offline::{MemberDirs, OfflineMember, lock_member},
 };
 
@@ -47,6 +49,16 @@ impl Findings {
     fn add_fact(&mut self, name: &'static str, value: impl Display) {
         self.facts.push((name, value.to_string()));
     }
+
+    fn print(&self, next_step: &str) {
+        for (name, value) in &self.facts {
+            println!("  {name:<12} {value}");
+        }
+        if self.advice.is_empty() {
+            println!("No problems found: {next_step}.");
+        }
+        self.advice.iter().for_each(|advice| println!("- {advice}"));
+    }
 }
 
 impl Doctor {
@@ -58,6 +70,10 @@ impl Doctor {
         if !has_member(directory).map_err(text)?
             && !has_incomplete_restore(directory).map_err(text)?
         {
+            let paths = EtcdPaths::new(directory, self.dirs.wal_dir.as_deref());
+            if paths.store().exists() {
+                return examine_etcd(&paths);
+            }
             return Err(match find_etcd_data(directory).map_err(text)? {
                 Some(found) => etcd_data_error(directory, &found, ""),
                 None => format!(
@@ -72,18 +88,10 @@ impl Doctor {
         let mut findings = Findings::default();
         log(&mut findings, member.log.as_ref());
         let machine = member.state().map_err(text)?;
-        store(&mut findings, &machine, member.log.as_ref());
+        let local_id = member.log.as_ref().map(|log| log.header.1);
+        store(&mut findings, &machine, local_id.unwrap_or_default());
         size(&mut findings, &member.store, directory);
-        for (name, value) in &findings.facts {
-            println!("  {name:<12} {value}");
-        }
-        match findings.advice.is_empty() {
-            true => println!("No problems found: start the member as usual."),
-            false => findings
-                .advice
-                .iter()
-                .for_each(|advice| println!("- {advice}")),
-        }
+        findings.print("start the member as usual");
         Ok(())
     }
 
@@ -125,6 +133,31 @@ impl Doctor {
     }
 }
 
+/// Examines a directory of etcd by converting it into a temporary store.
+fn examine_etcd(paths: &EtcdPaths) -> Result<(), String> {
+    let converted = ConvertedDirectory::new(paths, &std::env::temp_dir())?;
+    let etcd = &converted.directory;
+    let mut findings = Findings::default();
+    findings.add_fact("written by", format_args!("etcd {}", etcd.version()));
+    findings.add_fact("cluster", format_args!("{:x}", etcd.cluster.get()));
+    findings.add_fact("member", format_args!("{:x}", etcd.member.get()));
+    let (last, later) = (etcd.last.index, etcd.tail_entries());
+    let log = format!(
+        "entries up to {last}, term {}, committed up to {}, {later} not in the store",
+        etcd.term, etcd.commit
+    );
+    findings.add_fact("log", log);
+    if etcd.is_torn {
+        findings.add_fact("torn end", "the last write, which was not acknowledged");
+    }
+    let machine = StateMachine::load(converted.store.clone(), 1);
+    let machine = machine.map_err(|fault| fault.to_string())?;
+    store(&mut findings, &machine, etcd.member);
+    (findings.advice).extend(etcd.has_v2_keys().then(|| V2_WARNING.to_owned()));
+    findings.print("start fated with --from-etcd to take over this member");
+    Ok(())
+}
+
 fn log(findings: &mut Findings, log: Option<&RecoveredLog>) {
     let Some(log) = log else {
         findings.add_fact("log", "none");
@@ -159,7 +192,7 @@ fn log(findings: &mut Findings, log: Option<&RecoveredLog>) {
     }
 }
 
-fn store(findings: &mut Findings, machine: &StateMachine<Lmdb>, log: Option<&RecoveredLog>) {
+fn store(findings: &mut Findings, machine: &StateMachine<Lmdb>, local_id: MemberId) {
     let everything = RangeRequest {
         key: b"\0"[..].into(),
         range_end: b"\0"[..].into(),
@@ -184,7 +217,6 @@ fn store(findings: &mut Findings, machine: &StateMachine<Lmdb>, log: Option<&Rec
         "need not log in"
     };
     findings.add_fact("users", format_args!("{users}, clients {state}"));
-    let local_id = log.map_or(MemberId::new(0), |log| log.header.1);
     let members: Vec<String> = machine
         .cluster()
         .members()

@@ -3,52 +3,25 @@
 //! etcd acknowledges a write once it is in the log, and commits its store later. After a crash, the
 //! store therefore lacks the entries after its consistent index. This module only counts them.
 //!
-//! ```text
-//! segment  SEQUENCE-FIRST_INDEX.wal, both in 16 hexadecimal digits: frames, then zeros
-//! frame    length u64 (little-endian) | record | padding to a multiple of 8 bytes
-//! record   protobuf: type, CRC-32C of the data of all records so far, data
-//! ```
-//!
-//! The highest byte of the length describes the padding. Invariant: a store counts as complete only
-//! if the log is intact and reaches the consistent index.
+//! Invariant: a store counts as complete only if the log is intact and reaches its last entry.
 
 use std::{
-    collections::BTreeSet,
-    fs::{self, File, TryLockError},
+    fs::{File, TryLockError},
     io,
-    ops::ControlFlow,
     path::{Path, PathBuf},
 };
 
-use bytes::{Buf, Bytes};
 use clap::Args;
-use fated_core::bolt::Reader;
-use fated_server::startup::data_dir::etcd_segment_start;
-use prost::{
-    Message,
-    encoding::{DecodeContext, decode_key, skip_field},
-};
+use fated_server::etcd::{EtcdLog, consistent_index, segments};
 
-use super::file::{self, FileSource, SnapshotFile};
-
-/// Types of records.
-const ENTRY_TYPE: i64 = 2;
-const CRC_TYPE: i64 = 4;
-const SNAPSHOT_TYPE: i64 = 5;
-/// Field with the method of a request to the v2 store, which no snapshot contains.
-const V2_METHOD_FIELD: u32 = 2;
-/// Fields of a request that change no key, lease, user or role: its id and header, reads, logins,
-/// alarms, lease checkpoints, and versions and attributes of members.
-const READ_ONLY_FIELDS: [u32; 15] = [
-    1, 3, 10, 11, 100, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302, 9900,
-];
+use super::file::{self, SnapshotFile};
 
 /// Flags of the commands that accept the store of etcd in place of a snapshot.
 #[derive(Args, Debug)]
 pub struct EtcdLogFlags {
-    /// The --wal-dir of etcd, if the file is its member/snap/db and the log is not beside it.
+    /// The --wal-dir of etcd, if its log is not in its data directory or beside its store.
     #[arg(long, value_name = "DIR")]
-    etcd_wal_dir: Option<PathBuf>,
+    pub(super) etcd_wal_dir: Option<PathBuf>,
     /// Accepts etcd's member/snap/db although its log has later writes, which are left out.
     #[arg(long)]
     allow_missing_writes: bool,
@@ -90,7 +63,8 @@ impl EtcdLogFlags {
         if is_error && !self.allow_missing_writes {
             return Err(format!(
                 "{text}; save a snapshot from the running etcd with `fatedctl snapshot save`, or \
-                 start etcd and stop it with SIGTERM, or give --allow-missing-writes to lose them"
+                 restore from the whole data directory of the stopped etcd, or give \
+                 --allow-missing-writes to lose them"
             ));
         }
         eprintln!("Warning: {text}");
@@ -121,16 +95,17 @@ impl EtcdLogFlags {
         };
         let applied = consistent_index(&mut reader)?;
         let log = log_dir.display();
-        let cause = match LogTail::read(&log_dir, applied) {
+        let read = EtcdLog::read(&log_dir, applied);
+        let cause = match read.and_then(|tail| Ok((tail.writes_after(applied)?, tail))) {
             Err(error) => format!("etcd's log in {log} cannot be read ({error})"),
-            Ok(tail) if tail.snapshot_index > applied => {
+            Ok((_, tail)) if tail.is_torn => format!("etcd's log in {log} has a torn record"),
+            Ok((_, tail)) if tail.snapshot_index() > applied => {
                 format!("etcd's log in {log} records a later snapshot from another member")
             }
-            Ok(tail) if !tail.writes.is_empty() => format!(
-                "etcd's log in {log} has later writes ({}), as after a crash",
-                tail.writes.len()
-            ),
-            Ok(tail) if tail.last_index.max(tail.snapshot_index) < applied => {
+            Ok((writes @ 1.., _)) => {
+                format!("etcd's log in {log} has later writes ({writes}), as after a crash")
+            }
+            Ok((_, tail)) if tail.last().index.max(tail.snapshot_index()) < applied => {
                 format!("the log in {log} is older than the file, or is not its log")
             }
             Ok(_) => return Ok(None),
@@ -145,133 +120,4 @@ fn find_log(folder: &Path) -> Option<PathBuf> {
     let beside = folder.with_file_name("wal");
     let mut candidates = [beside, folder.join("wal"), folder.to_owned()].into_iter();
     candidates.find(|dir| segments(dir).map_or(dir.is_dir(), |found| !found.is_empty()))
-}
-
-/// Returns the segments of a log in their order, each with the index of its first entry.
-fn segments(dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        let start = etcd_segment_start(&entry.file_name().to_string_lossy());
-        found.extend(start.map(|start| (entry.path(), start)));
-    }
-    found.sort_unstable();
-    Ok(found)
-}
-
-/// Returns the index of the last entry that a store contains.
-fn consistent_index(reader: &mut Reader<FileSource>) -> Result<u64, String> {
-    let mut index = 0;
-    let visited = reader.visit(b"meta", &mut |key, value| {
-        if key == b"consistent_index" {
-            index = value.try_into().map_or(0, u64::from_be_bytes);
-        }
-        ControlFlow::Continue(())
-    });
-    visited.map_err(|error| error.to_string())?;
-    Ok(index)
-}
-
-#[derive(Message)]
-struct LogRecord {
-    #[prost(int64, tag = "1")]
-    kind: i64,
-    #[prost(uint32, tag = "2")]
-    crc: u32,
-    #[prost(bytes = "bytes", tag = "3")]
-    data: Bytes,
-}
-
-#[derive(Message)]
-struct LogEntry {
-    /// Zero for a request, otherwise a change of the members.
-    #[prost(int32, tag = "1")]
-    kind: i32,
-    #[prost(uint64, tag = "3")]
-    index: u64,
-    #[prost(bytes = "bytes", tag = "4")]
-    request: Bytes,
-}
-
-#[derive(Message)]
-struct SnapshotRecord {
-    #[prost(uint64, tag = "1")]
-    index: u64,
-}
-
-/// The part of a log that follows the consistent index of a store.
-#[derive(Default)]
-struct LogTail {
-    /// Indexes of the entries that write. All of them count, because the commit index in the log
-    /// may be older than the last acknowledgment.
-    writes: BTreeSet<u64>,
-    last_index: u64,
-    snapshot_index: u64,
-    crc: u32,
-}
-
-impl LogTail {
-    fn read(dir: &Path, applied: u64) -> io::Result<Self> {
-        let segments = segments(dir)?;
-        let first = segments.iter().rposition(|(_, start)| *start <= applied);
-        let first = first.ok_or_else(|| io::Error::other("no segment has the store's entries"))?;
-        let mut tail = Self::default();
-        for (path, _) in &segments[first..] {
-            let added = tail.add_segment(fs::read(path)?.into(), applied);
-            added.ok_or_else(|| {
-                io::Error::other(format!("{} has a torn or damaged record", path.display()))
-            })?;
-        }
-        Ok(tail)
-    }
-
-    /// Returns `None` if the segment is damaged.
-    fn add_segment(&mut self, mut rest: Bytes, applied: u64) -> Option<()> {
-        while !rest.is_empty() {
-            let length = usize::try_from(rest.try_get_u64_le().ok()? << 8 >> 8).ok()?;
-            if length == 0 {
-                return rest.iter().all(|byte| *byte == 0).then_some(());
-            }
-            let padded = Some(length.next_multiple_of(8)).filter(|bytes| *bytes <= rest.len())?;
-            let record = LogRecord::decode(rest.split_to(padded).slice(..length)).ok()?;
-            self.add_record(record, applied)?;
-        }
-        Some(())
-    }
-
-    fn add_record(&mut self, record: LogRecord, applied: u64) -> Option<()> {
-        if record.kind != CRC_TYPE && crc32c::crc32c_append(self.crc, &record.data) != record.crc {
-            return None;
-        }
-        self.crc = record.crc;
-        match record.kind {
-            ENTRY_TYPE => {
-                let entry = LogEntry::decode(record.data).ok()?;
-                // An entry replaces those from its index on, which a former leader has appended.
-                self.writes.split_off(&entry.index);
-                self.last_index = entry.index;
-                if entry.index > applied && entry.kind == 0 && is_write(entry.request)? {
-                    self.writes.insert(entry.index);
-                }
-            }
-            SNAPSHOT_TYPE => {
-                let index = SnapshotRecord::decode(record.data).ok()?.index;
-                self.snapshot_index = self.snapshot_index.max(index);
-            }
-            _ => {}
-        }
-        Some(())
-    }
-}
-
-/// Returns true if a request may change the store. Unknown requests count as writes.
-fn is_write(mut request: Bytes) -> Option<bool> {
-    while !request.is_empty() {
-        let (field, wire_type) = decode_key(&mut request).ok()?;
-        if !READ_ONLY_FIELDS.contains(&field) {
-            return Some(field != V2_METHOD_FIELD);
-        }
-        skip_field(wire_type, field, &mut request, DecodeContext::default()).ok()?;
-    }
-    Some(false)
 }

@@ -10,7 +10,7 @@ use std::{
 
 use clap::Args;
 use fated_core::{
-    apply::export::{self, Layout},
+    apply::export::{self, ClusterRecords},
     backend::{Backend, ReadSnapshot, stream::read_chunk},
 };
 use fated_lmdb::sync_path;
@@ -62,7 +62,7 @@ impl Export {
 /// Saves a snapshot that has this revision. On failure, an existing file remains unchanged.
 pub fn save<S: ReadSnapshot>(snapshot: &S, filename: &Path, revision: i64) -> Result<(), String> {
     let part = partial_path(filename)?;
-    let result = write(snapshot, &part)
+    let result = write(snapshot, &part, None)
         .and_then(|()| fs::rename(&part, filename).map_err(|error| path_error(filename, &error)));
     if result.is_err() {
         // An incomplete file is useless.
@@ -87,14 +87,21 @@ fn path_error(path: &Path, error: &io::Error) -> String {
     format!("{}: {error}", path.display())
 }
 
-fn write<S: ReadSnapshot>(snapshot: &S, path: &Path) -> Result<(), String> {
+/// Writes a snapshot file, which ends with its checksum. With the records of a cluster, writes the
+/// store of a member of etcd.
+pub(super) fn write<S: ReadSnapshot>(
+    snapshot: &S,
+    path: &Path,
+    cluster: Option<&ClusterRecords>,
+) -> Result<(), String> {
+    let finish = |export: export::Export| export.finish_with(cluster.cloned().unwrap_or_default());
     let marks = read_chunk(snapshot, Some(&export::raised_cursor()), CHUNK_BYTES);
     let (marks, _) = marks.map_err(|error| error.to_string())?;
     let raised = export::raised_revision(&marks).map_err(|error| error.to_string())?;
     // The beginning of the file contains the position of its last page, so a first pass measures
     // it.
     let measuring = export::Export::measuring(raised);
-    let (layout, _) = export_records(snapshot, measuring, &mut |_| Ok(()))?;
+    let (layout, _) = finish(export_records(snapshot, measuring, &mut |_| Ok(()))?);
     let error_text = |error: io::Error| path_error(path, &error);
     let mut options = OpenOptions::new();
     // The file contains all values, and the hashes of passwords.
@@ -103,14 +110,19 @@ fn write<S: ReadSnapshot>(snapshot: &S, path: &Path) -> Result<(), String> {
     let mut digest = Sha256::new();
     let bar = progress::bytes("writing", Some(layout.bytes()));
     let mut sink = |ready: &[u8]| {
-        digest.update(ready);
+        if cluster.is_none() {
+            digest.update(ready);
+        }
         bar.inc(ready.len() as u64);
         file.write_all(ready).map_err(error_text)
     };
-    let (_, rest) = export_records(snapshot, export::Export::writing(layout, raised), &mut sink)?;
+    let writing = export::Export::writing(layout, raised);
+    let (_, rest) = finish(export_records(snapshot, writing, &mut sink)?);
     sink(&rest)?;
     bar.finish_and_clear();
-    file.write_all(&digest.finalize()).map_err(error_text)?;
+    if cluster.is_none() {
+        file.write_all(&digest.finalize()).map_err(error_text)?;
+    }
     let file = file
         .into_inner()
         .map_err(|error| error_text(error.into_error()))?;
@@ -122,7 +134,7 @@ fn export_records<S: ReadSnapshot>(
     snapshot: &S,
     mut export: export::Export,
     sink: &mut dyn FnMut(&[u8]) -> Result<(), String>,
-) -> Result<(Layout, Vec<u8>), String> {
+) -> Result<export::Export, String> {
     let mut cursor = None;
     loop {
         let read = read_chunk(snapshot, cursor.as_ref(), CHUNK_BYTES);
@@ -130,7 +142,7 @@ fn export_records<S: ReadSnapshot>(
         sink(&export.add(&chunk).map_err(|error| error.to_string())?)?;
         cursor = next;
         if cursor.is_none() {
-            return Ok(export.finish());
+            return Ok(export);
         }
     }
 }

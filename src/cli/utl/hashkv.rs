@@ -50,7 +50,7 @@ impl HashKv {
         let hash = match filename.is_dir() {
             true => {
                 let dirs = MemberDirs {
-                    data_dir: filename.clone(),
+                    data_dir: fated_server::startup::takeover::member_dir(filename),
                     wal_dir: self.wal_dir.clone(),
                 };
                 let member = OfflineMember::open(&dirs, lock_timeout)?;

@@ -4,7 +4,9 @@ mod certificates;
 mod check;
 mod damage;
 mod doctor;
+mod dry_run;
 mod dump;
+mod etcd_dir;
 mod etcd_log;
 mod export;
 pub(crate) mod file;
@@ -14,6 +16,7 @@ mod restore;
 mod restore_target;
 mod salvage;
 mod status;
+mod to_etcd;
 
 use std::{
     env,
@@ -81,6 +84,8 @@ enum Command {
     Migrate(Migrate),
     Check(check::CheckCommand),
     Doctor(doctor::Doctor),
+    DryRun(dry_run::DryRun),
+    ToEtcd(to_etcd::ToEtcd),
     Salvage(salvage::Salvage),
     Rewrite(Rewrite),
     Certificates(certificates::Certificates),
@@ -151,7 +156,7 @@ impl Migrate {
         OfflineMember::open(&self.dirs, lock_timeout).map_err(Failure::error)?;
         println!(
             "nothing to migrate: this store serves clients of {api_version} and of all versions \
-             before it. To go back to etcd, use fatedutl snapshot export"
+             before it. To go back to etcd, use fatedutl to-etcd, or fatedutl snapshot export"
         );
         Ok(())
     }
@@ -195,7 +200,7 @@ pub fn command() -> clap::Command {
 
 /// Parses the flags as `etcdutl` does, which also accepts `--skip-hash-check=true`.
 fn parse() -> Result<UtlArguments, ExitCode> {
-    let command = as_etcdctl(command());
+    let command = MemberDirs::with_takeovers(as_etcdctl(command()));
     let line = CommandLine::read(&command, env::args_os());
     let matches = command.try_get_matches_from(&line.arguments);
     let parsed = matches.and_then(|matches| UtlArguments::from_arg_matches(&matches));
@@ -268,6 +273,8 @@ pub fn main() -> ExitCode {
         Command::Migrate(migrate) => return exit_code(migrate.run(timeout)),
         Command::Check(check) => return exit_code(check.run(write_out)),
         Command::Doctor(doctor) => doctor.run(timeout),
+        Command::DryRun(dry_run) => dry_run.run(),
+        Command::ToEtcd(to_etcd) => to_etcd.run(timeout),
         Command::Salvage(salvage) => salvage.run(timeout),
         Command::Rewrite(rewrite) => rewrite.run(timeout),
         Command::Certificates(certificates) => certificates.run(),

@@ -6,7 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::Args;
+use clap::{
+    Args, Command,
+    builder::{PathBufValueParser, TypedValueParser},
+};
 use fated_core::{
     apply::StateMachine,
     backend::{Backend, ReadSnapshot},
@@ -16,8 +19,12 @@ use fated_core::{
 };
 use fated_lmdb::Lmdb;
 use fated_server::{
+    config::files::reject_url,
     host::{lock::DirLock, wal::WalDir},
-    startup::data_dir::{etcd_data_error, find_etcd_data, has_incomplete_restore, has_member},
+    startup::{
+        data_dir::{etcd_data_error, find_etcd_data, has_incomplete_restore, has_member},
+        takeover::{TAKEOVER_FOLDER, etcd_version, member_dir},
+    },
 };
 
 /// Interval between attempts to lock a directory that another process uses.
@@ -37,10 +44,30 @@ pub struct MemberDirs {
 }
 
 impl MemberDirs {
+    /// Makes the `--data-dir` of these flags select the folder of a takeover within a directory of
+    /// etcd, in a command and all its subcommands.
+    pub fn with_takeovers(command: Command) -> Command {
+        let resolve = |dir: PathBuf| reject_url(&dir).map(|()| member_dir(&dir));
+        command
+            .mut_args(
+                |arg| match arg.get_id() == "data_dir" && arg.is_required_set() {
+                    true => arg.value_parser(PathBufValueParser::new().try_map(resolve)),
+                    false => arg,
+                },
+            )
+            .mut_subcommands(Self::with_takeovers)
+    }
+
     /// Returns the directory of the log.
     pub fn log(&self) -> PathBuf {
-        let inside = || self.data_dir.join("member").join("wal");
-        self.wal_dir.clone().unwrap_or_else(inside)
+        let Some(given) = &self.wal_dir else {
+            return self.data_dir.join("member").join("wal");
+        };
+        let folder = given.join(TAKEOVER_FOLDER);
+        match folder.is_dir() && etcd_version(&self.data_dir).is_some() {
+            true => folder,
+            false => given.clone(),
+        }
     }
 
     /// Returns the directory that contains the store.

@@ -10,18 +10,14 @@ use clap::Args;
 use fated_core::{
     apply::{InitialMember, StateMachine, import::Import},
     backend::{WriteBatch, stream::Decoder},
-    kernel::{ClusterId, DiskOp, Fault, MemberId, limits},
+    kernel::{ClusterId, Fault, MemberId},
     membership::{parse_initial_cluster, restored_cluster_id, verify_advertised, verify_local},
     raft::HardState,
-    wal::{Encoder, Record},
+    wal::Record,
 };
 use fated_lmdb::Lmdb;
 use fated_server::{
-    host::{
-        io_queues::IoWorker,
-        metrics::Metrics,
-        wal::{SegmentWorker, WalDir, WalWriter},
-    },
+    host::wal::WalDir,
     startup::{
         boot::derive_ids,
         data_dir::{default_data_dir, etcd_default_data_dir, has_incomplete_restore, has_member},
@@ -29,6 +25,7 @@ use fated_server::{
 };
 
 use super::{
+    etcd_dir,
     etcd_log::{EtcdLogFlags, FileUse},
     file::{self, SnapshotFile},
     one_file,
@@ -44,7 +41,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// always. The new cluster has an id of its own, so members of the old one cannot join it.
 #[derive(Args, Debug)]
 pub struct Restore {
-    /// The snapshot.
+    /// The snapshot, or the data directory of a stopped etcd.
     filename: Vec<PathBuf>,
     /// Directory to create; NAME.etcd by default, which a server without --data-dir finds.
     #[arg(long)]
@@ -175,8 +172,14 @@ impl Restore {
         filename: &Path,
         identity: &RestoredIdentity,
     ) -> Result<(i64, ClusterId), String> {
-        let snapshot = file::open(filename, !self.skip_hash_check)?;
-        self.etcd_log.check(filename, FileUse::Restore)?;
+        let snapshot = match filename.is_dir() {
+            true => etcd_dir::snapshot(filename, &self.etcd_log, &target.staging_dir())?,
+            false => {
+                let snapshot = file::open(filename, !self.skip_hash_check)?;
+                self.etcd_log.check(filename, FileUse::Restore)?;
+                snapshot
+            }
+        };
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let store = Lmdb::open(&target.staging_dir()).map_err(|error| text(&error))?;
         let mut import = Import::new(&store);
@@ -200,7 +203,11 @@ impl Restore {
             .bootstrap(cluster, identity.member, &identity.members)
             .map_err(|error| text(&error))?;
         machine.commit_now().map_err(|error| text(&error))?;
-        create_log(&target.wal_dir, cluster, identity.member)?;
+        // With the ids in its log, the member ignores the flags for a new cluster.
+        let wal = WalDir::open(&target.wal_dir, true).map_err(|error| text(&error))?;
+        let records = [Record::HardState(&HardState::default())];
+        let created = wal.create_log((cluster, identity.member), &records);
+        created.map_err(|error| text(&error))?;
         Ok((machine.store().revision(), cluster))
     }
 }
@@ -227,33 +234,4 @@ pub(super) fn for_each_batch(
         pushed.map_err(|error| error.to_string())?;
         take(decoder.take())?;
     }
-}
-
-/// Creates a log with the ids of the cluster and the member, so that the member ignores the flags
-/// for a new cluster.
-fn create_log(path: &Path, cluster: ClusterId, member: MemberId) -> Result<(), String> {
-    let dir = WalDir::open(path, true).map_err(|error| error.to_string())?;
-    let mut segment_worker = SegmentWorker::new(dir.clone());
-    let mut writer = WalWriter::new(dir, Metrics::default());
-    let segment_bytes = limits::SEGMENT_BYTES;
-    let mut encoder = Encoder::create(cluster, member, segment_bytes);
-    let hard_state = HardState::default();
-    let first = Record::HardState(&hard_state);
-    while let Some(prepare) = encoder.take_prepare(first.encoded_bytes()) {
-        let (segment, bytes) = (prepare.segment, prepare.bytes);
-        let prepared = segment_worker.run(DiskOp::WalPrepare { segment, bytes });
-        prepared.map_err(|error| error.to_string())?;
-        encoder.on_prepared(segment);
-    }
-    encoder.append(first);
-    for write in encoder.take_writes() {
-        let op = DiskOp::WalWrite {
-            segment: write.segment,
-            offset: write.offset,
-            bytes: write.bytes,
-            sync: true,
-        };
-        writer.run(op).map_err(|error| error.to_string())?;
-    }
-    Ok(())
 }

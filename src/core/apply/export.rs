@@ -4,6 +4,8 @@
 //! Members, alarms, versions and tokens belong to the cluster, not to its data, and are left out,
 //! so that every etcd from 3.4 on accepts the file. An etcd that restores it creates its own.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 pub use crate::bolt::Layout;
@@ -22,6 +24,10 @@ use crate::{
 const KEYS: &str = "key";
 const META: &str = "meta";
 const COMPACTIONS: [&[u8]; 2] = [mvcc::FINISHED_KEY, mvcc::SCHEDULED_KEY];
+
+/// Records that the store of a member of etcd has and a snapshot lacks, by bucket.
+#[doc(hidden)]
+pub type ClusterRecords = BTreeMap<&'static str, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 /// Position in a snapshot from which [`raised_revision`] is read.
 pub fn raised_cursor() -> StoreCursor {
@@ -90,18 +96,30 @@ impl Export {
     }
 
     /// Returns the layout and the remaining bytes of the file.
-    pub fn finish(mut self) -> (Layout, Vec<u8>) {
+    pub fn finish(self) -> (Layout, Vec<u8>) {
+        self.finish_with(ClusterRecords::new())
+    }
+
+    /// Adds the records of a cluster, and then finishes the file.
+    #[doc(hidden)]
+    pub fn finish_with(mut self, mut records: ClusterRecords) -> (Layout, Vec<u8>) {
         self.put_raised(None);
-        self.writer.begin(META);
+        let meta = records.entry(META).or_default();
         if !self.cluster.is_zero() {
             let id = self.cluster.get().to_be_bytes();
-            self.writer.put(Bucket::SAVED_FROM_KEY, &id);
+            meta.insert(Bucket::SAVED_FROM_KEY.to_vec(), id.to_vec());
         }
         if !self.compacted.is_empty() {
             // Both records hold the same revision, so that a restored store has no compaction left
             // to finish.
             for name in COMPACTIONS {
-                self.writer.put(name, &self.compacted);
+                meta.insert(name.to_vec(), self.compacted.to_vec());
+            }
+        }
+        for (bucket, records) in &records {
+            self.writer.begin(bucket);
+            for (key, value) in records {
+                self.writer.put(key, value);
             }
         }
         self.writer.finish()

@@ -29,3 +29,5 @@ pub use initial::{
 };
 pub use member::{Backup, Member, cluster_id, member_id, restored_cluster_id};
 pub use url::{UrlError, parse_url, parse_urls};
+#[doc(hidden)]
+pub use version::Version;

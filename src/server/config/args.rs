@@ -43,6 +43,10 @@ pub struct Args {
 /// `config_file` reads `ETCD_CONFIG_FILE`.
 const FLAGS_WITHOUT_VARIABLE: [&str; 2] = ["version", "config-file"];
 
+/// The flag that a configuration file does not replace, so that etcd's file can remain unchanged.
+const FROM_ETCD: &str = "from-etcd";
+const FROM_ETCD_VARIABLE: &str = "ETCD_FROM_ETCD";
+
 /// Reason why the program ends before the server starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EarlyExit {
@@ -67,10 +71,16 @@ impl Args {
         }
         let variables: Vec<(String, String)> = variables.into_iter().collect();
         match args.config_file(&variables) {
-            Some(path) => Ok(Self {
-                overridden: args.overridden_by_file(&path, &variables),
-                ..Self::from_file(path)?
-            }),
+            Some(path) => {
+                let mut file = Self {
+                    overridden: args.overridden_by_file(&path, &variables),
+                    ..Self::from_file(path)?
+                };
+                let own = |(name, _): &(String, String)| name == FROM_ETCD_VARIABLE;
+                args.read_variables(variables.into_iter().filter(own))?;
+                file.values.extend(args.values.remove_entry(FROM_ETCD));
+                Ok(file)
+            }
             None => {
                 args.read_variables(variables)?;
                 args.validate()
@@ -102,8 +112,9 @@ impl Args {
     fn overridden_by_file(&self, path: &str, variables: &[(String, String)]) -> Vec<String> {
         let flags = self.values.keys();
         let flags = flags.filter(|name| !FLAGS_WITHOUT_VARIABLE.contains(name));
+        let flags = flags.filter(|name| **name != FROM_ETCD);
         let is_setting = |(name, value): &&(String, String)| match name.as_str() {
-            "ETCD_VERSION" => false,
+            "ETCD_VERSION" | FROM_ETCD_VARIABLE => false,
             "ETCD_CONFIG_FILE" => value != path,
             name => flags::all().any(|flag| variable_name(flag) == name),
         };

@@ -109,6 +109,8 @@ pub struct ServerSettings {
     pub(crate) scrub: ScrubSettings,
     /// `--auto-repair`.
     pub(crate) auto_repair: bool,
+    /// `--from-etcd`.
+    pub(crate) from_etcd: bool,
     /// `--memory-mlock`.
     pub memory_lock: bool,
     /// `--bootstrap-defrag-threshold-megabytes`; zero means never.
@@ -161,6 +163,7 @@ impl ServerSettings {
             force_new_cluster: args.bool("force-new-cluster"),
             scrub: scrub(args)?,
             auto_repair: args.bool("auto-repair"),
+            from_etcd: args.bool("from-etcd"),
             memory_lock: args.bool("memory-mlock"),
             bootstrap_defrag_megabytes: args.unsigned("bootstrap-defrag-threshold-megabytes"),
             shared_ports: args.bool("socket-reuse-port"),

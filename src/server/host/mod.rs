@@ -14,6 +14,7 @@ pub mod links;
 pub(crate) mod load;
 pub mod log;
 pub mod metrics;
+pub(crate) mod peer_page;
 pub(crate) mod repeat_limiter;
 mod rotate;
 pub(crate) mod seed;

@@ -18,9 +18,13 @@ use std::{
 };
 
 use fated_core::{
-    kernel::{DiskError, DiskErrorKind, DiskOp, DiskOutcome, Fault, SegmentId},
+    kernel::{
+        ClusterId, DiskError, DiskErrorKind, DiskOp, DiskOutcome, Fault, MemberId, SegmentId,
+        limits,
+    },
     wal::{
-        LogFiles, Position, parse_segment_name, remove_unfinished, segment_name, unfinished_name,
+        Encoder, LogFiles, Position, Record, parse_segment_name, remove_unfinished, segment_name,
+        unfinished_name,
     },
 };
 use fated_lmdb::{disk_error, sync_path};
@@ -81,6 +85,24 @@ impl WalDir {
             dir: self,
             rewritten: None,
         }
+    }
+
+    /// Writes the first records of a new log, durably.
+    pub fn create_log(
+        &self,
+        (cluster, member): (ClusterId, MemberId),
+        records: &[Record<'_>],
+    ) -> Result<(), DiskError> {
+        let mut encoder = Encoder::create(cluster, member, limits::SEGMENT_BYTES);
+        let upcoming = records.iter().map(Record::encoded_bytes).sum();
+        while let Some(prepare) = encoder.take_prepare(upcoming) {
+            self.prepare(prepare.segment, prepare.bytes)?;
+            encoder.on_prepared(prepare.segment);
+        }
+        records.iter().for_each(|record| encoder.append(*record));
+        let mut writer = WalWriter::new(self.clone(), Metrics::default());
+        let mut writes = encoder.take_writes().into_iter();
+        writes.try_for_each(|write| writer.write(write.segment, write.offset, &write.bytes, true))
     }
 
     /// Returns the path of a segment.

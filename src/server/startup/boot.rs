@@ -126,14 +126,8 @@ pub(super) fn boot_locked(
             resume_identity(identity, recovered.is_none(), &mut node_config);
             remains = recovered.is_none().then(|| remains.unwrap_or_default());
         }
-        (Some(_), _) => {
-            let mut initial = node_config.initial_members.iter();
-            let has_joined =
-                has_join_urls(config) && initial.all(|other| other.id != node_config.member);
-            if !has_data && (config.cluster_state == ClusterState::Existing || has_joined) {
-                refresh_peer_addresses(config, tls, access, &mut node_config, log)?;
-            }
-        }
+        (Some(_), _) if has_data => {}
+        (Some(_), _) => find_peers(config, tls, access, &mut node_config, log)?,
         (None, _) => {
             let has_run = start_without_data(config, tls, access, &mut node_config, log)?;
             remains = has_run.then(Default::default);
@@ -222,6 +216,25 @@ fn start_without_data(
         reject_duplicate(node, access)?;
     }
     Ok(has_run)
+}
+
+/// Determines the peers of a member that has an id in its log, but no data yet.
+fn find_peers(
+    config: &ServerConfig,
+    tls: &LoadedTls,
+    access: PeerAccess<'_>,
+    node: &mut NodeConfig,
+    log: &Log,
+) -> Result<(), Fault> {
+    let taken_over = super::takeover::initial_members(&config.data_dir);
+    let mut initial = node.initial_members.iter();
+    let has_joined = has_join_urls(config) && initial.all(|other| other.id != node.member);
+    if !taken_over.is_empty() {
+        (node.joining, node.initial_members) = (true, taken_over);
+    } else if config.cluster_state == ClusterState::Existing || has_joined {
+        refresh_peer_addresses(config, tls, access, node, log)?;
+    }
+    Ok(())
 }
 
 /// Takes the ids from the log of a member that has run before.

@@ -138,8 +138,9 @@ pub fn etcd_data_error(dir: &Path, etcd_path: &Path, suffix: &str) -> String {
     };
     format!(
         "{} holds the data of etcd ({}); refusing to create an empty store in its place. Stop \
-         etcd and convert its store with fatedutl snapshot restore {} --skip-hash-check \
-         --data-dir NEW; or, while etcd runs, copy its keys with fatedctl make-mirror{suffix}",
+         etcd and start fated with --from-etcd to take over its member; or convert its store with \
+         fatedutl snapshot restore {} --skip-hash-check --data-dir NEW; or, while etcd runs, copy \
+         its keys with fatedctl make-mirror{suffix}",
         dir.display(),
         etcd_path.display(),
         store.display()

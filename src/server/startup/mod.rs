@@ -26,5 +26,7 @@ pub mod data_dir;
 pub mod srv;
 #[doc(hidden)]
 pub mod start;
+#[doc(hidden)]
+pub mod takeover;
 
 pub use process::main;

@@ -10,10 +10,15 @@ use fated_net::ListenOptions;
 use fated_platform as platform;
 use fated_proto::etcdserverpb::MemberListRequest;
 use fated_tls::{BoundSocket, Tls};
+use futures_util::future::try_join;
 use prometheus::Registry;
 use prost::Message;
 use serde_json::{Value, json};
-use tokio::{runtime::Runtime, sync::watch, task::JoinSet};
+use tokio::{
+    runtime::Runtime,
+    sync::{oneshot, watch},
+    task::JoinSet,
+};
 
 use super::{
     api_layer::{self, ApiLayer},
@@ -23,6 +28,7 @@ use super::{
     identity::{self, MemberIdentity},
     listen, repair, reporting,
     scrub::{Scrub, ScrubTarget, register_repairs},
+    takeover::{self, PendingTakeover, Takeover},
 };
 use crate::{
     api::{
@@ -33,7 +39,7 @@ use crate::{
         metrics::{ApiMetrics, FEATURES, FeatureGate, MetricsLevel},
         serve::{ClientListener, ClientService, Traffic},
     },
-    config::{self, ServerConfig, redaction::redact_token, security::LoadedTls, urls::Url},
+    config::{self, ServerConfig, redaction::redact_token, urls::Url},
     embedded::Lifecycle,
     host::{
         ClientResponder, TokioHost, events,
@@ -51,6 +57,8 @@ use crate::{
 
 /// Runs a server until it has stopped. Returns the reason if it has failed.
 pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Result<(), String> {
+    let mut takeover = Takeover::prepare(config, log).map_err(|fault| fault.to_string())?;
+    let (pending, config) = (takeover.pending.take(), &*takeover.config);
     data_dir::check(config, log).map_err(|fault| fault.to_string())?;
     raise_file_limit();
     if config.settings.memory_lock {
@@ -60,7 +68,7 @@ pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Res
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start the runtime: {error}"))?;
-    match serve(config, log, lifecycle, &runtime).unwrap_or_else(|fault| fault) {
+    match serve(config, pending, log, lifecycle, &runtime).unwrap_or_else(|fault| fault) {
         fault if fault.is_damage() => Err(repair::quarantine(config, &fault, true, log)),
         Fault::Stopped => {
             log.info("closed the server", &[]);
@@ -104,16 +112,32 @@ struct Listeners {
 /// Runs the server until the member halts. Returns the reason.
 fn serve(
     config: &ServerConfig,
+    takeover: Option<PendingTakeover>,
     log: &Log,
     lifecycle: Lifecycle,
     runtime: &Runtime,
 ) -> Result<Fault, Fault> {
     log.info("starting a server", &summary(config));
     let secured = config.security.open(log)?;
-    let mut listeners = runtime.block_on(bind(config, &secured))?;
     let sets_source = config.settings.gates.enabled("SetMemberLocalAddr");
     let source = sets_source.then(|| listen::member_address(&config.advertise_peer, log));
     let source = source.flatten();
+    let mut peers = runtime.block_on(bind_peers(config, secured.peers.as_ref()))?;
+    let (minority, majority) = oneshot::channel();
+    let election = async {
+        let access = (secured.peers.clone(), source);
+        match (takeover, minority) {
+            (Some(it), minority) => it.run(&mut peers, access, minority, &lifecycle, log).await,
+            (None, _) => Ok(()),
+        }
+    };
+    // Clients that wait in the backlog are served sooner than those that back off after a refusal.
+    let clients = async {
+        let _ = majority.await;
+        bind_all_clients(config, secured.clients.as_ref()).await
+    };
+    let ((), clients) = runtime.block_on(try_join(election, clients))?;
+    let mut listeners = Listeners { peers, clients };
     let registry = Registry::new();
     let metrics = Metrics::new(&registry);
     let lock = boot::lock_data_dir(config)?;
@@ -131,13 +155,6 @@ fn serve(
         booted,
         measured,
     ))
-}
-
-async fn bind(config: &ServerConfig, tls: &LoadedTls) -> Result<Listeners, Fault> {
-    Ok(Listeners {
-        peers: bind_peers(config, tls.peers.as_ref()).await?,
-        clients: bind_all_clients(config, tls.clients.as_ref()).await?,
-    })
 }
 
 async fn run_member(
@@ -184,7 +201,7 @@ async fn run_member(
         log.clone(),
         metrics.clone(),
     );
-    serve_peer_pages(&links, handle.clone());
+    serve_peer_pages(&links, handle.clone(), takeover::page(&config.data_dir));
     let responder = Box::new(ApiResponder {
         handle: handle.clone(),
         log: log.clone(),
@@ -351,9 +368,9 @@ fn directory(handle: Handle) -> MemberListSource {
 }
 
 /// Makes the peer ports answer HTTP requests.
-fn serve_peer_pages(links: &Links, handle: Handle) {
+fn serve_peer_pages(links: &Links, handle: Handle, takeover: Option<String>) {
     links.set_http_server(Box::new(move |socket| {
-        Box::pin(peer::serve(handle.clone(), socket))
+        Box::pin(peer::serve(handle.clone(), takeover.clone(), socket))
     }));
 }
 

@@ -1,5 +1,5 @@
 //! Plain HTTP on the peer port: `/version` and `/members`, which health checks and deployment tools
-//! request there from etcd.
+//! request there from etcd, and the result of a takeover for members that are switched later.
 
 use std::{
     convert::Infallible,
@@ -15,16 +15,21 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 
 use super::{Page, TEXT, endpoints, page, router};
-use crate::api::Handle;
+use crate::{api::Handle, startup::takeover::TAKEOVER_PATH};
 
 /// Serves one request and closes the connection. Returns true if its path exists.
-pub(crate) async fn serve(handle: Handle, socket: Box<dyn Socket>) -> bool {
-    let (handle, is_known) = (&handle, &AtomicBool::new(false));
+pub(crate) async fn serve(
+    handle: Handle,
+    takeover: Option<String>,
+    socket: Box<dyn Socket>,
+) -> bool {
+    let (handle, takeover, is_known) = (&handle, &takeover, &AtomicBool::new(false));
     let service = service_fn(move |request: Incoming<hyper::body::Incoming>| async move {
         let request = request.map(drop);
-        let page = match request.uri().path() {
-            "/version" => endpoints::version(handle, &request).await,
-            "/members" => members(handle, &request).await,
+        let page = match (request.uri().path(), takeover) {
+            (TAKEOVER_PATH, Some(json)) => page(StatusCode::OK, "application/json", json.clone()),
+            ("/version", _) => endpoints::version(handle, &request).await,
+            ("/members", _) => members(handle, &request).await,
             _ => return Ok(router::not_found()),
         };
         is_known.store(true, Ordering::Relaxed);

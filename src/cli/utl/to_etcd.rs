@@ -1,0 +1,150 @@
+//! `to-etcd`: writes the data directory with which etcd continues as a stopped member.
+//!
+//! Invariant: the log is written last. Without it, the output is not that of a member of etcd.
+
+use std::{
+    fs::{self, OpenOptions},
+    io::{self, Write},
+    ops::RangeInclusive,
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::Args;
+use fated_core::{backend::Backend, membership::Version, raft::Amnesia};
+use fated_lmdb::sync_path;
+use fated_server::{
+    etcd::{EtcdOutput, EtcdPaths},
+    host::wal::create_private,
+    startup::{data_dir::is_unrelated_name, takeover::etcd_version},
+};
+
+use super::{
+    export,
+    offline::{MemberDirs, OfflineMember},
+};
+
+/// Versions of etcd whose directories can be written.
+const VERSIONS: RangeInclusive<Version> = Version::new(3, 4, 0)..=Version::new(3, 7, 0);
+
+/// Writes a data directory for etcd from a member that does not run
+///
+/// etcd continues as the same member of the same cluster, with all writes. Do this for each
+/// member, in any order. Do not start fated on the member again after etcd has run.
+#[derive(Args, Debug)]
+pub struct ToEtcd {
+    /// Data directory to create for etcd.
+    output: PathBuf,
+    #[command(flatten)]
+    dirs: MemberDirs,
+    /// Directory to create for etcd's log, if etcd is started with --wal-dir.
+    #[arg(long, value_name = "DIR")]
+    output_wal_dir: Option<PathBuf>,
+    /// Version of etcd, from 3.4 to 3.7; by default the one from which the member has taken over.
+    #[arg(long, value_parser = version)]
+    etcd_version: Option<Version>,
+    /// Leaves out the entries that are not known to be committed. Safe only if etcd already accepts
+    /// writes without this member.
+    #[arg(long)]
+    drop_open_entries: bool,
+}
+
+fn version(text: &str) -> Result<Version, String> {
+    let version = Version::parse_target(text).ok();
+    let version = version.filter(|version| VERSIONS.contains(version));
+    version.ok_or_else(|| "expected a version from 3.4 to 3.7".to_owned())
+}
+
+impl ToEtcd {
+    /// Writes the directory. Removes its files on failure.
+    pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
+        let dirs = [Some(&self.output), self.output_wal_dir.as_ref()];
+        dirs.into_iter()
+            .flatten()
+            .try_for_each(|dir| require_empty(dir))?;
+        let mut member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        let recorded = || version(&etcd_version(&self.dirs.data_dir)?).ok();
+        let version = self.etcd_version.or_else(recorded);
+        let version = version.ok_or("the version of etcd is not known; give --etcd-version")?;
+        let machine = member.state().map_err(|fault| fault.to_string())?;
+        if let Some(log) = member.log.as_mut().filter(|_| self.drop_open_entries) {
+            let applied = machine.applied_index();
+            log.entries.retain(|entry| entry.id.index <= applied);
+        }
+        let log = member.log.as_ref();
+        let log = log.ok_or("the directory has no log; --wal-dir names a log that is elsewhere")?;
+        // etcd drops a torn write as well, but has no state for a member that waits for a refill.
+        if !matches!(log.amnesia(), None | Some(Amnesia::LastWrite))
+            || machine.applied_index().is_zero()
+            || machine.cluster().get(log.header.1).is_none()
+        {
+            return Err(
+                "this member has not received the data of its cluster, or was removed; start it \
+                 and let it catch up, or remove it and add a new member to etcd"
+                    .to_owned(),
+            );
+        }
+        let revision = machine.store().revision();
+        let output = EtcdOutput::new(machine, log, version).map_err(|error| error.to_string())?;
+        let paths = EtcdPaths::new(&self.output, self.output_wal_dir.as_deref());
+        let written = write(&member, &output, &paths);
+        if written.is_err() {
+            // The directories were empty, and incomplete files are useless.
+            let _ = fs::remove_dir_all(self.output.join("member"));
+            for (path, _) in output.files(&paths) {
+                let _ = fs::remove_file(&path);
+                let _ = fs::remove_file(path.with_extension("tmp"));
+            }
+        }
+        written?;
+        println!(
+            "wrote {} for etcd {}: member {:x} at revision {revision}, and {} later entries",
+            self.output.display(),
+            version.short(),
+            log.header.1.get(),
+            output.open_entries
+        );
+        Ok(())
+    }
+}
+
+fn require_empty(dir: &Path) -> Result<(), String> {
+    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    match entries.find(|entry| !is_unrelated_name(&entry.file_name().to_string_lossy())) {
+        None => Ok(()),
+        Some(entry) => Err(format!(
+            "{} is not empty: it holds {}; give a new directory",
+            dir.display(),
+            entry.path().display()
+        )),
+    }
+}
+
+fn write(member: &OfflineMember, output: &EtcdOutput, paths: &EtcdPaths) -> Result<(), String> {
+    let text = |error: &dyn std::fmt::Display| error.to_string();
+    for dir in [&paths.snap_dir, &paths.wal_dir] {
+        create_private(dir).map_err(|error| text(&error))?;
+    }
+    let snapshot = member.store.snapshot().map_err(|error| text(&error))?;
+    export::write(&snapshot, &paths.store(), Some(&output.records))?;
+    for (path, bytes) in output.files(paths) {
+        write_file(&path, bytes).map_err(|error| format!("{}: {error}", path.display()))?;
+        for dir in ["", ".."].map(|up| export::directory_of(&path).join(up)) {
+            sync_path(&dir).map_err(|error| text(&error))?;
+        }
+    }
+    // The data directory may be new as well.
+    let mut parents = ["../..", "../../.."].into_iter();
+    parents.try_for_each(|up| sync_path(&paths.snap_dir.join(up)).map_err(|error| text(&error)))
+}
+
+fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true).mode(0o600);
+    let mut file = options.open(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)
+}

@@ -1,0 +1,288 @@
+//! Copies etcd's store into a store of fated, and applies the later entries of its log.
+//!
+//! Each request becomes a command that has the result that it has in etcd. That includes its
+//! rejection, because etcd checks permissions and alarms when it applies an entry.
+
+use std::{fmt, ops::ControlFlow};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use fated_core::{
+    apply::{StateMachine, import::Import, import::ImportError},
+    auth::User,
+    backend::{Backend, Bucket, View, WriteBatch},
+    bolt::Source,
+    check,
+    kernel::{ApiError, EntryId, Instant, LeaseId, Term},
+    membership::Cluster,
+    raft::{Entry, EntryKind},
+};
+use fated_proto::{
+    etcdserverpb::{AlarmMember, AlarmRequest, alarm_request::AlarmAction},
+    fated::{
+        auth::{AuthCommand, auth_command::Action},
+        command::{Command, LeaseCheckpoint, LeaseRemaining, LeaseRevoke, command::Body},
+    },
+};
+use prost::Message;
+
+use super::{
+    EtcdDirectory, EtcdError,
+    directory::bucket,
+    log::REQUEST_ENTRY,
+    request::{EtcdAction, EtcdCaller, EtcdRequest},
+};
+
+/// Number of entries that are applied before a commit.
+const ENTRIES_PER_COMMIT: usize = 1000;
+/// Limit of the operations of a transaction. etcd has checked its own limit before the proposal.
+const TXN_OPS_MAX: usize = 1 << 24;
+
+/// Settings of etcd that affect the result of an entry.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplaySettings {
+    /// Shortest TTL of a lease.
+    pub min_ttl_seconds: i64,
+    /// Cost of password hashes. The log of etcd 3.4 has the passwords themselves.
+    pub bcrypt_cost: u32,
+}
+
+/// etcd's defaults.
+impl Default for ReplaySettings {
+    fn default() -> Self {
+        Self {
+            min_ttl_seconds: 2,
+            bcrypt_cost: 10,
+        }
+    }
+}
+
+impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
+    /// Writes the state after the last entry into an empty store, and returns its revision. The
+    /// consistent index of that store is the number of commands that were applied.
+    pub fn convert<B: Backend>(
+        &mut self,
+        backend: &B,
+        settings: ReplaySettings,
+    ) -> Result<i64, EtcdError> {
+        let mut machine = self.import(backend, settings)?;
+        for (at, entry) in self.tail.iter().enumerate() {
+            let request = EtcdRequest::decode(&entry.data).filter(|_| entry.kind == REQUEST_ENTRY);
+            let command = to_command(request.unwrap_or_default(), &machine, settings);
+            let command = command.map_err(|error| {
+                let cause = format!("entry {} is invalid ({error})", entry.index);
+                EtcdError::unreadable(&self.wal_dir, cause)
+            })?;
+            if let Some(command) = command {
+                apply(&mut machine, &command)?;
+            }
+            if (at + 1) % ENTRIES_PER_COMMIT == 0 {
+                machine.commit_now().map_err(EtcdError::conversion)?;
+            }
+        }
+        machine.commit_now().map_err(EtcdError::conversion)?;
+        let (revision, applied) = (machine.store().revision(), machine.applied());
+        drop(machine);
+        self.store_members(backend, applied)?;
+        Ok(revision)
+    }
+
+    /// Copies the store with its alarms.
+    fn import<B: Backend>(
+        &mut self,
+        backend: &B,
+        settings: ReplaySettings,
+    ) -> Result<StateMachine<B>, EtcdError> {
+        let damaged = |cause: &dyn fmt::Display| EtcdError::unreadable(&self.store_path, cause);
+        // A damaged page would hide records.
+        let damage = self
+            .store
+            .check_buckets()
+            .map_err(|error| damaged(&error))?;
+        if let Some(text) = damage.texts.first() {
+            return Err(damaged(&format!("the file is damaged: {text}")));
+        }
+        let mut import = Import::new(backend);
+        import.read(&mut self.store).map_err(|error| match error {
+            ImportError::Store(error) if error.is_shortage() => EtcdError::conversion(error),
+            ImportError::Store(error) => damaged(&error.detail),
+            ImportError::File(error) => damaged(&error),
+        })?;
+        import.finish(0).map_err(EtcdError::conversion)?;
+        let machine = StateMachine::load(backend.clone(), settings.min_ttl_seconds);
+        let mut machine = machine.map_err(EtcdError::conversion)?;
+        let alarms = bucket(&mut self.store, "alarm").map_err(|error| damaged(&error))?;
+        for key in alarms.keys() {
+            let alarm = AlarmMember::decode(&key[..]).map_err(|error| damaged(&error))?;
+            let request = AlarmRequest {
+                action: AlarmAction::Activate as i32,
+                member_id: alarm.member_id,
+                alarm: alarm.alarm,
+            };
+            apply(&mut machine, &command(Body::Alarm(request), None))?;
+        }
+        Ok(machine)
+    }
+
+    fn store_members<B: Backend>(&self, backend: &B, applied: EntryId) -> Result<(), EtcdError> {
+        let mut view = View::new(backend.clone()).map_err(EtcdError::conversion)?;
+        view.advance(applied, 0);
+        let stored = Cluster::default().bootstrap(&mut view, self.cluster, self.members());
+        stored.map_err(EtcdError::conversion)?;
+        for id in &self.members.removed {
+            let key = Bytes::copy_from_slice(&id.to_be_bytes());
+            view.put(Bucket::MembersRemoved, key, Bytes::new());
+        }
+        Cluster::load(&view).map_err(EtcdError::conversion)?;
+        let batch = view.cut().expect("the members were written");
+        backend.commit(&batch).map_err(EtcdError::conversion)?;
+        Ok(())
+    }
+
+    /// Converts the first records of the keys, up to about `bytes_max`, to measure the cost of a
+    /// conversion. Returns their size, and whether they are all.
+    pub fn convert_sample<B: Backend>(
+        &mut self,
+        backend: &B,
+        bytes_max: usize,
+    ) -> Result<(usize, bool), EtcdError> {
+        let mut sample = WriteBatch::default();
+        let visited = self.store.visit(b"key", &mut |key, value| {
+            let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            if !key.is_empty() {
+                sample.put(Bucket::Key, key, value);
+            }
+            match sample.bytes < bytes_max {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        });
+        visited.map_err(|error| EtcdError::unreadable(&self.store_path, error))?;
+        let mut import = Import::new(backend);
+        import.add(&sample).map_err(EtcdError::conversion)?;
+        import.finish(0).map_err(EtcdError::conversion)?;
+        StateMachine::load(backend.clone(), 1).map_err(EtcdError::conversion)?;
+        Ok((sample.bytes, sample.bytes < bytes_max))
+    }
+}
+
+fn apply<B: Backend>(machine: &mut StateMachine<B>, command: &Command) -> Result<(), EtcdError> {
+    let entry = Entry {
+        id: EntryId::new(Term::new(1), machine.applied_index().next()),
+        kind: EntryKind::Normal,
+        data: command.encode_to_vec().into(),
+    };
+    let applied = machine.apply(&entry, Instant::ZERO);
+    applied.map(drop).map_err(EtcdError::conversion)
+}
+
+/// Returns a command of a client. Without a caller, it has all permissions.
+fn command(body: Body, caller: Option<EtcdCaller>) -> Command {
+    let (user, auth_revision) = caller.map_or((String::new(), u64::MAX), |caller| {
+        (caller.user, caller.auth_revision)
+    });
+    Command {
+        request_id: 1,
+        user,
+        auth_revision,
+        body: Some(body),
+        ..Command::default()
+    }
+}
+
+/// Returns the command with the effect of a request, or `None` if it has none. Returns an error for
+/// a request that etcd would not have proposed.
+fn to_command<B: Backend>(
+    request: EtcdRequest,
+    machine: &StateMachine<B>,
+    settings: ReplaySettings,
+) -> Result<Option<Command>, ApiError> {
+    let (Some(action), caller) = (request.action, request.caller.unwrap_or_default()) else {
+        return Ok(None);
+    };
+    let lessor = machine.lessor();
+    let (body, caller) = match action {
+        EtcdAction::Put(put) => (check::put(&put).map(|()| Body::Put(put))?, Some(caller)),
+        EtcdAction::DeleteRange(delete) => {
+            check::delete_range(&delete)?;
+            (Body::DeleteRange(delete), Some(caller))
+        }
+        EtcdAction::Txn(txn) => {
+            check::txn(&txn, TXN_OPS_MAX)?;
+            (Body::Txn(txn), Some(caller))
+        }
+        EtcdAction::Compact(compact) => (Body::Compact(compact), None),
+        EtcdAction::Alarm(alarm) => (Body::Alarm(alarm), None),
+        EtcdAction::LeaseGrant(mut grant) => {
+            grant.ttl = grant.ttl.max(settings.min_ttl_seconds);
+            (Body::LeaseGrant(grant), None)
+        }
+        EtcdAction::LeaseRevoke(revoke) => {
+            // etcd checks only the keys of the lease, and only for users other than root.
+            let has_keys = lessor.keys(LeaseId::new(revoke.id)).next().is_some();
+            let is_root = machine.auth().user(&caller.user).is_some_and(User::is_root);
+            let revoke = LeaseRevoke {
+                ids: vec![revoke.id],
+                ..LeaseRevoke::default()
+            };
+            let caller = (has_keys && !is_root).then_some(caller);
+            (Body::LeaseRevoke(revoke), caller)
+        }
+        EtcdAction::LeaseCheckpoint(request) => {
+            let leases = request.checkpoints.iter().filter_map(|checkpoint| {
+                let lease = lessor.incarnation(LeaseId::new(checkpoint.id))?;
+                let seconds = u64::try_from(checkpoint.remaining_ttl).unwrap_or(0);
+                Some(LeaseRemaining {
+                    id: checkpoint.id,
+                    remaining_ms: seconds.saturating_mul(1000),
+                    grant_index: lease.grant_index.get(),
+                })
+            });
+            let leases = leases.collect();
+            (Body::LeaseCheckpoint(LeaseCheckpoint { leases }), None)
+        }
+        action => {
+            let action = to_auth_action(action, settings.bcrypt_cost);
+            if action.is_none() {
+                return Ok(None);
+            }
+            // etcd does not compare the auth revision of an administrator.
+            let caller = EtcdCaller {
+                auth_revision: 0,
+                ..caller
+            };
+            (Body::Auth(AuthCommand { action }), Some(caller))
+        }
+    };
+    Ok(Some(command(body, caller)))
+}
+
+/// Returns the change of users or roles that an action makes, if it makes one.
+fn to_auth_action(action: EtcdAction, cost: u32) -> Option<Action> {
+    let hash = |password: String, hashed: &str| match (password.as_str(), hashed) {
+        (password, "") if !password.is_empty() => bcrypt::hash(password, cost).ok(),
+        _ => Some(String::from_utf8_lossy(&STANDARD.decode(hashed).ok()?).into_owned()),
+    };
+    Some(match action {
+        EtcdAction::AuthEnable(request) => Action::Enable(request),
+        EtcdAction::AuthDisable(request) => Action::Disable(request),
+        EtcdAction::UserAdd(mut request) => {
+            let password = std::mem::take(&mut request.password);
+            request.hashed_password = hash(password, &request.hashed_password)?;
+            Action::UserAdd(request)
+        }
+        EtcdAction::UserChangePassword(mut request) => {
+            let password = std::mem::take(&mut request.password);
+            request.hashed_password = hash(password, &request.hashed_password)?;
+            Action::UserChangePassword(request)
+        }
+        EtcdAction::UserDelete(request) => Action::UserDelete(request),
+        EtcdAction::UserGrantRole(request) => Action::UserGrantRole(request),
+        EtcdAction::UserRevokeRole(request) => Action::UserRevokeRole(request),
+        EtcdAction::RoleAdd(request) => Action::RoleAdd(request),
+        EtcdAction::RoleDelete(request) => Action::RoleDelete(request),
+        EtcdAction::RoleGrantPermission(request) => Action::RoleGrantPermission(request),
+        EtcdAction::RoleRevokePermission(request) => Action::RoleRevokePermission(request),
+        _ => return None,
+    })
+}

@@ -1,0 +1,278 @@
+//! Tests of the readers on directories in the states that a crash of etcd can leave.
+
+use std::fs;
+
+use fated_core::{
+    apply::StateMachine,
+    backend::Memory,
+    kernel::{LeaseId, MemberId},
+    membership::Version,
+};
+use fated_proto::etcdserverpb::{self as rpc, AlarmType};
+use prost::Message;
+use tempfile::TempDir;
+
+use super::{
+    EtcdDirectory, EtcdPaths, EtcdPosition,
+    fuzz::{APPLIED, IDS, SETTINGS, change, entries, member, members, put, request, store_file},
+    log::{REQUEST_ENTRY, SegmentEncoder, StateRecord},
+    members::EtcdMembers,
+    output::store_records,
+    request::{EtcdAction, EtcdCaller, EtcdRequest, V2Request},
+};
+
+/// A directory of etcd 3.5 whose store has no keys.
+struct TestDirectory {
+    paths: EtcdPaths,
+    segment: SegmentEncoder,
+    _home: TempDir,
+}
+
+impl TestDirectory {
+    fn new() -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let paths = EtcdPaths::new(home.path(), None);
+        fs::create_dir_all(&paths.snap_dir).unwrap();
+        fs::create_dir_all(&paths.wal_dir).unwrap();
+        let (segment, _home) = (SegmentEncoder::new(IDS), home);
+        let mut dir = Self {
+            paths,
+            segment,
+            _home,
+        };
+        dir.write_store("db", &members(), APPLIED);
+        dir.add_snapshot(APPLIED);
+        dir.commit(APPLIED.index);
+        dir
+    }
+
+    fn write_store(&self, name: &str, members: &EtcdMembers, applied: EtcdPosition) {
+        let file = store_file(store_records(members, applied, Version::new(3, 5, 0)));
+        fs::write(self.paths.snap_dir.join(name), file).unwrap();
+    }
+
+    fn add_snapshot(&mut self, at: EtcdPosition) {
+        let name = format!("{:016x}-{:016x}.snap", at.term, at.index);
+        fs::write(self.paths.snap_dir.join(name), members().to_snapshot(at)).unwrap();
+        self.segment.add_snapshot(at, members().roles());
+    }
+
+    fn append(&mut self, term: u64, first: u64, all: &[(i32, Vec<u8>)]) {
+        (entries(term, first, all).iter()).for_each(|entry| self.segment.add_entry(entry));
+    }
+
+    fn commit(&mut self, commit: u64) {
+        let (term, vote) = (4, 0);
+        self.segment.add_state(StateRecord { term, vote, commit });
+    }
+
+    fn open_with(&self, segment: &[u8]) -> Result<EtcdDirectory, String> {
+        let preallocated = [segment, &[0; 2048]].concat();
+        fs::write(self.paths.wal_dir.join(SegmentEncoder::NAME), preallocated).unwrap();
+        EtcdDirectory::open(&self.paths, 1).map_err(|error| error.to_string())
+    }
+
+    fn open(&self) -> Result<EtcdDirectory, String> {
+        self.open_with(&self.segment.bytes)
+    }
+
+    fn convert(&self) -> StateMachine<Memory> {
+        let memory = Memory::default();
+        self.open().unwrap().convert(&memory, SETTINGS).unwrap();
+        StateMachine::load(memory, 1).unwrap()
+    }
+}
+
+fn puts(keys: &[&'static str]) -> Vec<(i32, Vec<u8>)> {
+    let entry = |key: &&'static str| request(EtcdAction::Put(put(key, 0)));
+    keys.iter().map(entry).collect()
+}
+
+/// Returns the keys with their revisions.
+fn keys(machine: &StateMachine<Memory>) -> String {
+    let all = rpc::RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        ..Default::default()
+    };
+    let found = machine.range(&all).unwrap().kvs.into_iter();
+    let found = found.map(|kv| format!("{}{}", kv.key.escape_ascii(), kv.mod_revision));
+    found.collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn open_entries_are_applied_and_replaced_ones_are_not() {
+    let mut dir = TestDirectory::new();
+    dir.append(2, 6, &puts(&["a", "b", "c"]));
+    dir.append(3, 7, &puts(&["d"]));
+    let opened = dir.open().unwrap();
+    assert_eq!(opened.last, EtcdPosition { term: 3, index: 7 });
+    assert_eq!((opened.commit, opened.term), (5, 4));
+    let machine = dir.convert();
+    assert_eq!(keys(&machine), "a2 d3");
+    assert!(machine.cluster().is_removed(MemberId::new(7)));
+}
+
+#[test]
+fn a_received_store_counts_once_the_log_commits_it() {
+    let mut dir = TestDirectory::new();
+    dir.append(2, 6, &puts(&["a", "b", "c", "d"]));
+    let received = EtcdPosition { term: 3, index: 8 };
+    dir.add_snapshot(received);
+    assert_eq!(keys(&dir.convert()), "a2 b3");
+    dir.commit(8);
+    assert!(dir.open().unwrap_err().contains("before the last snapshot"));
+    dir.write_store("0000000000000008.snap.db", &members(), received);
+    assert_eq!(dir.open().unwrap().last, received);
+    dir.append(3, 9, &puts(&["e"]));
+    assert_eq!(keys(&dir.convert()), "e2");
+}
+
+/// Goal: a write that ends at any sector is dropped, and no changed byte loses an entry.
+#[test]
+fn a_torn_write_is_dropped_and_damage_is_reported() {
+    let mut dir = TestDirectory::new();
+    let large = rpc::PutRequest {
+        value: vec![1; 700].into(),
+        ..put("k", 0)
+    };
+    dir.append(2, 6, &puts(&["a", "b"]));
+    let acknowledged = dir.segment.bytes.len();
+    dir.append(2, 8, &vec![request(EtcdAction::Put(large)); 2]);
+    let whole = &dir.segment.bytes;
+    for (sectors, last) in [(1, 7), (2, 8), (3, 8)] {
+        let torn = dir.open_with(&whole[..sectors * 512]).unwrap();
+        assert_eq!((torn.is_torn, torn.last.index), (true, last));
+    }
+    for at in 0..acknowledged {
+        for mask in [0x08, whole[at]] {
+            let mut changed = whole.clone();
+            changed[at] ^= mask;
+            let last = dir.open_with(&changed).map(|opened| opened.last.index);
+            assert!(matches!(last, Ok(9) | Err(_)), "byte {at}: {last:?}");
+        }
+    }
+}
+
+#[test]
+fn missing_and_unknown_data_are_rejected() {
+    let rejected = |prepare: &dyn Fn(&mut TestDirectory), cause: &str| {
+        let mut dir = TestDirectory::new();
+        prepare(&mut dir);
+        let error = dir.open().unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    };
+    rejected(&|dir| dir.append(2, 7, &puts(&["a"])), "are missing");
+    rejected(&|dir| dir.commit(6), "6 is committed");
+    let unknown = [(REQUEST_ENTRY, vec![0x62, 0])];
+    rejected(&|dir| dir.append(2, 6, &unknown), "entry 6 is unknown");
+    rejected(&|dir| dir.append(2, 6, &[(2, vec![])]), "is unknown");
+    rejected(&|dir| dir.segment.add(6, vec![1]), "damaged record");
+    let ahead = EtcdPosition { term: 2, index: 6 };
+    rejected(&|dir| dir.write_store("db", &members(), ahead), "ends at");
+    let newer = EtcdMembers {
+        version: "3.8.0".to_owned(),
+        ..members()
+    };
+    let store = store_file(store_records(&newer, APPLIED, Version::new(3, 8, 0)));
+    rejected(&|dir| fs::write(dir.paths.store(), &store).unwrap(), "3.8");
+}
+
+#[test]
+fn the_members_follow_the_v2_store_and_the_log() {
+    let mut dir = TestDirectory::new();
+    let mut restored = members();
+    restored.members.insert(66, member(66, false));
+    dir.write_store("db", &restored, APPLIED);
+    let v2 = |path: &'static str, value: &'static str| {
+        let (method, path, value) = ("PUT".into(), path.into(), value.into());
+        let request = V2Request {
+            method,
+            path,
+            value,
+        };
+        (REQUEST_ENTRY, request.encode_to_vec())
+    };
+    let committed = [
+        change(3, &member(2, true)),
+        change(3, &member(3, true)),
+        change(0, &member(7, false)),
+        v2("/0/members/2/attributes", r#"{"name":"second"}"#),
+    ];
+    dir.append(2, 6, &committed);
+    dir.commit(9);
+    assert!(!dir.open().unwrap().has_v2_keys());
+    dir.append(2, 10, &[change(0, &member(4, false)), v2("/1/k", "v")]);
+    let opened = dir.open().unwrap();
+    assert!(opened.has_v2_keys());
+    assert_eq!(opened.voters, [[1].into(), [1, 4].into()]);
+    let machine = dir.convert();
+    let found = machine
+        .members()
+        .map(|it| (it.id.get(), &*it.name, it.learner));
+    let expected = [(1, "", false), (2, "second", true), (4, "", false)];
+    assert_eq!(found.collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn requests_that_etcd_rejects_have_no_effect() {
+    let by = |user: &str, auth_revision, action| {
+        let caller = Some(EtcdCaller {
+            request_id: 1,
+            user: user.to_owned(),
+            auth_revision,
+        });
+        let action = Some(action);
+        (
+            REQUEST_ENTRY,
+            EtcdRequest { caller, action }.encode_to_vec(),
+        )
+    };
+    let add = |name: &str| {
+        EtcdAction::UserAdd(rpc::AuthUserAddRequest {
+            name: name.to_owned(),
+            password: "secret".to_owned(),
+            ..Default::default()
+        })
+    };
+    let (user, role) = ("root".to_owned(), "root".to_owned());
+    let alarm = rpc::AlarmRequest {
+        action: 1,
+        member_id: 1,
+        alarm: AlarmType::Nospace as i32,
+    };
+    let mut dir = TestDirectory::new();
+    let all = [
+        request(add("root")),
+        request(EtcdAction::UserGrantRole(rpc::AuthUserGrantRoleRequest {
+            user,
+            role,
+        })),
+        request(EtcdAction::AuthEnable(rpc::AuthEnableRequest {})),
+        by("root", 1, add("guest")),
+        by("guest", 4, add("intruder")),
+        by("guest", 4, EtcdAction::Put(put("denied", 0))),
+        by("root", 3, EtcdAction::Put(put("stale", 0))),
+        by("root", 4, EtcdAction::Put(put("unleased", 8))),
+        request(EtcdAction::LeaseGrant(rpc::LeaseGrantRequest {
+            ttl: 1,
+            id: 8,
+        })),
+        by("root", 4, EtcdAction::Put(put("kept", 8))),
+        by(
+            "guest",
+            4,
+            EtcdAction::LeaseRevoke(rpc::LeaseRevokeRequest { id: 8 }),
+        ),
+        request(EtcdAction::Alarm(alarm)),
+        by("root", 4, EtcdAction::Put(put("full", 0))),
+    ];
+    dir.append(2, 6, &all);
+    let machine = dir.convert();
+    assert_eq!(keys(&machine), "kept2");
+    assert_eq!(machine.lessor().granted_ttl(LeaseId::new(8)), Some(2));
+    assert!(machine.auth().users().eq(["guest", "root"]));
+    let hash = machine.auth().user("root").unwrap().password().unwrap();
+    assert!(bcrypt::verify("secret", std::str::from_utf8(hash).unwrap()).unwrap());
+    assert!(machine.alarms().any(AlarmType::Nospace));
+}

@@ -1,0 +1,219 @@
+//! Implements `--from-etcd`: continues a member of etcd from its data directory.
+//!
+//! The member keeps its files in the folder `fated` of that directory, which is a data directory of
+//! the usual form. The switched members elect one of them, see `election`. The winner converts its
+//! store and its whole log, and boots with the result as a snapshot. All others boot with an empty
+//! log, and receive that snapshot from it.
+//!
+//! Invariants:
+//! - etcd's files are only read, and its store stays locked while this process runs.
+//! - The member refuses connections of clients while etcd may still have a majority.
+
+mod election;
+mod pending;
+mod record;
+
+use std::{
+    borrow::Cow,
+    path::{Path, PathBuf},
+};
+
+use fated_core::{
+    kernel::{Fault, MemberId, effect::LogLevel},
+    node::InitialMember,
+};
+use serde_json::json;
+
+pub(super) use self::pending::PendingTakeover;
+use self::{
+    pending::TakeoverPage,
+    record::{ClusterOrigin, TakeoverRecord},
+};
+use super::data_dir::{etcd_default_data_dir, find_etcd_data, has_member};
+use crate::{
+    config::ServerConfig,
+    etcd::{EtcdDirectory, EtcdLock, EtcdLog, EtcdPaths, segments},
+    host::log::{Log, LogFormat},
+};
+
+/// Name of the folder with the files of fated, in etcd's `--data-dir` and in its `--wal-dir`.
+pub const TAKEOVER_FOLDER: &str = "fated";
+/// Path on the peer port at which a member publishes its report, and later the result.
+pub(crate) const TAKEOVER_PATH: &str = "/fated/takeover";
+
+/// Result of the examination of the data directory.
+pub(super) struct Takeover<'a> {
+    /// Configuration with the directories that the member uses.
+    pub config: Cow<'a, ServerConfig>,
+    /// Election that must precede the boot.
+    pub pending: Option<PendingTakeover>,
+    _lock: Option<EtcdLock>,
+}
+
+impl<'a> Takeover<'a> {
+    /// Finds out whether the directory is or was etcd's. Writes nothing.
+    pub fn prepare(config: &'a ServerConfig, log: &Log) -> Result<Self, Fault> {
+        let (data_dir, paths) = etcd_dirs(config)?;
+        let folder = data_dir.join(TAKEOVER_FOLDER);
+        let record = TakeoverRecord::load(&folder)?;
+        let finished = record.as_ref().filter(|record| record.origin.is_some());
+        if finished.is_none() && !is_due(config, &data_dir, &paths, log)? {
+            return Ok(Self {
+                config: Cow::Borrowed(config),
+                pending: None,
+                _lock: None,
+            });
+        }
+        let lock = EtcdLock::acquire(&paths)?;
+        let mut own = config.clone();
+        own.wal_dir = match has_own_wal_dir(config) {
+            true => config.wal_dir.join(TAKEOVER_FOLDER),
+            false => folder.join("member/wal"),
+        };
+        (own.data_dir, own.settings.data_dir_is_default) = (folder, false);
+        let pending = match finished {
+            Some(record) => reject_reuse(record, &paths, &own, log).map(|()| None)?,
+            None => {
+                let directory = EtcdDirectory::open(&paths, config.node.learners_max)?;
+                if let Some(reason) = v2_conflict(config, &directory) {
+                    return Err(Fault::State(reason));
+                }
+                Some(PendingTakeover::new(directory, &own)?)
+            }
+        };
+        Ok(Self {
+            config: Cow::Owned(own),
+            pending,
+            _lock: Some(lock),
+        })
+    }
+}
+
+fn has_own_wal_dir(config: &ServerConfig) -> bool {
+    config.wal_dir != config.data_dir.join("member/wal")
+}
+
+/// Returns the data directory that etcd uses with the same flags, and its paths.
+pub fn etcd_dirs(config: &ServerConfig) -> Result<(PathBuf, EtcdPaths), Fault> {
+    let data_dir = match config.settings.data_dir_is_default && !has_member(&config.data_dir)? {
+        true => etcd_default_data_dir(&config.node.name),
+        false => config.data_dir.clone(),
+    };
+    let wal_dir = has_own_wal_dir(config).then_some(config.wal_dir.as_path());
+    let paths = EtcdPaths::new(&data_dir, wal_dir);
+    Ok((data_dir, paths))
+}
+
+/// Returns true if `--from-etcd` is set and has something to take over. The flag may remain set
+/// when the directory of a member is replaced by an empty one.
+fn is_due(
+    config: &ServerConfig,
+    data_dir: &Path,
+    paths: &EtcdPaths,
+    log: &Log,
+) -> Result<bool, Fault> {
+    if !config.settings.from_etcd || has_member(data_dir)? {
+        return Ok(false);
+    }
+    let found = find_etcd_data(data_dir)?;
+    if found.is_some_and(|path| path.starts_with(data_dir.join("member"))) || has_log(paths) {
+        return Ok(true);
+    }
+    let message = "--from-etcd is set, but the data directory has no data of etcd";
+    log.warn(message, &[("data-dir", json!(data_dir))]);
+    Ok(false)
+}
+
+fn has_log(paths: &EtcdPaths) -> bool {
+    segments(&paths.wal_dir).is_ok_and(|segments| !segments.is_empty())
+}
+
+/// Returns the reason if etcd serves keys over its v2 API, which a takeover would lose.
+pub fn v2_conflict(config: &ServerConfig, directory: &EtcdDirectory) -> Option<String> {
+    (config.api.v2 && directory.has_v2_keys()).then(|| {
+        "etcd has keys of the v2 API, which are not converted; move their clients to the v3 API, \
+         and remove --enable-v2 for the takeover"
+            .to_owned()
+    })
+}
+
+/// Reads the certificates and keys of a configuration, without generating any.
+pub fn check_certificates(config: &ServerConfig) -> Result<(), Fault> {
+    let log = Log::open(LogLevel::Error, LogFormat::Json, &[]);
+    let log = log.map_err(|error| Fault::State(error.to_string()))?;
+    let mut security = config.security.clone();
+    for settings in [&mut security.clients, &mut security.peers] {
+        settings.take_if(|settings| settings.own_made.is_some());
+    }
+    security.open(&log).map(drop)
+}
+
+/// Rejects a directory in which etcd has logged entries since the takeover.
+fn reject_reuse(
+    record: &TakeoverRecord,
+    paths: &EtcdPaths,
+    own: &ServerConfig,
+    log: &Log,
+) -> Result<(), Fault> {
+    if !has_log(paths) {
+        return Ok(());
+    }
+    match EtcdLog::read(&paths.wal_dir, record.last.index).map(|log| log.last()) {
+        Ok(last) if last == record.last => Ok(()),
+        Ok(last) => Err(Fault::State(format!(
+            "etcd has used this directory again after the takeover: its log ended at index {}, and \
+             now ends at {}. Each system may have writes that the other lacks. To keep those of \
+             fated, move away {} and the segments in {}. To keep those of etcd, move away {} on \
+             all members, and take over again",
+            record.last.index,
+            last.index,
+            paths.snap_dir.display(),
+            paths.wal_dir.display(),
+            own_dirs(own)
+        ))),
+        Err(error) => {
+            let message = "cannot check whether etcd has used the directory since the takeover";
+            log.warn(message, &[("error", json!(error.to_string()))]);
+            Ok(())
+        }
+    }
+}
+
+/// Returns the directories with the files of fated, for a message.
+fn own_dirs(own: &ServerConfig) -> String {
+    match has_own_wal_dir(own) {
+        true => format!("{} and {}", own.data_dir.display(), own.wal_dir.display()),
+        false => own.data_dir.display().to_string(),
+    }
+}
+
+fn origin(folder: &Path) -> Option<ClusterOrigin> {
+    TakeoverRecord::load(folder).ok()??.origin
+}
+
+/// Returns the folder of a finished takeover within a directory, or else that directory.
+pub fn member_dir(data_dir: &Path) -> PathBuf {
+    let folder = data_dir.join(TAKEOVER_FOLDER);
+    origin(&folder).map_or_else(|| data_dir.to_owned(), |_| folder)
+}
+
+/// Returns the cluster version of the etcd from which the member in a folder has taken over.
+pub fn etcd_version(folder: &Path) -> Option<String> {
+    origin(folder).map(|origin| origin.version)
+}
+
+/// Returns the members at the time of the takeover. Empty if there was none.
+pub(super) fn initial_members(folder: &Path) -> Vec<InitialMember> {
+    let members = origin(folder).into_iter().flat_map(|origin| origin.members);
+    let members = members.map(|(id, peer_urls)| InitialMember {
+        id: MemberId::new(id),
+        name: String::new(),
+        peer_urls,
+    });
+    members.collect()
+}
+
+/// Returns the content of [`TAKEOVER_PATH`] for a running member, if it has taken over.
+pub(super) fn page(folder: &Path) -> Option<String> {
+    origin(folder).map(|origin| json!(TakeoverPage::Finished(origin)).to_string())
+}

@@ -1,0 +1,199 @@
+//! `--from-etcd` and the commands around it, on directories that `fatedutl to-etcd` has written.
+//! `tests/switch/run` tests them with etcd itself.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
+
+use super::programs::{Exit, FATEDUTL, WAIT_TIMEOUT, assert_no_start, ctl, names, run};
+use crate::support::{Cluster, Server, wait_for};
+
+/// Replaces the directory of a stopped member by one for etcd. Returns the former one.
+fn convert(member: &mut Server, suffix: &str) -> PathBuf {
+    let old = member.plan().data_dir.clone();
+    let new = old.with_extension(suffix);
+    let line = format!("to-etcd {} --etcd-version 3.5", new.display());
+    utl(&line, &old).assert_success("for etcd 3.5");
+    member.plan_mut().data_dir = new;
+    old
+}
+
+fn utl(line: &str, data_dir: &Path) -> Exit {
+    let line = format!("{line} --data-dir {}", data_dir.display());
+    run(data_dir.parent().unwrap(), FATEDUTL, &line)
+}
+
+fn set_variables(member: &mut Server, variables: &[(&str, &str)]) {
+    let variables = variables.iter();
+    let variables = variables.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    member.plan_mut().variables = variables.collect();
+}
+
+const FROM_ETCD: (&str, &str) = ("ETCD_FROM_ETCD", "true");
+
+/// Starts a member, which must end at a failpoint.
+fn crash_at(member: &mut Server, failpoint: &str) {
+    let terms = format!("{failpoint}=panic");
+    set_variables(member, &[FROM_ETCD, ("GOFAIL_FAILPOINTS", &terms)]);
+    member.spawn();
+    assert!(!member.wait_exit(WAIT_TIMEOUT).success());
+    member.wait_log(failpoint, WAIT_TIMEOUT);
+    set_variables(member, &[FROM_ETCD]);
+}
+
+fn etcd_files(data_dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let dirs = ["member/snap", "member/wal"].map(|dir| data_dir.join(dir));
+    let paths = dirs.iter().flat_map(|dir| fs::read_dir(dir).unwrap());
+    let paths = paths.map(|entry| entry.unwrap().path());
+    let read = |path: PathBuf| (path.clone(), fs::read(path).unwrap());
+    paths.map(read).collect()
+}
+
+fn put(member: &Server, key: &'static str) -> i64 {
+    let client = member.client();
+    let response = wait_for(WAIT_TIMEOUT, || client.put(key, "v").ok()).unwrap();
+    response.header.unwrap().revision
+}
+
+/// Goal: a single member keeps its state through crashes at each step, etcd's files stay as they
+/// are, and their later use is noticed.
+#[test]
+fn a_single_member_is_taken_over() {
+    let mut member = Server::single(&[]);
+    let lease = member.client().put_with_new_lease("leased", 600).id;
+    let before = member.client().members().unwrap();
+    member.kill();
+    convert(&mut member, "etcd");
+    let dir = member.plan().data_dir.clone();
+    let files = etcd_files(&dir);
+    assert_no_start(member.plan().clone(), "--from-etcd");
+    utl("dry-run --max-wals=9", &dir).assert_success("no effect    --max-wals");
+    utl("dry-run --frobnicate", &dir).assert_failure("unsupported setting");
+    utl("doctor", &dir).assert_success("leases       1");
+    let restore = format!("snapshot restore {}", dir.display());
+    utl(&restore, &dir.with_extension("restored")).assert_success("restored revision 2");
+    assert_eq!(names(&dir), ["member"]);
+
+    set_variables(&mut member, &[FROM_ETCD]);
+    let running = fs::File::open(dir.join("member/snap/db")).unwrap();
+    running.lock().unwrap();
+    assert_no_start(member.plan().clone(), "etcd still runs");
+    utl("dry-run", &dir).assert_success("runs");
+    running.unlock().unwrap();
+    for step in ["AfterConversion", "BeforeRecord", "AfterRecord"] {
+        crash_at(&mut member, &format!("takeover{step}"));
+    }
+    set_variables(&mut member, &[]);
+    member.start();
+    assert!(running.try_lock().is_err(), "etcd could start beside it");
+    assert_eq!(put(&member, "later"), 3);
+    let after = member.client().members().unwrap();
+    assert_eq!(after.members, before.members);
+    let (before, after) = (before.header.unwrap(), after.header.unwrap());
+    assert_eq!(after.cluster_id, before.cluster_id);
+    assert!(after.raft_term > before.raft_term);
+    assert_eq!(
+        member.client().time_to_live(lease).unwrap().granted_ttl,
+        600
+    );
+    member.kill();
+    assert!(etcd_files(&dir) == files);
+
+    let back = dir.with_extension("back");
+    let to_etcd = format!("to-etcd {}", back.display());
+    utl(&to_etcd, &dir).assert_success("at revision 3");
+    utl(&to_etcd, &dir).assert_failure("is not empty");
+    fs::remove_dir_all(dir.join("member")).unwrap();
+    fs::rename(back.join("member"), dir.join("member")).unwrap();
+    assert_no_start(member.plan().clone(), "etcd has used this directory again");
+    fs::remove_dir_all(dir.join("member")).unwrap();
+    member.start();
+    ctl(&dir, &member, "get later").assert_success("later");
+}
+
+/// Goal: a damaged store gives an error and leaves no file, also with a configuration file.
+#[test]
+fn a_damaged_store_changes_nothing() {
+    let mut member = Server::single(&[]);
+    member.client().put("key", vec![7; 9000]).unwrap();
+    member.kill();
+    convert(&mut member, "etcd");
+    let dir = member.plan().data_dir.clone();
+    let mut store = fs::read(dir.join("member/snap/db")).unwrap();
+    store[2 * 4096..3 * 4096].fill(0xFF);
+    fs::write(dir.join("member/snap/db"), store).unwrap();
+    let file = dir.with_extension("yaml");
+    let (client, peer) = (member.plan().client_url(), member.plan().peer_url());
+    let urls = format!("listen-client-urls: {client}\nlisten-peer-urls: {peer}");
+    fs::write(&file, format!("data-dir: {}\n{urls}", dir.display())).unwrap();
+    let file = ("ETCD_CONFIG_FILE", file.to_str().unwrap());
+    set_variables(&mut member, &[FROM_ETCD, file]);
+    assert_no_start(member.plan().clone(), "the file is damaged");
+    utl("doctor", &dir).assert_failure("the file is damaged");
+    assert_eq!(names(&dir), ["member"]);
+}
+
+/// Goal: a member that lags is switched first and the writes of the others are kept, although
+/// voter and candidate crash. The last member catches up.
+#[test]
+fn the_most_complete_member_of_a_majority_is_elected() {
+    let mut cluster = Cluster::builder(3).start();
+    put(&cluster.members[0], "early");
+    cluster.settle();
+    cluster.members[0].terminate(WAIT_TIMEOUT);
+    let revision = put(&cluster.members[1], "late");
+    cluster.kill_all();
+    for member in &mut cluster.members {
+        convert(member, "etcd");
+        set_variables(member, &[FROM_ETCD]);
+    }
+    let [behind, ahead, last] = &mut cluster.members[..] else {
+        unreachable!("the cluster has three members");
+    };
+    ahead.spawn();
+    ahead.wait_log("taking over from etcd", WAIT_TIMEOUT);
+    assert!(ahead.client().status().is_err());
+    crash_at(behind, "takeoverAfterVote");
+    ahead.kill();
+    behind.spawn();
+    crash_at(ahead, "takeoverBeforeRecord");
+    ahead.start();
+    behind.wait_ready();
+    assert_eq!(put(behind, "switched"), revision + 1);
+    ahead.kill();
+    last.start();
+    assert!(last.client().get("late").unwrap().is_some());
+    assert!(last.log().find(0, "converted etcd's store").is_none());
+    cluster.start_all();
+    cluster.assert_same_hash();
+}
+
+/// Goal: a member does not join if etcd has committed writes that the switched members lack.
+#[test]
+fn writes_of_etcd_after_the_switch_are_noticed() {
+    let mut cluster = Cluster::builder(3).start();
+    put(&cluster.members[0], "early");
+    cluster.settle();
+    cluster.kill_all();
+    let mut converted = Vec::new();
+    for member in &mut cluster.members[..2] {
+        let old = convert(member, "etcd");
+        converted.push(std::mem::replace(&mut member.plan_mut().data_dir, old));
+    }
+    cluster.start_all();
+    put(&cluster.members[2], "late");
+    cluster.kill_all();
+    for (member, dir) in cluster.members.iter_mut().zip(converted) {
+        member.plan_mut().data_dir = dir;
+        set_variables(member, &[FROM_ETCD]);
+        member.spawn();
+    }
+    let last = &mut cluster.members[2];
+    convert(last, "etcd");
+    set_variables(last, &[FROM_ETCD]);
+    let plan = last.plan().clone();
+    cluster.members[0].wait_ready();
+    assert_no_start(plan, "etcd has continued after its cluster was switched");
+}
