@@ -230,6 +230,11 @@ fn peer_bodies() -> Vec<peer_message::Body> {
             has_led_term: true,
             has_seen_requester: true,
         }),
+        Body::Ping(peer::Ping {
+            history: 5,
+            has_seen_receiver: true,
+            ..Default::default()
+        }),
     ]
 }
 

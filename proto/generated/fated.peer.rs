@@ -146,6 +146,13 @@ pub struct Ping {
     /// Highest index that the receiver has reported as applied to the sender's process.
     #[prost(uint64, tag = "4")]
     pub receiver_applied: u64,
+    /// Id of the sender's history. 1 if that has none. 0 from older versions, and while the sender's
+    /// state lacks its own publication.
+    #[prost(uint64, tag = "5")]
+    pub history: u64,
+    /// Whether the sender's state has the publication of the receiver.
+    #[prost(bool, tag = "6")]
+    pub has_seen_receiver: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Pong {

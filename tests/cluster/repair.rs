@@ -120,6 +120,43 @@ fn a_restarted_member_reveals_the_older_directory_of_another() {
     assert_refilled(&cluster.members[0]);
 }
 
+/// Goal: the only member with the data keeps them, and mixes nothing into a cluster that the others
+/// have founded again. The operator can then choose its history.
+#[test]
+fn a_survivor_and_a_second_history_ignore_each_other() {
+    let mut cluster = Cluster::builder(3).flag("--founding-timeout=0s").start();
+    for key in ["a", "b", "c", "d", "e", "f", "key"] {
+        cluster.members[0].client().put(key, "value").unwrap();
+    }
+    cluster.members[0].terminate(TIMEOUT);
+    cluster.kill_all();
+    let empty = |member: &mut Server| {
+        member.kill();
+        fs::remove_dir_all(&member.plan().data_dir).unwrap();
+    };
+    cluster.members[1..].iter_mut().for_each(empty);
+    cluster.members[1..].iter_mut().for_each(Server::spawn);
+    cluster.members[1..].iter().for_each(Server::wait_ready);
+    cluster.members[1].client().put("new", "value").unwrap();
+
+    cluster.members[0].spawn();
+    let keys = |member: &Server, is_serializable| {
+        member.wait_log("ignoring a member with another history", TIMEOUT);
+        let counts = ["new", "key"].map(|key| member.client().prefix(key, is_serializable));
+        counts.map(|range| range.unwrap().count)
+    };
+    assert_eq!(keys(&cluster.members[1], false), [1, 0]);
+    assert_eq!(keys(&cluster.members[2], false), [1, 0]);
+    assert_eq!(keys(&cluster.members[0], true), [0, 1]);
+    assert_eq!(cluster.members[1].metric("fated_network_peer_foreign"), 1);
+    assert_eq!(member_files(&cluster.members[0], "damaged-").len(), 0);
+
+    cluster.members[1..].iter_mut().for_each(empty);
+    cluster.members[1..].iter_mut().for_each(Server::spawn);
+    cluster.members.iter().for_each(assert_refilled);
+    cluster.assert_same_hash();
+}
+
 #[test]
 fn without_a_repair_the_member_exits_and_keeps_its_files() {
     let mut single = Server::single(&[]);

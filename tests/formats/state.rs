@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use fated_core::{
     apply::{InitialMember, StateMachine},
-    backend::{Backend, Bucket, Memory, ReadSnapshot, stream},
+    backend::{Backend, Bucket, Memory, ReadSnapshot, WriteBatch, stream},
     kernel::{Instant, TokenDigest},
     raft::{Entry, EntryKind, LEAVE_JOINT},
 };
@@ -269,6 +269,11 @@ fn stored_records_are_unchanged() {
 #[test]
 fn the_snapshot_stream_is_unchanged() {
     let log = ExampleLog::new();
+    // The version that wrote the example had no id of the history.
+    let mut batch = WriteBatch::default();
+    batch.delete(Bucket::Meta, Bucket::HISTORY_KEY.into());
+    (batch.consistent, batch.state_hash) = (log.machine.applied(), log.machine.state_hash());
+    log.backend.commit(&batch).unwrap();
     let snapshot = log.backend.snapshot().unwrap();
     let (mut lines, mut decoder, mut cursor) = (Vec::new(), stream::Decoder::new(), None);
     while lines.is_empty() || cursor.is_some() {

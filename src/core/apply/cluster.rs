@@ -14,7 +14,7 @@ use prost::Message;
 
 use super::{AppliedEntry, ApplyError, Notice, Origin, StateMachine, kv::header};
 use crate::{
-    backend::Backend,
+    backend::{Backend, Bucket},
     kernel::{
         ApiError, ClusterId, Digest, EntryId, Fault, LogIndex, MemberId, RequestId, Response,
     },
@@ -224,12 +224,19 @@ impl<B: Backend> StateMachine<B> {
     pub(super) fn member_publish(
         &mut self,
         request: &MemberPublish,
+        request_id: RequestId,
         notices: &mut Vec<Notice>,
     ) -> Result<(), ApplyError> {
         let id = MemberId::new(request.id);
         let urls = request.client_urls.clone();
+        let is_first = (self.cluster.members()).all(|member| member.client_urls.is_empty());
         self.cluster
             .publish(&mut self.view, id, request.name.clone(), urls)?;
+        if is_first && self.history_id.is_none() {
+            let record = request_id.get().to_be_bytes().to_vec();
+            (self.view).put(Bucket::Meta, Bucket::HISTORY_KEY.into(), record.into());
+            self.history_id = Some(request_id.get());
+        }
         notices.push(Notice::Members);
         Ok(())
     }

@@ -79,6 +79,7 @@ pub struct StateMachine<B: Backend> {
     pub(crate) alarms: Alarms,
     pub(crate) auth: AuthStore,
     duplicates: DuplicateFilter,
+    history_id: Option<u64>,
     applied: EntryId,
     hash: Digest,
     min_ttl_seconds: i64,
@@ -124,6 +125,7 @@ impl<B: Backend> StateMachine<B> {
             }
             None => Digest::EMPTY,
         };
+        let history = view.get(Bucket::Meta, Bucket::HISTORY_KEY)?;
         Ok(Self {
             store,
             lessor,
@@ -131,6 +133,7 @@ impl<B: Backend> StateMachine<B> {
             alarms: Alarms::load(&view)?,
             auth: AuthStore::load(&view)?,
             duplicates: DuplicateFilter::load(&view)?,
+            history_id: history.and_then(|id| id.first_chunk().copied().map(u64::from_be_bytes)),
             applied: base,
             hash,
             min_ttl_seconds,
@@ -153,6 +156,12 @@ impl<B: Backend> StateMachine<B> {
     /// Returns the running hash of all applied entries. Equal on all members at equal indexes.
     pub fn state_hash(&self) -> u64 {
         self.hash.value()
+    }
+
+    /// Returns the random number that distinguishes this history from others with the same cluster
+    /// id. There is none before the first publication, or if an earlier version has applied that.
+    pub fn history_id(&self) -> Option<u64> {
+        self.history_id
     }
 
     /// Returns the key-value store, for reads.
@@ -338,7 +347,8 @@ impl<B: Backend> StateMachine<B> {
                 Response::Alarm(self.alarm(&request, request_id, notices))
             }
             Body::MemberPublish(request) => {
-                self.member_publish(&request, notices)?;
+                let request_id = origin.map_or(RequestId::ZERO, |origin| origin.request);
+                self.member_publish(&request, request_id, notices)?;
                 Response::Health
             }
             Body::MembersSettled(request) => {

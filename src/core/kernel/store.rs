@@ -36,6 +36,9 @@ pub enum Bucket {
 impl Bucket {
     /// Key in `Meta` of the digest of the backup from which the cluster was restored.
     pub const RESTORED_KEY: &[u8] = b"restored";
+    /// Key in `Meta` of the id of the history: 8 bytes, big-endian. It is the request id of the
+    /// first publication of a member. Earlier versions neither write nor read it.
+    pub const HISTORY_KEY: &[u8] = b"history";
     /// Key in `Meta` of the id of the source cluster: 8 bytes, big-endian. It exists only in saved
     /// snapshot files, not in the backend of a member.
     pub const SAVED_FROM_KEY: &[u8] = b"fatedClusterId";

@@ -313,7 +313,12 @@ impl<B: Backend> Node<B> {
             Mail::Applier(input) => self.applier.on_input(input, cx),
             Mail::Watches(input) => self.watches.on_input(input, self.applier.machine(), cx),
             Mail::Leases(input) => self.leases.on_input(input, self.applier.machine_mut(), cx),
-            Mail::Peers(input) => self.peers.on_input(input, cx),
+            Mail::Peers(input) => {
+                if matches!(input, PeersInput::Members { .. }) {
+                    self.peers.update_history(self.applier.machine());
+                }
+                self.peers.on_input(input, cx);
+            }
             Mail::Snapshots(input) => self.snapshots.on_input(input, cx),
             Mail::Integrity(input) => self.integrity.on_input(input, cx),
             Mail::Maintenance(input) => self.maintenance.on_input(input, &self.applier, cx),

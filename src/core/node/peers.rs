@@ -10,6 +10,7 @@ mod clocks;
 mod counters;
 mod delivery;
 mod departure;
+mod histories;
 mod liveness;
 mod replies;
 
@@ -83,6 +84,7 @@ pub struct Peers {
     pub(super) applied: BTreeMap<MemberId, u64>,
     /// Detected clock differences that are not logged yet.
     drifts: Vec<ClockDrift>,
+    histories: histories::Histories,
 }
 
 #[derive(Debug)]
@@ -144,6 +146,7 @@ impl Peers {
             start_term: Term::ZERO,
             applied: BTreeMap::new(),
             drifts: Vec::new(),
+            histories: histories::Histories::default(),
         }
     }
 
@@ -433,7 +436,9 @@ impl Peers {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.liveness.on_peer_message();
         }
+        let is_foreign = self.histories.foreign.contains(&from);
         match wire::decode(bytes) {
+            Some(Frame::Raft(_)) if is_foreign => {}
             // Only messages from the remote end of the link to this member are accepted.
             Some(Frame::Raft(message)) if message.from == from && message.to == self.member => {
                 cx.send(Mail::Consensus(ConsensusInput::Step(message)));
@@ -443,6 +448,7 @@ impl Peers {
                 Some(body @ (Body::Ping(_) | Body::Pong(_))) => {
                     self.on_ping_or_pong(from, &body, cx);
                 }
+                Some(_) if is_foreign => {}
                 Some(body) => {
                     if let Body::StateHash(hash) = &body {
                         self.applied.insert(from, hash.index);
@@ -475,11 +481,21 @@ impl Peers {
     }
 
     fn send_body(&mut self, to: MemberId, body: Body, cx: &mut Context<'_, Mail>) {
-        self.send(to, wire::encode_peer(&PeerMessage { body: Some(body) }), cx);
+        let is_probe = matches!(body, Body::Ping(_) | Body::Pong(_));
+        let bytes = wire::encode_peer(&PeerMessage { body: Some(body) });
+        match is_probe {
+            true => self.send_frame(to, bytes, cx),
+            false => self.send(to, bytes, cx),
+        };
     }
 
     /// Sends a message if possible. Returns true if there is an outgoing link to the peer.
     fn send(&mut self, to: MemberId, bytes: Bytes, cx: &mut Context<'_, Mail>) -> bool {
+        !self.histories.foreign.contains(&to) && self.send_frame(to, bytes, cx)
+    }
+
+    /// Runs `send` also for a member with another history.
+    fn send_frame(&mut self, to: MemberId, bytes: Bytes, cx: &mut Context<'_, Mail>) -> bool {
         // The limits of requests prevent this, except for a reply with a huge member list.
         if bytes.len() > crate::kernel::limits::FRAME_BYTES_MAX {
             let message = "dropped a message that is too large for a link";

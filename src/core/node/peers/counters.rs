@@ -78,6 +78,9 @@ impl Peers {
             let applied = MetricValue::Gauge(self.applied.get(id).copied().unwrap_or(0));
             let help = "Latest log index that another member has reported as applied.";
             report.add(PEER_APPLIED_METRIC, to("From"), applied, help);
+            let is_foreign = MetricValue::Gauge(self.histories.foreign.contains(id).into());
+            let help = "1 if another member is ignored because it has another history.";
+            report.add("fated_network_peer_foreign", to("From"), is_foreign, help);
         }
     }
 }

@@ -232,6 +232,8 @@ impl Peers {
             level: self.level,
             start_term: self.start_term.get(),
             receiver_applied: self.applied.get(&id).copied().unwrap_or(0),
+            history: self.histories.own,
+            has_seen_receiver: self.histories.published.contains(&id),
         };
         self.send_body(id, Body::Ping(ping), cx);
         if let Some(peer) = self.peers.get_mut(&id) {
@@ -272,19 +274,15 @@ impl Peers {
         {
             peer.level = Some(*level);
         }
-        if let Body::Ping(Ping {
-            number,
-            start_term,
-            receiver_applied,
-            ..
-        }) = body
-        {
-            let (peer, term) = (from, Term::new(*start_term));
-            cx.send(Mail::Consensus(ConsensusInput::PeerStarted { peer, term }));
-            let applied = LogIndex::new(*receiver_applied);
-            cx.send(Mail::Refill(RefillInput::Seen { from, applied }));
+        if let Body::Ping(ping) = body {
+            if !self.check_history(from, ping, cx) {
+                let (peer, term) = (from, Term::new(ping.start_term));
+                cx.send(Mail::Consensus(ConsensusInput::PeerStarted { peer, term }));
+                let applied = LogIndex::new(ping.receiver_applied);
+                cx.send(Mail::Refill(RefillInput::Seen { from, applied }));
+            }
             let pong = Pong {
-                number: *number,
+                number: ping.number,
                 level: self.level,
                 wall_nanos: cx.wall.as_nanos(),
                 reports_positions: true,

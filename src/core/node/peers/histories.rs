@@ -1,0 +1,120 @@
+//! Separates members that have the same cluster id but different histories.
+//!
+//! Members with empty directories found a new cluster if the only member with data stays away. Its
+//! ids are those of the earlier cluster, and its log has the same terms and indexes, so Raft would
+//! join the two logs. Each ping therefore names the history of its sender.
+//!
+//! A cluster that an earlier version has founded has no id. Its member is foreign to a history with
+//! an id if that lacks the publication of the member.
+//!
+//! Invariant: apart from pings and pongs, no message is sent to or accepted from a foreign member.
+
+use std::collections::BTreeSet;
+
+use fated_proto::fated::peer::Ping;
+
+use super::{Peers, log};
+use crate::{
+    apply::StateMachine,
+    backend::Backend,
+    kernel::{Context, MemberId, effect::LogLevel},
+    node::mail::Mail,
+};
+
+/// Value of `Ping::history` while the state of the sender lacks its own publication.
+const NOT_PUBLISHED: u64 = 0;
+/// Value of `Ping::history` for a history without an id. All ids are greater.
+const WITHOUT_ID: u64 = 1;
+
+/// The history of this member, and the members that have another one.
+#[derive(Default, Debug)]
+pub(super) struct Histories {
+    /// Value of `Ping::history`.
+    pub own: u64,
+    /// Members whose publication is in the state of this member.
+    pub published: BTreeSet<MemberId>,
+    pub foreign: BTreeSet<MemberId>,
+}
+
+impl Histories {
+    fn is_foreign(&self, from: MemberId, ping: &Ping) -> bool {
+        match (self.own, ping.history) {
+            (NOT_PUBLISHED, _) | (_, NOT_PUBLISHED) | (WITHOUT_ID, WITHOUT_ID) => false,
+            (WITHOUT_ID, _) => !ping.has_seen_receiver,
+            (_, WITHOUT_ID) => !self.published.contains(&from),
+            (own, other) => own != other,
+        }
+    }
+}
+
+impl Peers {
+    /// Reads the history of this member from its state. Called when the members have changed.
+    pub(crate) fn update_history<B: Backend>(&mut self, machine: &StateMachine<B>) {
+        let members = machine.cluster().members();
+        let published = members.filter(|member| !member.client_urls.is_empty());
+        self.histories.published = published.map(|member| member.id).collect();
+        self.histories.own = match self.histories.published.contains(&self.member) {
+            true => (machine.history_id()).map_or(WITHOUT_ID, |id| id.max(WITHOUT_ID + 1)),
+            false => NOT_PUBLISHED,
+        };
+    }
+
+    /// Compares the history in a ping with that of this member. Returns true if they differ.
+    pub(super) fn check_history(
+        &mut self,
+        from: MemberId,
+        ping: &Ping,
+        cx: &mut Context<'_, Mail>,
+    ) -> bool {
+        if !self.histories.is_foreign(from, ping) {
+            self.histories.foreign.remove(&from);
+            return false;
+        }
+        if self.histories.foreign.insert(from) {
+            let message = "ignoring a member with another history, because members with empty \
+                           directories have founded this cluster again; to keep the data of one \
+                           side, stop all members of the other, empty their data directories and \
+                           start them again";
+            log(cx, LogLevel::Error, message, from, "");
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_history_that_cannot_be_shared_is_foreign() {
+        let peer = MemberId::new(2);
+        // Own history, that of the peer, whether each has the other's publication, the result.
+        for (own, history, has_seen, is_foreign) in [
+            (7, 7, false, false),
+            (7, 8, true, true),
+            (NOT_PUBLISHED, 8, false, false),
+            (7, NOT_PUBLISHED, false, false),
+            (WITHOUT_ID, WITHOUT_ID, false, false),
+            (WITHOUT_ID, 8, false, true),
+            (WITHOUT_ID, 8, true, false),
+            (7, WITHOUT_ID, false, true),
+            (7, WITHOUT_ID, true, false),
+        ] {
+            let histories = Histories {
+                own,
+                published: has_seen.then_some(peer).into_iter().collect(),
+                ..Histories::default()
+            };
+            let ping = Ping {
+                history,
+                has_seen_receiver: has_seen,
+                ..Ping::default()
+            };
+            assert_eq!(
+                histories.is_foreign(peer, &ping),
+                is_foreign,
+                "{own}, {ping:?}"
+            );
+        }
+    }
+}
