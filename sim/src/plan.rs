@@ -203,7 +203,7 @@ impl MaintenancePlan {
             _ => {}
         }
         if plan.quota_bytes > 0 && entropy.one_in(2) {
-            plan.size_keep_ms = draw::log_uniform(100, 10_000, entropy);
+            plan.size_keep_ms = draw::log_uniform(20, 5000, entropy);
         }
         plan
     }

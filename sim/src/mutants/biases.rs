@@ -815,6 +815,13 @@ pub(super) fn invalid_changes(plan: &mut Plan) {
     plan.membership.steps = steps;
 }
 
+/// The plan of `small_quota_with_txns`, with a quota that fills faster than compactions free it.
+pub(super) fn tiny_quota_compacted_by_size(plan: &mut Plan) {
+    small_quota_with_txns(plan);
+    plan.cluster.maintenance.quota_bytes = 8000;
+    plan.cluster.maintenance.size_keep_ms = 100;
+}
+
 /// Sets a small quota that several members reach at the same time.
 pub(super) fn small_quota_with_txns(plan: &mut Plan) {
     set_members(plan, 3);

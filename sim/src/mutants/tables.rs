@@ -406,11 +406,14 @@ pub(super) const STATE: &[PlantedBug] = &[
         ),
         biases::small_quota_with_txns,
     ),
-    planted(
-        "alarm-before-compaction",
-        "review of the node",
-        "A member raises the NOSPACE alarm although it can compact old history.",
-        &[Holds("old history raises no alarm")],
+    biased(
+        planted(
+            "alarm-before-compaction",
+            "review of the node",
+            "A member raises the NOSPACE alarm although it can compact old history.",
+            &[Holds("old history raises no alarm")],
+        ),
+        biases::tiny_quota_compacted_by_size,
     ),
     planted(
         "clock-compacts-the-newest-sample",

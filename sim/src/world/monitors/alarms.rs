@@ -32,6 +32,8 @@ pub(super) struct AlarmMonitor {
     full_at: Instant,
     /// Whether the member has proposed its alarm in this turn.
     is_raising: bool,
+    /// Whether a compaction was running after the last turn.
+    was_compacting: bool,
     /// A revision of the member with its time, and the time by which the member has sampled it.
     aging: Option<(i64, Instant, Option<Instant>)>,
     /// Revision that the member must regard as older than the minimum retention.
@@ -50,9 +52,13 @@ impl AlarmMonitor {
         };
         let (store, now) = (node.machine().store(), member.clock.now(env.now()));
         let compacted = store.compact_revision();
-        if std::mem::take(&mut self.is_raising) && compacted.max(1) < self.old_revision {
+        let is_compacting = store.compaction_running();
+        let was_compacting = std::mem::replace(&mut self.was_compacting, is_compacting);
+        let has_history = (was_compacting && is_compacting) || compacted.max(1) < self.old_revision;
+        if std::mem::take(&mut self.is_raising) && has_history {
             let (id, old) = (member.id, self.old_revision);
-            let message = format!("{id:x?} raises its alarm at {compacted}, but {old} is old");
+            let message =
+                format!("{id:x?} raises its alarm at {compacted}, but {old} is old or it compacts");
             env.fail(Violation::new("old history raises no alarm", message));
         }
         let (revision, since, sampled) = self.aging.get_or_insert((store.revision(), now, None));
