@@ -1,13 +1,15 @@
 //! Finds common mistakes of clients in a history.
 //!
 //! [`MistakeFinder`] reads records in the order of completion. A history shows connections and
-//! requests, but not the intent of a program, so the results are warnings. Each rule requires
-//! evidence that a correct program rarely produces; the submodules describe it.
+//! requests, but not the intent of a program, so the results are warnings. Each has a
+//! [`Confidence`], so that weak evidence is shown only for a program that has failed. [`RunFacts`]
+//! adds what a history does not contain. The submodules describe the rules.
 //!
 //! Invariant: each table has a fixed maximum size and drops its oldest entries, so that memory does
 //! not grow with the length of the history.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
 use serde::Serialize;
@@ -15,12 +17,20 @@ use serde::Serialize;
 use crate::history::{Record, Text, Time};
 
 mod access;
+mod errors;
+mod leases;
 mod locks;
+mod patterns;
 mod programs;
+mod reads;
 mod retries;
 #[cfg(test)]
 mod tests;
+mod warning;
 mod watches;
+
+pub use patterns::{is_queue_key, key_pattern, matches_pattern};
+pub use warning::{Confidence, Warning, WarningKind};
 
 const SECOND: Time = 1_000_000_000;
 /// Maximum number of warnings of one kind. Further occurrences are counted in the last one.
@@ -28,7 +38,7 @@ const WARNINGS_MAX: usize = 5;
 /// Maximum number of operation ids in a warning.
 const OPS_MAX: usize = 12;
 
-/// Type of a client mistake.
+/// Type of a client mistake. [`WarningKind`] has these and further ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MistakeKind {
@@ -45,24 +55,13 @@ pub enum MistakeKind {
 impl MistakeKind {
     /// Returns the name that reports and documents use.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::UnsafeRetry => "unsafe retry",
-            Self::ExpiredLock => "expired lock",
-            Self::WatchGap => "watch gap",
-            Self::MissingFencing => "missing fencing",
-        }
-    }
-
-    fn remedy(self) -> &'static str {
-        match self {
-            Self::UnsafeRetry => {
-                "write in a transaction whose condition fails once the first attempt is applied"
-            }
-            Self::ExpiredLock | Self::MissingFencing => {
-                "write in a transaction that compares the create revision of the lock key"
-            }
-            Self::WatchGap => "start the watch at the revision after the last event or read",
-        }
+        let kind = match self {
+            Self::UnsafeRetry => WarningKind::UnsafeRetry,
+            Self::ExpiredLock => WarningKind::ExpiredLock,
+            Self::WatchGap => WarningKind::WatchGap,
+            Self::MissingFencing => WarningKind::MissingFencing,
+        };
+        kind.name()
     }
 }
 
@@ -97,14 +96,33 @@ impl fmt::Display for Mistake {
     }
 }
 
+/// Observations of a test harness that a history does not contain.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RunFacts {
+    /// Numbers of the process and of the client object for each `client` of the history.
+    pub owners: BTreeMap<u64, (u64, u64)>,
+    /// Operations that a fault has made fail, each with whether it was certainly applied.
+    pub failed_ops: BTreeMap<u64, bool>,
+    /// Watch streams that a fault has ended.
+    pub broken_streams: BTreeSet<u64>,
+    /// Time at which the program ended.
+    pub end: Time,
+    /// Warnings that are marked as suppressed, by kind and key pattern.
+    pub suppressions: Vec<(WarningKind, String)>,
+}
+
 /// Finds client mistakes in a stream of records.
 #[derive(Debug, Default)]
 pub struct MistakeFinder {
     programs: programs::Programs,
     retries: retries::RetryRule,
+    errors: errors::ErrorRule,
+    leases: leases::LeaseRule,
     locks: locks::LockRules,
-    watches: watches::WatchRule,
-    found: MistakeList,
+    reads: reads::ReadRules,
+    watches: watches::WatchRules,
+    found: WarningList,
 }
 
 impl MistakeFinder {
@@ -113,71 +131,113 @@ impl MistakeFinder {
         Self::default()
     }
 
+    /// Creates a finder for the history of a run with these facts.
+    pub fn with_facts(mut facts: RunFacts) -> Self {
+        let mut finder = Self::default();
+        finder.found.suppressions = std::mem::take(&mut facts.suppressions);
+        finder.programs.facts = facts;
+        finder
+    }
+
     /// Examines the next record. Records must be in the order of completion.
     pub fn push(&mut self, record: &Record) {
+        let found = &mut self.found;
         match record {
             Record::Op(op) => {
                 let access = access::KeyAccess::of(op);
                 self.programs.on_op(&access);
-                self.retries.on_op(&access, &self.programs, &mut self.found);
-                self.locks.on_op(&access, &self.programs, &mut self.found);
-                self.watches.on_op(&access, &mut self.found);
+                self.retries.on_op(&access, &self.programs, found);
+                self.errors.on_op(&access, &self.programs);
+                self.leases.on_op(&access, &self.programs);
+                self.locks.on_op(&access, &self.programs, found);
+                self.reads.on_op(&access, &self.programs, found);
+                self.watches.on_op(&access, &self.programs, found);
             }
             Record::Watch(watch) => {
-                self.locks.on_watch(watch, &self.programs, &mut self.found);
-                self.watches.on_watch(watch, &self.programs);
+                self.locks.on_watch(watch, &self.programs);
+                let (programs, reads) = (&self.programs, &self.reads);
+                self.watches.on_watch(watch, programs, reads, found);
             }
             Record::Meta(_) | Record::Commit(_) => (),
         }
     }
 
-    /// Returns the warnings, ordered by time.
-    pub fn finish(mut self) -> Vec<Mistake> {
-        self.watches.report_until(Time::MAX, &mut self.found);
-        let mut mistakes = Vec::new();
-        for (_, mut mistake) in self.found.0 {
-            if mistake.count > 1 {
-                mistake.text += &format!(" (and {} more like it)", mistake.count - 1);
-            }
-            mistake.text += &format!("; {}", mistake.kind.remedy());
-            mistakes.push(mistake);
-        }
-        mistakes.sort_by_key(|mistake| mistake.time);
+    /// Returns the warnings of the types in [`MistakeKind`] that have at least medium confidence,
+    /// ordered by time.
+    pub fn finish(self) -> Vec<Mistake> {
+        let warnings = self.warnings(Confidence::Medium).into_iter();
+        let mut mistakes = Vec::from_iter(warnings.filter_map(|warning| {
+            let kind = match warning.kind {
+                WarningKind::UnsafeRetry => MistakeKind::UnsafeRetry,
+                WarningKind::ExpiredLock => MistakeKind::ExpiredLock,
+                WarningKind::WatchGap | WarningKind::SkippedCompaction => MistakeKind::WatchGap,
+                WarningKind::MissingFencing => MistakeKind::MissingFencing,
+                _ => return None,
+            };
+            Some(Mistake {
+                kind,
+                text: warning.text,
+                time: warning.time,
+                ops: warning.ops,
+                count: warning.count,
+            })
+        }));
+        mistakes.sort_by_key(|mistake| (mistake.time, Reverse(mistake.kind)));
         mistakes
+    }
+
+    /// Returns the warnings with at least this confidence. The most probable cause of a failure
+    /// comes first.
+    pub fn warnings(mut self, least: Confidence) -> Vec<Warning> {
+        use WarningKind::{IgnoredLeaseLoss, MissingFencing};
+        self.locks.finish(&mut self.found);
+        self.retries.finish(&mut self.found);
+        self.watches
+            .finish(&self.programs, &self.reads, &mut self.found);
+        self.leases.finish(&self.programs, &mut self.found);
+        self.errors.finish(&mut self.found);
+        let mut warnings = Vec::from_iter(self.found.merged.into_iter().map(|(_, one)| one));
+        warnings.retain(|warning| warning.confidence >= least);
+        // A lock without fencing shows in every run, whatever has made this one fail.
+        warnings.sort_by_key(|it| (it.kind == MissingFencing, Reverse(it.confidence), it.kind));
+        // The later kinds are usually effects of an earlier one.
+        let mut causes = warnings.iter().filter(|it| it.suppression.is_none());
+        if causes.any(|it| it.kind < IgnoredLeaseLoss && it.confidence > Confidence::Low) {
+            warnings.retain(|it| it.confidence > Confidence::Low || it.kind < IgnoredLeaseLoss);
+        }
+        for warning in &mut warnings {
+            if warning.count > 1 {
+                warning.text += &format!(" (and {} more like it)", warning.count - 1);
+            }
+            warning.text += &format!("; {}", warning.kind.remedy());
+        }
+        warnings
     }
 }
 
 /// Warnings, each with the key pattern by which later occurrences are merged into it.
 #[derive(Debug, Default)]
-struct MistakeList(Vec<(Vec<u8>, Mistake)>);
+struct WarningList {
+    merged: Vec<(String, Warning)>,
+    suppressions: Vec<(WarningKind, String)>,
+}
 
-impl MistakeList {
-    fn add(&mut self, kind: MistakeKind, key: &Text, time: Time, ops: &[u64], text: String) {
-        let mut pattern = access::directory(key).to_vec();
-        pattern.retain(|byte| !byte.is_ascii_digit());
-        let of_kind = self.0.iter_mut().filter(|(_, old)| old.kind == kind);
-        for (index, (old_pattern, old)) in of_kind.enumerate() {
+impl WarningList {
+    fn add(&mut self, key: &Text, mut new: Warning) {
+        new.key = key.bytes().escape_ascii().to_string();
+        let mut suppressions = self.suppressions.iter();
+        new.suppression = suppressions
+            .position(|(kind, pattern)| *kind == new.kind && matches_pattern(pattern, &new.key));
+        let pattern = key_pattern(access::directory(key));
+        let class = |warning: &Warning| (warning.kind, warning.confidence, warning.suppression);
+        let similar = self.merged.iter_mut();
+        let similar = similar.filter(|(_, old)| class(old) == class(&new));
+        for (index, (old_pattern, old)) in similar.enumerate() {
             if *old_pattern == pattern || index + 1 == WARNINGS_MAX {
-                old.count += 1;
-                for id in ops {
-                    if old.ops.len() < OPS_MAX && !old.ops.contains(id) {
-                        old.ops.push(*id);
-                    }
-                }
-                return;
+                return old.merge(&new);
             }
         }
-        let (ops, count) = (ops.to_vec(), 1);
-        self.0.push((
-            pattern,
-            Mistake {
-                kind,
-                text,
-                time,
-                ops,
-                count,
-            },
-        ));
+        self.merged.push((pattern, new));
     }
 }
 

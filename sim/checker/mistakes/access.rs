@@ -23,7 +23,13 @@ impl<'a> KeyAccess<'a> {
             Outcome::Ok(response) => (Some(&response.reply), response.header.revision),
             Outcome::Failed(_) | Outcome::Unknown => (None, 0),
         };
-        let mut access = KeyAccess {
+        let mut access = Self::empty(op, reply, revision);
+        access.collect(&op.request, reply);
+        access
+    }
+
+    fn empty(op: &'a Operation, reply: Option<&'a Reply>, revision: i64) -> Self {
+        KeyAccess {
             op,
             reply,
             revision,
@@ -31,9 +37,7 @@ impl<'a> KeyAccess<'a> {
             puts: Vec::new(),
             deletes: Vec::new(),
             reads: Vec::new(),
-        };
-        access.collect(&op.request, reply);
-        access
+        }
     }
 
     fn collect(&mut self, request: &'a Request, reply: Option<&'a Reply>) {
@@ -56,6 +60,42 @@ impl<'a> KeyAccess<'a> {
                 }
             }
             _ => (),
+        }
+    }
+
+    /// Returns the first key that the operation writes if its conditions hold.
+    pub fn written_key(&self) -> Option<&'a Text> {
+        let planned = self.planned();
+        let put = planned.puts.first().map(|put| &put.key);
+        put.or(planned.deletes.first().map(|(delete, _)| &delete.key))
+    }
+
+    /// Returns the writes that the operation executes if its conditions hold.
+    pub fn planned(&self) -> Self {
+        let mut planned = Self::empty(self.op, None, 0);
+        planned.collect(&self.op.request, None);
+        planned
+    }
+
+    /// Returns true if the response shows that a condition did not hold.
+    pub fn is_rejected(&self) -> bool {
+        matches!(self.reply, Some(Reply::Txn(txn)) if !txn.succeeded)
+    }
+
+    /// Returns the time of the response, or that of the call if there is none.
+    pub fn end(&self) -> Time {
+        self.op.ret.unwrap_or(self.op.call)
+    }
+
+    /// Returns the lease whose end the response shows.
+    pub fn ended_lease(&self) -> Option<i64> {
+        match (&self.op.request, self.reply?) {
+            (Request::LeaseRevoke(lease), _) => Some(lease.id),
+            (Request::LeaseKeepAlive(lease), Reply::LeaseKeepAlive(r)) if r.ttl <= 0 => {
+                Some(lease.id)
+            }
+            (_, Reply::LeaseTimeToLive(lease)) if lease.ttl < 0 => Some(lease.id),
+            _ => None,
         }
     }
 

@@ -1,12 +1,14 @@
 //! Groups connections into programs, and tracks the renewals of their leases.
 //!
 //! A client library spreads calls over several connections and replaces broken ones. Connections
-//! that grant, renew or attach keys to the same lease count as one program.
+//! that grant, renew or attach keys to the same lease count as one program, and so do those that
+//! the facts of the run assign to one client. Several threads may share a client, so the rules also
+//! compare the content of calls.
 
 use std::collections::BTreeMap;
 
-use super::SECOND;
 use super::access::KeyAccess;
+use super::{RunFacts, SECOND};
 use crate::history::{Reply, Time};
 
 /// Number of entries in each generation of a [`RecentMap`].
@@ -35,6 +37,7 @@ impl<K: Ord, V> RecentMap<K, V> {
 /// Groups of connections, and the deadlines of leases.
 #[derive(Debug, Default)]
 pub(super) struct Programs {
+    pub facts: RunFacts,
     /// Connection of the same program with a lower number, so that there are no cycles.
     parents: RecentMap<u64, u64>,
     /// Last connection that used each lease.
@@ -44,6 +47,7 @@ pub(super) struct Programs {
 
 impl Programs {
     pub fn on_op(&mut self, access: &KeyAccess) {
+        self.facts.end = self.facts.end.max(access.end());
         let (op, Some(reply)) = (access.op, access.reply) else {
             return;
         };
@@ -82,7 +86,19 @@ impl Programs {
 
     /// Returns true if the history shows that two connections belong to one program.
     pub fn is_same(&self, one: u64, two: u64) -> bool {
-        self.root(one) == self.root(two)
+        let owner = |client| self.facts.owners.get(&client);
+        self.root(one) == self.root(two) || (owner(one).is_some() && owner(one) == owner(two))
+    }
+
+    /// Returns true if two connections belong to one program, or at least to one process.
+    pub fn is_related(&self, one: u64, two: u64) -> bool {
+        let process = |client| self.facts.owners.get(&client).map(|(process, _)| process);
+        self.is_same(one, two) || (process(one).is_some() && process(one) == process(two))
+    }
+
+    /// Returns true if a harness has observed the run.
+    pub fn has_facts(&self) -> bool {
+        !self.facts.owners.is_empty()
     }
 
     /// Returns the time at which the TTL of the last acknowledged renewal ends.

@@ -3,6 +3,7 @@
 
 use serde_json::{Value, json};
 
+use super::Confidence::*;
 use super::MistakeKind::*;
 use super::*;
 
@@ -83,7 +84,7 @@ impl Script {
         let request = json!({"key": "k", "start_revision": start});
         self.item(
             client,
-            json!({"created": {"revision": self.step, "request": request}}),
+            json!({"created": {"call": self.time, "revision": self.step, "request": request}}),
         )
     }
 
@@ -243,4 +244,166 @@ fn repeated_mistakes_are_merged_and_limited() {
     }
     let found = s.yields(&[MissingFencing; WARNINGS_MAX]);
     assert_eq!(found.iter().map(|one| one.count).sum::<u64>(), 26);
+}
+
+impl Script {
+    /// Starts a run in which connections 1 to 3 are clients of one process.
+    fn observed(change: impl FnOnce(&mut RunFacts)) -> Self {
+        let mut facts = RunFacts::default();
+        facts
+            .owners
+            .extend((1..=3).map(|client| (client, (7, client))));
+        facts.end = 100 * SECOND;
+        change(&mut facts);
+        let finder = MistakeFinder::with_facts(facts);
+        Self {
+            finder,
+            ..Self::default()
+        }
+    }
+
+    fn found(&mut self, client: u64, key: &str, value: &str) -> &mut Self {
+        let reply = json!({"range": {"kvs": [{"key": key, "value": value}], "count": 1}});
+        self.op(client, json!({"range": {"key": key}}), reply)
+    }
+
+    #[track_caller]
+    fn warns(&mut self, expected: &[(&str, Confidence)]) {
+        let mut found = std::mem::take(self).finder.warnings(Confidence::Low);
+        found.retain(|one| one.suppression.is_none());
+        let kinds = found.iter().map(|one| (one.kind.name(), one.confidence));
+        assert!(kinds.eq(expected.iter().copied()), "{found:?}");
+    }
+}
+
+#[test]
+fn a_lock_is_followed_across_the_connections_of_its_client() {
+    let mut s = Script::observed(|facts| facts.owners.extend([(4, (7, 1)), (5, (7, 1))]));
+    s.lock(1, "m/1")
+        .lock(2, "m/2")
+        .found(4, "k", "0")
+        .sleep(4)
+        .renew(2, 2, 5)
+        .sleep(2);
+    s.found(2, "k", "0")
+        .put(2, "k", "1")
+        .delete(2, "m/2")
+        .put(5, "k", "1")
+        .delete(1, "m/1");
+    s.warns(&[("expired lock", High), ("missing fencing", High)]);
+}
+
+#[test]
+fn a_holder_that_fences_may_have_other_writes() {
+    let mut s = Script::observed(|_| ());
+    s.lock(1, "m/1")
+        .txn(1, guarded("m/1", 2, put("k", "")))
+        .put(1, "status", "");
+    s.delete(1, "m/1").warns(&[]);
+}
+
+#[test]
+fn only_a_late_release_deletes_the_lock_of_the_next_holder() {
+    let release = json!({"delete_range": {"key": "lock"}});
+    let deleted = json!({"delete_range": {"deleted": 1}});
+    let mut s = Script::observed(|_| ());
+    s.lock(1, "lock")
+        .event(2, "delete", "lock", 3)
+        .op(1, release.clone(), deleted.clone());
+    s.warns(&[]);
+    let mut s = Script::observed(|_| ());
+    s.lock(1, "lock").lock(2, "lock").op(1, release, deleted);
+    s.warns(&[("expired lock", Medium)]);
+}
+
+#[test]
+fn each_wrong_end_of_a_watch_has_its_name() {
+    let ended = |end: Value| {
+        let mut s = Script::observed(|facts| facts.broken_streams.extend([1]));
+        s.watch(1, 0)
+            .put(2, "k", "")
+            .event(1, "put", "k", 1)
+            .put(2, "k", "")
+            .item(1, end);
+        s
+    };
+    let compacted = || json!({"canceled": {"compact_revision": 3}});
+    ended(json!("closed")).warns(&[("abandoned watch", Low)]);
+    ended(json!("closed"))
+        .watch(1, 1)
+        .warns(&[("repeated event", Low)]);
+    ended(json!("closed")).watch(1, 2).warns(&[]);
+    ended(json!("closed"))
+        .watch(1, 0)
+        .warns(&[("watch gap", High)]);
+    ended(json!("closed")).watch(3, 0).watch(1, 2).warns(&[]);
+    ended(compacted())
+        .watch(1, 3)
+        .warns(&[("skipped compaction", High)]);
+    ended(compacted()).read(1, "k").watch(1, 4).warns(&[]);
+    let mut s = Script::observed(|_| ());
+    s.read(1, "k")
+        .put(2, "k", "")
+        .watch(1, 0)
+        .warns(&[("watch gap", Low)]);
+}
+
+#[test]
+fn a_lost_lease_is_reported_unless_its_key_returns() {
+    let lost = || {
+        let mut s = Script::observed(|facts| facts.end = SECOND);
+        s.lock(1, "node").renew(1, 1, 0);
+        s
+    };
+    lost().warns(&[("ignored lease loss", Low)]);
+    lost().lock(2, "node").warns(&[]);
+}
+
+#[test]
+fn a_failed_call_is_reported_unless_it_is_repeated_or_suppressed() {
+    let failed = |pattern: &str| {
+        let mut s = Script::observed(|facts| {
+            facts.failed_ops.insert(1, false);
+            facts
+                .suppressions
+                .push((WarningKind::UnhandledError, pattern.to_owned()));
+        });
+        s.lost(1, put("jobs/1", "a"));
+        s
+    };
+    failed("other/*").warns(&[("unhandled error", Low)]);
+    failed("other/*").put(2, "jobs/1", "a").warns(&[]);
+    failed("jobs/*").warns(&[]);
+}
+
+#[test]
+fn outdated_reads_have_a_low_confidence() {
+    let mut s = Script::observed(|_| ());
+    s.read(1, "k")
+        .put(2, "k", "")
+        .put(1, "k", "")
+        .warns(&[("lost update", Low)]);
+    s.put(2, "k", "").read(1, "k").put(1, "k", "").warns(&[]);
+    s.step = 5;
+    s.put(2, "k", "").step = 1;
+    s.op(
+        1,
+        json!({"range": {"key": "k", "serializable": true}}),
+        json!({"range": {}}),
+    );
+    s.warns(&[("stale read", Low)]);
+}
+
+#[test]
+fn a_pattern_matches_its_key_in_other_runs() {
+    for (key, pattern, other) in [
+        (&b"orders/count"[..], "orders/count", "orders/count"),
+        (b"/t-81f3-abcd/lock/694d7", "/t-*/lock/*", "/t-00-11/lock/a"),
+        (b"id-deadbeef/a\xff\x00", "id-*/a*", "id-7/a\\x01"),
+    ] {
+        assert_eq!(key_pattern(key), pattern);
+        assert!(matches_pattern(pattern, other));
+        assert!(!matches_pattern(pattern, &other[1..]));
+    }
+    assert!(!matches_pattern("ab*ba", "aba") && matches_pattern("a*b*c*", "a-b-c"));
 }

@@ -1,173 +1,340 @@
-//! Finds watches that are restarted without a revision and miss a change.
+//! Finds watches that miss or repeat changes at a restart, or that are not restarted.
 //!
-//! A watch counts as restarted if one for the same range ended shortly before, other than by a
-//! cancel request. It is reported if another program changed the range between the two watches,
-//! and no read of the range returned that change before or shortly after the restart.
+//! A watch counts as the restart of one for the same range that ended shortly before. A read in
+//! the range may close a gap, but it may also be the check of a test, so it only lowers the
+//! confidence. A history shows the events that were sent, not those that were received, and a
+//! program may skip duplicates, so repeated events have a low confidence too.
 
 use std::collections::VecDeque;
 
 use super::access::{KeyAccess, covers};
 use super::programs::Programs;
-use super::{MistakeKind, MistakeList, SECOND, push_bounded};
+use super::reads::{KeyChange, ReadRules};
+use super::{Confidence, SECOND, Warning, WarningKind, WarningList, push_bounded};
 use crate::history::*;
 
 /// Longest pause between two watches that counts as a restart.
 const RESTART_WINDOW: Time = 10 * SECOND;
 /// Time after a restart in which a read of the range closes the gap.
 const READ_WINDOW: Time = 5 * SECOND;
-/// Number of open watches, of interrupted watches and of gaps that are tracked.
+/// Number of open watches, of ended watches and of gaps that are tracked.
 const WATCHES_MAX: usize = 256;
-/// Number of recent changes in which a missed one is searched.
-const CHANGES_MAX: usize = 4096;
 
 #[derive(Debug)]
 struct TrackedWatch {
-    /// Client and stream number.
-    stream: (u64, u64),
+    client: u64,
+    stream: u64,
     watch_id: i64,
     request: WatchRequest,
-    /// Revision up to which the program has received all changes.
+    /// Revision up to which all changes were sent.
     revision: i64,
+    /// Revision of the last event; 0 without one.
+    last_event: i64,
 }
 
-#[derive(Clone, Debug)]
-struct KeyChange {
-    id: u64,
-    client: u64,
-    key: Text,
-    revision: i64,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum EndCause {
+    /// The client has ended the watch.
+    Client,
+    /// The history does not show which side has closed the stream.
+    Unknown,
+    Error,
+    Compaction,
 }
 
-/// Tracks watches and the changes between their end and their restart.
+#[derive(Debug)]
+struct EndedWatch {
+    watch: TrackedWatch,
+    time: Time,
+    cause: EndCause,
+    /// Highest revision of a later read in the range.
+    read_revision: i64,
+}
+
+/// Missed change, for which a later read or watch may still make up.
+#[derive(Debug)]
+struct PendingGap {
+    request: WatchRequest,
+    missed_revision: i64,
+    warning: Warning,
+}
+
+/// Tracks watches across their restarts.
 #[derive(Debug, Default)]
-pub(super) struct WatchRule {
+pub(super) struct WatchRules {
     open: VecDeque<TrackedWatch>,
-    /// Watches with the time of their end.
-    interrupted: VecDeque<(Time, TrackedWatch)>,
-    changes: VecDeque<KeyChange>,
-    /// Time and request of each restart, with the last change that it missed.
-    gaps: VecDeque<(Time, WatchRequest, KeyChange)>,
+    ended: VecDeque<EndedWatch>,
+    gaps: VecDeque<PendingGap>,
 }
 
-impl WatchRule {
-    pub fn on_op(&mut self, access: &KeyAccess, found: &mut MistakeList) {
-        let (op, revision) = (access.op, access.revision);
-        self.report_until(op.call.saturating_sub(READ_WINDOW), found);
-        for key in access.changed_keys() {
-            let change = KeyChange {
-                id: op.id,
-                client: op.client,
-                key: key.clone(),
-                revision,
-            };
-            push_bounded(&mut self.changes, change, CHANGES_MAX);
+impl WatchRules {
+    pub fn on_op(&mut self, access: &KeyAccess, programs: &Programs, found: &mut WarningList) {
+        let is_due =
+            |gap: &PendingGap| access.op.call.saturating_sub(gap.warning.time) > READ_WINDOW;
+        while self.gaps.front().is_some_and(is_due)
+            && let Some(gap) = self.gaps.pop_front()
+        {
+            found.add(&gap.request.key, gap.warning);
         }
-        for (range, _) in access.reads.iter().filter(|(range, _)| range.revision == 0) {
-            let is_read = |watch: &WatchRequest| {
-                covers(&range.key, &range.range_end, &watch.key)
-                    && (range.range_end >= watch.range_end || range.range_end.bytes() == [0])
+        let reads = access.reads.iter().map(|(it, _)| (&it.key, &it.range_end));
+        for (start, end) in reads.chain(access.compares.iter().map(|it| (&it.key, &it.range_end))) {
+            let overlaps = |watch: &WatchRequest| {
+                covers(start, end, &watch.key) || covers(&watch.key, &watch.range_end, start)
             };
-            self.gaps
-                .retain(|(_, watch, missed)| revision < missed.revision || !is_read(watch));
-            for (_, watch) in &mut self.interrupted {
-                if is_read(&watch.request) {
-                    watch.revision = watch.revision.max(revision);
+            for gap in &mut self.gaps {
+                if access.revision >= gap.missed_revision && overlaps(&gap.request) {
+                    gap.warning.confidence = Confidence::Low;
+                }
+            }
+            for ended in &mut self.ended {
+                let is_reader = || programs.is_related(ended.watch.client, access.op.client);
+                if overlaps(&ended.watch.request) && (!programs.has_facts() || is_reader()) {
+                    ended.read_revision = ended.read_revision.max(access.revision);
                 }
             }
         }
     }
 
-    pub fn on_watch(&mut self, record: &WatchRecord, programs: &Programs) {
-        let stream = (record.client, record.stream);
-        match &record.item {
-            WatchItem::Created(created) if created.canceled => (),
+    pub fn on_watch(
+        &mut self,
+        record: &WatchRecord,
+        programs: &Programs,
+        reads: &ReadRules,
+        found: &mut WarningList,
+    ) {
+        let is_in_stream =
+            |watch: &TrackedWatch| (watch.client, watch.stream) == (record.client, record.stream);
+        let (watch_id, cause) = match &record.item {
+            WatchItem::Created(created) if created.canceled => return,
             WatchItem::Created(created) => {
-                self.maybe_add_gap(record, created, programs);
-                let revision = match created.request.start_revision {
-                    0 => created.revision,
-                    start => start.saturating_sub(1),
-                };
-                let (watch_id, request) = (created.watch_id, created.request.clone());
-                let watch = TrackedWatch {
-                    stream,
-                    watch_id,
-                    request,
-                    revision,
-                };
-                push_bounded(&mut self.open, watch, WATCHES_MAX);
+                return self.on_created(record, created, programs, reads, found);
             }
             WatchItem::Response(response) => {
-                if let Some(index) = self.position(stream, response.watch_id)
-                    && let Some(event) = response.events.last()
-                {
-                    self.open[index].revision = event.kv.mod_revision;
+                for watch in self.open.iter_mut().filter(|watch| is_in_stream(watch)) {
+                    match response.events.last() {
+                        _ if ![watch.watch_id, -1].contains(&response.watch_id) => {}
+                        Some(event) => {
+                            watch.revision = event.kv.mod_revision;
+                            watch.last_event = event.kv.mod_revision;
+                        }
+                        None => watch.revision = watch.revision.max(response.revision),
+                    }
                 }
+                return;
             }
-            WatchItem::Canceled(end) => {
-                if let Some(index) = self.position(stream, end.watch_id)
-                    && let Some(watch) = self.open.remove(index)
-                    && (end.compact_revision > 0 || !end.cancel_reason.is_empty())
-                {
-                    push_bounded(&mut self.interrupted, (record.time, watch), WATCHES_MAX);
-                }
+            WatchItem::Canceled(end) if end.compact_revision > 0 => {
+                (Some(end.watch_id), EndCause::Compaction)
             }
-            WatchItem::Closed => {
-                while let Some(index) = self.open.iter().position(|watch| watch.stream == stream)
-                    && let Some(watch) = self.open.remove(index)
-                {
-                    push_bounded(&mut self.interrupted, (record.time, watch), WATCHES_MAX);
-                }
+            WatchItem::Canceled(end) if end.cancel_reason.is_empty() => {
+                (Some(end.watch_id), EndCause::Client)
             }
-        }
-    }
-
-    fn position(&self, stream: (u64, u64), watch_id: i64) -> Option<usize> {
-        self.open
-            .iter()
-            .position(|watch| watch.stream == stream && watch.watch_id == watch_id)
-    }
-
-    fn maybe_add_gap(&mut self, record: &WatchRecord, created: &WatchCreated, programs: &Programs) {
-        let new = &created.request;
-        self.interrupted
-            .retain(|(end, _)| record.time.saturating_sub(*end) <= RESTART_WINDOW);
-        let index = self.interrupted.iter().rposition(|(_, old)| {
-            old.request.key == new.key && old.request.range_end == new.range_end
-        });
-        let Some((_, old)) = index.and_then(|index| self.interrupted.remove(index)) else {
-            return;
+            WatchItem::Canceled(end) => (Some(end.watch_id), EndCause::Error),
+            WatchItem::Closed if programs.facts.broken_streams.contains(&record.stream) => {
+                (None, EndCause::Error)
+            }
+            WatchItem::Closed if programs.has_facts() => (None, EndCause::Client),
+            WatchItem::Closed => (None, EndCause::Unknown),
         };
-        // A filter may have excluded the change anyway.
-        if new.start_revision != 0 || new.no_put || new.no_delete {
-            return;
-        }
-        let missed = self.changes.iter().rfind(|change| {
-            old.revision < change.revision
-                && change.revision <= created.revision
-                && covers(&new.key, &new.range_end, &change.key)
-                && !programs.is_same(change.client, old.stream.0)
-                && !programs.is_same(change.client, record.client)
-        });
-        if let Some(missed) = missed {
-            push_bounded(
-                &mut self.gaps,
-                (record.time, new.clone(), missed.clone()),
-                WATCHES_MAX,
-            );
+        let has_ended =
+            |it: &TrackedWatch| is_in_stream(it) && watch_id.is_none_or(|id| id == it.watch_id);
+        while let Some(index) = self.open.iter().position(has_ended)
+            && let Some(watch) = self.open.remove(index)
+        {
+            let ended = EndedWatch {
+                watch,
+                time: record.time,
+                cause,
+                read_revision: 0,
+            };
+            push_bounded(&mut self.ended, ended, WATCHES_MAX);
         }
     }
 
-    /// Reports the gaps of the restarts before this time.
-    pub fn report_until(&mut self, until: Time, found: &mut MistakeList) {
-        while self.gaps.front().is_some_and(|(time, ..)| *time < until)
-            && let Some((time, watch, missed)) = self.gaps.pop_front()
+    fn on_created(
+        &mut self,
+        record: &WatchRecord,
+        created: &WatchCreated,
+        programs: &Programs,
+        reads: &ReadRules,
+        found: &mut WarningList,
+    ) {
+        let start = created.request.start_revision;
+        let new = TrackedWatch {
+            client: record.client,
+            stream: record.stream,
+            watch_id: created.watch_id,
+            request: created.request.clone(),
+            revision: if start == 0 {
+                created.revision
+            } else {
+                start.saturating_sub(1)
+            },
+            last_event: 0,
+        };
+        // The earlier watch with the gap was not the restart, if this one has the missed change.
+        self.gaps.retain(|gap| {
+            !has_same_range(&gap.request, &new.request) || new.revision >= gap.missed_revision
+        });
+        let old = self.take_predecessor(&new, programs);
+        let old = old.filter(|old| record.time.saturating_sub(old.time) <= RESTART_WINDOW);
+        if let Some(old) = &old
+            && (start != 0 && start == old.watch.last_event)
         {
             let text = format!(
-                "a watch of {:?} was restarted without a revision and missed the change of {:?} \
-                 at revision {}",
-                watch.key, missed.key, missed.revision
+                "a watch of {:?} was resumed at revision {start}, whose event it had received",
+                new.request.key
             );
-            found.add(MistakeKind::WatchGap, &watch.key, time, &[missed.id], text);
+            let warning = WarningKind::RepeatedEvent.at(record.time, Confidence::Low, &[], text);
+            found.add(&new.request.key, warning);
+        }
+        let gap = old.and_then(|old| restart_gap(&old, &new, record.time, programs, reads));
+        if let Some(gap) = gap.or_else(|| read_gap(&new, created, record.time, programs, reads)) {
+            push_bounded(&mut self.gaps, gap, WATCHES_MAX);
+        }
+        push_bounded(&mut self.open, new, WATCHES_MAX);
+    }
+
+    /// Removes the ended watch that a new one continues most plausibly.
+    fn take_predecessor(&mut self, new: &TrackedWatch, programs: &Programs) -> Option<EndedWatch> {
+        let ended = self.ended.iter().enumerate();
+        let ended = ended.filter(|(_, old)| has_same_range(&old.watch.request, &new.request));
+        let (index, _) = ended.max_by_key(|(_, old)| {
+            let is_related = programs.is_related(old.watch.client, new.client);
+            let is_same = programs.is_same(old.watch.client, new.client);
+            (
+                is_related,
+                old.watch.revision == new.revision,
+                old.cause,
+                is_same,
+            )
+        })?;
+        self.ended.remove(index)
+    }
+
+    pub fn finish(&mut self, programs: &Programs, reads: &ReadRules, found: &mut WarningList) {
+        for mut gap in self.gaps.drain(..) {
+            // The program may have ended before its read.
+            if programs.facts.end.saturating_sub(gap.warning.time) < SECOND {
+                gap.warning.confidence = gap.warning.confidence.min(Confidence::Medium);
+            }
+            found.add(&gap.request.key, gap.warning);
+        }
+        for old in self.ended.iter().filter(|old| old.cause >= EndCause::Error) {
+            let request = &old.watch.request;
+            let mut missed = reads.changes_in(&request.key, &request.range_end, old.watch.revision);
+            let missed = Vec::from_iter(missed.next().map(|change| change.id));
+            // A program that waits for one key, as for a lock, continues with a read.
+            let is_wait = request.range_end.is_empty() && (request.no_put || old.read_revision > 0);
+            if is_wait && old.watch.last_event == 0 && missed.is_empty() {
+                continue;
+            }
+            let cause = match old.cause == EndCause::Compaction {
+                true => "was canceled by a compaction",
+                false => "ended with an error",
+            };
+            let text = format!("a watch of {:?} {cause} and was not restarted", request.key);
+            let warning = WarningKind::AbandonedWatch.at(old.time, Confidence::Low, &missed, text);
+            found.add(&request.key, warning);
         }
     }
+}
+
+fn has_same_range(one: &WatchRequest, other: &WatchRequest) -> bool {
+    (&one.key, &one.range_end) == (&other.key, &other.range_end)
+}
+
+/// Returns the changes after a revision that a watch selects but starts too late for.
+fn missed_changes<'a>(
+    new: &'a TrackedWatch,
+    after: i64,
+    reads: &'a ReadRules,
+) -> impl Iterator<Item = &'a KeyChange> {
+    let request = &new.request;
+    let changes = reads.changes_in(&request.key, &request.range_end, after);
+    changes.filter(|change| {
+        let is_filtered = if change.is_deletion {
+            request.no_delete
+        } else {
+            request.no_put
+        };
+        change.revision <= new.revision && !is_filtered
+    })
+}
+
+fn restart_gap(
+    old: &EndedWatch,
+    new: &TrackedWatch,
+    time: Time,
+    programs: &Programs,
+    reads: &ReadRules,
+) -> Option<PendingGap> {
+    let (request, start) = (&new.request, new.request.start_revision);
+    let mut missed = missed_changes(new, old.watch.revision, reads);
+    let mut listings = reads.reads_of(request, time);
+    let is_compacted = old.cause == EndCause::Compaction;
+    let (missed, how) = if start != 0 && listings.any(|read| read.revision == new.revision) {
+        // A read does not show which keys were deleted.
+        let how = "a read, which only lacks the key of the deletion";
+        (
+            missed.find(|it| is_compacted && it.is_deletion)?,
+            format!("after {how}"),
+        )
+    } else if start == 0 {
+        (
+            missed.next()?,
+            "without a revision and missed the change".to_owned(),
+        )
+    } else {
+        (
+            missed.next()?,
+            format!("at revision {start} and missed the change"),
+        )
+    };
+    let is_own = [old.watch.client, new.client].map(|it| programs.is_same(missed.client, it));
+    let confidence = match old.cause {
+        _ if old.read_revision >= missed.revision || is_own.contains(&true) => Confidence::Low,
+        EndCause::Client => Confidence::Low,
+        EndCause::Error | EndCause::Compaction
+            if programs.is_same(old.watch.client, new.client) =>
+        {
+            Confidence::High
+        }
+        EndCause::Unknown | EndCause::Error | EndCause::Compaction => Confidence::Medium,
+    };
+    let (kind, cause) = match is_compacted {
+        true => (WarningKind::SkippedCompaction, "canceled by a compaction, "),
+        false => (WarningKind::WatchGap, ""),
+    };
+    let text = format!(
+        "a watch of {:?} was {cause}restarted {how} of {:?} at revision {}",
+        request.key, missed.key, missed.revision
+    );
+    Some(PendingGap {
+        request: request.clone(),
+        missed_revision: missed.revision,
+        warning: kind.at(time, confidence, &[missed.id], text),
+    })
+}
+
+/// Returns the gap between a read of a range and a watch that starts later than its revision.
+fn read_gap(
+    new: &TrackedWatch,
+    created: &WatchCreated,
+    time: Time,
+    programs: &Programs,
+    reads: &ReadRules,
+) -> Option<PendingGap> {
+    let mut listings = reads.reads_of(&new.request, created.call);
+    let read = listings.find(|read| programs.is_related(read.client, new.client))?;
+    let missed = missed_changes(new, read.revision, reads).next()?;
+    let text = format!(
+        "a watch of {:?} did not start at the revision of the read before it, and missed the \
+         change of {:?} at revision {}",
+        new.request.key, missed.key, missed.revision
+    );
+    Some(PendingGap {
+        request: new.request.clone(),
+        missed_revision: missed.revision,
+        warning: WarningKind::WatchGap.at(time, Confidence::Low, &[read.id, missed.id], text),
+    })
 }
