@@ -6,7 +6,7 @@
 //!
 //! | id | content |
 //! |---|---|
-//! | `index` | JSON: titles, rows, labels, findings, first difference |
+//! | `index` | JSON: titles, verdicts on programs, rows, labels, findings, first difference |
 //! | `R-time` | `f64` for each event: nanoseconds since the previous event |
 //! | `R-duration` | `f64` for each event: nanoseconds until its end, or -1 |
 //! | `R-class` | `u8` for each event |
@@ -117,7 +117,8 @@ fn write_run(
         let (kind, name) = match row {
             TimelineRow::Cluster => ("cluster", "cluster".to_owned()),
             TimelineRow::Member(name) => ("member", name.clone()),
-            TimelineRow::Client(client) => ("client", format!("client {client}")),
+            TimelineRow::Client(name) => ("client", name.clone()),
+            TimelineRow::Program => ("program", "program".to_owned()),
         };
         rows.push(json!({ "kind": kind, "name": name, "stateCount": samples.len() }));
     }
@@ -137,9 +138,23 @@ fn write_run(
     Ok(json!({
         "title": timeline.title,
         "facts": timeline.facts,
+        "program": program_index(timeline, origin),
         "labels": timeline.labels.values(),
         "rows": rows,
         "findings": findings.collect::<Vec<_>>(),
+    }))
+}
+
+/// Returns the verdict on the program under test, if the run has one.
+fn program_index(timeline: &Timeline, origin: Time) -> Option<Value> {
+    let program = &timeline.program;
+    let (has_passed, end) = program.end.as_ref()?;
+    let fault = program.fault.as_ref();
+    Some(json!({
+        "hasPassed": has_passed,
+        "end": end,
+        "fault": fault.map(|(time, text)| (time.saturating_sub(origin), text)),
+        "lines": program.last_lines,
     }))
 }
 

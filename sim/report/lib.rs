@@ -13,7 +13,7 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use fated_checker::Violation;
@@ -34,6 +34,9 @@ mod tables;
 
 pub use html::write_html;
 
+/// Number of lines at the end of a program's output that are shown with its verdict.
+const LAST_LINES_MAX: usize = 200;
+
 /// Events of one run. Each takes about 80 bytes of memory and its compressed details.
 #[derive(Debug, Default)]
 pub struct Timeline {
@@ -49,6 +52,18 @@ pub struct Timeline {
     /// States from response headers. They are shown for rows that are not in `states`.
     header_states: BTreeMap<u32, Vec<StateSample>>,
     findings: Vec<Finding>,
+    client_names: BTreeMap<u64, String>,
+    program: ProgramVerdict,
+}
+
+/// Result of the program under test.
+#[derive(Debug, Default)]
+struct ProgramVerdict {
+    /// Whether the program has passed, and a description of its end.
+    end: Option<(bool, String)>,
+    /// Time and description of the fault before the failure.
+    fault: Option<(Time, String)>,
+    last_lines: VecDeque<String>,
 }
 
 /// Message between members, or another step of a member.
@@ -72,7 +87,8 @@ pub struct MemberStep<'a> {
 enum TimelineRow {
     Cluster,
     Member(String),
-    Client(u64),
+    Client(String),
+    Program,
 }
 
 /// Determines the color and the layer of an event. The order is that of `CLASSES` in `data.js`.
@@ -86,6 +102,7 @@ enum EventClass {
     Failed,
     Unknown,
     Fault,
+    Output,
 }
 
 #[derive(Debug)]
@@ -130,6 +147,38 @@ impl Timeline {
             title: title.into(),
             ..Self::default()
         }
+    }
+
+    /// Replaces the heading.
+    pub fn set_title(&mut self, title: impl Into<String>) {
+        self.title = title.into();
+    }
+
+    /// Names a `client` of the history for the lines that are added later. Clients with the same
+    /// name share a row.
+    pub fn set_client_name(&mut self, client: u64, name: &str) {
+        self.client_names.insert(client, name.to_owned());
+    }
+
+    /// Adds the next line of output of the program under test.
+    pub fn add_output(&mut self, time: Time, line: &str) {
+        self.add_program_event(time, "output", line);
+        if self.program.last_lines.len() == LAST_LINES_MAX {
+            self.program.last_lines.pop_front();
+        }
+        self.program.last_lines.push_back(line.to_owned());
+    }
+
+    /// Sets the end of the program under test, such as `exit code 1`. The page then begins with the
+    /// verdict on the program.
+    pub fn set_program_end(&mut self, time: Time, has_passed: bool, text: &str) {
+        self.add_program_event(time, "end", text);
+        self.program.end = Some((has_passed, text.to_owned()));
+    }
+
+    /// Describes the fault that has preceded the failure of the program.
+    pub fn set_fault_before_failure(&mut self, time: Time, text: &str) {
+        self.program.fault = Some((time, text.to_owned()));
     }
 
     /// Adds a named value below the heading, such as the command that repeats the run.
@@ -252,7 +301,7 @@ impl Timeline {
             Outcome::Failed(_) => EventClass::Failed,
             Outcome::Unknown => EventClass::Unknown,
         };
-        let row = self.rows.intern(&TimelineRow::Client(op.client));
+        let row = self.client_row(op.client);
         let subjects = subjects::of_operation(op);
         let mut event = self.new_event(class, op.call, row, name_of(&op.request), &subjects);
         event.end = op.ret;
@@ -278,7 +327,7 @@ impl Timeline {
             WatchItem::Canceled(_) => "watch canceled",
             WatchItem::Closed => "watch closed",
         };
-        let row = self.rows.intern(&TimelineRow::Client(watch.client));
+        let row = self.client_row(watch.client);
         let subjects = subjects::of_watch(&watch.item);
         let mut event = self.new_event(EventClass::Watch, watch.time, row, label, &subjects);
         event.peer = self.member_row(&watch.endpoint);
@@ -295,6 +344,18 @@ impl Timeline {
         // The call of the client already represents the entry in a finding.
         event.is_routine = commit.op.is_some();
         self.push(event, commit);
+    }
+
+    fn add_program_event(&mut self, time: Time, label: &str, text: &str) {
+        let row = self.rows.intern(&TimelineRow::Program);
+        let event = self.new_event(EventClass::Output, time, row, label, &[]);
+        self.push(event, &json!({ "text": text }));
+    }
+
+    fn client_row(&mut self, client: u64) -> u32 {
+        let name = self.client_names.get(&client).cloned();
+        let name = name.unwrap_or_else(|| format!("client {client}"));
+        self.rows.intern(&TimelineRow::Client(name))
     }
 
     fn member_row(&mut self, name: &str) -> u32 {

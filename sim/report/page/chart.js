@@ -1,9 +1,9 @@
 // Draws the timeline of a run. Events within one pixel are skipped by binary search, so the time
 // for a frame depends on the size of the canvas and not on the number of events.
 
-const [GUTTER, AXIS, LANE, BAND, TICKS] = [112, 24, 16, 30, 9];
+const [GUTTER, AXIS, LANE, BAND, TICKS] = [176, 24, 16, 30, 9];
 const ROLES = ["leader", "follower", "candidate", "learner", "down"];
-const ROW_KINDS = ["cluster", "member", "client"];
+const ROW_KINDS = ["program", "cluster", "member", "client"];
 // Lines between rows are drawn for a track with at most this many visible messages.
 const LINES_MAX = 80;
 const compareNames = new Intl.Collator("en", { numeric: true }).compare;
@@ -48,7 +48,7 @@ class Chart {
     }
     const at = this.eventAt(event);
     this.canvas.style.cursor = at === null ? "" : "pointer";
-    this.canvas.title = at === null ? "" : this.run.labels[this.run.label[at]];
+    this.canvas.title = at === null ? "" : visible(this.run.labels[this.run.label[at]]);
   }
 
   // Places the rows. Clients with events of the selected finding come first.
@@ -139,6 +139,7 @@ class Chart {
     pen.globalAlpha = this.pane.only.checked ? 0.4 : 1;
     for (const row of rows) row.tracks.forEach((track) => this.drawTrack(track));
     pen.globalAlpha = 1;
+    this.drawEnd();
     this.drawMarks(scroll, height);
     this.fill("soft", 0, scroll, GUTTER, height);
     for (const row of rows) {
@@ -232,6 +233,17 @@ class Chart {
     this.fill(color, left - 1, y - 1, 3, 3);
   }
 
+  // Marks the end of the program with the color of its verdict.
+  drawEnd() {
+    const { program, rows } = this.run;
+    const row = rows.find((one) => one.kind === "program");
+    if (!program || !row.tracks.length) return;
+    const x = this.x(Math.max(...row.tracks.map(({ ends }) => ends.at(-1))));
+    const color = program.hasPassed ? "passed" : "violation";
+    this.fill(color, x, row.top, 3, row.height);
+    this.text(color, program.end, x - 8 - this.pen.measureText(program.end).width, row.top + 7, 200);
+  }
+
   drawMarks(top, height) {
     const { finding, marked, selected, difference } = this.pane;
     for (const one of this.run.findings) {
@@ -263,6 +275,7 @@ class Chart {
   // Draws as much of a text as fits into `width`.
   text(color, text, x, y, width) {
     if (width < 28) return;
+    text = visible(text);
     const share = (width - 8) / this.pen.measureText(text).width;
     if (share < 1) text = `${text.slice(0, Math.max(1, text.length * share - 2))}…`;
     this.pen.fillStyle = this.color(color);

@@ -2,8 +2,9 @@
 // An event is a position in typed arrays that are sorted by time.
 "use strict";
 
-const CLASSES = ["step", "message", "commit", "watch", "succeeded", "failed", "unknown", "fault"];
-const [STEP, MESSAGE, COMMIT, WATCH, SUCCEEDED, FAILED, UNKNOWN, FAULT] = CLASSES.keys();
+const CLASSES = ["step", "message", "commit", "watch", "succeeded", "failed", "unknown", "fault",
+  "output"];
+const [STEP, MESSAGE, COMMIT, WATCH, SUCCEEDED, FAILED, UNKNOWN, FAULT, OUTPUT] = CLASSES.keys();
 // Number of overlapping calls or faults that a row shows below each other.
 const LANES_MAX = 4;
 const CACHED_BLOCKS_MAX = 64;
@@ -152,11 +153,24 @@ function formatDuration(nanos) {
   return `${+(nanos / 1000 ** power).toFixed(2)} ${["ns", "µs", "ms", "s"][power]}`;
 }
 
+// Characters that are invisible or affect the text around them. Equals the set of the page /ui,
+// except for line ends and tabs.
+const UNSEEN = /(?![\n\t])[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}\u2800]|(?! )\p{Zs}/gu;
+
+// Replaces these characters with escapes, so that a key cannot hide or reorder text.
+function visible(text) {
+  return text.replace(UNSEEN, (char) => {
+    const code = char.codePointAt(0);
+    const digits = code.toString(16);
+    return code < 0x80 ? `\\x${digits.padStart(2, "0")}` : `\\u{${digits}}`;
+  });
+}
+
 // Creates an element. Strings become text nodes, so they are never parsed as markup.
 function element(tag, attributes, ...children) {
   const node = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
-  node.append(...children);
+  node.append(...children.map((child) => (typeof child === "string" ? visible(child) : child)));
   return node;
 }
 

@@ -136,6 +136,7 @@ function summarizeTxn(txn, reply) {
 
 function summarize(run, at, detail) {
   const kind = run.class[at];
+  if (kind === OUTPUT) return detail.text;
   if (kind === STEP) return inline(detail);
   if (kind === MESSAGE) return `${run.rows[run.peer[at]].name} ${inline(detail)}`;
   if (kind === FAULT) return describeDuration(run, at);

@@ -38,7 +38,7 @@ class Pane {
     this.list = new EventList(this, this.part(".list"));
     this.only = this.part(".only");
     this.only.onchange = () => this.refresh();
-    this.part("h2").textContent = run.title;
+    this.part("h2").textContent = visible(run.title);
     for (const [name, value] of run.facts) {
       this.part(".facts").append(element("dt", {}, name), element("dd", {}, value));
     }
@@ -49,12 +49,39 @@ class Pane {
     });
     this.part(".verdict").textContent = counts.filter(Boolean).join(", ") || "no violation";
     this.part(".verdict").classList.add(run.findings[0]?.kind ?? "passed");
+    if (run.program) this.showProgram(run.program);
     for (const finding of run.findings) {
       finding.button = element("button", { class: finding.kind, "aria-pressed": false },
         element("b", {}, finding.name), ` at ${formatTime(finding.time)}: ${finding.text}`);
       finding.button.onclick = () => this.showFinding(finding);
       this.part(".findings").append(finding.button);
     }
+  }
+
+  // Puts the verdict on the program and its warnings before those on the store.
+  showProgram({ hasPassed, end, fault, lines }) {
+    const { findings } = this.run;
+    findings.sort((a, b) => compareNames(b.kind, a.kind));
+    const count = findings.filter((finding) => finding.kind === "violation").length;
+    const warnings = findings.length - count;
+    const plural = (number, noun) => `${number || "no"} ${noun}${number > 1 ? "s" : ""}`;
+    const store = this.part(".verdict");
+    store.textContent = `store: ${plural(count, "violation")}`;
+    store.className = `verdict ${count ? "violation" : hasPassed ? "passed" : "neutral"}`;
+    const kind = hasPassed ? (warnings ? "warning" : "passed") : "violation";
+    const parts = [hasPassed ? "passed" : `failed: ${end}`, warnings && plural(warnings, "warning")];
+    const text = `program ${parts.filter(Boolean).join(", ")}`;
+    store.before(element("span", { class: `verdict ${kind}` }, text));
+    const box = this.part(".program");
+    box.hidden = hasPassed;
+    if (fault) {
+      box.append(element("p", {}, element("b", {}, "Fault before the failure"),
+        ` at ${formatTime(fault[0])}: ${fault[1]}`));
+    }
+    const attributes = { tabindex: 0, role: "group", "aria-label": "Output of the program" };
+    const output = element("pre", attributes, lines.join("\n") || "The program had no output.");
+    box.append(output);
+    output.scrollTop = output.scrollHeight;
   }
 
   part(selector) {
@@ -79,9 +106,10 @@ class Pane {
     this.only.parentNode.hidden = !this.only.checked;
     this.refresh();
     const events = this.marked.filter((at) => run.class[at] !== FAULT);
+    const end = run.program?.hasPassed === false ? run.last : finding.time;
     view.fit(
       events.reduce((least, at) => Math.min(least, run.time[at]), finding.time),
-      events.reduce((most, at) => Math.max(most, run.end(at)), finding.time));
+      events.reduce((most, at) => Math.max(most, run.end(at)), end));
     if (this.marked.length) this.select(finding.evidence.at(-1) ?? this.marked.at(-1));
   }
 
@@ -116,9 +144,9 @@ class Pane {
   }
 }
 
-// Returns the checkbox that shows a class of events. Faults have none.
+// Returns the checkbox that shows a class of events. Faults and output have none.
 function checkboxOf(kind) {
-  return kind === FAULT ? null : byId(["steps", "messages", "steps"][kind] ?? "calls");
+  return kind >= FAULT ? null : byId(["steps", "messages", "steps"][kind] ?? "calls");
 }
 
 async function applyFilters() {
@@ -162,7 +190,7 @@ function connectControls(runs) {
   for (const kind of ["client", "member"]) {
     const rows = runs.flatMap((run) => run.rows).filter((row) => row.kind === kind);
     const names = [...new Set(rows.map((row) => row.name))].sort(compareNames);
-    for (const name of names) byId(kind).append(new Option(name, name));
+    for (const name of names) byId(kind).append(new Option(visible(name), name));
   }
   const kinds = [...CLASSES.keys()].filter((kind) => runs.some((run) => run.counts[kind]));
   for (const checkbox of [byId("messages"), byId("steps")]) {
@@ -200,7 +228,7 @@ async function main() {
   setDark(scheme.matches);
   const index = await unpack("index").json();
   const runs = await Promise.all(index.runs.map((_, number) => Run.load(index, number)));
-  document.title = `${runs.map((run) => run.title).join(" and ")} · fated report`;
+  document.title = visible(`${runs.map((run) => run.title).join(" and ")} · fated report`);
   document.querySelector("main").classList.toggle("pair", runs.length > 1);
   for (const run of runs) panes.push(new Pane(run, index.difference?.[run.number] ?? null));
   connectControls(runs);

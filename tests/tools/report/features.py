@@ -179,6 +179,35 @@ def check_both_themes_are_accessible(reports):
     expect(page.locator("html")).to_have_css("color-scheme", "dark")
 
 
+@case
+def chaos_report_leads_with_the_failure_of_the_program(reports):
+    fated, ctl = (reports.options.fatedutl.with_name(name) for name in ("fated", "fatedctl"))
+    fault = {"fault": "lost-response", "at": "put", "key": "*", "nth": 1}
+    schedule = reports.directory / "schedule.json"
+    schedule.write_text(json.dumps({"version": 1, "faults": [fault]}))
+    put = f"{ctl} --dial-timeout 60s --command-timeout 60s put"
+    script = f"{put} q/1 job || {put} q/2 job; {put} 'a\u202eb' v; echo 'two \x1b jobs\u202e'; exit 3"
+    flags = ["--schedule", schedule, "--report", reports.file]
+    assert "two \x1b jobs" in reports.execute([fated, "chaos", *flags, "--", "sh", "-c", script], 3).stdout
+    page = reports.open()
+    verdicts = ["program failed: exit code 3, 1 warning", "store: no violation"]
+    expect(page.locator(".verdict")).to_have_text(verdicts)
+    expect(page.locator(".passed")).to_have_count(0)
+    expect(page.locator(".program p")).to_contain_text("the response to the first put is lost")
+    expect(page.locator(".program pre")).to_contain_text("two \\x1b jobs\\u{202e}")
+    expect(page.locator(".findings b")).to_have_text("unsafe retry")
+    expect(page.locator("#client option").last).to_have_text(re.compile(r"fatedctl \d+ #1"))
+    page.uncheck(".only")
+    lines(page).first.click()
+    page.keyboard.press("End")
+    expect(lines(page).last).to_contain_text("end exit code 3")
+    page.fill("#key", "a*")
+    expect(lines(page).last).to_contain_text("a\\u{202e}b")
+    assert not re.search("[\x1b\u202e]", page.inner_text("body"))
+    found = Axe().run(page).response["violations"]
+    assert not found, [(one["help"], one["nodes"][0]["target"]) for one in found]
+
+
 def short_plan(reports, name, faults):
     plan = json.loads(reports.sim("plan", SEED).stdout)
     plan.update(faults=faults, faults_ms=8000, ends_early=True)

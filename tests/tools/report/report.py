@@ -1,4 +1,4 @@
-"""Tests the reports of `fatedutl check` and `cargo sim view` in headless Chromium.
+"""Tests the reports of `fatedutl check`, `fated chaos` and `cargo sim view` in headless Chromium.
 
 Prints `ok NAME` or `FAIL NAME` for each case, and exits with status 1 if a case failed.
 """
@@ -104,7 +104,7 @@ def run_cases(reports, cases):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--fatedutl", default=ROOT / "target" / "debug" / "fatedutl")
+    parser.add_argument("--fatedutl", type=pathlib.Path, default=ROOT / "target" / "debug" / "fatedutl")
     parser.add_argument("--sim", help="simulator binary; default: cargo sim")
     parser.add_argument("--only", default="", help="part of the names, such as check_ or view_")
     parser.add_argument("--measure", type=int, metavar="EVENTS", help="print times instead")
