@@ -1,20 +1,24 @@
-//! Faults of single calls: errors, lost requests and responses, resets and delayed renewals.
+//! Faults of single calls: errors, lost requests and responses, resets, delays and pauses.
 //!
 //! Invariants: a call that is rejected never reaches the node. Only the leader ends a lease, after
-//! its whole TTL without a renewal.
+//! its whole TTL without a renewal. The exception is the lease of a suspended client, for which
+//! that time passes at once.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use fated_core::kernel::{
-    ApiError, CallId, Effect, Event, Instant, LeaseId, Response, error::Code,
+    ApiError, CallId, Effect, Event, Instant, LeaseId, Request, Response, error::Code,
 };
+use fated_proto::etcdserverpb::LeaseRevokeRequest;
 
 use crate::{
     layout::MEMBER_NAMES,
+    leases::{self, LeasedKey},
     member::FaultContext,
-    requests::{CallClass, classify, key_text},
+    requests::{CallClass, CallContent, applied_revision, classify, key_text},
     run::FaultId,
-    schedule::{FaultKind, ScheduledFault, Trigger},
+    schedule::{FaultKind, Trigger},
+    script::{Moment, TargetedFault},
 };
 
 /// Time after which a delayed renewal fails. Equals etcd's request timeout.
@@ -32,10 +36,32 @@ pub(crate) struct CallFaults {
     timeouts: BTreeMap<CallId, Instant>,
     /// Renewals that have not reached the node.
     renewals: BTreeMap<CallId, (LeaseId, Event)>,
+    /// Delayed requests and responses. A request is delivered even if its client has canceled it.
+    held: Vec<(CallDelay, HeldMessage)>,
+}
+
+enum HeldMessage {
+    Request(Event),
+    Response(CallId, Response),
+}
+
+/// Delay that begins when some keys have lost their leases.
+#[derive(Clone)]
+struct CallDelay {
+    fault: FaultId,
+    keys: Vec<LeasedKey>,
+    duration: Duration,
+    /// End of the delay. While `keys` remain, the latest end.
+    until: Instant,
 }
 
 struct TrackedCall {
-    text: String,
+    /// Id in the history.
+    operation: u64,
+    content: CallContent,
+    requires_leader: bool,
+    /// Whether the node has applied the write.
+    is_applied: bool,
     origin: Arc<str>,
     start: Instant,
     /// Faults that have certainly affected the call.
@@ -46,26 +72,27 @@ struct TrackedCall {
 }
 
 /// Treatment of one call.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 enum CallAction {
     Pass,
     Reject(ApiError),
     LoseRequest(Duration),
     LoseResponse(Duration),
     Reset(FaultId),
+    Delay(CallDelay),
 }
 
 impl CallFaults {
     /// Counts a call, starts its faults, and passes it to the node unless they prevent that.
     pub fn on_call(&mut self, event: Event, cx: &mut FaultContext<'_>) {
-        let Some((call, class, mut tracked)) = track(&event, cx) else {
+        let Some((call, mut tracked)) = track(&event, cx) else {
             return cx.to_node.push(event);
         };
-        if let CallClass::Renewal(lease) = class
+        if let CallClass::Renewal(lease) = tracked.content.class
             && let Some(fault) = blocking_fault(lease, cx)
         {
-            if let Some(key) = cx.lessor.keys(lease).next() {
-                tracked.text += &format!(" of {}", key_text(key));
+            if !tracked.content.key.is_empty() {
+                tracked.content.text += &format!(" of {}", key_text(&tracked.content.key));
             }
             tracked.faults.push(fault);
             self.open.insert(call, tracked);
@@ -73,13 +100,17 @@ impl CallFaults {
             self.renewals.insert(call, (lease, event));
             return;
         }
-        let action = tracked.action;
+        let action = tracked.action.clone();
+        if matches!(action, CallAction::Delay(_)) {
+            tracked.action = CallAction::Pass;
+        }
         self.open.insert(call, tracked);
         match action {
             CallAction::Reject(error) => self.reply(call, Err(error), cx),
             CallAction::LoseRequest(delay) => {
                 self.timeouts.insert(call, cx.now.after(delay));
             }
+            CallAction::Delay(delay) => self.held.push((delay, HeldMessage::Request(event))),
             CallAction::Pass | CallAction::LoseResponse(_) | CallAction::Reset(_) => {
                 cx.to_node.push(event);
             }
@@ -93,17 +124,27 @@ impl CallFaults {
         result: Result<Response, ApiError>,
         cx: &mut FaultContext<'_>,
     ) -> Option<(Arc<str>, FaultId)> {
-        match self.open.get(&call).map(|open| (open.action, &open.origin)) {
-            Some((CallAction::Reset(fault), origin)) => {
-                let origin = origin.clone();
+        if let (Some(open), Ok(response)) = (self.open.get_mut(&call), &result) {
+            open.on_success(response, cx);
+        }
+        let open = self.open.get(&call);
+        match (
+            open.map(|open| (open.action.clone(), open.origin.clone())),
+            result,
+        ) {
+            (Some((CallAction::Reset(fault), origin)), _) => {
                 cx.record(&Event::Cancel { call });
                 self.abandon(call, "connection reset", cx);
                 return Some((origin, fault));
             }
-            Some((CallAction::LoseResponse(delay), _)) if result.is_ok() => {
+            (Some((CallAction::LoseResponse(delay), _)), Ok(_)) => {
                 self.timeouts.insert(call, cx.now.after(delay));
             }
-            Some(_) | None => self.reply(call, result, cx),
+            (Some((CallAction::Delay(delay), _)), Ok(response)) => {
+                self.held
+                    .push((delay, HeldMessage::Response(call, response)));
+            }
+            (_, result) => self.reply(call, result, cx),
         }
         None
     }
@@ -136,8 +177,23 @@ impl CallFaults {
         }
     }
 
-    /// Passes on the renewals of expired leases, and sends the timeouts that are due.
+    /// Passes on the renewals of expired leases, and the messages and timeouts that are due.
     pub fn release_due(&mut self, cx: &mut FaultContext<'_>) {
+        for (mut delay, message) in std::mem::take(&mut self.held) {
+            if !delay.keys.is_empty() && !delay.keys.iter().any(|key| key.exists(cx)) {
+                delay.keys.clear();
+                delay.until = cx.now.after(delay.duration);
+            }
+            if cx.now < delay.until {
+                self.held.push((delay, message));
+                continue;
+            }
+            cx.run.faults[delay.fault.0].end = cx.now;
+            match message {
+                HeldMessage::Request(event) => cx.to_node.push(event),
+                HeldMessage::Response(call, response) => self.reply(call, Ok(response), cx),
+            }
+        }
         for (call, (lease, event)) in std::mem::take(&mut self.renewals) {
             if blocking_fault(lease, cx).is_some() {
                 self.renewals.insert(call, (lease, event));
@@ -152,7 +208,8 @@ impl CallFaults {
     }
 
     pub fn deadline(&self) -> Option<Instant> {
-        self.timeouts.values().min().copied()
+        let delays = self.held.iter().map(|(delay, _)| delay.until);
+        self.timeouts.values().copied().chain(delays).min()
     }
 
     fn reply(
@@ -167,7 +224,11 @@ impl CallFaults {
                     open.report("lease expired", false, cx);
                 }
                 Ok(_) => open.report("succeeded", false, cx),
-                Err(error) => open.report(error.text(), error.code() == Code::Unavailable, cx),
+                Err(error) => {
+                    let is_temporary =
+                        error.code() == Code::Unavailable || *error == ApiError::TooManyRequests;
+                    open.report(error.text(), is_temporary, cx);
+                }
             }
         }
         cx.emit(Effect::Reply { call, result });
@@ -181,14 +242,66 @@ impl CallFaults {
 }
 
 impl TrackedCall {
+    /// Counts a moment of this call, and starts its faults.
+    fn advance(&mut self, moment: Moment, triggers: &[Trigger], cx: &mut FaultContext<'_>) {
+        let leased = self
+            .content
+            .leased
+            .as_ref()
+            .filter(|_| moment == Moment::LeasedPut);
+        let key = leased.map_or(&self.content.key, |(key, _)| key);
+        let faults = cx.run.source.lock().advance(moment, key, triggers);
+        faults.iter().for_each(|fault| self.start_fault(fault, cx));
+    }
+
+    /// Counts the moments that only a response shows.
+    fn on_success(&mut self, response: &Response, cx: &mut FaultContext<'_>) {
+        if let Response::LeaseGrant(grant) = response {
+            cx.run
+                .connections
+                .lock()
+                .on_lease(&self.origin, LeaseId::new(grant.id));
+        }
+        let (revision, is_txn) = (
+            applied_revision(response),
+            self.content.moment == Moment::Txn,
+        );
+        self.is_applied = self.content.class == CallClass::Write && (!is_txn || revision.is_some());
+        let Some(revision) = revision.filter(|_| self.is_applied) else {
+            return;
+        };
+        if is_txn {
+            let is_drawn = matches!(
+                self.action,
+                CallAction::LoseResponse(_) | CallAction::Reset(_)
+            );
+            self.advance(Moment::SuccessfulTxn, &[], cx);
+            // Other runs have other conflicts, so only the successful transactions are counted.
+            for fault in self.faults.iter().filter(|_| is_drawn) {
+                let target = cx
+                    .run
+                    .source
+                    .lock()
+                    .target(Moment::SuccessfulTxn, &self.content.key);
+                cx.run.faults[fault.0].scheduled.target = target;
+            }
+        }
+        if let Some((key, lease)) = self.content.leased.clone() {
+            let leased = LeasedKey {
+                key,
+                lease,
+                revision,
+                origin: self.origin.clone(),
+            };
+            cx.run.leases.on_put(leased, self.content.moment);
+            leases::publish(lease, cx);
+            self.advance(Moment::LeasedPut, &[], cx);
+        }
+    }
+
     /// Starts a fault that the schedule has assigned to this call.
-    fn start_fault(
-        &mut self,
-        scheduled: ScheduledFault,
-        class: CallClass,
-        requires_leader: bool,
-        cx: &mut FaultContext<'_>,
-    ) {
+    fn start_fault(&mut self, scheduled: &TargetedFault, cx: &mut FaultContext<'_>) {
+        let class = self.content.class;
         let action = match scheduled.kind {
             FaultKind::LeaderKill
             | FaultKind::LeaderPause
@@ -202,20 +315,19 @@ impl TrackedCall {
             FaultKind::WatchCancel | FaultKind::WatchCompact => {
                 unreachable!("only watch responses start faults of watches")
             }
-            // A write has two ordinals, but only one result.
+            // A write has several ordinals, but only one result.
             _ if !matches!(self.action, CallAction::Pass) => {
                 cx.run.skipped += 1;
                 return;
             }
-            FaultKind::ConnectionReset => {
-                let fault = cx.run.begin_fault(scheduled, cx.member);
-                self.action = CallAction::Reset(fault);
-                return self.faults.push(fault);
+            FaultKind::ConnectionReset => CallAction::Reset(FaultId(cx.run.faults.len())),
+            FaultKind::RequestDelay | FaultKind::ClientPause | FaultKind::ClientSuspend => {
+                CallAction::Delay(self.begin_delay(scheduled, cx))
             }
             FaultKind::LostResponse => CallAction::LoseResponse(scheduled.duration),
             FaultKind::LostRequest => CallAction::LoseRequest(scheduled.duration),
             FaultKind::TooManyRequests => CallAction::Reject(ApiError::TooManyRequests),
-            FaultKind::NoLeader => CallAction::Reject(class.leaderless_error(requires_leader)),
+            FaultKind::NoLeader => CallAction::Reject(class.leaderless_error(self.requires_leader)),
             FaultKind::Unavailable => CallAction::Reject(match class {
                 CallClass::Read => ApiError::LeaderChanged,
                 CallClass::Write | CallClass::Renewal(_) => ApiError::Stopped,
@@ -225,6 +337,34 @@ impl TrackedCall {
         self.faults.push(cx.run.begin_fault(scheduled, cx.member));
     }
 
+    /// Returns the delay of the fault that begins next, and lets the leases of a pause expire.
+    fn begin_delay(&self, scheduled: &TargetedFault, cx: &mut FaultContext<'_>) -> CallDelay {
+        let keys = match (scheduled.target.at, &self.content.leased) {
+            (Moment::WriteUnderLock, _) => leases::held_locks(&self.origin, cx),
+            (Moment::LeasedPut, Some((_, lease))) => Vec::from_iter(cx.run.leases.key_of(*lease)),
+            _ => Vec::new(),
+        };
+        let (fault, mut limit) = (FaultId(cx.run.faults.len()), Duration::ZERO);
+        for &LeasedKey { lease, .. } in &keys {
+            let ttl = cx.lessor.granted_ttl(lease).unwrap_or(0);
+            limit = limit.max(expiry_limit(ttl.min(EXPIRING_TTL_MAX)));
+            cx.run
+                .blocked_leases
+                .insert(lease, (fault, cx.now.after(limit)));
+            if scheduled.kind == FaultKind::ClientSuspend {
+                cx.call(Request::LeaseRevoke(LeaseRevokeRequest { id: lease.get() }));
+            }
+        }
+        let duration = scheduled.duration;
+        let until = cx.now.after(limit + duration);
+        CallDelay {
+            fault,
+            keys,
+            duration,
+            until,
+        }
+    }
+
     /// Adds the call to its faults, or to a concurrent outage if it was slow or has failed.
     fn report(mut self, outcome: &str, has_failed: bool, cx: &mut FaultContext<'_>) {
         let duration = cx.now.since(self.start);
@@ -232,15 +372,20 @@ impl TrackedCall {
             let current = cx.run.outage.map(|outage| outage.fault);
             self.faults.extend(self.outage.or(current));
         }
+        if has_failed && !self.faults.is_empty() {
+            cx.run.failed_ops.insert(self.operation, self.is_applied);
+        }
+        let (id, text, millis) = (self.operation, &self.content.text, duration.as_millis());
         for fault in self.faults {
-            let describe = || format!("{} after {} ms: {outcome}", self.text, duration.as_millis());
-            cx.run.add_affected(fault, describe);
+            cx.run.add_affected(fault, || {
+                format!("#{id} {text} after {millis} ms: {outcome}")
+            });
         }
     }
 }
 
 /// Advances the schedule for a call of a client. Returns `None` if the call does not count.
-fn track(event: &Event, cx: &mut FaultContext<'_>) -> Option<(CallId, CallClass, TrackedCall)> {
+fn track(event: &Event, cx: &mut FaultContext<'_>) -> Option<(CallId, TrackedCall)> {
     let Event::Call {
         call,
         credentials,
@@ -249,44 +394,57 @@ fn track(event: &Event, cx: &mut FaultContext<'_>) -> Option<(CallId, CallClass,
     else {
         return None;
     };
-    let (class, text) = classify(request)?;
-    let name = MEMBER_NAMES[cx.member];
-    let operation = cx.run.recorder.operation_id(name, *call)?;
     let mut tracked = TrackedCall {
-        text: format!("#{operation} {text}"),
+        content: classify(request)?,
+        operation: cx
+            .run
+            .recorder
+            .operation_id(MEMBER_NAMES[cx.member], *call)?,
+        requires_leader: credentials.require_leader,
+        is_applied: false,
         origin: credentials.origin.clone()?,
         start: cx.now,
         faults: Vec::new(),
         outage: cx.run.outage.map(|outage| outage.fault),
         action: CallAction::Pass,
     };
-    let triggers: &[Trigger] = match class {
+    let triggers: &[Trigger] = match tracked.content.class {
         CallClass::Read => &[Trigger::Call],
         CallClass::Write => &[Trigger::Write, Trigger::Call],
-        CallClass::Renewal(_) => &[Trigger::Renewal],
-    };
-    for trigger in triggers {
-        if let Some(scheduled) = cx.run.schedule.advance(*trigger) {
-            tracked.start_fault(scheduled, class, credentials.require_leader, cx);
+        CallClass::Renewal(lease) => {
+            tracked.content.key = cx.lessor.keys(lease).next().cloned().unwrap_or_default();
+            cx.run.leases.on_renewal(lease);
+            leases::publish(lease, cx);
+            &[Trigger::Renewal]
         }
+    };
+    if let Some(lease) = leases::lease_of_call(&tracked.content, request, cx) {
+        cx.run.connections.lock().on_lease(&tracked.origin, lease);
     }
-    Some((*call, class, tracked))
+    tracked.advance(tracked.content.moment, triggers, cx);
+    if leases::is_write_under_lock(&tracked.content, &tracked.origin, cx) {
+        tracked.advance(Moment::WriteUnderLock, &[], cx);
+    }
+    Some((*call, tracked))
 }
 
 /// Delays the renewals of a lease on all members, if it can expire within a test.
-fn maybe_block_lease(scheduled: ScheduledFault, class: CallClass, cx: &mut FaultContext<'_>) {
+fn maybe_block_lease(scheduled: &TargetedFault, class: CallClass, cx: &mut FaultContext<'_>) {
     if let CallClass::Renewal(lease) = class
         && blocking_fault(lease, cx).is_none()
         && let Some(ttl @ ..=EXPIRING_TTL_MAX) = cx.lessor.granted_ttl(lease)
     {
-        // A new leader restarts the TTL.
-        let limit = 2 * Duration::from_secs(ttl.unsigned_abs()) + RENEWAL_TIMEOUT;
         let fault = cx.run.begin_fault(scheduled, cx.member);
         let blocked = &mut cx.run.blocked_leases;
-        blocked.insert(lease, (fault, cx.now.after(limit)));
+        blocked.insert(lease, (fault, cx.now.after(expiry_limit(ttl))));
     } else {
         cx.run.skipped += 1;
     }
+}
+
+/// Returns the longest time until a lease without renewals ends. A new leader restarts the TTL.
+fn expiry_limit(ttl: i64) -> Duration {
+    2 * Duration::from_secs(ttl.unsigned_abs()) + RENEWAL_TIMEOUT
 }
 
 fn blocking_fault(lease: LeaseId, cx: &FaultContext<'_>) -> Option<FaultId> {

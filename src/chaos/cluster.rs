@@ -42,8 +42,14 @@ impl ChaosCluster {
             run,
             servers: Default::default(),
         };
+        // Members that start at the same time would wait for each other until a timeout.
         for member in 0..MEMBERS {
-            cluster.servers[member] = Some(cluster.start_member(member, "new")?);
+            // A process that a parallel run has just started may hold a copy of a probed port.
+            let server = cluster.start_member(member, "new").or_else(|_| {
+                thread::sleep(RETRY_PAUSE);
+                cluster.start_member(member, "new")
+            });
+            cluster.servers[member] = Some(server?);
         }
         cluster.wait_for("the members to serve", ChaosRun::is_healthy)?;
         Ok(cluster)

@@ -1,12 +1,34 @@
-//! Runs the command under test, and passes signals to it.
+//! Runs the command under test, keeps its output, and passes signals to it.
 
-use std::{ffi::OsString, fs::File, io, os::unix::process::ExitStatusExt};
+use std::{
+    collections::VecDeque,
+    fs::File,
+    io,
+    os::unix::process::ExitStatusExt,
+    pin::pin,
+    process::Stdio,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
 
-use rustix::process::{Pid, Signal, getpgrp, kill_process};
+use rustix::process::{Pid, Signal, getpgrp, kill_process, kill_process_group};
 use tokio::{
+    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     process::Command,
     signal::unix::{self, SignalKind},
+    task::JoinSet,
 };
+
+/// Exit code after `--timeout`, as with `timeout`.
+const TIMEOUT_CODE: u8 = 124;
+/// Number of lines of output that are kept. Earlier ones are dropped.
+const LINES_MAX: usize = 20_000;
+/// Length at which a line of output is split.
+const LINE_BYTES_MAX: u64 = 4096;
+/// Time for the rest of the output after the end of the command, whose children may keep its pipes.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
+
+type OutputLines = Arc<Mutex<VecDeque<(Duration, String)>>>;
 
 /// Receives the signals that end a run.
 pub(crate) struct StopSignals {
@@ -16,11 +38,14 @@ pub(crate) struct StopSignals {
 }
 
 impl StopSignals {
-    pub fn install() -> io::Result<Self> {
+    pub fn install() -> Result<Self, String> {
+        let listen = |kind| {
+            unix::signal(kind).map_err(|error| format!("cannot listen for signals: {error}"))
+        };
         Ok(Self {
-            interrupt: unix::signal(SignalKind::interrupt())?,
-            terminate: unix::signal(SignalKind::terminate())?,
-            hangup: unix::signal(SignalKind::hangup())?,
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+            hangup: listen(SignalKind::hangup())?,
         })
     }
 
@@ -33,35 +58,150 @@ impl StopSignals {
     }
 }
 
-/// Runs a program and returns its exit code. It receives the first signal, and a second kills it.
+/// Treatment of the output of the command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OutputMode {
+    Inherit,
+    /// The output is kept and passed on.
+    Copy,
+    /// The output is only kept. The command has no input and its own process group.
+    Capture,
+}
+
+/// Result of the command.
+#[derive(Default)]
+pub(crate) struct CommandEnd {
+    pub code: u8,
+    pub is_timed_out: bool,
+    /// Time of the end, since the start of the run.
+    pub time: Duration,
+    /// Time for which the command has run.
+    pub duration: Duration,
+    /// Last lines of the output, each with its time.
+    pub output: VecDeque<(Duration, String)>,
+}
+
+impl CommandEnd {
+    /// Returns the end as a phrase, such as `exit code 1`.
+    pub fn describe(&self) -> String {
+        match self.is_timed_out {
+            true => "timeout".to_owned(),
+            false => format!("exit code {}", self.code),
+        }
+    }
+
+    /// Returns the last lines of the output.
+    pub fn last_lines(&self, count: usize) -> impl Iterator<Item = &str> {
+        let lines = self
+            .output
+            .iter()
+            .skip(self.output.len().saturating_sub(count));
+        lines.map(|(_, line)| line.as_str())
+    }
+}
+
+/// Runs a program. It receives the first signal, and a second kills it. Times count from `start`.
 pub(crate) async fn run(
-    program: &OsString,
-    arguments: &[OsString],
-    variables: Vec<(String, String)>,
+    mut command: Command,
+    (mode, timeout): (OutputMode, Option<Duration>),
+    start: Instant,
     signals: &mut StopSignals,
-) -> io::Result<u8> {
-    let mut command = Command::new(program);
-    let mut child = command.args(arguments).envs(variables).spawn()?;
-    let mut is_stopping = false;
+) -> io::Result<CommandEnd> {
+    if mode != OutputMode::Inherit {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    }
+    if mode == OutputMode::Capture {
+        command.stdin(Stdio::null()).process_group(0);
+    }
+    let (spawned, mut child) = (start.elapsed(), command.spawn()?);
+    let pid = child.id().and_then(|id| Pid::from_raw(id as i32));
+    // Fails if the program has just ended.
+    let send = |signal| match mode {
+        OutputMode::Capture => pid.map(|pid| kill_process_group(pid, signal)),
+        OutputMode::Inherit | OutputMode::Copy => pid.map(|pid| kill_process(pid, signal)),
+    };
+    let (lines, mut readers) = (OutputLines::default(), JoinSet::new());
+    if let Some((stdout, stderr)) = child.stdout.take().zip(child.stderr.take()) {
+        let is_copied = mode == OutputMode::Copy;
+        readers.spawn(read_lines(
+            stdout,
+            is_copied.then(tokio::io::stdout),
+            start,
+            lines.clone(),
+        ));
+        readers.spawn(read_lines(
+            stderr,
+            is_copied.then(tokio::io::stderr),
+            start,
+            lines.clone(),
+        ));
+    }
+    let mut deadline = pin!(tokio::time::sleep(timeout.unwrap_or_default()));
+    let (mut is_stopping, mut is_timed_out) = (false, false);
     let status = loop {
         let signal = tokio::select! {
             biased;
             signal = signals.next() => if is_stopping { Signal::KILL } else { signal },
             status = child.wait() => break status?,
+            () = &mut deadline, if timeout.is_some() && !is_timed_out => {
+                is_timed_out = true;
+                Signal::KILL
+            }
         };
         is_stopping = true;
         // The terminal sends Ctrl-C to the program as well.
-        if !(signal == Signal::INT && is_in_foreground())
-            && let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32))
-        {
-            // Fails if the program has just ended.
-            let _ = kill_process(pid, signal);
+        if !(signal == Signal::INT && mode != OutputMode::Capture && is_in_foreground()) {
+            send(signal);
         }
     };
-    Ok(match status.signal() {
+    let time = start.elapsed();
+    if mode == OutputMode::Capture {
+        // Remaining processes would disturb the next run.
+        send(Signal::KILL);
+    }
+    let _ = tokio::time::timeout(OUTPUT_TIMEOUT, readers.join_all()).await;
+    let code = match status.signal() {
+        _ if is_timed_out => TIMEOUT_CODE,
         Some(signal) => signal_code(signal),
         None => status.code().map_or(1, |code| code as u8),
+    };
+    let output = std::mem::take(&mut *lines.lock().expect("the lock is not poisoned"));
+    Ok(CommandEnd {
+        code,
+        is_timed_out,
+        time,
+        duration: time - spawned,
+        output,
     })
+}
+
+async fn read_lines(
+    pipe: impl AsyncRead + Unpin,
+    mut copy: Option<impl AsyncWrite + Unpin>,
+    start: Instant,
+    lines: OutputLines,
+) {
+    let (mut pipe, mut line) = (BufReader::new(pipe), Vec::new());
+    while let Ok(1..) = (&mut pipe)
+        .take(LINE_BYTES_MAX)
+        .read_until(b'\n', &mut line)
+        .await
+    {
+        let time = start.elapsed();
+        if let Some(copy) = &mut copy {
+            // The reader may have closed the pipe.
+            let _ = copy.write_all(&line).await.and(copy.flush().await);
+        }
+        let mut lines = lines.lock().expect("the lock is not poisoned");
+        if lines.len() == LINES_MAX {
+            lines.pop_front();
+        }
+        lines.push_back((
+            time,
+            String::from_utf8_lossy(line.trim_ascii_end()).into_owned(),
+        ));
+        line.clear();
+    }
 }
 
 /// Returns the exit code that a shell reports for a process that a signal has ended.

@@ -1,8 +1,14 @@
 //! Flags of `fated chaos`, and the command line that repeats a run.
 
-use std::{collections::BTreeSet, ffi::OsString, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use clap::Parser;
+use fated_checker::mistakes::Confidence;
 
 use crate::schedule::FaultKind;
 
@@ -12,10 +18,14 @@ use crate::schedule::FaultKind;
 /// commas. A correct etcd may show each of the faults. The summary goes to standard error, and the
 /// exit code is that of the command. Without a command, the variables are printed and the members
 /// serve until Ctrl-C.
+///
+/// With --seeds or --time, the command runs once without faults and then once for each seed, with
+/// faults that are aimed at its calls. The exit code is 1 if a run fails.
 #[derive(Parser)]
+#[command(group(clap::ArgGroup::new("many").multiple(true).requires("command")))]
 #[command(name = "fated chaos", bin_name = "fated chaos", after_help = fault_table())]
 pub(crate) struct ChaosFlags {
-    /// Seed of the fault schedule [default: random]
+    /// Seed of the fault schedule [default: random], or first of several seeds [default: 1]
     #[arg(long, value_name = "N")]
     pub seed: Option<u64>,
     /// Groups or single faults, separated by commas, or `all` or `none`
@@ -45,12 +55,78 @@ pub(crate) struct ChaosFlags {
     /// Keep the history of all calls, for `fatedutl check`
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
+    /// Inject the faults of this file and no others
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "faults", "rate", "many"])]
+    pub schedule: Option<PathBuf>,
+    /// Exit with 1 if there is a warning
+    #[arg(long)]
+    pub deny_warnings: bool,
+    /// Least confidence of the warnings about a command that passes: high, medium or low
+    /// [default: high with several seeds or --schedule, else medium]
+    #[arg(long, value_name = "CONFIDENCE", value_parser = parse_confidence)]
+    pub warnings: Option<Confidence>,
+    /// Omit the warnings that this file lists, in lines of the form `KIND: KEY # REASON`
+    #[arg(long, value_name = "FILE")]
+    pub suppressions: Option<PathBuf>,
+    /// Put an `etcd` into PATH and TEST_ASSET_ETCD that starts members under the faults, for tests
+    /// that start their own etcd
+    #[arg(long, requires = "command", conflicts_with_all = ["env", "port", "tls", "user"])]
+    pub provide_etcd: bool,
+    /// Kill the command after this time, such as 90s [default with several seeds: two minutes and
+    /// ten times the run without faults]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub timeout: Option<Duration>,
     /// Print the first faults of the schedule and exit [default count: 20]
     #[arg(long, value_name = "COUNT", num_args = 0..=1, default_missing_value = "20")]
+    #[arg(conflicts_with_all = ["many", "schedule"])]
     pub print_schedule: Option<u16>,
     /// Program to run, with its arguments
     #[arg(last = true)]
     pub command: Vec<OsString>,
+    #[command(flatten)]
+    pub campaign: CampaignFlags,
+}
+
+// Flags for several seeds. A doc comment would replace the description of the command.
+#[derive(clap::Args)]
+#[command(next_help_heading = "Several seeds")]
+pub(crate) struct CampaignFlags {
+    /// Number of seeds
+    #[arg(long, value_name = "COUNT", group = "many", conflicts_with_all = ["report", "history"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    pub seeds: Option<u32>,
+    /// Start no run after this time, such as 10m
+    #[arg(long, value_name = "DURATION", group = "many", value_parser = parse_duration)]
+    #[arg(conflicts_with_all = ["report", "history"])]
+    pub time: Option<Duration>,
+    /// Number of runs at a time, each with its own members
+    #[arg(long, value_name = "COUNT", default_value = "1", requires = "many")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub jobs: u16,
+    /// Most runs that reduce the schedule of one kind of failure; 0 for none
+    #[arg(long, value_name = "COUNT", default_value = "40", requires = "many")]
+    pub shrink_runs: usize,
+    /// Directory for the reports, outputs, histories and schedules of failed runs
+    #[arg(
+        long,
+        value_name = "DIR",
+        default_value = "chaos-failures",
+        requires = "many"
+    )]
+    pub output: PathBuf,
+    /// Write the results as JSON; `-` for standard output
+    #[arg(long, value_name = "FILE", requires = "many")]
+    pub json: Option<PathBuf>,
+    /// Write the results as JUnit XML; `-` for standard output
+    #[arg(long, value_name = "FILE", requires = "many")]
+    pub junit: Option<PathBuf>,
+}
+
+impl CampaignFlags {
+    /// Returns true if the command is to run with several seeds.
+    pub fn is_enabled(&self) -> bool {
+        self.seeds.is_some() || self.time.is_some()
+    }
 }
 
 /// Notation of the endpoints in a variable. The singular forms name the first member.
@@ -76,10 +152,25 @@ impl ChaosFlags {
         if self.report.is_some() && self.report == self.history {
             return Err("--report and --history name the same file; use two files");
         }
-        let mut files = self.report.iter().chain(&self.history);
+        let many = &self.campaign;
+        if many.jobs > 1 && !self.port.is_empty() {
+            return Err("parallel runs cannot share --port; remove it or --jobs");
+        }
+        if many.json.is_some() && many.json == many.junit {
+            return Err("--json and --junit name the same file; use two files");
+        }
+        let files = [
+            &self.report,
+            &self.history,
+            &self.schedule,
+            &self.suppressions,
+            &many.json,
+            &many.junit,
+        ];
+        let mut files = files.into_iter().flatten().chain([&many.output]);
         match files.try_for_each(fated_server::config::files::reject_url) {
             Ok(()) => Ok(()),
-            Err(_) => Err("--report and --history take local paths, not URLs"),
+            Err(_) => Err("the flags for files take local paths, not URLs"),
         }
     }
 
@@ -92,9 +183,52 @@ impl ChaosFlags {
     /// Returns the shell command that repeats the run, with a placeholder for the password.
     pub fn repeat_line(&self, seed: u64, arguments: &[OsString]) -> String {
         let mut line = "fated chaos".to_owned();
-        if self.seed.is_none() {
+        if self.seed.is_none() && self.schedule.is_none() {
             line += &format!(" --seed {seed}");
         }
+        self.append_words(line, arguments)
+    }
+
+    /// Returns the shell command that runs the command with the faults of a file.
+    pub fn replay_line(&self, schedule: &Path) -> String {
+        let mut words = vec!["--schedule".into(), schedule.into()];
+        let mut add = |flag: &str, value: OsString| words.extend([flag.into(), value]);
+        for (name, form) in &self.env {
+            add(
+                "--env",
+                format!("{name}={}", format!("{form:?}").to_lowercase()).into(),
+            );
+        }
+        self.port
+            .iter()
+            .for_each(|port| add("--port", port.to_string().into()));
+        self.user.iter().for_each(|user| add("--user", user.into()));
+        self.suppressions
+            .iter()
+            .for_each(|path| add("--suppressions", path.into()));
+        self.timeout
+            .iter()
+            .for_each(|time| add("--timeout", format!("{}ms", time.as_millis()).into()));
+        self.warnings
+            .iter()
+            .for_each(|least| add("--warnings", format!("{least:?}").to_lowercase().into()));
+        let switches = [
+            ("--tls", self.tls),
+            ("--provide-etcd", self.provide_etcd),
+            ("--deny-warnings", self.deny_warnings),
+            ("--", true),
+        ];
+        words.extend(
+            switches
+                .iter()
+                .filter(|(_, is_set)| *is_set)
+                .map(|(flag, _)| flag.into()),
+        );
+        words.extend_from_slice(&self.command);
+        self.append_words("fated chaos".to_owned(), &words)
+    }
+
+    fn append_words(&self, mut line: String, arguments: &[OsString]) -> String {
         for argument in arguments {
             let mut word = argument.to_string_lossy().into_owned();
             if let (Some(user), Some((name, _))) = (&self.user, self.login()) {
@@ -137,6 +271,36 @@ fn parse_faults(list: &str) -> Result<BTreeSet<FaultKind>, String> {
         kinds.extend(found);
     }
     Ok(kinds)
+}
+
+fn parse_confidence(text: &str) -> Result<Confidence, &'static str> {
+    match text {
+        "high" => Ok(Confidence::High),
+        "medium" => Ok(Confidence::Medium),
+        "low" => Ok(Confidence::Low),
+        _ => Err("use high, medium or low"),
+    }
+}
+
+fn parse_duration(text: &str) -> Result<Duration, &'static str> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let units = [
+        ("ms", 0.001),
+        ("", 1.0),
+        ("s", 1.0),
+        ("m", 60.0),
+        ("h", 3600.0),
+    ];
+    let unit = units.iter().find(|(name, _)| *name == unit);
+    let seconds = number
+        .parse()
+        .ok()
+        .zip(unit)
+        .map(|(count, (_, unit)): (f64, _)| count * unit);
+    let seconds = seconds.filter(|seconds| (0.001..1e8).contains(seconds));
+    seconds
+        .map(Duration::from_secs_f64)
+        .ok_or("use a positive number with ms, s, m or h, such as 90s")
 }
 
 fn parse_rate(text: &str) -> Result<f64, &'static str> {

@@ -43,13 +43,19 @@ pub(crate) struct ClusterLayout {
     pub ports: [MemberPorts; MEMBERS],
     directory: PathBuf,
     has_tls: bool,
+    /// Flags of the members in addition to the fixed ones.
+    settings: Vec<(String, String)>,
     /// Reserves the block of ports against concurrent runs.
     _reservation: UdpSocket,
 }
 
 impl ClusterLayout {
     /// Reserves ports, and writes certificates to `directory` if the flags require them.
-    pub fn new(flags: &ChaosFlags, directory: &Path) -> Result<Self, String> {
+    pub fn new(
+        flags: &ChaosFlags,
+        directory: &Path,
+        mut settings: Vec<(String, String)>,
+    ) -> Result<Self, String> {
         for port in &flags.port {
             TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).map_err(|error| {
                 format!("cannot listen on 127.0.0.1:{port}: {error}; free it or change --port")
@@ -59,6 +65,9 @@ impl ClusterLayout {
         let (_reservation, free) = reserved.ok_or("cannot find free ports on 127.0.0.1")?;
         if flags.tls {
             write_certificates(directory)?;
+            for (flag, name) in [("cert-file", "server.crt"), ("key-file", "server.key")] {
+                settings.push((flag.to_owned(), directory.join(name).display().to_string()));
+            }
         }
         Ok(Self {
             ports: std::array::from_fn(|member| MemberPorts {
@@ -67,7 +76,10 @@ impl ClusterLayout {
                 peer: free[2 * MEMBERS + member],
             }),
             directory: directory.to_owned(),
-            has_tls: flags.tls,
+            has_tls: settings
+                .iter()
+                .any(|(flag, _)| flag == "cert-file" || flag == "auto-tls"),
+            settings,
             _reservation,
         })
     }
@@ -93,12 +105,8 @@ impl ClusterLayout {
             .set("bcrypt-cost", BCRYPT_COST)
             // The page cache outlasts a killed member.
             .set("unsafe-no-fsync", true);
-        match self.has_tls {
-            true => config
-                .set("cert-file", self.file("server.crt"))
-                .set("key-file", self.file("server.key")),
-            false => config,
-        }
+        let settings = self.settings.iter();
+        settings.fold(config, |config, (flag, value)| config.set(flag, value))
     }
 
     /// Returns the environment variables for clients. The last value of a name counts.

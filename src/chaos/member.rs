@@ -5,28 +5,33 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    net::Ipv4Addr,
     thread,
     time::Duration,
 };
 
 use fated_core::{
     host::port::Host,
-    kernel::{Effect, Event, Fault, Instant, IoQueue, LinkOp},
+    kernel::{
+        CallId, Credentials, Effect, Event, Fault, Instant, IoQueue, LinkId, LinkOp, MemberId,
+        Request,
+    },
     lease::Lessor,
     mvcc::Store,
     node::wire::{self, Frame},
-    raft::{Body, Message},
+    raft::{Body, Message, Raft, Role},
 };
 use fated_report::MemberStep;
 use fated_server::startup::custom_loop::MemberParts;
+use tokio::net::TcpListener;
 
 use crate::{
     calls::CallFaults,
     cluster::POLL_INTERVAL,
     layout::{MEMBER_NAMES, MemberPorts},
-    relay::ClientRelay,
+    relay,
     run::{ChaosRun, RunPhase, SharedRun},
-    schedule::FaultKind,
+    schedule::{FaultKind, MEMBERS},
     watches::WatchFaults,
 };
 
@@ -34,6 +39,8 @@ use crate::{
 const SLOW_WRITE_DELAY: Duration = Duration::from_millis(100);
 /// Number of Raft messages in a report. Later ones are left out, which limits its size.
 pub(crate) const REPORT_MESSAGES_MAX: usize = 500_000;
+/// First id of the calls that faults make. The API layer never counts this far.
+const OWN_CALLS_FIRST: CallId = CallId::new(1 << 62);
 
 /// Inputs and outputs of the faults of one member, while the run is locked.
 pub(crate) struct FaultContext<'a> {
@@ -61,6 +68,18 @@ impl FaultContext<'_> {
         self.to_host.push(effect);
     }
 
+    /// Makes a recorded call as another client of the cluster. Its response is dropped.
+    pub fn call(&mut self, request: Request) {
+        self.run.own_calls += 1;
+        let event = Event::Call {
+            call: OWN_CALLS_FIRST.forward(self.run.own_calls),
+            credentials: Credentials::MEMBER,
+            request,
+        };
+        self.record(&event);
+        self.to_node.push(event);
+    }
+
     fn outage_end(&self, kind: FaultKind) -> Option<Instant> {
         self.run.outage_end(self.member, kind)
     }
@@ -74,11 +93,11 @@ pub(crate) async fn run(
     ports: MemberPorts,
 ) -> Fault {
     parts.handle.enable_origins();
-    let start = {
+    let (start, is_new) = {
         let mut run = run.lock();
         run.members[member].id = parts.node.member();
         run.members[member].handle = Some(parts.handle.clone());
-        run.now()
+        (run.now(), run.outage.is_none())
     };
     let mut event_loop = MemberLoop {
         parts,
@@ -87,6 +106,7 @@ pub(crate) async fn run(
         start,
         faults: MemberFaults::default(),
         to_node: Vec::new(),
+        first_election: (member == 0 && is_new).then(FirstElection::default),
     };
     if let Err(reason) = event_loop.serve(ports).await {
         let problem = format!("{} has stopped: {reason}", MEMBER_NAMES[member]);
@@ -103,6 +123,40 @@ struct MemberLoop<'a> {
     start: Instant,
     faults: MemberFaults,
     to_node: Vec<Event>,
+    first_election: Option<FirstElection>,
+}
+
+/// Starts the first election of a cluster once the links are up, without an election timeout.
+#[derive(Default)]
+struct FirstElection {
+    links: usize,
+    incoming: Option<(LinkId, MemberId)>,
+}
+
+impl FirstElection {
+    /// Returns the frame with which a leader transfers its role, if all links are up.
+    fn on_events(&mut self, events: &[Event], id: MemberId, raft: &Raft) -> Option<Event> {
+        for event in events {
+            if let Event::LinkUp {
+                link,
+                peer,
+                outgoing,
+            } = *event
+            {
+                self.links += 1;
+                self.incoming = self.incoming.or((!outgoing).then_some((link, peer)));
+            }
+        }
+        let (link, from) = self.incoming.filter(|_| self.links >= 2 * (MEMBERS - 1))?;
+        let message = Message {
+            from,
+            to: id,
+            term: raft.term(),
+            body: Body::TimeoutNow,
+        };
+        let bytes = wire::encode_raft(&message);
+        Some(Event::Frame { link, bytes })
+    }
 }
 
 impl MemberLoop<'_> {
@@ -118,12 +172,22 @@ impl MemberLoop<'_> {
                 Ok::<(), String>(())
             })?;
             if self.faults.is_ready && !is_open {
-                let opened = self.faults.relay.open(ports.client, ports.api).await;
-                opened.map_err(|error| format!("cannot open port {}: {error}", ports.client))?;
+                let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports.client)).await;
+                let listener = listener
+                    .map_err(|error| format!("cannot open port {}: {error}", ports.client))?;
+                let connections = self.run.lock().connections.clone();
+                tokio::spawn(relay::serve(listener, connections, self.member, ports.api));
                 is_open = true;
             }
             self.publish_state();
             self.wait(&mut events).await;
+            let (id, raft) = (self.parts.node.member(), self.parts.node.raft());
+            // The node ignores the frame until the others have reported that they have no data.
+            self.first_election
+                .take_if(|_| raft.role() != Role::Follower || raft.leader().is_some());
+            if let Some(election) = &mut self.first_election {
+                events.extend(election.on_events(&events, id, raft));
+            }
             self.with_faults(|faults, cx| {
                 events.drain(..).for_each(|it| faults.on_event(it, cx));
             });
@@ -226,7 +290,6 @@ impl MemberLoop<'_> {
 struct MemberFaults {
     calls: CallFaults,
     watches: WatchFaults,
-    relay: ClientRelay,
     /// Log writes with their earliest start.
     log_writes: VecDeque<(Instant, Effect)>,
     /// Number of disk operations that the host has started and not completed.
@@ -235,7 +298,15 @@ struct MemberFaults {
 }
 
 impl MemberFaults {
-    fn on_event(&mut self, event: Event, cx: &mut FaultContext<'_>) {
+    fn on_event(&mut self, mut event: Event, cx: &mut FaultContext<'_>) {
+        if let Event::Call { credentials, .. } | Event::StreamOpened { credentials, .. } =
+            &mut event
+        {
+            cx.run
+                .connections
+                .lock()
+                .rename(cx.member, &mut credentials.origin);
+        }
         cx.record(&event);
         match &event {
             Event::Call { .. } => return self.calls.on_call(event, cx),
@@ -247,8 +318,8 @@ impl MemberFaults {
             Event::StreamClosed { stream } => self.watches.on_closed(*stream),
             Event::Frame { .. } if cx.outage_end(FaultKind::LeaderIsolate).is_some() => return,
             Event::DiskDone { .. } => self.disk_operations -= 1,
-            Event::StreamItem { .. }
-            | Event::StreamCredit { .. }
+            Event::StreamItem { .. } => return self.watches.on_request(event, cx),
+            Event::StreamCredit { .. }
             | Event::LeaderRequired { .. }
             | Event::LinkUp { .. }
             | Event::Frame { .. }
@@ -263,7 +334,7 @@ impl MemberFaults {
         match effect {
             Effect::Reply { call, result } => {
                 if let Some((origin, fault)) = self.calls.on_reply(call, result, cx) {
-                    self.relay.reset(&origin);
+                    cx.run.connections.lock().reset(&origin);
                     self.calls.on_reset(&origin, fault, cx);
                     self.watches.on_reset(&origin, fault, cx);
                 }

@@ -1,72 +1,69 @@
-//! Forwards the client port of a member to its API layer, so that a connection can be reset.
+//! Forwards a client port to the API layer of a member, so that a connection can be identified and
+//! reset.
 //!
-//! The relay copies bytes, with or without TLS. It runs on the runtime of its member, so it pauses
-//! and ends with the member.
+//! The relay copies bytes, with or without TLS. The relay of a member's own port runs on the
+//! runtime of that member, so it pauses and ends with it.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{io, net::Ipv4Addr, time::Duration};
 
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::oneshot,
+    task::{JoinSet, spawn_blocking},
+};
+
+use crate::{
+    connections::{ClientStyle, SharedConnections},
+    process::socket_owner,
 };
 
 /// Pause after a failed accept, for example when no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-type ResetSenders = BTreeMap<SocketAddr, oneshot::Sender<()>>;
-
-/// The open client connections of a member, by the address at which the API layer sees them.
-#[derive(Clone, Default)]
-pub(crate) struct ClientRelay(Arc<Mutex<ResetSenders>>);
-
-impl ClientRelay {
-    /// Starts to forward connections from one loopback port to another.
-    pub async fn open(&self, from: u16, to: u16) -> io::Result<()> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, from)).await?;
-        let relay = self.clone();
-        tokio::spawn(async move {
-            loop {
-                match listener.accept().await {
-                    Ok((client, _)) => drop(tokio::spawn(relay.clone().forward(client, to))),
-                    Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
-                }
-            }
-        });
-        Ok(())
+/// Forwards connections to a loopback port. Dropping the future closes them.
+pub(crate) async fn serve(
+    listener: TcpListener,
+    connections: SharedConnections,
+    member: usize,
+    to: u16,
+) {
+    let mut tasks = JoinSet::new();
+    loop {
+        match listener.accept().await {
+            Ok((client, _)) => drop(tasks.spawn(forward(client, connections.clone(), member, to))),
+            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+        }
+        while tasks.try_join_next().is_some() {}
     }
+}
 
-    /// Resets the connection with this `Credentials::origin`. No further byte reaches the client.
-    pub fn reset(&self, origin: &str) {
-        if let Some(address) = origin.split('"').find_map(|part| part.parse().ok()) {
-            self.connections().remove(&address);
+async fn forward(
+    mut client: TcpStream,
+    connections: SharedConnections,
+    member: usize,
+    port: u16,
+) -> io::Result<()> {
+    let opened = std::time::Instant::now();
+    let ports = (client.peer_addr()?.port(), client.local_addr()?.port());
+    // The process cannot end before its first response, so it is identified first.
+    let likely = connections.lock().last_pid();
+    let owner = spawn_blocking(move || socket_owner(ports.0, ports.1, likely)).await?;
+    let mut start = [0; 128];
+    let count = client.peek(&mut start).await?;
+    let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let address = (member, server.local_addr()?);
+    let style = ClientStyle::of(&start[..count]);
+    let (index, reset) = connections
+        .lock()
+        .add(address, owner.unwrap_or_default(), style, opened);
+    tokio::select! {
+        biased;
+        // Closing a socket without a linger time sends RST.
+        _ = reset => rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO))?,
+        _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {
+            connections.lock().on_closed(index);
         }
     }
-
-    async fn forward(self, mut client: TcpStream, port: u16) -> io::Result<()> {
-        let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
-        client.set_nodelay(true)?;
-        server.set_nodelay(true)?;
-        let address = server.local_addr()?;
-        let (sender, reset) = oneshot::channel();
-        self.connections().insert(address, sender);
-        tokio::select! {
-            biased;
-            // Closing a socket without a linger time sends RST.
-            _ = reset => rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO))?,
-            _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {
-                self.connections().remove(&address);
-            }
-        }
-        Ok(())
-    }
-
-    fn connections(&self) -> MutexGuard<'_, ResetSenders> {
-        self.0.lock().expect("the lock is not poisoned")
-    }
+    Ok(())
 }

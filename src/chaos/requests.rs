@@ -1,10 +1,13 @@
 //! Classifies requests by the errors that etcd may return for them, and names them for the summary.
 
+use bytes::Bytes;
 use fated_core::{
-    kernel::{ApiError, LeaseId, Request},
+    kernel::{ApiError, LeaseId, Request, Response},
     requests,
 };
 use fated_proto::etcdserverpb::{TxnRequest, request_op::Request as TxnOperation};
+
+use crate::script::Moment;
 
 /// Bytes of a key that the summary shows.
 const KEY_BYTES_MAX: usize = 60;
@@ -31,28 +34,82 @@ impl CallClass {
     }
 }
 
-/// Returns the class and a short description. Returns `None` for local reads, which do not fail on
-/// a running member, and for administration.
-pub(crate) fn classify(request: &Request) -> Option<(CallClass, String)> {
+/// The parts of a request by which faults select it.
+pub(crate) struct CallContent {
+    pub class: CallClass,
+    pub moment: Moment,
+    /// First key; empty for a request without one.
+    pub key: Bytes,
+    /// Short description.
+    pub text: String,
+    /// Key that the request attaches to a lease.
+    pub leased: Option<(Bytes, LeaseId)>,
+}
+
+/// Returns `None` for local reads, which do not fail on a running member, and for administration.
+pub(crate) fn classify(request: &Request) -> Option<CallContent> {
     use CallClass::{Read, Renewal, Write};
-    Some(match request {
+    let keyed = |class, moment: Moment, key: &Bytes| {
+        let text = format!("{} {}", moment.noun(), key_text(key));
+        (class, moment, key.clone(), text)
+    };
+    let plain = |class, moment, text| (class, moment, Bytes::new(), text);
+    let (class, moment, key, text) = match request {
         Request::Range(range) if range.serializable => return None,
-        Request::Range(range) => (Read, format!("get {}", key_text(&range.key))),
-        Request::Put(put) => (Write, format!("put {}", key_text(&put.key))),
-        Request::DeleteRange(delete) => (Write, format!("delete {}", key_text(&delete.key))),
-        Request::Txn(txn) => (txn_class(txn)?, format!("txn {}", key_text(first_key(txn)))),
-        Request::Compact(compact) => (Write, format!("compact {}", compact.revision)),
-        Request::LeaseGrant(grant) => (Write, format!("lease grant {}", grant.ttl)),
-        Request::LeaseRevoke(lease) => (Write, format!("lease revoke {}", lease.id)),
-        Request::LeaseTimeToLive(lease) => (Read, format!("lease timetolive {}", lease.id)),
-        Request::LeaseKeepAlive(lease) => {
-            let text = format!("lease keep-alive {}", lease.id);
-            (Renewal(LeaseId::new(lease.id)), text)
+        Request::Range(range) => keyed(Read, Moment::Get, &range.key),
+        Request::Put(put) => keyed(Write, Moment::Put, &put.key),
+        Request::DeleteRange(delete) => keyed(Write, Moment::Delete, &delete.key),
+        Request::Txn(txn) => keyed(txn_class(txn)?, Moment::Txn, &first_key(txn)),
+        Request::Compact(it) => plain(Write, Moment::Compact, format!("compact {}", it.revision)),
+        Request::LeaseGrant(it) => {
+            plain(Write, Moment::LeaseGrant, format!("lease grant {}", it.ttl))
+        }
+        Request::LeaseRevoke(it) => plain(
+            Write,
+            Moment::LeaseRevoke,
+            format!("lease revoke {}", it.id),
+        ),
+        Request::LeaseTimeToLive(it) => plain(
+            Read,
+            Moment::LeaseTtl,
+            format!("lease timetolive {}", it.id),
+        ),
+        Request::LeaseKeepAlive(it) => {
+            let text = format!("lease keep-alive {}", it.id);
+            plain(Renewal(LeaseId::new(it.id)), Moment::Renewal, text)
         }
         Request::RangeChunk(_)
         | Request::LeaseLeases(_)
         | requests!(Cluster | Maintenance | Snapshot | Auth | Internal) => return None,
+    };
+    let put = if let Request::Txn(txn) = request {
+        operations(txn).find_map(|operation| match operation {
+            TxnOperation::RequestPut(put) if put.lease != 0 => Some(put),
+            _ => None,
+        })
+    } else if let Request::Put(put) = request {
+        Some(put).filter(|put| put.lease != 0)
+    } else {
+        None
+    };
+    Some(CallContent {
+        class,
+        moment,
+        key,
+        text,
+        leased: put.map(|put| (put.key.clone(), LeaseId::new(put.lease))),
     })
+}
+
+/// Returns the revision of a put, or of a transaction whose conditions have held.
+pub(crate) fn applied_revision(response: &Response) -> Option<i64> {
+    let header = match response {
+        Response::Put(put) => put.header,
+        Response::Txn(txn) if txn.succeeded => txn.header,
+        Response::EncodedTxn(txn) if txn.rest.succeeded => txn.rest.header,
+        _ => None,
+    };
+    header.map(|header| header.revision)
 }
 
 /// Returns the start of a key in quotes, without control characters.
@@ -75,13 +132,13 @@ fn txn_class(txn: &TxnRequest) -> Option<CallClass> {
     class
 }
 
-fn first_key(txn: &TxnRequest) -> &[u8] {
+fn first_key(txn: &TxnRequest) -> Bytes {
     match operations(txn).next() {
-        Some(TxnOperation::RequestRange(range)) => &range.key,
-        Some(TxnOperation::RequestPut(put)) => &put.key,
-        Some(TxnOperation::RequestDeleteRange(delete)) => &delete.key,
+        Some(TxnOperation::RequestRange(range)) => range.key.clone(),
+        Some(TxnOperation::RequestPut(put)) => put.key.clone(),
+        Some(TxnOperation::RequestDeleteRange(delete)) => delete.key.clone(),
         Some(TxnOperation::RequestTxn(nested)) => first_key(nested),
-        None => &[],
+        None => Bytes::new(),
     }
 }
 

@@ -1,10 +1,10 @@
-//! The state that the members and their supervisor share: schedule, active faults and history.
+//! The state that the members of one cluster and their supervisor share: faults and history.
 //!
 //! Invariants: at most one outage is active. Times are read under the lock, so the history has the
 //! real order of calls and responses.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::File,
     io::BufWriter,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -18,8 +18,12 @@ use fated_server::api::Handle;
 use tokio::sync::Notify;
 
 use crate::{
+    connections::SharedConnections,
     layout::MEMBER_NAMES,
-    schedule::{FaultKind, FaultSchedule, MEMBERS, ScheduledFault},
+    leases::LeaseUses,
+    schedule::{FaultKind, MEMBERS},
+    script::TargetedFault,
+    source::SharedSource,
 };
 
 /// Time without an outage after each one, in which a busy client makes progress.
@@ -33,14 +37,15 @@ pub(crate) struct SharedRun(Arc<Mutex<ChaosRun>>);
 
 impl SharedRun {
     pub fn new(
-        schedule: FaultSchedule,
+        start: SystemInstant,
+        source: SharedSource,
         recorder: Recorder<BufWriter<File>>,
         timeline: Option<Timeline>,
     ) -> Self {
         Self(Arc::new(Mutex::new(ChaosRun {
-            start: SystemInstant::now(),
+            start,
             phase: RunPhase::Running,
-            schedule,
+            source,
             recorder,
             timeline,
             messages: 0,
@@ -48,6 +53,11 @@ impl SharedRun {
             outage: None,
             next_outage: Instant::ZERO,
             blocked_leases: BTreeMap::new(),
+            connections: SharedConnections::default(),
+            leases: LeaseUses::default(),
+            own_calls: 0,
+            failed_ops: BTreeMap::new(),
+            broken_streams: BTreeSet::new(),
             faults: Vec::new(),
             skipped: 0,
             problems: Vec::new(),
@@ -78,7 +88,7 @@ pub(crate) enum RunPhase {
 pub(crate) struct ChaosRun {
     start: SystemInstant,
     pub phase: RunPhase,
-    pub schedule: FaultSchedule,
+    pub source: SharedSource,
     pub recorder: Recorder<BufWriter<File>>,
     /// Content of the report, if one is requested.
     pub timeline: Option<Timeline>,
@@ -90,6 +100,14 @@ pub(crate) struct ChaosRun {
     next_outage: Instant,
     /// Leases whose renewals are delayed, with the fault and its latest end.
     pub blocked_leases: BTreeMap<LeaseId, (FaultId, Instant)>,
+    pub connections: SharedConnections,
+    pub leases: LeaseUses,
+    /// Number of calls that faults have made.
+    pub own_calls: u64,
+    /// Operations that faults have made fail, each with whether it was certainly applied.
+    pub failed_ops: BTreeMap<u64, bool>,
+    /// Numbers of the watch streams that have ended with an error.
+    pub broken_streams: BTreeSet<u64>,
     pub faults: Vec<InjectedFault>,
     /// Number of scheduled faults that could not start.
     pub skipped: usize,
@@ -131,11 +149,11 @@ impl Outage {
 
 /// Index in [`ChaosRun::faults`].
 #[derive(Clone, Copy)]
-pub(crate) struct FaultId(usize);
+pub(crate) struct FaultId(pub usize);
 
 /// A fault that has started, with the calls and streams that it has affected.
 pub(crate) struct InjectedFault {
-    pub scheduled: ScheduledFault,
+    pub scheduled: TargetedFault,
     /// `None` for all members.
     pub member: Option<&'static str>,
     pub start: Instant,
@@ -150,10 +168,10 @@ impl ChaosRun {
     }
 
     /// Adds a fault to the list of those that have started.
-    pub fn begin_fault(&mut self, scheduled: ScheduledFault, member: usize) -> FaultId {
+    pub fn begin_fault(&mut self, scheduled: &TargetedFault, member: usize) -> FaultId {
         let now = self.now();
         self.faults.push(InjectedFault {
-            scheduled,
+            scheduled: scheduled.clone(),
             member: (scheduled.kind != FaultKind::DiskSlow).then_some(MEMBER_NAMES[member]),
             start: now,
             end: now,
@@ -175,7 +193,7 @@ impl ChaosRun {
     }
 
     /// Starts an outage, unless the cluster is still recovering from the last one.
-    pub fn maybe_begin_outage(&mut self, scheduled: ScheduledFault) -> Option<FaultId> {
+    pub fn maybe_begin_outage(&mut self, scheduled: &TargetedFault) -> Option<FaultId> {
         let start = self.now();
         let is_free = self.outage.is_none() && start >= self.next_outage;
         let Some(leader) = self.common_leader().filter(|_| is_free) else {
@@ -239,6 +257,7 @@ impl ChaosRun {
     pub fn on_member_end(&mut self, member: usize) {
         let time = self.now().as_nanos();
         self.recorder.on_endpoint_lost(MEMBER_NAMES[member], time);
+        self.connections.lock().on_member_end(member);
         let slot = &mut self.members[member];
         (slot.handle, slot.leader) = (None, None);
         let (term, revision) = (slot.term, slot.revision);

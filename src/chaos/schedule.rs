@@ -42,7 +42,7 @@ macro_rules! fault_kinds {
                 match self { $(Self::$kind => $weights,)* }
             }
 
-            fn millis(self) -> (u64, u64) {
+            pub fn millis(self) -> (u64, u64) {
                 match self { $(Self::$kind => $millis,)* }
             }
         }
@@ -50,7 +50,8 @@ macro_rules! fault_kinds {
 }
 
 // Renewals also start faults of the leader, because an idle client sends nothing else. Pauses,
-// partitions and stalls last longer than the election timeout of one second.
+// partitions and stalls last longer than the election timeout of one second. Kinds without a
+// weight are only aimed, never drawn.
 fault_kinds! {
     LeaderKill "leader" "leader-kill" [2, 0, 1, 0] (300, 1500)
         "the leader ends abruptly and restarts"
@@ -66,10 +67,16 @@ fault_kinds! {
         "a write is applied, and times out"
     LostRequest "timeout" "lost-request" [0, 1, 0, 0] (50, 300)
         "a write is not applied, and times out"
+    RequestDelay "timeout" "request-delay" [0, 0, 0, 0] (1000, 1000)
+        "a request arrives late"
     ConnectionReset "connection" "connection-reset" [3, 0, 0, 0] (0, 0)
         "a call is executed, and its connection is reset"
     LeaseExpire "lease" "lease-expire" [0, 0, 12, 0] (0, 0)
         "renewals of a lease are delayed until it has expired"
+    ClientPause "lease" "client-pause" [0, 0, 0, 0] (1000, 1000)
+        "a call and the renewals of its client wait until its lease has expired"
+    ClientSuspend "lease" "client-suspend" [0, 0, 0, 0] (1000, 1000)
+        "the same for a client whose clock stops, so its lease ends at once"
     WatchCancel "watch" "watch-cancel" [0, 0, 0, 1] (0, 0)
         "a watch stream ends with an error before an event"
     WatchCompact "watch" "watch-compact" [0, 0, 0, 1] (1000, 2000)
@@ -232,7 +239,10 @@ mod tests {
         assert_eq!(faults, schedule(7).first(1000));
         assert_ne!(faults, schedule(8).first(1000));
         let kinds = BTreeSet::from_iter(faults.iter().map(|fault| fault.kind));
-        assert_eq!(kinds.len(), FaultKind::ALL.len());
+        let drawn = FaultKind::ALL
+            .iter()
+            .filter(|kind| kind.weights() != [0; 4]);
+        assert_eq!(kinds, drawn.copied().collect());
     }
 
     /// Goal: a run has the printed faults, however many renewals arrive between its calls.

@@ -1,78 +1,87 @@
-//! Checks the history of a finished run, prints the summary and writes the report.
+//! Prints the summary of a single run.
 
-use std::{
-    collections::BTreeMap,
-    fs::File,
-    io::{BufReader, BufWriter, Write},
-    path::{Path, PathBuf},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use fated_checker::{
-    CheckOptions, CheckReport, Guarantee, check_stream,
-    history::{Reader, Record},
-    mistakes::MistakeFinder,
-};
+use fated_checker::{CheckReport, Guarantee};
 use fated_core::kernel::Instant;
 
 use crate::{
-    member::REPORT_MESSAGES_MAX,
+    outcome::{StoreOutcome, TrialOutcome},
     print_line,
-    run::{ChaosRun, InjectedFault},
-    write_error,
+    run::InjectedFault,
+    trial::TrialRunner,
 };
 
 /// Number of faults that are listed with their calls. The last ones are closest to a failure.
 const LISTED_FAULTS_MAX: usize = 40;
 /// Number of violations that are printed. The report has all.
 const LISTED_VIOLATIONS_MAX: usize = 10;
+/// Number of clients that are named.
+const LISTED_CLIENTS_MAX: usize = 6;
 
-/// Prints the faults and the findings, and writes the report if one is requested.
-pub(crate) fn summarize(
-    mut run: ChaosRun,
-    history: &Path,
-    report: Option<(PathBuf, File)>,
-) -> Result<(), String> {
-    run.end_outage();
-    print_faults(&run);
-    let finished = run.recorder.finish();
-    finished.map_err(|error| write_error(history, error))?;
-    let read_error = |error: String| format!("cannot read {}: {error}", history.display());
-    let open = || File::open(history).map_err(|error| read_error(error.to_string()));
-    let verdict = check_stream(BufReader::new(open()?), &CheckOptions::default());
-    let verdict = verdict.map_err(|error| read_error(error.to_string()))?;
-    print_verdict(&verdict);
-    let mut finder = MistakeFinder::new();
-    for record in Reader::new(BufReader::new(open()?)) {
-        let record: Record = record.map_err(|error| read_error(error.to_string()))?;
-        finder.push(&record);
-        if let Some(timeline) = &mut run.timeline {
-            timeline.add_record(&record);
+/// Remedy for a run without calls.
+pub(crate) fn no_call_hint(runner: &TrialRunner) -> &'static str {
+    match runner.flags.provide_etcd {
+        true => "the tests must start the etcd in PATH or TEST_ASSET_ETCD, and must not be cached",
+        false => {
+            "clients must use ETCD_ENDPOINTS, --env or --port, and tests must not be cached; for \
+             tests that start their own etcd, add --provide-etcd"
         }
     }
-    let mistakes = finder.finish();
-    for mistake in &mistakes {
-        print_line(&format!("warning: {mistake}"));
-    }
-    let Some((mut timeline, (path, file))) = run.timeline.zip(report) else {
-        return Ok(());
-    };
-    for fault in &run.faults {
-        let (start, end) = (fault.start.as_nanos(), fault.end.as_nanos());
-        timeline.add_fault(fault.member, start, Some(end), fault.scheduled.kind.name());
-    }
-    timeline.add_findings(&verdict.violations, &mistakes);
-    if run.messages > REPORT_MESSAGES_MAX {
-        let shown = format!("the first {REPORT_MESSAGES_MAX} of {}", run.messages);
-        timeline.add_fact("Raft messages", &shown);
-    }
-    let mut output = BufWriter::new(file);
-    let written = fated_report::write_html(&[timeline], &mut output).and_then(|()| output.flush());
-    written.map_err(|error| write_error(&path, error))?;
-    print_line(&format!("report: {}", path.display()));
-    Ok(())
 }
 
-fn print_faults(run: &ChaosRun) {
+/// Prints the faults and the findings.
+pub(crate) fn print(outcome: &TrialOutcome, runner: &TrialRunner) {
+    for (number, store) in (1..).zip(&outcome.stores) {
+        if outcome.stores.len() > 1 {
+            print_line(&format!("cluster {number} of {}:", outcome.stores.len()));
+        }
+        print_faults(store);
+        print_clients(store);
+        print_verdict(&store.verdict);
+        for warning in &store.warnings {
+            print_line(&match warning.suppression {
+                None => format!("warning: {warning}"),
+                Some(index) => {
+                    let (name, reason) = (warning.kind.name(), &runner.suppressions[index].reason);
+                    format!("suppressed: {name} of \"{}\": {reason}", warning.key)
+                }
+            });
+        }
+    }
+    if outcome.calls() == 0 {
+        print_line(&format!("store: no calls; {}", no_call_hint(runner)));
+    } else if outcome.faults().is_empty() && !runner.flags.faults.is_empty() {
+        print_line(match runner.flags.schedule {
+            Some(_) => "no fault occurred: no call matches the schedule",
+            None => {
+                "no fault occurred, so this run shows nothing; --seeds aims faults at the calls"
+            }
+        });
+    }
+}
+
+fn print_clients(store: &StoreOutcome) {
+    let names = BTreeSet::from_iter(store.clients.values().map(|name| printable(name)));
+    let mut listed = Vec::from_iter(names.iter().take(LISTED_CLIENTS_MAX).cloned());
+    if names.len() > listed.len() {
+        listed.push(format!("and {} more", names.len() - listed.len()));
+    }
+    if !listed.is_empty() {
+        print_line(&format!("clients: {}", listed.join(", ")));
+    }
+}
+
+/// Returns a text with escapes for control, direction and other invisible characters.
+pub(crate) fn printable(text: &str) -> String {
+    let letters = text.chars().map(|letter| match letter {
+        '\t' | '"' | '\'' | '\\' => letter.to_string(),
+        _ => letter.escape_debug().to_string(),
+    });
+    letters.collect()
+}
+
+fn print_faults(run: &StoreOutcome) {
     let mut counts = BTreeMap::new();
     for fault in &run.faults {
         *counts.entry(fault.scheduled.kind).or_insert(0) += 1;
@@ -112,7 +121,7 @@ fn print_fault(fault: &InjectedFault) {
 
 fn print_verdict(verdict: &CheckReport) {
     if verdict.ops + verdict.watch_lines == 0 {
-        return print_line("store: no calls; clients must use ETCD_ENDPOINTS, --env or --port");
+        return;
     }
     let mut guarantees = verdict.violations.iter().map(|found| found.guarantee);
     let result = if verdict.is_ok() {

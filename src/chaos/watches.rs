@@ -2,33 +2,44 @@
 //!
 //! A lagging stream holds its responses. Once the store has a revision after the first held event,
 //! the member compacts the store, as automatic compaction could, and cancels the watch. Without a
-//! further write, the responses are only late.
+//! further write, the responses are only late. For an aimed fault, the member writes and deletes
+//! [`UNRELATED_KEY`] at the end of the lag, as another program could, and compacts all held events.
 //!
 //! Invariant: a watch is canceled only if the store has compacted an event that it has not sent.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use fated_core::kernel::{
-    ApiError, CallId, Credentials, Effect, Event, Instant, Request, StreamId, StreamItem,
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
 };
-use fated_proto::etcdserverpb::{CompactionRequest, ResponseHeader, WatchResponse};
+
+use bytes::Bytes;
+use fated_core::kernel::{
+    ApiError, Credentials, Effect, Event, Instant, Request, StreamId, StreamItem, StreamRequest,
+};
+use fated_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, ResponseHeader, WatchResponse,
+    watch_request::RequestUnion,
+};
 
 use crate::{
+    layout::MEMBER_NAMES,
     member::FaultContext,
     requests::key_text,
     run::{FaultId, RunPhase},
     schedule::{FaultKind, Trigger},
+    script::{Moment, TargetedFault},
 };
 
-/// First id of the calls that compact the store. The API layer never counts this far.
-const COMPACTION_CALLS_FIRST: CallId = CallId::new(1 << 62);
+/// Key whose write provides a revision for a compaction.
+const UNRELATED_KEY: Bytes = Bytes::from_static(b"~fated-chaos");
+/// Time for that write and the compaction. Sufficient for an overloaded machine.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The open watch streams of one member.
 #[derive(Default)]
 pub(crate) struct WatchFaults {
     open: BTreeMap<StreamId, TrackedStream>,
     lags: BTreeMap<StreamId, WatchLag>,
-    compactions: u64,
 }
 
 struct TrackedStream {
@@ -37,6 +48,21 @@ struct TrackedStream {
     compacted: BTreeSet<i64>,
     /// Whether the last response was an incomplete fragment.
     is_in_fragment: bool,
+    /// Keys of the create requests without a reply. The node replies in order.
+    creates: VecDeque<Bytes>,
+    /// Key of each watch, by id.
+    keys: BTreeMap<i64, Bytes>,
+    /// Requests that have not reached the node, with their fault and its end.
+    delayed: Option<(FaultId, Instant, Vec<Event>)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LagPhase {
+    /// An aimed fault collects events.
+    Collecting,
+    /// The compaction starts once the store has reached this revision.
+    Waiting(i64),
+    Compacting,
 }
 
 struct WatchLag {
@@ -47,7 +73,7 @@ struct WatchLag {
     /// Revision of the first held event.
     revision: i64,
     until: Instant,
-    is_compacting: bool,
+    phase: LagPhase,
     /// Responses of all watches of the stream. Its flow-control window limits them.
     held: Vec<StreamItem>,
 }
@@ -58,6 +84,9 @@ impl WatchFaults {
             credentials: credentials.clone(),
             compacted: BTreeSet::new(),
             is_in_fragment: false,
+            creates: VecDeque::new(),
+            keys: BTreeMap::new(),
+            delayed: None,
         };
         self.open.insert(stream, tracked);
     }
@@ -67,11 +96,46 @@ impl WatchFaults {
         self.lags.remove(&stream);
     }
 
+    /// Passes a request of a client to the node, unless a fault delays it.
+    pub fn on_request(&mut self, event: Event, cx: &mut FaultContext<'_>) {
+        let Event::StreamItem {
+            stream,
+            item: StreamRequest::Watch(request),
+        } = &event
+        else {
+            return cx.to_node.push(event);
+        };
+        let Some(open) = self.open.get_mut(stream) else {
+            return cx.to_node.push(event);
+        };
+        if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
+            open.creates.push_back(create.key.clone());
+            let is_live = create.start_revision == 0;
+            let faults = is_live.then(|| {
+                cx.run
+                    .source
+                    .lock()
+                    .advance(Moment::Watch, &create.key, &[])
+            });
+            if let Some(scheduled) = faults.unwrap_or_default().pop()
+                && open.delayed.is_none()
+            {
+                let fault = cx.run.begin_fault(&scheduled, cx.member);
+                open.delayed = Some((fault, cx.now.after(scheduled.duration), Vec::new()));
+            }
+        }
+        match &mut open.delayed {
+            Some((.., held)) => held.push(event),
+            None => cx.to_node.push(event),
+        }
+    }
+
     /// Handles an item of the node.
     pub fn on_item(&mut self, stream: StreamId, item: StreamItem, cx: &mut FaultContext<'_>) {
         let item = item.single();
         let StreamItem::Watch { response, bytes } = &item else {
             self.on_closed(stream);
+            mark_broken(stream, cx);
             return cx.emit(Effect::Stream { stream, item });
         };
         if let Some(lag) = self.lags.get_mut(&stream) {
@@ -82,6 +146,12 @@ impl WatchFaults {
         };
         if response.canceled && response.compact_revision == 0 {
             open.compacted.remove(&response.watch_id);
+            open.keys.remove(&response.watch_id);
+        }
+        if response.created
+            && let Some(key) = open.creates.pop_front()
+        {
+            open.keys.insert(response.watch_id, key);
         }
         if open.compacted.contains(&response.watch_id) {
             let bytes = *bytes;
@@ -90,11 +160,11 @@ impl WatchFaults {
         let is_continued = std::mem::replace(&mut open.is_in_fragment, response.fragment);
         let first = response.events.first().and_then(|event| event.kv.as_ref());
         let first = first.filter(|_| !is_continued && !response.fragment);
-        let scheduled = first.and_then(|_| cx.run.schedule.advance(Trigger::Delivery));
+        let scheduled = first.and_then(|_| open.count_events(response, cx));
         let Some((kv, scheduled)) = first.zip(scheduled) else {
             return cx.emit(Effect::Stream { stream, item });
         };
-        let fault = cx.run.begin_fault(scheduled, cx.member);
+        let fault = cx.run.begin_fault(&scheduled, cx.member);
         let revision = kv.mod_revision;
         let text = format!("watch event {} at revision {revision}", key_text(&kv.key));
         if scheduled.kind == FaultKind::WatchCancel {
@@ -113,7 +183,10 @@ impl WatchFaults {
             header: response.header.unwrap_or_default(),
             revision,
             until: cx.now.after(scheduled.duration),
-            is_compacting: false,
+            phase: match scheduled.drawn {
+                Some(_) => LagPhase::Waiting(revision + 1),
+                None => LagPhase::Collecting,
+            },
             held: vec![item],
         };
         self.lags.insert(stream, lag);
@@ -125,6 +198,7 @@ impl WatchFaults {
         let lost = open.filter(|(_, open)| open.credentials.origin.as_deref() == Some(origin));
         for stream in Vec::from_iter(lost.map(|(stream, _)| *stream)) {
             self.on_closed(stream);
+            mark_broken(stream, cx);
             cx.record(&Event::StreamClosed { stream });
             let describe = || "watch stream: connection reset".to_owned();
             cx.run.add_affected(fault, describe);
@@ -133,42 +207,58 @@ impl WatchFaults {
 
     pub fn on_member_end(&self, cx: &mut FaultContext<'_>) {
         if let Some(outage) = cx.run.outage.filter(|_| cx.run.phase == RunPhase::Running) {
-            for _ in 0..self.open.len() {
+            for stream in self.open.keys() {
+                mark_broken(*stream, cx);
                 let describe = || "watch stream: connection closed".to_owned();
                 cx.run.add_affected(outage.fault, describe);
             }
         }
     }
 
-    /// Starts the compactions that have become possible, and ends lags.
+    /// Starts the compactions that have become possible, and ends lags and delays.
     pub fn release_due(&mut self, cx: &mut FaultContext<'_>) {
+        for open in self.open.values_mut() {
+            if let Some((fault, _, held)) = open.delayed.take_if(|(_, due, _)| *due <= cx.now) {
+                cx.run
+                    .add_affected(fault, || "watch: created late".to_owned());
+                cx.to_node.extend(held);
+            }
+        }
         for (stream, mut lag) in std::mem::take(&mut self.lags) {
+            if lag.phase == LagPhase::Collecting && cx.now >= lag.until {
+                lag.phase = LagPhase::Waiting(cx.store.revision() + 2);
+                lag.until = cx.now.after(COMPACTION_TIMEOUT);
+                let key = || UNRELATED_KEY;
+                cx.call(Request::Put(PutRequest {
+                    key: key(),
+                    ..Default::default()
+                }));
+                cx.call(Request::DeleteRange(DeleteRangeRequest {
+                    key: key(),
+                    ..Default::default()
+                }));
+            }
             if cx.store.compact_revision() > lag.revision || cx.now >= lag.until {
                 self.end_lag(stream, lag, cx);
                 continue;
             }
-            if !lag.is_compacting && cx.store.revision() > lag.revision {
-                lag.is_compacting = true;
-                self.compact(lag.revision + 1, cx);
+            if let LagPhase::Waiting(revision) = lag.phase
+                && cx.store.revision() >= revision
+            {
+                lag.phase = LagPhase::Compacting;
+                let physical = false;
+                cx.call(Request::Compact(CompactionRequest { revision, physical }));
             }
             self.lags.insert(stream, lag);
         }
     }
 
     pub fn deadline(&self) -> Option<Instant> {
-        self.lags.values().map(|lag| lag.until).min()
-    }
-
-    fn compact(&mut self, revision: i64, cx: &mut FaultContext<'_>) {
-        self.compactions += 1;
-        let physical = false;
-        let event = Event::Call {
-            call: COMPACTION_CALLS_FIRST.forward(self.compactions),
-            credentials: Credentials::MEMBER,
-            request: Request::Compact(CompactionRequest { revision, physical }),
-        };
-        cx.record(&event);
-        cx.to_node.push(event);
+        let delays = self
+            .open
+            .values()
+            .filter_map(|open| Some(open.delayed.as_ref()?.1));
+        self.lags.values().map(|lag| lag.until).chain(delays).min()
     }
 
     fn end_lag(&mut self, stream: StreamId, mut lag: WatchLag, cx: &mut FaultContext<'_>) {
@@ -197,4 +287,29 @@ impl WatchFaults {
             self.on_item(stream, item, cx);
         }
     }
+}
+
+impl TrackedStream {
+    /// Counts the events of a response one by one, because their batches differ between runs.
+    fn count_events(
+        &self,
+        response: &WatchResponse,
+        cx: &FaultContext<'_>,
+    ) -> Option<TargetedFault> {
+        let key = self.keys.get(&response.watch_id)?;
+        let mut source = cx.run.source.lock();
+        let mut faults = source.advance(Moment::WatchEvent, key, &[Trigger::Delivery]);
+        for _ in 1..response.events.len() {
+            faults.extend(source.advance(Moment::WatchEvent, key, &[]));
+        }
+        faults.into_iter().next()
+    }
+}
+
+fn mark_broken(stream: StreamId, cx: &mut FaultContext<'_>) {
+    let number = cx
+        .run
+        .recorder
+        .stream_number(MEMBER_NAMES[cx.member], stream);
+    cx.run.broken_streams.extend(number);
 }

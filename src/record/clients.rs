@@ -30,6 +30,10 @@ impl ClientNumbers {
         })
     }
 
+    pub fn find(&self, origin: &str) -> Option<u64> {
+        self.by_origin.get(origin).copied()
+    }
+
     /// Reserves the lowest process number of the client that has no open call.
     pub fn acquire_process(&mut self, client: u64) -> u64 {
         let numbers = self.processes.entry(client).or_default();

@@ -178,6 +178,16 @@ impl<W: Write> Recorder<W> {
         Some(open.operation.id)
     }
 
+    /// Returns the number that an open watch stream has in the history.
+    pub fn stream_number(&self, endpoint: &str, stream: StreamId) -> Option<u64> {
+        Some(self.endpoints.get(endpoint)?.streams.get(&stream)?.number)
+    }
+
+    /// Returns the `client` that the calls with this origin have in the history.
+    pub fn client_number(&self, origin: &str) -> Option<u64> {
+        self.clients.find(origin)
+    }
+
     /// Returns the number of recorded calls, including open ones.
     pub fn operations(&self) -> u64 {
         self.operations

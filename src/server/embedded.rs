@@ -24,6 +24,10 @@ use crate::{
     startup::{custom_loop::CustomLoop, start},
 };
 
+/// Size of the log segments of a member with a custom loop. It runs for one test, and writing two
+/// segments of the usual size would take most of its start.
+const CUSTOM_LOOP_SEGMENT_BYTES: u64 = 256 * 1024;
+
 /// Settings of a [`Server`]: the flags of the `fated` binary, by name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
@@ -117,8 +121,12 @@ impl Server {
         };
         let thread = thread::Builder::new().name("fated".to_owned());
         let thread = thread.spawn(move || {
-            let result =
-                config::load(&args, &log).and_then(|config| start::run(&config, &log, lifecycle));
+            let result = config::load(&args, &log).and_then(|mut config| {
+                if lifecycle.custom_loop.is_some() {
+                    config.node.segment_bytes = CUSTOM_LOOP_SEGMENT_BYTES;
+                }
+                start::run(&config, &log, lifecycle)
+            });
             log.flush();
             result
         });

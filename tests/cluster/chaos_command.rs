@@ -269,10 +269,136 @@ fn invalid_flags_are_rejected() {
         ("--env A=b", 2, "unknown form"),
         ("--user :s3cret", 2, "NAME:PASSWORD"),
         ("--port 5,5", 2, "different ports"),
+        ("--seeds 2", 2, "<COMMAND>"),
+        ("--time 5x -- true", 2, "such as 90s"),
+        ("--jobs 2 -- true", 2, "--seeds"),
+        (
+            "--seeds 2 --jobs 2 --port 5 -- true",
+            2,
+            "cannot share --port",
+        ),
+        (
+            "--seeds 2 --json no-such-folder/file -- true",
+            125,
+            "cannot write",
+        ),
+        ("--schedule no-such-file -- true", 125, "cannot read"),
         ("--report no-such-folder/page", 125, "cannot write"),
         (&taken, 125, "change --port"),
     ] {
         let output = ChaosProcess::start(flags, None).assert_exit(code, text);
         assert!(!output.contains("s3cret"));
     }
+}
+
+/// Runs `fatedctl` without a timeout that an overloaded machine could reach.
+const CTL: &str = r#"ctl() { "$TOOL" --dial-timeout 60s --command-timeout 60s "$@"; }"#;
+
+/// Goal: the seeds find a retry under a new key, and leave the files that explain and repeat it.
+#[test]
+fn seeds_find_shrink_and_repeat_a_failure() {
+    let files = TempDir::new().unwrap();
+    let directory = files.path().display();
+    let script = format!(
+        r#"{CTL}; n=1; until ctl put queue/$n job; do n=$((n + 1)); done; printf '<\033>\n'
+        [ "$(ctl get --prefix --keys-only queue/ | grep -c .)" = 1 ]"#
+    );
+    let flags = format!(
+        "--seeds 2 --jobs 2 --shrink-runs 2 --faults timeout --output {directory} \
+         --json {directory}/all.json --junit {directory}/all.xml -- sh -c"
+    );
+    let sentence = "fails when the response to the first put on `queue/*` is lost (in 2 of 2 runs)";
+    let output = ChaosProcess::start(&flags, Some(&script)).assert_exit(1, sentence);
+    for part in [
+        "without faults: passed",
+        "seed 1: FAILED (unsafe retry)",
+        "seed 2: passed",
+    ] {
+        assert!(output.contains(part), "no {part:?}:\n{output}");
+    }
+    let read = |name| fs::read_to_string(files.path().join(name)).unwrap();
+    let json: serde_json::Value = serde_json::from_str(&read("all.json")).unwrap();
+    assert_eq!(json["failures"][0]["seeds"], serde_json::json!([1]));
+    assert_eq!(json["runs"][1]["warnings"][0]["kind"], "unsafe_retry");
+    let junit = read("all.xml");
+    assert!(junit.contains(r#"tests="3" failures="1""#) && junit.contains(r"&lt;\u{1b}&gt;"));
+    assert!(read("seed-1.html").contains("<html") && !files.path().join("seed-2.html").exists());
+    let flags = format!("--schedule {directory}/seed-1-shrunk.json -- sh -c");
+    ChaosProcess::start(&flags, Some(&script)).assert_exit(1, "warning: unsafe retry");
+}
+
+#[test]
+fn seeds_fail_without_a_call_or_a_fault_and_after_the_timeout() {
+    let files = TempDir::new().unwrap();
+    for (flags, script, text) in [
+        ("", "true", "FAILED (no call)"),
+        (
+            "--faults none ",
+            &format!("{CTL}; ctl put k v"),
+            "seed 1: FAILED (no fault)",
+        ),
+        ("--timeout 10ms ", "sleep 100; true", "FAILED (timeout)"),
+    ] {
+        let flags = format!(
+            "--seeds 1 --output {} {flags}-- sh -c",
+            files.path().display()
+        );
+        ChaosProcess::start(&flags, Some(script)).assert_exit(1, text);
+    }
+}
+
+#[test]
+fn a_warning_fails_the_run_unless_it_is_suppressed() {
+    let files = TempDir::new().unwrap();
+    let (schedule, rules) = (files.path().join("schedule"), files.path().join("rules"));
+    let fault = r#"{"fault": "lost-response", "at": "put", "key": "k", "nth": 1}"#;
+    fs::write(
+        &schedule,
+        format!(r#"{{"version": 1, "faults": [{fault}]}}"#),
+    )
+    .unwrap();
+    let script = format!("{CTL}; ctl put k a; ctl put k b; ctl put k a");
+    let flags = format!(
+        "--schedule {} --suppressions {} --deny-warnings --warnings medium -- sh -c",
+        schedule.display(),
+        rules.display()
+    );
+    for (rule, code, text) in [
+        (
+            "unsafe retry: other # unrelated",
+            1,
+            "warning: unsafe retry",
+        ),
+        (
+            "# comment\nunsafe retry: k # the last writer wins",
+            0,
+            "the last writer wins",
+        ),
+        ("unsafe retry: k", 125, "line 1: the reason is missing"),
+    ] {
+        fs::write(&rules, rule).unwrap();
+        ChaosProcess::start(&flags, Some(&script)).assert_exit(code, text);
+    }
+}
+
+/// Goal: the etcd of a test keeps its data across a kill, and another directory has none.
+#[test]
+fn a_provided_etcd_has_the_data_of_its_directory() {
+    let (files, port) = (TempDir::new().unwrap(), free_port());
+    let script = format!(
+        r#"{CTL}; cd {}; export ETCDCTL_ENDPOINTS=http://127.0.0.1:{port}
+        with() {{
+            "$1" --data-dir "$2" --listen-client-urls $ETCDCTL_ENDPOINTS \
+                --advertise-client-urls $ETCDCTL_ENDPOINTS 2>log & shift 2
+            until grep -q 'ready to serve' log; do kill -0 $! || exit 9; sleep 0.05; done
+            echo "[$(ctl "$@")]"; kill -9 $!; wait; rm log
+        }}
+        etcd --version; with etcd a put k v
+        echo "$(with "$TEST_ASSET_ETCD" a get k --print-value-only)$(with etcd b get k)""#,
+        files.path().display()
+    );
+    let chaos = ChaosProcess::start("--provide-etcd --faults none -- sh -c", Some(&script));
+    let output = chaos.assert_exit(0, "[v][]");
+    assert!(output.contains("etcd Version"), "{output}");
+    assert_eq!(output.matches(CLEAN_VERDICT).count(), 2, "{output}");
 }

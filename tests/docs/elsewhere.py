@@ -22,6 +22,7 @@ FOLLOWED_BY = {
 NOT_RUN = [
     ("README.md", "cargo test", "it takes minutes, and .ci/run begins with it"),
     ("docs/benchmarks.md", "cargo bench-server", "it measures for minutes"),
+    ("docs/chaos-ci.md", "jobs:", "a workflow of GitHub Actions"),
     ("docs/chaos.md", "fated chaos --seed 7 -- pytest", "it compiles for minutes; see tests/tools/chaos/run"),
     ("docs/comparing.md", "tests/clients/install", "it measures for an hour"),
     ("docs/comparing.md", "cargo bench-server compare --old", "it measures for minutes"),

@@ -1,0 +1,46 @@
+//! The file of warnings that a program causes on purpose.
+//!
+//! Each line has the form `KIND: KEY # REASON`, in which `*` in the key matches any text. Empty
+//! lines and lines that begin with `#` are ignored.
+
+use std::{fs, path::Path};
+
+use fated_checker::mistakes::WarningKind;
+
+/// One line of the file.
+#[derive(Clone, Debug)]
+pub(crate) struct Suppression {
+    pub kind: WarningKind,
+    pub key: String,
+    pub reason: String,
+}
+
+/// Reads a file of suppressions.
+pub(crate) fn read(path: &Path) -> Result<Vec<Suppression>, String> {
+    let name = path.display();
+    let text = fs::read_to_string(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+    let lines = (1..).zip(text.lines().map(str::trim));
+    lines
+        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+        .map(|(number, line)| parse(line).map_err(|why| format!("{name}, line {number}: {why}")))
+        .collect()
+}
+
+fn parse(line: &str) -> Result<Suppression, String> {
+    const FORM: &str = "write `KIND: KEY # REASON`";
+    let (rule, reason) = line.split_once(" #").unwrap_or((line, ""));
+    let (name, key) = rule.split_once(':').unwrap_or((rule, ""));
+    let name = name.trim().replace(['-', '_'], " ");
+    let Some(&kind) = WarningKind::ALL.iter().find(|kind| kind.name() == name) else {
+        let names = Vec::from_iter(WarningKind::ALL.iter().map(|kind| kind.name()));
+        return Err(format!(
+            "unknown warning {name:?}; use one of: {}",
+            names.join(", ")
+        ));
+    };
+    match [key, reason].map(|part| part.trim().to_owned()) {
+        [key, _] if key.is_empty() => Err(format!("the key is missing; {FORM}")),
+        [_, reason] if reason.is_empty() => Err(format!("the reason is missing; {FORM}")),
+        [key, reason] => Ok(Suppression { kind, key, reason }),
+    }
+}
