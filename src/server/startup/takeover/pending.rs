@@ -177,7 +177,9 @@ impl PendingTakeover {
             let text = "another process has taken over this directory; start again";
             return Err(Fault::State(text.to_owned()));
         }
-        let record = record.filter(|record| record.last == self.report.last);
+        // A vote does not bind a member whose log has changed, or whose peers are lost.
+        let is_forced = self.config.node.force_new_cluster;
+        let record = record.filter(|record| record.last == self.report.last && !is_forced);
         self.report.vote = record.and_then(|record| record.vote);
         self.store_record(None)?;
         sync_path(folder)?;
