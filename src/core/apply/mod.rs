@@ -53,7 +53,7 @@ use fated_proto::{
 use self::{duplicates::DuplicateFilter, read_limits::Callers};
 use crate::{
     auth::AuthStore,
-    backend::{Backend, Bucket, View, WriteBatch},
+    backend::{Backend, Bucket, View, WriteBatch, WriteObserver},
     kernel::{
         ApiError, Digest, DiskError, EntryId, Fault, Instant, LeaseId, LogIndex, MemberId,
         RequestId, Response,
@@ -144,8 +144,19 @@ impl<B: Backend> StateMachine<B> {
     /// Reloads the state from the backend after a snapshot was installed.
     pub fn reload(&mut self) -> Result<(), Fault> {
         let view = View::new(self.view.backend().clone())?;
+        let observer = self.view.observer.take();
         *self = Self::from_view(view, self.min_ttl_seconds)?;
+        if let Some(observer) = observer {
+            self.observe_writes(observer);
+        }
         Ok(())
+    }
+
+    /// Passes the current position and all further writes to an observer.
+    #[doc(hidden)]
+    pub fn observe_writes(&mut self, mut observer: Box<dyn WriteObserver>) {
+        observer.on_state(self.applied.index, self.hash.value(), self.store.revision());
+        self.view.observer = Some(observer);
     }
 
     /// Returns the id of the last applied entry.

@@ -10,5 +10,5 @@ pub(crate) mod view;
 
 pub use crate::kernel::{Bucket, WriteBatch};
 pub use memory::{Contents, Memory};
-pub use port::{Backend, Extent, ReadSnapshot, Visit};
+pub use port::{Backend, Extent, ReadSnapshot, Visit, WriteObserver};
 pub use view::View;

@@ -4,12 +4,12 @@
 //! Keys are never empty. Keys and values may have any length. The consistent index and the state
 //! hash are stored outside of the buckets.
 
-use std::ops::ControlFlow;
+use std::{fmt::Debug, ops::ControlFlow};
 
 use bytes::Bytes;
 
 use super::{Bucket, WriteBatch};
-use crate::kernel::{BackendSize, DiskError, EntryId, SnapshotId};
+use crate::kernel::{BackendSize, DiskError, EntryId, LogIndex, SnapshotId};
 
 /// Called for each key in order. `Break` ends the iteration. The value references are valid as long
 /// as the state that is read.
@@ -91,6 +91,21 @@ pub trait ReadSnapshot: Send + 'static {
 
     /// Returns the size of this state without iterating over it.
     fn extent(&self) -> Result<Extent, DiskError>;
+}
+
+/// Receives a copy of every write of the state machine, in order. It returns nothing, so it cannot
+/// affect a run. Its methods are called within a step and must not block.
+#[doc(hidden)]
+pub trait WriteObserver: Debug + Send + Sync {
+    /// Receives the position of a state that the earlier writes do not lead to: the first one, or
+    /// that of an installed snapshot.
+    fn on_state(&mut self, index: LogIndex, state_hash: u64, revision: i64);
+
+    /// Receives a write. `None` removes the key.
+    fn on_write(&mut self, bucket: Bucket, key: &[u8], value: Option<&[u8]>);
+
+    /// Receives the end of an entry, after its writes.
+    fn on_entry(&mut self, index: LogIndex, state_hash: u64);
 }
 
 /// Size of a snapshot.

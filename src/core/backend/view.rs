@@ -9,7 +9,7 @@ use std::{collections::VecDeque, iter::Peekable, ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Backend, Bucket, ReadSnapshot, Visit, WriteBatch};
+use super::{Backend, Bucket, ReadSnapshot, Visit, WriteBatch, WriteObserver};
 use crate::{
     kernel::{DiskError, EntryId, writes},
     mutant,
@@ -22,6 +22,7 @@ pub struct View<B: Backend> {
     base: B::Snapshot,
     in_flight: VecDeque<Arc<WriteBatch>>,
     open: WriteBatch,
+    pub(crate) observer: Option<Box<dyn WriteObserver>>,
 }
 
 impl<B: Backend> View<B> {
@@ -33,6 +34,7 @@ impl<B: Backend> View<B> {
             base,
             in_flight: VecDeque::new(),
             open: WriteBatch::default(),
+            observer: None,
         })
     }
 
@@ -103,12 +105,18 @@ impl<B: Backend> View<B> {
     /// Sets a key, which must not be empty.
     pub fn put(&mut self, bucket: Bucket, key: Bytes, value: Bytes) {
         assert!(!key.is_empty(), "a write to the empty key");
+        if let Some(observer) = &mut self.observer {
+            observer.on_write(bucket, &key, Some(&value));
+        }
         self.open.put(bucket, key, value);
     }
 
     /// Removes a key, which must not be empty.
     pub fn delete(&mut self, bucket: Bucket, key: Bytes) {
         assert!(!key.is_empty(), "a removal of the empty key");
+        if let Some(observer) = &mut self.observer {
+            observer.on_write(bucket, &key, None);
+        }
         self.open.delete(bucket, key);
     }
 
@@ -120,6 +128,9 @@ impl<B: Backend> View<B> {
         );
         self.open.consistent = consistent;
         self.open.state_hash = state_hash;
+        if let Some(observer) = &mut self.observer {
+            observer.on_entry(consistent.index, state_hash);
+        }
     }
 
     /// Returns the number of operations and bytes in the open batch.

@@ -73,7 +73,7 @@ use self::{
     watches::Watches,
 };
 use crate::{
-    backend::Backend,
+    backend::{Backend, WriteObserver},
     kernel::{
         ApiError, Context, DiskError, DiskErrorKind, Effect, Entropy, Event, Instant, MemberId,
         Outbox, Request, Signal, WallTime,
@@ -444,6 +444,12 @@ impl<B: Backend> Node<B> {
             applied <= raft.durable().index,
             "applied index exceeds the durable index"
         );
+    }
+
+    /// Passes all further writes of the state machine to an observer, such as a backup.
+    #[doc(hidden)]
+    pub fn observe_writes(&mut self, observer: Box<dyn WriteObserver>) {
+        self.applier.machine_mut().observe_writes(observer);
     }
 
     /// Returns the raft core, for observers.
