@@ -1,0 +1,426 @@
+//! Finds the restorable ranges of a backup, and selects the files for a restore.
+//!
+//! A range begins with a snapshot and extends over the segments that follow it without a hole. The
+//! names of the files determine it, so only its last file is read.
+
+use std::collections::BTreeSet;
+
+use fated_core::kernel::ClusterId;
+
+use crate::{
+    BackupError, Moment, ObjectStore,
+    file::{FileHeader, time_text},
+    layout::{self, SEGMENTS, SNAPSHOTS, SnapshotName, TIMELINES},
+    reader::{BackupFile, FileSequence, read_files},
+};
+
+/// The state to restore.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RestoreTarget {
+    /// The end of the backup.
+    Latest,
+    /// The state right after this revision was written.
+    Revision(i64),
+    /// The state at this Unix time in milliseconds.
+    Time(u64),
+}
+
+/// A period in which every revision can be restored.
+#[derive(Clone, Debug)]
+pub struct RestorableRange {
+    /// First moment.
+    pub start: Moment,
+    /// Snapshots in ascending order. Never empty.
+    pub(crate) snapshots: Vec<SnapshotName>,
+    /// Header of the last segment, or of the last snapshot if no segment follows.
+    pub(crate) last: FileHeader,
+}
+
+impl RestorableRange {
+    /// Returns the last moment.
+    pub fn end(&self) -> Moment {
+        self.last.end
+    }
+
+    /// Returns the number of the timeline.
+    pub fn timeline(&self) -> u64 {
+        self.last.timeline
+    }
+
+    /// Returns the cluster that was saved.
+    pub fn cluster(&self) -> ClusterId {
+        self.last.cluster
+    }
+
+    /// Returns the number of snapshots.
+    pub fn snapshot_count(&self) -> usize {
+        self.snapshots.len()
+    }
+
+    /// Returns the number of segments.
+    pub fn segment_count(&self) -> u64 {
+        self.last.sequence - self.snapshots[0].sequence
+    }
+
+    /// Returns true if the range continues the history of an earlier one after a gap.
+    pub fn continues(&self, earlier: &Self) -> bool {
+        self.last.lineage == earlier.last.lineage
+    }
+
+    /// Returns the distance of a target from the range, and the moment at which it is measured.
+    fn distance(&self, target: RestoreTarget) -> (u64, Moment) {
+        let position = |at: Moment| match target {
+            RestoreTarget::Revision(revision) => i128::from(at.revision) - i128::from(revision),
+            RestoreTarget::Time(time_ms) => i128::from(at.time_ms) - i128::from(time_ms),
+            RestoreTarget::Latest => 0,
+        };
+        let distance = |ahead: i128| u64::try_from(ahead.max(0)).unwrap_or(u64::MAX);
+        match position(self.start) {
+            ahead @ 1.. => (distance(ahead), self.start),
+            _ => (distance(-position(self.end())), self.end()),
+        }
+    }
+
+    /// Returns the plan for a target within the range.
+    fn plan(&self, target: RestoreTarget) -> RestorePlan {
+        let is_before = |snapshot: &&SnapshotName| match target {
+            RestoreTarget::Latest => snapshot.moment.index <= self.end().index,
+            // A snapshot with this revision may have later changes of leases and users.
+            RestoreTarget::Revision(revision) => snapshot.moment.revision < revision,
+            RestoreTarget::Time(time_ms) => snapshot.moment.time_ms <= time_ms,
+        };
+        let later = self.snapshots[1..].iter().filter(is_before);
+        let bases = [&self.snapshots[0]].into_iter().chain(later);
+        RestorePlan {
+            timeline: self.timeline(),
+            target,
+            bases: bases.rev().map(|base| base.name.clone()).collect(),
+            last_sequence: self.last.sequence,
+        }
+    }
+}
+
+/// The files from which a state is restored.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RestorePlan {
+    pub(crate) timeline: u64,
+    pub(crate) target: RestoreTarget,
+    /// Snapshots from which the target can be reached, newest first.
+    pub(crate) bases: Vec<String>,
+    /// Last segment that may be needed.
+    pub(crate) last_sequence: u64,
+}
+
+/// The files of a timeline.
+#[derive(Clone, Debug)]
+pub(crate) struct Timeline {
+    pub number: u64,
+    /// Snapshots in ascending order.
+    pub snapshots: Vec<SnapshotName>,
+    segments: BTreeSet<u64>,
+    /// Files that cannot be read, and holes between the segments.
+    pub damage: Vec<BackupError>,
+    /// Highest number of a segment or snapshot that was listed.
+    listed_sequence: u64,
+    pub ranges: Vec<RestorableRange>,
+}
+
+/// Part of a timeline to list.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ListScope {
+    All,
+    /// The newest snapshot and the segments after it. A takeover needs only a few requests for it.
+    Recent,
+}
+
+impl Timeline {
+    /// Returns the numbers of all timelines in ascending order.
+    pub async fn numbers(store: &impl ObjectStore) -> Result<Vec<u64>, BackupError> {
+        let names = store.list(TIMELINES, "").await?;
+        let numbers = names.iter().filter_map(|name| layout::numbers(name));
+        Ok(numbers.map(|[number]| number).collect())
+    }
+
+    /// Lists a timeline and determines its ranges.
+    pub async fn load(
+        store: &impl ObjectStore,
+        number: u64,
+        scope: ListScope,
+    ) -> Result<Self, BackupError> {
+        let names = store.list(&layout::folder(number, SNAPSHOTS), "").await?;
+        let parse = |name: &String| SnapshotName::parse(number, name);
+        let mut snapshots: Vec<_> = names.iter().filter_map(parse).collect();
+        if scope == ListScope::Recent {
+            snapshots.drain(..snapshots.len().saturating_sub(1));
+        }
+        let oldest = snapshots.first().map_or(0, |snapshot| snapshot.sequence);
+        let after = match scope {
+            ListScope::All => String::new(),
+            ListScope::Recent => format!("{oldest:012}"),
+        };
+        let names = store
+            .list(&layout::folder(number, SEGMENTS), &after)
+            .await?;
+        let numbers = names.iter().filter_map(|name| layout::numbers(name));
+        let segments: BTreeSet<u64> = numbers.map(|[sequence]| sequence).collect();
+        let sequences = snapshots.iter().map(|snapshot| snapshot.sequence);
+        let mut timeline = Self {
+            number,
+            listed_sequence: sequences.chain(segments.last().copied()).max().unwrap_or(0),
+            snapshots,
+            segments,
+            damage: Vec::new(),
+            ranges: Vec::new(),
+        };
+        // The file of the first snapshot outlasts its parts, which are deleted after segment 1.
+        if timeline.snapshots.is_empty()
+            || (scope == ListScope::All && (oldest == 0 || timeline.segments.contains(&1)))
+        {
+            let read = BackupFile::read(store, layout::first_snapshot(number)).await;
+            if let Some(BackupFile { name, header, .. }) = timeline.note_damage(read)? {
+                let (sequence, moment) = (0, header.end);
+                let first = SnapshotName {
+                    name,
+                    sequence,
+                    moment,
+                };
+                timeline.snapshots.insert(0, first);
+            }
+        }
+        timeline.find_ranges(store).await?;
+        Ok(timeline)
+    }
+
+    /// Returns the reason if there are files after the end of the last range.
+    pub fn damage_at_end(&self) -> Option<&BackupError> {
+        let last = self.ranges.last().map(|range| range.last.sequence);
+        let is_complete = last == Some(self.listed_sequence);
+        self.damage.last().filter(|_| !is_complete)
+    }
+
+    /// Records a damaged file, which is then left out. Returns other errors.
+    fn note_damage<T>(&mut self, result: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(error @ BackupError::Damaged { .. }) => {
+                self.note(error);
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn note(&mut self, error: BackupError) {
+        let name = |error: &BackupError| match error {
+            BackupError::Damaged { name, .. } => Some(name.clone()),
+            _ => None,
+        };
+        if self.damage.iter().all(|known| name(known) != name(&error)) {
+            self.damage.push(error);
+        }
+    }
+
+    async fn find_ranges(&mut self, store: &impl ObjectStore) -> Result<(), BackupError> {
+        self.ranges.clear();
+        let mut first = 0;
+        while let Some(oldest) = self.snapshots.get(first).cloned() {
+            let mut last = oldest.sequence;
+            while self.segments.contains(&(last + 1)) {
+                last += 1;
+            }
+            let end = (self.snapshots).partition_point(|snapshot| snapshot.sequence <= last);
+            let name = match last > oldest.sequence {
+                true => layout::segment(self.number, last),
+                false => self.snapshots[end - 1].name.clone(),
+            };
+            match self.note_damage(BackupFile::read(store, name).await)? {
+                Some(file) => {
+                    // The segments that reach a snapshot may be lost.
+                    let is_reached = |at: &SnapshotName| at.moment.index <= file.header.end.index;
+                    let count = self.snapshots[first..end].partition_point(is_reached);
+                    if count == 0 {
+                        let read = BackupFile::read(store, oldest.name.clone()).await;
+                        let range = self.note_damage(read)?.map(|file| RestorableRange {
+                            start: oldest.moment,
+                            snapshots: vec![oldest],
+                            last: file.header,
+                        });
+                        self.ranges.extend(range);
+                    } else {
+                        self.ranges.push(RestorableRange {
+                            start: oldest.moment,
+                            snapshots: self.snapshots[first..first + count].to_vec(),
+                            last: file.header,
+                        });
+                    }
+                    first += count.max(1);
+                    if last < self.listed_sequence {
+                        let name = layout::segment(self.number, last + 1);
+                        self.note(BackupError::damaged(&name, "it is missing"));
+                    }
+                }
+                None if last > oldest.sequence => drop(self.segments.remove(&last)),
+                None => drop(self.snapshots.remove(end - 1)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads every file, and leaves the damaged ones out of the ranges.
+    async fn verify(
+        &mut self,
+        store: &impl ObjectStore,
+        on_file: &mut impl FnMut(),
+    ) -> Result<(), BackupError> {
+        for snapshot in std::mem::take(&mut self.snapshots) {
+            let name = snapshot.name.clone();
+            let checked = async { BackupFile::read(store, name).await?.verify(store).await };
+            if self.note_damage(checked.await)?.is_some() {
+                self.snapshots.push(snapshot);
+            }
+            on_file();
+        }
+        let (number, sequences) = (self.number, self.segments.clone());
+        let names = sequences.iter().map(|at| layout::segment(number, *at));
+        let (mut files, mut previous) = (read_files(store, names), None::<FileHeader>);
+        for sequence in &sequences {
+            let file = files.next().await.expect("each name gives a result");
+            let before = previous.filter(|header| header.sequence + 1 == *sequence);
+            let checked = async {
+                let file = file?;
+                before.map_or(Ok(()), |before| file.check_follows(&before.end))?;
+                let header = file.header;
+                file.verify(store).await.map(|()| header)
+            };
+            previous = self.note_damage(checked.await)?;
+            if previous.is_none() {
+                self.segments.remove(sequence);
+            }
+            on_file();
+        }
+        self.find_ranges(store).await
+    }
+}
+
+/// The timelines of a backup.
+#[derive(Clone, Debug)]
+pub struct Catalog {
+    timelines: Vec<Timeline>,
+}
+
+impl Catalog {
+    /// Lists a backup, or only one timeline of it.
+    pub async fn load(store: &impl ObjectStore, only: Option<u64>) -> Result<Self, BackupError> {
+        let mut numbers = Timeline::numbers(store).await?;
+        numbers.retain(|number| only.is_none_or(|only| only == *number));
+        let Some(&newest) = numbers.last() else {
+            let reason = only.map_or("there is no backup at this URL".to_owned(), |number| {
+                format!("the backup has no timeline {number}")
+            });
+            let nearest = None;
+            return Err(BackupError::Unrestorable { reason, nearest });
+        };
+        let mut timelines = Vec::new();
+        for number in numbers {
+            timelines.push(match Timeline::load(store, number, ListScope::All).await {
+                // An earlier cluster may have had another key.
+                Err(error @ BackupError::Key(_)) if number != newest => Timeline {
+                    number,
+                    snapshots: Vec::new(),
+                    segments: BTreeSet::new(),
+                    damage: vec![error],
+                    listed_sequence: 0,
+                    ranges: Vec::new(),
+                },
+                loaded => loaded?,
+            });
+        }
+        Ok(Self { timelines })
+    }
+
+    /// Reads every file, and leaves the damaged ones out of the ranges. Calls `on_file` after each
+    /// snapshot and segment.
+    pub async fn verify(
+        &mut self,
+        store: &impl ObjectStore,
+        mut on_file: impl FnMut(),
+    ) -> Result<(), BackupError> {
+        for timeline in &mut self.timelines {
+            timeline.verify(store, &mut on_file).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the restorable ranges, oldest first.
+    pub fn ranges(&self) -> impl DoubleEndedIterator<Item = &RestorableRange> {
+        self.timelines.iter().flat_map(|timeline| &timeline.ranges)
+    }
+
+    /// Returns the missing and damaged files that were found.
+    pub fn damage(&self) -> impl Iterator<Item = &BackupError> {
+        self.timelines.iter().flat_map(|timeline| &timeline.damage)
+    }
+
+    /// Leaves out the timelines after the last one of a cluster. Returns false if it has none.
+    pub fn end_with(&mut self, cluster: ClusterId) -> bool {
+        let last = self.ranges().rfind(|range| range.cluster() == cluster);
+        let last = last.map(RestorableRange::timeline);
+        self.timelines
+            .retain(|timeline| Some(timeline.number) <= last);
+        last.is_some()
+    }
+
+    /// Selects the files for a target. Of several ranges that contain it, the newest one is used.
+    pub fn plan(&self, target: RestoreTarget) -> Result<RestorePlan, BackupError> {
+        let wanted = match target {
+            RestoreTarget::Latest => return Ok(self.latest()?.plan(target)),
+            RestoreTarget::Revision(revision) => format!("revision {revision}"),
+            RestoreTarget::Time(time_ms) => time_text(time_ms),
+        };
+        let nearest = (self.ranges().rev()).min_by_key(|range| range.distance(target).0);
+        match nearest.map(|range| (range, range.distance(target))) {
+            Some((range, (0, _))) => Ok(range.plan(target)),
+            nearest => Err(BackupError::Unrestorable {
+                reason: format!("{wanted} is outside of the restorable ranges of the backup"),
+                nearest: nearest.map(|(range, (_, moment))| (range.timeline(), moment)),
+            }),
+        }
+    }
+
+    /// Returns the range with the end of the newest history.
+    fn latest(&self) -> Result<&RestorableRange, BackupError> {
+        let newest = self.ranges().next_back();
+        // A leader that was being replaced may have begun a timeline behind that of its successor.
+        let history = self
+            .ranges()
+            .filter(|range| newest.is_some_and(|newest| newest.continues(range)));
+        let latest = history.max_by_key(|range| range.end().index);
+        let unrestorable = |reason| BackupError::Unrestorable {
+            reason,
+            nearest: latest.map(|range| (range.timeline(), range.end())),
+        };
+        let first = latest.map_or(0, RestorableRange::timeline);
+        let mut later = self.timelines.iter().filter(|one| one.number >= first);
+        if let Some(damage) = later.find_map(Timeline::damage_at_end) {
+            return Err(unrestorable(damage.to_string()));
+        }
+        let latest = latest.ok_or_else(|| unrestorable("the backup is empty".to_owned()))?;
+        let is_rival = |range: &&RestorableRange| {
+            !latest.continues(range) && range.end().time_ms > latest.end().time_ms
+        };
+        match self.ranges().rfind(is_rival) {
+            None => Ok(latest),
+            Some(rival) => Err(BackupError::Unrestorable {
+                reason: format!(
+                    "timeline {} ends with {} and the older timeline {} with {}, so two clusters \
+                     have written to this backup at the same time; choose one with --timeline",
+                    latest.timeline(),
+                    latest.end(),
+                    rival.timeline(),
+                    rival.end()
+                ),
+                nearest: None,
+            }),
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! Runs uploaders on a real state machine, an object store in memory and a manual clock. A restore
+//! must equal the state that the machine had at its target.
+
+mod cluster;
+
+use std::time::Duration;
+
+use fated_core::kernel::{MemberId, WallTime};
+
+use self::cluster::{MemoryObjects, START_MS, TestCluster, complete, restored};
+use crate::{
+    BackupError, BackupRole, Catalog, RestoreAgreement,
+    RestoreTarget::{Latest, Revision, Time},
+    UploadEvent, parse_time, time_text,
+};
+
+/// A backup of format 1, as lines with the name and the hexadecimal content of each file.
+const STORED: &str = include_str!("../../tests/formats/backup.txt");
+
+fn catalog(objects: &MemoryObjects) -> Catalog {
+    complete(Catalog::load(objects, None)).unwrap()
+}
+
+fn nearest_revision(error: &BackupError) -> Option<i64> {
+    match error {
+        BackupError::Unrestorable { nearest, .. } => nearest.map(|(_, moment)| moment.revision),
+        _ => panic!("{error}"),
+    }
+}
+
+#[test]
+fn every_revision_and_every_time_is_restored_exactly() {
+    let mut cluster = TestCluster::new(1);
+    cluster.work(90);
+    assert!(
+        catalog(&cluster.objects)
+            .ranges()
+            .all(|range| range.snapshot_count() > 2)
+    );
+    let mut revision = 1;
+    for (time_ms, expected) in &cluster.states {
+        assert_eq!(
+            &restored(&cluster.objects, Time(*time_ms)).unwrap().0,
+            expected
+        );
+        if expected.revision > revision {
+            revision = expected.revision;
+            let (found, state) = restored(&cluster.objects, Revision(revision)).unwrap();
+            assert_eq!((&found, state.is_exact), (expected, true));
+        }
+    }
+    for (target, nearest) in [
+        (Revision(revision + 1), revision),
+        (Time(0), 1),
+        (Time(u64::MAX), revision),
+    ] {
+        let error = restored(&cluster.objects, target).unwrap_err();
+        assert_eq!(nearest_revision(&error), Some(nearest));
+    }
+}
+
+#[test]
+fn the_digest_of_a_revision_does_not_depend_on_the_snapshot() {
+    let mut cluster = TestCluster::new(1);
+    cluster.work(60);
+    let target = Revision(cluster.current().revision);
+    let digest = |objects| restored(objects, target).unwrap().1.backup.digest;
+    let without = cluster.objects.filtered(|name| !name.contains("snapshots"));
+    assert_eq!(digest(&cluster.objects), digest(&without));
+}
+
+#[test]
+fn each_damaged_or_missing_file_is_found_and_never_restored() {
+    let mut cluster = TestCluster::new(1);
+    cluster.work(30);
+    let names = cluster.objects.names();
+    let last = names
+        .iter()
+        .rfind(|name| name.contains("segments"))
+        .unwrap();
+    for name in names.iter().filter(|name| *name != "probe") {
+        for is_removed in [false, true] {
+            // Nothing refers to these files, and the retention deletes segment 1 first.
+            if is_removed
+                && (name == last
+                    || name.ends_with("segments/000000000001")
+                    || name.contains("snapshots")
+                    || name.contains("timelines"))
+            {
+                continue;
+            }
+            let objects = cluster
+                .objects
+                .filtered(|other| !is_removed || other != name);
+            objects.damage(name);
+            let mut catalog = catalog(&objects);
+            complete(catalog.verify(&objects, || {})).unwrap();
+            let found: Vec<String> = catalog.damage().map(ToString::to_string).collect();
+            assert!(
+                found.iter().any(|text| text.contains(name)),
+                "{name}: {found:?}"
+            );
+            match restored(&objects, Latest) {
+                Ok((found, _)) => assert_eq!(found, cluster.current(), "{name}"),
+                Err(error) => {
+                    let nearest = nearest_revision(&error).expect(name);
+                    assert_eq!(
+                        restored(&objects, Revision(nearest)).unwrap().0.revision,
+                        nearest
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn damage_and_an_emptied_target_are_answered_with_a_snapshot() {
+    let mut cluster = TestCluster::with(1, |settings| settings.interval = Duration::MAX);
+    cluster.work(10);
+    cluster.objects.damage("00000001/segments/000000000002");
+    assert!(restored(&cluster.objects, Latest).is_err());
+    cluster.wait(70_000);
+    assert_eq!(
+        restored(&cluster.objects, Latest).unwrap().0,
+        cluster.current()
+    );
+    cluster.objects.clear();
+    cluster.work(5);
+    cluster.wait(70_000);
+    assert_eq!(
+        restored(&cluster.objects, Latest).unwrap().0,
+        cluster.current()
+    );
+}
+
+#[test]
+fn an_outage_is_bridged_from_the_store_until_a_compaction_makes_a_gap() {
+    let mut cluster = TestCluster::new(1);
+    for (timelines, compacts) in [(1, false), (2, true)] {
+        cluster.work(5);
+        let before = cluster.current().revision;
+        cluster.objects.set_down(true);
+        let during_ms = cluster.now_ms() + 2000;
+        (0..30).for_each(|_| cluster.put(1000));
+        if compacts {
+            cluster.compact();
+        }
+        cluster.objects.set_down(false);
+        cluster.wait(10_000);
+        assert_eq!(
+            restored(&cluster.objects, Latest).unwrap().0,
+            cluster.current()
+        );
+        assert_eq!(catalog(&cluster.objects).ranges().count(), timelines);
+        let within = restored(&cluster.objects, Revision(before + 2));
+        match compacts {
+            true => assert_eq!(nearest_revision(&within.unwrap_err()), Some(before)),
+            false => assert_eq!(within.unwrap().0, cluster.at_revision(before + 2)),
+        }
+        let error = restored(&cluster.objects, Time(during_ms)).unwrap_err();
+        assert_eq!(nearest_revision(&error), Some(before));
+    }
+    assert_eq!(
+        cluster.count(|event| matches!(event, UploadEvent::Began { gap: Some(_), .. })),
+        1
+    );
+}
+
+#[test]
+fn retention_keeps_its_period_and_the_last_state() {
+    let mut cluster = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(20));
+    cluster.work(150);
+    let start = catalog(&cluster.objects).ranges().next().unwrap().start;
+    assert!(
+        (20_000..45_000).contains(&(cluster.now_ms() - start.time_ms)),
+        "{start}"
+    );
+    cluster.wait(100_000);
+    assert!(
+        cluster.objects.names().len() < 20,
+        "{:?}",
+        cluster.objects.names()
+    );
+    assert_eq!(
+        restored(&cluster.objects, Latest).unwrap().0,
+        cluster.current()
+    );
+}
+
+#[test]
+fn an_idle_cluster_sends_few_requests_and_an_unfit_member_none() {
+    let mut cluster =
+        TestCluster::with(1, |settings| settings.interval = Duration::from_secs(3600));
+    cluster.work(3);
+    cluster.wait(70_000);
+    let before = cluster.objects.requests();
+    cluster.wait(1_800_000);
+    assert_eq!(cluster.objects.requests() - before, 3 * 3);
+    cluster.put(10);
+    cluster.set_role(BackupRole::Unfit);
+    cluster.put(10);
+    let before = cluster.objects.requests();
+    cluster.wait(100_000);
+    assert_eq!(cluster.objects.requests(), before);
+}
+
+#[test]
+fn only_a_restored_cluster_continues_at_the_url_of_another() {
+    let mut old = TestCluster::new(1);
+    old.work(20);
+    let names = old.objects.names();
+    let mut other = TestCluster::start(2, old.objects.clone(), None, old.now_ms());
+    other.work(3);
+    assert!(
+        other.count(|event| matches!(event, UploadEvent::Failed(BackupError::OtherCluster { .. })))
+            > 0
+    );
+    assert_eq!(old.objects.names(), names);
+
+    // The same restore twice gives the same cluster id, but not the same history.
+    let (last, mut now_ms) = (old.current(), old.now_ms());
+    for (timelines, size) in [(2, 1), (3, 2)] {
+        let mut new = TestCluster::start(3, old.objects.clone(), Some(Revision(3)), now_ms);
+        new.set_role(BackupRole::Standby);
+        (0..size).for_each(|_| new.put(size));
+        new.set_role(BackupRole::Active);
+        new.wait(5000);
+        assert_eq!(restored(&old.objects, Latest).unwrap().0, new.current());
+        assert_eq!(catalog(&old.objects).ranges().count(), timelines);
+        now_ms = new.now_ms();
+    }
+    assert_eq!(
+        restored(&old.objects, Revision(last.revision)).unwrap().0,
+        old.at_revision(last.revision)
+    );
+    old.work(50);
+    let error = restored(&old.objects, Latest).unwrap_err().to_string();
+    assert!(error.contains("choose one with --timeline"), "{error}");
+}
+
+#[test]
+fn a_store_without_conditional_writes_is_rejected() {
+    let objects = MemoryObjects::without_conditions();
+    let mut cluster = TestCluster::start(1, objects, None, START_MS);
+    cluster.work(3);
+    assert_eq!(cluster.objects.names(), ["probe"]);
+}
+
+#[test]
+fn members_of_one_restore_agree_while_the_backup_grows() {
+    let mut cluster = TestCluster::new(1);
+    let mut join = |member, pause_ms| {
+        cluster.wait(pause_ms);
+        cluster.work(2);
+        let ids = (fated_core::kernel::ClusterId::new(9), MemberId::new(member));
+        let now = WallTime::from_nanos(cluster.now_ms() * 1_000_000);
+        let agreement = complete(RestoreAgreement::join(&cluster.objects, None, ids, now)).unwrap();
+        complete(agreement.complete(&cluster.objects)).unwrap();
+        agreement.plan
+    };
+    let first = join(1, 0);
+    assert_eq!(join(2, 0), first);
+    let repeated = join(1, 0);
+    assert_ne!(repeated, first);
+    assert_eq!(join(2, 0), repeated);
+    assert_ne!(join(3, 3_600_000), repeated);
+}
+
+#[test]
+fn the_stored_example_is_restored() {
+    let mut cluster = TestCluster::new(1);
+    cluster.work(12);
+    cluster.objects.set_down(true);
+    (0..10).for_each(|_| cluster.put(1000));
+    cluster.objects.set_down(false);
+    cluster.work(8);
+    let stored = MemoryObjects::from_text(STORED);
+    for objects in [stored.filtered(|name| !name.contains("snapshots")), stored] {
+        assert_eq!(restored(&objects, Latest).unwrap().0, cluster.current());
+    }
+}
+
+#[test]
+fn times_need_a_zone() {
+    assert_eq!(parse_time("1970-01-01T02:00:01.5+02:00"), Ok(1500));
+    assert_eq!(parse_time(&time_text(START_MS + 7)), Ok(START_MS + 7));
+    for text in [
+        "",
+        "now",
+        "2026-01-31",
+        "2026-01-31T08:00:00",
+        "1969-01-01T00:00:00Z",
+        "ééééééééé",
+    ] {
+        assert!(parse_time(text).is_err(), "{text}");
+    }
+}

@@ -1,0 +1,216 @@
+//! Takes the periodic snapshots, reads new files back, and starts the retention.
+//!
+//! Damage is answered with a new snapshot, which makes the current state independent of the damaged
+//! file.
+
+use std::time::Duration;
+
+use fated_core::kernel::Instant;
+
+use super::Uploader;
+use crate::{
+    BackupError, BackupHost, Moment, ObjectStore, UploadEvent,
+    catalog::{ListScope, Timeline},
+    file::{FileHeader, FileKind},
+    layout,
+    reader::{BackupFile, FileSequence, read_files},
+};
+
+/// Time between the snapshots of an idle cluster. They bound the number of its empty segments.
+const IDLE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// Number of periods between two verifications of the new segments.
+const VERIFICATION_PERIODS: u32 = 15;
+
+/// Progress of the maintenance of one timeline.
+struct MaintenanceState {
+    timeline: u64,
+    /// Newest snapshot, or `None` if it or a segment after it is damaged.
+    snapshot: Option<FileHeader>,
+    /// Last segment that was read back, and when. `None` until the snapshot was.
+    verified: Option<(u64, Instant)>,
+    /// Time at which the retention was last applied.
+    pruned_at: Option<Instant>,
+}
+
+impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
+    /// Maintains the timeline whenever this process uploads to one.
+    pub(super) async fn maintain(&self) {
+        let (mut state, mut failures) = (None::<MaintenanceState>, 0);
+        loop {
+            let pause = self.settings.period / 4 * (1 << failures);
+            self.host.sleep(pause).await;
+            let Some(tail) = self.tail.get() else {
+                state = None;
+                continue;
+            };
+            match self.maintain_timeline(&mut state, tail).await {
+                Ok(true) => failures = 0,
+                Ok(false) => {}
+                Err(error) => {
+                    // A target that damages every file must not receive snapshots without a pause.
+                    failures = (failures + 1).min(8);
+                    self.host.report(UploadEvent::Failed(error));
+                }
+            }
+        }
+    }
+
+    /// Reads a snapshot back and applies the retention.
+    pub(super) async fn maintain_once(&self, snapshot: FileHeader) -> Result<(), BackupError> {
+        self.verify_snapshot(&snapshot).await?;
+        self.host.report(UploadEvent::Verified(snapshot.end));
+        self.prune(&snapshot).await
+    }
+
+    /// Does the work that is due. Returns true if the newest snapshot is known to be intact.
+    async fn maintain_timeline(
+        &self,
+        state: &mut Option<MaintenanceState>,
+        tail: FileHeader,
+    ) -> Result<bool, BackupError> {
+        let state = match state {
+            Some(state) if state.timeline == tail.timeline => state,
+            _ => state.insert(MaintenanceState {
+                timeline: tail.timeline,
+                snapshot: self.newest_snapshot(tail.timeline).await?,
+                verified: None,
+                pruned_at: None,
+            }),
+        };
+        let verified = self.verify(state, &tail).await;
+        if let Err(BackupError::Damaged { .. }) = verified {
+            state.snapshot = None;
+        }
+        verified?;
+        if let Some(snapshot) = state.snapshot {
+            let age = |at| self.host.now().since(at);
+            let interval = self.settings.interval;
+            if state.pruned_at.is_none_or(|at| age(at) >= interval) {
+                // A failure must not hold up the snapshots.
+                state.pruned_at = Some(self.host.now());
+                self.prune(&snapshot).await?;
+            }
+            // A client sees changes of users only in snapshots.
+            let interval = match tail.end.index > snapshot.end.index || tail.is_external {
+                true => interval,
+                false => interval.max(IDLE_INTERVAL),
+            };
+            let age_ms = (self.host.wall().as_millis()).saturating_sub(snapshot.end.time_ms);
+            if Duration::from_millis(age_ms) < interval {
+                return Ok(true);
+            }
+        }
+        state.snapshot = Some(self.take_snapshot(tail).await?);
+        (state.verified, state.pruned_at) = (None, None);
+        Ok(false)
+    }
+
+    /// Returns the newest snapshot of a timeline, or `None` if its header is damaged.
+    async fn newest_snapshot(&self, timeline: u64) -> Result<Option<FileHeader>, BackupError> {
+        let mut timeline = Timeline::load(&self.store, timeline, ListScope::Recent).await?;
+        let Some(snapshot) = timeline.snapshots.pop() else {
+            return Ok(None);
+        };
+        self.host.report(UploadEvent::Snapshot(snapshot.moment));
+        match BackupFile::read(&self.store, snapshot.name).await {
+            Err(error @ BackupError::Damaged { .. }) => {
+                self.host.report(UploadEvent::Failed(error));
+                Ok(None)
+            }
+            read => Ok(Some(read?.header)),
+        }
+    }
+
+    /// Reads back the snapshot and the segments that are new.
+    async fn verify(
+        &self,
+        state: &mut MaintenanceState,
+        tail: &FileHeader,
+    ) -> Result<(), BackupError> {
+        let Some(snapshot) = &state.snapshot else {
+            return Ok(());
+        };
+        let (now, period) = (self.host.now(), self.settings.period * VERIFICATION_PERIODS);
+        let sequence = match state.verified {
+            Some((sequence, at)) if sequence >= tail.sequence || now.since(at) < period => {
+                return Ok(());
+            }
+            Some((sequence, _)) => sequence,
+            None => {
+                self.verify_snapshot(snapshot).await?;
+                snapshot.sequence
+            }
+        };
+        state.verified = Some((sequence, now));
+        let numbers = Timeline::numbers(&self.store).await?;
+        let is_deleted = !numbers.contains(&tail.timeline);
+        if is_deleted || numbers.last() >= Some(&self.next_timeline.get()) {
+            self.next_timeline.set(0);
+        }
+        if is_deleted {
+            self.tail.set(None);
+            let name = layout::first_snapshot(tail.timeline);
+            return Err(BackupError::damaged(&name, "it is missing"));
+        }
+        let names = (sequence + 1..=tail.sequence).map(|at| layout::segment(tail.timeline, at));
+        let (mut files, mut previous) = (read_files(&self.store, names), None::<Moment>);
+        while let Some(file) = files.next().await {
+            let file = file?;
+            previous.map_or(Ok(()), |end| file.check_follows(&end))?;
+            let header = file.header;
+            file.verify(&self.store).await?;
+            (state.verified, previous) = (Some((header.sequence, now)), Some(header.end));
+            // Lets the other task run, and spreads the work.
+            self.host.sleep(self.settings.tick() / 16).await;
+        }
+        let end = previous.unwrap_or(snapshot.end);
+        self.host.report(UploadEvent::Verified(end));
+        Ok(())
+    }
+
+    async fn verify_snapshot(&self, snapshot: &FileHeader) -> Result<(), BackupError> {
+        let file = match BackupFile::read(&self.store, layout::name_of(snapshot)).await {
+            Err(BackupError::Damaged { .. }) if snapshot.sequence == 0 => {
+                let first = layout::first_snapshot(snapshot.timeline);
+                BackupFile::read(&self.store, first).await?
+            }
+            read => read?,
+        };
+        match file.header == *snapshot {
+            true => file.verify(&self.store).await,
+            false => Err(file.invalid()),
+        }
+    }
+
+    /// Uploads a snapshot of a state at or after the end of `tail`.
+    pub(super) async fn take_snapshot(&self, tail: FileHeader) -> Result<FileHeader, BackupError> {
+        let pinned = self.pin().await?;
+        let index = pinned.index;
+        if index < tail.end.index {
+            let reason = "the cluster is behind its backup";
+            return Err(BackupError::Local(reason.to_owned()));
+        }
+        self.awaited_index.set(index);
+        // The time of the snapshot is that of the first segment that reaches it, so that a restore
+        // to a time gives the same state with and without the snapshot.
+        let reached = async || {
+            let current = self.tail.get().filter(|at| at.timeline == tail.timeline);
+            let replaced = || BackupError::Local("the snapshot is no longer needed".to_owned());
+            let end = current.ok_or_else(replaced)?.end;
+            Ok((end.index >= index).then_some(end))
+        };
+        let header = FileHeader {
+            kind: FileKind::Snapshot,
+            start: Moment::default(),
+            end: self.wait_for("the segments", reached).await?,
+            ..tail
+        };
+        // The pause leaves most of a core to the writes.
+        let pause = self.settings.tick() / 5;
+        let header = self.upload_parts(header, pinned, pause).await?;
+        self.publish(&layout::name_of(&header), &header, &[])
+            .await?;
+        self.host.report(UploadEvent::Snapshot(header.end));
+        Ok(header)
+    }
+}

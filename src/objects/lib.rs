@@ -1,0 +1,18 @@
+//! The object stores that hold backups: directories, S3, Google Cloud Storage and Azure.
+//!
+//! [`BackupUrl`] names a store, [`BackupKeys`] holds the keys of a key file, and [`BackupStore`]
+//! implements the trait of `fated-backup` with both.
+//!
+//! Invariant: no error contains a credential or a key.
+
+#![forbid(unsafe_code)]
+
+mod age;
+mod keys;
+mod providers;
+mod store;
+mod url;
+
+pub use keys::BackupKeys;
+pub use store::BackupStore;
+pub use url::BackupUrl;

@@ -1,0 +1,256 @@
+//! Creates the client of each provider from a URL and the environment, and removes credentials from
+//! its errors.
+
+use std::{env, error::Error, fs, path::PathBuf, sync::Arc, time::Duration};
+
+use object_store::{
+    ObjectStore, RetryConfig,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    azure::{AzureConfigKey, MicrosoftAzureBuilder},
+    client::ClientConfigKey,
+    gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
+    local::LocalFileSystem,
+};
+
+use crate::url::{BackupUrl, Provider};
+
+/// Limits of the repetitions of one request after a lost connection, throttling or a server error.
+/// The pauses between them grow and are random.
+const RETRIES_MAX: usize = 5;
+const RETRY_TIME_MAX: Duration = Duration::from_secs(45);
+/// Variables that select credentials for S3 and take precedence over the file of credentials.
+const AWS_CREDENTIAL_VARIABLES: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE"];
+/// Length from which a value is searched for in errors. Shorter ones occur by chance.
+const SECRET_CHARS_MIN: usize = 6;
+
+/// The client of an object store.
+pub(crate) struct ProviderClient {
+    pub store: Arc<dyn ObjectStore>,
+    pub secrets: Secrets,
+}
+
+impl ProviderClient {
+    /// Creates a client. Sends no request.
+    pub fn new(url: &BackupUrl) -> Result<Self, String> {
+        let mut secrets = Secrets::from_environment();
+        let retry = RetryConfig {
+            max_retries: RETRIES_MAX,
+            retry_timeout: RETRY_TIME_MAX,
+            ..RetryConfig::default()
+        };
+        let store = match url.provider {
+            Provider::Directory => {
+                let store = LocalFileSystem::new().with_fsync(true);
+                Ok(Arc::new(store.with_automatic_cleanup(true)) as Arc<dyn ObjectStore>)
+            }
+            Provider::S3 => {
+                (s3(url, &mut secrets)?.with_retry(retry).build()).map(|store| Arc::new(store) as _)
+            }
+            Provider::Google => {
+                (google(url).with_retry(retry).build()).map(|store| Arc::new(store) as _)
+            }
+            Provider::Azure => {
+                (azure(url).with_retry(retry).build()).map(|store| Arc::new(store) as _)
+            }
+        };
+        let store = store.map_err(|error| secrets.describe(&error))?;
+        Ok(Self { store, secrets })
+    }
+}
+
+/// Returns true if an endpoint was given without TLS, which is consent to such connections.
+fn is_plain(endpoint: Option<String>) -> bool {
+    endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"))
+}
+
+fn s3(url: &BackupUrl, secrets: &mut Secrets) -> Result<AmazonS3Builder, String> {
+    use AmazonS3ConfigKey::{Client, Endpoint, Region, S3Endpoint};
+    let mut builder = AmazonS3Builder::from_env().with_bucket_name(&url.bucket);
+    if AWS_CREDENTIAL_VARIABLES
+        .iter()
+        .all(|name| env::var_os(name).is_none())
+    {
+        for (key, value) in aws_profile()? {
+            if let Ok(known) = key.parse()
+                && builder.get_config_value(&known).is_none()
+            {
+                secrets.add(&key, &value);
+                builder = builder.with_config(known, value);
+            }
+        }
+    }
+    for (name, key) in [("endpoint", S3Endpoint), ("region", Region)] {
+        if let Some(value) = url.option(name) {
+            builder = builder.with_config(key, value);
+        }
+    }
+    let endpoint = builder.get_config_value(&S3Endpoint);
+    if is_plain(endpoint.or_else(|| builder.get_config_value(&Endpoint))) {
+        builder = builder.with_config(Client(ClientConfigKey::AllowHttp), "true");
+    }
+    Ok(builder)
+}
+
+/// Returns the settings of the selected profile in AWS's file of credentials, which the library
+/// does not read. A file or profile that was named explicitly must exist.
+fn aws_profile() -> Result<Vec<(String, String)>, String> {
+    let (file, profile) = (
+        env::var_os("AWS_SHARED_CREDENTIALS_FILE"),
+        env::var("AWS_PROFILE").ok(),
+    );
+    let is_named = file.is_some() || profile.is_some();
+    let default =
+        || PathBuf::from(env::var_os("HOME").unwrap_or_default()).join(".aws/credentials");
+    let file = file.map_or_else(default, PathBuf::from);
+    let profile = profile.unwrap_or_else(|| "default".to_owned());
+    let settings = fs::read_to_string(&file).map(|text| section(&text, &profile));
+    match settings {
+        Ok(settings) if settings.iter().any(|(key, _)| key == "aws_access_key_id") => Ok(settings),
+        _ if !is_named => Ok(Vec::new()),
+        Ok(_) => Err(format!(
+            "{} has no access key for the profile {profile}",
+            file.display()
+        )),
+        Err(error) => Err(format!("cannot read {}: {error}", file.display())),
+    }
+}
+
+/// Returns the settings in one section of an INI file.
+fn section(text: &str, name: &str) -> Vec<(String, String)> {
+    let heading = format!("[{name}]");
+    let lines = text.lines().map(str::trim);
+    let lines = lines.skip_while(|line| *line != heading).skip(1);
+    (lines.take_while(|line| !line.starts_with('[')))
+        .filter_map(|line| line.split_once('='))
+        .map(|(key, value)| (key.trim().to_lowercase(), value.trim().to_owned()))
+        .collect()
+}
+
+fn google(url: &BackupUrl) -> GoogleCloudStorageBuilder {
+    use GoogleConfigKey::{BaseUrl, Client};
+    let mut builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(&url.bucket);
+    if let Some(endpoint) = url.option("endpoint") {
+        builder = builder.with_config(BaseUrl, endpoint);
+    }
+    if is_plain(builder.get_config_value(&BaseUrl)) {
+        builder = builder.with_config(Client(ClientConfigKey::AllowHttp), "true");
+    }
+    builder
+}
+
+fn azure(url: &BackupUrl) -> MicrosoftAzureBuilder {
+    use AzureConfigKey::{AccessKey, AccountName, Client, Endpoint};
+    let mut builder = MicrosoftAzureBuilder::from_env().with_container_name(&url.bucket);
+    // Azure's own tools use these names.
+    for (name, key) in [
+        ("AZURE_STORAGE_ACCOUNT", AccountName),
+        ("AZURE_STORAGE_KEY", AccessKey),
+    ] {
+        if let Ok(value) = env::var(name) {
+            builder = builder.with_config(key, value);
+        }
+    }
+    for (name, key) in [("endpoint", Endpoint), ("account", AccountName)] {
+        if let Some(value) = url.option(name) {
+            builder = builder.with_config(key, value);
+        }
+    }
+    if is_plain(builder.get_config_value(&Endpoint)) {
+        builder = builder.with_config(Client(ClientConfigKey::AllowHttp), "true");
+    }
+    builder
+}
+
+/// Values that must not appear in an error.
+#[derive(Default)]
+pub(crate) struct Secrets(Vec<String>);
+
+impl Secrets {
+    fn from_environment() -> Self {
+        let mut secrets = Self::default();
+        for (name, value) in env::vars_os() {
+            let name = name.to_string_lossy();
+            if ["AWS_", "AZURE_", "GOOGLE_"]
+                .iter()
+                .any(|prefix| name.starts_with(prefix))
+            {
+                secrets.add(&name, &value.to_string_lossy());
+            }
+        }
+        secrets
+    }
+
+    fn add(&mut self, name: &str, value: &str) {
+        let name = name.to_uppercase();
+        let is_secret = ["KEY", "SECRET", "TOKEN"]
+            .iter()
+            .any(|word| name.contains(word));
+        // A variable for the path of a file may hold the content by mistake.
+        let is_file_content = value.contains("PRIVATE KEY");
+        if (is_secret && !name.ends_with("_FILE") && value.len() >= SECRET_CHARS_MIN)
+            || is_file_content
+        {
+            self.0.push(value.to_owned());
+        }
+    }
+
+    /// Returns an error with its causes in one line. A response may repeat the signed request, so
+    /// only its code and message remain. The query of a URL may hold a token, and is removed.
+    pub fn describe(&self, error: &(dyn Error + 'static)) -> String {
+        let mut text = error.to_string();
+        let causes = std::iter::successors(error.source(), |cause| (*cause).source());
+        if let Some(cause) = causes.last().map(ToString::to_string)
+            && !text.contains(&cause)
+        {
+            text = format!("{text}: {cause}");
+        }
+        for secret in &self.0 {
+            text = text.replace(secret, "***");
+        }
+        if let Some((head, body)) = text.split_once('<') {
+            let element = |name: &str| {
+                let (_, rest) = body.split_once(&format!("{name}>"))?;
+                rest.split(['<', '\n']).next()
+            };
+            let found: Vec<&str> = ["Code", "Message"]
+                .into_iter()
+                .filter_map(element)
+                .collect();
+            text = format!("{head}{}", found.join(": "));
+        }
+        let words = text
+            .split_whitespace()
+            .map(|word| match word.split_once('?') {
+                Some((url, _)) if url.contains("://") => url,
+                Some(_) | None => word,
+            });
+        words.collect::<Vec<_>>().join(" ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn errors_lose_their_credentials() {
+        let mut secrets = Secrets::default();
+        secrets.add("AWS_SECRET_ACCESS_KEY", "hidden-one");
+        secrets.add("AWS_REGION", "eu-west-1");
+        let error = io::Error::other(
+            "GET https://h/b?sig=hidden-two in eu-west-1 with hidden-one: <?xml?>\n<Error>\
+             <Code>Denied</Code><Message>No.\nId: 7</Message><Request>hidden-three</Request>",
+        );
+        let expected = "GET https://h/b in eu-west-1 with ***: Denied: No.";
+        assert_eq!(secrets.describe(&error), expected);
+    }
+
+    #[test]
+    fn a_profile_ends_at_the_next_one() {
+        let text = "[default]\na = 1\n\n[backup]\r\n# note\nAWS_X=2=\n[other]\nb = 3\n";
+        assert_eq!(section(text, "backup"), [("aws_x".into(), "2=".into())]);
+        assert_eq!(section(text, "none"), []);
+    }
+}

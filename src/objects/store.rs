@@ -1,0 +1,217 @@
+//! Runs the requests of a backup on a thread of their own.
+//!
+//! The callers compress, decode and commit between requests. On their thread, a download would
+//! stall meanwhile and reach its timeout.
+
+use std::{fmt, fs::DirBuilder, os::unix::fs::DirBuilderExt, sync::Arc, thread, time::Duration};
+
+use bytes::Bytes;
+use fated_backup::{BackupError, ObjectStore};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::{Error, ObjectStoreExt, PutMode, path::Path};
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::{Semaphore, oneshot},
+};
+
+use crate::{BackupKeys, BackupUrl, age, providers::ProviderClient};
+
+/// Time after which an operation counts as failed. The clients of the providers have shorter limits
+/// for each request, but a directory on a network file system has none.
+const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
+/// Number of unfinished operations, including abandoned ones. Each holds a file in memory.
+const OPERATIONS_MAX: usize = 24;
+
+/// An object store with the keys of its files.
+pub struct BackupStore {
+    shared: Arc<StoreAccess>,
+    runtime: Handle,
+    permits: Arc<Semaphore>,
+    /// Ends the thread when it is dropped.
+    _stop: oneshot::Sender<()>,
+}
+
+struct StoreAccess {
+    url: BackupUrl,
+    keys: Option<BackupKeys>,
+    client: ProviderClient,
+}
+
+impl BackupStore {
+    /// Prepares the access with the credentials of the environment. Sends no request. With `keys`,
+    /// new files are encrypted. Files without encryption can always be read.
+    pub fn open(url: &BackupUrl, keys: Option<BackupKeys>) -> Result<Self, String> {
+        let client = ProviderClient::new(url).map_err(|error| format!("{url}: {error}"))?;
+        let failed = |error| format!("cannot start the thread for {url}: {error}");
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let (runtime, (_stop, stopped)) = (runtime.map_err(failed)?, oneshot::channel());
+        let handle = runtime.handle().clone();
+        let run = move || {
+            let _ = runtime.block_on(stopped);
+            runtime.shutdown_background();
+        };
+        let thread = thread::Builder::new().name("objects".to_owned());
+        thread.spawn(run).map_err(failed)?;
+        let url = url.clone();
+        Ok(Self {
+            shared: Arc::new(StoreAccess { url, keys, client }),
+            runtime: handle,
+            permits: Arc::new(Semaphore::new(OPERATIONS_MAX)),
+            _stop,
+        })
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = Result<T, BackupError>> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        let permits = Arc::clone(&self.permits);
+        let admitted = async {
+            let permit = permits.acquire_owned().await;
+            let task = tokio::spawn(async { (operation.await, permit) });
+            task.await.ok().map(|(result, _)| result)
+        };
+        let limited = async { tokio::time::timeout(OPERATION_TIME_MAX, admitted).await };
+        match self.runtime.spawn(limited).await {
+            Ok(Ok(Some(result))) => result,
+            _ => Err(BackupError::Storage(format!(
+                "{} has not completed a request",
+                self.shared.url
+            ))),
+        }
+    }
+}
+
+impl fmt::Debug for BackupStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "BackupStore({})", self.shared.url)
+    }
+}
+
+impl StoreAccess {
+    fn path(&self, name: &str) -> Result<Path, BackupError> {
+        let path = Path::parse(format!("{}/{name}", self.url.path));
+        path.map_err(|error| self.error("use", &error.into()))
+    }
+
+    fn error(&self, action: &str, error: &Error) -> BackupError {
+        let cause = self.client.secrets.describe(error);
+        let is_denied = ["401 Unauthorized", "403 Forbidden"].map(|status| cause.contains(status));
+        let advice = match is_denied.contains(&true) {
+            true => "; check the credentials and their permissions",
+            false => "",
+        };
+        BackupError::Storage(format!("cannot {action} {}: {cause}{advice}", self.url))
+    }
+
+    async fn create(self: Arc<Self>, name: String, content: Bytes) -> Result<bool, BackupError> {
+        if let Some(directory) = self.url.directory() {
+            // The files contain all values, and the hashes of passwords.
+            let create = || {
+                DirBuilder::new()
+                    .recursive(true)
+                    .mode(0o700)
+                    .create(directory)
+            };
+            // The write reports a directory that is still missing.
+            let _ = tokio::task::spawn_blocking(create).await;
+        }
+        let content = match &self.keys {
+            Some(keys) => age::encrypt(&keys.recipients, &content).into(),
+            None => content,
+        };
+        let (path, mode) = (self.path(&name)?, PutMode::Create.into());
+        match self
+            .client
+            .store
+            .put_opts(&path, content.into(), mode)
+            .await
+        {
+            Ok(_) => Ok(true),
+            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
+            Err(error) => Err(self.error("write to", &error)),
+        }
+    }
+
+    async fn get(self: Arc<Self>, name: String) -> Result<Option<Bytes>, BackupError> {
+        let path = self.path(&name)?;
+        let content = match async { self.client.store.get(&path).await?.bytes().await }.await {
+            Ok(content) if age::is_encrypted(&content) => content,
+            Ok(content) => return Ok(Some(content)),
+            Err(Error::NotFound { .. }) => return Ok(None),
+            Err(error) => return Err(self.error("read from", &error)),
+        };
+        let key_error = |text| BackupError::Key(format!("the file {name} is encrypted{text}"));
+        let Some(keys) = &self.keys else {
+            return Err(key_error("; give its key with --backup-key-file"));
+        };
+        match age::decrypt(&keys.identities, &content) {
+            Ok(content) => Ok(Some(content.into())),
+            Err(age::DecryptError::NoKey) => Err(key_error(
+                " with a key that the key file does not have; add that key to the file",
+            )),
+            Err(age::DecryptError::Invalid(reason)) => {
+                let reason = reason.to_owned();
+                Err(BackupError::Damaged { name, reason })
+            }
+        }
+    }
+
+    async fn list(
+        self: Arc<Self>,
+        folder: String,
+        after: String,
+    ) -> Result<Vec<String>, BackupError> {
+        let (prefix, store) = (self.path(&folder)?, &self.client.store);
+        let mut files = match &*after {
+            "" => store.list(Some(&prefix)),
+            _ => store.list_with_offset(Some(&prefix), &self.path(&format!("{folder}/{after}"))?),
+        };
+        let (prefix, mut names) = (format!("{prefix}/"), Vec::new());
+        while let Some(file) =
+            (files.try_next().await).map_err(|error| self.error("list", &error))?
+        {
+            let name = file.location.as_ref().strip_prefix(&prefix);
+            names.extend(name.filter(|name| **name > *after).map(str::to_owned));
+        }
+        // Directories, and some servers, list in another order.
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    async fn delete(self: Arc<Self>, names: Vec<String>) -> Result<(), BackupError> {
+        let paths: Result<Vec<Path>, _> = names.iter().map(|name| self.path(name)).collect();
+        let paths = stream::iter(paths?.into_iter().map(Ok)).boxed();
+        let mut results = self.client.store.delete_stream(paths);
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(_) | Err(Error::NotFound { .. }) => {}
+                Err(error) => return Err(self.error("delete from", &error)),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ObjectStore for BackupStore {
+    async fn create(&self, name: &str, content: Bytes) -> Result<bool, BackupError> {
+        let access = Arc::clone(&self.shared);
+        self.run(access.create(name.to_owned(), content)).await
+    }
+
+    async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
+        self.run(Arc::clone(&self.shared).get(name.to_owned()))
+            .await
+    }
+
+    async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
+        let access = Arc::clone(&self.shared);
+        self.run(access.list(folder.to_owned(), after.to_owned()))
+            .await
+    }
+
+    async fn delete(&self, names: &[String]) -> Result<(), BackupError> {
+        self.run(Arc::clone(&self.shared).delete(names.to_vec()))
+            .await
+    }
+}
