@@ -144,6 +144,12 @@ table! {
         Ignored, Deprecation, "v2-deprecation", "write-only", "Deprecation stage of etcd's v2 store, which fated does not have.";
         Supported, Text, "auto-compaction-retention", "0", "History to keep: a duration (hours if it has no unit) or a number of revisions; 0 keeps all.";
     }
+    "Backup" {
+        Supported, Text, "backup-url", "", "Target of a continuous backup: file:///DIRECTORY, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH.";
+        Supported, Duration, "backup-interval", "1h", "Time between two full snapshots of the backup.";
+        Supported, Duration, "backup-retention", "72h", "Time for which each moment of the backup remains restorable; 0 keeps all files.";
+        Supported, File, "backup-key-file", "", "File with an age key that encrypts the backup; `fatedutl backup key` creates one.";
+    }
     "Clustering" {
         Supported, Urls, "initial-advertise-peer-urls", "http://localhost:2380", "Peer URLs of this member to advertise to the cluster.";
         Supported, Urls, "advertise-client-urls", "http://localhost:2379", "Client URLs of this member to advertise to clients.";

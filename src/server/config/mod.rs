@@ -4,6 +4,7 @@
 mod advertised;
 pub mod args;
 mod auth_token;
+pub(crate) mod backup;
 pub(crate) mod bootstrap;
 mod file;
 mod flags;

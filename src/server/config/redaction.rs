@@ -11,8 +11,10 @@ use super::{
 
 /// Returns true if the value is or may contain a secret in any form.
 pub(crate) fn is_secret(flag: &Flag) -> bool {
-    const SECRET_FLAGS: [&str; 6] = [
+    const SECRET_FLAGS: [&str; 8] = [
         "auth-token",
+        "backup-key-file",
+        "backup-url",
         "discovery-password",
         "discovery-token",
         "discovery-user",

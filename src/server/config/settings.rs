@@ -5,6 +5,7 @@ use std::{num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
 use super::{
     args::Args,
     auth_token,
+    backup::BackupSettings,
     gates::FeatureGates,
     logging::audit_output,
     security,
@@ -107,6 +108,8 @@ pub struct ServerSettings {
     pub force_new_cluster: bool,
     /// Settings of the scrub.
     pub(crate) scrub: ScrubSettings,
+    /// Settings of the continuous backup. `None` if it is disabled.
+    pub(crate) backup: Option<BackupSettings>,
     /// `--auto-repair`.
     pub(crate) auto_repair: bool,
     /// `--from-etcd`.
@@ -162,6 +165,7 @@ impl ServerSettings {
             auth: auth(args)?,
             force_new_cluster: args.bool("force-new-cluster"),
             scrub: scrub(args)?,
+            backup: BackupSettings::from_args(args)?,
             auto_repair: args.bool("auto-repair"),
             from_etcd: args.bool("from-etcd"),
             memory_lock: args.bool("memory-mlock"),

@@ -2,6 +2,7 @@
 
 mod api_layer;
 mod audit;
+mod backup;
 pub mod boot;
 mod bootstrap;
 mod cluster_info;

@@ -22,6 +22,7 @@ use tokio::{
 
 use super::{
     api_layer::{self, ApiLayer},
+    backup::MemberBackup,
     boot::{self, NodeResources},
     custom_loop::MemberParts,
     data_dir,
@@ -191,6 +192,8 @@ async fn run_member(
     };
     let scrub = Scrub::start(target, config, &handle, &registry, log)?;
     start_api_tasks(&handle, &node_config);
+    let mut backup =
+        MemberBackup::start((&mut node, &node_config), config, &handle, &registry, log)?;
     let identity = identity::maintain(&handle, &config.data_dir, &node_config, repairs, log);
     let links = Links::open(
         link_identity(&node_config, source),
@@ -226,6 +229,7 @@ async fn run_member(
     let monitor = LoadMonitor::start(&metrics, log);
     let (_node, mut host, fault) = api.run(TimedNode::new(node, timeline), host).await;
     monitor.stop();
+    backup.on_halt(&fault);
     let restarts = fault.is_damage() && !*stop.borrow();
     notify_halt(&supervisor, restarts);
     api.close();
@@ -233,17 +237,12 @@ async fn run_member(
     host.close_links().await;
     let closed = connections_closed(servers, &stop);
     handle.drain().flush(closed).await;
+    backup.finish().await;
     drop((api, scrub));
     reporting::stop(handle, audit).await;
     remove_peer_sockets(config);
-    let fault = on_end(
-        fault,
-        restarts,
-        identity.borrow().clone(),
-        &wal,
-        config,
-        log,
-    );
+    let identity = identity.borrow().clone();
+    let fault = on_end(fault, restarts, identity, &wal, config, log);
     drop(lock);
     Ok(fault)
 }
