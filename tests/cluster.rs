@@ -4,6 +4,7 @@
 mod addresses;
 mod advisories;
 mod audit;
+mod backup;
 mod behind;
 mod chaos;
 mod chaos_command;

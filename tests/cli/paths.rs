@@ -14,14 +14,14 @@ fn no_command_takes_a_url_for_a_path() {
     let home = tempfile::tempdir().unwrap();
     let unused = format!("127.0.0.1:{}", free_port());
     let commands = [
-        (FATEDCTL, "snapshot backup URL"),
+        (FATEDCTL, "snapshot backup s3:/bucket"),
         (FATEDCTL, "snapshot save URL"),
         (FATEDCTL, "record URL --listen UNUSED"),
         (FATEDCTL, "move --from UNUSED --to UNUSED --snapshot URL"),
         (FATEDCTL, "member discard-data URL --name a"),
         (FATEDCTL, "auth apply URL"),
         (FATEDCTL, "man URL"),
-        (FATEDUTL, "snapshot restore URL"),
+        (FATEDUTL, "snapshot restore s3:/bucket"),
         (FATEDUTL, "snapshot restore a.db --data-dir URL"),
         (FATEDUTL, "snapshot restore a.db --wal-dir URL"),
         (FATEDUTL, "snapshot export URL --data-dir a"),
@@ -40,6 +40,10 @@ fn no_command_takes_a_url_for_a_path() {
             line += &format!(" --endpoints {unused}");
         }
         run(home.path(), program, &line).assert_failure("local paths");
+    }
+    for (program, command) in [(FATEDCTL, "backup"), (FATEDUTL, "restore")] {
+        let line = format!("snapshot {command} {URL}");
+        run(home.path(), program, &line).assert_failure("invalid URL of a backup");
     }
     for flag in ["data-dir", "wal-dir", "audit-log"] {
         let mut server = Server::new(plan_in(home.path(), "a", &[format!("--{flag}={URL}")]));

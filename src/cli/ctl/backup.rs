@@ -1,17 +1,19 @@
-//! `snapshot backup`: saves a snapshot under the current time, and deletes the oldest ones.
+//! `snapshot backup`: saves a snapshot under the current time, and deletes the oldest ones. For a
+//! URL, `upload` writes a backup like that of a member.
 //!
 //! Invariants: snapshots are deleted only after the new one is complete and synced, and never the
 //! new one. Files with other names are not changed.
 
-use std::{
-    fs, io,
-    os::unix::fs::symlink,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+mod changes;
+mod upload;
+
+use std::{ffi::OsString, fs, io, os::unix::fs::symlink, path::Path, time::Duration};
 
 use chrono::{NaiveDateTime, Utc};
 use clap::{Args, value_parser};
+use fated_backup::UploadSettings;
+use fated_objects::BackupUrl;
+use fated_server::config::files::reject_url;
 
 use super::{
     CommandContext,
@@ -19,10 +21,14 @@ use super::{
     retry::RetryFlag,
     snapshot::{connect_to_current_member, save},
 };
-use crate::failure::Failure;
+use crate::{failure::Failure, flags::duration, utl::backup::KeyFlag};
 
 /// Name of a snapshot, with the time in UTC. Names sort by age.
 const NAME_FORMAT: &str = "snapshot-%Y%m%dT%H%M%SZ.db";
+/// Defaults of --keep, --backup-interval and --backup-retention.
+const KEEP: u32 = 7;
+const INTERVAL: Duration = Duration::from_secs(3600);
+const RETENTION: Duration = Duration::from_secs(72 * 3600);
 /// Name of the symbolic link to the newest snapshot.
 const LATEST_NAME: &str = "latest.db";
 /// Time without a write after which an incomplete file belongs to a process that was killed.
@@ -30,19 +36,48 @@ const PARTIAL_FILE_AGE_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Args, Clone, Debug)]
 pub struct Backup {
-    /// Directory of the snapshots; it is created if it does not exist
-    #[arg(value_name = "DIR")]
-    directory: PathBuf,
-    /// Number of snapshots to keep, including the new one
-    #[arg(long, default_value_t = 7, value_parser = value_parser!(u32).range(1..))]
-    keep: u32,
+    /// Directory of the snapshots, which is created if it does not exist; or the URL of a backup:
+    /// file:///DIRECTORY, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
+    #[arg(value_name = "DIR|URL")]
+    directory: OsString,
+    /// Number of snapshots to keep in a directory, including the new one [default: 7]
+    #[arg(long, value_parser = value_parser!(u32).range(1..))]
+    keep: Option<u32>,
+    /// Uploads every change to the URL until the command is stopped
+    #[arg(long)]
+    continuous: bool,
+    /// Time between two snapshots with --continuous [default: 1h]
+    #[arg(long, value_parser = duration)]
+    backup_interval: Option<Duration>,
+    /// Time for which each moment at the URL remains restorable; 0 keeps all files [default: 72h]
+    #[arg(long, value_parser = duration)]
+    backup_retention: Option<Duration>,
+    #[command(flatten)]
+    key: KeyFlag,
+    /// Continues at a URL that holds the backup of another cluster, as needed after a restore
+    #[arg(long)]
+    new_cluster: bool,
     #[command(flatten)]
     retry: RetryFlag,
 }
 
 impl Backup {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
-        let directory = &self.directory;
+        let directory = Path::new(&self.directory);
+        if let Some(url) = directory.to_str().filter(|text| BackupUrl::is_url(text)) {
+            return self.upload(context, url).await;
+        }
+        reject_url(directory).map_err(Failure::error)?;
+        if self.continuous
+            || self.new_cluster
+            || self.backup_interval.or(self.backup_retention).is_some()
+            || self.key.backup_key_file.is_some()
+        {
+            return Err(Failure::arguments(
+                "--continuous, --new-cluster and the flags --backup-* need a URL, such as \
+                 file:///var/backups/etcd",
+            ));
+        }
         let to_failure =
             |error: io::Error| Failure::error(format!("{}: {error}", directory.display()));
         fs::create_dir_all(directory).map_err(to_failure)?;
@@ -64,7 +99,7 @@ impl Backup {
         let mut older = file_names(directory).map_err(to_failure)?;
         older.retain(|other| is_snapshot_name(other) && *other != name);
         for (position, other) in (1..).zip(older.iter().rev()) {
-            if position < self.keep {
+            if position < self.keep.unwrap_or(KEEP) {
                 print_line(&format!("Kept {other}"))?;
             } else {
                 fs::remove_file(directory.join(other)).map_err(to_failure)?;
@@ -72,6 +107,40 @@ impl Backup {
             }
         }
         Ok(())
+    }
+
+    async fn upload(&self, context: &CommandContext, url: &str) -> Result<(), Failure> {
+        if self.keep.is_some() {
+            return Err(Failure::arguments(
+                "--keep is for a directory; for a URL, give --backup-retention",
+            ));
+        }
+        let interval = self.backup_interval.unwrap_or(INTERVAL);
+        if interval < Duration::from_secs(1) || (self.backup_interval.is_some() && !self.continuous)
+        {
+            return Err(Failure::arguments(
+                "--backup-interval needs --continuous, and at least 1s",
+            ));
+        }
+        let settings = UploadSettings {
+            is_external: true,
+            accepts_other_cluster: self.new_cluster,
+            ..UploadSettings::new(interval, self.backup_retention.unwrap_or(RETENTION))
+        };
+        let login = context.global.login()?;
+        let attempt = async || {
+            let store = self.key.open(url).map_err(Failure::arguments)?;
+            let current = connect_to_current_member(context, &login).await?;
+            match self.continuous {
+                // This client moves to another endpoint when its member fails.
+                true => {
+                    let client = context.global.connect(&login).await?;
+                    upload::upload_continuously(&client, store, settings).await
+                }
+                false => upload::upload_once(&current, store, settings).await,
+            }
+        };
+        self.retry.run(attempt).await
     }
 }
 

@@ -25,6 +25,7 @@ mod record;
 mod relocation;
 mod resumable_watch;
 mod retry;
+mod revert;
 mod scaling;
 mod session;
 mod snapshot;
@@ -108,6 +109,7 @@ enum CtlCommand {
     Role(auth::Role),
     MakeMirror(mirror::MakeMirror),
     Move(relocation::Move),
+    Revert(revert::Revert),
     Record(record::RecordCommand),
     Top(top::Top),
     Why(why::Why),
@@ -277,6 +279,7 @@ impl CtlCommand {
             Self::Role(role) => role.run(context).await,
             Self::MakeMirror(mirror) => mirror.run(context).await,
             Self::Move(relocation) => relocation.run(context).await,
+            Self::Revert(revert) => revert.run(context).await,
             Self::Record(record) => record.run(context).await,
             Self::Top(top) => top.run(context).await,
             Self::Why(why) => why.run(context).await,

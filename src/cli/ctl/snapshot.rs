@@ -28,7 +28,7 @@ pub enum Snapshot {
         /// File to write; an existing file is kept until the snapshot is complete
         filename: Vec<PathBuf>,
     },
-    /// Stores a snapshot in a directory under the current time, and deletes the oldest ones
+    /// Stores a snapshot in a directory or at a URL, and deletes the oldest ones
     Backup(Backup),
 }
 

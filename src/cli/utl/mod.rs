@@ -1,5 +1,6 @@
 //! `fatedutl`: the commands and flags of `etcdutl`, and additional ones to inspect files.
 
+pub(crate) mod backup;
 mod certificates;
 mod check;
 mod damage;
@@ -12,7 +13,8 @@ mod export;
 pub(crate) mod file;
 mod hashkv;
 pub(crate) mod offline;
-mod restore;
+pub(crate) mod restore;
+mod restore_backup;
 mod restore_target;
 mod salvage;
 mod status;
@@ -77,6 +79,8 @@ enum Command {
         #[command(subcommand)]
         command: Snapshot,
     },
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     #[command(name = "hashkv")]
     HashKv(hashkv::HashKv),
     /// Defragments the storage of a member that does not run
@@ -115,7 +119,7 @@ enum Snapshot {
     },
     /// Makes the data directory of a member of a new cluster.
     #[command(args_override_self = true)]
-    Restore(restore::Restore),
+    Restore(Box<restore::Restore>),
     Export(export::Export),
 }
 
@@ -268,6 +272,7 @@ pub fn main() -> ExitCode {
             Snapshot::Restore(restore) => return exit_code(restore.run()),
             Snapshot::Export(export) => export.run(timeout),
         },
+        Command::Backup(backup) => backup.run(write_out),
         Command::HashKv(hashkv) => hashkv.run(write_out, timeout).map(|text| print!("{text}")),
         Command::Defrag(dirs) => defragment(&dirs, timeout),
         Command::Migrate(migrate) => return exit_code(migrate.run(timeout)),

@@ -1,22 +1,28 @@
-//! `snapshot restore`: creates the data directory of a member of a new cluster from a snapshot.
+//! `snapshot restore`: creates the data directory of a member of a new cluster from a snapshot or
+//! a backup.
 
 use std::{
+    ffi::OsString,
     fs::File,
     io::Read,
     path::{Path, PathBuf},
 };
 
 use clap::Args;
+use fated_backup::mark_origin;
 use fated_core::{
     apply::{InitialMember, StateMachine, import::Import},
     backend::{WriteBatch, stream::Decoder},
     kernel::{ClusterId, Fault, MemberId},
-    membership::{parse_initial_cluster, restored_cluster_id, verify_advertised, verify_local},
+    membership::{
+        Backup, parse_initial_cluster, restored_cluster_id, verify_advertised, verify_local,
+    },
     raft::HardState,
     wal::Record,
 };
 use fated_lmdb::Lmdb;
 use fated_server::{
+    config::files::reject_url,
     host::wal::WalDir,
     startup::{
         boot::derive_ids,
@@ -29,6 +35,7 @@ use super::{
     etcd_log::{EtcdLogFlags, FileUse},
     file::{self, SnapshotFile},
     one_file,
+    restore_backup::{BackupFlags, BackupRestore},
     restore_target::RestoreTarget,
 };
 use crate::{failure::Failure, go::parse_uint};
@@ -37,12 +44,15 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// Makes the data directory of a member of a new cluster.
 ///
-/// Restore each member from the same file, with the same --initial-cluster. Start the members as
-/// always. The new cluster has an id of its own, so members of the old one cannot join it.
+/// Restore each member from the same file or URL, with the same --initial-cluster. Start the
+/// members as always. The new cluster has an id of its own, so members of the old one cannot join
+/// it.
 #[derive(Args, Debug)]
 pub struct Restore {
-    /// The snapshot, or the data directory of a stopped etcd.
-    filename: Vec<PathBuf>,
+    /// The snapshot, the URL of a backup, or the data directory of a stopped etcd.
+    filename: Vec<OsString>,
+    #[command(flatten)]
+    backup: BackupFlags,
     /// Directory to create; NAME.etcd by default, which a server without --data-dir finds.
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -101,11 +111,27 @@ impl Restore {
                  --mark-compacted, or neither",
             ));
         }
-        let filename = one_file(&self.filename, "snapshot restore")?;
-        self.restore(filename).map_err(Failure::error)
+        let filename: Vec<PathBuf> = self.filename.iter().map(PathBuf::from).collect();
+        let filename = one_file(&filename, "snapshot restore")?;
+        let url = self.backup.url_of(filename).map_err(Failure::arguments)?;
+        let restored = match (url, &self.backup.snapshot_file) {
+            (Some(url), Some(file)) => {
+                (self.backup.open(url, None)).and_then(|backup| backup.save(file, self.bump()))
+            }
+            (Some(_), None) => self.restore(filename, url),
+            (None, _) => {
+                reject_url(filename).map_err(Failure::error)?;
+                self.restore(filename, None)
+            }
+        };
+        restored.map_err(Failure::error)
     }
 
-    fn restore(&self, filename: &Path) -> Result<(), String> {
+    fn bump(&self) -> i64 {
+        i64::try_from(self.bump_revision).unwrap_or(i64::MAX)
+    }
+
+    fn restore(&self, filename: &Path, url: Option<&str>) -> Result<(), String> {
         let identity = self.identity()?;
         let data_dir = self.data_dir.clone();
         let data_dir = data_dir.unwrap_or_else(|| etcd_default_data_dir(&self.name));
@@ -130,12 +156,17 @@ impl Restore {
             }
         }
         let target = RestoreTarget::prepare(&data_dir, self.wal_dir.as_deref()).map_err(text)?;
-        let result = self.build_member(&target, filename, &identity);
+        let peer =
+            (identity.members.len() > 1).then_some((identity.initial_cluster, identity.member));
+        let backup = url.map(|url| self.backup.open(url, peer)).transpose();
+        let result = (backup.as_ref().map_err(String::clone))
+            .and_then(|backup| self.build_member(&target, filename, backup.as_ref(), &identity));
         let result = result.and_then(|built| target.complete().map(|()| built).map_err(text));
         if result.is_err() {
             target.discard();
         }
         let (revision, cluster) = result?;
+        backup?.inspect(BackupRestore::complete);
         for member in &identity.members {
             let (id, urls) = (member.id.get(), member.peer_urls.join(","));
             eprintln!("added member {id:x} ({}) at {urls}", member.name);
@@ -170,33 +201,18 @@ impl Restore {
         &self,
         target: &RestoreTarget,
         filename: &Path,
+        backup: Option<&BackupRestore>,
         identity: &RestoredIdentity,
     ) -> Result<(i64, ClusterId), String> {
-        let snapshot = match filename.is_dir() {
-            true => etcd_dir::snapshot(filename, &self.etcd_log, &target.staging_dir())?,
-            false => {
-                let snapshot = file::open(filename, !self.skip_hash_check)?;
-                self.etcd_log.check(filename, FileUse::Restore)?;
-                snapshot
-            }
-        };
         let text = |error: &dyn std::fmt::Display| error.to_string();
-        let store = Lmdb::open(&target.staging_dir()).map_err(|error| text(&error))?;
-        let mut import = Import::new(&store);
-        match snapshot {
-            SnapshotFile::Etcd(mut reader) => {
-                let read = import.read(&mut reader);
-                read.map_err(|error| format!("{}: {error}", filename.display()))?;
+        let (store, backup) = match backup {
+            Some(backup) => {
+                let store = Lmdb::open(&target.staging_dir()).map_err(|error| text(&error))?;
+                let restored = backup.fill(&store, self.bump())?;
+                (store, restored.backup)
             }
-            SnapshotFile::Stream(file, bytes) => {
-                for_each_batch(file, bytes, &mut |batch| {
-                    import.add(&batch).map_err(|error| text(&error))
-                })?;
-            }
-        }
-        let bump = i64::try_from(self.bump_revision).unwrap_or(i64::MAX);
-        let backup = import.finish(bump);
-        let backup = backup.map_err(|error| text(&error))?;
+            None => self.import(filename, &target.staging_dir())?,
+        };
         let cluster = restored_cluster_id(identity.initial_cluster, &backup);
         let mut machine = StateMachine::load(store, 1).map_err(|error| text(&error))?;
         machine
@@ -209,6 +225,42 @@ impl Restore {
         let created = wal.create_log((cluster, identity.member), &records);
         created.map_err(|error| text(&error))?;
         Ok((machine.store().revision(), cluster))
+    }
+
+    /// Creates a store in `dir` from a snapshot or a directory of etcd.
+    fn import(&self, filename: &Path, dir: &Path) -> Result<(Lmdb, Backup), String> {
+        let snapshot = match filename.is_dir() {
+            true => etcd_dir::snapshot(filename, &self.etcd_log, dir)?,
+            false => {
+                let snapshot = file::open(filename, !self.skip_hash_check)?;
+                self.etcd_log.check(filename, FileUse::Restore)?;
+                snapshot
+            }
+        };
+        let text = |error: fated_core::kernel::DiskError| error.to_string();
+        let store = Lmdb::open(dir).map_err(text)?;
+        let mut import = Import::new(&store);
+        import_file(&mut import, snapshot, filename)?;
+        let backup = import.finish(self.bump()).map_err(text)?;
+        mark_origin(&store, &backup).map_err(text)?;
+        Ok((store, backup))
+    }
+}
+
+/// Passes the records of a snapshot file to an import.
+pub(crate) fn import_file(
+    import: &mut Import<'_, Lmdb>,
+    snapshot: SnapshotFile,
+    filename: &Path,
+) -> Result<(), String> {
+    match snapshot {
+        SnapshotFile::Etcd(mut reader) => {
+            let read = import.read(&mut reader);
+            read.map_err(|error| format!("{}: {error}", filename.display()))
+        }
+        SnapshotFile::Stream(file, bytes) => for_each_batch(file, bytes, &mut |batch| {
+            import.add(&batch).map_err(|error| error.to_string())
+        }),
     }
 }
 

@@ -1,0 +1,267 @@
+//! `snapshot backup URL`: runs a member's uploader in a client, for any server with etcd's API.
+//!
+//! A state comes from the call Snapshot, and changes from a watch. Both count revisions in place of
+//! log entries.
+
+use std::{
+    cell::{Cell, RefCell},
+    path::Path,
+    time::Duration,
+};
+
+use fated_backup::{
+    BackupError, BackupHost, BackupRole, Journal, PinnedState, UploadEvent, UploadSettings,
+    Uploader,
+};
+use fated_client::Client;
+use fated_core::{
+    apply::import::Import,
+    backend::{Backend, View, WriteObserver},
+    kernel::{ClusterId, Instant, LogIndex, WallTime},
+    mvcc::Store,
+};
+use fated_lmdb::{Lmdb, LmdbSnapshot};
+use fated_objects::BackupStore;
+use fated_server::host::clock::Clock;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::Notify,
+};
+
+use super::changes::{ChangeFeed, current_header};
+use crate::{
+    ctl::{print::print_line, snapshot::save},
+    failure::Failure,
+    utl::{file, restore::import_file},
+};
+
+/// Times for which the watch may be behind a read, and behind a snapshot.
+const CONFIRM_TIME_MAX: Duration = Duration::from_secs(2);
+const WATCH_DELAY_MAX: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Time for the upload of the last changes after a signal.
+const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
+/// Minimum time between two warnings about failed attempts.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Uploads one snapshot, and the changes since the last run if the history still has them.
+pub(super) async fn upload_once(
+    client: &Client,
+    store: BackupStore,
+    settings: UploadSettings,
+) -> Result<(), Failure> {
+    let mut host = ClientHost::new(client).await?;
+    let (state, revision) = download(client).await?;
+    let index = LogIndex::new(revision.cast_unsigned());
+    (host.journal.writer(Clock::wall)).on_state(index, 0, revision);
+    host.only_state = Some((state, revision));
+    let uploader = Uploader::new(&host, store, host.journal.clone(), settings);
+    uploader.run_once().await.map_err(Failure::error)
+}
+
+/// Uploads every change until a signal arrives, or an error that only an operator resolves.
+pub(super) async fn upload_continuously(
+    client: &Client,
+    store: BackupStore,
+    settings: UploadSettings,
+) -> Result<(), Failure> {
+    let host = ClientHost::new(client).await?;
+    let mut feed = ChangeFeed::start(client, &host.journal).await?;
+    let uploader = Uploader::new(&host, store, host.journal.clone(), settings);
+    let (mut interrupt, mut terminate) = (
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::terminate())?,
+    );
+    let stop = async {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+        host.is_stopping.set(true);
+        tokio::time::sleep(FLUSH_TIME_MAX).await;
+    };
+    tokio::select! {
+        () = uploader.run() => host.last_error.take().map(Failure::error).map_or(Ok(()), Err),
+        failure = feed.run() => Err(failure),
+        () = stop => Err(Failure::interrupted("the last changes could not be uploaded")),
+        () = host.failed.notified() => {
+            let error = host.last_error.take().expect("an error precedes the notification");
+            Err(Failure::error(error))
+        }
+    }
+}
+
+/// Downloads a snapshot into a store whose files are already deleted. Returns it with its revision.
+async fn download(client: &Client) -> Result<(Lmdb, i64), Failure> {
+    let scratch = tempfile::tempdir()?;
+    let path = scratch.path().join("snapshot.db");
+    save(client, &path).await?;
+    let import = move || import(&path, &scratch.path().join("store"));
+    let imported = tokio::task::spawn_blocking(import).await;
+    imported.map_err(Failure::error)?.map_err(Failure::error)
+}
+
+fn import(path: &Path, directory: &Path) -> Result<(Lmdb, i64), String> {
+    let store = Lmdb::open(directory).map_err(|error| error.to_string())?;
+    let mut import = Import::new(&store);
+    import_file(&mut import, file::open(path, true)?, path)?;
+    let loaded = import
+        .finish(0)
+        .and_then(|_| Store::load(&View::new(store.clone())?));
+    let revision = loaded.map_err(|error| error.to_string())?.revision();
+    Ok((store, revision))
+}
+
+/// A cluster as a client sees it.
+struct ClientHost {
+    client: Client,
+    cluster: ClusterId,
+    journal: Journal,
+    /// The state of a single run, with its revision.
+    only_state: Option<(Lmdb, i64)>,
+    clock: Clock,
+    is_stopping: Cell<bool>,
+    /// Whether a file was uploaded. An error before that is one of the settings.
+    has_uploaded: Cell<bool>,
+    /// Latest error, until an upload succeeds.
+    last_error: RefCell<Option<BackupError>>,
+    warned_at: Cell<Option<Instant>>,
+    /// Notified of an error that ends the command.
+    failed: Notify,
+}
+
+impl ClientHost {
+    async fn new(client: &Client) -> Result<Self, Failure> {
+        Ok(Self {
+            client: client.clone(),
+            cluster: ClusterId::new(current_header(client).await?.cluster_id),
+            journal: Journal::new(Journal::BYTES_MAX),
+            only_state: None,
+            clock: Clock::start(),
+            is_stopping: Cell::new(false),
+            has_uploaded: Cell::new(false),
+            last_error: RefCell::new(None),
+            warned_at: Cell::new(None),
+            failed: Notify::new(),
+        })
+    }
+
+    /// Returns true if the journal reaches a revision in time.
+    async fn reaches(&self, revision: i64, limit: Duration) -> bool {
+        let reached = async {
+            while self.journal.last_index() < revision.cast_unsigned() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(limit, reached).await.is_ok()
+    }
+
+    fn on_failure(&self, error: BackupError) {
+        let is_final = matches!(
+            error,
+            BackupError::Key(_) | BackupError::Format { .. } | BackupError::OtherCluster { .. }
+        );
+        let (now, warned_at) = (self.clock.now(), self.warned_at.get());
+        if is_final || !self.has_uploaded.get() {
+            self.failed.notify_one();
+        } else if warned_at.is_none_or(|at| now.since(at) >= WARNING_INTERVAL) {
+            self.warned_at.set(Some(now));
+            eprintln!("Warning: {error}; retrying");
+        }
+        self.last_error.replace(Some(error));
+    }
+}
+
+impl BackupHost for &ClientHost {
+    type State = LmdbSnapshot;
+
+    fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    async fn role(&self) -> BackupRole {
+        match self.is_stopping.get() {
+            true => BackupRole::Stopping,
+            false => BackupRole::Active,
+        }
+    }
+
+    async fn confirm(&self) -> bool {
+        if self.only_state.is_some() {
+            // The state was downloaded after a linearizable read.
+            return true;
+        }
+        match tokio::time::timeout(CONFIRM_TIME_MAX, current_header(&self.client)).await {
+            Ok(Ok(header)) => self.reaches(header.revision, CONFIRM_TIME_MAX).await,
+            Ok(Err(_)) | Err(_) => false,
+        }
+    }
+
+    async fn pin(&self) -> Result<PinnedState<LmdbSnapshot>, BackupError> {
+        let (store, revision) = match self.only_state.clone() {
+            Some(state) => state,
+            None => (download(&self.client).await)
+                .map_err(|failure| BackupError::Local(failure.reason()))?,
+        };
+        if !self.reaches(revision, WATCH_DELAY_MAX).await {
+            let reason = format!("the watch has not reached revision {revision}");
+            return Err(BackupError::Local(reason));
+        }
+        Ok(PinnedState {
+            state: store.snapshot()?,
+            index: revision.cast_unsigned(),
+            state_hash: 0,
+        })
+    }
+
+    fn now(&self) -> Instant {
+        self.clock.now()
+    }
+
+    fn wall(&self) -> WallTime {
+        Clock::wall()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
+    }
+
+    fn random(&self) -> u64 {
+        getrandom::u64().expect("the system provides random numbers")
+    }
+
+    fn report(&self, event: UploadEvent) {
+        let line = match event {
+            UploadEvent::Continued { timeline, end } if !self.has_uploaded.get() => {
+                format!("Continuing timeline {timeline} after {end}")
+            }
+            UploadEvent::Began {
+                timeline,
+                start,
+                gap,
+            } => {
+                if let Some((end, reason)) = gap {
+                    eprintln!("Warning: the backup has a gap after {end}: {reason}");
+                }
+                format!("Began timeline {timeline} with {start}")
+            }
+            UploadEvent::CaughtUp { to, .. } => format!("Caught up to {to}"),
+            UploadEvent::Snapshot(at) => format!("Snapshot of {at}"),
+            UploadEvent::Deleted(files) => format!("Deleted {files} expired files"),
+            UploadEvent::Failed(error) => return self.on_failure(error),
+            UploadEvent::Uploaded(_) => {
+                self.has_uploaded.set(true);
+                if self.warned_at.take().is_some() {
+                    eprintln!("The target accepts files again");
+                }
+                return drop(self.last_error.take());
+            }
+            UploadEvent::Continued { .. }
+            | UploadEvent::Active(_)
+            | UploadEvent::Restorable(_)
+            | UploadEvent::Verified(_) => return,
+        };
+        // A closed output is no reason to end the backup.
+        let _ = print_line(&line);
+    }
+}

@@ -1,0 +1,300 @@
+//! `revert`: writes keys back as they were, as new revisions.
+//!
+//! The command compares the earlier state with the current one, shows the differences, and writes
+//! them in transactions.
+//!
+//! Invariant: a key is written only if it is still as the preview showed it.
+
+mod earlier;
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    ffi::OsString,
+};
+
+use bytes::Bytes;
+use clap::Args;
+use fated_backup::RestoreTarget;
+use fated_client::Client;
+use fated_proto::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp, TxnRequest,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        request_op::Request,
+    },
+    mvccpb::KeyValue,
+};
+
+use self::earlier::{Pairs, RangeReader};
+use super::{CommandContext, kv::bytes, print::print_line, range};
+use crate::{
+    failure::Failure,
+    go, input,
+    utl::backup::{KeyFlag, MomentFlags},
+};
+
+/// Limits of one transaction: etcd's default for operations, and a part of that for requests.
+const TXN_KEYS_MAX: usize = 128;
+const TXN_BYTES_MAX: usize = 1 << 20;
+/// Number of bytes of a value in the preview.
+const PREVIEW_BYTES: usize = 40;
+
+/// Writes keys back as they were at a revision or a time, as new revisions
+#[derive(Args, Clone, Debug)]
+pub struct Revert {
+    /// The key, or with --prefix the beginning of the keys
+    #[arg(value_name = "KEY")]
+    name: OsString,
+    /// Reverts all keys with the prefix, and deletes those that did not exist
+    #[arg(long)]
+    prefix: bool,
+    #[command(flatten)]
+    moment: MomentFlags,
+    /// Backup to read if the history of the cluster does not have the moment
+    #[arg(long, value_name = "URL")]
+    backup_url: Option<String>,
+    #[command(flatten)]
+    backup_key: KeyFlag,
+    /// Writes keys whose lease has ended without a lease; by default they are skipped
+    #[arg(long)]
+    detach_leases: bool,
+    /// Shows the changes and writes nothing
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Writes the changes without asking
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// A key that differs from its earlier state.
+struct KeyChange {
+    key: Bytes,
+    current: Option<KeyValue>,
+    earlier: Option<KeyValue>,
+}
+
+impl Revert {
+    pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
+        if self.moment.target() == RestoreTarget::Latest {
+            return Err(Failure::arguments(
+                "revert needs --to-revision or --to-time",
+            ));
+        }
+        if self.backup_url.is_none()
+            && (self.moment.timeline.is_some() || self.backup_key.backup_key_file.is_some())
+        {
+            return Err(Failure::arguments(
+                "--timeline and --backup-key-file need --backup-url",
+            ));
+        }
+        let (key, end) = match self.prefix {
+            true => range::with_prefix(bytes(&self.name)),
+            false => (bytes(&self.name), Bytes::new()),
+        };
+        let client = &context.connect().await?;
+        let reader = RangeReader {
+            context,
+            client,
+            key,
+            end,
+        };
+        let backup = self
+            .backup_url
+            .as_deref()
+            .map(|url| (url, &self.backup_key));
+        let (earlier, revision) = reader.read_earlier(&self.moment, backup).await?;
+        let changes = self
+            .differences(&reader, earlier, reader.read(0).await?)
+            .await?;
+        if changes.is_empty() {
+            return print_line(&format!("Nothing to revert to revision {revision}"));
+        }
+        for change in &changes {
+            print_line(&change.preview())?;
+        }
+        let summary = format!("{} to revision {revision}", count(changes.len()));
+        if self.dry_run {
+            return print_line(&format!("Would revert {summary}"));
+        }
+        if !self.yes {
+            eprint!("Revert {summary}? [y/N] ");
+            let answer = input::read_line().unwrap_or_default();
+            if !["y", "yes"].contains(&&*answer.trim().to_lowercase()) {
+                let failure = Failure::error("nothing was written");
+                return Err(failure.with_advice("answer y, or give --yes"));
+            }
+        }
+        let skipped = write(context, client, &changes).await?;
+        let reverted = count(changes.len() - skipped);
+        print_line(&format!("Reverted {reverted} to revision {revision}"))?;
+        match skipped {
+            0 => Ok(()),
+            _ => Err(Failure::error(format!(
+                "{} could not be reverted",
+                count(skipped)
+            ))),
+        }
+    }
+
+    /// Returns the keys to write, in their order.
+    async fn differences(
+        &self,
+        reader: &RangeReader<'_>,
+        earlier: Pairs,
+        mut current: Pairs,
+    ) -> Result<Vec<KeyChange>, Failure> {
+        let (mut changes, mut leases) = (Vec::new(), BTreeMap::from([(0, true)]));
+        for (key, mut pair) in earlier {
+            let current = current.remove(&key);
+            let is_equal = |pair: &KeyValue| {
+                (current.as_ref())
+                    .is_some_and(|now| now.value == pair.value && now.lease == pair.lease)
+            };
+            if is_equal(&pair) {
+                continue;
+            }
+            let id = pair.lease;
+            if let Entry::Vacant(unknown) = leases.entry(id) {
+                let request = LeaseTimeToLiveRequest { id, keys: false };
+                let lease = reader.context.call(reader.client, request).await?;
+                unknown.insert(lease.ttl >= 0);
+            }
+            if !leases[&id] {
+                if !self.detach_leases {
+                    let key = go::quoted(&key);
+                    eprintln!(
+                        "Warning: skipped {key}: its lease {id:x} has ended (--detach-leases)"
+                    );
+                    continue;
+                }
+                pair.lease = 0;
+            }
+            if !is_equal(&pair) {
+                let earlier = Some(pair);
+                changes.push(KeyChange {
+                    key,
+                    current,
+                    earlier,
+                });
+            }
+        }
+        changes.extend(current.into_iter().map(|(key, pair)| KeyChange {
+            key,
+            current: Some(pair),
+            earlier: None,
+        }));
+        changes.sort_unstable_by(|left, right| left.key.cmp(&right.key));
+        Ok(changes)
+    }
+}
+
+impl KeyChange {
+    fn preview(&self) -> String {
+        let text = |pair: &KeyValue| {
+            let value = match pair.value.len() {
+                ..=PREVIEW_BYTES => go::quoted(&pair.value),
+                size => format!(
+                    "{}... ({size} bytes)",
+                    go::quoted(&pair.value[..PREVIEW_BYTES])
+                ),
+            };
+            match pair.lease {
+                0 => value,
+                id => format!("{value} with lease {id:x}"),
+            }
+        };
+        let key = go::quoted(&self.key);
+        match (
+            self.current.as_ref().map(text),
+            self.earlier.as_ref().map(text),
+        ) {
+            (Some(current), Some(earlier)) => format!("change {key} from {current} to {earlier}"),
+            (None, Some(earlier)) => format!("create {key} with {earlier}"),
+            (_, None) => format!("delete {key}"),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        2 * self.key.len() + self.earlier.as_ref().map_or(0, |pair| pair.value.len())
+    }
+
+    fn is_unchanged(&self) -> Compare {
+        let revision = self.current.as_ref().map_or(0, |pair| pair.mod_revision);
+        Compare {
+            result: CompareResult::Equal.into(),
+            target: CompareTarget::Mod.into(),
+            key: self.key.clone(),
+            target_union: Some(TargetUnion::ModRevision(revision)),
+            range_end: Bytes::new(),
+        }
+    }
+
+    fn operation(&self) -> RequestOp {
+        let key = self.key.clone();
+        RequestOp::from(match &self.earlier {
+            Some(pair) => Request::RequestPut(PutRequest {
+                key,
+                value: pair.value.clone(),
+                lease: pair.lease,
+                ..Default::default()
+            }),
+            None => Request::RequestDeleteRange(DeleteRangeRequest {
+                key,
+                ..Default::default()
+            }),
+        })
+    }
+}
+
+fn count(keys: usize) -> String {
+    format!("{keys} key{}", if keys == 1 { "" } else { "s" })
+}
+
+/// Writes the changes, and returns the number of keys that were skipped. A transaction that is
+/// rejected is split until the keys that cause it stand alone.
+async fn write(
+    context: &CommandContext,
+    client: &Client,
+    changes: &[KeyChange],
+) -> Result<usize, Failure> {
+    let (mut pending, mut skipped): (Vec<_>, _) = (changes.chunks(TXN_KEYS_MAX).rev().collect(), 0);
+    while let Some(batch) = pending.pop() {
+        if batch.len() == 1 || batch.iter().map(KeyChange::bytes).sum::<usize>() <= TXN_BYTES_MAX {
+            let request = TxnRequest {
+                compare: batch.iter().map(KeyChange::is_unchanged).collect(),
+                success: batch.iter().map(KeyChange::operation).collect(),
+                failure: Vec::new(),
+            };
+            let rejections = [
+                "too many operations",
+                "too large",
+                "larger than max",
+                "lease not found",
+            ];
+            let reason = match context.call(client, request).await {
+                Ok(response) if response.succeeded => continue,
+                Ok(_) => "it has changed since the preview".to_owned(),
+                Err(failure)
+                    if rejections
+                        .iter()
+                        .any(|text| failure.reason().contains(text)) =>
+                {
+                    failure.reason()
+                }
+                Err(failure) => {
+                    return Err(failure.with_advice(
+                        "some keys may have been reverted; run the command again for the others",
+                    ));
+                }
+            };
+            if let [change] = batch {
+                eprintln!("Warning: skipped {}: {reason}", go::quoted(&change.key));
+                skipped += 1;
+                continue;
+            }
+        }
+        let (first, second) = batch.split_at(batch.len() / 2);
+        pending.extend([second, first]);
+    }
+    Ok(skipped)
+}

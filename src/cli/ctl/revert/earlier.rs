@@ -1,0 +1,173 @@
+//! Reads a range of keys as it was: from the history of the cluster, or else from a backup.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use fated_backup::{Catalog, RestoreTarget, time_text};
+use fated_client::Client;
+use fated_core::{
+    backend::View,
+    kernel::ClusterId,
+    mvcc::{RangeQuery, Store},
+};
+use fated_lmdb::Lmdb;
+use fated_proto::{
+    etcdserverpb::{MemberListRequest, RangeRequest},
+    fated::audit::RevisionRequest,
+    mvccpb::KeyValue,
+};
+
+use crate::{
+    ctl::CommandContext,
+    failure::Failure,
+    utl::backup::{self, KeyFlag, MomentFlags},
+};
+
+/// Number of keys in one response.
+const PAGE_KEYS: i64 = 500;
+
+/// The pairs of a range by key.
+pub(super) type Pairs = BTreeMap<Bytes, KeyValue>;
+
+/// Reads one range of a cluster.
+pub(super) struct RangeReader<'a> {
+    pub context: &'a CommandContext,
+    pub client: &'a Client,
+    pub key: Bytes,
+    pub end: Bytes,
+}
+
+impl RangeReader<'_> {
+    /// Returns the pairs at a revision. Zero selects the current one.
+    pub async fn read(&self, mut revision: i64) -> Result<Pairs, Failure> {
+        let (mut pairs, mut key) = (Pairs::new(), self.key.clone());
+        loop {
+            let request = RangeRequest {
+                key,
+                range_end: self.end.clone(),
+                revision,
+                limit: PAGE_KEYS,
+                ..Default::default()
+            };
+            let page = self.context.call(self.client, request).await?;
+            if revision == 0 {
+                revision = page.header.unwrap_or_default().revision;
+            }
+            let next = page.kvs.last().filter(|_| page.more);
+            let next = next.map(|last| [&last.key[..], b"\0"].concat());
+            pairs.extend(page.kvs.into_iter().map(|pair| (pair.key.clone(), pair)));
+            match next {
+                Some(next) => key = next.into(),
+                None => return Ok(pairs),
+            }
+        }
+    }
+
+    /// Returns the pairs at a moment, and its revision.
+    pub async fn read_earlier(
+        &self,
+        moment: &MomentFlags,
+        backup: Option<(&str, &KeyFlag)>,
+    ) -> Result<(Pairs, i64), Failure> {
+        let revision = match moment.target() {
+            // A timeline may have another history than this cluster.
+            _ if moment.timeline.is_some() => None,
+            RestoreTarget::Revision(revision) => Some(revision),
+            RestoreTarget::Time(time_ms) => self.revision_at(time_ms).await?,
+            RestoreTarget::Latest => None,
+        };
+        let failure = match (revision, moment.target()) {
+            (Some(revision), _) => match self.read(revision).await {
+                Err(failure) if is_compacted(&failure) => failure,
+                read => return Ok((read?, revision)),
+            },
+            (None, RestoreTarget::Time(time_ms)) => Failure::error(format!(
+                "the history does not show the revision at {}: it is compacted, or has no times \
+                 because the members run without --audit-log",
+                time_text(time_ms)
+            )),
+            (None, _) => Failure::error("the history has no timelines"),
+        };
+        match backup {
+            Some((url, key)) => self.read_backup(url, key, moment).await,
+            None => Err(failure.with_advice("read the keys from a backup with --backup-url")),
+        }
+    }
+
+    /// Returns the last revision that was written up to a time, if the history shows it.
+    async fn revision_at(&self, time_ms: u64) -> Result<Option<i64>, Failure> {
+        let lookup = async |revision| {
+            let response = match self
+                .context
+                .call(self.client, RevisionRequest { revision })
+                .await
+            {
+                Ok(response) => response,
+                Err(failure) if is_compacted(&failure) => return Ok(None),
+                // etcd lacks the call.
+                Err(failure) if failure.reason().contains("Unimplemented") => return Ok(None),
+                Err(failure) => return Err(failure),
+            };
+            let time = response.writer.and_then(|writer| writer.time);
+            let millis = time.map(|time| time.seconds * 1000 + i64::from(time.nanos / 1_000_000));
+            Ok(Some((response.revision, millis)))
+        };
+        let Some((current, _)) = lookup(0).await? else {
+            return Ok(None);
+        };
+        // `low` is at or before the time, or has none. `high` is after it, or does not exist.
+        let (mut low, mut high, mut is_known) = (1, current + 1, true);
+        while high - low > 1 {
+            let middle = low + (high - low) / 2;
+            match lookup(middle).await?.and_then(|(_, millis)| millis) {
+                Some(millis) if millis > time_ms.cast_signed() => high = middle,
+                millis => (low, is_known) = (middle, millis.is_some()),
+            }
+        }
+        Ok(is_known.then_some(low))
+    }
+
+    /// Restores the moment into a temporary store, and reads the range from it.
+    async fn read_backup(
+        &self,
+        url: &str,
+        key: &KeyFlag,
+        moment: &MomentFlags,
+    ) -> Result<(Pairs, i64), Failure> {
+        let backup = key.open(url).map_err(Failure::error)?;
+        let catalog = Catalog::load(&backup, moment.timeline).await;
+        let mut catalog = catalog.map_err(Failure::error)?;
+        let members = self.context.call(self.client, MemberListRequest::default());
+        let cluster = ClusterId::new(members.await?.header.unwrap_or_default().cluster_id);
+        if moment.timeline.is_none() && !catalog.end_with(cluster) {
+            let text = format!("the backup has no timeline of cluster {:x}", cluster.get());
+            let advice = "to use the backup of another cluster, give --timeline";
+            return Err(Failure::error(text).with_advice(advice));
+        }
+        let plan = catalog.plan(moment.target()).map_err(Failure::error)?;
+        let scratch = tempfile::tempdir()?;
+        let store = Lmdb::open(scratch.path()).map_err(Failure::error)?;
+        let restored = backup::restore(&backup, &plan, &store, 0).await;
+        let revision = restored.map_err(Failure::error)?.moment.revision;
+        let view = View::new(store).map_err(Failure::error)?;
+        let query = RangeQuery {
+            key: &self.key,
+            range_end: &self.end,
+            ..RangeQuery::default()
+        };
+        let found = Store::load(&view)
+            .map_err(Failure::error)?
+            .range(&view, &query);
+        let pairs = found.map_err(Failure::error)?.kvs.into_iter();
+        Ok((
+            pairs.map(|pair| (pair.key.clone(), pair)).collect(),
+            revision,
+        ))
+    }
+}
+
+fn is_compacted(failure: &Failure) -> bool {
+    failure
+        .reason()
+        .ends_with("required revision has been compacted")
+}

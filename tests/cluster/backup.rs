@@ -1,0 +1,246 @@
+//! Continuous backups in a directory, restores of them, and `revert`.
+
+use std::{fs, path::Path, process::Command};
+
+use fated::pb::etcdserverpb::{HashKvResponse, PutRequest};
+
+use super::restoring::restore;
+use crate::support::{Client, Cluster, Server, TIMEOUT, Tool, eventually};
+
+/// Runs `fatedutl`. Returns whether it succeeded, and its output.
+fn utl(arguments: &[&str]) -> (bool, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
+    let output = command.args(arguments).env_clear().output().unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8(text).unwrap())
+}
+
+fn assert_fails((is_ok, text): (bool, String), reason: &str) {
+    assert!(!is_ok && text.contains(reason), "{text}");
+}
+
+/// Waits until the backup ends with a revision, and returns the list.
+fn await_revision(location: &[&str], revision: i64) -> String {
+    eventually("the backup has the revision", || {
+        let (_, list) = utl(&[&["backup", "list"], location].concat());
+        let is_current = list
+            .lines()
+            .last()?
+            .contains(&format!("to revision {revision} "));
+        is_current.then_some(list).or_else(|| {
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            None
+        })
+    })
+}
+
+fn put(client: &Client, key: &str, value: &str) -> i64 {
+    let response = client.put(key.to_owned(), value.to_owned()).unwrap();
+    response.header.unwrap().revision
+}
+
+fn hash(response: HashKvResponse) -> (u32, i64) {
+    (response.hash, response.compact_revision)
+}
+
+/// Starts a single member with the state of a backup.
+fn restored_member(url: &str, arguments: &[&str]) -> Server {
+    let mut member = Server::prepare_single(&[]);
+    let output = restore(Path::new(url), member.plan(), arguments);
+    assert!(output.status.success(), "{output:?}");
+    member.start();
+    member
+}
+
+/// Goal: an encrypted backup survives a change of leader and the loss of all members, restores
+/// earlier states, and is continued by the restored cluster but by no other.
+#[test]
+fn a_lost_cluster_is_restored_and_continues_its_backup() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}/backup", home.path().display());
+    let [key, other_key] = ["key", "other"].map(|name| format!("{}/{name}", home.path().display()));
+    assert!(utl(&["backup", "key", &key]).0 && utl(&["backup", "key", &other_key]).0);
+    assert_fails(utl(&["backup", "key", &key]), "exists");
+    let flags = [
+        format!("--backup-url={url}"),
+        format!("--backup-key-file={key}"),
+    ];
+    let location = [&*url, &flags[1]];
+    let mut cluster = Cluster::builder(3).flag(&flags[0]).flag(&flags[1]).start();
+    await_revision(&location, 1);
+    let (leader, client) = (
+        cluster.leader(),
+        cluster.members[cluster.follower()].client(),
+    );
+    let lease = client.put_with_new_lease("leased", 600).id;
+    let early = put(&client, "a", "1");
+    let early_hash = hash(client.hash_kv(0).unwrap());
+    client.revoke(lease).unwrap();
+    client.compact(put(&client, "a", "2")).unwrap();
+    cluster.members[leader].kill();
+    let last = eventually("a write succeeds", || client.put("b", "1").ok());
+    let list = await_revision(&location, last.header.unwrap().revision);
+    assert_eq!(list.lines().count(), 1, "{list}");
+    let last_hash = hash(client.hash_kv(0).unwrap());
+    cluster.kill_all();
+
+    assert_fails(utl(&["backup", "list", &url]), "give its key");
+    assert_fails(
+        utl(&["backup", "list", &url, "--backup-key-file", &other_key]),
+        "does not have",
+    );
+    let earlier = restored_member(&url, &[&flags[1], &format!("--to-revision={early}")]);
+    assert_eq!(hash(earlier.client().hash_kv(0).unwrap()), early_hash);
+    assert_eq!(
+        earlier.client().time_to_live(lease).unwrap().granted_ttl,
+        600
+    );
+
+    for member in &mut cluster.members {
+        fs::remove_dir_all(&member.plan().data_dir).unwrap();
+        let late = restore(
+            Path::new(&url),
+            member.plan(),
+            &[&flags[1], "--to-time=2999-01-01T00:00:00Z"],
+        );
+        assert!(String::from_utf8_lossy(&late.stderr).contains("nearest restorable moment"));
+        let output = restore(Path::new(&url), member.plan(), &[&flags[1]]);
+        assert!(output.status.success(), "{output:?}");
+    }
+    cluster.start_all();
+    let client = cluster.members[0].client();
+    assert_eq!(hash(client.hash_kv(0).unwrap()), last_hash);
+    let continued = await_revision(&location, put(&client, "c", "1"));
+    assert!(
+        continued.contains("timeline 1 ") && continued.contains("timeline 2 "),
+        "{continued}"
+    );
+
+    let stranger = Server::single(&[&flags[0], &flags[1]]);
+    eventually("the error is logged", || {
+        stranger.log().find(0, "holds the backup of cluster")
+    });
+    assert!(stranger.metric("fated_backup_failures_total") > 0);
+    let verify = [&["backup", "verify"], &location[..]].concat();
+    assert!(utl(&verify).0);
+    let segment = home.path().join("backup/00000001/segments/000000000001");
+    let content = fs::read(&segment).unwrap();
+    fs::write(&segment, &content[..content.len() - 1]).unwrap();
+    assert_fails(utl(&verify), "000000000001 is damaged");
+}
+
+/// Goal: a client keeps a backup with exact history and with the leases of its keys.
+#[test]
+fn a_client_keeps_a_continuous_backup() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", home.path().display());
+    let server = Server::single(&[]);
+    let (client, endpoints) = (
+        server.client(),
+        format!("--endpoints={}", server.endpoint()),
+    );
+    put(&client, "a", "1");
+    assert_eq!(Tool::run(&[&endpoints, "snapshot", "backup", &url]).0, 0);
+    put(&client, "a", "2");
+    let mut tool = Tool::start(&[&endpoints, "snapshot", "backup", &url, "--continuous"]);
+    tool.wait_line("Caught up to revision 3", TIMEOUT);
+    let lease = client.put_with_new_lease("leased", 600).id;
+    let last = client.delete("a").unwrap().header.unwrap().revision;
+    await_revision(&[&url], last);
+    assert!(tool.terminate().success());
+
+    let file = format!("{}/saved.db", home.path().display());
+    assert!(utl(&["snapshot", "restore", &url, "--snapshot-file", &file]).0);
+    assert_fails(
+        utl(&["snapshot", "restore", &url, "--snapshot-file", &file]),
+        "exists",
+    );
+    assert_fails(
+        utl(&["snapshot", "restore", &file, "--to-revision=2"]),
+        "need the URL",
+    );
+    let restored = restored_member(&file, &[]);
+    assert_eq!(
+        hash(restored.client().hash_kv(0).unwrap()),
+        hash(client.hash_kv(0).unwrap())
+    );
+    assert_eq!(
+        restored.client().time_to_live(lease).unwrap().granted_ttl,
+        600
+    );
+}
+
+/// Goal: `revert` uses the history or the backup, and keeps changes made after its preview.
+#[test]
+fn keys_are_reverted() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", home.path().display());
+    let mut server = Server::single(&[&format!("--backup-url={url}"), "--max-txn-ops=2"]);
+    await_revision(&[&url], 1);
+    let (client, endpoints) = (
+        server.client(),
+        format!("--endpoints={}", server.endpoint()),
+    );
+    let lease = client.grant(600, 0).unwrap().id;
+    let key = "p/leased".into();
+    client
+        .put_request(PutRequest {
+            key,
+            lease,
+            ..Default::default()
+        })
+        .unwrap();
+    let good = ["p/a", "p/b", "p/c", "q"].map(|key| put(&client, key, "good"))[3];
+    client.revoke(lease).unwrap();
+    client.delete("p/b").unwrap();
+    let last = ["p/a", "p/d", "q"].map(|key| put(&client, key, "bad"))[2];
+    let values = || {
+        let pairs = server.client().prefix("p/", false).unwrap().kvs;
+        let text = pairs
+            .iter()
+            .map(|pair| [&pair.key[2..], b"=", &pair.value, b" "].concat());
+        String::from_utf8(text.flatten().collect()).unwrap()
+    };
+    let to = format!("--to-revision={good}");
+    let revert = [&endpoints, "revert", "--prefix", "p/", &to];
+    let (code, preview) = Tool::run(&[&revert[..], &["--dry-run"]].concat());
+    assert_eq!((code, values()), (0, "a=bad c=good d=bad ".to_owned()));
+    for line in [
+        r#"change "p/a" from "bad" to "good""#,
+        r#"create "p/b""#,
+        r#"delete "p/d""#,
+        "has ended",
+    ] {
+        assert!(preview.contains(line), "{preview}");
+    }
+
+    let mut command = Command::new(env!("CARGO_BIN_EXE_fatedctl"));
+    let piped = std::process::Stdio::piped;
+    let mut asking = command
+        .args(revert)
+        .stdin(piped())
+        .stdout(piped())
+        .stderr(piped())
+        .spawn()
+        .unwrap();
+    std::io::Read::read_exact(asking.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+    put(&client, "p/a", "newer");
+    std::io::Write::write_all(asking.stdin.as_mut().unwrap(), b"y\n").unwrap();
+    assert_eq!(asking.wait().unwrap().code(), Some(1));
+    assert_eq!(values(), "a=newer b=good c=good ");
+
+    client.compact(last).unwrap();
+    let (code, text) = Tool::run(&[&revert[..], &["--yes"]].concat());
+    assert!(code == 1 && text.contains("--backup-url"), "{text}");
+    // The member uploads its last changes when it stops.
+    assert!(server.terminate(TIMEOUT).success());
+    server.start();
+    let from_backup = ["--yes", "--detach-leases", "--backup-url", &url];
+    assert_eq!(Tool::run(&[&revert[..], &from_backup].concat()).0, 0);
+    let client = server.client();
+    assert_eq!(client.prefix("p/", false).unwrap().count, 4);
+    assert_eq!(
+        [client.get("p/a").unwrap(), client.get("q").unwrap()],
+        [Some("good".into()), Some("bad".into())]
+    );
+}
