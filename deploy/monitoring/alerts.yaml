@@ -1,5 +1,5 @@
-# Alert rules for Prometheus. Except for those about damaged data, they also work for etcd. The
-# label `job` identifies a cluster: scrape each cluster with a job of its own.
+# Alert rules for Prometheus. Except for those about damaged data and backups, they also work for
+# etcd. The label `job` identifies a cluster: scrape each cluster with a job of its own.
 groups:
   - name: fated
     rules:
@@ -105,6 +105,43 @@ groups:
             Cause: the scrub lacks a resource, such as file descriptors, or reads too slowly for the size of the store.
             Damage in data that no client reads stays undetected. Remedy: look for "cannot complete the scrub" in the
             log, or raise --scrub-bytes-per-second.
+
+      # Continuous backups.
+      - alert: FatedBackupBehind
+        expr: >-
+          time() - max by (job) (fated_backup_restorable_timestamp_seconds and fated_backup_interval_seconds > 0)
+          > 120
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the newest restorable moment of {{ $labels.job }} is {{ $value | humanizeDuration }} old"
+          runbook: >-
+            Cause: the leader cannot write to the target of the backup, or runs without --backup-url. Changes since that
+            moment would be lost with the cluster. Remedy: look for "the backup has failed" in the log of the leader.
+      - alert: FatedBackupIncomplete
+        expr: >-
+          increase(fated_backup_gaps_total[1h]) + increase(fated_backup_damaged_files_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has found a gap or a damaged file in the backup"
+          runbook: >-
+            Cause: changes were compacted before they could be uploaded, or the target has lost or changed a file. Some
+            earlier moments cannot be restored; a new snapshot covers the current state. Remedy: `fatedutl backup verify`
+            lists the ranges that remain. Check the target and its lifecycle rules.
+      - alert: FatedBackupUnverified
+        expr: >-
+          time() - max by (job) (fated_backup_verified_timestamp_seconds and fated_backup_interval_seconds > 0)
+          > 3600
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the backup of {{ $labels.job }} was last read back {{ $value | humanizeDuration }} ago"
+          runbook: >-
+            Cause: the leader cannot read from the target, or cannot complete a snapshot. Expired files are not deleted
+            meanwhile. Remedy: look for "the backup has failed" in the log of the leader, and check its permissions.
 
       # Errors and latency of client requests.
       - alert: FatedRequestsFail

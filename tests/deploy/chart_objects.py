@@ -35,6 +35,10 @@ EVERYTHING = (
     "jobs.resources.limits.memory=1Gi,jobs.podAnnotations.a=b,nodeSelector.pool=db,tolerations[0].operator=Exists",
 )  # fmt: skip
 RESTORE = ("replicas=1", "restore.file=latest.db", "restore.bumpRevision=1000000000")
+CONTINUOUS = (
+    "continuousBackup.url=s3://bucket/path,continuousBackup.credentialsSecret=cloud",
+    "continuousBackup.encryptionKey.secretName=age,serviceAccountName=mine",
+)
 # Settings of the chart, and the kinds of objects that they add to those that always exist.
 ALWAYS = {"ConfigMap", "Job", "PodDisruptionBudget", "Service", "StatefulSet"}
 JOB = {"CronJob", "Role", "RoleBinding", "ServiceAccount"}
@@ -44,6 +48,7 @@ RENDERED = {
     "manual scaling": (("scaling.automatic=false", "replicas=5", "replaced={1}"), ALWAYS | JOB),
     "stopped": (("replicas=0", "backup.enabled=true,backup.existingClaim=mine", *AUTH), ALWAYS | JOB),
     "restore": ((*RESTORE, "backup.enabled=true"), ALWAYS | JOB | {"PersistentVolumeClaim"}),
+    "continuous backup": ((*CONTINUOUS, "replicas=1,restore.fromUrl=true,restore.toRevision=5000000"), ALWAYS | JOB),
     "cert-manager": (("tls.source=cert-manager", "tls.hosts={db.example,10.0.0.9,fd00::9}", *AUTH),
                      ALWAYS | {"Certificate", "Issuer"}),
     "an existing issuer": (
@@ -64,6 +69,11 @@ REFUSED = {
     "backup.keep=0": "backup/keep",
     "restore.file=latest.db": "requires replicas=1",
     "restore.file=latest.db,replicas=1,scaling.automatic=false": "requires scaling.automatic=true",
+    "continuousBackup.url=/backups": "continuousBackup/url",
+    "continuousBackup.credentialsSecret=cloud": "no effect without continuousBackup.url",
+    "restore.fromUrl=true,replicas=1": "requires continuousBackup.url",
+    "restore.toRevision=5": "require restore.fromUrl=true",
+    ",".join([*CONTINUOUS, "restore.fromUrl=true"]): "requires replicas=1",
     "auth.enabled=true": "name it in auth.rootPassword.secretName",
     "auth.users.app.secretName=app": "set auth.enabled=true",
     ",".join([*AUTH, "auth.users.app.noPassword=true"]): "either secretName or noPassword",
@@ -263,6 +273,15 @@ def settings_take_effect(bench, _):
     for name in ("stopped", "restore"):
         assert render(bench, *RENDERED[name][0])["CronJob", "fated-backup"]["spec"]["suspend"], name
     assert ("Job", "fated-scale-down") not in render(bench, *RENDERED["stopped"][0])
+
+    continuous = render(bench, *RENDERED["continuous backup"][0])
+    settings = yaml.safe_load(continuous["ConfigMap", "fated"]["data"]["fated-0.yaml"])
+    pod = pod_templates(continuous)["StatefulSet", "fated"]["spec"]
+    restore = {settings["backup-url"], f"--backup-key-file={settings['backup-key-file']}", "--to-revision=5000000"}
+    assert restore <= set(pod["initContainers"][0]["command"]) and pod["serviceAccountName"] == "mine"
+    for one in (*pod["initContainers"], *pod["containers"]):
+        assert one["envFrom"] == [{"secretRef": {"name": "cloud"}}], one["name"]
+        assert {"name": "backup-key", "mountPath": "/backup-key", "readOnly": True} in one["volumeMounts"]
 
     policy = objects["NetworkPolicy", "fated"]
     for key, template in templates.items():

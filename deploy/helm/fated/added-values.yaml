@@ -17,7 +17,14 @@ backup:
   size: 20Gi
   storageClassName: ""
   accessModes: [ReadWriteOnce]
-restore: {file: "", claimName: "", bumpRevision: 0}
+continuousBackup:
+  url: ""
+  interval: 1h
+  retention: 72h
+  credentialsSecret: ""
+  encryptionKey: {secretName: "", key: key}
+serviceAccountName: ""
+restore: {fromUrl: false, toTime: "", toRevision: 0, file: "", claimName: "", bumpRevision: 0}
 networkPolicy: {enabled: false, clients: [{podSelector: {}}], metrics: []}
 jobs: {resources: {}, podAnnotations: {}}
 zoneSpread: {enabled: false, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: DoNotSchedule}

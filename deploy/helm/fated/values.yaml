@@ -66,7 +66,30 @@ backup:
   storageClassName: ""
   accessModes: [ReadWriteOnce]
 
+continuousBackup:
+  # Location to which the members upload every change, for example s3://bucket/path?region=eu-west-1. If empty,
+  # there is no such backup. See docs/backup.md.
+  url: ""
+  # Time between two full snapshots, and time for which each moment remains restorable.
+  interval: 1h
+  retention: 72h
+  # Existing secret whose keys are the provider's variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  credentialsSecret: ""
+  # Existing secret with a file of `fatedutl backup key`. If empty, the backup is not encrypted.
+  encryptionKey:
+    secretName: ""
+    key: key
+
+# Existing service account of the members, for workload identity. If empty, the default one of the namespace.
+serviceAccountName: ""
+
 restore:
+  # Whether the first member creates its data from `continuousBackup.url` if its volume is empty. Requires
+  # `replicas: 1`.
+  fromUrl: false
+  # Moment of that backup, for example 2026-01-31T08:00:00Z, or a revision. By default the newest one.
+  toTime: ""
+  toRevision: 0
   # Snapshot from which the first member creates its data if its volume is empty, for example latest.db.
   # Requires `replicas: 1`.
   file: ""

@@ -246,6 +246,46 @@ tests:
         eval_time: 15m
         exp_samples: [{labels: 'ALERTS{alertname="FatedRefillStuck", alertstate="firing", instance="bad", job="a", severity="critical"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedRefillStuck", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedBackupBehind: a cluster whose time stands still, one with a follower at zero, and one without a backup.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_backup_restorable_timestamp_seconds{job="bad", instance="a"}', values: '0x100'}
+      - {series: 'fated_backup_interval_seconds{job="bad", instance="a"}', values: '3600x100'}
+      - {series: 'fated_backup_restorable_timestamp_seconds{job="good", instance="a"}', values: '0+60x100'}
+      - {series: 'fated_backup_interval_seconds{job="good", instance="a"}', values: '3600x100'}
+      - {series: 'fated_backup_restorable_timestamp_seconds{job="good", instance="b"}', values: '0x100'}
+      - {series: 'fated_backup_interval_seconds{job="good", instance="b"}', values: '3600x100'}
+      - {series: 'fated_backup_restorable_timestamp_seconds{job="off", instance="a"}', values: '0x100'}
+      - {series: 'fated_backup_interval_seconds{job="off", instance="a"}', values: '0x100'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedBackupBehind", alertstate="firing"}
+        eval_time: 10m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedBackupBehind", alertstate="firing", job="bad", severity="critical"}', value: 1}]
+  # FatedBackupUnverified: a cluster whose time stands still, one with a follower at zero, and one without a backup.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_backup_verified_timestamp_seconds{job="bad", instance="a"}', values: '0x100'}
+      - {series: 'fated_backup_interval_seconds{job="bad", instance="a"}', values: '3600x100'}
+      - {series: 'fated_backup_verified_timestamp_seconds{job="good", instance="a"}', values: '0+60x100'}
+      - {series: 'fated_backup_interval_seconds{job="good", instance="a"}', values: '3600x100'}
+      - {series: 'fated_backup_verified_timestamp_seconds{job="good", instance="b"}', values: '0x100'}
+      - {series: 'fated_backup_interval_seconds{job="good", instance="b"}', values: '3600x100'}
+      - {series: 'fated_backup_verified_timestamp_seconds{job="off", instance="a"}', values: '0x100'}
+      - {series: 'fated_backup_interval_seconds{job="off", instance="a"}', values: '0x100'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedBackupUnverified", alertstate="firing"}
+        eval_time: 95m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedBackupUnverified", alertstate="firing", job="bad", severity="warning"}', value: 1}]
+  # FatedBackupIncomplete: a gap, which is forgotten after an hour.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_backup_gaps_total{job="a", instance="bad"}', values: '0x5 1x95'}
+      - {series: 'fated_backup_damaged_files_total{job="a", instance="bad"}', values: '0x100'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedBackupIncomplete", alertstate="firing"}
+        eval_time: 10m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedBackupIncomplete", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedBackupIncomplete", alertstate="firing"}', eval_time: 90m, exp_samples: []}
   # FatedScrubOverdue: no success since the start, regular ones, and a disabled scrub.
   - interval: 1m
     input_series:

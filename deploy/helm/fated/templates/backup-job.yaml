@@ -2,7 +2,7 @@
 {{- $backup := $values.backup }}
 {{- if $backup.enabled }}
 {{- $name := printf "%s-backup" (include "fated.name" .) }}
-{{- $isPaused := or (eq (int .Values.replicas) 0) (ne $values.restore.file "") }}
+{{- $isPaused := or (eq (int .Values.replicas) 0) (ne $values.restore.file "") $values.restore.fromUrl }}
 {{- $volume := dict "name" "backups" "persistentVolumeClaim" (dict "claimName" (include "fated.backupClaim" .)) }}
 {{- $mount := dict "name" "backups" "mountPath" "/backups" }}
 {{- $arguments := list "snapshot" "backup" "/backups" (printf "--keep=%d" (int $backup.keep)) "--retry-for=5m" }}

@@ -19,6 +19,27 @@
 {{- if and $values.restore.file (not $values.scaling.automatic) }}
 {{- fail "restore.file requires scaling.automatic=true, with which the other members join the restored one" }}
 {{- end }}
+{{- with $values.restore }}
+{{- if and .fromUrl (or .file (not $values.continuousBackup.url)) }}
+{{- fail "restore.fromUrl requires continuousBackup.url, and no restore.file" }}
+{{- end }}
+{{- if and .fromUrl (or (gt (int $.Values.replicas) 1) (not $values.scaling.automatic)) }}
+{{- fail "restore.fromUrl requires replicas=1 and scaling.automatic=true; add the other members after the restore" }}
+{{- end }}
+{{- if and (or .toTime .toRevision) (or (not .fromUrl) (and .toTime .toRevision)) }}
+{{- fail "restore.toTime and restore.toRevision require restore.fromUrl=true, and exclude each other" }}
+{{- end }}
+{{- end }}
+{{- with $values.continuousBackup }}
+{{- if and (not .url) (or .credentialsSecret .encryptionKey.secretName) }}
+{{- fail "the secrets of continuousBackup have no effect without continuousBackup.url" }}
+{{- end }}
+{{- range $key, $_ := $.Values.config }}
+{{- if and $values.continuousBackup.url (hasPrefix "backup-" $key) }}
+{{- fail (printf "config.%s is set by continuousBackup; remove it" $key) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- with $values.auth }}
 {{- if and .enabled (not .rootPassword.secretName) }}
 {{- fail "auth.enabled requires a secret with the password of root; name it in auth.rootPassword.secretName" }}

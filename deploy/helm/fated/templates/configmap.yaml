@@ -57,6 +57,14 @@ data:
       cert-file: /certificates/peer.crt
       key-file: /certificates/peer.key
     {{- end }}
+    {{- if $values.continuousBackup.url }}
+    backup-url: {{ quote $values.continuousBackup.url }}
+    backup-interval: {{ quote $values.continuousBackup.interval }}
+    backup-retention: {{ quote $values.continuousBackup.retention }}
+    {{- if $values.continuousBackup.encryptionKey.secretName }}
+    backup-key-file: /backup-key/key
+    {{- end }}
+    {{- end }}
     {{- with $.Values.config }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

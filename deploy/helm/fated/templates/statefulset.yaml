@@ -1,5 +1,10 @@
 {{- $values := include "fated.values" . | fromJson }}
 {{- $name := include "fated.name" . }}
+{{- $backup := $values.continuousBackup }}
+{{- $envFrom := .Values.extraEnvFrom | default list }}
+{{- with $backup.credentialsSecret }}
+{{- $envFrom = append $envFrom (dict "secretRef" (dict "name" .)) }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -23,11 +28,17 @@ spec:
         kubectl.kubernetes.io/default-container: fated
         # Members read their settings at startup. This hash restarts them when the settings change.
         fated/config: {{ toJson .Values.config | sha256sum | trunc 16 }}
+        {{- if $backup.url }}
+        fated/backup: {{ toJson $backup | sha256sum | trunc 16 | quote }}
+        {{- end }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
       automountServiceAccountToken: false
+      {{- with $values.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       terminationGracePeriodSeconds: 30
       {{- include "fated.pod" . | nindent 6 }}
       {{- with .Values.priorityClassName }}
@@ -49,7 +60,7 @@ spec:
           labelSelector:
             matchLabels: {{- include "fated.selector" . | nindent 14 }}
         {{- end }}
-      {{- if $values.restore.file }}
+      {{- if or $values.restore.file $values.restore.fromUrl }}
       initContainers:
         - name: restore
           {{- include "fated.container" . | nindent 10 }}
@@ -58,7 +69,20 @@ spec:
             - fatedutl
             - snapshot
             - restore
+            {{- if $values.restore.fromUrl }}
+            - {{ quote $backup.url }}
+            {{- with $values.restore.toTime }}
+            - --to-time={{ . }}
+            {{- end }}
+            {{- with int64 $values.restore.toRevision }}
+            - --to-revision={{ . }}
+            {{- end }}
+            {{- if $backup.encryptionKey.secretName }}
+            - --backup-key-file=/backup-key/key
+            {{- end }}
+            {{- else }}
             - {{ printf "/backups/%s" $values.restore.file | quote }}
+            {{- end }}
             - --skip-existing
             - --data-dir=/var/lib/etcd/data
             - --name={{ $name }}-0
@@ -69,12 +93,29 @@ spec:
             - --bump-revision={{ . }}
             - --mark-compacted
             {{- end }}
+          {{- if $values.restore.fromUrl }}
+          {{- with .Values.extraEnv }}
+          env: {{- toYaml . | nindent 12 }}
+          {{- end }}
+          {{- with $envFrom }}
+          envFrom: {{- toYaml . | nindent 12 }}
+          {{- end }}
+          {{- end }}
           {{- with .Values.resources }}
           resources: {{- toYaml . | nindent 12 }}
           {{- end }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
+            {{- if $values.restore.fromUrl }}
+            {{- if $backup.encryptionKey.secretName }}
+            - {name: backup-key, mountPath: /backup-key, readOnly: true}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+            {{- else }}
             - {name: backups, mountPath: /backups, readOnly: true}
+            {{- end }}
       {{- else if $values.scaling.automatic }}
       # This runs once for each pod and not at restarts of its member, so a member that was just removed does not
       # join again before its pod is deleted.
@@ -108,7 +149,7 @@ spec:
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-          {{- with .Values.extraEnvFrom }}
+          {{- with $envFrom }}
           envFrom: {{- toYaml . | nindent 12 }}
           {{- end }}
           ports:
@@ -142,6 +183,9 @@ spec:
             {{- if $values.auth.enabled }}
             - {name: passwords, mountPath: /passwords, readOnly: true}
             {{- end }}
+            {{- if $backup.encryptionKey.secretName }}
+            - {name: backup-key, mountPath: /backup-key, readOnly: true}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -159,6 +203,15 @@ spec:
               - secret:
                   name: {{ quote $values.auth.rootPassword.secretName }}
                   items: [{key: {{ quote $values.auth.rootPassword.key }}, path: root}]
+        {{- end }}
+        {{- if $backup.encryptionKey.secretName }}
+        - name: backup-key
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret:
+                  name: {{ quote $backup.encryptionKey.secretName }}
+                  items: [{key: {{ quote $backup.encryptionKey.key }}, path: key}]
         {{- end }}
         {{- if $values.restore.file }}
         - name: backups

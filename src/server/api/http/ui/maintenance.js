@@ -2,7 +2,7 @@
 
 import { call, session, stream } from "./api.js";
 import { openDialog, toast, typedConfirmation } from "./dialog.js";
-import { alarms, cluster, onFigures, refreshMembers } from "./figures.js";
+import { alarms, cluster, onFigures, refreshMembers, total } from "./figures.js";
 import { REMEDIES, nameOf } from "./overview.js";
 import {
   button,
@@ -11,6 +11,7 @@ import {
   complaint,
   count,
   download,
+  duration,
   field,
   h,
   labeled,
@@ -21,17 +22,21 @@ import {
 
 /** Length of the SHA-256 hash that follows the database in a snapshot. */
 const HASH_BYTES = 32;
+/** Age of the newest restorable moment from which it is shown as a problem, as by the alert. */
+const BACKUP_AGE_SECONDS_MAX = 120;
 const NEEDS_ROOT = "Log in with the role root to use this.";
 
 export function maintenance() {
   const list = h("div", { class: "wide" });
+  const continuous = h("p");
   let drawn;
   const unsubscribe = onFigures(() => {
+    Object.assign(continuous, continuousBackupState());
     const content = alarmTable();
     if (content.textContent !== drawn) list.replaceChildren(content);
     drawn = content.textContent;
   });
-  const backup = backupCard();
+  const backup = backupCard(continuous);
   const leave = () => {
     unsubscribe();
     backup.cancel();
@@ -61,7 +66,25 @@ function disarm(id, alarm) {
   openDialog({ title: `Disarm ${alarm}`, content, action: "Disarm", submit, isDangerous: true });
 }
 
-function backupCard() {
+/** Returns the text and the class that describe the newest restorable moment. */
+function continuousBackupState() {
+  const figures = [...cluster.members.values()].map(({ latest }) => latest);
+  const highest = (name) => Math.max(0, ...figures.map((one) => total(one, name)));
+  const time = highest("fated_backup_restorable_timestamp_seconds");
+  if (!highest("fated_backup_interval_seconds"))
+    return { className: "quiet", textContent: "No continuous backup: --backup-url is not set." };
+  if (!time)
+    return { className: "bad", textContent: "The continuous backup has no upload yet; see the leader's log." };
+  const age = Math.max(0, Date.now() / 1000 - time);
+  const revision = count(highest("fated_backup_restorable_revision"));
+  const moment = new Date(time * 1000).toISOString().replace(/\.\d+/, "");
+  return {
+    className: age > BACKUP_AGE_SECONDS_MAX ? "bad" : "",
+    textContent: `Newest restorable moment: revision ${revision} at ${moment}, ${duration(age)} ago.`,
+  };
+}
+
+function backupCard(continuous) {
   const state = h("div", { role: "status" });
   let running;
   const start = async () => {
@@ -87,6 +110,7 @@ function backupCard() {
   const toggle = button("Download snapshot", start, { class: "main" });
   const text = "A snapshot contains all keys with their history, and the leases, users and roles.";
   const content = [
+    continuous,
     h("p", {}, text),
     session.isAdmin ? state : h("p", { class: "quiet" }, NEEDS_ROOT),
   ];
