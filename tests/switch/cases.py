@@ -2,6 +2,7 @@
 """Takes over directories in special states, which each version of etcd has written itself."""
 
 import argparse
+import contextlib
 import json
 import pathlib
 import shutil
@@ -9,6 +10,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from typing import Any
 
 from rounds import ETCD, Failed, Workload, encode, run, wait_for
@@ -31,8 +33,8 @@ class Case:
         self.members.append(Member(ETCD[self.version], self.folder, f"m{len(self.members) + 1}", [*FLAGS, *flags]))
         return self.members[-1]
 
-    def start_cluster(self) -> list[Member]:
-        members = [self.add() for _ in range(3)]
+    def start_cluster(self, *flags: str) -> list[Member]:
+        members = [self.add(*flags) for _ in range(3)]
         form_cluster(members)
         for member in [member.start() for member in members]:
             member.wait_ready()
@@ -179,6 +181,25 @@ def minority_returns(case: Case) -> None:
     assert ctl(first, "get key")["count"] == 1
 
 
+def deposed_leader(case: Case) -> None:
+    """A leader of etcd renews a lease after it has lost its majority, and the lease lasts as long as promised."""
+    members = case.start_cluster("--election-timeout=5000")
+    load = Workload(members, 0)
+    statuses = [load.insist("maintenance/status", {}, member) for member in members]
+    (leader,) = [one for one, it in zip(members, statuses, strict=True) if it["leader"] == it["header"]["member_id"]]
+    load.members = [member for member in members if member is not leader]
+    lease = load.grant(8)
+    for member in load.members:
+        case.switch(member, "--election-timeout=5000")
+    with contextlib.suppress(Failed, KeyError):
+        while True:
+            sent = time.monotonic()
+            load.deadlines[lease] = sent + int(load.call("lease/keepalive", {"ID": lease}, leader)["TTL"])
+            time.sleep(0.05)
+    wait_for("the end of the lease", lambda: load.call("lease/timetolive", {"ID": lease}).get("TTL") == "-1")
+    assert time.monotonic() >= load.deadlines[lease], "the lease has ended early"
+
+
 def damaged_member(case: Case) -> None:
     """A member with a damaged log is refused. With an empty directory, it copies the data of the others."""
     first, second, third = case.start_cluster()
@@ -205,7 +226,8 @@ def v2_keys(case: Case) -> None:
     assert "v2 store are not converted" in case.switch(member).wait_ready().output()
 
 
-CASES = [everything_in_the_log, several_segments, restored, used_again, minority_returns, damaged_member, v2_keys]
+CASES = [everything_in_the_log, several_segments, restored, used_again, minority_returns]
+CASES += [deposed_leader, damaged_member, v2_keys]
 
 
 def main() -> bool:

@@ -3,6 +3,7 @@
 
 use std::{io, net::IpAddr, time::Duration};
 
+use fated_core::host::wire::HANDSHAKE_BYTES;
 use fated_tls::Tls;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -70,7 +71,9 @@ pub(crate) async fn fetch(
     let timeouts = LinkTimeouts::from_election(election);
     let exchange = async {
         let mut socket = PeerSocket::connect(address, timeouts, source, tls).await?;
-        let request = format!("GET {path} HTTP/1.0\r\n\r\n");
+        // A member that boots waits for as many bytes as a handshake has.
+        let request = format!("GET {path} HTTP/1.0\r\nConnection: close\r\n\r\n");
+        assert!(request.len() >= HANDSHAKE_BYTES, "the request is too short");
         socket.writer.write_all(request.as_bytes()).await?;
         socket.writer.flush().await?;
         let mut response = Vec::new();

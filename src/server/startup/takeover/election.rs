@@ -96,6 +96,13 @@ impl TakeoverReport {
         (self.voters.last()).is_some_and(|voters| voters.contains(&self.member))
     }
 
+    /// Returns true if every other voter has a report, so that none of them still runs etcd.
+    pub fn has_all_voters(&self, others: &[&Self]) -> bool {
+        let has_report = |id: &u64| others.iter().any(|other| other.member == *id);
+        let mut voters = self.voters.iter().flatten();
+        voters.all(|id| *id == self.member || has_report(id))
+    }
+
     /// Returns true if these members are enough to elect this one.
     pub fn has_majority<'a>(&self, supporters: impl Iterator<Item = &'a Self>) -> bool {
         let ids: BTreeSet<u64> = supporters.map(|report| report.member).collect();

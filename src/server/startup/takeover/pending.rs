@@ -210,13 +210,23 @@ impl PendingTakeover {
         log: &Log,
     ) -> Result<ClusterOrigin, Fault> {
         polls.add(&self.report.peer_urls);
-        let mut warned_at = Instant::now();
+        let (mut warned_at, mut majority_at) = (Instant::now(), Instant::now());
         loop {
             let others: Vec<&TakeoverReport> = polls.reports.values().flatten().collect();
             let switched = others.iter().copied().chain([&self.report]);
-            minority.take_if(|_| self.report.has_majority(switched));
+            if (minority.take_if(|_| self.report.has_majority(switched))).is_some() {
+                majority_at = Instant::now();
+            }
             match self.report.next_step(&others) {
-                ElectionStep::Win => return Ok(self.own_origin(&others)),
+                ElectionStep::Win => {
+                    // A leader of etcd renews leases for up to two election timeouts after it has
+                    // lost its majority. A new leader extends each lease by only one.
+                    if !self.report.has_all_voters(&others) {
+                        let timeout = self.config.node.election;
+                        sleep(timeout.saturating_sub(majority_at.elapsed())).await;
+                    }
+                    return Ok(self.own_origin(&others));
+                }
                 ElectionStep::Stand => {
                     self.convert(log).await?;
                     let (member, nonce) = (self.report.member, random_seed());
