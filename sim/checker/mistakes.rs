@@ -104,6 +104,8 @@ pub struct RunFacts {
     pub owners: BTreeMap<u64, (u64, u64)>,
     /// Operations that a fault has made fail, each with whether it was certainly applied.
     pub failed_ops: BTreeMap<u64, bool>,
+    /// Writes that a fault has delayed until their client had lost its lock.
+    pub late_ops: BTreeSet<u64>,
     /// Watch streams that a fault has ended.
     pub broken_streams: BTreeSet<u64>,
     /// Time at which the program ended.
@@ -189,7 +191,7 @@ impl MistakeFinder {
     /// Returns the warnings with at least this confidence. The most probable cause of a failure
     /// comes first.
     pub fn warnings(mut self, least: Confidence) -> Vec<Warning> {
-        use WarningKind::{IgnoredLeaseLoss, MissingFencing};
+        use WarningKind::{IgnoredLeaseLoss, LostUpdate, MissingFencing, UnsafeRetry, WatchGap};
         self.locks.finish(&mut self.found);
         self.retries.finish(&mut self.found);
         self.watches
@@ -199,7 +201,19 @@ impl MistakeFinder {
         let mut warnings = Vec::from_iter(self.found.merged.into_iter().map(|(_, one)| one));
         warnings.retain(|warning| warning.confidence >= least);
         // A lock without fencing shows in every run, whatever has made this one fail.
-        warnings.sort_by_key(|it| (it.kind == MissingFencing, Reverse(it.confidence), it.kind));
+        warnings.sort_by_key(|it| {
+            // Correct retries have such weak evidence more often than correct watches do.
+            let is_weak_retry = (it.kind, it.confidence) == (UnsafeRetry, Confidence::Low);
+            let rank = if is_weak_retry {
+                (WatchGap, 1)
+            } else {
+                (it.kind, 0)
+            };
+            (it.kind == MissingFencing, Reverse(it.confidence), rank)
+        });
+        let unfenced = warnings.iter().filter(|it| it.kind == MissingFencing);
+        let unfenced = BTreeSet::from_iter(unfenced.map(|it| it.key.clone()));
+        warnings.retain(|it| it.kind != LostUpdate || !unfenced.contains(&it.key));
         // The later kinds are usually effects of an earlier one.
         let mut causes = warnings.iter().filter(|it| it.suppression.is_none());
         if causes.any(|it| it.kind < IgnoredLeaseLoss && it.confidence > Confidence::Low) {

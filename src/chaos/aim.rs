@@ -68,6 +68,21 @@ impl SeedPlanner {
                     aims.push(FaultAim { fault, count });
                 }
             }
+            // A later event may hide the loss of an earlier one.
+            if at == Moment::WatchEvent
+                && count > 2
+                && main.last().is_some_and(|aim: &FaultAim| {
+                    aim.fault.target.at == at && aim.fault.target.key == key
+                })
+            {
+                let last = [WatchCancel, WatchCompact]
+                    .into_iter()
+                    .filter(|kind| kinds.contains(kind));
+                further.extend(last.map(|kind| FaultAim {
+                    fault: TargetedFault::new(kind, at, &key, count),
+                    count,
+                }));
+            }
         }
         // Frequent calls are the work of the program, and rare ones the preparation of its tests.
         for aims in [&mut main, &mut further] {
@@ -120,8 +135,14 @@ impl SeedPlanner {
         SeedPlan::Aimed(vec![fault])
     }
 
-    /// Returns faults for a seed whose plan has not started any: one at the first moment of a kind.
-    pub fn fallback(&self, plan: &SeedPlan, index: usize) -> Vec<TargetedFault> {
+    /// Returns faults for a seed whose plan has started none in a run with the moments `missed`.
+    /// They have wider targets, or else start at the first moment of their kind.
+    pub fn fallback(
+        &self,
+        plan: &SeedPlan,
+        index: usize,
+        missed: &FaultSource,
+    ) -> Vec<TargetedFault> {
         let aims = if self.main.is_empty() {
             &self.further
         } else {
@@ -131,6 +152,18 @@ impl SeedPlanner {
             SeedPlan::Aimed(faults) => faults.clone(),
             SeedPlan::Random(_) => Vec::new(),
         };
+        let mut wider = faults.clone();
+        wider.retain_mut(|fault| {
+            let target = &mut fault.target;
+            target.key = missed.generalize(&target.key);
+            target.nth = target
+                .nth
+                .min(missed.count(target.at, &target.key).div_ceil(2));
+            target.nth > 0
+        });
+        if !wider.is_empty() {
+            return wider;
+        }
         faults.truncate(1);
         // A write occurs in every run, unlike an event or a renewal.
         let mut writes = aims
@@ -226,16 +259,18 @@ fn kinds_for(at: Moment, key: &str, seen: &FaultSource, duration: Duration) -> [
         (Moment::Renewal, Some(_)) if expires => [vec![LeaseExpire], vec![Unavailable]],
         (Moment::Renewal, Some(_)) => [vec![], vec![Unavailable]],
         // The libraries have their own code for the keys of locks.
-        (Moment::Put | Moment::Delete | Moment::SuccessfulTxn, _) if is_lock => {
+        (Moment::Put | Moment::SuccessfulDelete | Moment::SuccessfulTxn, _) if is_lock => {
             [vec![], vec![LostResponse]]
         }
-        (Moment::WatchEvent | Moment::Watch | Moment::Get | Moment::Txn, _) if is_lock => {
+        (Moment::WatchEvent | Moment::Watch | Moment::Get | Moment::Txn | Moment::Delete, _)
+            if is_lock =>
+        {
             [vec![], vec![]]
         }
         (Moment::Put, _) if is_read() => [vec![LostResponse], vec![LostRequest, RequestDelay]],
-        (Moment::Put | Moment::Delete, _) => [vec![LostResponse], vec![LostRequest]],
-        (Moment::SuccessfulTxn, _) => [vec![LostResponse], vec![]],
-        (Moment::Txn, _) => [vec![], vec![LostRequest]],
+        (Moment::Put, _) => [vec![LostResponse], vec![LostRequest]],
+        (Moment::SuccessfulTxn | Moment::SuccessfulDelete, _) => [vec![LostResponse], vec![]],
+        (Moment::Txn | Moment::Delete, _) => [vec![], vec![LostRequest]],
         (Moment::WatchEvent, _) => [vec![WatchCancel, WatchCompact], vec![]],
         (Moment::Watch, _) if is_read() => [vec![RequestDelay], vec![]],
         (Moment::Get, _) => [vec![], vec![Unavailable]],
@@ -292,6 +327,7 @@ mod tests {
             "ends with an error",
             "is compacted",
             "times out",
+            "before the 4th event",
             "random",
         ];
         assert!(

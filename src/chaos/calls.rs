@@ -49,6 +49,8 @@ enum HeldMessage {
 #[derive(Clone)]
 struct CallDelay {
     fault: FaultId,
+    /// Id of the call in the history.
+    operation: u64,
     keys: Vec<LeasedKey>,
     duration: Duration,
     /// End of the delay. While `keys` remain, the latest end.
@@ -181,6 +183,7 @@ impl CallFaults {
     pub fn release_due(&mut self, cx: &mut FaultContext<'_>) {
         for (mut delay, message) in std::mem::take(&mut self.held) {
             if !delay.keys.is_empty() && !delay.keys.iter().any(|key| key.exists(cx)) {
+                cx.run.late_ops.insert(delay.operation);
                 delay.keys.clear();
                 delay.until = cx.now.after(delay.duration);
             }
@@ -262,27 +265,19 @@ impl TrackedCall {
                 .lock()
                 .on_lease(&self.origin, LeaseId::new(grant.id));
         }
-        let (revision, is_txn) = (
-            applied_revision(response),
-            self.content.moment == Moment::Txn,
-        );
-        self.is_applied = self.content.class == CallClass::Write && (!is_txn || revision.is_some());
-        let Some(revision) = revision.filter(|_| self.is_applied) else {
-            return;
-        };
-        if is_txn {
+        let revision =
+            applied_revision(response).filter(|_| self.content.class == CallClass::Write);
+        self.is_applied = revision.is_some();
+        let Some(revision) = revision else { return };
+        if let Some(moment) = self.content.moment.on_success() {
             let is_drawn = matches!(
                 self.action,
                 CallAction::LoseResponse(_) | CallAction::Reset(_)
             );
-            self.advance(Moment::SuccessfulTxn, &[], cx);
-            // Other runs have other conflicts, so only the successful transactions are counted.
+            self.advance(moment, &[], cx);
+            // Other runs have other conflicts, so only the calls with an effect are counted.
             for fault in self.faults.iter().filter(|_| is_drawn) {
-                let target = cx
-                    .run
-                    .source
-                    .lock()
-                    .target(Moment::SuccessfulTxn, &self.content.key);
+                let target = cx.run.source.lock().target(moment, &self.content.key);
                 cx.run.faults[fault.0].scheduled.target = target;
             }
         }
@@ -359,6 +354,7 @@ impl TrackedCall {
         let until = cx.now.after(limit + duration);
         CallDelay {
             fault,
+            operation: self.operation,
             keys,
             duration,
             until,

@@ -21,7 +21,7 @@ use crate::{
     schedule::FaultSchedule,
     script::{self, TargetedFault},
     shrink,
-    source::FaultSource,
+    source::{FaultSource, SharedSource},
     summary::no_call_hint,
     trial::{TrialError, TrialRunner},
     write_error,
@@ -39,6 +39,8 @@ pub(crate) struct Campaign {
     start: Instant,
     /// Exit code for the first signal.
     signal: Arc<OnceLock<u8>>,
+    /// Moments of the run without faults.
+    baseline: SharedSource,
 }
 
 /// Runs all seeds, and returns the exit code.
@@ -47,12 +49,14 @@ pub(crate) async fn run(runner: TrialRunner) -> Result<u8, TrialError> {
     let (mut signals, received) = (StopSignals::install()?, signal.clone());
     tokio::spawn(async move { received.set(signal_code(signals.next().await.as_raw())) });
     results::create_files(&flags.campaign)?;
+    let start = Instant::now();
+    let baseline = runner.run(FaultSource::default(), "").await?;
     let mut campaign = Campaign {
         runner,
-        start: Instant::now(),
+        start,
         signal,
+        baseline: baseline.source.clone(),
     };
-    let baseline = campaign.runner.run(FaultSource::default(), "").await?;
     let (duration, seeds) = (
         baseline.end.duration,
         flags.campaign.seeds.unwrap_or(u32::MAX) as usize,
@@ -145,10 +149,8 @@ impl Campaign {
         };
         let mut outcome = self.runner.run(source, "").await?;
         // The calls of a concurrent program vary, so a plan may miss them.
-        for source in [
-            FaultSource::aimed(&planner.fallback(&plan, index)),
-            random(100.0),
-        ] {
+        let fallback = planner.fallback(&plan, index, &outcome.source.lock());
+        for source in [FaultSource::aimed(&fallback), random(100.0)] {
             let is_idle = outcome.faults().is_empty() && outcome.end.code == 0;
             if is_idle && !flags.faults.is_empty() && self.signal.get().is_none() {
                 outcome = self.runner.run(source, "").await?;
@@ -162,7 +164,7 @@ impl Campaign {
     async fn finish_run(
         &self,
         seed: Option<u64>,
-        outcome: TrialOutcome,
+        mut outcome: TrialOutcome,
     ) -> Result<Option<RunResult>, TrialError> {
         if self.signal.get().is_some() {
             return Ok(None);
@@ -176,6 +178,16 @@ impl Campaign {
                     .or(has_no_fault.then_some(NO_FAULT));
                 kind.map(String::from)
             });
+        for fault in outcome
+            .stores
+            .iter_mut()
+            .flat_map(|store| &mut store.faults)
+        {
+            if fault.scheduled.drawn.is_some() && failure.is_some() {
+                let key = &mut fault.scheduled.target.key;
+                *key = self.baseline.lock().generalize(key);
+            }
+        }
         let mut result = RunResult::new(seed, failure, &outcome);
         if result.failure.is_some() {
             let name = seed.map_or("no-faults".to_owned(), |seed| format!("seed-{seed}"));

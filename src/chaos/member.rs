@@ -14,7 +14,7 @@ use fated_core::{
     host::port::Host,
     kernel::{
         CallId, Credentials, Effect, Event, Fault, Instant, IoQueue, LinkId, LinkOp, MemberId,
-        Request,
+        Request, Term,
     },
     lease::Lessor,
     mvcc::Store,
@@ -151,7 +151,7 @@ impl FirstElection {
         let message = Message {
             from,
             to: id,
-            term: raft.term(),
+            term: raft.term().max(Term::new(1)),
             body: Body::TimeoutNow,
         };
         let bytes = wire::encode_raft(&message);

@@ -213,11 +213,17 @@ impl StoreOutcome {
                 .owners
                 .insert(connection, (owner.pid.into(), owner.client as u64));
         }
-        (facts.failed_ops, facts.broken_streams) = (run.failed_ops, run.broken_streams);
+        (facts.failed_ops, facts.late_ops) = (run.failed_ops, run.late_ops);
+        facts.broken_streams = run.broken_streams;
         run.recorder
             .finish()
             .map_err(|error| write_error(&history, error))?;
-        let verdict = check_stream(open(&history)?, &CheckOptions::default());
+        // The plain search only confirms the main one, and takes minutes for some short histories.
+        let options = CheckOptions {
+            plain_ops_max: 0,
+            ..CheckOptions::default()
+        };
+        let verdict = check_stream(open(&history)?, &options);
         let verdict = verdict.map_err(|error| read_error(&history, error))?;
         let mut finder = MistakeFinder::with_facts(facts);
         for_each_record(&history, |record| finder.push(record))?;

@@ -101,10 +101,11 @@ pub(crate) fn classify(request: &Request) -> Option<CallContent> {
     })
 }
 
-/// Returns the revision of a put, or of a transaction whose conditions have held.
+/// Returns the revision of a put, a deletion of a key, or a transaction whose conditions have held.
 pub(crate) fn applied_revision(response: &Response) -> Option<i64> {
     let header = match response {
         Response::Put(put) => put.header,
+        Response::DeleteRange(delete) if delete.deleted > 0 => delete.header,
         Response::Txn(txn) if txn.succeeded => txn.header,
         Response::EncodedTxn(txn) if txn.rest.succeeded => txn.rest.header,
         _ => None,

@@ -7,10 +7,11 @@ use std::{
     time::Duration,
 };
 
-use fated_checker::mistakes::Warning;
+use fated_checker::mistakes::{Warning, WarningKind};
 use serde::Serialize;
 
 use crate::{
+    command::CommandEnd,
     flags::CampaignFlags,
     outcome::{NO_CALL, TrialOutcome},
     print_line, print_output,
@@ -24,6 +25,8 @@ use crate::{
 const FORMAT_VERSION: u32 = 1;
 /// Number of lines of the command's output that are shown with a failure.
 const OUTPUT_LINES: usize = 10;
+/// Texts with which Go and Rust begin a failure. Other tests or a backtrace may follow it.
+const FAILURE_MARKS: [&str; 3] = ["--- FAIL", "panic: ", " panicked at "];
 /// Number of kinds of faults that the line of a seed names.
 const LISTED_KINDS_MAX: usize = 4;
 
@@ -56,7 +59,7 @@ pub(crate) struct RunResult {
     suppressed: Vec<Warning>,
     /// Violations of the store, and failures of members that are not part of the schedule.
     store_problems: Vec<String>,
-    /// Last lines of the output of a failed run.
+    /// Excerpt of the output of a failed run.
     output: Vec<String>,
     pub files: Option<RunFiles>,
     #[serde(skip)]
@@ -84,6 +87,8 @@ pub(crate) struct ShrunkSchedule {
     /// Number of runs with the failure, and of all runs of this schedule.
     pub failures: usize,
     pub runs: usize,
+    /// Warnings of the run that `files` belong to.
+    pub warnings: Vec<Warning>,
     pub files: RunFiles,
 }
 
@@ -105,9 +110,7 @@ impl RunResult {
         let (warnings, suppressed) = warnings.partition(|it| it.suppression.is_none());
         let violations = stores().flat_map(|store| &store.verdict.violations);
         let problems = stores().flat_map(|store| store.problems.iter().cloned());
-        let output = outcome
-            .end
-            .last_lines(if failure.is_some() { OUTPUT_LINES } else { 0 });
+        let output = failure.iter().flat_map(|_| excerpt(&outcome.end));
         Self {
             seed,
             exit_code: outcome.end.code,
@@ -131,6 +134,15 @@ impl RunResult {
     pub fn name(&self) -> String {
         self.seed
             .map_or("without faults".to_owned(), |seed| format!("seed {seed}"))
+    }
+
+    /// Returns true if this is the kind of the failure, or of one of its other possible causes.
+    pub fn has_kind(&self, kind: &str) -> bool {
+        self.failure.as_deref() == Some(kind)
+            || self
+                .warnings
+                .iter()
+                .any(|it| it.kind.name() == kind && it.kind != WarningKind::MissingFencing)
     }
 
     /// Returns true if the run has failed after a fault.
@@ -180,11 +192,8 @@ impl RunResult {
             )),
             (None, None) => None,
         });
-        lines.extend(
-            self.warnings
-                .iter()
-                .map(|warning| format!("warning: {warning}")),
-        );
+        let warnings = shrunk.map_or(&self.warnings, |shrunk| &shrunk.warnings);
+        lines.extend(warnings.iter().map(|warning| format!("warning: {warning}")));
         lines.extend(
             self.store_problems
                 .iter()
@@ -346,6 +355,17 @@ impl CampaignResults {
         }
         lines.join("\n") + "\n</testsuite>\n</testsuites>"
     }
+}
+
+/// Returns the end of the output, or the lines around the first failure of a test before it.
+fn excerpt(end: &CommandEnd) -> impl Iterator<Item = &str> {
+    let is_failure = |line: &str| FAILURE_MARKS.iter().any(|mark| line.contains(mark));
+    let (failure, last) = (
+        end.last_lines(usize::MAX).position(is_failure),
+        end.output.len().saturating_sub(OUTPUT_LINES),
+    );
+    let start = failure.map_or(last, |at| at.saturating_sub(OUTPUT_LINES / 3).min(last));
+    end.last_lines(usize::MAX).skip(start).take(OUTPUT_LINES)
 }
 
 /// Creates the requested files, so that a wrong path is reported before the first run.

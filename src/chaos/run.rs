@@ -57,6 +57,7 @@ impl SharedRun {
             leases: LeaseUses::default(),
             own_calls: 0,
             failed_ops: BTreeMap::new(),
+            late_ops: BTreeSet::new(),
             broken_streams: BTreeSet::new(),
             faults: Vec::new(),
             skipped: 0,
@@ -106,6 +107,8 @@ pub(crate) struct ChaosRun {
     pub own_calls: u64,
     /// Operations that faults have made fail, each with whether it was certainly applied.
     pub failed_ops: BTreeMap<u64, bool>,
+    /// Writes that were held until their client had lost its lock.
+    pub late_ops: BTreeSet<u64>,
     /// Numbers of the watch streams that have ended with an error.
     pub broken_streams: BTreeSet<u64>,
     pub faults: Vec<InjectedFault>,

@@ -43,6 +43,8 @@ pub(crate) enum Moment {
     WriteUnderLock,
     /// The response to a writing transaction whose conditions have held.
     SuccessfulTxn,
+    /// The response to a deletion that has removed a key.
+    SuccessfulDelete,
     /// The response to a call that has attached a key to a lease.
     LeasedPut,
     /// The request for a watch without a start revision.
@@ -65,9 +67,19 @@ impl Moment {
             Self::Renewal => "renewal of a lease",
             Self::WriteUnderLock => "write of a lock holder",
             Self::SuccessfulTxn => "successful txn",
+            Self::SuccessfulDelete => "successful delete",
             Self::LeasedPut => "put with a lease",
             Self::Watch => "request for a watch",
             Self::WatchEvent => "event of a watch",
+        }
+    }
+
+    /// Returns the moment that follows if the call has an effect.
+    pub fn on_success(self) -> Option<Self> {
+        match self {
+            Self::Txn => Some(Self::SuccessfulTxn),
+            Self::Delete => Some(Self::SuccessfulDelete),
+            _ => None,
         }
     }
 
@@ -79,7 +91,7 @@ impl Moment {
             Self::WatchEvent => is_of_watch,
             Self::Watch => kind == RequestDelay,
             Self::WriteUnderLock | Self::LeasedPut => is_pause,
-            Self::SuccessfulTxn => {
+            Self::SuccessfulTxn | Self::SuccessfulDelete => {
                 matches!(kind, LostResponse | ConnectionReset)
                     || ["leader", "disk", "member"].contains(&kind.group())
             }

@@ -66,6 +66,7 @@ pub(crate) async fn reduce(
         faults: faults.iter().map(TargetedFault::to_entry).collect(),
         failures,
         runs,
+        warnings: outcome.warnings().into_iter().cloned().collect(),
         files: campaign.keep(&name, outcome, faults).await?,
     }))
 }
@@ -184,7 +185,9 @@ impl ScheduleReducer<'_> {
                 .map(|it| it.unwrap_or_else(|error| Err(error.to_string().into())))
             {
                 Some(Ok((index, outcome))) => {
-                    if outcome.failure(flags.deny_warnings) == self.original.failure
+                    if outcome
+                        .failure(flags.deny_warnings)
+                        .is_some_and(|kind| self.original.has_kind(&kind))
                         && (outcome.end.code == 0) == (self.original.exit_code == 0)
                         && !outcome.faults().is_empty()
                     {

@@ -121,6 +121,23 @@ impl FaultSource {
         FaultTarget { at, key, nth }
     }
 
+    /// Replaces each part of a pattern from another run with `*` unless a key of this run has it.
+    /// Such a part is random, although it has no digit.
+    pub fn generalize(&self, pattern: &str) -> String {
+        let parts = pattern.split('/').enumerate().map(|(index, part)| {
+            let mut known = self
+                .counts
+                .keys()
+                .filter_map(|(_, key)| key.split('/').nth(index));
+            if known.any(|other| matches_pattern(part, other)) {
+                part
+            } else {
+                "*"
+            }
+        });
+        Vec::from_iter(parts).join("/")
+    }
+
     /// Returns the number of moments whose key matches a pattern.
     pub fn count(&self, at: Moment, pattern: &str) -> u64 {
         let prefix = pattern.split('*').next().unwrap_or_default();
@@ -158,5 +175,6 @@ mod tests {
         ];
         let started = calls.map(|(at, key)| second.advance(at, key.as_bytes(), &[]).len());
         assert_eq!(started, [0, 0, 0, 1, 0]);
+        assert_eq!(second.generalize("xkqwz/jobs/*"), "*/jobs/*");
     }
 }

@@ -114,7 +114,8 @@ impl TrackedLock {
 
     fn on_write(&mut self, write: UnfencedWrite, programs: &Programs, table: &mut WriteTable) {
         let is_late = self.end_revision.is_some_and(|end| write.revision > end)
-            || write.end > self.loss_time(programs);
+            || write.end > self.loss_time(programs)
+            || programs.facts.late_ops.contains(&write.id);
         let is_protected = self.has_written(&write.key) || self.has_read(&write.key);
         if !is_late {
             table.add(WarningKind::MissingFencing, self, &write);

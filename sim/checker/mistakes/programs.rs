@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use super::access::KeyAccess;
 use super::{RunFacts, SECOND};
-use crate::history::{Reply, Time};
+use crate::history::{Reply, Text, Time};
 
 /// Number of entries in each generation of a [`RecentMap`].
 const GENERATION_LEN: usize = 4096;
@@ -43,6 +43,8 @@ pub(super) struct Programs {
     /// Last connection that used each lease.
     users: RecentMap<i64, u64>,
     deadlines: RecentMap<i64, Time>,
+    /// Keys that a transaction has attached to a lease.
+    locks: RecentMap<Text, ()>,
 }
 
 impl Programs {
@@ -65,6 +67,9 @@ impl Programs {
         }
         for put in access.puts.iter().filter(|put| put.lease != 0) {
             self.join(put.lease, op.client);
+            if !access.compares.is_empty() {
+                self.locks.insert(put.key.clone(), ());
+            }
         }
     }
 
@@ -94,6 +99,11 @@ impl Programs {
     pub fn is_related(&self, one: u64, two: u64) -> bool {
         let process = |client| self.facts.owners.get(&client).map(|(process, _)| process);
         self.is_same(one, two) || (process(one).is_some() && process(one) == process(two))
+    }
+
+    /// Returns true if a key has served as a lock.
+    pub fn is_lock(&self, key: &Text) -> bool {
+        self.locks.get(key).is_some()
     }
 
     /// Returns true if a harness has observed the run.

@@ -22,6 +22,8 @@ use crate::history::{CompareTarget, Outcome, Text, Time};
 const RETRY_WINDOW: Time = 30 * SECOND;
 /// Number of writes with an unknown outcome that are compared with later writes.
 const ATTEMPTS_MAX: usize = 128;
+/// Number of keys of a transaction that are compared.
+const KEYS_MAX: usize = 8;
 
 /// Content of a write, by which it is compared with others.
 #[derive(Debug)]
@@ -31,6 +33,8 @@ struct WriteContent {
     call: Time,
     /// First key that the write changes.
     key: Text,
+    /// First keys of its puts, whose order may differ between attempts.
+    keys: Vec<Text>,
     request_hash: u64,
     /// Hash of directory and value.
     item_hash: Option<u64>,
@@ -154,7 +158,7 @@ impl AmbiguousWrite {
             );
             return RetryMatch::Unsafe(Medium, effect);
         }
-        if first.key != new.key {
+        if first.key != new.key && !new.keys.contains(&first.key) {
             return RetryMatch::Unrelated;
         }
         let step = first
@@ -246,6 +250,12 @@ impl WriteContent {
             client: op.client,
             call: op.call,
             key,
+            keys: planned
+                .puts
+                .iter()
+                .take(KEYS_MAX)
+                .map(|put| put.key.clone())
+                .collect(),
             request_hash: hash(&op.request),
             item_hash: item_hash(&planned),
             counter: counter.and_then(|text| text.parse().ok()),

@@ -187,8 +187,15 @@ impl WatchRules {
             let warning = WarningKind::RepeatedEvent.at(record.time, Confidence::Low, &[], text);
             found.add(&new.request.key, warning);
         }
-        let gap = old.and_then(|old| restart_gap(&old, &new, record.time, programs, reads));
-        if let Some(gap) = gap.or_else(|| read_gap(&new, created, record.time, programs, reads)) {
+        // A library waits for a lock with short watches, and tries the lock again after each.
+        let is_wait = programs.is_lock(&new.request.key);
+        let gap = match old {
+            Some(old) if is_wait && old.cause == EndCause::Client => None,
+            Some(old) => restart_gap(&old, &new, record.time, programs, reads),
+            None if is_wait => None,
+            None => read_gap(&new, created, record.time, programs, reads),
+        };
+        if let Some(gap) = gap {
             push_bounded(&mut self.gaps, gap, WATCHES_MAX);
         }
         push_bounded(&mut self.open, new, WATCHES_MAX);
@@ -223,9 +230,7 @@ impl WatchRules {
             let request = &old.watch.request;
             let mut missed = reads.changes_in(&request.key, &request.range_end, old.watch.revision);
             let missed = Vec::from_iter(missed.next().map(|change| change.id));
-            // A program that waits for one key, as for a lock, continues with a read.
-            let is_wait = request.range_end.is_empty() && (request.no_put || old.read_revision > 0);
-            if is_wait && old.watch.last_event == 0 && missed.is_empty() {
+            if programs.is_lock(&request.key) && old.read_revision > 0 {
                 continue;
             }
             let cause = match old.cause == EndCause::Compaction {
@@ -273,11 +278,11 @@ fn restart_gap(
     let mut listings = reads.reads_of(request, time);
     let is_compacted = old.cause == EndCause::Compaction;
     let (missed, how) = if start != 0 && listings.any(|read| read.revision == new.revision) {
-        // A read does not show which keys were deleted.
-        let how = "a read, which only lacks the key of the deletion";
+        // The program may have merged the read into its old state.
+        let how = "after a read, which does not report the deletion";
         (
             missed.find(|it| is_compacted && it.is_deletion)?,
-            format!("after {how}"),
+            how.to_owned(),
         )
     } else if start == 0 {
         (
@@ -302,7 +307,10 @@ fn restart_gap(
         EndCause::Unknown | EndCause::Error | EndCause::Compaction => Confidence::Medium,
     };
     let (kind, cause) = match is_compacted {
-        true => (WarningKind::SkippedCompaction, "canceled by a compaction, "),
+        true => (
+            WarningKind::SkippedCompaction,
+            "canceled by a compaction and ",
+        ),
         false => (WarningKind::WatchGap, ""),
     };
     let text = format!(
