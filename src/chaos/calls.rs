@@ -6,12 +6,14 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use fated_core::kernel::{
     ApiError, CallId, Effect, Event, Instant, LeaseId, Request, Response, error::Code,
 };
 use fated_proto::etcdserverpb::LeaseRevokeRequest;
 
 use crate::{
+    cluster::POLL_INTERVAL,
     layout::MEMBER_NAMES,
     leases::{self, LeasedKey},
     member::FaultContext,
@@ -25,6 +27,8 @@ use crate::{
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(7);
 /// Longest TTL of a lease that is made to expire, in seconds: the default of etcd's sessions.
 const EXPIRING_TTL_MAX: i64 = 60;
+/// Longest time for which a delayed write waits for a write of the next holder of its lock.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(4);
 /// Duration from which a successful call counts as affected by an outage.
 const SLOW_CALL: Duration = Duration::from_millis(100);
 
@@ -55,6 +59,8 @@ struct CallDelay {
     duration: Duration,
     /// End of the delay. While `keys` remain, the latest end.
     until: Instant,
+    /// Key of a write under a lock, with the revision and the time at which the lock was lost.
+    contested: Option<(Bytes, i64, Instant)>,
 }
 
 struct TrackedCall {
@@ -186,6 +192,19 @@ impl CallFaults {
                 cx.run.late_ops.insert(delay.operation);
                 delay.keys.clear();
                 delay.until = cx.now.after(delay.duration);
+                if let Some((_, revision, time)) = &mut delay.contested {
+                    (*revision, *time) = (cx.store.revision(), cx.now);
+                }
+            }
+            // On a slow machine, the next holder needs more time than the fault provides.
+            if let Some((key, revision, time)) = &delay.contested
+                && (cx.now >= delay.until && cx.now < time.after(SUCCESSOR_TIMEOUT))
+                && cx
+                    .store
+                    .meta(key)
+                    .is_none_or(|meta| meta.modified <= *revision)
+            {
+                delay.until = cx.now.after(delay.duration / 4 + POLL_INTERVAL);
             }
             if cx.now < delay.until {
                 self.held.push((delay, message));
@@ -352,8 +371,10 @@ impl TrackedCall {
         }
         let duration = scheduled.duration;
         let until = cx.now.after(limit + duration);
+        let is_write = scheduled.target.at == Moment::WriteUnderLock;
         CallDelay {
             fault,
+            contested: is_write.then(|| (self.content.key.clone(), 0, Instant::ZERO)),
             operation: self.operation,
             keys,
             duration,

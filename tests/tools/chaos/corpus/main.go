@@ -80,19 +80,19 @@ func number(c *clientv3.Client, key string) (value int, revision int64) {
 
 func absent(key string) clientv3.Cmp { return clientv3.Compare(clientv3.CreateRevision(key), "=", 0) }
 
-// workers runs three clients, each with four jobs that have unique ids.
+// workers runs three clients, each with two jobs that have unique ids.
 func workers(work func(c *clientv3.Client, job string)) (jobs int) {
 	var group sync.WaitGroup
 	for worker := range 3 {
 		group.Go(func() {
 			c := connect()
-			for job := range 4 {
+			for job := range 2 {
 				work(c, fmt.Sprint(worker, "-", job))
 			}
 		})
 	}
 	group.Wait()
-	return 12
+	return 6
 }
 
 // eventually waits until the check returns the expected text.

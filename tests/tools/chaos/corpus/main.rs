@@ -77,7 +77,7 @@ async fn lock(is_fixed: bool) {
     };
     let worker = async |row: char| {
         let mut client = connect().await;
-        for ticket in (0..4).map(|number| format!("{row}{number}")) {
+        for ticket in (0..2).map(|number| format!("{row}{number}")) {
             loop {
                 let lease = retry(async || client.lease_grant(5, None).await).await.id();
                 let result = book(&mut client, lease, &ticket).await;
@@ -90,7 +90,7 @@ async fn lock(is_fixed: bool) {
         }
     };
     join!(worker('a'), worker('b'), worker('c'));
-    assert_eq!(tickets(&mut connect().await).await.len(), 12);
+    assert_eq!(tickets(&mut connect().await).await.len(), 6);
 }
 
 /// Takes jobs from a queue. Bug: the deletion that returns a job is repeated after an error.

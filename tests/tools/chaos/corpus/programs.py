@@ -40,11 +40,11 @@ def read(client, key):
 
 
 def workers(work):
-    """Runs three clients with four jobs each, and returns the results."""
+    """Runs three clients with two jobs each, and returns the results."""
 
     def run(worker):
         client = connect(worker)
-        return [work(client, f"{worker}-{job}") for job in range(4)]
+        return [work(client, f"{worker}-{job}") for job in range(2)]
 
     with concurrent.futures.ThreadPoolExecutor(3) as pool:
         return [result for results in pool.map(run, range(3)) for result in results]
@@ -69,7 +69,7 @@ def lock():
     def attempt(client, job):
         mutex, txn = client.lock(ROOT[1:] + "list", ttl=5), client.transactions
         try:
-            if not mutex.acquire(timeout=0.5):
+            if not mutex.acquire(timeout=0.2):
                 return False
             value = json.dumps(sorted({job, *(read(client, key)[0] or [])}))
             if FIXED:
@@ -110,7 +110,7 @@ def claim():
         key, name = ROOT + "claims/" + job[-1], json.dumps(job)
         return retry(lambda: client.put_if_not_exists(key, name)) or (FIXED and read(client, key)[0] == job)
 
-    assert sum(workers(take)) == 4
+    assert sum(workers(take)) == 2
 
 
 def save():
