@@ -40,8 +40,8 @@ struct WriteContent {
     item_hash: Option<u64>,
     /// New value, if the write stores a number and nothing else.
     counter: Option<i64>,
-    /// Whether a transaction also creates a key that must be absent, which makes it idempotent.
-    has_marker: bool,
+    /// Keys that it creates if they are absent. A write without one of them is another one.
+    markers: Vec<Text>,
     is_conditional: bool,
     is_put: bool,
 }
@@ -169,7 +169,9 @@ impl AmbiguousWrite {
             self.overwritten_by.is_none() && first.is_conditional && step == Some(Some(1));
         let is_derived = self.is_applied
             && (self.is_read || first.is_conditional)
-            && (first.is_put && new.is_put && !first.has_marker);
+            && (first.is_put
+                && new.is_put
+                && first.markers.iter().all(|key| new.keys.contains(key)));
         let effect = match step {
             Some(_) => "on top of its own result, so the number may be incremented twice",
             None => "on top of its own result, so the change may be applied twice",
@@ -238,9 +240,13 @@ impl WriteContent {
                 .any(|it| it.key == *key && matches!(it.target, Create(0) | Mod(0) | Version(0)))
         };
         let key = access.written_key()?.clone();
-        // The first update of a value also requires that its key is absent.
-        let has_marker =
-            planned.puts.len() > 1 && planned.puts.iter().any(|it| is_created(&it.key));
+        let keys = Vec::from_iter(
+            planned
+                .puts
+                .iter()
+                .take(KEYS_MAX)
+                .map(|put| put.key.clone()),
+        );
         let counter = match planned.puts[..] {
             [put] => std::str::from_utf8(put.value.bytes()).ok(),
             _ => None,
@@ -250,16 +256,11 @@ impl WriteContent {
             client: op.client,
             call: op.call,
             key,
-            keys: planned
-                .puts
-                .iter()
-                .take(KEYS_MAX)
-                .map(|put| put.key.clone())
-                .collect(),
             request_hash: hash(&op.request),
             item_hash: item_hash(&planned),
             counter: counter.and_then(|text| text.parse().ok()),
-            has_marker,
+            markers: keys.iter().filter(|key| is_created(key)).cloned().collect(),
+            keys,
             is_conditional: !planned.compares.is_empty(),
             is_put: planned.puts.first().is_some_and(|put| put.lease == 0),
         })

@@ -407,3 +407,21 @@ fn a_pattern_matches_its_key_in_other_runs() {
     }
     assert!(!matches_pattern("ab*ba", "aba") && matches_pattern("a*b*c*", "a-b-c"));
 }
+
+#[test]
+fn a_transaction_on_several_keys_is_safe_only_with_a_new_marker() {
+    let transfer = |keys: [&str; 2], revision| {
+        let mut txn = guarded(keys[0], revision, put(keys[0], "x"));
+        txn["txn"]["success"] = json!(keys.map(|key| put(key, &revision.to_string())));
+        txn
+    };
+    let applied = || Script::observed(|facts| facts.failed_ops.extend([(1, true)]));
+    let mut s = applied();
+    s.lost(1, transfer(["a", "b"], 0))
+        .txn(1, transfer(["b", "a"], 1));
+    s.warns(&[("unsafe retry", Low), ("unhandled error", Low)]);
+    let mut s = applied();
+    s.lost(1, transfer(["done", "b"], 0))
+        .txn(1, transfer(["next", "b"], 0));
+    s.warns(&[("unhandled error", Low)]);
+}
