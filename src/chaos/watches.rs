@@ -22,6 +22,7 @@ use fated_proto::etcdserverpb::{
 };
 
 use crate::{
+    cluster::POLL_INTERVAL,
     layout::MEMBER_NAMES,
     member::FaultContext,
     requests::key_text,
@@ -34,6 +35,8 @@ use crate::{
 const UNRELATED_KEY: Bytes = Bytes::from_static(b"~fated-chaos");
 /// Time for that write and the compaction. Sufficient for an overloaded machine.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Factor by which the delay of a watch may grow until a write has occurred, on a slow machine.
+const DELAY_FACTOR_MAX: u32 = 3;
 
 /// The open watch streams of one member.
 #[derive(Default)]
@@ -52,8 +55,17 @@ struct TrackedStream {
     creates: VecDeque<Bytes>,
     /// Key of each watch, by id.
     keys: BTreeMap<i64, Bytes>,
-    /// Requests that have not reached the node, with their fault and its end.
-    delayed: Option<(FaultId, Instant, Vec<Event>)>,
+    delayed: Option<DelayedRequests>,
+}
+
+/// Requests of a stream that have not reached the node.
+struct DelayedRequests {
+    fault: FaultId,
+    until: Instant,
+    /// Revision at the start. Without a later one, the delay is extended up to `limit`.
+    revision: i64,
+    limit: Instant,
+    held: Vec<Event>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -121,11 +133,17 @@ impl WatchFaults {
                 && open.delayed.is_none()
             {
                 let fault = cx.run.begin_fault(&scheduled, cx.member);
-                open.delayed = Some((fault, cx.now.after(scheduled.duration), Vec::new()));
+                open.delayed = Some(DelayedRequests {
+                    fault,
+                    until: cx.now.after(scheduled.duration),
+                    revision: cx.store.revision(),
+                    limit: cx.now.after(DELAY_FACTOR_MAX * scheduled.duration),
+                    held: Vec::new(),
+                });
             }
         }
         match &mut open.delayed {
-            Some((.., held)) => held.push(event),
+            Some(delayed) => delayed.held.push(event),
             None => cx.to_node.push(event),
         }
     }
@@ -218,7 +236,17 @@ impl WatchFaults {
     /// Starts the compactions that have become possible, and ends lags and delays.
     pub fn release_due(&mut self, cx: &mut FaultContext<'_>) {
         for open in self.open.values_mut() {
-            if let Some((fault, _, held)) = open.delayed.take_if(|(_, due, _)| *due <= cx.now) {
+            if let Some(delayed) = open.delayed.as_mut().filter(|it| it.until <= cx.now) {
+                let is_idle = cx.store.revision() == delayed.revision;
+                delayed.until = if is_idle {
+                    delayed.limit.min(cx.now.after(POLL_INTERVAL))
+                } else {
+                    cx.now
+                };
+            }
+            if let Some(DelayedRequests { fault, held, .. }) =
+                open.delayed.take_if(|it| it.until <= cx.now)
+            {
                 cx.run
                     .add_affected(fault, || "watch: created late".to_owned());
                 cx.to_node.extend(held);
@@ -257,7 +285,7 @@ impl WatchFaults {
         let delays = self
             .open
             .values()
-            .filter_map(|open| Some(open.delayed.as_ref()?.1));
+            .filter_map(|open| Some(open.delayed.as_ref()?.until));
         self.lags.values().map(|lag| lag.until).chain(delays).min()
     }
 
