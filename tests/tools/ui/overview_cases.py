@@ -47,8 +47,8 @@ def repairs_and_refills_are_shown(look):
 
 def plots_have_a_line_for_each_member(look):
     plots = look.page.locator(".plot svg")
-    expect(plots).to_have_count(8)
-    for number in range(8):
+    expect(plots).to_have_count(9)
+    for number in range(9):
         for line in range(3):
             path = plots.nth(number).locator("path").nth(line)
             if number not in (2, 4):  # not every member has had events and reads
@@ -58,6 +58,36 @@ def plots_have_a_line_for_each_member(look):
     box = plots.first.bounding_box()
     look.page.mouse.move(box["x"] + box["width"] * 0.9, box["y"] + 20)
     expect(look.page.locator(".plot .times").first).to_contain_text(re.compile(r"\d:\d\d:\d\d"))
+
+
+def plots_begin_before_the_page_is_opened(look):
+    def samples():
+        return len(look.page.request.get(f"{look.members.urls['m1']}/debug/history").json()["ages_ms"])
+
+    look.members.until("five samples", lambda: samples() >= 5)
+    look.reset()
+    memory = look.page.locator(".plot", has_text="Memory").locator("svg path").first
+    first_drawing = memory.get_attribute("d")
+    assert len(re.findall("[ML]", first_drawing)) >= 5, first_drawing
+
+
+def causes_of_slow_calls_are_shown(look):
+    leader = look.members.until("a leader", look.members.leader)
+    leader_id = f"{int(status(look.members, leader)['header']['member_id']):x}"
+    group = {"cause": "quorum", "advice": "Check the disk.", "slowest_member": leader_id, "method": "Put"}
+    report = {"groups": [{**group, "calls": 1234, "longest_seconds": 1.5}]}
+
+    def as_slow(route):
+        route.fulfill(response=route.fetch(), body=json.dumps(report))
+
+    look.page.route("**/debug/slow-calls*", as_slow)
+    try:
+        rows = look.row("Slow calls of the last ten minutes", "Check the disk.")
+        expect(rows).to_have_count(3)
+        expect(rows.first).to_contain_text(re.compile(f"Put.*quorum.*{leader}.*1,234"))
+        look.picture("slow-calls")
+    finally:
+        look.page.unroute_all(behavior="ignoreErrors")
 
 
 def only_members_are_asked(look):
