@@ -14,6 +14,7 @@ import json
 import os
 import pathlib
 import shutil
+import signal
 import ssl
 import sys
 import tempfile
@@ -349,6 +350,8 @@ def main() -> bool:
     if "FATED_MACHINE" not in os.environ:
         apart = ["unshare", "--net", "--mount", sys.executable, *sys.argv]
         os.execvpe("unshare", apart, os.environ | {"FATED_MACHINE": "this"})
+    # The machines would outlive this process.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     machine.bridge("br-machines", f"{GATEWAY}/24")
     own = [options.binaries / name for name in ("fated", "fatedctl", "fatedutl")]
     kubernetes = [CLIENTS / "kubernetes-server/bin" / name for name in ("kubeadm", "kube-apiserver")]
