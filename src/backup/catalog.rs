@@ -406,7 +406,8 @@ impl Catalog {
         }
         let latest = latest.ok_or_else(|| unrestorable("the backup is empty".to_owned()))?;
         let is_rival = |range: &&RestorableRange| {
-            !latest.continues(range) && range.end().time_ms > latest.end().time_ms
+            let writer = |range: &RestorableRange| (range.cluster(), range.last.is_external);
+            writer(range) != writer(latest) && range.end().time_ms > latest.end().time_ms
         };
         match self.ranges().rfind(is_rival) {
             None => Ok(latest),

@@ -266,10 +266,15 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let mut next = numbers.last().map_or(1, |last| last.saturating_add(1));
         // An uploader may have added segments to a timeline after it was deleted.
         while !(self.store.list(&layout::folder(next, SEGMENTS), "").await?).is_empty() {
+            if Timeline::numbers(&self.store).await? != numbers {
+                let name = layout::first_snapshot(next);
+                return Err(BackupError::Conflict { name });
+            }
             next += 1;
         }
         self.next_timeline.set(next);
         let (own, mut clusters, mut ended) = (self.host.cluster(), Vec::new(), None);
+        let mut unreadable = None;
         for number in numbers.iter().rev() {
             let timeline = match Timeline::load(&self.store, *number, ListScope::Recent).await {
                 // An earlier cluster may have had another key.
@@ -277,13 +282,15 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
                 loaded => loaded?,
             };
             let Some(last) = timeline.ranges.last().map(|range| range.last) else {
+                unreadable = timeline.damage.last().cloned();
                 continue;
             };
             clusters.push(last.cluster);
             if (last.cluster, last.is_external) != (own, self.settings.is_external) {
                 continue;
             }
-            if let Some(damage) = timeline.damage_at_end() {
+            // A restore rejects a damaged timeline after the one with the newest state.
+            if let Some(damage) = timeline.damage_at_end().or(unreadable.as_ref()) {
                 ended = TimelineEnd::gap(last, damage.to_string());
                 break;
             }
