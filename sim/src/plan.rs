@@ -4,6 +4,7 @@
 //! draws from a separate random stream, so that an additional draw in one part does not change the
 //! others.
 
+pub mod backup;
 pub mod circumstances;
 pub mod connections;
 pub mod failover;
@@ -24,6 +25,7 @@ pub use fated_sim_engine::draw;
 use serde::{Deserialize, Serialize};
 
 use self::{
+    backup::BackupPlan,
     circumstances::Circumstances,
     connections::ConnectionPlan,
     failover::FailoverPlan,
@@ -104,6 +106,9 @@ pub struct Plan {
     /// Final phase in which a majority is restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_majority: Option<RestoreMajority>,
+    /// Continuous backup to an object store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupPlan>,
     /// Request timeout of clients in milliseconds.
     #[serde(rename = "patience_ms")]
     pub timeout_ms: u64,
@@ -343,6 +348,8 @@ impl Plan {
         failover::extend(&mut plan, &mut Entropy::from_seed(seed).fork("failover"));
         connections::extend(&mut plan);
         circumstances::extend(&mut plan);
+        plan.backup =
+            BackupPlan::draw(plan.faults_ms, &mut Entropy::from_seed(seed).fork("backup"));
         plan
     }
 
@@ -412,6 +419,7 @@ impl Plan {
             failover: FailoverPlan::default(),
             circumstances: Circumstances::default(),
             restore_majority: None,
+            backup: None,
             timeout_ms,
             operations_min: crate::plan::script::STEPS_MIN,
             lease_late_ms: None,

@@ -40,6 +40,7 @@ use crate::{
 };
 
 mod agreement;
+mod backup;
 mod force_new_cluster;
 mod recipes;
 mod restore_majority;
@@ -264,6 +265,7 @@ struct Runner {
     handle: Handle,
     time: TimeHandle,
     nodes: Vec<NodeId>,
+    backups: RefCell<Option<backup::Backups>>,
 }
 
 impl Runner {
@@ -292,6 +294,7 @@ impl Runner {
             self.sync_clock(next);
             self.shared.world().advance();
             self.execute_actions().await;
+            self.advance_backups();
         }
     }
 
@@ -378,6 +381,7 @@ impl Runner {
             self.probe_all().await;
             self.compare_members().await;
         }
+        self.finish_backups().await;
         if let Some(force) = &plan.membership.force_new_cluster {
             self.force_new_cluster(force).await;
         } else if let Some(restore) = &plan.restore_majority {
@@ -625,6 +629,7 @@ async fn drive(shared: WorldHandle) {
     let nodes = (0..count).map(|at| handle.create_node().name(name(at)).build().id());
     let nodes = nodes.collect();
     let runner = Runner {
+        backups: RefCell::new(backup::Backups::new(&shared)),
         shared,
         time: TimeHandle::current(),
         nodes,

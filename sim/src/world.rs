@@ -47,8 +47,9 @@ mod watcher;
 pub(crate) mod work;
 mod workload;
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
+use fated_backup::Journal;
 use fated_core::{
     backend::Contents,
     kernel::{CallId, Entropy, Request},
@@ -83,6 +84,8 @@ pub(crate) struct World {
     probes: Probes,
     monitors: Monitors,
     drill: Drill,
+    /// Journal of the backup in each slot, with the run of the member that fills it.
+    pub journals: BTreeMap<usize, (u64, Journal)>,
     /// End of the checked client history, if the run continues after it.
     pub history_end: Option<HistoryEnd>,
 }
@@ -106,6 +109,7 @@ impl World {
             nemesis: Nemesis::new(&plan),
             probes: Probes::default(),
             drill: Drill::default(),
+            journals: BTreeMap::new(),
             history_end: None,
         }
     }

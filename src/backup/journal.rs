@@ -16,6 +16,7 @@ use bytes::Bytes;
 use fated_core::{
     backend::{Bucket, WriteObserver},
     kernel::{LogIndex, WallTime},
+    mutant,
 };
 
 use crate::{
@@ -279,7 +280,9 @@ impl<C: Fn() -> WallTime + Send + Sync> WriteObserver for JournalWriter<C> {
         if bucket == Bucket::Key {
             self.revision = change::revision_of(key).expect("the store writes valid keys");
         }
-        if self.changes.len() <= self.journal.bytes_max {
+        if self.changes.len() <= self.journal.bytes_max
+            && (value.is_some() || !mutant!("backup-without-deletions"))
+        {
             change::encode_write(&mut self.changes, bucket, key, value);
         }
     }

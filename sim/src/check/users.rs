@@ -32,6 +32,9 @@ struct RangePermission {
     range_end: Vec<u8>,
 }
 
+/// Name of a user, with the names of its roles.
+pub type UserRoles = (String, Vec<String>);
+
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 struct User {
     roles: BTreeSet<String>,
@@ -64,6 +67,17 @@ impl Default for Users {
 }
 
 impl Users {
+    /// Returns whether authentication is enabled, the users with their roles, and the roles.
+    pub fn accounts(&self) -> (bool, Vec<UserRoles>, Vec<String>) {
+        let users = self.users.iter();
+        let users = users.map(|(name, user)| (name.clone(), user.roles.iter().cloned().collect()));
+        (
+            self.enabled,
+            users.collect(),
+            self.roles.keys().cloned().collect(),
+        )
+    }
+
     /// Returns true if authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled

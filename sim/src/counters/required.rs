@@ -6,6 +6,7 @@
 //!
 //! Invariant: each name occurs once.
 
+mod backups;
 mod circumstances;
 mod connections;
 mod failover;
@@ -527,6 +528,7 @@ pub fn all() -> Vec<RequiredCounter> {
         space::LINES,
         reads::LINES,
         repairs::LINES,
+        backups::LINES,
         LIMITS,
         silence::LINES,
         stalls::LINES,

@@ -1058,3 +1058,12 @@ fn isolate(target: Target) -> FaultKind {
         hold: false,
     }
 }
+
+/// Adds a continuous backup.
+pub(super) fn backups(plan: &mut Plan) {
+    let entropy = &mut Entropy::from_seed(plan.seed).fork("backup");
+    plan.backup = Some(crate::plan::backup::BackupPlan::any(
+        plan.faults_ms,
+        entropy,
+    ));
+}

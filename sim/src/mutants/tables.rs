@@ -6,9 +6,10 @@ use super::{
 };
 use crate::observe::{
     guarantees::{
-        CALLS_SURVIVE, CLUSTER_SETTLES, DEADLINE_IS_ANNOUNCED, LEADER_IS_KEPT, LEADER_IS_REPLACED,
-        NO_NEEDLESS_RECONNECT, NOTHING_WAITS, OLD_MEMBERS_CAN_FOLLOW, PERMITTED,
-        REJECTIONS_HAVE_A_REASON, TRANSFER_HAS_ONE_CANDIDATE, WRITES_AWAIT_THEIR_DEADLINE,
+        BACKUP_IS_EXACT, CALLS_SURVIVE, CLUSTER_SETTLES, DEADLINE_IS_ANNOUNCED, LEADER_IS_KEPT,
+        LEADER_IS_REPLACED, NO_NEEDLESS_RECONNECT, NOTHING_WAITS, OLD_MEMBERS_CAN_FOLLOW,
+        PERMITTED, REJECTIONS_HAVE_A_REASON, TRANSFER_HAS_ONE_CANDIDATE,
+        WRITES_AWAIT_THEIR_DEADLINE,
     },
     resends::OLD_MEMBERS_READ_THE_LOG,
 };
@@ -692,6 +693,15 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
             &[Holds("fencing tokens only grow")],
         ),
         biases::lockers,
+    ),
+    biased(
+        planted(
+            "backup-without-deletions",
+            "backups from a watch",
+            "A continuous backup lacks the removal of leases, users and roles.",
+            &[Holds(BACKUP_IS_EXACT)],
+        ),
+        biases::backups,
     ),
     planted(
         "repeated-question-takes-room-again",

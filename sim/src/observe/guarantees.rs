@@ -25,3 +25,6 @@ pub const TRANSFERS_ARE_FINISHED: &str = "an acknowledged transfer is not aborte
 pub const LOG_IS_KEPT: &str = "the log is kept for the receiver of a snapshot";
 pub const COPIES_ARE_CURRENT: &str = "the actors of a member agree on its state";
 pub const PERMITTED: &str = "who may do something can, and nobody else";
+pub const BACKUP_IS_EXACT: &str = "a restore has the state of its moment";
+pub const BACKUP_IS_RESTORABLE: &str = "an intact backup can be restored";
+pub const BACKUP_CATCHES_UP: &str = "a backup becomes current after the faults";

@@ -62,7 +62,7 @@ impl PlanSize {
             plan.restore_majority.is_some(),
         ];
         let ends = ends.iter().filter(|end| **end).count();
-        let ends = if plan.ends_early { 0 } else { ends };
+        let ends = if plan.ends_early { 0 } else { ends } + usize::from(plan.backup.is_some());
         Self {
             faults: plan.faults.len() + plan.membership.steps.len() + ends,
             operations: plan.clients.iter().map(Vec::len).sum(),

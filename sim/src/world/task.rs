@@ -7,6 +7,7 @@ use std::{
     task::Poll,
 };
 
+use fated_backup::Journal;
 use fated_core::{
     host::port::Host,
     kernel::{Effect, Event, Fault, Instant, WallTime},
@@ -39,6 +40,7 @@ impl WorldHandle {
 }
 
 /// Host interface for one run of a member.
+#[derive(Clone)]
 struct SimHost {
     shared: WorldHandle,
     at: usize,
@@ -93,6 +95,13 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
         shared: shared.clone(),
         at,
     };
+    let backup = shared.world().env.plan.backup.clone();
+    if let Some(backup) = backup {
+        let (journal, clock) = (Journal::new(backup.journal_bytes), host.clone());
+        node.observe_writes(Box::new(journal.writer(move || clock.wall())));
+        let world = &mut *shared.world();
+        world.journals.insert(at, (world.hosts[at].boot, journal));
+    }
     let (mut events, mut effects) = (Vec::new(), Vec::new());
     let damage = shared.world().hosts[at].store.damage().clone();
     loop {

@@ -80,11 +80,12 @@ impl Shrinker<'_> {
 
     /// Removes whole sections of the plan.
     pub(super) fn cut_sections(&mut self) {
-        let changes: [fn(&mut Plan); 9] = [
+        let changes: [fn(&mut Plan); 10] = [
             |plan| plan.faults.clear(),
             |plan| plan.membership = MembershipPlan::default(),
             |plan| plan.membership.force_new_cluster = None,
             |plan| plan.restore_majority = None,
+            |plan| plan.backup = None,
             |plan| plan.watchers.clear(),
             |plan| plan.operations_min = 0,
             |plan| plan.last_cut = false,

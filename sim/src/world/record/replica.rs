@@ -10,6 +10,8 @@
 //!   history, nor the requests that need space.
 //! - Records that a running compaction has not removed yet are permitted.
 
+mod restored;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::ControlFlow,
