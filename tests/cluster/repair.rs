@@ -142,7 +142,7 @@ fn a_survivor_and_a_second_history_ignore_each_other() {
     cluster.members[0].spawn();
     let keys = |member: &Server, is_serializable| {
         member.wait_log("ignoring a member with another history", TIMEOUT);
-        let counts = ["new", "key"].map(|key| member.client().prefix(key, is_serializable));
+        let counts = ["new", "a"].map(|key| member.client().prefix(key, is_serializable));
         counts.map(|range| range.unwrap().count)
     };
     assert_eq!(keys(&cluster.members[1], false), [1, 0]);
