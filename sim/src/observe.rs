@@ -89,6 +89,8 @@ pub struct Observer {
     promised: BTreeMap<MemberId, Term>,
     /// Members that have lost their log. They replace an unknown vote by one for themselves.
     forgetful: BTreeSet<MemberId>,
+    /// Last durable entry of a member before its damage or rollback. A leader may still count it.
+    durable_before_loss: BTreeMap<MemberId, EntryId>,
     observations: BTreeMap<MemberId, MemberObservation>,
     /// Time of the last election.
     pub elected_at: u64,
@@ -167,10 +169,21 @@ impl Observer {
         self.durable.get(&member).copied().unwrap_or_default()
     }
 
+    /// Records the durable entries of a member that halts for damage. It may have acknowledged
+    /// them in this turn, whose other state is incomplete.
+    pub fn on_damage(&mut self, raft: &Raft) {
+        self.durable_before_loss.insert(raft.id(), raft.durable());
+    }
+
     /// Releases a member that starts after a loss of data from the promises that it admits to have
     /// lost. After a rollback, it learns of the loss only from the other members.
     pub fn on_data_loss(&mut self, raft: &Raft, is_rolled_back: bool) {
         let member = raft.id();
+        if is_rolled_back {
+            let durable = self.durable_of(member);
+            let before = self.durable_before_loss.entry(member).or_default();
+            *before = durable.max(*before);
+        }
         if raft.amnesia().is_some() || is_rolled_back {
             self.claimed.remove(&member);
         }
@@ -476,7 +489,12 @@ impl Observer {
         let (term, commit) = (raft.term(), raft.committed());
         let covers_commit =
             |id: &EntryId| id.term > term || (id.term == term && id.index >= commit);
-        let holds = |member| self.durable.get(&member).is_some_and(covers_commit);
+        let holds = |member| {
+            let known = [&self.durable, &self.durable_before_loss];
+            known
+                .iter()
+                .any(|ids| ids.get(&member).is_some_and(covers_commit))
+        };
         if !self.roster.reached(node, holds) {
             let message = format!(
                 "{:x?} commits index {commit} of term {term:?} in {:?}, durable is {:?}",

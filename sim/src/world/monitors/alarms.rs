@@ -72,6 +72,8 @@ impl AlarmMonitor {
     }
 
     pub fn on_turn(&mut self, env: &mut Environment, member: &SimMember, node: &Node<Store>) {
+        // With compactions by size, a rejected request may wait for them and cause no alarm.
+        let is_for_alarm = member.config.size_compaction_keep.is_none() || self.was_raised;
         self.check_old_history(env, member, node);
         let quota = env.plan.cluster.maintenance.quota_bytes.cast_unsigned();
         if quota == 0 {
@@ -92,7 +94,7 @@ impl AlarmMonitor {
         let unchanged = live
             .filter(|live| before == Some(*live) && member.view.applied == member.applied_before);
         for cost in std::mem::take(&mut self.rejected_now) {
-            if unchanged.is_some_and(|live| live + cost > quota) {
+            if is_for_alarm && unchanged.is_some_and(|live| live + cost > quota) {
                 self.rejected_bytes = self.rejected_bytes.max(cost);
             }
         }
