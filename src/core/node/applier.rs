@@ -106,6 +106,8 @@ pub struct Applier<B: Backend> {
     /// Term of the last applied entry.
     term: Term,
     metrics: ApplierMetrics,
+    /// Whether a fault has interrupted the state machine. The host halts at the end of the step.
+    has_failed: bool,
 }
 
 /// A batch that is being committed to the backend.
@@ -193,6 +195,7 @@ impl<B: Backend> Applier<B> {
             committed: applied,
             expired_keep_alives: Vec::new(),
             term: Term::ZERO,
+            has_failed: false,
         }
     }
 
@@ -222,6 +225,7 @@ impl<B: Backend> Applier<B> {
     /// Handles one input.
     pub fn on_input(&mut self, input: ApplierInput, cx: &mut Context<'_, Mail>) {
         let outcome = match input {
+            _ if self.has_failed => return,
             ApplierInput::Apply(entries) => self.on_apply(entries, cx),
             ApplierInput::Read { index, calls } => self.on_read(index, calls, cx),
             ApplierInput::Status { call, raft } => {
@@ -265,6 +269,7 @@ impl<B: Backend> Applier<B> {
             }
         };
         if let Err(fault) = outcome {
+            self.has_failed = true;
             cx.emit(Effect::Halt(fault));
         }
     }
@@ -650,6 +655,7 @@ impl<B: Backend> Applier<B> {
             .continue_hash(cx)
             .and_then(|()| self.compaction_slice(cx));
         if let Err(fault) = outcome {
+            self.has_failed = true;
             cx.emit(Effect::Halt(fault));
             return;
         }
