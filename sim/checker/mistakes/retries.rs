@@ -112,10 +112,13 @@ impl RetryRule {
         });
         let item = new.item_hash;
         if access.reply.is_none() {
-            new.item_hash = item.filter(|item| self.items.get(item).is_none());
+            let outcome = programs.facts.failed_ops.get(&op.id).copied();
+            // A write that never arrived has stored nothing that could be stored twice.
+            new.item_hash =
+                item.filter(|item| self.items.get(item).is_none() && outcome != Some(false));
             let attempt = AmbiguousWrite {
                 content: new,
-                is_applied: programs.facts.failed_ops.get(&op.id) == Some(&true),
+                is_applied: outcome == Some(true),
                 is_read: false,
                 overwritten_by: None,
             };

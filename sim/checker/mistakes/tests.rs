@@ -133,6 +133,9 @@ fn an_item_under_a_second_key_is_reported_unless_its_value_is_common() {
     s.lost(1, put("q/1", "a")).put(2, "q/2", "b").yields(&[]);
     s.put(1, "q/0", "a").lost(1, put("q/1", "a"));
     s.put(2, "q/2", "a").yields(&[]);
+    let mut s = Script::observed(|facts| facts.failed_ops.extend([(1, false)]));
+    s.lost(1, put("q/1", "a")).put(2, "q/2", "a");
+    s.warns(&[("unhandled error", Low)]);
 }
 
 #[test]
