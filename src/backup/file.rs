@@ -200,7 +200,9 @@ fn is_compressible(body: &[u8]) -> bool {
 }
 
 fn gzip(pieces: &[&[u8]], level: Compression) -> Vec<u8> {
-    let mut encoder = GzEncoder::new(Vec::new(), level);
+    let bytes: usize = pieces.iter().map(|piece| piece.len()).sum();
+    // Pages that the output does not reach are never touched.
+    let mut encoder = GzEncoder::new(Vec::with_capacity(bytes + bytes / 64), level);
     let written = pieces.iter().try_for_each(|piece| encoder.write_all(piece));
     let file = written.and_then(|()| encoder.finish());
     file.expect("a write to memory succeeds")

@@ -196,7 +196,10 @@ impl Journal {
             chunks.seal();
             (chunks.find(start)?, chunks.sealed.clone())
         };
-        let (mut body, mut end, mut marked) = (Vec::new(), *start, *start);
+        let (mut end, mut marked) = (*start, *start);
+        // A body that grows would be copied several times.
+        let bytes: usize = sealed.iter().map(|chunk| chunk.bytes()).sum();
+        let mut body = Vec::with_capacity(bytes.min(bytes_max + bytes_max / 8));
         let mut last_revision = &[][..];
         let entries = (sealed.iter())
             .skip_while(|chunk| chunk.end().index <= start.index)

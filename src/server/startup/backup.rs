@@ -90,6 +90,8 @@ impl MemberBackup {
         let runtime = runtime.enable_time().build().map_err(failed)?;
         let (running, stopped) = oneshot::channel();
         let run = move || {
+            // Compressing a file takes milliseconds, for which no request should wait.
+            fated_platform::lower_thread_priority();
             runtime.block_on(async {
                 tokio::select! {
                     () = uploader.run() => {}
