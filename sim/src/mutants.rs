@@ -174,6 +174,10 @@ mod tests {
         let missing: Vec<_> = table.difference(&planted).collect();
         assert!(missing.is_empty(), "nowhere in the code: {missing:?}");
         assert!(!planted.is_empty(), "the text was not found");
+        let page = fs::read_to_string(package_dir.join("MUTANTS.md")).unwrap();
+        let rows = page.lines().filter_map(|line| line.strip_prefix("| `"));
+        let rows = rows.filter_map(|row| Some(row.split_once('`')?.0.to_owned()));
+        assert_eq!(rows.collect::<BTreeSet<_>>(), table, "update MUTANTS.md");
     }
 
     fn collect(directory: &Path, names: &mut BTreeSet<String>) {

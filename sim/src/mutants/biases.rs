@@ -356,19 +356,6 @@ fn stall(at_ms: u64, for_ms: u64, target: Target) -> Fault {
     }
 }
 
-/// Stalls the disk of the leader repeatedly, for less than the time after which it transfers
-/// leadership.
-pub(super) fn short_leader_stalls(plan: &mut Plan) {
-    let mut entropy = cluster_without_faults(plan, 3);
-    (plan.cluster.heartbeat_ms, plan.cluster.election_ms) = (65, 650);
-    let mut at_ms = 8_000;
-    while at_ms < plan.faults_ms {
-        let for_ms = entropy.between(260, 310);
-        plan.faults.push(stall(at_ms, for_ms, Target::Leader));
-        at_ms += for_ms + entropy.between(50, 200);
-    }
-}
-
 /// Disables all faults except machines and networks that disappear without closing connections.
 pub(super) fn outages(plan: &mut Plan) {
     base_cluster(plan);

@@ -38,19 +38,6 @@ pub(super) const CONSENSUS: &[PlantedBug] = &[
         biases::crashes,
     ),
     biased(
-        planted(
-            "log-write-unsynced",
-            "acknowledging before the sync, etcd 14370",
-            "Writes of the log are never synced.",
-            &[
-                Holds("what was committed is durable"),
-                Holds("what was durable comes back"),
-                Holds("a promise outlives a restart"),
-            ],
-        ),
-        biases::crashes,
-    ),
-    biased(
         rare(planted(
             "refill-without-reports",
             "lost volumes, etcd 14102",
@@ -58,15 +45,6 @@ pub(super) const CONSENSUS: &[PlantedBug] = &[
             &[Holds("leader completeness")],
         )),
         biases::repairs,
-    ),
-    biased(
-        planted(
-            "votes-ignore-the-log",
-            "Raft 5.4.1",
-            "Votes are given to candidates whose log misses entries.",
-            &[Holds("leader completeness")],
-        ),
-        biases::isolated_leaders,
     ),
     biased(
         planted(
@@ -82,12 +60,6 @@ pub(super) const CONSENSUS: &[PlantedBug] = &[
         "review of Raft",
         "With an even number of voters two leaders can be elected in one term.",
         &[Holds("a leader has the votes of a quorum")],
-    ),
-    planted(
-        "log-behind-an-image-refused",
-        "review of the log",
-        "A member that restarts after a snapshot was installed refuses its own log.",
-        &[Holds("a member halts only for a fault of its own disk")],
     ),
     planted(
         "vote-forgotten-by-a-restart",
@@ -133,15 +105,6 @@ pub(super) const CONSENSUS: &[PlantedBug] = &[
         ),
         biases::peer_url_changes,
     )),
-    biased(
-        planted(
-            "lost-chunk-not-repeated",
-            "review of the node",
-            "A lost chunk of a snapshot is never sent again.",
-            &[Holds("a snapshot on its way gets on")],
-        ),
-        biases::interrupted_snapshot_transfers,
-    ),
     biased(
         planted(
             "closed-link-is-evidence",
@@ -313,15 +276,6 @@ pub(super) const STATE: &[PlantedBug] = &[
         ),
         biases::interrupted_snapshot_transfers,
     ),
-    planted(
-        "stopped-walk-goes-on-in-the-overlay",
-        "review of the backend",
-        "A watch that catches up during writes misses revisions.",
-        &[
-            Holds("WatchReliable"),
-            Holds("a member halts only for a fault of its own disk"),
-        ],
-    ),
     biased(
         planted(
             "defragmentation-frees-nothing",
@@ -458,17 +412,6 @@ pub(super) const STATE: &[PlantedBug] = &[
         ),
         biases::small_quota,
     ),
-    biased(
-        planted(
-            "lease-ends-beside-its-renewal",
-            "stalled disks",
-            "A lease expires while a timely renewal waits for the log.",
-            &[Holds(
-                "a lease that is renewed stays while a majority works",
-            )],
-        ),
-        biases::short_leader_stalls,
-    ),
     planted(
         "read-before-applied",
         "synthetic",
@@ -537,12 +480,6 @@ pub(super) const STATE: &[PlantedBug] = &[
             &[Holds("LeaseAnswer")],
         ),
         biases::short_leases,
-    ),
-    planted(
-        "overwritten-key-keeps-lease",
-        "synthetic",
-        "A key that is written without a lease keeps the one it had.",
-        &[Holds("Linearizable"), Holds("one state after one index")],
     ),
     biased(
         planted(

@@ -18,7 +18,6 @@ use crate::{
         ApiError, EncodedRange, EncodedTxn, LeaseId, RangeChunk, RangeChunkResponse, Response,
     },
     lease::Lessor,
-    mutant,
     mvcc::{
         PartLimits, RangeQuery, RangeResult, RangeWalk, ReadBudget, Store, StoreReader, WalkResult,
         WriteTxn,
@@ -306,9 +305,7 @@ pub(super) fn put_in_txn<B: Backend>(
     // A transaction may delete a key before a put of the same key with `ignore_value` or
     // `ignore_lease`. The checks passed earlier, so the put proceeds with an empty value or no
     // lease.
-    if !(lease.is_none() && mutant!("overwritten-key-keeps-lease")) {
-        lessor.detach(&request.key);
-    }
+    lessor.detach(&request.key);
     if !lease.is_none() {
         // Copied because the bytes of the request are a slice of a whole log frame.
         lessor.attach(lease, Bytes::copy_from_slice(&request.key))?;

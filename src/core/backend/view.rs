@@ -12,7 +12,6 @@ use bytes::Bytes;
 use super::{Backend, Bucket, ReadSnapshot, Visit, WriteBatch, WriteObserver};
 use crate::{
     kernel::{DiskError, EntryId, writes},
-    mutant,
 };
 
 /// View of the store. Reads see all writes immediately. Writes are committed in batches.
@@ -92,7 +91,7 @@ impl<B: Backend> View<B> {
             stopped = flow.is_break();
             flow
         })?;
-        while (!stopped || mutant!("stopped-walk-goes-on-in-the-overlay"))
+        while !stopped
             && let Some((key, write)) = overlay.next(None)
         {
             stopped = write

@@ -9,7 +9,7 @@
 //! - Without the feature no bug is enabled.
 //! - The enabled bug does not change during a run, so that a run remains reproducible.
 
-/// Returns true if the bug of this name is enabled: `sync: !mutant!("log-write-unsynced")`.
+/// Returns true if the bug of this name is enabled: `is_due && !mutant!("checkpoint-lost")`.
 ///
 /// A bug is one condition in an existing expression. It has no code of its own.
 #[macro_export]

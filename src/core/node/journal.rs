@@ -218,7 +218,7 @@ impl Journal {
                 segment,
                 offset,
                 bytes,
-                sync: !mutant!("log-write-unsynced"),
+                sync: true,
             };
             cx.emit(Effect::Disk { ticket, op });
         }

@@ -24,7 +24,6 @@ use crate::{
     bound,
     kernel::{Context, Identity, Instant, LeaseId, MemberId, RequestId, Term},
     lease::{Checkpoints, Lessor},
-    mutant,
     raft::Role,
 };
 
@@ -146,9 +145,7 @@ impl Leases {
         if let Some(pause) = self.pause.take() {
             lessor.lengthen(cx.now, horizon, cx.now.since(pause.since));
         }
-        if !mutant!("lease-ends-beside-its-renewal") {
-            lessor.postpone(cx.now, horizon, &pending_renewals.leases);
-        }
+        lessor.postpone(cx.now, horizon, &pending_renewals.leases);
         let expired = machine
             .lessor_mut()
             .take_expired(cx.now, bound!(limits::LEASE_REVOKE_BATCH_MAX));

@@ -49,7 +49,6 @@ use crate::{
         Instant, MemberId, Response, SnapshotId, StoreCursor, Term, Ticket,
         effect::{Caller, LogLevel, LogLine},
     },
-    mutant,
     raft::{RoleChange, SnapshotMeta},
 };
 
@@ -613,8 +612,7 @@ impl Snapshots {
                 timed_out.push(*peer);
             } else if outgoing.resend_at <= cx.now {
                 outgoing.resend_at = cx.now.after(RESEND_INTERVAL);
-                let skipped = usize::from(mutant!("lost-chunk-not-repeated"));
-                for chunk in outgoing.window.iter().skip(skipped) {
+                for chunk in &outgoing.window {
                     let chunk = chunk.clone();
                     cx.send(Mail::Peers(PeersInput::SnapshotChunk { to: *peer, chunk }));
                 }

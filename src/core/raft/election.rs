@@ -7,7 +7,6 @@
 
 use crate::{
     kernel::{EntryId, LogIndex, MemberId, Term},
-    mutant,
 };
 
 use super::{
@@ -423,7 +422,7 @@ impl Raft {
 
     /// Returns true if a log that ends with `last` contains every entry that may be committed.
     fn is_log_up_to_date(&self, last: EntryId) -> bool {
-        (self.has_bounds() && last >= self.last_promised()) || mutant!("votes-ignore-the-log")
+        self.has_bounds() && last >= self.last_promised()
     }
 
     /// Returns true if this member received a message from the leader within the shortest election

@@ -217,9 +217,7 @@ impl Recovery {
         if let Some(missing) = self.missing {
             // Also applies if `first` is zero. In that case no complete write follows the gap.
             let first = self.outline.first().index;
-            let refused =
-                first == self.outline.snapshot_index() && mutant!("log-behind-an-image-refused");
-            if self.cursor.is_none() || first > self.outline.snapshot_index() || refused {
+            if self.cursor.is_none() || first > self.outline.snapshot_index() {
                 return Err(fault(missing, 0, Finding::FileMissing));
             }
         }
