@@ -2,6 +2,7 @@
 //! its proclamation.
 
 use bytes::Bytes;
+use fated_core::mutant;
 use fated_proto::{
     etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse, range_request::SortOrder},
     mvccpb::{KeyValue, event::EventType},
@@ -117,9 +118,14 @@ async fn campaign(
         if before.is_some_and(|before| before.value != value) {
             proclaim(client, &key, rev, &value, lease).await?;
         }
-        client.wait_for_predecessors(&prefix, rev - 1).await
+        client.wait_for_predecessors(&prefix, rev - 1).await?;
+        client.range(recipe::get(&key)).await
     };
-    cleanup.finish(wait.await).await?;
+    let own = cleanup.finish(wait.await).await?;
+    // The lease may have ended during the wait. etcd would report a leader without a key.
+    if own.kvs.is_empty() && !mutant!("campaign-without-its-key") {
+        return Err(Status::unknown(NOT_LEADER));
+    }
     session.keep();
     Ok(CampaignResponse {
         header: response.header,
