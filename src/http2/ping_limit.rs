@@ -4,7 +4,9 @@
 //! to the client between two pings reset the strikes. The third strike closes the connection with
 //! GOAWAY, ENHANCE_YOUR_CALM and the text `too_many_pings`, which clients recognize.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// Reason sent to such clients.
 pub(super) const GOAWAY_TEXT: &[u8] = b"too_many_pings";

@@ -595,7 +595,7 @@ impl<V: CallService> FrameReader<V> {
         }
         let mut state = self.shared.lock();
         let context = PingContext {
-            now: std::time::Instant::now(),
+            now: tokio::time::Instant::now(),
             sent_since_ping: std::mem::take(&mut state.sent_since_ping),
             busy: !state.streams.is_empty(),
         };

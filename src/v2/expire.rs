@@ -10,7 +10,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use fated_core::kernel::{ApiError, Response, limits};
+use fated_core::{
+    kernel::{ApiError, Response, limits},
+    mutant,
+};
 use fated_proto::{
     etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnResponse},
     fated::v2::{Node, event::Action},
@@ -177,7 +180,8 @@ impl ExpiryExchange {
 
     /// Continues with less data if the failure depends on the records or nodes.
     fn on_failure(&mut self, failure: ExchangeError) -> ExchangeStep<Option<u64>> {
-        let is_too_large = failure == ExchangeError::Store(ApiError::RequestTooLarge);
+        let is_too_large = failure == ExchangeError::Store(ApiError::RequestTooLarge)
+            && !mutant!("v2-expiry-stops-at-large-nodes");
         let is_damaged = matches!(&failure, ExchangeError::Damaged(key) if key != layout::HEAD);
         let Some(first) = self.listed.first().filter(|_| is_too_large || is_damaged) else {
             return ExchangeStep::End(Err(failure));

@@ -10,9 +10,7 @@ use std::{collections::VecDeque, iter::Peekable, ops::ControlFlow, sync::Arc};
 use bytes::Bytes;
 
 use super::{Backend, Bucket, ReadSnapshot, Visit, WriteBatch, WriteObserver};
-use crate::{
-    kernel::{DiskError, EntryId, writes},
-};
+use crate::kernel::{DiskError, EntryId, writes};
 
 /// View of the store. Reads see all writes immediately. Writes are committed in batches.
 #[derive(Debug)]
@@ -91,9 +89,7 @@ impl<B: Backend> View<B> {
             stopped = flow.is_break();
             flow
         })?;
-        while !stopped
-            && let Some((key, write)) = overlay.next(None)
-        {
+        while !stopped && let Some((key, write)) = overlay.next(None) {
             stopped = write
                 .as_ref()
                 .is_some_and(|value| visit(key, value).is_break());

@@ -5,9 +5,7 @@
 //! member with an active leader rejects vote requests unless they belong to a leadership transfer,
 //! and a leader without replies from a quorum steps down.
 
-use crate::{
-    kernel::{EntryId, LogIndex, MemberId, Term},
-};
+use crate::kernel::{EntryId, LogIndex, MemberId, Term};
 
 use super::{
     Body, Entry, EntryKind, Message, Raft, Role,

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated_core::kernel::limits;
+use fated_core::bound;
 use futures_util::{StreamExt, stream::unfold};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
@@ -21,7 +21,7 @@ use tonic::{Status, body::Body};
 
 use super::{
     Handle,
-    drain::{DrainHold, TRANSFER_BYTES_MIN, Transfer},
+    drain::{DrainHold, Transfer, is_long_transfer},
     response_permits::{CallKind, PermitSlot},
     shares::{ClientShare, IDLE_TIMEOUT},
     unsent::UnsentResponse,
@@ -29,10 +29,13 @@ use super::{
 
 /// Time without request data after which a call returns its response permit.
 const PERMIT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Size from which a buffer of a unary response counts as unsent bytes.
-pub(super) const HELD_BYTES_MIN: usize = limits::RANGE_FIRST_BYTES;
-/// Bytes of one piece of such a buffer.
+/// Bytes of one piece of a buffer that counts as unsent bytes.
 const PIECE_BYTES: usize = 64 * 1024;
+
+/// Returns true if a buffer of a unary response is large enough to count as unsent bytes.
+pub(super) fn is_held(buffer: &[u8]) -> bool {
+    buffer.len() >= bound!(limits::RANGE_FIRST_BYTES)
+}
 
 /// Wraps the body of a request. While its sender stalls, `permit` is available to other calls.
 pub(super) fn track_request(
@@ -92,7 +95,7 @@ pub(super) fn track_response(
     share: &Arc<ClientShare>,
     handle: &Handle,
 ) -> Body {
-    let is_small = |bytes| bytes < TRANSFER_BYTES_MIN as u64;
+    let is_small = |bytes| !is_long_transfer(bytes as usize);
     if !kind.is_finite() || body.size_hint().exact().is_some_and(is_small) {
         return body;
     }
@@ -147,7 +150,7 @@ impl HttpBody for TrackedResponse {
                 None => return Poll::Ready(None),
             };
             // A download holds only one message, so its client may pause.
-            if data.len() < HELD_BYTES_MIN || this.kind == CallKind::Download {
+            if !is_held(&data) || this.kind == CallKind::Download {
                 this.transfer.advance(data.len());
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
@@ -174,6 +177,8 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
+    use fated_core::kernel::limits;
+
     use super::*;
     use crate::api::{
         ApiLimits,
@@ -191,7 +196,9 @@ mod tests {
     #[tokio::test]
     async fn large_pages_count_as_unsent_bytes() {
         let share = ClientShare::new();
-        let page: Bytes = (0..HELD_BYTES_MIN + 5).map(|at| at as u8).collect();
+        let page: Bytes = (0..limits::RANGE_FIRST_BYTES + 5)
+            .map(|at| at as u8)
+            .collect();
         let body = Body::new(Full::new(page.clone()));
         let mut body = track_response(body, UNARY, &share, &handle());
         assert_eq!(body.size_hint().exact(), Some(page.len() as u64));

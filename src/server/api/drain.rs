@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use fated_core::kernel::Event;
+use fated_core::{bound, kernel::Event, mutant};
 use tokio::{
     sync::{mpsc::UnboundedReceiver, watch},
     time::{Instant, sleep},
@@ -33,7 +33,7 @@ const LONG_CALLS_TIMEOUT: Duration = Duration::from_secs(20);
 /// responses. Kubernetes kills a process after 30 s.
 const LONG_STOP_TIMEOUT: Duration = Duration::from_secs(25);
 /// Bytes from which a request or a response counts as a long call.
-pub(super) const TRANSFER_BYTES_MIN: usize = 64 * 1024;
+const TRANSFER_BYTES_MIN: usize = 64 * 1024;
 /// Interval at which a stop checks for open calls. Calls then need not notify anything.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval at which a stop checks all connections for long calls.
@@ -73,6 +73,11 @@ impl ClientDrain {
     pub(super) fn work(&self) -> DrainHold {
         self.work.fetch_add(1, Ordering::Relaxed);
         DrainHold(Arc::clone(&self.work))
+    }
+
+    /// Returns the number of guards of both kinds.
+    pub(super) fn hold_count(&self) -> usize {
+        self.holds.load(Ordering::Relaxed) + self.work.load(Ordering::Relaxed)
     }
 
     /// Makes a stop wait for the transfers of a new connection.
@@ -209,6 +214,11 @@ fn time_until_stall(progress_at: Option<Instant>) -> Duration {
     })
 }
 
+/// Returns true if a request or a response of this size counts as a long call.
+pub(super) fn is_long_transfer(bytes: usize) -> bool {
+    bytes >= bound!("long transfer", TRANSFER_BYTES_MIN)
+}
+
 /// Reports the progress of one request or response until it is dropped.
 #[derive(Debug)]
 pub(super) struct Transfer {
@@ -249,7 +259,7 @@ impl Transfer {
     }
 
     fn is_long(&self) -> bool {
-        self.bytes >= TRANSFER_BYTES_MIN
+        is_long_transfer(self.bytes) && !mutant!("stop-cuts-long-calls")
     }
 }
 

@@ -31,6 +31,7 @@ use super::{
     limits::ApiLimits,
     login::Authenticator,
     metrics::ApiMetrics,
+    port::{ApiSystem, OperatingSystem},
     slow::{RequestTimer, SlowLog},
     status,
     stream_queue::{SharedResponse, StreamQueue},
@@ -70,6 +71,7 @@ pub(super) struct HandleInner {
 #[derive(Debug)]
 struct CommonState {
     limits: ApiLimits,
+    system: Arc<dyn ApiSystem>,
     ready: watch::Sender<bool>,
     slow: OnceLock<SlowLog>,
     metric_history: MetricHistory,
@@ -167,11 +169,24 @@ impl Handle {
         limits: ApiLimits,
         instruments: ApiMetrics,
     ) -> Self {
+        Self::with_system(events, limits, instruments, Arc::new(OperatingSystem))
+    }
+
+    /// Creates a handle with another wall clock, random source and worker.
+    #[doc(hidden)]
+    pub fn with_system(
+        events: mpsc::UnboundedSender<Event>,
+        limits: ApiLimits,
+        instruments: ApiMetrics,
+        system: Arc<dyn ApiSystem>,
+    ) -> Self {
+        let (cost, ttl) = (limits.bcrypt_cost, limits.token_time_to_live);
         let common = CommonState {
-            logins: Authenticator::new(limits.bcrypt_cost, limits.token_time_to_live)
+            logins: Authenticator::on_system(cost, ttl, Arc::clone(&system))
                 .with_signer(limits.signer.clone())
                 .by_certificate(limits.by_certificate),
             limits,
+            system,
             ready: watch::Sender::new(false),
             slow: OnceLock::new(),
             metric_history: MetricHistory::default(),
@@ -196,7 +211,8 @@ impl Handle {
     }
 
     /// Creates the handle of a further API thread, whose number is above 0.
-    pub(crate) fn for_thread(&self, thread: usize, events: mpsc::UnboundedSender<Event>) -> Self {
+    #[doc(hidden)]
+    pub fn for_thread(&self, thread: usize, events: mpsc::UnboundedSender<Event>) -> Self {
         let shared = Arc::new(HandleInner {
             events,
             next_id: AtomicU64::new(((thread as u64) << THREAD_SHIFT) + 1),
@@ -211,6 +227,17 @@ impl Handle {
     /// Returns the limits that the API layer enforces.
     pub fn limits(&self) -> &ApiLimits {
         &self.shared.common.limits
+    }
+
+    /// Returns the services of the operating system.
+    pub(super) fn system(&self) -> &dyn ApiSystem {
+        &*self.shared.common.system
+    }
+
+    /// Returns the number of open calls and streams of this thread.
+    pub(super) fn open_count(&self) -> usize {
+        let table = self.shared.table();
+        table.calls.len() + table.streams.len() + table.registered_streams.len()
     }
 
     /// Returns the metrics of the API layer.
@@ -336,7 +363,7 @@ impl Handle {
     }
 
     /// Sets whether the core compacts history before it raises the NOSPACE alarm.
-    pub(crate) fn set_compacts_by_size(&self, compacts: bool) {
+    pub(super) fn set_compacts_by_size(&self, compacts: bool) {
         (self.shared.common.compacts_by_size).store(compacts, Ordering::Relaxed);
     }
 

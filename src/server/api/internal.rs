@@ -5,6 +5,7 @@
 
 use std::{fmt, sync::OnceLock};
 
+use fated_core::bound;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Maximum number of concurrent reads that examine all keys of a lock or an election. Limits the
@@ -23,7 +24,7 @@ pub(crate) struct InternalRequests {
 impl Default for InternalRequests {
     fn default() -> Self {
         Self {
-            scans: Semaphore::new(SCANS_MAX),
+            scans: Semaphore::new(bound!("lock scans", SCANS_MAX)),
             on_failure: OnceLock::new(),
         }
     }
@@ -40,6 +41,11 @@ impl InternalRequests {
     pub(super) async fn scan_permit(&self) -> SemaphorePermit<'_> {
         let permit = self.scans.acquire().await;
         permit.expect("the semaphore is never closed")
+    }
+
+    /// Returns the number of such reads that may still begin.
+    pub(super) fn free_scans(&self) -> usize {
+        self.scans.available_permits()
     }
 
     /// Sets the callback for failures. Only the first call has an effect.

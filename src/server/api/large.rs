@@ -16,7 +16,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated_core::kernel::{ApiError, EncodedRange, EncodedTxn, limits};
+use fated_core::{
+    bound,
+    kernel::{ApiError, EncodedRange, EncodedTxn, limits},
+};
 use fated_http2::framing;
 use fated_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use hyper::body::{Body as HttpBody, Frame};
@@ -46,7 +49,7 @@ impl Default for LargeReadPermits {
         let permits =
             |resource, count| Arc::new(SharedPermits::new(resource, count, BudgetQueue::default()));
         Self {
-            ranges: permits(SharedResource::LargeRead, limits::LARGE_READS_MAX),
+            ranges: permits(SharedResource::LargeRead, bound!(limits::LARGE_READS_MAX)),
             snapshots: permits(SharedResource::Snapshot, limits::SNAPSHOTS_OPEN_MAX),
             unsent: Arc::default(),
             pacer: Pacer::default(),
@@ -103,7 +106,7 @@ impl LargeReadPermits {
     /// call, exceed `LARGE_READS_BYTES_MAX`. It may then have fewer unsent responses.
     pub fn is_over_byte_limit(&self) -> bool {
         self.unsent.is_exhausted()
-            || ClientShare::current_unsent_bytes() >= limits::LARGE_READS_BYTES_MAX
+            || ClientShare::current_unsent_bytes() >= bound!(limits::LARGE_READS_BYTES_MAX)
     }
 
     /// Prepares the response to a range for sending.
@@ -132,8 +135,8 @@ impl LargeReadPermits {
         put: impl FnOnce(Vec<u8>) -> Vec<Bytes>,
     ) -> Result<EncodedMessage, Status> {
         framing::check_length(length)?;
-        let whole = length < limits::LARGE_READ_BYTES;
-        let copied = length.min(limits::LARGE_READ_BYTES);
+        let whole = length < bound!(limits::LARGE_READ_BYTES);
+        let copied = length.min(bound!(limits::LARGE_READ_BYTES));
         let mut start = Vec::with_capacity(framing::PREFIX_BYTES + copied);
         framing::put_prefix(&mut start, length);
         let mut message = put(start);
@@ -149,7 +152,7 @@ impl LargeReadPermits {
         let message = self.unsent.hold(share, message);
         Body::new(PacedBody {
             // A response of up to `RANGE_FIRST_BYTES` is sent without waiting for `pacer`.
-            allowed: match message.left() <= limits::RANGE_FIRST_BYTES {
+            allowed: match message.left() <= bound!(limits::RANGE_FIRST_BYTES) {
                 true => message.left(),
                 false => 0,
             },
@@ -163,7 +166,7 @@ impl LargeReadPermits {
 
 /// Returns true if the request alone does not limit the response to a page of keys.
 pub(super) fn may_be_large(request: &RangeRequest) -> bool {
-    let is_page = request.limit > 0 && request.limit <= limits::SMALL_READ_KEYS;
+    let is_page = request.limit > 0 && request.limit <= bound!(limits::SMALL_READ_KEYS);
     !(request.range_end.is_empty() || request.count_only || is_page)
 }
 
@@ -184,7 +187,8 @@ pub fn is_small(response: &RangeResponse) -> bool {
         .iter()
         .take(RECORDS_PER_YIELD)
         .map(|kv| kv.key.len() + kv.value.len());
-    response.kvs.len() <= RECORDS_PER_YIELD && bytes.sum::<usize>() < limits::LARGE_READ_BYTES
+    response.kvs.len() <= RECORDS_PER_YIELD
+        && bytes.sum::<usize>() < bound!(limits::LARGE_READ_BYTES)
 }
 
 /// Encodes a sorted or filtered response in parts. Encoding many records takes milliseconds, so the
@@ -234,9 +238,9 @@ impl HttpBody for PacedBody {
             // The task that grants pieces ends early only when the runtime shuts down.
             let granted = ready!(Pin::new(grant).poll(cx)).unwrap_or(1);
             pieces.grant = None;
-            pieces.allowed = granted * limits::RANGE_PIECE_BYTES;
+            pieces.allowed = granted * bound!(limits::RANGE_PIECE_BYTES);
         }
-        let bytes_max = pieces.allowed.min(limits::RANGE_PIECE_BYTES);
+        let bytes_max = pieces.allowed.min(bound!(limits::RANGE_PIECE_BYTES));
         let trailers = match pieces.message.take(bytes_max) {
             Ok(Some(piece)) => {
                 pieces.allowed -= piece.len();

@@ -29,6 +29,7 @@ mod shares;
 pub(crate) mod slow;
 mod stream_queue;
 pub(crate) mod streams;
+mod tasks;
 pub(crate) mod trace;
 mod unsent;
 
@@ -41,6 +42,8 @@ pub mod drain;
 pub mod login;
 #[doc(hidden)]
 pub mod metrics;
+#[doc(hidden)]
+pub mod port;
 #[doc(hidden)]
 pub mod serve;
 #[doc(hidden)]

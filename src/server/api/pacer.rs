@@ -11,10 +11,10 @@
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex, MutexGuard},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 
 /// Estimated time to send a piece, including the time in the kernel. Deliberately too high: time
 /// spent on pieces but attributed to other tasks would increase the number of pieces in each

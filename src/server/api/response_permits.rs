@@ -14,7 +14,7 @@ use std::{
     sync::{Arc, LazyLock, Mutex, MutexGuard},
 };
 
-use fated_core::kernel::limits;
+use fated_core::{bound, kernel::limits};
 use fated_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
@@ -27,10 +27,11 @@ use super::{
     large::{LargeReadPermits, may_be_large},
 };
 
-/// Permits that a response takes while the unsent responses of all clients exceed
+/// Returns the permits that a response takes while the unsent responses of all clients exceed
 /// `LARGE_READS_BYTES_MAX`.
-const PERMITS_UNDER_PRESSURE: u32 =
-    (limits::CLIENT_RESPONSES_MAX / limits::CLIENT_RESPONSES_MIN) as u32;
+fn permits_under_pressure() -> usize {
+    bound!(limits::CLIENT_RESPONSES_MAX).div_ceil(limits::CLIENT_RESPONSES_MIN)
+}
 
 /// Dependency of a call with a potentially large response. Each kind has its own permits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,7 +84,7 @@ pub struct ResponsePermits(Arc<[Arc<Semaphore>; CLASSES]>);
 
 impl Default for ResponsePermits {
     fn default() -> Self {
-        let semaphore = |_| Arc::new(Semaphore::new(limits::CLIENT_RESPONSES_MAX));
+        let semaphore = |_| Arc::new(Semaphore::new(bound!(limits::CLIENT_RESPONSES_MAX)));
         Self(Arc::new(std::array::from_fn(semaphore)))
     }
 }
@@ -91,7 +92,7 @@ impl Default for ResponsePermits {
 impl ResponsePermits {
     /// Returns true if a call of this class may have to wait.
     pub(super) fn is_exhausted(&self, class: PermitClass) -> bool {
-        self.0[class as usize].available_permits() < PERMITS_UNDER_PRESSURE as usize
+        self.0[class as usize].available_permits() < permits_under_pressure()
     }
 
     /// Waits for a permit. Returns `None` if the call needs none.
@@ -102,7 +103,7 @@ impl ResponsePermits {
     ) -> Option<ResponsePermit> {
         let semaphore = Arc::clone(&self.0[class? as usize]);
         let taken = if large_reads.is_over_byte_limit() {
-            PERMITS_UNDER_PRESSURE
+            permits_under_pressure() as u32
         } else {
             1
         };

@@ -239,7 +239,7 @@ impl ClientService {
     }
 
     /// Serves one connection until it is closed.
-    pub(super) async fn connection<S>(
+    pub async fn connection<S>(
         self,
         socket: S,
         client: Option<SocketAddr>,
@@ -472,7 +472,7 @@ impl ConnectionContext {
     /// Makes a large message of the fast path count as unsent bytes.
     fn hold_if_large(&self, reply: http2::Reply) -> http2::Reply {
         match reply {
-            http2::Reply::Message(message) if message.len() >= bodies::HELD_BYTES_MIN => {
+            http2::Reply::Message(message) if bodies::is_held(&message) => {
                 let large_reads = self.service.services.handle().large_reads();
                 let body = large_reads.paced(&self.share, vec![message]);
                 http2::Reply::Response(Box::new(grpc::unary_response(body)))

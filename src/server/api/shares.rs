@@ -15,7 +15,10 @@ use std::{
     time::Duration,
 };
 
-use fated_core::kernel::{ApiError, limits};
+use fated_core::{
+    bound,
+    kernel::{ApiError, limits},
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{sleep, timeout},
@@ -55,19 +58,17 @@ pub(super) enum SharedResource {
     LongPoll,
 }
 
-/// Number that one connection may hold, in the order of [`SharedResource`].
-const SHARES: [usize; 5] = [
-    limits::LARGE_READS_MAX * 3 / 4,
-    limits::SNAPSHOTS_OPEN_MAX / 4,
-    1,
-    8,
-    limits::V2_WAITS_MAX / 4,
-];
+/// Returns the number that one connection may hold, in the order of [`SharedResource`].
+fn shares() -> [usize; 5] {
+    let large_reads = bound!(limits::LARGE_READS_MAX) * 3 / 4;
+    let snapshots = limits::SNAPSHOTS_OPEN_MAX / 4;
+    [large_reads, snapshots, 1, 8, limits::V2_WAITS_MAX / 4]
+}
 
 /// Resources that one connection holds.
 #[derive(Debug)]
 pub(super) struct ClientShare {
-    permits: [Arc<Semaphore>; SHARES.len()],
+    permits: [Arc<Semaphore>; 5],
     pub unsent: Arc<UnsentResponses>,
     pub activity: Arc<TransferActivity>,
 }
@@ -75,7 +76,7 @@ pub(super) struct ClientShare {
 impl ClientShare {
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
-            permits: SHARES.map(|count| Arc::new(Semaphore::new(count))),
+            permits: shares().map(|count| Arc::new(Semaphore::new(count))),
             unsent: Arc::default(),
             activity: Arc::default(),
         })
@@ -196,6 +197,11 @@ impl SharedPermits {
             free,
             queue,
         }
+    }
+
+    /// Returns the number of permits that no call holds.
+    pub fn free(&self) -> usize {
+        self.free.available_permits()
     }
 
     /// Waits for a permit for the current call. Only the wait for other connections has a timeout.

@@ -5,7 +5,7 @@
 //! connection that has taken no piece within the deadline of the [`BudgetQueue`].
 //!
 //! Invariant: the total is the sum over all connections of their unsent bytes, each up to
-//! `CLIENT_SHARE_BYTES`. One connection therefore cannot exhaust it.
+//! its share. One connection therefore cannot exhaust it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated_core::kernel::{ApiError, limits};
+use fated_core::{bound, kernel::ApiError, mutant};
 use tokio::sync::Notify;
 use tonic::Status;
 
@@ -25,26 +25,38 @@ use super::{
     shares::{BudgetQueue, ClientShare},
 };
 
-/// Unsent bytes of one connection at which its further large reads wait.
-const CLIENT_SHARE_BYTES: usize = limits::LARGE_READS_BYTES_MAX / 4;
+/// Number of connections that can exhaust the budget. At its share, the further large reads of a
+/// connection wait.
+const SHARES: usize = 4;
 /// Size from which pieces are copied out of a part. A piece that waits in the transport would
 /// otherwise keep the memory of the whole part.
 const COPIED_PART_BYTES_MIN: usize = 4 * 1024 * 1024;
 
-/// Number of bytes for which tasks can wait to fall below `LIMIT`.
+/// Number of bytes for which tasks can wait to fall below a `PARTS`th of the budget.
 #[derive(Default, Debug)]
-struct ByteLevel<const LIMIT: usize> {
+struct ByteLevel<const PARTS: usize> {
     bytes: AtomicUsize,
     fell: Notify,
 }
 
-impl<const LIMIT: usize> ByteLevel<LIMIT> {
+type ClientLevel = ByteLevel<SHARES>;
+
+impl<const PARTS: usize> ByteLevel<PARTS> {
+    fn limit() -> usize {
+        let parts = if mutant!("one-client-fills-the-budget") {
+            1
+        } else {
+            PARTS
+        };
+        bound!(limits::LARGE_READS_BYTES_MAX) / parts
+    }
+
     fn get(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 
     fn has_space(&self) -> bool {
-        self.get() < LIMIT
+        self.get() < Self::limit()
     }
 
     /// Replaces a summand.
@@ -53,7 +65,7 @@ impl<const LIMIT: usize> ByteLevel<LIMIT> {
             self.bytes.fetch_add(new - old, Ordering::Relaxed);
         } else if new < old {
             let before = self.bytes.fetch_sub(old - new, Ordering::Relaxed);
-            if before >= LIMIT && before - (old - new) < LIMIT {
+            if before >= Self::limit() && before - (old - new) < Self::limit() {
                 self.fell.notify_waiters();
             }
         }
@@ -73,7 +85,7 @@ impl<const LIMIT: usize> ByteLevel<LIMIT> {
 /// Memory for the large responses of all connections.
 #[derive(Default, Debug)]
 pub(super) struct UnsentBudget {
-    total: ByteLevel<{ limits::LARGE_READS_BYTES_MAX }>,
+    total: ByteLevel<1>,
     queue: BudgetQueue,
 }
 
@@ -84,6 +96,11 @@ impl UnsentBudget {
         Self { total, queue }
     }
 
+    /// Returns the bytes that count towards the budget.
+    pub fn bytes(&self) -> usize {
+        self.total.get()
+    }
+
     /// Returns true if the connections together have used up the budget.
     pub fn is_exhausted(&self) -> bool {
         !self.total.has_space()
@@ -91,7 +108,7 @@ impl UnsentBudget {
 
     /// Returns true if the current call may build a large response.
     pub fn has_space(&self) -> bool {
-        !self.is_exhausted() && ClientShare::current_unsent_bytes() < CLIENT_SHARE_BYTES
+        !self.is_exhausted() && ClientShare::current_unsent_bytes() < ClientLevel::limit()
     }
 
     /// Waits until the connection of the current call, and then all connections, are below their
@@ -137,8 +154,8 @@ impl UnsentBudget {
 
     /// Sets the unsent bytes of a connection, whose table must be locked.
     fn set_bytes(&self, owner: &UnsentResponses, _locked: &ResponseTable, new: usize) {
-        let old = owner.bytes();
-        (self.total).replace(old.min(CLIENT_SHARE_BYTES), new.min(CLIENT_SHARE_BYTES));
+        let (old, share) = (owner.bytes(), ClientLevel::limit());
+        self.total.replace(old.min(share), new.min(share));
         owner.level.replace(old, new);
     }
 
@@ -163,7 +180,7 @@ impl UnsentBudget {
 #[derive(Default, Debug)]
 pub(super) struct UnsentResponses {
     /// Bytes of all parts in `table`. Changed only while it is locked.
-    level: ByteLevel<CLIENT_SHARE_BYTES>,
+    level: ClientLevel,
     table: Mutex<ResponseTable>,
 }
 
@@ -238,7 +255,8 @@ impl UnsentResponse {
 impl Drop for UnsentResponse {
     fn drop(&mut self) {
         let mut table = self.owner.lock();
-        if table.responses.remove(&self.id).is_some() {
+        if table.responses.remove(&self.id).is_some() && !mutant!("dropped-response-stays-counted")
+        {
             (self.budget).set_bytes(&self.owner, &table, self.owner.bytes() - self.left);
         }
     }
@@ -258,7 +276,7 @@ pub(super) mod tests {
     /// Returns parts of `shares` times the share of a connection, which use little memory.
     pub fn parts_of(shares: usize) -> Vec<Bytes> {
         static PART: [u8; 1 << 20] = [0; 1 << 20];
-        vec![Bytes::from_static(&PART); shares * CLIENT_SHARE_BYTES / PART.len()]
+        vec![Bytes::from_static(&PART); shares * ClientLevel::limit() / PART.len()]
     }
 
     /// Goal: one connection with more than the whole budget blocks only its own large reads.

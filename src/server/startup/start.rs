@@ -33,10 +33,9 @@ use super::{
 };
 use crate::{
     api::{
-        Handle, dispatch_v2_events,
+        Handle,
         drain::relay_signal,
-        expire_v2_nodes,
-        http::{peer, recent::MetricHistory},
+        http::peer,
         metrics::{ApiMetrics, FEATURES, FeatureGate, MetricsLevel},
         serve::{ClientListener, ClientService, Traffic},
     },
@@ -191,7 +190,7 @@ async fn run_member(
         events: queue.0.clone(),
     };
     let scrub = Scrub::start(target, config, &handle, &registry, log)?;
-    start_api_tasks(&handle, &node_config);
+    handle.start_tasks(&node_config);
     let mut backup =
         MemberBackup::start((&mut node, &node_config), config, &handle, &registry, log)?;
     let identity = identity::maintain(&handle, &config.data_dir, &node_config, repairs, log);
@@ -300,18 +299,6 @@ async fn connections_closed(servers: JoinSet<()>, stop: &watch::Sender<bool>) {
     servers.join_all().await;
     // Each connection holds a receiver until it is closed.
     stop.closed().await;
-}
-
-/// Passes the settings of the node to the API layer, and starts the tasks of its optional parts.
-fn start_api_tasks(handle: &Handle, node: &NodeConfig) {
-    handle.set_compacts_by_size(node.size_compaction_keep.is_some());
-    if handle.limits().ui {
-        tokio::spawn(MetricHistory::record(handle.clone()));
-    }
-    if handle.limits().v2 {
-        tokio::spawn(expire_v2_nodes(handle.clone()));
-        tokio::spawn(dispatch_v2_events(handle.clone()));
-    }
 }
 
 /// Removes the files of the unix sockets for peers.

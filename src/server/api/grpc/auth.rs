@@ -197,7 +197,7 @@ impl CoreService {
                     token: token.map_err(|_| cannot_sign())?,
                 });
             }
-            let (token, known) = logins.token_for(&name, stored.revision)?;
+            let (token, known) = logins.token_for(&name, stored.revision);
             if known {
                 return Ok(AuthenticateResponse {
                     header: stored.header,

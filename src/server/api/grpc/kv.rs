@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use fated_core::{
+    bound,
     check::{
         self,
         chunks::{self, RangeStreamCursor, ResponseChunks},
@@ -144,7 +145,7 @@ impl CoreService {
         let mut permit = Some(permit.map_err(status::from_error)?);
         if !large_reads.unsent().has_space() {
             let page = RangeRequest {
-                limit: limits::SMALL_READ_KEYS,
+                limit: bound!(limits::SMALL_READ_KEYS),
                 ..request.clone()
             };
             let page = self.read_range(credentials.clone(), page).await?;
@@ -319,7 +320,7 @@ fn is_short_list(page: &Response) -> bool {
         Response::EncodedRange(encoded) => (encoded.rest.more, encoded.encoded_len()),
         _ => return false,
     };
-    !more && bytes <= limits::RANGE_FIRST_BYTES
+    !more && bytes <= bound!(limits::RANGE_FIRST_BYTES)
 }
 
 /// Receives the chunks of a RangeStream.

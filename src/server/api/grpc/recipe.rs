@@ -5,15 +5,16 @@
 //! core. No state is kept here between calls. A waiting client is represented by a key in the
 //! store, and it waits with a watch that ends with its call.
 //!
-//! Invariant: a call that ends before it has acquired the lock or leadership requests the deletion
-//! of its key, unless the member is stopping. The client then repeats the call at another member
-//! with the same key, and a late deletion would release a lock that the client holds. For the same
-//! reason, a failed deletion is logged and not repeated.
+//! Invariant: a call that ends while it waits requests the deletion of its key, unless the member
+//! is stopping. The client then repeats the call at another member with the same key, and a late
+//! deletion would release a lock that the client holds. For the same reason, a failed deletion is
+//! logged and not repeated, and a call that ends before its key is written leaves it to its lease.
 
 use bytes::{Bytes, BytesMut};
 use fated_core::{
     check,
     kernel::{ApiError, Credentials, Identity, Request, Response},
+    mutant,
 };
 use fated_proto::{
     etcdserverpb::{
@@ -103,7 +104,8 @@ impl RecipeClient {
 
     /// Executes a request of `by_creation`, which examines all keys of a lock or an election.
     pub async fn scan(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let _permit = self.handle.internal().scan_permit().await;
+        let permit = self.handle.internal().scan_permit().await;
+        let _permit = (!mutant!("lock-scans-unlimited")).then_some(permit);
         self.range(request).await
     }
 

@@ -10,8 +10,8 @@ mod keys;
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    sync::{Arc, Mutex, MutexGuard},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use self::keys::{SigningKeys, SigningMethod};
+use crate::api::port::{ApiSystem, OperatingSystem};
 
 /// Maximum number of verified tokens in the cache.
 const CACHE_ENTRIES_MAX: usize = 10_000;
@@ -31,6 +32,7 @@ pub struct Signer {
     name: String,
     keys: SigningKeys,
     time_to_live: Duration,
+    system: Arc<dyn ApiSystem>,
     verified: Mutex<BTreeMap<[u8; 32], Claims>>,
 }
 
@@ -50,13 +52,14 @@ pub(super) struct Claims {
     /// Period of validity in seconds since 1970.
     from: f64,
     until: f64,
+    system: Arc<dyn ApiSystem>,
 }
 
 impl Claims {
     /// Returns the identity of the token's user, or `Identity::Forged` outside of the period of
     /// validity.
     pub(super) fn identity(&self) -> Identity {
-        match (self.from..self.until).contains(&now()) {
+        match (self.from..self.until).contains(&now(&*self.system)) {
             true => self.identity.clone(),
             false => Identity::Forged,
         }
@@ -88,13 +91,21 @@ impl Signer {
             name: method.to_owned(),
             keys: SigningKeys::read(known, private, public)?,
             time_to_live,
+            system: Arc::new(OperatingSystem),
             verified: Mutex::default(),
         })
     }
 
+    /// Returns the same signer with another wall clock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_system(self, system: Arc<dyn ApiSystem>) -> Self {
+        Self { system, ..self }
+    }
+
     /// Returns a token for an authenticated user.
     pub fn sign(&self, user: &str, revision: u64) -> Result<String, MissingPrivateKey> {
-        let until = now() + self.time_to_live.as_secs_f64();
+        let until = now(&*self.system) + self.time_to_live.as_secs_f64();
         let header = json!({ "alg": self.name, "typ": "JWT" });
         // Some JWT libraries accept only whole seconds.
         let claims = json!({ "username": user, "revision": revision, "exp": until as u64 });
@@ -154,6 +165,7 @@ impl Signer {
             },
             from: time("nbf", 0.0)?,
             until: time("exp", f64::INFINITY)?,
+            system: Arc::clone(&self.system),
         })
     }
 
@@ -171,8 +183,8 @@ impl Signer {
     }
 }
 
-fn now() -> f64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+fn now(system: &dyn ApiSystem) -> f64 {
+    let since = system.wall().duration_since(UNIX_EPOCH);
     since.map_or(0.0, |since| since.as_secs_f64())
 }
 

@@ -13,18 +13,22 @@ mod token_store;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, OnceLock},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use http::HeaderMap;
 use sha2::{Digest, Sha256};
+use tokio::time::Instant;
 use tonic::Status;
 
 use self::{jwt::Claims, passwords::PasswordHasher};
 pub use self::{jwt::Signer, token_store::TokenStore};
-use fated_core::kernel::{ApiError, Credentials, Identity, TokenDigest};
+use fated_core::{
+    kernel::{ApiError, Credentials, Identity, TokenDigest},
+    mutant,
+};
 
-use super::{client::RemoteClient, status};
+use super::{client::RemoteClient, port::ApiSystem, status};
 
 /// Number of letters in a simple token. Gives at least 128 bits of entropy.
 const TOKEN_LETTERS: usize = 24;
@@ -37,6 +41,7 @@ const TOKEN_REUSE_PERIOD: Duration = Duration::from_secs(10);
 /// Authenticates clients.
 #[derive(Debug)]
 pub struct Authenticator {
+    system: Arc<dyn ApiSystem>,
     passwords: PasswordHasher,
     /// Time during which a token is reused: `TOKEN_REUSE_PERIOD`, but at most an eighth of the
     /// token TTL.
@@ -108,19 +113,18 @@ impl std::fmt::Debug for Token {
 }
 
 impl Token {
-    fn generate() -> Result<Self, Status> {
+    fn generate(system: &dyn ApiSystem) -> Self {
         let mut letters = String::with_capacity(TOKEN_LETTERS);
         let mut bytes = [0; 2 * TOKEN_LETTERS];
         while letters.len() < TOKEN_LETTERS {
-            getrandom::fill(&mut bytes)
-                .map_err(|error| Status::internal(format!("cannot generate a token: {error}")))?;
+            system.fill_random(&mut bytes);
             // Skip larger values, which would make some letters more frequent.
             let unbiased = bytes.iter().filter(|byte| **byte < 4 * LETTERS.len() as u8);
             let drawn =
                 unbiased.map(|byte| char::from(LETTERS[usize::from(*byte) % LETTERS.len()]));
             letters.extend(drawn.take(TOKEN_LETTERS - letters.len()));
         }
-        Ok(Self(letters))
+        Self(letters)
     }
 
     /// Returns the digest under which the cluster stores the token.
@@ -141,9 +145,21 @@ fn digest(token: &str) -> TokenDigest {
 
 impl Authenticator {
     /// Creates the component with a bcrypt cost and the TTL of tokens.
+    #[cfg(any(test, feature = "fuzz"))]
     pub(crate) fn new(bcrypt_cost: u32, token_time_to_live: Duration) -> Self {
+        let system = Arc::new(super::port::OperatingSystem);
+        Self::on_system(bcrypt_cost, token_time_to_live, system)
+    }
+
+    /// Creates the component with a bcrypt cost, the TTL of tokens and a source of random bytes.
+    pub(super) fn on_system(
+        bcrypt_cost: u32,
+        token_time_to_live: Duration,
+        system: Arc<dyn ApiSystem>,
+    ) -> Self {
         Self {
-            passwords: PasswordHasher::new(bcrypt_cost),
+            passwords: PasswordHasher::new(bcrypt_cost, Arc::clone(&system)),
+            system,
             reuse: TOKEN_REUSE_PERIOD.min(token_time_to_live / 8),
             issued: Mutex::default(),
             signer: None,
@@ -184,14 +200,14 @@ impl Authenticator {
 
     /// Returns a token for an authenticated user, and whether the cluster already has it. Reuses
     /// the last token if it is recent and the auth revision is unchanged.
-    pub(crate) fn token_for(&self, user: &str, revision: u64) -> Result<(Token, bool), Status> {
+    pub(crate) fn token_for(&self, user: &str, revision: u64) -> (Token, bool) {
         if let Some(issued) = self.issued().get(user)
             && issued.revision == revision
             && issued.at.elapsed() < self.reuse
         {
-            return Ok((issued.token.clone(), true));
+            return (issued.token.clone(), true);
         }
-        Ok((Token::generate()?, false))
+        (Token::generate(&*self.system), false)
     }
 
     /// Remembers a token after the cluster has stored it.
@@ -249,8 +265,10 @@ impl Authenticator {
             Some(Ok(text)) => {
                 let token = text.strip_prefix("Bearer ").unwrap_or(text);
                 match &self.signer {
-                    Some(signer) => (Identity::Forged, signer.claims(token)),
-                    None => (self.token_identity(token), None),
+                    Some(signer) if !mutant!("signed-token-checked-once") => {
+                        (Identity::Forged, signer.claims(token))
+                    }
+                    Some(_) | None => (self.token_identity(token), None),
                 }
             }
         };
@@ -306,7 +324,7 @@ mod tests {
     #[test]
     fn tokens_are_letters_and_no_two_are_the_same() {
         let tokens: Vec<String> = (0..100)
-            .map(|_| Token::generate().unwrap().into_text())
+            .map(|_| Token::generate(&crate::api::port::OperatingSystem).into_text())
             .collect();
         for token in &tokens {
             assert_eq!(token.len(), TOKEN_LETTERS);
@@ -319,15 +337,15 @@ mod tests {
     #[test]
     fn repeated_logins_reuse_the_recent_token() {
         let logins = Authenticator::new(4, Duration::from_secs(300));
-        let (token, known) = logins.token_for("a", 5).unwrap();
+        let (token, known) = logins.token_for("a", 5);
         assert!(!known);
         logins.on_issued("a", 5, &token);
-        assert_eq!(logins.token_for("a", 5).unwrap(), (token.clone(), true));
-        assert!(!logins.token_for("a", 6).unwrap().1);
-        assert!(!logins.token_for("b", 5).unwrap().1);
+        assert_eq!(logins.token_for("a", 5), (token.clone(), true));
+        assert!(!logins.token_for("a", 6).1);
+        assert!(!logins.token_for("b", 5).1);
         let brief = Authenticator::new(4, Duration::ZERO);
         brief.on_issued("a", 5, &token);
-        assert!(!brief.token_for("a", 5).unwrap().1);
+        assert!(!brief.token_for("a", 5).1);
     }
 
     #[test]

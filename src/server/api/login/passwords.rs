@@ -7,19 +7,16 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Mutex, OnceLock,
-        mpsc::{SyncSender, sync_channel},
-    },
-    thread,
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use fated_core::kernel::ApiError;
 use sha2::{Digest, Sha256};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tonic::Status;
 
 use crate::api::{
+    port::{ApiSystem, BlockingJob},
     shares::{ClientShare, SharedResource},
     status,
 };
@@ -33,15 +30,14 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// Hash that is compared if the user does not exist, so that the response time does not reveal it.
 const UNKNOWN_USER_HASH: &str = "$2a$10$7EqJtq98hPqEX7fNZaFWoOhi5pYbQRsD0wZ6vJkk1oXfA8w9mJQ0a";
 
-type HashJob = Box<dyn FnOnce() + Send>;
-
 /// Hashes and verifies passwords.
 pub(crate) struct PasswordHasher {
     cost: u32,
     /// Random salt of this process.
     salt: [u8; 32],
     verified: Mutex<BTreeSet<[u8; 32]>>,
-    work: OnceLock<SyncSender<HashJob>>,
+    system: Arc<dyn ApiSystem>,
+    work: OnceLock<mpsc::Sender<BlockingJob>>,
 }
 
 impl std::fmt::Debug for PasswordHasher {
@@ -52,15 +48,14 @@ impl std::fmt::Debug for PasswordHasher {
 
 impl PasswordHasher {
     /// Creates the component. `cost` is the bcrypt cost of new hashes.
-    pub fn new(cost: u32) -> Self {
+    pub fn new(cost: u32, system: Arc<dyn ApiSystem>) -> Self {
         let mut salt = [0; 32];
-        // The cache would not be safe without a random salt.
-        let drawn = getrandom::fill(&mut salt).is_ok();
-        assert!(drawn, "cannot read random bytes from the operating system");
+        system.fill_random(&mut salt);
         Self {
             cost,
             salt,
             verified: Mutex::default(),
+            system,
             work: OnceLock::new(),
         }
     }
@@ -70,8 +65,9 @@ impl PasswordHasher {
         if password.len() > PASSWORD_BYTES_MAX {
             return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
         }
-        let cost = self.cost;
-        let work = move || bcrypt::hash_with_result(password, cost);
+        let (cost, mut salt) = (self.cost, [0; 16]);
+        self.system.fill_random(&mut salt);
+        let work = move || bcrypt::hash_with_salt(password, cost, salt);
         let (hashed, _) = self.run_on_worker(queue_permit().await, work).await?;
         let parts = hashed.map_err(|error| Status::unknown(error.to_string()))?;
         Ok(parts.format_for_version(bcrypt::Version::TwoA))
@@ -129,13 +125,18 @@ impl PasswordHasher {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<(T, OwnedSemaphorePermit), Status> {
         let (sender, done) = oneshot::channel();
-        let work: HashJob = Box::new(move || {
+        let work: BlockingJob = Box::new(move || {
             // Skip the work if the request was dropped.
             if !sender.is_closed() {
                 let _ = sender.send((work(), permit));
             }
         });
-        let waits = self.work.get_or_init(spawn_worker).try_send(work);
+        let queue = self.work.get_or_init(|| {
+            let (sender, jobs) = mpsc::channel(QUEUE_LENGTH_MAX);
+            self.system.spawn_worker(jobs);
+            sender
+        });
+        let waits = queue.try_send(work);
         waits.map_err(|_| status::from_error(ApiError::TooManyRequests))?;
         done.await
             .map_err(|_| status::from_error(ApiError::Stopped))
@@ -148,15 +149,6 @@ async fn queue_permit() -> OwnedSemaphorePermit {
     share.acquire(SharedResource::PasswordHash).await
 }
 
-/// Starts the thread, which ends when the sender is dropped. If it cannot be started, all requests
-/// are rejected.
-fn spawn_worker() -> SyncSender<HashJob> {
-    let (sender, waiting) = sync_channel::<HashJob>(QUEUE_LENGTH_MAX);
-    let thread = thread::Builder::new().name("passwords".to_owned());
-    let _ = thread.spawn(move || waiting.into_iter().for_each(|work| work()));
-    sender
-}
-
 #[cfg(test)]
 mod tests {
     use std::task::{Context, Poll, Waker};
@@ -165,10 +157,11 @@ mod tests {
     use tokio::task::coop::unconstrained;
 
     use super::*;
+    use crate::api::port::OperatingSystem;
 
     #[tokio::test]
     async fn a_right_password_is_compared_once_and_a_wrong_one_each_time() {
-        let passwords = PasswordHasher::new(11);
+        let passwords = PasswordHasher::new(11, Arc::new(OperatingSystem));
         let hash = passwords.hash("secret".to_owned()).await.unwrap();
         assert!(hash.starts_with("$2a$11$"), "{hash}");
         let stored = Some(hash.as_bytes());
@@ -188,7 +181,7 @@ mod tests {
     /// at most. Method: its calls are polled only once, so only what they have queued runs.
     #[tokio::test]
     async fn one_connection_cannot_fill_the_queue() {
-        let passwords = PasswordHasher::new(4);
+        let passwords = PasswordHasher::new(4, Arc::new(OperatingSystem));
         let hash = passwords.hash("secret".to_owned()).await.unwrap();
         let (greedy, stored) = (ClientShare::new(), Some(hash.as_bytes()));
         let mut calls = Vec::new();
@@ -203,7 +196,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_password_has_72_bytes_at_most() {
-        let passwords = PasswordHasher::new(4);
+        let passwords = PasswordHasher::new(4, Arc::new(OperatingSystem));
         let longest = "x".repeat(72);
         let hash = passwords.hash(longest.clone()).await.unwrap();
         let verified = passwords.verify(longest, Some(hash.as_bytes())).await;
@@ -219,7 +212,7 @@ mod tests {
     /// bcrypt.
     #[tokio::test]
     async fn hashes_of_etcd_are_read() {
-        let passwords = PasswordHasher::new(4);
+        let passwords = PasswordHasher::new(4, Arc::new(OperatingSystem));
         let go_hash = b"$2a$04$9Q0hd5aWBTXncFetYn2Zt.C0CFtinroilJLTF..NSUp9qxH614txi";
         let compare = |password: &str, hash| passwords.verify(password.to_owned(), Some(hash));
         assert!(compare("secret", go_hash).await.unwrap());

@@ -52,7 +52,7 @@ pub async fn expire_v2_nodes(handle: Handle) {
 
 async fn expire_nodes(handle: &Handle, grace: i64) -> Result<Option<u64>, ExchangeError> {
     let _guard = handle.v2().writes.txn_lock.lock().await;
-    let now = now();
+    let now = now(handle);
     let mut expiring = ExpiryExchange::new(now.saturating_sub(grace), now);
     run(handle, &Credentials::MEMBER, &mut expiring).await
 }

@@ -70,12 +70,13 @@ async fn execute(
     let form = Form::read(&parts.method, &parts.headers, query, body).await;
     let operation = form.map_err(|reason| request_error(Code::InvalidForm, &reason));
     let path = Path::clean(key);
-    let operation = operation.and_then(|form| parse_operation(&parts.method, path.clone(), &form));
+    let parse = |form| parse_operation(&parts.method, path.clone(), &form, now(services.handle()));
+    let operation = operation.and_then(parse);
     let operation = operation.map_err(ExchangeError::Tree)?;
     let credentials = auth::authenticate(services, &parts).await?;
     let page = match operation {
         KeyOperation::Read { recursive, quorum } => {
-            let mut reading = ReadExchange::new(path, recursive, quorum, now());
+            let mut reading = ReadExchange::new(path, recursive, quorum, now(services.handle()));
             let found = run(handle, &credentials, &mut reading).await;
             handle
                 .v2()
@@ -218,7 +219,12 @@ impl KeyParams {
 }
 
 /// Determines the operation from the method and the fields.
-fn parse_operation(method: &Method, path: Path, form: &Form) -> Result<KeyOperation, Error> {
+fn parse_operation(
+    method: &Method,
+    path: Path,
+    form: &Form,
+    now: i64,
+) -> Result<KeyOperation, Error> {
     let params = KeyParams::read(method, form)?;
     if path.parts() >= limits::V2_PATH_PARTS_MAX {
         let cause = format!(
@@ -260,7 +266,7 @@ fn parse_operation(method: &Method, path: Path, form: &Form) -> Result<KeyOperat
         write: Write {
             path,
             value: params.value,
-            expiration: params.ttl.and_then(|ttl| expiration_time(ttl, now())),
+            expiration: params.ttl.and_then(|ttl| expiration_time(ttl, now)),
             refresh: params.refresh && *method == Method::PUT && params.exists != Some(false),
             kind,
         },

@@ -76,7 +76,7 @@ impl Default for V2State {
 
 impl V2State {
     /// Returns the number of clients that wait for a change.
-    fn waiter_count(&self) -> usize {
+    pub(in crate::api) fn waiter_count(&self) -> usize {
         limits::V2_WAITS_MAX - self.waits.available_permits()
     }
 }
@@ -129,10 +129,9 @@ async fn run<E: Exchange>(
 }
 
 /// Returns the current time in nanoseconds since 1970.
-fn now() -> i64 {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+fn now(handle: &Handle) -> i64 {
+    let since = handle.system().wall().duration_since(UNIX_EPOCH);
+    let since = since.unwrap_or_default();
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
 }
 

@@ -110,7 +110,12 @@ async fn execute_batch(handle: &Handle, mut pending: Vec<PendingWrite>) -> Vec<P
         .iter()
         .map(|pending| pending.write.clone())
         .collect();
-    let outcome = run(handle, &credentials, &mut WriteExchange::new(writes, now())).await;
+    let outcome = run(
+        handle,
+        &credentials,
+        &mut WriteExchange::new(writes, now(handle)),
+    )
+    .await;
     let results = match outcome {
         Ok(results) => results,
         // One of the writes may be too large. Execute each in its own transaction.

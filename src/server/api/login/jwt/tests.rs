@@ -101,7 +101,7 @@ fn with_claims(signer: &Signer, claims: &Value) -> String {
 fn claims_are_validated() {
     let signer = signer("HS256", Some("secret"), None).unwrap();
     let identity_of = |claims| signer.identity(&with_claims(&signer, &claims));
-    let now = now();
+    let now = now(&OperatingSystem);
     assert_eq!(
         identity_of(json!({"username": "ann", "revision": 7})),
         signed("ann", 7)
@@ -129,7 +129,7 @@ fn a_cached_token_expires() {
     let signer = signer("HS256", Some("secret"), None).unwrap();
     // On a busy machine, a token can expire before its first use.
     let cached = (0..8).find_map(|attempt| {
-        let end = now() + 0.2 * f64::from(1 << attempt);
+        let end = now(&OperatingSystem) + 0.2 * f64::from(1 << attempt);
         let token = with_claims(
             &signer,
             &json!({"username": "a", "revision": 1, "exp": end}),
@@ -137,7 +137,7 @@ fn a_cached_token_expires() {
         (signer.identity(&token) == signed("a", 1)).then_some((token, end))
     });
     let (token, end) = cached.expect("a new token is valid");
-    while now() <= end {
+    while now(&OperatingSystem) <= end {
         std::thread::sleep(Duration::from_millis(20));
     }
     assert_eq!(signer.identity(&token), Identity::Forged);
