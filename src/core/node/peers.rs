@@ -4,7 +4,8 @@
 //! Inputs: `PeersInput`. Timers: the next dial, repeated notifications of removed members, and
 //! liveness checks of peers.
 //! Invariants: at most one outgoing link or dial per peer, and at most `INCOMING_MAX` incoming
-//! links. No outgoing link to a removed member. Messages of removed members are ignored.
+//! links. No outgoing link to a removed member. Messages of removed members are ignored. No vote
+//! request is accepted before a ping of its sender, which can show that this member has lost data.
 
 mod clocks;
 mod counters;
@@ -82,6 +83,8 @@ pub struct Peers {
     start_term: Term,
     /// Latest index that each member has reported as applied, in any of its processes.
     pub(super) applied: BTreeMap<MemberId, u64>,
+    /// Members from which this process has a ping, or whose pings carry no evidence of a loss.
+    introduced: BTreeSet<MemberId>,
     /// Detected clock differences that are not logged yet.
     drifts: Vec<ClockDrift>,
     histories: histories::Histories,
@@ -145,6 +148,7 @@ impl Peers {
             level: liveness::RESENDS_LEVEL,
             start_term: Term::ZERO,
             applied: BTreeMap::new(),
+            introduced: BTreeSet::new(),
             drifts: Vec::new(),
             histories: histories::Histories::default(),
         }
@@ -165,12 +169,11 @@ impl Peers {
             PeersInput::Raft(message) => {
                 let to = message.to;
                 let bytes = wire::encode_raft(&message);
-                if matches!(
-                    message.body,
-                    raft::Body::PreVote { .. } | raft::Body::Vote { .. }
-                ) && let Some(peer) = self.peers.get_mut(&to)
-                {
-                    peer.vote_request = Some((cx.now, bytes.clone()));
+                if is_vote_request(&message) {
+                    self.send_ping(to, cx);
+                    if let Some(peer) = self.peers.get_mut(&to) {
+                        peer.vote_request = Some((cx.now, bytes.clone()));
+                    }
                 }
                 if !self.send(to, bytes, cx) {
                     cx.send(Mail::Consensus(ConsensusInput::Unreachable { peer: to }));
@@ -439,6 +442,8 @@ impl Peers {
         let is_foreign = self.histories.foreign.contains(&from);
         match wire::decode(bytes) {
             Some(Frame::Raft(_)) if is_foreign => {}
+            Some(Frame::Raft(message))
+                if is_vote_request(&message) && !self.introduced.contains(&from) => {}
             // Only messages from the remote end of the link to this member are accepted.
             Some(Frame::Raft(message)) if message.from == from && message.to == self.member => {
                 cx.send(Mail::Consensus(ConsensusInput::Step(message)));
@@ -633,6 +638,11 @@ impl Peer {
         };
         self.backoff = self.backoff.saturating_mul(2).min(BACKOFF_MAX);
     }
+}
+
+fn is_vote_request(message: &raft::Message) -> bool {
+    use raft::Body::{PreVote, Vote};
+    matches!(message.body, PreVote { .. } | Vote { .. })
 }
 
 /// Notifies a member of its removal, on its incoming link.

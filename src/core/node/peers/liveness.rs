@@ -275,6 +275,7 @@ impl Peers {
             peer.level = Some(*level);
         }
         if let Body::Ping(ping) = body {
+            self.introduced.insert(from);
             if !self.check_history(from, ping, cx) {
                 let (peer, term) = (from, Term::new(ping.start_term));
                 cx.send(Mail::Consensus(ConsensusInput::PeerStarted { peer, term }));
@@ -297,6 +298,7 @@ impl Peers {
             && let Some(peer) = self.peers.get_mut(&from)
         {
             if !reports_positions {
+                self.introduced.insert(from);
                 cx.send(Mail::Refill(RefillInput::Unsupported { from }));
             }
             let liveness = &mut peer.liveness;
