@@ -95,6 +95,21 @@ def a_downloaded_snapshot_is_restored(look):
     expect(look.page.get_by_role("alert")).to_contain_text("ended after 3 bytes and was not saved")
 
 
+def the_newest_restorable_moment_is_shown(look):
+    members = look.members
+    look.go("maintenance")
+    expect(look.page.get_by_text("No continuous backup")).to_be_visible()
+    peer, client = (f"http://127.0.0.1:{cluster.free_port()}" for _ in range(2))
+    flags = ["--name=saved", "--data-dir=saved", f"--initial-cluster=saved={peer}", f"--listen-peer-urls={peer}"]
+    flags += [f"--initial-advertise-peer-urls={peer}", f"--backup-url=file://{members.directory}/continuous"]
+    with members.extra("saved", client, flags):
+        members.until("it responds", lambda: members.ask("saved", "kv/range", {"key": "YQ=="}))
+        look.page.goto(f"{client}/ui")
+        look.page.get_by_role("link", name="Maintenance").click()
+        expect(look.page.get_by_text("Newest restorable moment: revision 1 at")).to_be_visible(timeout=60_000)
+        look.page.goto("about:blank")
+
+
 def the_history_is_compacted(look):
     older, newer = (look.members.put("compacted/key", value) for value in "ab")
     look.go("maintenance")
