@@ -7,6 +7,7 @@ mod find;
 mod instrument;
 mod modules;
 mod mutant;
+mod reach;
 mod report;
 mod results;
 mod search;
@@ -26,7 +27,7 @@ use std::{
 use clap::{Args, Parser, Subcommand, builder::PossibleValuesParser};
 
 use self::{
-    modules::{CORE, MODULES, Module},
+    modules::{CORE, MODULES, Module, SIMULATED, path_of},
     mutant::{Mutant, MutantKey},
     results::Verdict,
     search::{Search, rank},
@@ -62,6 +63,14 @@ enum Command {
     Estimate {
         /// Number of mutants.
         count: usize,
+        #[command(flatten)]
+        seeds: SeedArgs,
+    },
+    /// Lists the conditions that seeds never flip, and adds faults after those that they rarely flip.
+    Reach {
+        /// Number of rare conditions at which a run branches with each kind of fault.
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        branches: usize,
         #[command(flatten)]
         seeds: SeedArgs,
     },
@@ -108,10 +117,15 @@ fn repository() -> &'static Path {
 
 fn main() -> ExitCode {
     let Cli { command, jobs } = Cli::parse();
-    let outcome = Campaign::load(jobs).and_then(|campaign| match command {
+    let further = match command {
+        Command::Estimate { .. } | Command::Reach { .. } => SIMULATED,
+        Command::Run(_) | Command::Sample { .. } | Command::Report => &[],
+    };
+    let outcome = Campaign::load(further, jobs).and_then(|campaign| match command {
         Command::Run(args) => campaign.run(&args),
         Command::Sample { count, from } => campaign.sample(count, from),
         Command::Estimate { count, seeds } => campaign.estimate(count, &seeds),
+        Command::Reach { branches, seeds } => campaign.reach(branches, &seeds),
         Command::Report => report::publish(repository()),
     });
     match outcome {
@@ -125,7 +139,8 @@ fn main() -> ExitCode {
 }
 
 impl Campaign {
-    fn load(jobs: Option<usize>) -> Result<Self> {
+    /// Finds the mutants of the modules with stored results, and of `further` ones.
+    fn load(further: &[Module], jobs: Option<usize>) -> Result<Self> {
         let cores = || thread::available_parallelism().map_or(1, usize::from);
         let mut campaign = Self {
             workspace: Workspace::new(repository()),
@@ -135,12 +150,14 @@ impl Campaign {
             stored: BTreeMap::new(),
         };
         let core = repository().join(CORE);
-        for module in MODULES {
+        for module in MODULES.iter().chain(further) {
             campaign.stored.extend(results::read(repository(), module)?);
-            for file in module.files(&core)? {
+            let mut files = module.files(&core)?;
+            files.retain(|file| !campaign.modules.contains_key(file));
+            for file in files {
                 let source = fs::read_to_string(core.join(&file))?;
                 let found = find::mutants(&file, &source);
-                let found = found.map_err(|error| format!("{CORE}/{file}: {error}"))?;
+                let found = found.map_err(|error| format!("{}: {error}", path_of(&file)))?;
                 campaign.mutants.extend(found);
                 campaign.modules.insert(file, module.name);
             }
@@ -238,7 +255,30 @@ impl Campaign {
         } else {
             " (not reached)"
         };
-        println!("{CORE}/{}:{line}: {}{remark}", key.file, key.change);
+        println!("{}:{line}: {}{remark}", path_of(&key.file), key.change);
+    }
+
+    /// Keeps a random sample of the mutants.
+    fn keep_sample(&mut self, count: usize, seed: u64) {
+        let ranks: BTreeSet<_> = self.mutants.iter().map(|m| m.rank(seed)).collect();
+        let end = ranks.into_iter().nth(count).unwrap_or(u64::MAX);
+        // Keeps the order of the syntax tree, on which nested edits depend.
+        self.mutants.retain(|mutant| mutant.rank(seed) < end);
+    }
+
+    /// Prints for each module how many of its mutants in `all` have a property.
+    fn print_shares(&self, all: &[usize], what: &str, has: impl Fn(usize) -> bool) {
+        let mut shares: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+        for id in all {
+            for name in [self.modules[&self.mutants[*id].key.file], "~all"] {
+                let (count, total) = shares.entry(name).or_default();
+                (*count, *total) = (*count + usize::from(has(*id)), *total + 1);
+            }
+        }
+        for (name, (count, total)) in shares {
+            let (name, percent) = (name.trim_start_matches('~'), count * 100 / total);
+            println!("{name}: seeds {what} {count} of {total} ({percent} %)");
+        }
     }
 
     fn sample(mut self, count: usize, seed: u64) -> Result<bool> {
@@ -247,12 +287,7 @@ impl Campaign {
             killer.is_some_and(|trial| trial.starts_with("test"))
         };
         self.mutants.retain(is_killed_by_test);
-        let mut ranks: Vec<_> = self.mutants.iter().map(|m| m.rank(seed)).collect();
-        ranks.sort_unstable();
-        ranks.truncate(count);
-        // Keeps the order of the syntax tree, on which nested edits depend.
-        self.mutants
-            .retain(|mutant| ranks.contains(&mutant.rank(seed)));
+        self.keep_sample(count, seed);
         let valid = self.workspace.update(&self.mutants)?;
         let search = self.search(valid.clone());
         self.run_tests(&search)?;
@@ -263,7 +298,9 @@ impl Campaign {
         Ok(search.alive() == 0 && !valid.is_empty())
     }
 
-    fn estimate(&self, count: usize, args: &SeedArgs) -> Result<bool> {
+    fn estimate(mut self, count: usize, args: &SeedArgs) -> Result<bool> {
+        // Each switch slows down the seeds. Some mutants do not compile.
+        self.keep_sample(count + count / 2, args.from);
         let mut chosen = Vec::from_iter(self.workspace.update(&self.mutants)?);
         chosen.sort_by_key(|id| self.mutants[*id].rank(args.from));
         chosen.truncate(count);
@@ -273,8 +310,7 @@ impl Campaign {
         for id in chosen.iter().filter(|id| search.killer(**id).is_none()) {
             self.print_survivor(*id, &search);
         }
-        let killed = chosen.len() - search.alive();
-        println!("seeds killed {killed} of {} mutants", chosen.len());
+        self.print_shares(&chosen, "killed", |id| search.killer(id).is_some());
         Ok(true)
     }
 }

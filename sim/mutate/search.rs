@@ -106,26 +106,28 @@ impl<'a> Search<'a> {
         trials: &[Trial],
         earlier: impl Fn(usize) -> Option<&'a str> + Sync,
     ) -> Result<()> {
-        let mut baselines = self.for_each(trials, |trial| {
+        let mut baselines = for_each(self.threads, trials, |trial| {
             trial.baseline(self.folder).map(|run| (trial, run))
         })?;
         baselines.sort_by_key(|(_, baseline)| baseline.time);
         self.count_hits(baselines.iter().map(|(_, baseline)| baseline));
-        self.for_each(&baselines, |(trial, baseline)| {
-            let mut known = baseline.hits.iter();
+        for_each(self.threads, &baselines, |(trial, baseline)| {
+            let mut known = baseline.hits.keys();
             known.try_for_each(|id| match earlier(*id) == Some(&trial.name) {
                 true => self.bisect(trial, baseline, &[*id]).map(drop),
                 false => Ok(()),
             })
         })?;
-        self.for_each(&baselines, |(trial, baseline)| self.sweep(trial, baseline))?;
+        for_each(self.threads, &baselines, |(trial, baseline)| {
+            self.sweep(trial, baseline)
+        })?;
         Ok(())
     }
 
     fn count_hits<'b>(&self, baselines: impl ExactSizeIterator<Item = &'b Baseline>) {
         let trials = baselines.len();
         let mut affected: BTreeMap<usize, usize> = BTreeMap::new();
-        for id in baselines.flat_map(|baseline| baseline.hits.iter()) {
+        for id in baselines.flat_map(|baseline| baseline.hits.keys()) {
             *affected.entry(*id).or_default() += 1;
         }
         let mut state = self.state();
@@ -136,7 +138,7 @@ impl<'a> Search<'a> {
 
     /// Runs one trial against all surviving mutants that affect it.
     fn sweep(&self, trial: &Trial, baseline: &Baseline) -> Result<()> {
-        let mut pending: Vec<usize> = baseline.hits.iter().copied().collect();
+        let mut pending: Vec<usize> = baseline.hits.keys().copied().collect();
         pending.sort_by_key(|id| rank(&trial.name, &self.mutants[*id].key.change));
         let is_slow = baseline.time >= GROUP_TIME_MIN;
         let mut size = if is_slow { GROUP_SIZE_MAX / 2 } else { 1 };
@@ -190,22 +192,22 @@ impl<'a> Search<'a> {
         }
         Ok(true)
     }
+}
 
-    /// Calls `work` for each item in order, on several threads.
-    fn for_each<'b, T: Sync, R: Send>(
-        &self,
-        items: &'b [T],
-        work: impl Fn(&'b T) -> Result<R> + Sync,
-    ) -> Result<Vec<R>> {
-        let next = AtomicUsize::new(0);
-        let take = || items.get(next.fetch_add(1, Ordering::Relaxed));
-        let worker = || std::iter::from_fn(take).map(&work).collect::<Vec<_>>();
-        thread::scope(|scope| {
-            let workers: Vec<_> = (0..self.threads).map(|_| scope.spawn(worker)).collect();
-            let results = workers.into_iter().map(|worker| worker.join());
-            results
-                .flat_map(|results| results.expect("no thread has panicked"))
-                .collect()
-        })
-    }
+/// Calls `work` for each item in order, on several threads.
+pub fn for_each<'b, T: Sync, R: Send>(
+    threads: usize,
+    items: &'b [T],
+    work: impl Fn(&'b T) -> Result<R> + Sync,
+) -> Result<Vec<R>> {
+    let next = AtomicUsize::new(0);
+    let take = || items.get(next.fetch_add(1, Ordering::Relaxed));
+    let worker = || std::iter::from_fn(take).map(&work).collect::<Vec<_>>();
+    thread::scope(|scope| {
+        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(worker)).collect();
+        let results = workers.into_iter().map(|worker| worker.join());
+        results
+            .flat_map(|results| results.expect("no thread has panicked"))
+            .collect()
+    })
 }

@@ -2,7 +2,7 @@
 //!
 //! `FATED_MUTANTS` lists the numbers of the enabled mutants, separated by commas. If
 //! `FATED_MUTANT_HITS` names a file, the number of a mutant is appended to it when the mutant
-//! would change a value or the control flow for the first time.
+//! would change a value or the control flow for the first time, with the step of a simulated run.
 
 #![allow(dead_code)]
 
@@ -43,9 +43,16 @@ fn record(id: usize) {
     });
     if let Some(path) = env::var_os("FATED_MUTANT_HITS") {
         let file = OpenOptions::new().append(true).create(true).open(path);
-        file.and_then(|mut file| file.write_all(format!("{id}\n").as_bytes()))
+        file.and_then(|mut file| file.write_all(format!("{id} {}\n", step()).as_bytes()))
             .expect("the file of hits is writable");
     }
+}
+
+fn step() -> u64 {
+    #[cfg(all(madsim, not(test)))]
+    return crate::kernel::mutant::STEP.get();
+    #[cfg(not(all(madsim, not(test))))]
+    0
 }
 
 /// Returns `value`, or `forced` if the mutant is enabled.

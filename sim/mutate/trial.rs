@@ -1,7 +1,7 @@
 //! Runs one test or one seed in a process of its own, with some mutants enabled.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -31,8 +31,8 @@ pub struct Trial {
 pub struct Baseline {
     /// Real time of the run.
     pub time: Duration,
-    /// Mutants that would have changed the run.
-    pub hits: BTreeSet<usize>,
+    /// Mutants that would have changed the run, each with the first such step of a seed.
+    pub hits: BTreeMap<usize, u64>,
 }
 
 /// Returns the trials of the tests in a test program.
@@ -72,9 +72,10 @@ impl Trial {
         let mut command = self.command(BASELINE_SECONDS_MAX, folder);
         let status = command.env("FATED_MUTANT_HITS", &path).status()?;
         let time = started.elapsed();
-        let mut hits = BTreeSet::new();
+        let mut hits = BTreeMap::new();
         for line in fs::read_to_string(&path)?.lines() {
-            hits.insert(line.parse()?);
+            let (id, step) = line.split_once(' ').ok_or("a hit lacks its step")?;
+            hits.insert(id.parse()?, step.parse()?);
         }
         fs::remove_file(path)?;
         match status.success() {

@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::{
     Result,
     instrument::{InstrumentedFile, instrument},
-    modules::CORE,
+    modules::{CORE, path_of},
     mutant::Mutant,
     search::rank,
 };
@@ -25,7 +25,8 @@ use crate::{
 const COPIED: &str = "Cargo.toml Cargo.lock proto src sim tests examples/src";
 /// Integration tests that use only the core. The copy builds them as tests of its package.
 const CORE_TESTS: &[(&str, &str)] = &[("raft", "tests/raft/mod.rs"), ("wal", "tests/wal.rs")];
-const SIM_FLAGS: &str = "build.rustflags=['--cfg','madsim']";
+const SIM_FLAGS: &str = "--config=build.rustflags=['--cfg','madsim','--cfg','tokio_unstable']";
+const SIM_ARGUMENTS: &[&str] = &["--profile=sim", "--package=fated-sim", SIM_FLAGS];
 
 /// Copy of the repository.
 pub struct Workspace {
@@ -64,7 +65,7 @@ impl Workspace {
         let cache = self.folder.join("rejected");
         let hashes: BTreeMap<_, _> = files.iter().map(|(at, text)| (at, rank(0, text))).collect();
         let line = |mutant: &Mutant| {
-            let path = Path::new(CORE).join(&mutant.key.file);
+            let path = PathBuf::from(path_of(&mutant.key.file));
             format!("{}\t{}\n", hashes[&path], mutant.key)
         };
         let lines: Vec<String> = mutants.iter().map(line).collect();
@@ -78,7 +79,11 @@ impl Workspace {
                 files.insert(path.into(), file.text.clone().into_bytes());
             }
             self.write_files(&files)?;
-            let errors = self.cargo("tests", &["check", "-p", "fated-core"])?.errors;
+            let errors = match mutants.iter().any(|it| it.key.file.starts_with("..")) {
+                true => self.cargo("sim", &[&["check", "--keep-going"], SIM_ARGUMENTS].concat()),
+                false => self.cargo("tests", &["check", "-p", "fated-core"]),
+            };
+            let errors = errors?.errors;
             if errors.is_empty() {
                 fs::write(cache, rejected)?;
                 return Ok(valid);
@@ -107,11 +112,7 @@ impl Workspace {
 
     /// Builds the simulator, and returns its program.
     pub fn build_simulator(&self) -> Result<PathBuf> {
-        let arguments = [
-            &["build", "--profile", "sim", "-p", "fated-sim"][..],
-            &["--config", SIM_FLAGS],
-        ];
-        let mut programs = self.build("sim", &arguments.concat())?;
+        let mut programs = self.build("sim", &[&["build"], SIM_ARGUMENTS].concat())?;
         Ok(programs
             .remove("fated-sim")
             .ok_or("no simulator was built")?)
@@ -135,11 +136,21 @@ impl Workspace {
         }
         let core = Path::new(CORE);
         let mut append = |file: &str, text: &str| {
-            let content = files.entry(core.join(file)).or_default();
+            let content = files.entry(path_of(file).into()).or_default();
             content.extend_from_slice(text.as_bytes());
         };
         append("switch.rs", include_str!("switch.rs"));
-        append("lib.rs", "\nmod switch;\n");
+        append("lib.rs", "\npub mod switch;\n");
+        for package in ["http2", "proxy", "server"] {
+            append(
+                &format!("../{package}/lib.rs"),
+                "\nuse fated_core::switch;\n",
+            );
+        }
+        append(
+            "../http2/Cargo.toml",
+            "\n[dependencies.fated-core]\nworkspace = true\n",
+        );
         for (name, path) in CORE_TESTS {
             let target = format!("\n[[test]]\nname = \"{name}\"\npath = \"../../{path}\"\n");
             append("Cargo.toml", &target);
@@ -160,7 +171,7 @@ impl Workspace {
     ) -> Result<BTreeMap<String, InstrumentedFile>> {
         let mut by_file: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for (id, mutant) in mutants.iter().enumerate() {
-            let of_file = by_file.entry(format!("{CORE}/{}", mutant.key.file));
+            let of_file = by_file.entry(path_of(&mutant.key.file));
             let of_file = of_file.or_default();
             of_file.extend(valid.contains(&id).then_some((id, mutant)));
         }

@@ -27,7 +27,7 @@ pub const fn is_planted(_: &'static str) -> bool {
 }
 
 #[cfg(feature = "planted")]
-pub use planted::{is_planted, plant, reached};
+pub use planted::{STEP, is_planted, plant, reached};
 
 #[cfg(feature = "planted")]
 mod planted {
@@ -36,6 +36,8 @@ mod planted {
     thread_local! {
         static PLANTED: Cell<Option<&'static str>> = const { Cell::new(None) };
         static REACHED: Cell<u64> = const { Cell::new(0) };
+        /// Step of the run, or 0 while no fault may begin. The switches of `cargo mutate` record it.
+        pub static STEP: Cell<u64> = const { Cell::new(0) };
     }
 
     /// Enables one bug, or none, for the current thread.
