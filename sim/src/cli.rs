@@ -58,6 +58,8 @@ enum Command {
     Counters(soak::CountersArgs),
     /// Runs plans whose faults aim at the least covered situations of members.
     Search(search::SearchArgs),
+    /// Repeats a seed up to a step, and continues with each kind of fault.
+    Branch(search::BranchArgs),
     /// Runs each seed twice and prints the first step that differs.
     Twice(twice::TwiceArgs),
     /// Enables each known bug and prints the number of seeds until its check detects it.
@@ -135,6 +137,7 @@ pub fn main() -> ExitCode {
         | Command::Soak(_)
         | Command::Counters(_)
         | Command::Search(_)
+        | Command::Branch(_)
         | Command::Twice(_)
         | Command::Mutants(_)
         | Command::Hashes(_)
@@ -155,6 +158,7 @@ pub fn main() -> ExitCode {
         Command::Soak(batch) => soak::soak(&batch, json),
         Command::Counters(args) => soak::soak(&args.batch(), json),
         Command::Search(args) => search::search(&args, json),
+        Command::Branch(args) => search::branch(&args, json),
         Command::Twice(twice) => twice::twice(&twice, json),
         Command::Mutants(options) => mutants::mutants(&options, json),
         Command::Hashes(seeds) => twice::hashes(&seeds, json),

@@ -4,6 +4,7 @@
 //! draws from a separate random stream, so that an additional draw in one part does not change the
 //! others.
 
+pub mod api;
 pub mod backup;
 pub mod circumstances;
 pub mod connections;
@@ -25,6 +26,7 @@ pub use fated_sim_engine::draw;
 use serde::{Deserialize, Serialize};
 
 use self::{
+    api::ApiPlan,
     backup::BackupPlan,
     circumstances::Circumstances,
     connections::ConnectionPlan,
@@ -109,6 +111,9 @@ pub struct Plan {
     /// Continuous backup to an object store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupPlan>,
+    /// The production API layer. Without it, clients send their requests to the core.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api: Option<ApiPlan>,
     /// Request timeout of clients in milliseconds.
     #[serde(rename = "patience_ms")]
     pub timeout_ms: u64,
@@ -350,6 +355,7 @@ impl Plan {
         circumstances::extend(&mut plan);
         plan.backup =
             BackupPlan::draw(plan.faults_ms, &mut Entropy::from_seed(seed).fork("backup"));
+        api::extend(&mut plan);
         plan
     }
 
@@ -420,6 +426,7 @@ impl Plan {
             circumstances: Circumstances::default(),
             restore_majority: None,
             backup: None,
+            api: None,
             timeout_ms,
             operations_min: crate::plan::script::STEPS_MIN,
             lease_late_ms: None,

@@ -478,6 +478,7 @@ impl Runner {
         self.finish_scripts().await;
         self.shared.world().workload.clients.stop();
         self.await_responses().await;
+        self.finish_api().await;
         self.converge().await;
         self.await_votes().await;
         self.probe_all().await;

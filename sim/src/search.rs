@@ -59,6 +59,27 @@ impl Coverage {
     }
 }
 
+/// Returns a plan for each kind of fault that equals `plan` up to a step, and then hits the member
+/// of that step. Returns none if the checks of the plan rely on the absence of faults.
+pub fn branches(plan: &Plan, step: u64) -> Vec<Plan> {
+    let entropy = &mut Entropy::from_seed(plan.seed ^ step).fork("branches");
+    let branch = |fault| {
+        let (mut plan, trigger) = (plan.clone(), Trigger::Step(step));
+        // At the end of the list, it changes the number of no other fault.
+        plan.faults.push(Fault {
+            at_ms: 0,
+            for_ms: draw::log_uniform(10, 3_000, entropy),
+            kind: FaultKind::Triggered { trigger, fault },
+        });
+        plan
+    };
+    let faults = MemberFault::ALL.into_iter();
+    faults
+        .filter(|_| !plan.is_undisturbed())
+        .map(branch)
+        .collect()
+}
+
 /// Plan that can be continued, with the first time of each situation in its run.
 #[derive(Debug)]
 struct Parent {

@@ -13,7 +13,7 @@
 //! | `env` | plan, time, event queue, counters, trace, first violation |
 //! | `hosts` | processes, turns, disks and observers of the members |
 //! | `network` | links, partitions, frames in transit |
-//! | `workload` | clients, watchers, proxy, and the history that they record |
+//! | `workload` | clients, watchers, proxy, API layers, and the history that they record |
 //! | `operator` | membership changes in progress |
 //! | `nemesis` | active faults |
 //! | `probes` | checks that send their own requests |
@@ -24,6 +24,7 @@
 //! - An event addressed to one run of a member never reaches a later run.
 //! - Every random generator is forked by name from the seed of the plan.
 
+mod api;
 mod boot;
 mod client;
 mod crash;
@@ -128,6 +129,7 @@ impl World {
         self.env.begin_fault_phase();
         self.workload.clients.start_clients(&mut self.env);
         self.workload.watchers.start_watchers(&mut self.env);
+        api::ApiHost::schedule_episodes(&mut self.env);
         nemesis::schedule_faults(&mut self.env);
         operator::schedule_changes(&mut self.env);
     }

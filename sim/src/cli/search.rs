@@ -1,10 +1,21 @@
 //! The `search` command runs plans that are chosen by coverage, or plain seeds for comparison.
+//! `branch` runs the variants of one seed with a further fault.
 
-use std::{collections::BTreeMap, fs, path::PathBuf, time::Instant};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    time::Instant,
+};
 
 use clap::Args;
 use fated_sim::{
-    check::history::History, mutants, observe::trace::TraceMode, plan::Plan, run, search::Search,
+    check::history::History,
+    mutants,
+    observe::trace::TraceMode,
+    plan::Plan,
+    run,
+    search::{self, Search},
 };
 
 use super::{
@@ -36,6 +47,36 @@ pub struct SearchArgs {
     save: PathBuf,
 }
 
+/// Options of `branch`.
+#[derive(Args)]
+pub struct BranchArgs {
+    /// Seed whose run is repeated.
+    seed: u64,
+    /// Step of its trace after which the faults begin.
+    step: u64,
+    /// Directory for the plans of failing runs.
+    #[arg(long, value_name = "DIR", default_value = "target/search")]
+    save: PathBuf,
+}
+
+pub fn branch(args: &BranchArgs, json: bool) -> CommandResult {
+    let (started, mut totals, mut passed) = (Instant::now(), BatchTotals::default(), true);
+    for plan in search::branches(&Plan::draw(args.seed), args.step) {
+        let report = run::run(plan.clone(), TraceMode::Hash);
+        totals.add(&report);
+        if report.violation.is_some() {
+            let name = format!("branch-{}-{}-{}", args.seed, args.step, totals.seeds);
+            save_failure(&args.save, &name, &plan, &report)?;
+            passed = false;
+        }
+    }
+    match json {
+        true => println!("{}", totals.value(started.elapsed())),
+        false => println!("{}", totals.line(started.elapsed())),
+    }
+    Ok(passed)
+}
+
 pub fn search(args: &SearchArgs, json: bool) -> CommandResult {
     if let Some(name) = &args.planted {
         mutants::find(name)?;
@@ -59,7 +100,8 @@ pub fn search(args: &SearchArgs, json: bool) -> CommandResult {
             totals.add(&report);
             if report.violation.is_some() {
                 first_failure.get_or_insert(totals.seeds);
-                save_failure(args, totals.seeds, &plan, &report)?;
+                let name = format!("run-{}-{}", args.pool.from, totals.seeds);
+                save_failure(&args.save, &name, &plan, &report)?;
             }
             search.record(plan, &report.coverage);
         }
@@ -100,15 +142,13 @@ fn run_all(plans: &[Plan], pool: &PoolArgs) -> impl Iterator<Item = run::Report>
 }
 
 fn save_failure(
-    args: &SearchArgs,
-    number: u64,
+    folder: &Path,
+    name: &str,
     plan: &Plan,
     report: &run::Report,
 ) -> Result<(), String> {
-    let file = args
-        .save
-        .join(format!("run-{}-{number}.json", args.pool.from));
-    let written = fs::create_dir_all(&args.save).and_then(|()| fs::write(&file, plan_text(plan)));
+    let file = folder.join(format!("{name}.json"));
+    let written = fs::create_dir_all(folder).and_then(|()| fs::write(&file, plan_text(plan)));
     written.map_err(|error| file_error(&file, &error))?;
     let command = format!("replay {}", file.display());
     eprintln!("{}\n", report::failure(plan, report, &command));

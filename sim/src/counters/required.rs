@@ -6,6 +6,7 @@
 //!
 //! Invariant: each name occurs once.
 
+mod api;
 mod backups;
 mod circumstances;
 mod connections;
@@ -528,6 +529,7 @@ pub fn all() -> Vec<RequiredCounter> {
         space::LINES,
         reads::LINES,
         repairs::LINES,
+        api::LINES,
         backups::LINES,
         LIMITS,
         silence::LINES,

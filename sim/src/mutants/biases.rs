@@ -1054,3 +1054,8 @@ pub(super) fn backups(plan: &mut Plan) {
         entropy,
     ));
 }
+
+/// Adds the API layer, as a third of the regular plans do.
+pub(super) fn api(plan: &mut Plan) {
+    crate::plan::api::add(plan, &mut Entropy::from_seed(plan.seed).fork("api"));
+}

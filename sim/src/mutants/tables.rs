@@ -6,10 +6,11 @@ use super::{
 };
 use crate::observe::{
     guarantees::{
-        BACKUP_IS_EXACT, CALLS_SURVIVE, CLUSTER_SETTLES, DEADLINE_IS_ANNOUNCED, LEADER_IS_KEPT,
-        LEADER_IS_REPLACED, NO_NEEDLESS_RECONNECT, NOTHING_WAITS, OLD_MEMBERS_CAN_FOLLOW,
-        PERMITTED, REJECTIONS_HAVE_A_REASON, TRANSFER_HAS_ONE_CANDIDATE,
-        WRITES_AWAIT_THEIR_DEADLINE,
+        BACKUP_IS_EXACT, BUDGETS_RETURN, CALLS_SURVIVE, CLIENTS_ARE_SERVED, CLUSTER_SETTLES,
+        CREDENTIALS_EXPIRE, DEADLINE_IS_ANNOUNCED, LEADER_IS_KEPT, LEADER_IS_REPLACED,
+        LOCKS_KEEP_THEIR_ORDER, NO_NEEDLESS_RECONNECT, NODES_EXPIRE, NOTHING_WAITS,
+        OLD_MEMBERS_CAN_FOLLOW, PERMITTED, REJECTIONS_HAVE_A_REASON, SCANS_ARE_LIMITED,
+        STOPS_FINISH_CALLS, TRANSFER_HAS_ONE_CANDIDATE, WRITES_AWAIT_THEIR_DEADLINE,
     },
     resends::OLD_MEMBERS_READ_THE_LOG,
 };
@@ -662,5 +663,68 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
             &[Holds("the v2 tree is what its requests make of it")],
         ),
         biases::trees,
+    ),
+    biased(
+        planted(
+            "one-client-fills-the-budget",
+            "clients that stop reading",
+            "One connection may use all memory for large responses.",
+            &[Holds(CLIENTS_ARE_SERVED)],
+        ),
+        biases::api,
+    ),
+    biased(
+        planted(
+            "dropped-response-stays-counted",
+            "leaked budgets",
+            "A response whose client has gone still counts as unsent bytes.",
+            &[Holds(BUDGETS_RETURN)],
+        ),
+        biases::api,
+    ),
+    biased(
+        planted(
+            "signed-token-checked-once",
+            "caches of identities",
+            "A signed token stays valid on a connection that repeats its headers.",
+            &[Holds(CREDENTIALS_EXPIRE)],
+        ),
+        biases::api,
+    ),
+    biased(
+        planted(
+            "stop-cuts-long-calls",
+            "orderly stops",
+            "A stop does not wait for a list that its client still reads.",
+            &[Holds(STOPS_FINISH_CALLS)],
+        ),
+        biases::api,
+    ),
+    biased(
+        planted(
+            "campaign-without-its-key",
+            "etcd's election",
+            "A candidate whose lease has ended while it waited is told that it leads.",
+            &[Holds(LOCKS_KEEP_THEIR_ORDER)],
+        ),
+        biases::api,
+    ),
+    biased(
+        planted(
+            "lock-scans-unlimited",
+            "costs that multiply",
+            "All waiters for a lock examine its keys at the same time.",
+            &[Holds(SCANS_ARE_LIMITED)],
+        ),
+        biases::api,
+    ),
+    biased(
+        planted(
+            "v2-expiry-stops-at-large-nodes",
+            "requests that the server creates",
+            "Nodes that exceed one transaction together stop all v2 expiry.",
+            &[Holds(NODES_EXPIRE)],
+        ),
+        biases::api,
     ),
 ];

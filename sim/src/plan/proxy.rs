@@ -3,11 +3,7 @@
 use fated_core::kernel::Entropy;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Plan,
-    overload::OverloadPlan,
-    script::{ClientAction, ClientStep},
-};
+use super::Plan;
 
 /// Clients and watchers behind the proxy, and clients behind the gateway, as bit masks. All are 0
 /// in most plans.
@@ -29,19 +25,14 @@ impl ProxyPlan {
         *self == Self::default()
     }
 
-    /// One of four plans has a proxy, if it has default limits, no membership changes and no
-    /// authentication. One of eight has a gateway, if it has no membership changes.
+    /// One of five plans has a proxy. One of eight has a gateway, if it has no membership changes.
     pub fn draw(plan: &Plan, entropy: &mut Entropy) -> Self {
-        let names_users = |step: &ClientStep| matches!(step.what, ClientAction::User(_));
-        let fits = plan.membership.has_fixed_members()
-            && plan.overload.calls_max == OverloadPlan::default().calls_max
-            && !plan.clients.iter().flatten().any(names_users);
         let drawn = Self {
             clients: entropy.next_u64(),
             watchers: entropy.next_u64(),
             gateway: 0,
         };
-        let proxied = match entropy.one_in(4) && fits {
+        let proxied = match entropy.one_in(5) {
             true => drawn,
             false => Self::default(),
         };

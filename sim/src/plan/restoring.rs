@@ -4,7 +4,7 @@
 use fated_core::kernel::Entropy;
 use serde::{Deserialize, Serialize};
 
-use crate::plan::{Plan, draw, overload::OverloadPlan};
+use crate::plan::{Plan, draw};
 
 /// Restoration of a majority of the members from a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -16,14 +16,12 @@ pub struct RestoreMajority {
 }
 
 impl RestoreMajority {
-    /// Draws a restoration if the members do not change, and no other part of the plan depends on
-    /// the final state. About one plan in fifty qualifies.
+    /// Draws a restoration for one of eight plans with fixed members and without a quota.
     pub fn draw(plan: &Plan, entropy: &mut Entropy) -> Option<Self> {
         let fits = plan.cluster.members > 2
             && plan.membership.has_fixed_members()
             && plan.cluster.maintenance.quota_bytes == 0
-            && plan.overload == OverloadPlan::default()
-            && plan.proxy.is_nothing();
+            && entropy.one_in(8);
         fits.then(|| Self::any(entropy))
     }
 

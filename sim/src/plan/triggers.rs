@@ -16,6 +16,8 @@ pub enum Trigger {
     Effect { pick: u64, then_peer: bool },
     /// The member ends a turn in this situation.
     Situation(Situation),
+    /// The member ends the first turn after this step of the run.
+    Step(u64),
 }
 
 /// Fault that can hit a single member at any moment.

@@ -4,7 +4,7 @@ use fated_core::kernel::{LogIndex, Response};
 
 use super::{Runner, TIMEOUT_NANOS};
 use crate::{
-    observe::Violation,
+    observe::{Violation, guarantees::BUDGETS_RETURN},
     world::{World, work},
 };
 
@@ -40,10 +40,42 @@ impl Runner {
         );
     }
 
+    /// Lets the clients of the API layers finish, checks that they leave nothing behind, and ends
+    /// the API layers.
+    pub(super) async fn finish_api(&self) {
+        let is_done = |world: &World| world.workload.api.iter().all(|api| api.is_done());
+        if !self.run_until(self.timeout(), is_done).await {
+            return self.fail("a healed cluster serves", "a stop does not end".to_owned());
+        }
+        let Some(()) = self
+            .shared
+            .world()
+            .workload
+            .api
+            .as_mut()
+            .map(|api| api.close())
+        else {
+            return;
+        };
+        let used = |world: &World| world.workload.api.as_ref()?.used_budget();
+        self.run_until(self.timeout(), |world| used(world).is_none())
+            .await;
+        let world = &mut *self.shared.world();
+        match used(world) {
+            Some(message) => world.env.fail(Violation::new(BUDGETS_RETURN, message)),
+            None => world
+                .env
+                .counters
+                .hit("api: budgets checked without clients"),
+        }
+        world.workload.api.iter_mut().for_each(|api| api.end());
+    }
+
     /// Checks properties that are only visible at the end: all leases expire, no queue item is
     /// lost, no two clients owned a lock at the same time, and snapshots match a committed state.
     pub(super) async fn check_work(&self) {
-        if self.shared.world().workload.clients.shared.has_leases() {
+        let has_api = self.shared.world().env.plan.api.is_some();
+        if has_api || self.shared.world().workload.clients.shared.has_leases() {
             let over = |world: &World| {
                 let mut members = (0..world.hosts.len()).filter(|at| world.hosts.is_active(*at));
                 members.all(|at| world.hosts[at].leases == 0)

@@ -200,6 +200,9 @@ impl World {
             self.env.fail(violation);
         }
         self.env.counters.hit("boot: member started");
+        if let Some(api) = &mut self.workload.api {
+            api.on_boot(&mut self.env, &self.hosts, at);
+        }
         Ok(node)
     }
 
@@ -264,6 +267,7 @@ impl World {
             self.workload
                 .send_outputs(env, hosts, &mut self.network, at, outputs);
         }
+        (self.workload.api.iter_mut()).for_each(|api| api.on_halt(at, fault));
         crash::end_process(
             &mut self.env,
             &mut self.hosts,

@@ -4,7 +4,7 @@
 //! Invariant: a write is sent at most once. If a write is not answered, the client continues with
 //! its next step at another member.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::kernel::{ApiError, CallId, Credentials, Event, Identity, Request, Response};
 use fated_proxy::ProxyEvent;
@@ -16,8 +16,9 @@ use crate::{
         script::{ClientAction, ClientStep, UserStep},
     },
     world::{
+        api::carries_call,
         env::Environment,
-        event::{ClientEvent, ClientReply, WorldEvent},
+        event::{ApiEvent, ClientEvent, ClientReply, WorldEvent},
         hosts::{Hosts, connections::ConnectionId},
         network::Network,
         operation::{CallOutcome, ClientOperation, is_definite_failure},
@@ -36,6 +37,7 @@ const SHORT_PAUSE_NANOS: u64 = 10_000_000;
 
 mod background;
 mod gateway;
+mod internal;
 mod replies;
 mod responses;
 mod space;
@@ -47,6 +49,8 @@ mod users;
 pub struct Clients {
     clients: Vec<SimClient>,
     open: BTreeMap<CallId, usize>,
+    /// Open calls that have reached an API layer.
+    in_api: BTreeSet<CallId>,
     calls: u64,
     /// All operations in the order of their calls.
     history: Vec<ClientOperation>,
@@ -124,6 +128,7 @@ impl Clients {
             shared,
             clients: plan.clients.iter().enumerate().map(client).collect(),
             open: BTreeMap::new(),
+            in_api: BTreeSet::new(),
             calls: 0,
             history: Vec::new(),
             stopped: false,
@@ -249,11 +254,16 @@ impl Clients {
                     self.check_failure_is_explained(env, call, responses::UNANSWERED);
                     let operation = &self.history[self.open[&call]];
                     let (at, proxied) = (operation.member, operation.proxied);
+                    let (from, cancel) = (
+                        ConnectionId::Client(operation.client),
+                        Event::Cancel { call },
+                    );
                     if proxied {
-                        proxies.proxy_event(env, ProxyEvent::Client(Event::Cancel { call }));
+                        proxies.proxy_event(env, ProxyEvent::Client(cancel));
+                    } else if self.in_api.contains(&call) {
+                        env.schedule_after(0, ApiEvent::from_client(at, from, cancel));
                     } else if hosts[at].serving {
-                        let connection = ConnectionId::Client(operation.client);
-                        hosts.deliver_from(env, at, connection, Event::Cancel { call });
+                        hosts.deliver_from(env, at, from, cancel);
                     }
                     self.complete_call(env, hosts, network, proxies, call, ClientReply::Lost);
                 }
@@ -500,8 +510,8 @@ impl Clients {
         let operation = &mut self.history[*operation];
         let at = operation.member;
         let proxied = operation.proxied;
-        let connection = ConnectionId::Client(operation.client);
-        let member = &hosts[at];
+        let (client, member) = (operation.client, &hosts[at]);
+        let connection = ConnectionId::Client(client);
         if !proxied && !member.serving {
             if member.powered {
                 network.reply_to_client(env, call, ClientReply::Refused);
@@ -516,14 +526,17 @@ impl Clients {
             // The model has one minimum TTL for all members, so the history has the effective one.
             grant.ttl = grant.ttl.max(member.lease_ttl_min(&env.plan));
         }
-        if let Err(error) = validate_like_api(&request, member) {
+        let identity =
+            self.record_auth_at_arrival(env, hosts, (!proxied).then_some(at), call, &request);
+        let is_scripted = matches!(self.clients[client].script, Script::Steps { .. });
+        let uses_api =
+            !proxied && is_scripted && carries_call(&env.plan, client, &identity, &request);
+        if !uses_api && let Err(error) = validate_like_api(&request, member) {
             env.counters.hit("client: refused at the API layer");
             return network.reply_to_client(env, call, ClientReply::Reply(Err(error)));
         }
-        let identity =
-            self.record_auth_at_arrival(env, hosts, (!proxied).then_some(at), call, &request);
         // Other callers may first wait for authorization, before free space is checked.
-        if users::has_all_permissions(&identity) && !proxied {
+        if users::has_all_permissions(&identity) && !proxied && !uses_api {
             self.quota_tracker.record_space_request(at, call, &request);
         }
         let credentials = Credentials {
@@ -537,6 +550,10 @@ impl Clients {
         };
         if proxied {
             return proxies.proxy_event(env, ProxyEvent::Client(event));
+        }
+        if uses_api {
+            self.in_api.insert(call);
+            return env.schedule_after(0, ApiEvent::from_client(at, connection, event));
         }
         hosts.deliver_from(env, at, connection, event);
         hosts.maybe_send_cancelled_call(env, at, connection);
@@ -552,9 +569,9 @@ impl Clients {
     ) {
         let history = &self.history;
         let open = self.open.iter();
-        let lost = open.filter(|(_, operation)| {
+        let lost = open.filter(|(call, operation)| {
             let operation = &history[**operation];
-            operation.member == at && !operation.proxied
+            operation.member == at && !operation.proxied && !self.in_api.contains(call)
         });
         let lost: Vec<CallId> = lost.map(|(call, _)| *call).collect();
         for call in lost {
@@ -578,11 +595,13 @@ impl Clients {
         {
             self.check_failure_is_explained(env, call, error.text());
         }
+        let was_in_api = self.in_api.remove(&call);
         if let (ClientReply::Reply(result), Some(index)) = (&answer, self.open.get(&call))
             && self.has_users
-            && self.history[*index].proxied
+            && (self.history[*index].proxied || was_in_api)
         {
-            env.counters.hit("users: call through the proxy");
+            env.counters
+                .add("users: call through the proxy", u64::from(!was_in_api));
             self.check_permission(self.history[*index].member, call, result);
         }
         let Some(index) = self.open.remove(&call) else {

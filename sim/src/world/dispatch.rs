@@ -1,7 +1,7 @@
 //! Passes queued events and the effects of members to the parts of the world that handle them.
 
 use fated_core::{
-    kernel::{ApiError, Effect, Event, IoQueue},
+    kernel::{ApiError, Effect, Event, IoQueue, mutant},
     node::Node,
 };
 
@@ -27,6 +27,8 @@ impl World {
         let Some(item) = env.pop_event() else {
             return;
         };
+        let may_branch = env.fault_phase_ms().is_some() && !env.faults_ended();
+        mutant::STEP.set(env.trace.steps() * u64::from(may_branch));
         match item {
             WorldEvent::Event { at, boot, event } => {
                 if hosts[at].boot == boot {
@@ -91,6 +93,7 @@ impl World {
             WorldEvent::Client(item) => workload.on_client_event(env, hosts, network, item),
             WorldEvent::Watch(item) => workload.on_watcher_event(env, hosts, item),
             WorldEvent::Proxy(item) => workload.on_proxy_event(env, hosts, network, item),
+            WorldEvent::Api(item) => workload.on_api_event(env, hosts, network, item),
         }
     }
 
@@ -180,7 +183,10 @@ impl World {
                     env.counters.hit(counter);
                 }
             }
-            Effect::Ready => hosts[at].serving = true,
+            Effect::Ready => {
+                hosts[at].serving = true;
+                workload.api.iter_mut().for_each(|api| api.on_ready(at));
+            }
             Effect::Halt(fault) => unreachable!("the event loop does not pass on a halt: {fault}"),
         }
     }

@@ -7,7 +7,7 @@ use fated_core::kernel::{
 };
 use fated_proxy::ProxyEvent;
 
-use crate::plan::faults::CrashPoint;
+use crate::{plan::faults::CrashPoint, world::hosts::connections::ConnectionId};
 
 /// Event in the queue of the world.
 #[derive(Debug)]
@@ -64,6 +64,8 @@ pub enum WorldEvent {
     Watch(WatcherEvent),
     /// Event of the proxy, or between the proxy and a member.
     Proxy(ProxyHostEvent),
+    /// Event of an API layer or of its clients.
+    Api(ApiEvent),
 }
 
 impl WorldEvent {
@@ -172,4 +174,31 @@ pub enum ProxyHostEvent {
     ToMember { at: usize, event: Box<Event> },
     /// Arrival of an event at the proxy.
     ToProxy(Box<ProxyEvent>),
+}
+
+/// Event of an API layer or of its clients.
+#[derive(Debug)]
+pub enum ApiEvent {
+    /// Periodic run of all tasks whose timers have expired.
+    Tick,
+    /// Run of the woken tasks of the process with this serial number.
+    Turn(u64),
+    /// Run of the woken tasks of the clients.
+    ClientTurn,
+    /// Start of the episode with this position in the plan.
+    Episode(usize),
+    /// Event that a scripted client or a watcher sends to a member.
+    Client {
+        at: usize,
+        from: ConnectionId,
+        event: Box<Event>,
+    },
+}
+
+impl ApiEvent {
+    /// Returns the event with which a scripted client or a watcher uses the API layer.
+    pub fn from_client(at: usize, from: ConnectionId, event: Event) -> WorldEvent {
+        let event = Box::new(event);
+        WorldEvent::Api(Self::Client { at, from, event })
+    }
 }

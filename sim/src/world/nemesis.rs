@@ -256,8 +256,10 @@ impl Nemesis {
                 let at = resolve_target(hosts, *target)?;
                 if hosts[at].up {
                     env.counters.hit("fault: asked to stop");
-                    hosts[at].terminating = true;
-                    hosts.deliver(env, at, Event::Signal(Signal::Terminate));
+                    if !(workload.api.as_mut()).is_some_and(|api| api.terminate(env, at)) {
+                        hosts[at].terminating = true;
+                        hosts.deliver(env, at, Event::Signal(Signal::Terminate));
+                    }
                 }
                 None
             }

@@ -27,9 +27,10 @@ use crate::{
     observe::Violation,
     plan::{Plan, watching::WatcherPlan},
     world::{
+        api::carries_watcher,
         client::Clients,
         env::Environment,
-        event::{WatcherEvent, WorldEvent},
+        event::{ApiEvent, WatcherEvent, WorldEvent},
         hosts::{Hosts, connections::ConnectionId},
         network::Network,
         proxies::{ProxyHost, is_watcher_proxied},
@@ -223,10 +224,13 @@ impl Watchers {
         number: usize,
         event: Event,
     ) {
-        let at = self.watchers[number].member;
-        match is_watcher_proxied(&env.plan, number) {
-            true => proxies.proxy_event(env, ProxyEvent::Client(event)),
-            false => hosts.deliver_from(env, at, ConnectionId::Watcher(number), event),
+        let (at, from) = (self.watchers[number].member, ConnectionId::Watcher(number));
+        if is_watcher_proxied(&env.plan, number) {
+            proxies.proxy_event(env, ProxyEvent::Client(event));
+        } else if carries_watcher(&env.plan, number) {
+            env.schedule_after(0, ApiEvent::from_client(at, from, event));
+        } else {
+            hosts.deliver_from(env, at, from, event);
         }
     }
 
@@ -629,7 +633,9 @@ impl Watchers {
     ) {
         let open = self.open.iter();
         let lost = open.filter(|(_, number)| {
-            self.watchers[**number].member == at && !is_watcher_proxied(&env.plan, **number)
+            self.watchers[**number].member == at
+                && !is_watcher_proxied(&env.plan, **number)
+                && !carries_watcher(&env.plan, **number)
         });
         let lost: Vec<StreamId> = lost.map(|(stream, _)| *stream).collect();
         for stream in lost {

@@ -8,9 +8,10 @@ use fated_proxy::ProxyEffect;
 use crate::{
     plan::Plan,
     world::{
+        api::{ApiHost, ClientOutput, is_api_id},
         client::Clients,
         env::Environment,
-        event::{ClientEvent, ProxyHostEvent, WatcherEvent},
+        event::{ApiEvent, ClientEvent, ProxyHostEvent, WatcherEvent},
         hosts::{Hosts, connections::ConnectionOutput},
         network::Network,
         proxies::{ProxyHost, is_proxy_call},
@@ -18,10 +19,11 @@ use crate::{
     },
 };
 
-/// Clients, watchers and the proxy that some of them use.
+/// Clients, watchers and the proxy and the API layers that some of them use.
 pub struct Workload {
     pub clients: Clients,
     pub watchers: Watchers,
+    pub api: Option<ApiHost>,
     proxies: ProxyHost,
 }
 
@@ -31,6 +33,7 @@ impl Workload {
         Self {
             clients: Clients::new(plan),
             watchers: Watchers::new(plan, root.fork("watchers")),
+            api: ApiHost::new(plan, root.fork("api")),
             proxies: ProxyHost::new(plan),
         }
     }
@@ -75,6 +78,27 @@ impl Workload {
         }
     }
 
+    /// Handles an event of an API layer or of its clients.
+    pub fn on_api_event(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        network: &mut Network,
+        item: ApiEvent,
+    ) {
+        let api = self.api.as_mut().expect("the plan has an API layer");
+        for output in api.on_event(env, hosts, &mut self.clients, item) {
+            match output {
+                ClientOutput::Reply(call, reply) => network.reply_to_client(env, call, reply),
+                ClientOutput::Stream(stream, item) => {
+                    (self.watchers).on_stream_item(env, network, &mut self.clients, stream, item);
+                }
+                ClientOutput::Violation(violation) => env.fail(violation),
+                ClientOutput::Counter(name) => env.counters.hit(name),
+            }
+        }
+    }
+
     fn run_proxy(&mut self, env: &mut Environment, network: &mut Network) {
         let Some((effects, deadline)) = self.proxies.run_turn(env) else {
             return;
@@ -107,6 +131,9 @@ impl Workload {
         call: CallId,
         result: Result<Response, ApiError>,
     ) {
+        if let Some(api) = self.api.as_mut().filter(|_| is_api_id(call.get())) {
+            return api.on_reply(env, &mut self.clients, (at, call), result);
+        }
         let result = result.map(Response::joined);
         if !is_proxy_call(call) {
             self.clients.check_reply(env, hosts, at, call, &result);
@@ -125,6 +152,9 @@ impl Workload {
         stream: StreamId,
         item: StreamItem,
     ) {
+        if let Some(api) = self.api.as_mut().filter(|_| is_api_id(stream.get())) {
+            return api.on_stream_item(env, at, stream, item);
+        }
         if self.watchers.on_keep_alive_item(env, stream, &item) {
             return;
         }
@@ -149,6 +179,7 @@ impl Workload {
             clients,
             watchers,
             proxies,
+            ..
         } = self;
         for output in outputs {
             match output {
@@ -175,6 +206,7 @@ impl Workload {
         network: &mut Network,
         at: usize,
     ) {
+        self.api.iter_mut().for_each(|api| api.on_exit(env, at));
         self.clients.drop_calls(env, hosts, network, at);
         self.watchers.drop_streams(env, hosts, network, at);
         self.proxies.drop_proxied(env, hosts, network, at);

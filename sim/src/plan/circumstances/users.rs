@@ -5,7 +5,6 @@ use fated_core::kernel::Entropy;
 
 use crate::plan::{
     Plan, draw,
-    overload::OverloadPlan,
     script::{ClientAction, ClientStep, MaintenanceStep, UserStep},
 };
 
@@ -41,8 +40,7 @@ pub fn add_users(plan: &mut Plan, entropy: &mut Entropy) {
         what: ClientAction::User(what),
     };
     plan.clients.push(steps.into_iter().map(step).collect());
-    let has_default_limits = plan.overload.calls_max == OverloadPlan::default().calls_max;
-    if plan.membership.has_fixed_members() && has_default_limits && !entropy.one_in(3) {
+    if entropy.one_in(2) {
         plan.proxy.clients = u64::MAX;
     }
 }

@@ -126,6 +126,10 @@ const ENVIRONMENT_SIMPLIFICATIONS: &[fn(&mut Plan)] = &[
         clocks.for_each(|clock| (clock.rate_ppm, clock.offset_ms) = (0, 0));
     },
     |plan| plan.connections = None,
+    |plan| plan.backup = None,
+    |plan| plan.api = None,
+    |plan| plan.api.iter_mut().for_each(|api| api.clients = 0),
+    |plan| plan.api.iter_mut().for_each(|api| api.watchers = 0),
     |plan| plan.circumstances.rolling = None,
     |plan| plan.circumstances.silences.clear(),
     |plan| plan.circumstances.quiet_end_ms = 0,

@@ -412,6 +412,10 @@ impl Clients {
         if !healthy || env.faults_ended() {
             return;
         }
+        // The API layer holds a write while the core makes space or raises its alarm.
+        if self.in_api.contains(&call) && env.plan.cluster.maintenance.quota_bytes > 0 {
+            return;
+        }
         // A physical compaction is answered only after all earlier compactions have finished.
         if matches!(self.pending_request(call), Some(Request::Compact(compact)) if compact.physical)
         {

@@ -87,6 +87,11 @@ impl AuthTracker {
 }
 
 impl Clients {
+    /// Returns true if the plan has users.
+    pub fn has_users(&self) -> bool {
+        self.has_users
+    }
+
     /// Returns the credentials of calls that the simulator itself sends.
     pub fn direct_credentials(&self) -> Credentials {
         match self.has_users {

@@ -83,6 +83,7 @@ impl RejectionContext<'_> {
         let held = |condition| self.calls.has_held(condition, call.arrived_at);
         let store = self.node.machine().store();
         match (error, &call.request) {
+            (_, Request::Invalid(expected, _)) if error == *expected => true,
             (ApiError::NoLeader, _) => {
                 call.credentials.require_leader && held(MemberCondition::Leaderless)
             }

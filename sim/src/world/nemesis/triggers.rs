@@ -17,7 +17,7 @@ use crate::{
     device::store::Store,
     plan::{
         draw,
-        triggers::{Activity, MemberFault, MemberRole, MemberState, Situation, Trigger},
+        triggers::{Activity, MemberFault, MemberRole, MemberState, Trigger},
     },
     search::Coverage,
     world::{
@@ -37,7 +37,8 @@ pub struct Triggers {
     seen: Option<BTreeSet<EffectKind>>,
     /// Armed faults, and whether the receiver of a frame crashes too.
     effects: Vec<(EffectKind, usize, bool)>,
-    situations: Vec<(Situation, usize)>,
+    /// Armed faults that wait for a situation or a step.
+    turns: Vec<(Trigger, usize)>,
     /// Fault that an effect of the current turn has triggered.
     fired: Option<FiredTrigger>,
     pub coverage: Coverage,
@@ -67,7 +68,7 @@ impl Triggers {
                 self.effects
                     .extend(kind.map(|kind| (*kind, number, then_peer)));
             }
-            Trigger::Situation(situation) => self.situations.push((situation, number)),
+            Trigger::Situation(_) | Trigger::Step(_) => self.turns.push((trigger, number)),
         }
     }
 
@@ -75,7 +76,7 @@ impl Triggers {
     pub fn disarm(&mut self) {
         self.seen = None;
         self.effects.clear();
-        self.situations.clear();
+        self.turns.clear();
     }
 
     /// Returns the effect, unless it follows a triggering effect and has to be held.
@@ -138,11 +139,12 @@ impl Triggers {
             self.coverage.states.entry(state).or_insert(fault_ms);
         }
         self.fired.take().or_else(|| {
-            let position = self
-                .situations
-                .iter()
-                .position(|(one, _)| state.is_in(*one))?;
-            let (_, number) = self.situations.remove(position);
+            let position = self.turns.iter().position(|(trigger, _)| match trigger {
+                Trigger::Situation(situation) => state.is_in(*situation),
+                Trigger::Step(step) => env.trace.steps() > *step,
+                Trigger::Effect { .. } => false,
+            })?;
+            let (_, number) = self.turns.remove(position);
             Some(FiredTrigger { number, peer: None })
         })
     }

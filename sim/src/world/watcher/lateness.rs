@@ -4,7 +4,10 @@ use super::{SimWatch, Watchers};
 use crate::{
     check::model::KeyRange,
     observe::{Violation, guarantees::NOTHING_WAITS},
-    world::{env::Environment, hosts::Hosts, proxies::is_watcher_proxied, record::ExpectedState},
+    world::{
+        api::carries_watcher, env::Environment, hosts::Hosts, proxies::is_watcher_proxied,
+        record::ExpectedState,
+    },
 };
 
 impl Watchers {
@@ -17,6 +20,7 @@ impl Watchers {
             if !is_connected
                 || watcher.last_arrival >= env.now()
                 || is_watcher_proxied(&env.plan, *number)
+                || carries_watcher(&env.plan, *number)
             {
                 continue;
             }

@@ -1,0 +1,92 @@
+//! Required counters of the API layer.
+
+use super::CounterSpec;
+
+/// Counters with their meaning and minimum.
+pub const LINES: &[CounterSpec] = &[
+    (
+        "api: call of a script ended",
+        "a scripted call passed through HTTP/2",
+        1,
+    ),
+    (
+        "api: response of a watch",
+        "a watcher received a response through HTTP/2",
+        1,
+    ),
+    (
+        "api: many large requests on one connection",
+        "more request data than a connection's window was answered",
+        1,
+    ),
+    (
+        "api: client served beside a frozen one",
+        "all kinds of calls were answered while another client read nothing",
+        1,
+    ),
+    (
+        "api: response of a frozen client dropped",
+        "a client lost a response because others needed the memory",
+        1,
+    ),
+    (
+        "api: call served behind stalled requests",
+        "requests without their data returned their permits",
+        1,
+    ),
+    (
+        "api: request at a limit answered",
+        "a request at or beyond a limit got the expected status",
+        1,
+    ),
+    (
+        "api: call answered during a stop",
+        "a call was answered after the signal to stop",
+        1,
+    ),
+    (
+        "api: lock or leadership acquired",
+        "the Lock or Election service returned to the oldest candidate",
+        1,
+    ),
+    (
+        "api: waiter cancelled",
+        "a call was cancelled while it waited for a lock",
+        1,
+    ),
+    (
+        "api: waiter lost its lease",
+        "a lease was revoked while its key waited for a lock",
+        1,
+    ),
+    (
+        "api: scans of locks at their limit",
+        "as many reads of locks were in the core as may be",
+        1,
+    ),
+    (
+        "api: expired token not accepted",
+        "a signed token was used after its expiry",
+        1,
+    ),
+    (
+        "api: login after a change of the password",
+        "a member with a cached password got the new one",
+        1,
+    ),
+    (
+        "api: event of a v2 node received",
+        "a waiting v2 client received a change",
+        1,
+    ),
+    (
+        "api: large v2 nodes expired",
+        "nodes that exceed one transaction together were removed",
+        1,
+    ),
+    (
+        "api: budgets checked without clients",
+        "all budgets were as after the start",
+        1,
+    ),
+];

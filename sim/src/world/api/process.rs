@@ -1,0 +1,415 @@
+//! The API layer of one run of a member, and the checks of what it passes to the core.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use fated_core::{
+    kernel::{ApiError, CallId, Credentials, Entropy, Event, Identity, Request, Response, Signal},
+    node::NodeConfig,
+};
+use fated_proto::etcdserverpb::range_request::SortTarget;
+use fated_server::api::{
+    ApiLimits, ClientCertificate, Handle, Signer,
+    drain::relay_signal,
+    port::{ApiSystem, BlockingJob},
+    serve::ClientService,
+};
+use tokio::{
+    io::DuplexStream,
+    sync::{mpsc, watch},
+    task::{AbortHandle, JoinHandle},
+};
+
+use super::{TICK_NANOS, runtime::SteppedRuntime};
+use crate::{
+    check::users::is_auth_error,
+    observe::{
+        Violation,
+        guarantees::{CREDENTIALS_EXPIRE, SCANS_ARE_LIMITED, STOPS_FINISH_CALLS},
+    },
+    plan::api::{ApiPlan, WIDE_WINDOW_BYTES},
+    world::{
+        client::Clients,
+        env::{Disturbance, Environment},
+        hosts::{Hosts, config::TOKEN_TTL},
+    },
+};
+
+/// Lifetime of signed tokens.
+pub(super) const SIGNED_TOKEN_TTL: Duration = Duration::from_secs(3);
+/// Start of the name of a user whose token expires at the Unix time that follows it.
+pub(super) const EXPIRING_USER: &str = "until-";
+/// Port of the connections whose calls their clients record in the history.
+pub(super) const RECORDING_PORT: u16 = 7777;
+/// Number of connections that can exhaust the memory for large responses.
+pub(super) const HOGS_MAX: usize = 4;
+/// Duration of a password hash.
+const HASH_TIME: Duration = Duration::from_millis(60);
+/// Time from a signal until the core receives it, with a margin for the rate of the clock.
+const STOP_NANOS_MAX: u64 = 22_000_000_000;
+
+/// Facts about a process from which the checks of its clients compute their allowances.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct ProcessStatus {
+    /// Wall time of its machine.
+    pub wall: Duration,
+    /// Time for which it ran while the core had none of its calls. A call that waits during this
+    /// time waits for the API layer or for its own client.
+    pub idle_nanos: u64,
+    /// Number of events after which waits begin anew: pauses, jumps of the clock, and rejections
+    /// that the API layer answers with a later retry.
+    pub excuses: u64,
+    /// Number of calls that the core has failed for a reason outside of their requests.
+    pub failures: u64,
+    /// Number of connections that hold responses for a long time.
+    pub hogs: usize,
+    /// Whether it has received a signal to stop.
+    pub is_stopping: bool,
+    /// Whether it has ended without an orderly stop.
+    pub is_cut: bool,
+    /// Number of tasks that replace a thread.
+    workers: usize,
+}
+
+/// The machine as the API layer sees it.
+#[derive(Debug)]
+pub(super) struct ApiMachine {
+    status: Mutex<ProcessStatus>,
+    entropy: Mutex<Entropy>,
+}
+
+impl ApiMachine {
+    pub fn status(&self) -> MutexGuard<'_, ProcessStatus> {
+        self.status.lock().expect("no task has panicked")
+    }
+}
+
+impl ApiSystem for ApiMachine {
+    fn wall(&self) -> SystemTime {
+        UNIX_EPOCH + self.status().wall
+    }
+
+    fn fill_random(&self, bytes: &mut [u8]) {
+        let mut entropy = self.entropy.lock().expect("no task has panicked");
+        bytes.fill_with(|| entropy.next_u64().to_le_bytes()[0]);
+    }
+
+    fn spawn_worker(&self, mut jobs: mpsc::Receiver<BlockingJob>) {
+        self.status().workers += 1;
+        tokio::spawn(async move {
+            while let Some(job) = jobs.recv().await {
+                tokio::time::sleep(HASH_TIME).await;
+                job();
+            }
+        });
+    }
+}
+
+/// The client port of a process.
+pub(super) struct ClientPort {
+    pub machine: Arc<ApiMachine>,
+    pub handle: Handle,
+    runtime: tokio::runtime::Handle,
+    service: ClientService,
+    stop: watch::Sender<bool>,
+    connections: Mutex<Vec<AbortHandle>>,
+}
+
+impl ClientPort {
+    /// Returns the client's end of a new connection, or `None` if the port is closed.
+    pub fn accept(&self, capacity: usize, port: u16, user: Option<&str>) -> Option<DuplexStream> {
+        if *self.stop.borrow() {
+            return None;
+        }
+        let (client, server) = tokio::io::duplex(capacity);
+        let certificate = user.map(|user| ClientCertificate {
+            common_name: user.to_owned(),
+            ..ClientCertificate::default()
+        });
+        let (address, stop) = (
+            SocketAddr::from(([10, 0, 0, 1], port)),
+            self.stop.subscribe(),
+        );
+        let service = self.service.clone();
+        let connection = service.connection(server, Some(address), certificate.map(Arc::new), stop);
+        let task = self.runtime.spawn(connection).abort_handle();
+        self.connections().push(task);
+        Some(client)
+    }
+
+    fn connections(&self) -> MutexGuard<'_, Vec<AbortHandle>> {
+        self.connections.lock().expect("no task has panicked")
+    }
+}
+
+/// Call of the API layer that the core has not answered.
+struct CoreCall {
+    /// Its position in the history, if the API layer or an episode has created it.
+    operation: Option<usize>,
+    is_scan: bool,
+}
+
+/// The API layer of one run of a member.
+pub(super) struct ApiProcess {
+    pub at: usize,
+    pub port: Arc<ClientPort>,
+    pub runtime: SteppedRuntime,
+    /// Task that waits for the last responses after the core has halted.
+    pub flush: Option<JoinHandle<()>>,
+    events: mpsc::UnboundedReceiver<Event>,
+    signals: mpsc::UnboundedSender<Event>,
+    calls: BTreeMap<CallId, CoreCall>,
+    /// Virtual time and the member's own time of the last run.
+    ran_at: (u64, u64),
+    /// Time for which it has held a signal.
+    stop_nanos: Option<u64>,
+    /// Its budgets before the first client.
+    idle_levels: Vec<(&'static str, usize)>,
+}
+
+impl ApiProcess {
+    /// Starts the API layer of a member that has booted.
+    pub fn start(env: &Environment, hosts: &Hosts, at: usize, entropy: &mut Entropy) -> Self {
+        let (plan, member) = (super::plan_of(env), &hosts[at]);
+        let status = ProcessStatus {
+            hogs: HOGS_MAX * usize::from(plan.window_bytes < WIDE_WINDOW_BYTES),
+            ..ProcessStatus::default()
+        };
+        let machine = Arc::new(ApiMachine {
+            status: Mutex::new(status),
+            entropy: Mutex::new(Entropy::from_seed(entropy.next_u64())),
+        });
+        let mut runtime = SteppedRuntime::new(entropy.next_u64());
+        let ((sender, events), (signals, relayed)) =
+            (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        let entered = runtime.handle().enter();
+        let limits = api_limits(plan, &member.config, &machine);
+        let first =
+            Handle::with_system(sender.clone(), limits, Default::default(), machine.clone());
+        // The ids of a further thread differ from those of all other simulated clients.
+        let handle = first.for_thread(1, sender);
+        handle.enable_origins();
+        handle.start_tasks(&member.config);
+        let stop = watch::Sender::new(false);
+        tokio::spawn(relay_signal(relayed, handle.clone(), stop.clone()));
+        let port = ClientPort {
+            machine,
+            service: ClientService::new(handle.clone()),
+            handle,
+            runtime: runtime.handle().clone(),
+            stop,
+            connections: Mutex::default(),
+        };
+        drop(entered);
+        runtime.run(0);
+        let mut process = Self {
+            at,
+            port: Arc::new(port),
+            runtime,
+            flush: None,
+            events,
+            signals,
+            calls: BTreeMap::new(),
+            ran_at: (env.now(), member.clock.now(env.now()).as_nanos()),
+            stop_nanos: None,
+            idle_levels: Vec::new(),
+        };
+        process.idle_levels = process.levels();
+        process
+    }
+
+    fn levels(&self) -> Vec<(&'static str, usize)> {
+        let tasks = self.runtime.handle().metrics().num_alive_tasks();
+        let tasks = ("tasks", tasks - self.port.machine.status().workers);
+        let budgets = self.port.handle.budget_levels();
+        budgets.into_iter().chain([tasks]).collect()
+    }
+
+    /// Describes a budget that is not as it was before the first client.
+    pub fn used_budget(&self) -> Option<String> {
+        let mut pairs = self.levels().into_iter().zip(&self.idle_levels);
+        let ((name, level), (_, idle)) = pairs.find(|(now, idle)| now != *idle)?;
+        Some(format!("m{} has {level} {name} instead of {idle}", self.at))
+    }
+
+    /// Runs the tasks, unless the process is paused, and passes their events to the core.
+    pub fn run(&mut self, env: &mut Environment, hosts: &mut Hosts, clients: &mut Clients) {
+        let (now, member) = (env.now(), &hosts[self.at]);
+        let passed = now - self.ran_at.0;
+        if self.flush.is_some() {
+            // The clock of the machine may already belong to the next run.
+            self.ran_at.0 = now;
+            return self.runtime.run(passed);
+        }
+        let local = member.clock.now(now).as_nanos();
+        let local_passed = local - self.ran_at.1;
+        {
+            let mut status = self.port.machine.status();
+            status.wall = Duration::from_nanos(member.clock.wall(now).as_nanos());
+            status.excuses += u64::from(member.paused > 0 || local_passed > 2 * TICK_NANOS);
+        }
+        if member.paused > 0 {
+            return;
+        }
+        self.ran_at = (now, local);
+        self.runtime.run(local_passed);
+        while let Ok(mut event) = self.events.try_recv() {
+            match &mut event {
+                Event::Call {
+                    call,
+                    credentials,
+                    request,
+                } => self.on_call(env, clients, *call, credentials, request),
+                Event::Cancel { call } => drop(self.calls.remove(call)),
+                Event::Signal(_) => {
+                    self.stop_nanos = None;
+                    hosts[self.at].terminating = true;
+                    env.disturb(Disturbance::Member(self.at));
+                }
+                _ => {}
+            }
+            hosts.deliver(env, self.at, event);
+        }
+    }
+
+    /// Counts the time of one tick in which the process was not paused.
+    pub fn count_tick(&mut self, env: &mut Environment) {
+        if self.calls.is_empty() {
+            self.port.machine.status().idle_nanos += TICK_NANOS;
+        }
+        self.stop_nanos = self.stop_nanos.map(|nanos| nanos + TICK_NANOS);
+        if self.stop_nanos > Some(STOP_NANOS_MAX) {
+            let message = format!("m{} has not passed a signal to its core", self.at);
+            env.fail(Violation::new(STOPS_FINISH_CALLS, message));
+        }
+    }
+
+    fn on_call(
+        &mut self,
+        env: &mut Environment,
+        clients: &mut Clients,
+        call: CallId,
+        credentials: &mut Credentials,
+        request: &mut Request,
+    ) {
+        if let Identity::Signed { user, .. } = &credentials.identity
+            && let Some(Ok(until)) = user.strip_prefix(EXPIRING_USER).map(str::parse::<u64>)
+            && self.port.machine.status().wall.as_secs() >= until
+        {
+            let message = format!("m{} still accepts the token of {user}", self.at);
+            env.fail(Violation::new(CREDENTIALS_EXPIRE, message));
+        }
+        if credentials.identity == Identity::Forged {
+            env.counters.hit("api: expired token not accepted");
+        }
+        let origin = credentials.origin.take();
+        let is_recorded = origin.is_some_and(|it| it.contains(&format!(":{RECORDING_PORT}")));
+        let operation = (!is_recorded).then(|| clients.begin_internal(env, self.at, request));
+        let by_creation = SortTarget::Create as i32;
+        let is_scan =
+            !is_recorded && matches!(request, Request::Range(it) if it.sort_target == by_creation);
+        let operation = operation.flatten();
+        self.calls.insert(call, CoreCall { operation, is_scan });
+        if let Some(limit) = env
+            .plan
+            .overload
+            .bounds
+            .get("lock scans")
+            .filter(|_| is_scan)
+        {
+            let scans = self.calls.values().filter(|call| call.is_scan).count() as u64;
+            env.counters.add(
+                "api: scans of locks at their limit",
+                u64::from(scans == *limit),
+            );
+            if scans > *limit {
+                let message = format!("m{} has {scans} scans in its core", self.at);
+                env.fail(Violation::new(SCANS_ARE_LIMITED, message));
+            }
+        }
+    }
+
+    /// Passes a reply of the core to the API layer.
+    pub fn on_reply(
+        &mut self,
+        env: &Environment,
+        clients: &mut Clients,
+        call: CallId,
+        result: Result<Response, ApiError>,
+    ) {
+        if let Some(operation) = self.calls.remove(&call).and_then(|call| call.operation) {
+            clients.end_internal(env, operation, result.clone().map(Response::joined));
+        }
+        if let Err(error) = result {
+            let mut status = self.port.machine.status();
+            let is_retried = matches!(error, ApiError::TooManyRequests | ApiError::NoSpace);
+            status.excuses += u64::from(is_retried);
+            status.failures += u64::from(!concerns_the_request(error));
+        }
+        self.port.handle.reply(call, result);
+    }
+
+    /// Begins an orderly stop.
+    pub fn terminate(&mut self) {
+        if !std::mem::replace(&mut self.port.machine.status().is_stopping, true) {
+            self.stop_nanos = Some(0);
+            let sent = self.signals.send(Event::Signal(Signal::Terminate));
+            sent.expect("the relay waits for the first signal");
+        }
+    }
+
+    /// Ends all calls because the core has halted, as the server does.
+    pub fn on_halt(&mut self, is_orderly: bool) {
+        let port = Arc::clone(&self.port);
+        port.machine.status().is_cut = !is_orderly;
+        (self.calls, self.stop_nanos) = (BTreeMap::new(), None);
+        let _entered = self.runtime.handle().enter();
+        port.handle.close();
+        port.stop.send_replace(true);
+        let flush = async move { port.handle.drain().flush(port.stop.closed()).await };
+        self.flush = Some(tokio::spawn(flush));
+    }
+
+    /// Ends the process. The runtime would close the connections in an order that no seed fixes.
+    pub fn exit(mut self) {
+        self.port.machine.status().is_cut |= self.flush.is_none();
+        self.port.stop.send_replace(true);
+        self.port.connections().iter().for_each(AbortHandle::abort);
+        self.runtime.run(0);
+    }
+}
+
+/// Returns true if a healthy cluster returns this error too.
+fn concerns_the_request(error: ApiError) -> bool {
+    use ApiError::{Compacted, FutureRev, KeyNotFound, LeaseExist, LeaseNotFound};
+    matches!(
+        error,
+        Compacted | FutureRev | KeyNotFound | LeaseExist | LeaseNotFound
+    ) || error == ApiError::RequestTooLarge
+        || is_auth_error(error)
+}
+
+fn api_limits(plan: &ApiPlan, config: &NodeConfig, machine: &Arc<ApiMachine>) -> ApiLimits {
+    let signer = plan.signs_tokens.then(|| {
+        let signer = Signer::new("HS256", Some(&[7; 32]), None, SIGNED_TOKEN_TTL);
+        Arc::new(
+            signer
+                .expect("the key is valid")
+                .with_system(machine.clone()),
+        )
+    });
+    ApiLimits {
+        request_bytes_max: config.request_bytes_max,
+        bcrypt_cost: 4,
+        token_time_to_live: TOKEN_TTL,
+        signer,
+        by_certificate: true,
+        ui: false,
+        v2: plan.v2,
+        ..ApiLimits::default()
+    }
+}

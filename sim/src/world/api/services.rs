@@ -1,0 +1,275 @@
+//! Episodes for the services that the API layer implements itself: locks, elections, logins and the
+//! v2 API.
+
+use std::{pin::pin, time::Duration};
+
+use bytes::Bytes;
+use fated_core::kernel::ApiError;
+use fated_proto::{etcdserverpb as rpc, v3electionpb as election, v3lockpb as lock};
+use futures_util::future::{join, join_all};
+use http::StatusCode;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    connection::{Allowance::Short, CallError, CallResult, Connection, SLOW_PATH, framed},
+    episodes::{self, Episode, KEEP_ALIVE, RANGE},
+    process::{EXPIRING_USER, SIGNED_TOKEN_TTL},
+};
+use crate::{
+    observe::guarantees::{CREDENTIALS_EXPIRE, LOCKS_KEEP_THEIR_ORDER, NODES_EXPIRE},
+    world::work::requests,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// First id of the leases of candidates. No other client chooses such ids.
+const FIRST_LEASE: i64 = 0x7a << 48;
+/// TTL of these leases in seconds. It exceeds the minimum of every plan.
+const LEASE_SECONDS: i64 = 12;
+
+/// Lets candidates at two members wait for one lock or election.
+pub(super) async fn locks(episode: &Episode, waiters: u64, is_election: bool) -> CallResult {
+    let connections = [episode.connect(0)?, episode.connect(1)?];
+    let name = format!("api/lock/{}", episode.number);
+    let run = |number: u64| {
+        let candidate = Candidate {
+            connection: &connections[usize::from(number % 3 == 2)],
+            name: &name,
+            lease: FIRST_LEASE + (episode.number as i64) * 256 + number.cast_signed(),
+            is_election,
+        };
+        async move {
+            candidate.grant().await?;
+            if !candidate.compete(number % 4).await? {
+                candidate.revoke().await?;
+            }
+            CallResult::Ok(())
+        }
+    };
+    join_all((0..waiters).map(run)).await;
+    Ok(())
+}
+
+struct Candidate<'a> {
+    connection: &'a Connection,
+    name: &'a str,
+    lease: i64,
+    is_election: bool,
+}
+
+impl Candidate<'_> {
+    async fn grant(&self) -> CallResult<rpc::LeaseGrantResponse> {
+        let (id, ttl) = (self.lease, LEASE_SECONDS);
+        let request = rpc::LeaseGrantRequest { id, ttl };
+        (self
+            .connection
+            .unary("etcdserverpb.Lease/LeaseGrant", &[], &request))
+        .await
+    }
+
+    /// Revokes the lease, and returns the revision after that.
+    async fn revoke(&self) -> CallResult<i64> {
+        let (method, id) = ("etcdserverpb.Lease/LeaseRevoke", self.lease);
+        let request = rpc::LeaseRevokeRequest { id };
+        let response: rpc::LeaseRevokeResponse =
+            self.connection.unary(method, &[], &request).await?;
+        Ok(response.header.unwrap_or_default().revision)
+    }
+
+    /// Returns the number of older keys at a revision, if the candidate has a key.
+    async fn position(&self, revision: i64) -> CallResult<Option<usize>> {
+        let prefix = format!("{}/", self.name);
+        let request = rpc::RangeRequest {
+            revision,
+            ..requests::range(&*prefix, requests::prefix_range_end(&prefix))
+        };
+        let mut list: rpc::RangeResponse = self.connection.unary(RANGE, &[], &request).await?;
+        list.kvs.sort_by_key(|kv| kv.create_revision);
+        Ok(list.kvs.iter().position(|kv| kv.lease == self.lease))
+    }
+
+    /// Waits for the lock or the leadership. Returns the method and the request that give it up.
+    async fn acquire(&self) -> CallResult<(&'static str, Bytes)> {
+        let (name, lease) = (Bytes::from(self.name.to_owned()), self.lease);
+        if self.is_election {
+            let (method, value) = ("v3electionpb.Election/Campaign", Bytes::new());
+            let request = election::CampaignRequest { name, lease, value };
+            let election::CampaignResponse { leader, .. } =
+                self.connection.unary(method, &[], &request).await?;
+            let request = election::ResignRequest { leader };
+            return Ok(("v3electionpb.Election/Resign", framed(&request)));
+        }
+        let request = lock::LockRequest { name, lease };
+        let lock::LockResponse { key, .. } =
+            (self.connection.unary("v3lockpb.Lock/Lock", &[], &request)).await?;
+        Ok(("v3lockpb.Lock/Unlock", framed(&lock::UnlockRequest { key })))
+    }
+
+    fn fail(&self, what: &str) {
+        let message = format!("the candidate {:x} for {} {what}", self.lease, self.name);
+        self.connection.fail(LOCKS_KEEP_THEIR_ORDER, message);
+    }
+
+    /// Acquires and releases. While it waits, fate 2 cancels the call and fate 3 revokes the lease.
+    /// Returns true if the lease was revoked.
+    async fn compete(&self, fate: u64) -> CallResult<bool> {
+        let (connection, mut acquire) = (self.connection, Box::pin(self.acquire()));
+        let (method, request) = loop {
+            if let Ok(acquired) = timeout(SECOND / 5, &mut acquire).await {
+                break acquired?;
+            }
+            match self.position(0).await? {
+                Some(0) => {
+                    break connection
+                        .within(Short, "the oldest waiter", acquire)
+                        .await?;
+                }
+                Some(_) if fate == 2 => {
+                    // The call has begun to wait once the core has answered all its requests.
+                    connection.await_idle(SECOND / 10).await;
+                    let before = connection.status();
+                    drop(acquire);
+                    connection.await_idle(SECOND / 2).await;
+                    let is_waiting = self.position(0).await?.is_some_and(|older| older > 0);
+                    let after = connection.status();
+                    if is_waiting && after.failures == before.failures && !after.is_stopping {
+                        self.fail("has cancelled its call, and its key remains");
+                    }
+                    connection.count("api: waiter cancelled");
+                    return Ok(false);
+                }
+                Some(_) if fate == 3 => {
+                    let revision = self.revoke().await?;
+                    let was_waiting = self.position(revision - 1).await? > Some(0);
+                    if acquire.await.is_ok() && was_waiting {
+                        self.fail("has won although it lost its lease while it waited");
+                    }
+                    connection.count("api: waiter lost its lease");
+                    return Ok(true);
+                }
+                Some(_) | None => {}
+            }
+        };
+        if self.position(0).await? > Some(0) {
+            self.fail("has won before an older one");
+        }
+        connection.count("api: lock or leadership acquired");
+        sleep(SECOND / 3).await;
+        // Both responses consist of a header.
+        let released = connection.send(method, &[], request)?;
+        released.only::<lock::UnlockResponse>().await?;
+        Ok(false)
+    }
+}
+
+/// Repeats calls and renewals with one signed token until after its expiry. The process checks the
+/// identity that reaches the core.
+pub(super) async fn signed_token(connection: &Connection) -> CallResult {
+    let until = (connection.status().wall + SIGNED_TOKEN_TTL).as_secs_f64() as u64;
+    let Some(signer) = &connection.port.handle.limits().signer else {
+        return Ok(());
+    };
+    let token = signer.sign(&format!("{EXPIRING_USER}{until}"), 1);
+    let token = token.expect("the key can sign");
+    let paths = [&[("token", &*token)][..], &[("token", &*token), SLOW_PATH]];
+    let renewals = paths.map(|headers| async move {
+        let mut call = connection.begin(KEEP_ALIVE, headers)?;
+        for _ in 0..12 {
+            call.send(framed(&rpc::LeaseKeepAliveRequest { id: i64::MAX }), false);
+            call.next::<rpc::LeaseKeepAliveResponse>().await?;
+            sleep(SIGNED_TOKEN_TTL / 8).await;
+        }
+        CallResult::Ok(())
+    });
+    let reads = async {
+        for _ in 0..12 {
+            // With authentication enabled, the core rejects this unknown user.
+            let _ = episodes::get(connection, paths[0]).await;
+            sleep(SIGNED_TOKEN_TTL / 8).await;
+        }
+    };
+    join(join_all(renewals), reads).await;
+    Ok(())
+}
+
+/// Logs in at two members, changes the password, and tries both passwords at both members.
+pub(super) async fn logins(episode: &Episode) -> CallResult {
+    let connections = [episode.connect(0)?, episode.connect(1)?];
+    let name = format!("login{}", episode.number);
+    let log_in = async |connection: &Connection, password: &str| {
+        let (name, password) = (name.clone(), password.to_owned());
+        let request = rpc::AuthenticateRequest { name, password };
+        let call = || connection.unary("etcdserverpb.Auth/Authenticate", &[], &request);
+        let response = connection.served(Short, "a login", call).await;
+        response.map(drop::<rpc::AuthenticateResponse>)
+    };
+    let request = rpc::AuthUserAddRequest {
+        name: name.clone(),
+        password: "old".to_owned(),
+        ..Default::default()
+    };
+    let method = "etcdserverpb.Auth/UserAdd";
+    (connections[0].unary::<rpc::AuthUserAddResponse>(method, &[], &request)).await?;
+    for connection in &connections {
+        log_in(connection, "old").await?;
+    }
+    let request = rpc::AuthUserChangePasswordRequest {
+        name: name.clone(),
+        password: "new".to_owned(),
+        ..Default::default()
+    };
+    let method = "etcdserverpb.Auth/UserChangePassword";
+    (connections[0].unary::<rpc::AuthUserChangePasswordResponse>(method, &[], &request)).await?;
+    for connection in &connections {
+        let (old, new) = join(log_in(connection, "old"), log_in(connection, "new")).await;
+        if old.is_ok() || new.as_ref().is_err_and(|it| it.is(ApiError::AuthFailed)) {
+            let message = format!("the old password of {name} gives {old:?}, the new one {new:?}");
+            connection.fail(CREDENTIALS_EXPIRE, message);
+        }
+        new?;
+        connection.count("api: login after a change of the password");
+    }
+    Ok(())
+}
+
+/// Writes v2 nodes of which no transaction can expire all, and checks that they end with an event.
+pub(super) async fn nodes(episode: &Episode, count: u64) -> CallResult {
+    let connection = &episode.connect(0)?;
+    let directory = format!("v2/keys/api{}", episode.number);
+    let value = "x".repeat(connection.port.handle.limits().request_bytes_max / 3);
+    let form = format!("ttl=1&value={value}");
+    let paths = Vec::from_iter((0..count).map(|number| format!("{directory}/{number}")));
+    let writes = join_all(paths.iter().map(|path| connection.http("PUT", path, &form))).await;
+    let was_written = |write: &CallResult<(StatusCode, _)>| {
+        write.as_ref().is_ok_and(|(status, _)| status.is_success())
+    };
+    if !writes.iter().all(was_written) {
+        return Err(CallError::Broken);
+    }
+    // Five seconds after the leader, every member removes the nodes.
+    let due = connection.status().wall + 6 * SECOND;
+    let wait = format!("{directory}?wait=true&recursive=true");
+    let mut event = pin!(connection.http("GET", &wait, ""));
+    let early = timeout(6 * SECOND, &mut event).await;
+    if matches!(early, Ok(Ok((StatusCode::OK, _)))) {
+        connection.count("api: event of a v2 node received");
+    }
+    while connection.status().wall < due {
+        sleep(SECOND / 10).await;
+    }
+    let before = connection.status();
+    connection.await_idle(2 * SECOND).await;
+    for path in &paths {
+        let (status, _) = connection
+            .http("GET", &format!("{path}?quorum=true"), "")
+            .await?;
+        let after = connection.status();
+        if after.failures != before.failures || after.wall < before.wall + SECOND {
+            return Ok(());
+        }
+        if status.is_success() {
+            connection.fail(NODES_EXPIRE, format!("{path} still exists"));
+        }
+    }
+    connection.count("api: large v2 nodes expired");
+    Ok(())
+}
