@@ -36,7 +36,7 @@ mod planted {
     thread_local! {
         static PLANTED: Cell<Option<&'static str>> = const { Cell::new(None) };
         static REACHED: Cell<u64> = const { Cell::new(0) };
-        /// Step of the run, or 0 while no fault may begin. The switches of `cargo mutate` record it.
+        /// Step of the run for the switches of `cargo mutate`, or 0 while no fault may begin.
         pub static STEP: Cell<u64> = const { Cell::new(0) };
     }
 

@@ -226,7 +226,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_holds_only_its_share() {
         let resource = SharedResource::Snapshot;
-        let share = SHARES[resource as usize];
+        let share = shares()[resource as usize];
         let permits = SharedPermits::new(resource, share + 1, BudgetQueue::with_speedup(1000));
         let acquire = |client: &Arc<ClientShare>| Arc::clone(client).during(permits.acquire());
         let (greedy, other) = (ClientShare::new(), ClientShare::new());
