@@ -115,3 +115,42 @@ fn too_many_threads_are_refused() {
     assert!(!output.status.success());
     assert!(text.contains("--api-threads=65 is too large"), "{text}");
 }
+
+/// Goal: lists that read workers serve are complete and counted at the revision of their first
+/// page, as ranges and within transactions, while keys are deleted between the pages.
+#[test]
+fn pages_of_read_workers_keep_their_revision() {
+    use fated::pb::etcdserverpb::{
+        RangeRequest, RequestOp, TxnRequest, request_op::Request, response_op::Response,
+    };
+    let server = Server::single(&["--api-threads=2"]);
+    let client = server.client();
+    let key = |number: i64| format!("k{number:03}");
+    for number in 0..200 {
+        client.put(key(number), "v".repeat(8000)).unwrap();
+    }
+    for first in (0..200).step_by(50) {
+        let page = RangeRequest {
+            key: key(first).into(),
+            range_end: "l".into(),
+            limit: 50,
+            revision: 201,
+            ..RangeRequest::default()
+        };
+        let range = client.range(page.clone()).unwrap();
+        assert_eq!((range.count, range.more), (200 - first, first < 150));
+        let keys = range.kvs.iter().map(|kv| &kv.key);
+        assert!(keys.eq(&Vec::from_iter((first..first + 50).map(key))));
+        let request = Some(Request::RequestRange(page));
+        let txn = client.txn(TxnRequest {
+            success: vec![RequestOp { request }],
+            ..TxnRequest::default()
+        });
+        let Some(Response::ResponseRange(within)) = txn.unwrap().responses.remove(0).response
+        else {
+            panic!("the transaction has returned no range");
+        };
+        assert_eq!((within.count, within.kvs), (range.count, range.kvs));
+        client.delete(key(199 - first)).unwrap();
+    }
+}

@@ -29,14 +29,39 @@ use crate::{
 pub(crate) struct ChunkPlan {
     /// Request for the keys of this chunk.
     pub request: RangeRequest,
-    /// First key of the whole stream.
-    stream_key: Bytes,
     /// Number of keys that the stream may still return. Zero or less for no limit.
     stream_limit: i64,
     /// Revision at which all chunks are read.
-    revision: i64,
+    pub revision: i64,
     /// Store revision when the chunk began.
     current: i64,
+}
+
+impl ChunkPlan {
+    /// Returns the response to the chunk from the records of its range. `count` returns the number
+    /// of keys of the whole stream, which only the last chunk needs.
+    pub(crate) fn response(
+        &self,
+        kvs: Vec<KeyValue>,
+        count: impl FnOnce() -> u64,
+    ) -> RangeChunkResponse {
+        let result = RangeResult {
+            count: 0,
+            kvs,
+            revision: self.current,
+        };
+        let mut response = build_range_response(&self.request, result);
+        let sent = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
+        let last = !response.more || (self.stream_limit > 0 && sent >= self.stream_limit);
+        if last {
+            response.count = i64::try_from(count()).unwrap_or(i64::MAX);
+        }
+        RangeChunkResponse {
+            response,
+            revision: self.revision,
+            last,
+        }
+    }
 }
 
 /// Returns a header with only the revision. The responding member fills in the other fields.
@@ -156,7 +181,10 @@ impl<B: Backend> StateMachine<B> {
             ..query(&plan.request, read_limit(&plan.request))
         };
         let records = self.store.range(&self.view, &query)?.kvs;
-        Ok(self.chunk_from_records(&plan, records))
+        let (key, range_end) = (&chunk.request.key, &chunk.request.range_end);
+        Ok(plan.response(records, || {
+            self.store.count_at(key, range_end, plan.revision)
+        }))
     }
 
     /// Returns the range that a chunk reads from the current state.
@@ -189,38 +217,9 @@ impl<B: Backend> StateMachine<B> {
         }
         ChunkPlan {
             request,
-            stream_key: chunk.request.key.clone(),
             stream_limit: chunk.request.limit,
             revision,
             current,
-        }
-    }
-
-    /// Returns the response to a chunk from the records of its range. No compaction may have
-    /// removed records of its revision.
-    pub(crate) fn chunk_from_records(
-        &self,
-        plan: &ChunkPlan,
-        kvs: Vec<KeyValue>,
-    ) -> RangeChunkResponse {
-        let result = RangeResult {
-            count: kvs.len() as u64,
-            kvs,
-            revision: plan.current,
-        };
-        let mut response = build_range_response(&plan.request, result);
-        let sent = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
-        let last = !response.more || (plan.stream_limit > 0 && sent >= plan.stream_limit);
-        response.count = 0;
-        if last {
-            let (key, range_end) = (&plan.stream_key, &plan.request.range_end);
-            let count = self.store.count_at(key, range_end, plan.revision);
-            response.count = i64::try_from(count).unwrap_or(i64::MAX);
-        }
-        RangeChunkResponse {
-            response,
-            revision: plan.revision,
-            last,
         }
     }
 
@@ -411,7 +410,7 @@ fn sorted_response(request: &RangeRequest, walked: WalkResult) -> RangeResponse 
 }
 
 /// Returns the response for records that need neither filters nor sorting. Only truncates them.
-fn encoded_response(request: &RangeRequest, walked: WalkResult) -> EncodedRange {
+pub(crate) fn encoded_response(request: &RangeRequest, walked: WalkResult) -> EncodedRange {
     let (rest, keys) =
         response_without_records(request, walked.records, walked.count, walked.revision);
     let parts = walked.parts;

@@ -13,11 +13,11 @@ use super::{
     ApplyError, StateMachine,
     compare::Compares,
     kv::{self, header},
-    read_limits,
+    order, read_limits,
 };
 use crate::{
     backend::Backend,
-    kernel::{ApiError, DiskError, EncodedTxn, Response as Answer},
+    kernel::{ApiError, DiskError, EncodedRange, EncodedTxn, Response as Answer},
     lease::Lessor,
     mvcc::{ReadBudget, WriteTxn},
 };
@@ -107,6 +107,31 @@ impl<B: Backend> StateMachine<B> {
         Ok(into_response(answer))
     }
 
+    /// Returns the result of the compares and the range, if a transaction of ranges compares single
+    /// keys and then reads one list without filters or an order.
+    pub(crate) fn sole_list<'r>(
+        &self,
+        request: &'r TxnRequest,
+    ) -> Option<(bool, &'r RangeRequest)> {
+        let list = |branch: &'r [RequestOp]| match branch {
+            [only] => match &only.request {
+                Some(Request::RequestRange(range)) if is_plain_list(range) => Some(range),
+                Some(_) | None => None,
+            },
+            _ => None,
+        };
+        let (success, failure) = (list(&request.success), list(&request.failure));
+        let compares_ranges = request.compare.iter().any(|it| !it.range_end.is_empty());
+        if compares_ranges || success.or(failure).is_none() {
+            return None;
+        }
+        // The caller runs a failing transaction as a whole, which reports the error.
+        match self.checked_path(request).ok()?.next_branch() {
+            true => Some((true, success?)),
+            false => Some((false, failure?)),
+        }
+    }
+
     /// Chooses the branches, then rejects the transaction if an operation in them would fail,
     /// before anything is written.
     fn checked_path(&self, request: &TxnRequest) -> Result<BranchPath, ApplyError> {
@@ -150,6 +175,18 @@ impl<B: Backend> StateMachine<B> {
             Ok(())
         }
     }
+}
+
+fn is_plain_list(range: &RangeRequest) -> bool {
+    !range.range_end.is_empty() && !range.count_only && order::is_plain(range)
+}
+
+/// Returns the response to a transaction for which `sole_list` has returned a range.
+pub(crate) fn list_response(succeeded: bool, list: EncodedRange) -> Answer {
+    let mut answer = empty_response(1);
+    (answer.rest.header, answer.rest.succeeded) = (list.rest.header, succeeded);
+    answer.push_range(list);
+    into_response(answer)
 }
 
 fn choose_branches<'a, B: Backend>(

@@ -106,8 +106,8 @@ pub const CALLS_MAX: usize = 200_000;
 /// Bytes of the keys in a response to `fated.audit.Audit/Revision`. Further keys are omitted.
 pub const REVISION_BYTES_MAX: usize = 1024 * 1024;
 
-/// Keys of a range that is read in one step. Listing a page of keys is therefore not delayed by
-/// larger ranges.
+/// Keys of a range that a member with one API thread reads in one step. With few cores, a read
+/// worker would only add the cost of changing threads.
 pub const RANGE_FIRST_KEYS: usize = 1000;
 /// Bytes after which reading such a range in one step stops. Responses up to this size are also
 /// sent without pacing.

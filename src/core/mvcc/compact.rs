@@ -89,7 +89,7 @@ pub(super) struct CompactionPass {
     /// wait for a later walk.
     limit: i64,
     walks: usize,
-    /// Last key that was fully processed.
+    /// First key that is not fully processed.
     cursor: Option<Key>,
     /// Collected records that are not removed yet.
     due: BTreeSet<RecordKey>,
@@ -105,7 +105,7 @@ enum CompactionPhase {
     Sampling,
     /// Collects records until there are enough.
     Collecting,
-    /// Removes the collected records. The index has more after the cursor.
+    /// Removes the collected records. The index has more from the cursor on.
     Removing,
     /// Removes the last collected records of the walk.
     Finishing,
@@ -332,7 +332,6 @@ impl CompactionPass {
         match self.phase {
             CompactionPhase::Finishing if self.limit == self.target => return true,
             CompactionPhase::Finishing => {
-                self.cursor = None;
                 self.phase = CompactionPhase::Sampling;
             }
             CompactionPhase::Removing => self.phase = CompactionPhase::Collecting,

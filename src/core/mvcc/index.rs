@@ -121,7 +121,7 @@ impl Index {
         self.keys.upsert(key, at.main, again, first).unwrap_or(true)
     }
 
-    /// Runs one slice of a compaction walk: continues after `cursor`, advances it, and removes at
+    /// Runs one slice of a compaction walk: continues at `cursor`, advances it, and removes at
     /// most `records_max` records from the index. Calls `remove` for each of them.
     pub fn compact(
         &mut self,
@@ -135,23 +135,20 @@ impl Index {
         let visits = records_max.saturating_mul(VISITS_PER_REMOVAL);
         let mut keys = 0;
         let mut emptied = Vec::new();
-        let mut more = false;
-        let mut last = None;
+        let mut next = None;
         self.keys.visit_mut(cursor.as_ref(), |key, entry| {
             if keys == visits || !entry.compact(walk, &mut budget, &mut remove) {
-                more = true;
+                next = Some(key.clone());
                 return ControlFlow::Break(());
             }
             keys += 1;
-            last = Some(key.clone());
             if entry.is_empty() {
                 emptied.push(key.clone());
             }
             ControlFlow::Continue(())
         });
-        if last.is_some() {
-            *cursor = last;
-        }
+        let more = next.is_some();
+        *cursor = next;
         for key in emptied {
             self.keys.remove(key.as_slice());
         }

@@ -78,7 +78,12 @@ impl Store {
 
     /// Returns the number of keys of a range at a revision whose records were not removed yet.
     pub(crate) fn count_at(&self, key: &[u8], range_end: &[u8], at: i64) -> u64 {
-        self.index.count(KeyRange::new(key, range_end), at)
+        self.count_span(KeyRange::new(key, range_end), at)
+    }
+
+    /// Like `count_at`, for bounds without the special values of a request.
+    pub(crate) fn count_span(&self, range: KeyRange<'_>, at: i64) -> u64 {
+        self.index.count(range, at)
     }
 
     /// Reads one key at a revision. Zero or less selects the current revision.

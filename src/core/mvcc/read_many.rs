@@ -82,7 +82,7 @@ pub(super) fn read<B: Backend>(
 ) -> Result<Vec<KeyValue>, DiskError> {
     let mut parts = Vec::with_capacity(requested.len().div_ceil(BATCH_RECORDS_MAX));
     for some in requested.chunks(BATCH_RECORDS_MAX) {
-        let (part, _) = append(some, &find(view, some)?, usize::MAX)?;
+        let (part, _) = append_records(view, some, usize::MAX)?;
         parts.push(part.into());
     }
     Ok(EncodedRange::records(parts))
@@ -106,7 +106,7 @@ pub(crate) fn read_records<B: Backend>(
     let lookups = &lookups[read.skip..];
     let (part, count) = match read.keys_only {
         true => append_keys(&view, lookups, read.bytes_max)?,
-        false => append(lookups, &find(&view, lookups)?, read.bytes_max)?,
+        false => append_records(&view, lookups, read.bytes_max)?,
     };
     let encoded = Bytes::from(part);
     let decoded = match read.decode {
@@ -122,11 +122,23 @@ pub(crate) fn read_records<B: Backend>(
 
 /// Encodes records as part of a response until it has `bytes_max` bytes. Returns the part and the
 /// number of its records.
-pub(super) fn append(
+pub(super) fn append_records<B: Backend>(
+    view: &View<B>,
     requested: &[RecordLookup<'_>],
-    stored: &[&[u8]],
     bytes_max: usize,
 ) -> Result<(Vec<u8>, usize), DiskError> {
+    // A lookup verifies the whole record, so only those are looked up that probably fit.
+    let (mut stored, mut found_bytes) = (Vec::with_capacity(requested.len()), 0);
+    while stored.len() < requested.len() && found_bytes < bytes_max {
+        let count = match stored.len() {
+            0 => 1,
+            found => (bytes_max - found_bytes).div_ceil((found_bytes / found).max(1)),
+        };
+        let rest = &requested[stored.len()..];
+        let some = find(view, &rest[..count.min(rest.len())])?;
+        found_bytes += some.iter().map(|record| record.len()).sum::<usize>();
+        stored.extend(some);
+    }
     let (mut bytes, mut taken) = (0, 0);
     while taken < stored.len() && bytes < bytes_max {
         bytes += EncodedRange::appended_bytes(writer::strip_writer(stored[taken]));

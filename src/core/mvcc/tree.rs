@@ -2,9 +2,9 @@
 //! visiting each of them.
 //!
 //! The map is a B+ tree. Leaves hold the entries. A branch stores for each child the number of
-//! existing keys below it and the revision of their last change. For a count at this revision or a
-//! later one, the stored number is valid. So counting visits two paths from the root to a leaf, and
-//! the leaves that changed since.
+//! existing keys below it and the revision of their last creation or deletion. For a count at this
+//! revision or a later one, the stored number is valid. So counting visits two paths from the root
+//! to a leaf, and the leaves in which keys were created or deleted since.
 //!
 //! Invariants, asserted by `check` in tests:
 //! - Keys are sorted. The `first` of a child is greater than every key of the previous child and
@@ -50,9 +50,20 @@ struct Child {
 struct NodeSummary {
     /// Number of keys that currently exist.
     live_keys: u64,
-    /// Main revision of the last change of any of the keys, including keys that were moved or
-    /// removed since.
+    /// Main revision of the last creation or deletion of any of the keys, including keys that were
+    /// moved or removed since.
     changed: i64,
+}
+
+impl NodeSummary {
+    /// Records a change of one key, which has changed the number of existing keys by `live_delta`.
+    fn add(&mut self, live_delta: i64, at: i64) {
+        if live_delta != 0 {
+            let live_keys = self.live_keys.checked_add_signed(live_delta);
+            self.live_keys = live_keys.expect("the number of keys is not negative");
+            self.changed = self.changed.max(at);
+        }
+    }
 }
 
 /// Result of inserting or updating a key in a node.
@@ -165,15 +176,15 @@ impl Tree {
         let _ = self.root.visit(span, main, &mut visit);
     }
 
-    /// Visits the entries after a key, or all entries, in key order. `visit` may change an entry
+    /// Visits the entries from a key on, or all entries, in key order. `visit` may change an entry
     /// only if the existence of the key at every readable revision stays the same.
     pub fn visit_mut(
         &mut self,
-        after: Option<&Key>,
+        from: Option<&Key>,
         mut visit: impl FnMut(&Key, &mut KeyIndex) -> ControlFlow<()>,
     ) {
         // The result only indicates an early stop, which the caller has requested.
-        let _ = self.root.visit_mut(after, &mut visit);
+        let _ = self.root.visit_mut(from, &mut visit);
     }
 
     /// Returns the number of keys of a span that existed at a main revision. Adds the number of
@@ -203,9 +214,7 @@ impl TreeNode {
                 let find_position = child_index(children, key);
                 let child = &mut children[find_position];
                 let (output, live_delta) = child.node.change(key, at, change)?;
-                let live_keys = child.summary.live_keys.checked_add_signed(live_delta);
-                child.summary.live_keys = live_keys.expect("the number of keys is not negative");
-                child.summary.changed = child.summary.changed.max(at);
+                child.summary.add(live_delta, at);
                 Some((output, live_delta))
             }
         }
@@ -253,12 +262,7 @@ impl TreeNode {
                     child.first = Key::from(key);
                 }
                 let mut entered = child.node.upsert(key, at, is_last, change, make);
-                let live_keys = child
-                    .summary
-                    .live_keys
-                    .checked_add_signed(entered.live_delta);
-                child.summary.live_keys = live_keys.expect("the number of keys is not negative");
-                child.summary.changed = child.summary.changed.max(at);
+                child.summary.add(entered.live_delta, at);
                 if let Some(mut added) = entered.right.take() {
                     // The revision of the last change holds for both halves.
                     added.summary.changed = child.summary.changed;
@@ -326,13 +330,9 @@ impl TreeNode {
                 }
             }
             Self::Branch(children) => {
-                let start = span.from.map_or(0, |from| child_index(children, from));
-                for child in &children[start..] {
-                    if span.ends_before(&child.first) {
-                        break;
-                    }
+                for (child, within) in span.divide(children) {
                     if child.summary.live_keys > 0 || child.summary.changed > main {
-                        child.node.visit(span, main, visit)?;
+                        child.node.visit(within, main, visit)?;
                     }
                 }
             }
@@ -342,21 +342,21 @@ impl TreeNode {
 
     fn visit_mut(
         &mut self,
-        after: Option<&Key>,
+        from: Option<&Key>,
         visit: &mut impl FnMut(&Key, &mut KeyIndex) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         match self {
             Self::Leaf(entries) => {
-                let behind = |after| entries.partition_point(|(key, _)| key <= after);
-                let start = after.map_or(0, behind);
+                let before = |from| entries.partition_point(|(key, _)| key < from);
+                let start = from.map_or(0, before);
                 for (key, entry) in &mut entries[start..] {
                     visit(key, entry)?;
                 }
             }
             Self::Branch(children) => {
-                let start = after.map_or(0, |after| child_index(children, after.as_slice()));
+                let start = from.map_or(0, |from| child_index(children, from.as_slice()));
                 for child in &mut children[start..] {
-                    child.node.visit_mut(after, visit)?;
+                    child.node.visit_mut(from, visit)?;
                 }
             }
         }
@@ -374,19 +374,8 @@ impl TreeNode {
                 live_keys.count() as u64
             }
             Self::Branch(children) => {
-                let start = span.from.map_or(0, |from| child_index(children, from));
                 let mut count = 0;
-                for (find_position, child) in children.iter().enumerate().skip(start) {
-                    if span.ends_before(&child.first) {
-                        break;
-                    }
-                    let within = KeySpan {
-                        from: span.from.filter(|from| child.first.as_slice() < *from),
-                        to: match children.get(find_position + 1) {
-                            Some(next) => span.to.filter(|to| *to < next.first.as_slice()),
-                            None => span.to,
-                        },
-                    };
+                for (child, within) in span.divide(children) {
                     let whole = within.from.is_none() && within.to.is_none();
                     let known = child.summary.changed <= main;
                     count += match whole && known {
@@ -437,8 +426,17 @@ impl KeySpan<'_> {
         (start, end.max(start))
     }
 
-    fn ends_before(&self, key: &Key) -> bool {
-        self.to.is_some_and(|to| to <= key.as_slice())
+    /// Returns the children that the span covers, each with the bounds that can lie within it.
+    fn divide(self, children: &[Child]) -> impl Iterator<Item = (&Child, Self)> {
+        let first = self.from.map_or(0, |from| child_index(children, from));
+        let end = self.to.map_or(children.len(), |to| {
+            children.partition_point(|child| compare(child.first.as_slice(), to).is_lt())
+        });
+        (first..end).map(move |position| {
+            let from = self.from.filter(|_| position == first);
+            let to = self.to.filter(|_| position + 1 == end);
+            (&children[position], Self { from, to })
+        })
     }
 }
 

@@ -49,6 +49,8 @@ pub struct RangeWalk {
     last: Option<Vec<u8>>,
     /// Allocated size of the parts in bytes.
     bytes: usize,
+    /// Number of keys in the range, if the caller has counted them.
+    count: Option<u64>,
 }
 
 /// Result of a completed walk.
@@ -113,6 +115,7 @@ impl Store {
             records: 0,
             last: None,
             bytes: 0,
+            count: None,
         })
     }
 }
@@ -128,6 +131,9 @@ impl RangeWalk {
     pub fn is_within(&self, keys: usize, store: &Store) -> bool {
         if self.limit > 0 && self.limit <= keys {
             return true; // `finish` computes the count
+        }
+        if let Some(count) = self.count {
+            return count <= keys as u64;
         }
         let range = KeyRange::new(&self.key, &self.range_end);
         match range {
@@ -163,9 +169,7 @@ impl RangeWalk {
         });
         let (bytes, taken) = match self.keys_only {
             true => read_many::append_keys(view, &lookups, part.bytes_max)?,
-            false => {
-                read_many::append(&lookups, &read_many::find(view, &lookups)?, part.bytes_max)?
-            }
+            false => read_many::append_records(view, &lookups, part.bytes_max)?,
         };
         more |= taken < lookups.len();
         self.last = taken.checked_sub(1).map(|last| lookups[last].key.to_vec());
@@ -181,6 +185,11 @@ impl RangeWalk {
     pub(crate) fn ends_within(&self, keys: usize, store: &Store) -> bool {
         self.is_within(keys, store)
             || (self.at != store.revision && !self.visit_next(store, keys, |_, _| {}))
+    }
+
+    /// Sets the number of keys in the range, which `finish` then does not count.
+    pub(crate) fn set_count(&mut self, count: u64) {
+        self.count = Some(count);
     }
 
     /// Returns true if values are omitted.
@@ -258,12 +267,10 @@ impl RangeWalk {
 
     /// Returns the result after the last part.
     pub fn finish(self, store: &Store) -> WalkResult {
-        let count = match self.limit {
+        let count = self.count.unwrap_or_else(|| match self.limit {
             0 => self.records as u64,
-            _ => store
-                .index
-                .count(KeyRange::new(&self.key, &self.range_end), self.at),
-        };
+            _ => store.count_at(&self.key, &self.range_end, self.at),
+        });
         WalkResult {
             parts: self.parts,
             records: self.records,

@@ -14,6 +14,7 @@ mod hashes;
 mod maintenance;
 mod metrics;
 mod pacing;
+mod page_counts;
 mod point_reads;
 mod ranges;
 mod reads;
@@ -417,6 +418,9 @@ impl<B: Backend> Applier<B> {
             cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
             return Ok(());
         }
+        if let Request::RangeChunk(chunk) = &request {
+            self.count_stream(chunk);
+        }
         let result = match request {
             Request::HashKv(request) => {
                 return self.start_hash(call, Some(request.revision), cx.now, cx);
@@ -445,6 +449,9 @@ impl<B: Backend> Applier<B> {
                 return self.start_chunk(call, identity, chunk, cx);
             }
             Request::Txn(request) => {
+                let Some(request) = self.start_list_txn(call, identity, request, cx) else {
+                    return Ok(());
+                };
                 let result = split_error(self.read_txn(&request, cx.now))?;
                 self.metrics.on_read(&result, false);
                 result

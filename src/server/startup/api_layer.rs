@@ -4,6 +4,7 @@ use std::{io, thread::available_parallelism};
 
 use fated_core::{
     kernel::{ApiError, CallId, Event, Fault, Response, StreamId, StreamItem},
+    node::NodeConfig,
     reactor,
 };
 use fated_platform::failpoint;
@@ -20,6 +21,10 @@ use crate::{
     },
 };
 
+/// Keys of a list that a shared core reads in a step. They take about as long as passing the list
+/// to a read worker.
+const SHARED_STEP_KEYS_MAX: usize = 32;
+
 /// Both ends of an event queue.
 type EventQueue = (UnboundedSender<Event>, UnboundedReceiver<Event>);
 
@@ -30,6 +35,14 @@ pub(super) fn thread_count(settings: &ServerSettings) -> usize {
     match failpoint::in_use() {
         true => 1,
         false => (settings.api_threads).unwrap_or_else(|| default_count(cores())),
+    }
+}
+
+/// Leaves all but short lists to the read workers if several API threads share the core, because
+/// the core then limits the rate.
+pub(super) fn limit_step_reads(settings: &ServerSettings, node: &mut NodeConfig) {
+    if thread_count(settings) > 1 {
+        node.range_first.keys_max = node.range_first.keys_max.min(SHARED_STEP_KEYS_MAX);
     }
 }
 

@@ -21,7 +21,7 @@ use fated_platform::failpoint;
 use serde_json::{Value, json};
 
 use super::{
-    bootstrap,
+    api_layer, bootstrap,
     cluster_info::{self, PeerAccess, RunningCluster},
     identity::MemberIdentity,
     join, repair,
@@ -111,6 +111,7 @@ pub(super) fn boot_locked(
     };
     let (store, recovered, loaded) = read_data(config, &wal, log)?;
     let mut node_config = config.node.clone();
+    api_layer::limit_step_reads(&config.settings, &mut node_config);
     if let Some(stored) = &recovered {
         restart_member(config, stored, &mut node_config, log);
     }

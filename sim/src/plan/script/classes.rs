@@ -112,6 +112,7 @@ impl WorkloadMix {
         match CLASSES[pick(&self.weights, entropy)] {
             StepClass::Plain => self.plain(entropy),
             StepClass::Wide if entropy.one_in(2) => ClientAction::Look(self.filtered_read(entropy)),
+            StepClass::Wide if entropy.one_in(4) => ClientAction::Wide(self.list_txn(entropy)),
             StepClass::Wide => ClientAction::Wide(self.wide(2, entropy)),
             StepClass::Leases => ClientAction::Lease(self.lease(entropy)),
             StepClass::Locks => ClientAction::Lock(self.lock(entropy)),
@@ -211,6 +212,15 @@ impl WorkloadMix {
         }
     }
 
+    /// Draws a transaction with one list in each branch, which read workers may serve.
+    fn list_txn(&self, entropy: &mut Entropy) -> LargeTxnStep {
+        LargeTxnStep {
+            compare: vec![self.condition(entropy)],
+            success: vec![self.txn_read(0, entropy)],
+            failure: vec![self.txn_read(entropy.below(self.keys), entropy)],
+        }
+    }
+
     fn condition(&self, entropy: &mut Entropy) -> Condition {
         let key = entropy.below(self.keys);
         Condition {
@@ -253,12 +263,16 @@ impl WorkloadMix {
             },
             3 => TxnStepOp::Delete { key },
             4 if entropy.one_in(3) => TxnStepOp::Touch { key },
-            _ => TxnStepOp::Read {
-                from: key,
-                to: key + entropy.below(self.keys),
-                back: revision_lag(2, 40, entropy),
-                limit: entropy.below(4).cast_signed(),
-            },
+            _ => self.txn_read(key, entropy),
+        }
+    }
+
+    fn txn_read(&self, from: u64, entropy: &mut Entropy) -> TxnStepOp {
+        TxnStepOp::Read {
+            from,
+            to: from + entropy.below(self.keys),
+            back: revision_lag(2, 40, entropy),
+            limit: entropy.below(4).cast_signed(),
         }
     }
 

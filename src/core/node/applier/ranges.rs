@@ -5,8 +5,8 @@
 //! committed yet. A worker reads, checks and encodes the records. Ranges alternate, and each has
 //! up to `PARTS_PER_RANGE_MAX` parts in progress. A worker also sorts and filters a large response.
 //!
-//! A range within a transaction is not divided and delays other work, as in etcd, because the whole
-//! transaction is served at one position of the log.
+//! A transaction that only reads one page takes the same path. Other ranges within transactions are
+//! not divided and delay other work, as in etcd.
 //!
 //! Invariants: all parts of a range are read at the revision of the first one. A compaction does
 //! not remove records that a range in progress still reads. If the collected records exceed
@@ -15,20 +15,30 @@
 use std::{collections::VecDeque, mem, sync::Arc};
 
 use bytes::Bytes;
-use fated_proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
+use fated_proto::{
+    etcdserverpb::{RangeRequest, TxnRequest},
+    mvccpb::KeyValue,
+};
 
-use super::{Applier, Mail};
+use super::{
+    Applier, Mail,
+    page_counts::{ListRange, PageCounts},
+};
 use crate::{
-    apply::{ApplyError, kv::ChunkPlan, order, split_error},
+    apply::{
+        ApplyError,
+        kv::{self, ChunkPlan},
+        order, split_error, txn,
+    },
     backend::Backend,
     bound,
     kernel::{
         ApiError, CallId, Context, DiskError, Fault, Identity, RangeChunk, ReadOp, ReadOutcome,
-        Response, Ticket, limits,
+        Request, Response, Ticket, limits,
         reads::{IndexEntries, RangeSort, RecordsRead},
     },
     mvcc::{PartLimits, RangeWalk},
-    node::mail::FrontendInput,
+    node::mail::{FrontendInput, LocalRead},
 };
 
 /// Number of parts of one range in progress. With two, a worker finds the next part waiting when it
@@ -44,6 +54,7 @@ pub(super) struct RangeScheduler {
     part: PartLimits,
     /// Tasks in the order in which they get their next part.
     tasks: VecDeque<RangeTask>,
+    counts: PageCounts,
 }
 
 #[derive(Debug)]
@@ -68,6 +79,15 @@ struct RangeTask {
 enum RangeKind {
     Range(RangeRequest),
     Chunk(Box<(RangeChunk, ChunkPlan)>),
+    Txn(Box<ListTxn>),
+}
+
+/// Transaction whose chosen branch is one range.
+#[derive(Debug)]
+struct ListTxn {
+    request: TxnRequest,
+    succeeded: bool,
+    range: RangeRequest,
 }
 
 /// Consecutive keys of a range. Large values need several operations.
@@ -83,8 +103,12 @@ struct RangePart {
 
 impl RangeScheduler {
     pub fn new(first: PartLimits, part: PartLimits) -> Self {
-        let tasks = VecDeque::new();
-        Self { first, part, tasks }
+        Self {
+            first,
+            part,
+            tasks: VecDeque::new(),
+            counts: PageCounts::default(),
+        }
     }
 
     pub fn part_limits(&self) -> PartLimits {
@@ -151,6 +175,15 @@ impl RangeTask {
         match &self.kind {
             RangeKind::Range(request) => request,
             RangeKind::Chunk(chunk) => &chunk.0.request,
+            RangeKind::Txn(txn) => &txn.range,
+        }
+    }
+
+    /// Returns the size of the records above which the call fails.
+    fn bytes_max(&self) -> usize {
+        match self.kind {
+            RangeKind::Range(_) | RangeKind::Chunk(_) => limits::RANGE_BYTES_MAX,
+            RangeKind::Txn(_) => bound!(limits::TXN_READ_BYTES_MAX),
         }
     }
 
@@ -192,8 +225,8 @@ impl<B: Backend> Applier<B> {
             return Ok(());
         }
         let first = self.ranges.first;
-        let begin = || {
-            let mut walk = self.machine.range_walk(&request)?;
+        let mut begin = || {
+            let mut walk = self.counted_walk(&request)?;
             let has_more = !walk.ends_within(first.keys_max, self.machine.store())
                 || self.machine.continue_walk(&mut walk, first)?;
             Ok::<_, ApplyError>((walk, has_more))
@@ -207,6 +240,62 @@ impl<B: Backend> Applier<B> {
             Err(error) => self.reply_to_range(call, Err(error), cx),
         }
         Ok(())
+    }
+
+    /// Begins the walk of a range. A page gets its count from the previous page.
+    fn counted_walk(&mut self, request: &RangeRequest) -> Result<RangeWalk, ApplyError> {
+        let mut walk = self.machine.range_walk(request)?;
+        if let Ok(limit @ 1..) = u64::try_from(request.limit) {
+            let range = list_range(request, walk.revision());
+            walk.set_count(self.ranges.counts.count(self.machine.store(), range, limit));
+        }
+        Ok(walk)
+    }
+
+    /// Starts a transaction of ranges if it reads one page that is too long for the step.
+    /// Otherwise returns it.
+    pub(super) fn start_list_txn(
+        &mut self,
+        call: CallId,
+        identity: Identity,
+        request: TxnRequest,
+        cx: &mut Context<'_, Mail>,
+    ) -> Option<TxnRequest> {
+        let has_long_pages = self.ranges.first.keys_max < limits::RANGE_FIRST_KEYS;
+        let list = has_long_pages.then(|| self.machine.sole_list(&request));
+        let Some((succeeded, range)) = list.flatten() else {
+            return Some(request);
+        };
+        let store = self.machine.store();
+        // Longer lists stay with the pacer, because they have no permit of the API layer.
+        let is_page = |walk: &RangeWalk| {
+            !walk.ends_within(self.ranges.first.keys_max, store)
+                && walk.ends_within(limits::RANGE_FIRST_KEYS + 1, store)
+        };
+        let Some(walk) = self.machine.range_walk(range).ok().filter(is_page) else {
+            return Some(request);
+        };
+        let range = range.clone();
+        let txn = ListTxn {
+            request,
+            succeeded,
+            range,
+        };
+        self.add_range(call, identity, RangeKind::Txn(Box::new(txn)), walk, cx);
+        None
+    }
+
+    /// Counts the keys of a RangeStream at its first chunk, when that is cheap, and keeps the
+    /// result for the last one.
+    pub(super) fn count_stream(&mut self, chunk: &RangeChunk) {
+        let (request, store) = (&chunk.request, self.machine.store());
+        if chunk.after.is_some() {
+            let range = list_range(request, request.revision);
+            self.ranges.counts.keep(range);
+        } else if request.revision <= 0 && !request.range_end.is_empty() {
+            let range = list_range(request, store.revision());
+            self.ranges.counts.count(store, range, chunk.keys_max);
+        }
     }
 
     /// Starts a chunk of a RangeStream for which `is_large_chunk` is true.
@@ -326,8 +415,8 @@ impl<B: Backend> Applier<B> {
                     false => part.decoded.append(&mut decoded),
                 }
                 task.collect_parts();
-                if task.bytes() > limits::RANGE_BYTES_MAX {
-                    self.reply_to_range(task.call, Err(ApiError::ResponseTooLarge), cx);
+                if task.bytes() > task.bytes_max() {
+                    self.reply_to_task(task.call, &task.kind, Err(ApiError::ResponseTooLarge), cx);
                 } else if let Some(task) = self.finish_if_read(task, cx) {
                     self.ranges.tasks.insert(position, task);
                 }
@@ -357,9 +446,14 @@ impl<B: Backend> Applier<B> {
         let result = match (permitted, &task.kind) {
             (Err(error), _) => Err(error),
             (Ok(()), RangeKind::Chunk(chunk)) => {
-                let machine = &self.machine;
-                let response = machine.chunk_from_records(&chunk.1, task.decoded);
-                Ok(Response::RangeChunk(response))
+                let (chunk, plan) = &**chunk;
+                let range = list_range(&chunk.request, plan.revision);
+                let count = || (self.ranges.counts).count(self.machine.store(), range, u64::MAX);
+                Ok(Response::RangeChunk(plan.response(task.decoded, count)))
+            }
+            (Ok(()), RangeKind::Txn(txn)) => {
+                let list = kv::encoded_response(&txn.range, task.walk.finish(self.machine.store()));
+                Ok(txn::list_response(txn.succeeded, list))
             }
             (Ok(()), RangeKind::Range(request)) if order::is_plain(request) => {
                 Ok(self.machine.range_answer(request, task.walk))
@@ -377,8 +471,20 @@ impl<B: Backend> Applier<B> {
                 return Some(task);
             }
         };
-        self.reply_to_range(task.call, result, cx);
+        self.reply_to_task(task.call, &task.kind, result, cx);
         None
+    }
+
+    fn reply_to_task(
+        &mut self,
+        call: CallId,
+        kind: &RangeKind,
+        result: Result<Response, ApiError>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let is_range = !matches!(kind, RangeKind::Txn(_));
+        self.metrics.on_read(&result, is_range);
+        cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
     }
 
     fn reply_to_range(
@@ -394,23 +500,28 @@ impl<B: Backend> Applier<B> {
     /// Restarts every range in progress, because the state was replaced.
     pub(super) fn restart_ranges(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
         for task in mem::take(&mut self.ranges.tasks) {
-            let (call, identity) = (task.call, task.identity);
-            // The new state may have other permissions, and a small range is completed at once.
-            let request = match &task.kind {
-                RangeKind::Range(request) => request,
-                RangeKind::Chunk(chunk) => &chunk.0.request,
+            let request = match task.kind {
+                RangeKind::Range(request) => Request::Range(request),
+                RangeKind::Chunk(chunk) => Request::RangeChunk(chunk.0),
+                RangeKind::Txn(txn) => Request::Txn(txn.request),
             };
-            match (self.machine.admits_range(&identity, request), task.kind) {
-                (Err(error), _) => self.reply_to_range(call, Err(error), cx),
-                (Ok(()), RangeKind::Range(request)) => {
-                    self.start_range(call, identity, request, cx)?;
-                }
-                (Ok(()), RangeKind::Chunk(chunk)) => {
-                    self.start_chunk(call, identity, chunk.0, cx)?;
-                }
-            }
+            // The new state may have other permissions, which `read` checks.
+            let read = LocalRead {
+                call: task.call,
+                identity: task.identity,
+                request,
+            };
+            self.read(read, cx)?;
         }
         Ok(())
+    }
+}
+
+fn list_range(request: &RangeRequest, revision: i64) -> ListRange<'_> {
+    ListRange {
+        key: &request.key,
+        range_end: &request.range_end,
+        revision,
     }
 }
 

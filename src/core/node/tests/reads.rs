@@ -242,3 +242,78 @@ fn a_hash_waits_for_the_commit() {
     };
     assert_eq!((response.hash, response.header.unwrap().revision), expected);
 }
+
+/// Goal: every page has the count of its revision, although keys are created and deleted between
+/// the pages, and a page that skips keys or begins after the end is counted correctly.
+#[test]
+fn later_pages_have_the_count_of_their_revision() {
+    let mut world = filled(1, NodeConfig::default());
+    let revision = world.state_machine(0).store().revision();
+    for (key, count) in [
+        ("k", 20),
+        ("k02\0", 17),
+        ("k02\0", 17),
+        ("k09", 11),
+        ("m", 0),
+    ] {
+        let page = rpc::RangeRequest {
+            key: key.into(),
+            limit: 3,
+            revision,
+            ..all_keys()
+        };
+        let call = world.send(0, Request::Range(page));
+        let Ok(Response::Range(response)) = world.response(call) else {
+            panic!("the page has failed");
+        };
+        assert_eq!(response.count, count, "from {key:?}");
+        world.put(0, &format!("k02-{count}"), "new").unwrap();
+        let delete = rpc::DeleteRangeRequest {
+            key: format!("k{count:02}").into(),
+            ..Default::default()
+        };
+        world.call(0, Request::DeleteRange(delete)).unwrap();
+    }
+}
+
+/// Goal: a transaction of one list returns the branch and the records of its start, although the
+/// compared key and all records are overwritten and compacted while it waits for a worker.
+#[test]
+fn a_list_in_a_transaction_keeps_its_revision() {
+    let list = |limit| rpc::RequestOp {
+        request: Some(rpc::request_op::Request::RequestRange(rpc::RangeRequest {
+            limit,
+            ..all_keys()
+        })),
+    };
+    for (version, succeeded, keys) in [(1, true, KEYS), (2, false, 7)] {
+        let mut world = filled(1, NodeConfig::default());
+        let compare = rpc::Compare {
+            key: "k00".into(),
+            target_union: Some(rpc::compare::TargetUnion::Version(version)),
+            ..Default::default()
+        };
+        let txn = rpc::TxnRequest {
+            compare: vec![compare],
+            success: vec![list(0)],
+            failure: vec![list(7)],
+        };
+        let Response::Txn(expected) = world.state_machine(0).read_txn(&txn).unwrap().joined()
+        else {
+            panic!("not a transaction");
+        };
+        let call = world.send_and_hold(0, Request::Txn(txn));
+        world.overwrite(0, "new");
+        world.compact_all(0, false);
+        world.run_for(SECOND);
+        assert_eq!(world.release_reads(), 0);
+        let Ok(Response::Txn(response)) = world.response(call) else {
+            panic!("the transaction has failed");
+        };
+        assert_eq!(response.succeeded, succeeded);
+        assert_eq!(response.responses, expected.responses);
+        let revision = |txn: &rpc::TxnResponse| txn.header.unwrap().revision;
+        assert_eq!(revision(&response), revision(&expected));
+        assert_eq!(format!("{response:?}").matches("old").count(), keys);
+    }
+}
