@@ -38,6 +38,7 @@ const CORE: &str = "core";
 #[derive(Debug)]
 pub(crate) struct LoadMetrics {
     core_busy: Counter,
+    steps: Histogram,
     thread_busy: CounterVec,
     api_threads: ApiThreadCollector,
     timer_delay: Histogram,
@@ -165,6 +166,12 @@ impl LoadMetrics {
         };
         Self {
             core_busy: register(registry, core_busy.expect("the metric name is valid")),
+            steps: histogram(
+                registry,
+                "fated_core_step_duration_seconds",
+                "Duration of a step of the core with the start of its effects.",
+                (0.000_625, 10),
+            ),
             thread_busy,
             api_threads: register(registry, api_threads),
             timer_delay: histogram(
@@ -216,6 +223,7 @@ impl LoadMetrics {
     /// Records the duration of a step with its effects.
     pub(super) fn on_step(&self, duration: Duration) {
         self.core_busy.inc_by(duration.as_secs_f64());
+        self.steps.observe(duration.as_secs_f64());
     }
 
     /// Records the time by which a step began after its deadline.
