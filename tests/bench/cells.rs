@@ -3,15 +3,20 @@
 use std::{
     io::{Seek, SeekFrom, Write},
     path::Path,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use tokio::time::sleep;
 
 use crate::{
+    access::ServerCertificate,
     beside, big, compaction, leases, many,
+    operation::WorkloadState,
     record::{Measurements, rounded},
+    results::measurement,
     rows::{Row, RowKind, ServerKind},
+    scrape::Scrape,
     server::{Cluster, Launch},
     stolen::CpuTicks,
     workload::{self, Metrics, Workload, WorkloadSpec},
@@ -21,6 +26,8 @@ use crate::{
 const SYNCS: usize = 100;
 /// Size of each synced write in bytes, equal to the log entry of a single put.
 const SYNC_BYTES: usize = 512;
+/// Histogram of the steps of fated's core.
+const STEP_DURATION: &str = "fated_core_step_duration_seconds";
 /// Time for a new member to become idle.
 const IDLE: Duration = Duration::from_secs(3);
 
@@ -40,6 +47,13 @@ pub struct RowSizes {
         default_value_if("small", "true", "100000")
     )]
     pub keys: u64,
+    /// Number of pods of `control-plane`
+    #[arg(
+        long,
+        default_value_t = 150_000,
+        default_value_if("small", "true", "15000")
+    )]
+    pub pods: u64,
     /// Number of leases of `lease-held`
     #[arg(
         long,
@@ -104,6 +118,8 @@ impl RowSizes {
 pub struct ServerUnderTest {
     pub side: ServerKind,
     pub launch: Launch,
+    /// Highest rate of the first server of the pair. `None` for that server.
+    pub first_rate: Option<f64>,
 }
 
 impl ServerUnderTest {
@@ -154,6 +170,7 @@ pub async fn measure(
             };
             load(row, subject, Workload::Put, &spec).await?
         }
+        RowKind::ControlPlane => control_plane(row, subject, sizes).await?,
         RowKind::Many => many::measure(subject, sizes.keys).await?,
         RowKind::ManyPuts => many::puts(subject, sizes.keys).await?,
         RowKind::LeasesHeld => leases::measure_grants(subject, sizes.leases).await?,
@@ -208,6 +225,43 @@ async fn load(
     Ok(measurements)
 }
 
+/// Measures the highest rate, and then the latency at half of the first server's highest rate.
+async fn control_plane(
+    row: &Row,
+    subject: &ServerUnderTest,
+    sizes: &RowSizes,
+) -> Result<Measurements, String> {
+    let certificate = ServerCertificate::generate(&subject.launch.directory)?;
+    let launch = subject.launch.clone().with_tls(Some(&certificate));
+    let cluster = Cluster::start(&launch.with_flags(&[large_quota()]), row.members).await?;
+    let mut spec = WorkloadSpec {
+        keys: sizes.pods,
+        seconds: sizes.seconds,
+        ..WorkloadSpec::new(100, 10)
+    };
+    let conns = workload::connections(&cluster.endpoints(), spec.connections).await?;
+    let (load, state) = (Workload::ControlPlane, Arc::new(WorkloadState::new(&spec)));
+    workload::write_initial_keys(load, &spec, &state, &conns[0]).await?;
+    let mut measurements = workload::run_on(load, &spec, (&conns, &state), &cluster).await?;
+    let rate = subject.first_rate.or(measurement(&measurements, "rate"));
+    spec.rate = (rate.unwrap_or(0.0) as u64 / 2).max(1);
+    let before = Scrape::request(&cluster.members[0].endpoint).await?;
+    let half = workload::run_on(load, &spec, (&conns, &state), &cluster).await?;
+    let after = Scrape::request(&cluster.members[0].endpoint).await?;
+    if let Some(error) = half.get("first_error") {
+        return Err(format!("a call at half the rate failed: {error}"));
+    }
+    let steps = |suffix| after.increase(&before, &format!("{STEP_DURATION}_{suffix}"));
+    if let Some((all, short)) = steps("count").zip(steps("bucket{le=\"0.005\"}")) {
+        measurements.insert("long_steps".into(), rounded(all - short));
+    }
+    measurements.insert("half_rate".into(), half["rate"].clone());
+    measurements.insert("half_rate_p99_ms".into(), half["p99_ms"].clone());
+    measurements.insert("peak_mib".into(), rounded(cluster.peak_mib()?));
+    measurements.insert("disk_mib".into(), rounded(cluster.disk_mib()));
+    Ok(measurements)
+}
+
 /// Returns the measured seconds of a cell.
 fn seconds(workload: Workload, sizes: &RowSizes) -> f64 {
     match workload {
@@ -230,6 +284,7 @@ pub fn estimate_seconds(row: &Row, sizes: &RowSizes, cells: usize) -> f64 {
     scale
         * match row.kind {
             RowKind::Load(workload, _) => cells * (seconds(workload, sizes) + 3.0),
+            RowKind::ControlPlane => cells * (2.0 * sizes.seconds + sizes.pods as f64 / 10_000.0),
             RowKind::Many => cells * 15.0 + sizes.keys as f64 / 10_000.0,
             RowKind::ManyPuts => sizes.keys as f64 / 10_000.0,
             RowKind::LeasesHeld => sizes.leases as f64 / 10_000.0,

@@ -226,6 +226,7 @@ async fn measure(
         if options.old.is_some() && pair.is_multiple_of(2) {
             order.reverse();
         }
+        let mut first_rate = None;
         for side in &order {
             let binary = binaries
                 .get(side)
@@ -233,9 +234,11 @@ async fn measure(
             let subject = ServerUnderTest {
                 side: *side,
                 launch: binary.launch.clone(),
+                first_rate,
             };
             let cell = cells::measure(row, &subject, &options.sizes).await;
             let cell = cell.map_err(|error| format!("{}: {error}", side.name()))?;
+            first_rate = first_rate.or(measurement(&cell, "rate"));
             println!(
                 "{} {} {}: {}",
                 row.name,

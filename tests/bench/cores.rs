@@ -44,11 +44,14 @@ pub struct Options {
     cores: Vec<NonZeroUsize>,
     /// Loads to measure
     #[arg(long, value_enum, value_delimiter = ',')]
-    #[arg(default_value = "range,put,kubernetes")]
+    #[arg(default_value = "range,put,kubernetes,control-plane")]
     load: Vec<ScalingLoad>,
     /// Number of clients for each core of the server
     #[arg(long, default_value_t = 100)]
     clients_per_core: usize,
+    /// Number of pods of the load `control-plane`, which always uses TLS
+    #[arg(long, default_value_t = 150_000)]
+    pods: u64,
     /// Measured seconds of each run
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
@@ -66,6 +69,7 @@ enum ScalingLoad {
     Range,
     Put,
     Kubernetes,
+    ControlPlane,
 }
 
 /// Measurements of one load, with or without TLS.
@@ -109,8 +113,12 @@ pub async fn measure(options: &Options) -> Result<String, String> {
             ScalingLoad::Range => ("reads", Workload::Range),
             ScalingLoad::Put => ("puts", Workload::Put),
             ScalingLoad::Kubernetes => ("Kubernetes", Workload::Kubernetes),
+            ScalingLoad::ControlPlane => ("control plane", Workload::ControlPlane),
         };
         for (suffix, tls) in [("", None), (", TLS", Some(&certificate))] {
+            if tls.is_none() && workload == Workload::ControlPlane {
+                continue;
+            }
             let label = format!("{name}{suffix}");
             let mut points = Vec::new();
             for cores in &counts {
@@ -145,7 +153,10 @@ async fn measure_point(
         endpoint: member.endpoint.clone(),
         workloads: vec![workload],
         clients: options.clients_per_core * cores,
-        keys: KEYS,
+        keys: match workload {
+            Workload::ControlPlane => options.pods,
+            _ => KEYS,
+        },
         // A call costs the load up to twice as much as it costs fated.
         threads: load_cpus.len().clamp(1, 2 * cores),
         cpus: load_cpus.to_vec(),

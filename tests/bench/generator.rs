@@ -15,7 +15,7 @@ use tokio::{sync::oneshot, task::JoinSet, time::sleep};
 
 use crate::{
     client::{Conn, text},
-    kubernetes,
+    control_plane, kubernetes,
     operation::{Client, WorkloadState},
     record::Recorder,
     results::measurement,
@@ -69,10 +69,10 @@ impl Generator {
             ..WorkloadSpec::new(plan.clients, 1)
         };
         let conn = Conn::open(&plan.endpoint).await?;
-        for workload in &plan.workloads {
-            workload::write_initial_keys(*workload, &spec, &conn).await?;
-        }
         let state = Arc::new(WorkloadState::new(&spec));
+        for workload in &plan.workloads {
+            workload::write_initial_keys(*workload, &spec, &state, &conn).await?;
+        }
         let mut generator = Self {
             threads: Vec::new(),
         };
@@ -172,9 +172,13 @@ impl LoadShare {
         let numbers = (self.index..plan.clients).step_by(plan.threads);
         let count = numbers.len().div_ceil(CLIENTS_PER_CONNECTION);
         let conns = workload::connections(std::slice::from_ref(&plan.endpoint), count).await?;
-        let background = match self.index == 0 && plan.workloads.contains(&Workload::Kubernetes) {
-            true => kubernetes::background(&conns, &self.recorder).await?,
-            false => JoinSet::new(),
+        let starts = |workload| self.index == 0 && plan.workloads.contains(&workload);
+        let background = if starts(Workload::Kubernetes) {
+            kubernetes::background(&conns, &self.recorder).await?
+        } else if starts(Workload::ControlPlane) {
+            control_plane::background(&conns, &self.recorder).await?
+        } else {
+            JoinSet::new()
         };
         let mut clients = JoinSet::new();
         for (number, conn) in numbers.zip(conns.iter().cycle()) {

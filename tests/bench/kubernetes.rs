@@ -16,13 +16,13 @@ use std::{
 
 use bytes::Bytes;
 use fated::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest, WatchCreateRequest,
-    response_op::Response,
+    LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+    WatchResponse, response_op::Response,
 };
 use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
-    client::{Conn, frame},
+    client::{Conn, Stream, frame},
     fill,
     methods::{GRANT, KEEP_ALIVE, RANGE, TXN, WATCH, get, range, swap, watch},
     record::Recorder,
@@ -157,11 +157,17 @@ async fn update(conn: &mut Conn, objects: &KnownObjects, number: u64) -> Result<
     }
 }
 
-/// Starts the watches and the lease renewals.
-pub async fn background(conns: &[Conn], recorder: &Arc<Recorder>) -> Result<JoinSet<()>, String> {
-    let mut tasks = JoinSet::new();
+/// Opens the watches of the API servers for the selected kinds, each on a stream of its own.
+pub async fn open_watches(
+    conns: &[Conn],
+    is_watched: fn(&str) -> bool,
+) -> Result<Vec<(&'static str, Stream<WatchRequest, WatchResponse>)>, String> {
+    let mut streams = Vec::new();
     let kinds = std::iter::repeat_n(KINDS, API_SERVERS).flatten();
-    for (kind, conn) in kinds.zip(conns.iter().cycle()) {
+    for (kind, conn) in kinds
+        .filter(|kind| is_watched(kind))
+        .zip(conns.iter().cycle())
+    {
         let create = watch(WatchCreateRequest {
             key: format!("/registry/{kind}/").into(),
             range_end: format!("/registry/{kind}0").into(),
@@ -173,6 +179,15 @@ pub async fn background(conns: &[Conn], recorder: &Arc<Recorder>) -> Result<Join
         if !stream.next().await?.created {
             return Err("an event before the watch".to_owned());
         }
+        streams.push((kind, stream));
+    }
+    Ok(streams)
+}
+
+/// Starts the watches and the lease renewals.
+pub async fn background(conns: &[Conn], recorder: &Arc<Recorder>) -> Result<JoinSet<()>, String> {
+    let mut tasks = JoinSet::new();
+    for (_, mut stream) in open_watches(conns, |_| true).await? {
         let recorder = Arc::clone(recorder);
         tasks.spawn(async move {
             loop {

@@ -13,6 +13,7 @@ mod cells;
 mod client;
 mod compaction;
 mod compare;
+mod control_plane;
 mod core;
 mod cores;
 mod events;

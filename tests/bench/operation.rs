@@ -13,6 +13,7 @@ use fated::pb::etcdserverpb::{
 
 use crate::{
     client::{Conn, Stream, frame},
+    control_plane::ClusterObjects,
     key, kubernetes,
     methods::{GRANT, KEEP_ALIVE, PUT, RANGE, TXN, get, put, range, swap, txn},
     workload::{Workload, WorkloadSpec, scramble, value},
@@ -37,6 +38,7 @@ pub struct WorkloadState {
     value: Bytes,
     next: AtomicU64,
     objects: kubernetes::KnownObjects,
+    pub cluster: Arc<ClusterObjects>,
 }
 
 impl WorkloadState {
@@ -47,6 +49,7 @@ impl WorkloadState {
             value: value(spec.value_bytes),
             next: AtomicU64::new(0),
             objects: kubernetes::KnownObjects::new(),
+            cluster: Arc::new(ClusterObjects::new(spec.keys.max(1))),
         }
     }
 }
@@ -109,6 +112,12 @@ impl Client {
             Workload::Mixed => self.get(random / 10, ReadConsistency::Linearizable).await,
             Workload::Kubernetes => {
                 kubernetes::run_operation(&mut self.conn, &self.shared.objects, random).await
+            }
+            Workload::ControlPlane => {
+                self.shared
+                    .cluster
+                    .run_operation(&mut self.conn, random)
+                    .await
             }
             Workload::Lease => self.lease().await,
             Workload::Watch | Workload::WatchMany => self.put(random).await,

@@ -74,6 +74,8 @@ pub struct Target {
 pub enum RowKind {
     /// A workload on a new cluster
     Load(Workload, WorkloadSpec),
+    /// The recorded load of Kubernetes over TLS, without and then with a fixed rate
+    ControlPlane,
     /// Many keys loaded with transactions, then ranges, a snapshot and restarts
     Many,
     /// Many keys loaded with single puts
@@ -229,6 +231,7 @@ pub fn all() -> Vec<Row> {
     let mut rows = puts();
     rows.extend(ranges());
     rows.extend(mixes());
+    rows.extend(control_planes());
     rows.extend(watches());
     rows.extend([
         load(
@@ -439,6 +442,19 @@ fn mixes() -> Vec<Row> {
             ),
             2.0,
         ),
+    ]
+}
+
+fn control_planes() -> [Row; 2] {
+    let with_targets = |name, description| {
+        row(name, description, RowKind::ControlPlane)
+            .rate(4.0)
+            .etcd("half_rate_p99_ms", Bound::AtMost(0.25))
+            .own("long_steps", Bound::AtMost(0.0))
+    };
+    [
+        with_targets("control-plane", "Kubernetes with 150,000 pods, TLS"),
+        with_targets("control-plane3", "the same on three members").three_members(),
     ]
 }
 

@@ -63,6 +63,7 @@ fn sizes() -> RowSizes {
     RowSizes {
         seconds: 0.3,
         keys: 2000,
+        pods: 1000,
         leases: 200,
         leases_ending: 100,
         ending_seconds: 5,
@@ -102,6 +103,7 @@ async fn assert_rows_are_measured(filter: impl Fn(&RowKind) -> bool) {
     let subject = ServerUnderTest {
         side: ServerKind::Fated,
         launch: launch(),
+        first_rate: None,
     };
     for row in rows::all().iter().filter(|row| filter(&row.kind)) {
         let done = cells::measure(row, &subject, &sizes()).await;
@@ -131,6 +133,11 @@ async fn many_keys_work() {
 }
 
 #[tokio::test]
+async fn control_planes_work() {
+    assert_rows_are_measured(|kind| matches!(kind, RowKind::ControlPlane)).await;
+}
+
+#[tokio::test]
 async fn leases_work() {
     assert_rows_are_measured(|kind| matches!(kind, RowKind::LeasesHeld | RowKind::LeasesEnding))
         .await;
@@ -154,6 +161,7 @@ async fn delayed_syncs_delay_puts() {
     let subject = ServerUnderTest {
         side: ServerKind::Fated,
         launch: launch(),
+        first_rate: None,
     };
     let measurements = match cells::measure(row, &subject, &sizes()).await {
         Err(error) if error.contains(NO_SYNC_DELAY) => return eprintln!("skipped: {error}"),

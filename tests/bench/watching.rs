@@ -120,6 +120,7 @@ pub fn has_own_writers(workload: Workload) -> bool {
         | Workload::Stm
         | Workload::Mixed
         | Workload::Kubernetes
+        | Workload::ControlPlane
         | Workload::Lease => false,
     }
 }

@@ -19,7 +19,7 @@ use tokio::{
 
 use crate::{
     client::Conn,
-    fill, kubernetes,
+    control_plane, fill, kubernetes,
     operation::{Client, WorkloadState},
     record::{Measurements, Recorder, rounded},
     server::cpu_seconds,
@@ -55,6 +55,8 @@ pub enum Workload {
     /// Kubernetes-like mix: limited lists, updates by mod revision, reads, prefix watches, node
     /// leases
     Kubernetes,
+    /// Recorded mix of the API servers of Kubernetes, with `--keys` pods
+    ControlPlane,
     /// Lease grants, each followed by ten keep-alives
     Lease,
     /// Watchers of one key on ten streams. Each event counts as an operation
@@ -157,19 +159,31 @@ pub async fn run(
     metrics: &impl Metrics,
 ) -> Result<Measurements, String> {
     let conns = connections(endpoints, spec.connections).await?;
-    write_initial_keys(workload, spec, &conns[0]).await?;
+    let state = Arc::new(WorkloadState::new(spec));
+    write_initial_keys(workload, spec, &state, &conns[0]).await?;
+    run_on(workload, spec, (&conns, &state), metrics).await
+}
+
+/// Runs a workload whose keys are written, and returns its measurements.
+pub async fn run_on(
+    workload: Workload,
+    spec: &WorkloadSpec,
+    (conns, state): (&[Conn], &Arc<WorkloadState>),
+    metrics: &impl Metrics,
+) -> Result<Measurements, String> {
     let recorder = Arc::new(Recorder::new());
     // Dropping a `JoinSet` aborts its tasks.
     let mut clients = JoinSet::new();
     let background = match workload {
-        Workload::Kubernetes => kubernetes::background(&conns, &recorder).await?,
+        Workload::Kubernetes => kubernetes::background(conns, &recorder).await?,
+        Workload::ControlPlane => control_plane::background(conns, &recorder).await?,
         _ if watching::has_own_writers(workload) => {
-            watching::start(workload, spec, &conns, &recorder).await?
+            watching::start(workload, spec, conns, &recorder).await?
         }
         _ => JoinSet::new(),
     };
     if !watching::has_own_writers(workload) {
-        start(&mut clients, workload, spec, &conns, &recorder);
+        start_on(&mut clients, workload, spec, (conns, state), &recorder);
     }
     let measurements = measure_interval(spec, &recorder, metrics).await?;
     // Waits for open requests, so that the next phase starts with an idle server.
@@ -184,6 +198,7 @@ pub async fn run(
 pub async fn write_initial_keys(
     workload: Workload,
     spec: &WorkloadSpec,
+    state: &WorkloadState,
     conn: &Conn,
 ) -> Result<(), String> {
     match workload {
@@ -193,6 +208,7 @@ pub async fn write_initial_keys(
         | Workload::TxnMixed
         | Workload::Mixed => fill::run(conn, spec.keys, &value(spec.value_bytes)).await?,
         Workload::Kubernetes => kubernetes::fill(conn).await?,
+        Workload::ControlPlane => state.cluster.fill(conn).await?,
         Workload::Put
         | Workload::Connect
         | Workload::TxnPut
@@ -215,10 +231,20 @@ pub fn start(
     conns: &[Conn],
     recorder: &Arc<Recorder>,
 ) {
-    let shared = Arc::new(WorkloadState::new(spec));
+    let state = Arc::new(WorkloadState::new(spec));
+    start_on(tasks, workload, spec, (conns, &state), recorder);
+}
+
+fn start_on(
+    tasks: &mut JoinSet<()>,
+    workload: Workload,
+    spec: &WorkloadSpec,
+    (conns, state): (&[Conn], &Arc<WorkloadState>),
+    recorder: &Arc<Recorder>,
+) {
     let started_at = Instant::now();
     for (number, conn) in (0..spec.clients).zip(conns.iter().cycle()) {
-        let client = Client::new(workload, number as u64, conn.clone(), Arc::clone(&shared));
+        let client = Client::new(workload, number as u64, conn.clone(), Arc::clone(state));
         let pace = (spec.rate > 0).then(|| RateSchedule {
             started_at,
             gap: Duration::from_secs_f64(spec.clients as f64 / spec.rate as f64),
