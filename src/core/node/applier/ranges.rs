@@ -179,14 +179,6 @@ impl RangeTask {
         }
     }
 
-    /// Returns the size of the records above which the call fails.
-    fn bytes_max(&self) -> usize {
-        match self.kind {
-            RangeKind::Range(_) | RangeKind::Chunk(_) => limits::RANGE_BYTES_MAX,
-            RangeKind::Txn(_) => bound!(limits::TXN_READ_BYTES_MAX),
-        }
-    }
-
     /// Appends the completed parts at the front to the result.
     fn collect_parts(&mut self) {
         while self.parts.front().is_some_and(RangePart::is_complete) {
@@ -267,7 +259,6 @@ impl<B: Backend> Applier<B> {
             return Some(request);
         };
         let store = self.machine.store();
-        // Longer lists stay with the pacer, because they have no permit of the API layer.
         let is_page = |walk: &RangeWalk| {
             !walk.ends_within(self.ranges.first.keys_max, store)
                 && walk.ends_within(limits::RANGE_FIRST_KEYS + 1, store)
@@ -283,6 +274,26 @@ impl<B: Backend> Applier<B> {
         };
         self.add_range(call, identity, RangeKind::Txn(Box::new(txn)), walk, cx);
         None
+    }
+
+    /// Serves a transaction from the current state, because its list is too large for the workers.
+    fn restart_in_step(
+        &mut self,
+        call: CallId,
+        identity: &Identity,
+        request: &TxnRequest,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        let result = match self
+            .machine
+            .admits(identity, &Request::Txn(request.clone()))
+        {
+            Ok(()) => split_error(self.read_txn(request, cx.now))?,
+            Err(error) => Err(error),
+        };
+        self.metrics.on_read(&result, false);
+        cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
+        Ok(())
     }
 
     /// Counts the keys of a RangeStream at its first chunk, when that is cheap, and keeps the
@@ -415,8 +426,12 @@ impl<B: Backend> Applier<B> {
                     false => part.decoded.append(&mut decoded),
                 }
                 task.collect_parts();
-                if task.bytes() > task.bytes_max() {
-                    self.reply_to_task(task.call, &task.kind, Err(ApiError::ResponseTooLarge), cx);
+                if let RangeKind::Txn(txn) = &task.kind
+                    && task.bytes() > txn_bytes_max()
+                {
+                    self.restart_in_step(task.call, &task.identity, &txn.request, cx)?;
+                } else if task.bytes() > limits::RANGE_BYTES_MAX {
+                    self.reply_to_range(task.call, Err(ApiError::ResponseTooLarge), cx);
                 } else if let Some(task) = self.finish_if_read(task, cx) {
                     self.ranges.tasks.insert(position, task);
                 }
@@ -515,6 +530,12 @@ impl<B: Backend> Applier<B> {
         }
         Ok(())
     }
+}
+
+/// Returns the size of the records up to which workers read the list of a transaction. Only the
+/// pacer limits the memory of larger responses to concurrent transactions.
+fn txn_bytes_max() -> usize {
+    limits::RANGE_FIRST_BYTES.min(bound!(limits::TXN_READ_BYTES_MAX))
 }
 
 fn list_range(request: &RangeRequest, revision: i64) -> ListRange<'_> {

@@ -317,3 +317,26 @@ fn a_list_in_a_transaction_keeps_its_revision() {
         assert_eq!(format!("{response:?}").matches("old").count(), keys);
     }
 }
+
+/// Goal: transactions with large lists cannot bypass the pacer through the workers. Method: of many
+/// concurrent ones, some must be rejected, and the others must be complete.
+#[test]
+fn large_lists_in_transactions_are_paced() {
+    let mut world = filled(1, NodeConfig::default());
+    world.overwrite(0, &"v".repeat(1 << 20));
+    let request = Some(rpc::request_op::Request::RequestRange(all_keys()));
+    let txn = rpc::TxnRequest {
+        success: vec![rpc::RequestOp { request }],
+        ..Default::default()
+    };
+    let calls = [(); 12].map(|()| world.send(0, Request::Txn(txn.clone())));
+    let mut rejected = 0;
+    for call in calls {
+        match world.response(call) {
+            Ok(response) => assert!(matches!(response, Response::Txn(txn)
+                if prost::Message::encoded_len(&txn) > KEYS << 20)),
+            Err(error) => rejected += usize::from(error == ApiError::TooManyRequests),
+        }
+    }
+    assert!((1..12).contains(&rejected), "{rejected} were rejected");
+}
