@@ -48,6 +48,7 @@ use crate::{
         ApiError, CallId, Context, DiskError, DiskErrorKind, DiskOp, DiskOutcome, Effect, Fault,
         Instant, MemberId, Response, SnapshotId, StoreCursor, Term, Ticket,
         effect::{Caller, LogLevel, LogLine},
+        limits,
     },
     raft::{RoleChange, SnapshotMeta},
 };
@@ -124,6 +125,8 @@ struct IncomingTransfer {
     meta: SnapshotMeta,
     /// Sequence number of the next chunk to accept.
     next_sequence: u64,
+    /// Data of the chunks that have arrived before that one, and whether each is the last.
+    early: BTreeMap<u64, (Bytes, bool)>,
     /// Number of chunks written to the staged snapshot.
     staged: u64,
     sealed: bool,
@@ -384,19 +387,26 @@ impl Snapshots {
         let Some(incoming) = &mut self.incoming else {
             return;
         };
-        if incoming.sealed || chunk.sequence != incoming.next_sequence {
-            // The chunk is early, late or a duplicate. The acknowledgment contains the sequence
-            // number to continue with.
-            self.ack(cx);
-            return;
+        // An early chunk is kept, because the sender would repeat it only after `RESEND_INTERVAL`.
+        let (next, window) = (incoming.next_sequence, limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX);
+        let is_next = !incoming.sealed && chunk.sequence == next;
+        if !incoming.sealed && (next..next + window).contains(&chunk.sequence) {
+            (incoming.early).insert(chunk.sequence, (chunk.data, chunk.last));
         }
-        incoming.next_sequence += 1;
-        incoming.sealed = chunk.last;
-        let id = incoming.local;
-        let data = chunk.data;
-        self.submit(SnapshotJob::Staged(id), DiskOp::StageWrite { id, data }, cx);
-        if chunk.last {
-            self.submit(SnapshotJob::Sealed(id), DiskOp::StageSeal { id }, cx);
+        if !is_next {
+            // The acknowledgment contains the sequence number to continue with.
+            return self.ack(cx);
+        }
+        while let Some(incoming) = self.incoming.as_mut().filter(|it| !it.sealed)
+            && let Some((data, is_last)) = incoming.early.remove(&incoming.next_sequence)
+        {
+            incoming.next_sequence += 1;
+            incoming.sealed = is_last;
+            let id = incoming.local;
+            self.submit(SnapshotJob::Staged(id), DiskOp::StageWrite { id, data }, cx);
+            if is_last {
+                self.submit(SnapshotJob::Sealed(id), DiskOp::StageSeal { id }, cx);
+            }
         }
     }
 
@@ -424,6 +434,7 @@ impl Snapshots {
             local,
             meta,
             next_sequence: 0,
+            early: BTreeMap::new(),
             staged: 0,
             sealed: false,
         });

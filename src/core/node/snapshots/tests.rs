@@ -238,3 +238,18 @@ fn an_unpinned_snapshot_ends_its_transfer() {
     sender.input(now, SnapshotsInput::Done { ticket, outcome });
     assert_eq!(done(&sender), Some(false));
 }
+
+/// Goal: chunks that overtake each other are staged in order without a retransmission.
+#[test]
+fn early_chunks_are_kept() {
+    let now = Instant::ZERO;
+    let mut chunks = sender(now, 5).take_peer_messages();
+    assert_eq!(chunks.len(), 5);
+    chunks[1..].reverse();
+    let mut receiver = Endpoint::new();
+    for chunk in chunks {
+        receiver.input(now, chunk);
+    }
+    receiver.disk(now, 5);
+    assert!(restores(&receiver));
+}
