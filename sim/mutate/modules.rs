@@ -98,7 +98,7 @@ pub const SIMULATED: &[Module] = &[
 ];
 
 /// Names of files and folders that production does not run.
-const TEST_CODE: &[&str] = &["tests", "tests.rs", "fuzz.rs", "model.rs"];
+const TEST_CODE: &[&str] = &["tests", "tests.rs", "fuzz.rs"];
 
 impl Module {
     /// Returns the source files of the module, relative to `core`, in a fixed order.

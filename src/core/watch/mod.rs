@@ -30,8 +30,6 @@ mod stream;
 mod watcher;
 
 #[cfg(test)]
-mod model;
-#[cfg(test)]
 mod tests;
 
 use std::time::Duration;

@@ -5,15 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::watch_request::RequestUnion};
 
-use super::{
-    History, Hub, HubSettings,
-    model::{EventLog, kv},
-};
+use self::model::{EventLog, kv};
+use super::{History, Hub, HubSettings};
 use crate::kernel::{ApiError, Credentials, Entropy, Instant, StreamId, StreamItem};
 
 mod driven;
 mod flow;
 mod large;
+mod model;
 
 const A: StreamId = StreamId::new(1);
 const B: StreamId = StreamId::new(2);

@@ -7,8 +7,8 @@ use std::collections::btree_map::Entry;
 
 use proptest::prelude::*;
 
+use super::model::{ModelClient, check};
 use super::*;
-use crate::watch::model::{ModelClient, check};
 
 const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
 

@@ -9,8 +9,8 @@ use fated_proto::{
 };
 use prost::Message;
 
-use super::{History, HubSettings, Replay};
 use crate::kernel::{ApiError, DiskError, StreamId, StreamItem};
+use crate::watch::{History, HubSettings, Replay, batch};
 
 /// Log of all events. Compaction only forbids access to old revisions.
 #[derive(Clone, Default, Debug)]
@@ -312,7 +312,7 @@ impl ModelClient {
         self.in_flight += bytes;
         self.blocked |= self.in_flight >= settings.window(self.in_flight + others);
         let size = response.encoded_len() as u64;
-        let wire = bytes - super::batch::overhead_bytes(response);
+        let wire = bytes - batch::overhead_bytes(response);
         assert!(
             size <= wire && wire <= size + 40,
             "{size} bytes, not {wire}"
