@@ -104,7 +104,6 @@ impl Workspace {
     pub fn build_tests(&self) -> Result<BTreeMap<String, PathBuf>> {
         let arguments = [
             &["test", "--no-run", "-p", "fated-core"][..],
-            &["--config", "profile.dev.package.fated-core.opt-level=1"],
             &["--config", "profile.dev.debug=false"],
         ];
         self.build("tests", &arguments.concat())

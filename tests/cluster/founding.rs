@@ -114,7 +114,8 @@ fn members_bootstrap_by_dns_records() {
 fn initial_members_may_know_each_other_by_other_names() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let plans = ["a", "b", "c"].map(|name| MemberPlan::new(name, home.path(), &[]));
+    let flags = ["--founding-timeout=1s".to_owned()];
+    let plans = ["a", "b", "c"].map(|name| MemberPlan::new(name, home.path(), &flags));
     let calls = |own: &str, other: &MemberPlan| match other.name == own {
         true => format!("{own}={}", other.peer_url()),
         false => format!("{}-says-{own}={}", other.name, other.peer_url()),

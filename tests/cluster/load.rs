@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(4);
 
 /// Pause once the awaited changes are acknowledged, so that a test that waits for something else
 /// uses little processor time.
-const IDLE_PAUSE: Duration = Duration::from_millis(60);
+const IDLE_PAUSE: Duration = Duration::from_millis(120);
 
 /// Running clients. [`Load::finish`] stops them and propagates their panics.
 #[derive(Debug)]

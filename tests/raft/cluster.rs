@@ -454,13 +454,7 @@ fn seeds_of_fixed_bugs_pass() {
 /// Goal: the random schedules reach all rare paths that they are meant to test.
 #[test]
 fn schedules_reach_the_rare_paths() {
-    let mut event_counts = std::collections::BTreeMap::new();
-    for seed in 0..120 {
-        for (event, count) in run(seed, 4000).observer.event_counts {
-            *event_counts.entry(event).or_insert(0) += count;
-        }
-    }
-    for event in [
+    let mut missing = vec![
         "leader elected",
         "append refused",
         "pre-vote refused",
@@ -474,12 +468,15 @@ fn schedules_reach_the_rare_paths() {
         "read answered",
         "committed before the own disk",
         "committed an older term",
-    ] {
-        assert!(
-            event_counts.contains_key(event),
-            "no schedule reached: {event} ({event_counts:?})"
-        );
+    ];
+    for seed in 0..120 {
+        let reached = run(seed, 4000).observer.event_counts;
+        missing.retain(|event| !reached.contains_key(event));
+        if missing.is_empty() {
+            return;
+        }
     }
+    panic!("no schedule reached: {missing:?}");
 }
 
 /// Goal: a seed determines the schedule. Method: runs it twice and compares the ledgers.

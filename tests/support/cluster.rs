@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 use super::{
     TIMEOUT,
     client::Client,
-    permit::{PERMITS, Permit},
+    permit::Permit,
     server::{MemberPlan, Server},
     wait_for,
 };
@@ -21,7 +21,6 @@ pub const SLOW_ELECTIONS: &str = "--election-timeout=10000";
 pub struct ClusterBuilder {
     members: usize,
     flags: Vec<String>,
-    permits: usize,
 }
 
 /// A running cluster. Dropping it stops all members.
@@ -42,15 +41,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// Prevents other tests with servers from running at the same time.
-    pub fn exclusive(mut self) -> Self {
-        self.permits = PERMITS;
-        self
-    }
-
     /// Starts all members and waits until they are ready.
     pub fn start(self) -> Cluster {
-        let permit = Permit::take(self.permits);
+        let permit = Permit::take(1);
         let home = tempfile::tempdir().expect("a directory for the cluster");
         let plans = MemberPlan::cluster(self.members, home.path(), &self.flags);
         let mut cluster = Cluster {
@@ -71,7 +64,6 @@ impl Cluster {
         ClusterBuilder {
             members,
             flags: Vec::new(),
-            permits: 1,
         }
     }
 

@@ -4,7 +4,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 
 /// Number of permits. A test with servers holds one. They limit the load if `--test-threads`
 /// exceeds the number in `.cargo/config.toml`.
-pub const PERMITS: usize = 12;
+const PERMITS: usize = 12;
 
 static FREE_PERMITS: Mutex<usize> = Mutex::new(PERMITS);
 static PERMIT_RELEASED: Condvar = Condvar::new();

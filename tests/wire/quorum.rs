@@ -16,7 +16,7 @@ use super::{
     server::{Client, MemberPlan, Server, code_and_text},
     watches::{Stream, create_request},
 };
-use crate::support::{TIMEOUT, cluster::SLOW_ELECTIONS, eventually, server::http_get};
+use crate::support::{TIMEOUT, eventually, server::http_get};
 
 fn with_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
@@ -76,7 +76,8 @@ async fn leader_of(servers: &[Server]) -> (usize, Vec<u64>) {
 /// remaining one.
 #[tokio::test]
 async fn errors_without_leader_or_quorum_are_exact() {
-    let mut servers = spawn_members(3, SLOW_ELECTIONS);
+    // Long enough for the leader to stay on a busy machine. The test waits for five such timeouts.
+    let mut servers = spawn_members(3, "--election-timeout=3000");
     for server in &servers {
         server.wait_ready().await;
     }
