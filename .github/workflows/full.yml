@@ -16,7 +16,7 @@ permissions:
 jobs:
   full:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 360
     container:
       image: rust:1-bookworm
       # Some tests create namespaces and mounts.
@@ -28,6 +28,8 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/prepare
       - run: tests/packages java:default-jdk-headless mvn:maven
+      # The suites `backup`, `release` and `switch` install programs from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
       - run: xargs .ci/full <<<"$SUITES"
         shell: bash
         env:
