@@ -301,13 +301,11 @@ impl Consensus {
         }));
     }
 
-    /// Returns the time of the next tick or failover slot.
+    /// Returns the time of the next tick, failover slot or attempt to find a transferee.
     pub fn deadline(&self) -> Option<Instant> {
-        self.succession
-            .next_slot
-            .into_iter()
-            .chain([self.next_tick])
-            .min()
+        let retry_at = self.search.as_ref().and_then(|search| search.retry_at);
+        let deadlines = [Some(self.next_tick), self.succession.next_slot, retry_at];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Ticks raft once, even after a long stall. Time in which this member could not send

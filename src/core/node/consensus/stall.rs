@@ -83,7 +83,8 @@ pub(super) struct TransfereeSearch {
     /// Transferee of the last attempt, which failed.
     last_transferee: Option<MemberId>,
     attempts: u32,
-    retry_at: Instant,
+    /// End of the pause before the next attempt.
+    pub(super) retry_at: Option<Instant>,
 }
 
 impl Consensus {
@@ -131,7 +132,7 @@ impl Consensus {
                 probe: None,
                 last_transferee: None,
                 attempts: 0,
-                retry_at: cx.now,
+                retry_at: None,
             }
         });
         search.cause = cause;
@@ -167,8 +168,9 @@ impl Consensus {
         let Some(search) = &mut self.search else {
             return;
         };
+        search.retry_at = search.retry_at.filter(|at| cx.now < *at);
         let is_leader = self.raft.role() == Role::Leader;
-        if !is_leader || self.raft.transferee().is_some() || cx.now < search.retry_at {
+        if !is_leader || self.raft.transferee().is_some() || search.retry_at.is_some() {
             return;
         }
         let term = self.raft.term();
@@ -187,7 +189,7 @@ impl Consensus {
         if search.cause == SearchCause::LaggingLog && durable >= entry.committed {
             // The quorum is not much faster than this member, so a transfer would not help now.
             search.probe = None;
-            search.retry_at = cx.now.after(self.heartbeat);
+            search.retry_at = Some(cx.now.after(self.heartbeat));
             return;
         }
         if search.cause == SearchCause::StalledLog && durable >= probe {
@@ -219,7 +221,7 @@ impl Consensus {
             probe: None,
             last_transferee: Some(to),
             attempts: (search.attempts + 1).min(PAUSE_DOUBLINGS),
-            retry_at: cx.now.after(pause),
+            retry_at: Some(cx.now.after(pause)),
         };
         self.raft.transfer_leadership(to);
         warn("transferring leadership", Some(to), cx);
