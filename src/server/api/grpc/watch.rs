@@ -56,6 +56,10 @@ async fn forward(
             Ok(Some(mut request)) => {
                 if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
                     trace::watch(&trace_context, create);
+                    // From a client, this number is an unknown filter, which has no effect.
+                    create
+                        .filters
+                        .retain(|filter| *filter != EXPIRED_TOKEN_FILTER);
                     if credentials.is_expired() {
                         create.filters.push(EXPIRED_TOKEN_FILTER);
                     }

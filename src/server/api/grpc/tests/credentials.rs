@@ -109,7 +109,11 @@ async fn a_watch_stream_checks_the_expiry_for_each_watch() {
     let opened = expiring.fixture.events.recv().await;
     assert!(matches!(opened, Some(Event::StreamOpened { .. })));
     let create = async |fixture: &mut Fixture| {
-        let request_union = Some(RequestUnion::CreateRequest(Default::default()));
+        // A client's own filter with this number must not count as an expiry.
+        let request_union = Some(RequestUnion::CreateRequest(rpc::WatchCreateRequest {
+            filters: vec![EXPIRED_TOKEN_FILTER],
+            ..Default::default()
+        }));
         let request = rpc::WatchRequest { request_union };
         requests.send(request).await.unwrap();
         let Some(Event::StreamItem { item, .. }) = fixture.events.recv().await else {
