@@ -17,6 +17,8 @@ mod linux;
 mod portable;
 #[cfg(feature = "process")]
 pub mod restart;
+#[cfg(feature = "rsa")]
+pub mod rsa;
 
 #[cfg(all(target_os = "linux", not(portable)))]
 use linux as system;

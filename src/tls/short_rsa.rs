@@ -3,16 +3,13 @@
 
 use std::sync::Arc;
 
-use rsa::{
-    PrivateKey, PublicKey, pkcs1::DecodeRsaPrivateKey, pkcs1::DecodeRsaPublicKey,
-    pkcs8::DecodePrivateKey, pkcs8::EncodePublicKey, traits::PublicKeyParts,
-};
+use aws_lc_rs::digest::{self, Digest};
+use fated_platform::rsa::{RsaKey, RsaPadding};
 use rustls::{
     Error, SignatureAlgorithm, SignatureScheme,
     pki_types::{AlgorithmIdentifier, PrivateKeyDer, SubjectPublicKeyInfoDer, alg_id},
-    sign::{Signer, SigningKey},
+    sign::{Signer, SigningKey, public_key_to_spki},
 };
-use sha2::{Sha256, Sha384, Sha512};
 
 /// Minimum length of a key in bits, as in Go.
 pub(crate) const BITS_MIN: usize = 1024;
@@ -33,47 +30,38 @@ const PSS_BYTES: usize = 2;
 
 /// A short private RSA key.
 #[derive(Clone, Debug)]
-pub struct ShortKey(Arc<PrivateKey>);
+pub struct ShortKey(Arc<RsaKey>);
 
 impl ShortKey {
     /// Parses a private key. Returns `None` if it is not an RSA key of a supported length.
     pub fn read(der: &PrivateKeyDer<'_>) -> Option<Self> {
         let key = match der {
-            PrivateKeyDer::Pkcs1(key) => PrivateKey::from_pkcs1_der(key.secret_pkcs1_der()).ok(),
-            PrivateKeyDer::Pkcs8(key) => PrivateKey::from_pkcs8_der(key.secret_pkcs8_der()).ok(),
+            PrivateKeyDer::Pkcs1(key) => RsaKey::from_private_pkcs1(key.secret_pkcs1_der()),
+            PrivateKeyDer::Pkcs8(key) => RsaKey::from_private_pkcs8(key.secret_pkcs8_der()),
             _ => None,
         }?;
-        let is_short = is_short(key.as_public_key());
-        (is_short && key.validate().is_ok()).then(|| Self(Arc::new(key)))
+        is_short(&key).then(|| Self(Arc::new(key)))
     }
 
     /// Returns the public key as a `SubjectPublicKeyInfo`.
     pub fn public(&self) -> Option<Vec<u8>> {
-        let der = self.0.as_public_key().to_public_key_der().ok()?;
-        Some(der.into_vec())
+        let key = self.0.public_pkcs1()?;
+        Some(public_key_to_spki(&alg_id::RSA_ENCRYPTION, key).to_vec())
     }
 
     /// Signs a text. Returns `None` if the key is too short for the scheme.
     pub fn sign(&self, scheme: SignatureScheme, text: &[u8]) -> Option<Vec<u8>> {
-        let key = &self.0;
-        let signature = match scheme {
-            SignatureScheme::RSA_PSS_SHA256 => key.pss_sign::<Sha256>(text),
-            SignatureScheme::RSA_PSS_SHA384 => key.pss_sign::<Sha384>(text),
-            SignatureScheme::RSA_PSS_SHA512 => key.pss_sign::<Sha512>(text),
-            SignatureScheme::RSA_PKCS1_SHA256 => key.pkcs1v15_sign::<Sha256>(text),
-            SignatureScheme::RSA_PKCS1_SHA384 => key.pkcs1v15_sign::<Sha384>(text),
-            SignatureScheme::RSA_PKCS1_SHA512 => key.pkcs1v15_sign::<Sha512>(text),
-            _ => return None,
-        };
-        signature.ok()
+        let (padding, digest) = padding_and_digest(scheme, text)?;
+        self.0.sign(padding, digest.as_ref())
     }
 }
 
 impl SigningKey for ShortKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         let mut schemes = SCHEMES.into_iter();
-        let scheme = schemes
-            .find(|scheme| offered.contains(scheme) && supports_scheme(self.0.size(), *scheme))?;
+        let scheme = schemes.find(|scheme| {
+            offered.contains(scheme) && supports_scheme(self.0.bits().div_ceil(8), *scheme)
+        })?;
         let key = self.clone();
         Some(Box::new(ShortSigner { key, scheme }))
     }
@@ -112,19 +100,21 @@ pub fn is_key(der: &[u8]) -> bool {
 
 /// Verifies a signature with a short public key in PKCS#1 format.
 pub fn is_signed(key: &[u8], scheme: SignatureScheme, text: &[u8], signature: &[u8]) -> bool {
-    let Some(key) = public_key(key) else {
-        return false;
+    let parts = public_key(key).zip(padding_and_digest(scheme, text));
+    parts.is_some_and(|(key, (padding, digest))| key.verifies(padding, digest.as_ref(), signature))
+}
+
+fn padding_and_digest(scheme: SignatureScheme, text: &[u8]) -> Option<(RsaPadding, Digest)> {
+    let (padding, algorithm) = match scheme {
+        SignatureScheme::RSA_PSS_SHA256 => (RsaPadding::Pss, &digest::SHA256),
+        SignatureScheme::RSA_PSS_SHA384 => (RsaPadding::Pss, &digest::SHA384),
+        SignatureScheme::RSA_PSS_SHA512 => (RsaPadding::Pss, &digest::SHA512),
+        SignatureScheme::RSA_PKCS1_SHA256 => (RsaPadding::Pkcs1, &digest::SHA256),
+        SignatureScheme::RSA_PKCS1_SHA384 => (RsaPadding::Pkcs1, &digest::SHA384),
+        SignatureScheme::RSA_PKCS1_SHA512 => (RsaPadding::Pkcs1, &digest::SHA512),
+        _ => return None,
     };
-    let verified = match scheme {
-        SignatureScheme::RSA_PSS_SHA256 => key.pss_verify::<Sha256>(text, signature),
-        SignatureScheme::RSA_PSS_SHA384 => key.pss_verify::<Sha384>(text, signature),
-        SignatureScheme::RSA_PSS_SHA512 => key.pss_verify::<Sha512>(text, signature),
-        SignatureScheme::RSA_PKCS1_SHA256 => key.pkcs1v15_verify::<Sha256>(text, signature),
-        SignatureScheme::RSA_PKCS1_SHA384 => key.pkcs1v15_verify::<Sha384>(text, signature),
-        SignatureScheme::RSA_PKCS1_SHA512 => key.pkcs1v15_verify::<Sha512>(text, signature),
-        _ => return false,
-    };
-    verified.is_ok()
+    Some((padding, digest::digest(algorithm, text)))
 }
 
 /// Returns the signature scheme of an algorithm identifier.
@@ -143,13 +133,12 @@ pub(crate) fn signature_scheme(algorithm: AlgorithmIdentifier) -> Option<Signatu
         .map(|(_, scheme)| scheme)
 }
 
-fn public_key(der: &[u8]) -> Option<PublicKey> {
-    PublicKey::from_pkcs1_der(der).ok().filter(is_short)
+fn public_key(der: &[u8]) -> Option<RsaKey> {
+    RsaKey::from_public_pkcs1(der).filter(is_short)
 }
 
-fn is_short(key: &PublicKey) -> bool {
-    let bits = usize::try_from(key.n().bit_width_vartime());
-    bits.is_ok_and(|bits| (BITS_MIN..BITS_END).contains(&bits))
+fn is_short(key: &RsaKey) -> bool {
+    (BITS_MIN..BITS_END).contains(&key.bits())
 }
 
 /// Returns true if a key of this length in bytes can be used with the scheme. For example, 1,024
@@ -169,25 +158,75 @@ mod tests {
         encoding::{AsDer, Pkcs8V1Der},
         rsa::{KeyPair, KeySize},
     };
-    use rsa::{pkcs1::EncodeRsaPrivateKey, pkcs8::EncodePrivateKey};
+    use base64::{Engine, engine::general_purpose::STANDARD};
     use rustls::pki_types::{PrivatePkcs1KeyDer, PrivatePkcs8KeyDer};
 
     use super::*;
+
+    /// A key of 1,024 bits in PKCS #8 format, and two of OpenSSL's signatures of `text` with it.
+    const KEY: &str = "\
+        MIICdgIBADANBgkqhkiG9w0BAQEFAASCAmAwggJcAgEAAoGBAKcLaGzB5oplUzt1oTbod+xunmlgthmR/QNfC5ba\
+        yWnu3uE1evRQrjCO3qn3s9iYNeltlEj6bmi7ydkxpmfNiyHe2cU+p2FMrazD1DXnO7rgeFNxLb/ue67d3OrGGJDo\
+        7y4ixfFFbgJItbXAoR17vma3gqDFDsTv1ITgZFftEAxTAgMBAAECgYAc6rOkCBjxokK7S0yiJbIE4s1Xbp93Y7dJ\
+        6x0lezBcvzYkBE8JliHhVAoloDSo7QiAJTEDRR7x0HhLufWViJZp+f2d7jAK6d7PcghzBo3x04zBzfJVtbI0b73F\
+        MNqGqcG2WnuuTvStO/AKaF0AdO9T0HWf5umTfUo9tfy7NCfeSQJBANOGEw0HiUlRdQW7WlL6m37K/T2kVDWViGC3\
+        HMPl3KY3yeikwa6+JV5ORkVd9APNrh3IRTEhOpOZTrXTBi+kQ48CQQDKKxp4nVBxzLJ6J/9d/HijNxxUKaPdAUU/\
+        BYQGwziqaqsCU1pEalA1foL9uVbHzYC2N7iC0BWFjcyrcvFG7jj9AkEAhaVw5Aqe83REPBrkNwmgtbwLxabOjgys\
+        3m7T/fJ+N4eISzXOKlp5wdwzCiESzFRobujazu/v0tJKqRdsES34gQJARrNSO5IQWuvSEsRAGxc6/SE9x/UT+CsE\
+        k2iTZmYJQBeznEmYDMr9J+gJWT/iqFcmxxKvdRfeHumbBO5akIqo5QJACdRbRbYpDQGDdFRo+6k5Z7XDt9b761go\
+        TAcasm/SMwmVsIpG+PvrBFZJ6s7ZAvSDGnULO538UxoZrsAoZ0+KWw==";
+    const PSS_SHA384: &str = "\
+        Rq+aXujv5UbRW0shUqDizxWpt5M0nbWB6PDcRWNzv5JYxOtaa8vZLYWZp92Y9newmuTwQFRmhHWoGxMo4ftQE4cr\
+        P1fSlXTr6z9RFjFYhbT8LXAGABVPyuaOX4IQLmYe4Nc9bn/ZvlKiS0CCEyGf0iCrK3M/hLauusMCzi7F7DA=";
+    const PKCS1_SHA512: &str = "\
+        DFC9DwpvZ/WduDN+fS+5c4pbtiUHfnf10qdWg27VoyraywsR9ZZPWsA6g3dQIypVzLv0qSqq8T3kfjMCD2baLNkU\
+        CfA0GGofqr5ytV8+oRcEQyvhZ5XrjUoQotR2vUAGQMvkMOEJI+OisN2lYeZ+EfqvJIXihq7+3K+jgmiidIw=";
+    /// Position of the key in PKCS #1 format within `KEY`.
+    const PKCS1_START: usize = 26;
+
+    fn read_pkcs8(der: &[u8]) -> Option<ShortKey> {
+        ShortKey::read(&PrivatePkcs8KeyDer::from(der).into())
+    }
+
+    #[test]
+    fn signatures_agree_with_openssl() {
+        let key = read_pkcs8(&STANDARD.decode(KEY).unwrap()).unwrap();
+        let public = key.0.public_pkcs1().unwrap();
+        assert!(key.public().unwrap().ends_with(&public));
+        let signature = key.sign(SignatureScheme::RSA_PKCS1_SHA512, b"text");
+        assert_eq!(signature, STANDARD.decode(PKCS1_SHA512).ok());
+        let signature = STANDARD.decode(PSS_SHA384).unwrap();
+        for scheme in SCHEMES {
+            let is_right = scheme == SignatureScheme::RSA_PSS_SHA384;
+            assert_eq!(is_signed(&public, scheme, b"text", &signature), is_right);
+            for wrong in [&[], &signature[1..], &signature.repeat(2)[..], &[0xff; 128]] {
+                assert!(!is_signed(&public, scheme, b"text", wrong));
+            }
+        }
+    }
+
+    #[test]
+    fn damaged_keys_are_rejected() {
+        let der = STANDARD.decode(KEY).unwrap();
+        for at in 0..der.len() {
+            assert!(read_pkcs8(&der[..at]).is_none(), "{at}");
+            assert!(!is_key(&der[..at]), "{at}");
+            let mut damaged = der.clone();
+            damaged[at] ^= 0x10;
+            assert!(read_pkcs8(&damaged).is_none(), "{at}");
+        }
+    }
 
     /// Goal: keys of 1,024 bits can sign and verify with every scheme that fits their length. Keys
     /// of 2,048 bits are not handled here.
     #[test]
     fn keys_sign_and_verify_where_there_is_room() {
-        let mut random = getrandom::SysRng;
-        let generated = PrivateKey::new(&mut random, 1024).unwrap();
-        let pkcs1 = generated.to_pkcs1_der().unwrap();
-        let pkcs8 = generated.to_pkcs8_der().unwrap();
+        let pkcs8 = STANDARD.decode(KEY).unwrap();
         let forms = [
-            PrivateKeyDer::from(PrivatePkcs1KeyDer::from(pkcs1.as_bytes())),
-            PrivateKeyDer::from(PrivatePkcs8KeyDer::from(pkcs8.as_bytes())),
+            PrivateKeyDer::from(PrivatePkcs1KeyDer::from(&pkcs8[PKCS1_START..])),
+            PrivateKeyDer::from(PrivatePkcs8KeyDer::from(&pkcs8[..])),
         ];
-        let public =
-            rsa::pkcs1::EncodeRsaPublicKey::to_pkcs1_der(generated.as_public_key()).unwrap();
+        let public = read_pkcs8(&pkcs8).unwrap().0.public_pkcs1().unwrap();
         for form in forms {
             let key = ShortKey::read(&form).unwrap();
             for scheme in SCHEMES {
@@ -197,8 +236,8 @@ mod tests {
                     continue;
                 };
                 let signature = signer.sign(b"text").unwrap();
-                assert!(is_signed(public.as_bytes(), scheme, b"text", &signature));
-                assert!(!is_signed(public.as_bytes(), scheme, b"test", &signature));
+                assert!(is_signed(&public, scheme, b"text", &signature));
+                assert!(!is_signed(&public, scheme, b"test", &signature));
             }
             assert!(key.choose_scheme(&[SignatureScheme::ED25519]).is_none());
         }
