@@ -168,7 +168,7 @@ def check_references(name, objects):
                 key for key, pod in templates.items() if selector <= pod["metadata"]["labels"].items()
             ]
             assert selected == [("StatefulSet", "fated")], f"{name}: {kind} {own} selects {selected}"
-    known = {own for _, own in objects} | {"mine", "root", "app"}
+    known = {own for _, own in objects} | {"mine", "root", "app", "age"}
     for key, template in templates.items():
         pod = template["spec"]
         volumes = {volume["name"]: volume for volume in pod.get("volumes", [])}

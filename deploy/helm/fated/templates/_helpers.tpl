@@ -68,9 +68,12 @@ seccompProfile:
 {{/* The values, completed by those that a release of an earlier chart lacks, as JSON. */}}
 {{- define "fated.values" -}}
 {{- $values := mergeOverwrite (.Files.Get "added-values.yaml" | fromYaml) (deepCopy .Values) }}
-{{- /* The image of the first release lacks the commands for automatic scaling. */}}
+{{- /* The image of the first release lacks the commands for automatic scaling, and rejects compaction by size. */}}
 {{- if and (eq .Values.image.tag "0.1.0") (ne .Chart.AppVersion "0.1.0") (not .Values.image.digest) }}
 {{- $_ := set $values.scaling "automatic" false }}
+{{- if eq (get ($values.config | default dict) "auto-compaction-mode") "periodic,size" }}
+{{- $_ := set $values.config "auto-compaction-mode" "periodic" }}
+{{- end }}
 {{- end }}
 {{- toJson $values }}
 {{- end }}

@@ -65,7 +65,7 @@ data:
     backup-key-file: /backup-key/key
     {{- end }}
     {{- end }}
-    {{- with $.Values.config }}
+    {{- with $values.config }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
 {{- end }}
