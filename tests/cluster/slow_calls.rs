@@ -197,15 +197,22 @@ fn waits_for_work_and_clients_are_named() {
     });
 
     assert_cause(&member, "/beside/delete", "queue", |key| {
-        let (reader, position) = (member.client(), member.log().position());
-        scope(|scope| {
-            let deletion = scope.spawn(|| delete("/many/"));
-            while !deletion.is_finished() {
-                reader.get(key.to_owned()).unwrap();
-            }
+        // On a busy machine, a deletion can begin and end between two reads.
+        let reader = member.client();
+        eventually("a read waits for a deletion", || {
+            let position = member.log().position();
+            scope(|scope| {
+                let deletion = scope.spawn(|| delete("/many/"));
+                while !deletion.is_finished() {
+                    reader.get(key.to_owned()).unwrap();
+                }
+            });
+            member.log().wait(position, key, DELAY);
+            fill(&client, "/many/z");
+            let log = member.log().whole();
+            let last = log.lines().rfind(|line| line.contains(key))?;
+            last.contains("\"queue\":").then_some(())
         });
-        member.log().wait(position, key, DELAY);
-        fill(&client, "/many/z");
     });
 
     for number in 0..5 {
