@@ -87,14 +87,14 @@ impl RsaKey {
     pub fn sign(&self, padding: RsaPadding, digest: &[u8]) -> Option<Vec<u8>> {
         let (id, hash) = hash_function(digest)?;
         let mut signature = vec![0; self.bits().div_ceil(8)];
-        let (key, out, room) = (self.0.as_ptr(), signature.as_mut_ptr(), signature.len());
+        let (key, out, size) = (self.0.as_ptr(), signature.as_mut_ptr(), signature.len());
         let (digest, length) = (digest.as_ptr(), digest.len());
         // SAFETY: a signature has the length of the modulus, as `signature` has.
         let status = unsafe {
             match padding {
                 RsaPadding::Pkcs1 => sys::RSA_sign(id, digest, length, out, &mut 0, key),
                 RsaPadding::Pss => {
-                    sys::RSA_sign_pss_mgf1(key, &mut 0, out, room, digest, length, hash, hash, SALT)
+                    sys::RSA_sign_pss_mgf1(key, &mut 0, out, size, digest, length, hash, hash, SALT)
                 }
             }
         };
