@@ -324,6 +324,7 @@ impl Consensus {
         cx.send(Mail::Integrity(IntegrityInput::Tick));
         let silent = self.inactive_members();
         cx.send(Mail::Maintenance(MaintenanceInput::Tick { silent }));
+        self.retry_transfer(cx.now);
         self.expire_transfers(cx);
     }
 
