@@ -1,6 +1,7 @@
 //! Checks invariants across all members after each step, and reports the guarantee that the step
 //! violates. The recorded facts persist across crashes of members.
 
+mod disk_image;
 #[cfg_attr(
     not(madsim),
     expect(dead_code, reason = "the world reports most of them")
@@ -14,19 +15,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use fated_core::{
-    kernel::{Digest, EntryId, LogIndex, MemberId, SegmentId, Term},
+    kernel::{Digest, EntryId, LogIndex, MemberId, Term},
     node::{
         Node,
         wire::{self, Frame},
     },
     raft::{Body, ConfState, Entry, EntryKind, Message, Raft, Role},
-    wal::Recovery,
     watch,
 };
 use fated_proto::fated::command::{Command, command};
 pub use fated_sim_engine::trace;
 use prost::Message as _;
 
+pub use self::disk_image::DiskImage;
 use self::{resends::ResendModel, roster::Roster};
 use crate::{counters::Counters, device::store::Store};
 
@@ -89,6 +90,9 @@ pub struct Observer {
     promised: BTreeMap<MemberId, Term>,
     /// Members that have lost their log. They replace an unknown vote by one for themselves.
     forgetful: BTreeSet<MemberId>,
+    /// Rolled-back members to which no peer has reported the loss yet. They cannot avoid a campaign
+    /// in a term in which they have voted. Their own vote is checked if they become leader.
+    unaware_of_loss: BTreeSet<MemberId>,
     /// Last durable entry of a member before its damage or rollback. A leader may still count it.
     durable_before_loss: BTreeMap<MemberId, EntryId>,
     observations: BTreeMap<MemberId, MemberObservation>,
@@ -112,6 +116,7 @@ struct MemberObservation {
     commit: LogIndex,
     applied: LogIndex,
     leading: bool,
+    has_amnesia: bool,
     last: EntryId,
     barriers: u64,
     failovers: u64,
@@ -183,6 +188,7 @@ impl Observer {
             let durable = self.durable_of(member);
             let before = self.durable_before_loss.entry(member).or_default();
             *before = durable.max(*before);
+            self.unaware_of_loss.insert(member);
         }
         if raft.amnesia().is_some() || is_rolled_back {
             self.claimed.remove(&member);
@@ -262,6 +268,10 @@ impl Observer {
             );
             return Err(Violation::new("a term never goes back", message));
         }
+        // Requests of the turn that revealed the loss may precede the report.
+        if previous.has_amnesia {
+            self.unaware_of_loss.remove(&member);
+        }
         // A leader may still count the acknowledgments from before a loss.
         let lost = self
             .durable
@@ -321,6 +331,7 @@ impl Observer {
             commit,
             applied,
             leading,
+            has_amnesia: raft.amnesia().is_some(),
             last: raft.last(),
             barriers: node.barriers_repeated(),
             failovers: node.failovers(),
@@ -378,8 +389,7 @@ impl Observer {
             let message = format!("{first:x?} and {member:x?} lead term {:?}", raft.term());
             return Err(Violation::new("election safety", message));
         }
-        let voted =
-            |voter| voter == member || self.votes.get(&(voter, raft.term())) == Some(&member);
+        let voted = |voter| *self.votes.get(&(voter, raft.term())).unwrap_or(&voter) == member;
         if !self.roster.reached(node, voted) {
             let message = format!(
                 "{member:x?} leads term {:?} of {:?} without the votes of a quorum",
@@ -524,6 +534,7 @@ impl Observer {
 
     fn on_message(&mut self, message: &Message, counters: &mut Counters) -> Verdict {
         let voted = match &message.body {
+            Body::Vote { .. } if self.unaware_of_loss.contains(&message.from) => None,
             Body::Vote { .. } => Some(message.from),
             Body::VoteReply { granted: true, .. } => Some(message.to),
             Body::Append { prev, entries, .. } => {
@@ -647,52 +658,4 @@ fn count_changes(previous: &MemberObservation, node: &Node<Store>, counters: &mu
     counters.add("watch: caught up", new.caught_up - old.caught_up);
     counters.add("watch: fell behind", new.fell_behind - old.fell_behind);
     counters.add("watch: set back by a snapshot", new.set_back - old.set_back);
-}
-
-/// Disk contents of a member after a power cut.
-#[derive(Debug)]
-pub struct DiskImage<'a> {
-    /// Member that owns the disk.
-    pub member: MemberId,
-    /// Segments of the log.
-    pub segments: BTreeMap<SegmentId, &'a [u8]>,
-    /// Last entry in the backend.
-    pub backend: EntryId,
-    /// Last entry of the sealed snapshot, if there is one.
-    pub sealed: Option<EntryId>,
-    /// Whether the disk was damaged or lost. It then counts as if it had all entries: the plan
-    /// ensures that a quorum remains, and such a member votes only after a repair.
-    pub gone: bool,
-}
-
-impl DiskImage<'_> {
-    /// Returns true if an entry is in the log, or covered by the backend or a snapshot.
-    fn holds(&self, id: EntryId) -> Result<bool, String> {
-        if self.backend.index >= id.index {
-            return Ok(true);
-        }
-        let mut recovery = Recovery::new();
-        for (segment, bytes) in &self.segments {
-            recovery
-                .feed(*segment, bytes)
-                .map_err(|fault| fault.to_string())?;
-        }
-        let snapshot = recovery.snapshot().map(|snapshot| snapshot.id);
-        let installs = self.sealed.is_some() && self.sealed == snapshot;
-        let live = match self.sealed {
-            Some(sealed) if installs && sealed.index > self.backend.index => sealed,
-            Some(_) | None => self.backend,
-        };
-        if live.index >= id.index {
-            return Ok(true);
-        }
-        let recovered = recovery.finish(live).map_err(|fault| fault.to_string())?;
-        let Some(log) = recovered else {
-            return Ok(false);
-        };
-        let at = log.first.index.distance_to(id.index);
-        let entry = usize::try_from(at).expect("logs are small").checked_sub(1);
-        let entry = entry.and_then(|at| log.entries.get(at));
-        Ok(entry.is_some_and(|entry| entry.id == id))
-    }
 }

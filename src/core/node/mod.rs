@@ -317,6 +317,7 @@ impl<B: Backend> Node<B> {
                 if matches!(input, PeersInput::Members { .. }) {
                     self.peers.update_history(self.applier.machine());
                 }
+                self.peers.has_amnesia = self.consensus.raft().amnesia().is_some();
                 self.peers.on_input(input, cx);
             }
             Mail::Snapshots(input) => self.snapshots.on_input(input, cx),

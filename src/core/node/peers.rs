@@ -85,6 +85,9 @@ pub struct Peers {
     pub(super) applied: BTreeMap<MemberId, u64>,
     /// Members from which this process has a ping, or whose pings carry no evidence of a loss.
     introduced: BTreeSet<MemberId>,
+    /// Whether this member has amnesia. Vote requests from before it must not be sent, because the
+    /// member may have voted for another one in their term.
+    pub(super) has_amnesia: bool,
     /// Detected clock differences that are not logged yet.
     drifts: Vec<ClockDrift>,
     histories: histories::Histories,
@@ -149,6 +152,7 @@ impl Peers {
             start_term: Term::ZERO,
             applied: BTreeMap::new(),
             introduced: BTreeSet::new(),
+            has_amnesia: false,
             drifts: Vec::new(),
             histories: histories::Histories::default(),
         }
@@ -166,6 +170,7 @@ impl Peers {
             }
             PeersInput::LinkDown { link, reason } => self.on_link_down(link, &reason, cx),
             PeersInput::Frame { link, bytes } => self.on_frame(link, bytes, cx),
+            PeersInput::Raft(message) if self.has_amnesia && is_vote_request(&message) => {}
             PeersInput::Raft(message) => {
                 let to = message.to;
                 let bytes = wire::encode_raft(&message);
@@ -205,6 +210,10 @@ impl Peers {
                 self.send_body(to, Body::Reply(reply_to_wire(id, result)), cx);
             }
             PeersInput::Refill { to, body } => {
+                // An amnesia starts with a request for positions.
+                for peer in self.peers.values_mut().filter(|_| self.has_amnesia) {
+                    peer.vote_request = None;
+                }
                 let outgoing = self.peers.iter().filter(|(_, peer)| peer.is_up());
                 let linked = outgoing.map(|(id, _)| id).chain(self.incoming.values());
                 let receivers = linked.filter(|id| to.is_none_or(|to| to == **id));
