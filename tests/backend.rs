@@ -2,7 +2,6 @@
 //! and transfers snapshots between stores.
 
 mod cases;
-mod churn;
 mod view;
 
 use std::{collections::BTreeMap, ops::ControlFlow, path::Path, sync::Arc};

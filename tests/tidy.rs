@@ -39,7 +39,7 @@ fn begins_with_path(path: &str, prefix: &str) -> bool {
 #[test]
 fn the_core_is_deterministic() {
     let mut violations = Vec::new();
-    for source in sources("src/").iter().filter(|source| in_core(source)) {
+    for source in sources("src/").filter(|source| in_core(source)) {
         let excused = |word: &str| {
             CORE_EXCUSED
                 .iter()
@@ -248,7 +248,7 @@ fn is_catch_all(pattern: &str) -> bool {
 fn matches_on_events_and_effects_name_every_variant() {
     let mut violations = Vec::new();
     for source in sources("src/") {
-        if !in_core(&source) && !source.path.starts_with("src/server/host/") {
+        if !in_core(source) && !source.path.starts_with("src/server/host/") {
             continue;
         }
         if CATCH_ALL_EXCUSED
@@ -279,7 +279,7 @@ fn matches_on_events_and_effects_name_every_variant() {
 #[test]
 fn files_lines_and_functions_are_short() {
     let mut violations = Vec::new();
-    for source in sources("src/").into_iter().chain(sources("tests/")) {
+    for source in sources("src/").chain(sources("tests/")) {
         let lines = source.lines_without_tests();
         if lines > FILE_LINES_MAX {
             violations.push(format!("{}  {lines} lines without tests", source.path));
@@ -333,9 +333,9 @@ fn lines_between_tests_are_counted() {
 #[test]
 fn each_file_states_its_purpose() {
     let mut violations = Vec::new();
-    for source in sources("src/").into_iter().chain(sources("tests/")) {
+    for source in sources("src/").chain(sources("tests/")) {
         if !source.text.starts_with("//! ") {
-            violations.push(source.path);
+            violations.push(source.path.clone());
         }
     }
     assert_none(
@@ -402,11 +402,13 @@ fn no_file_contains_local_paths() {
     let mut violations = Vec::new();
     for path in tracked() {
         let Some(text) = text_of(&path) else { continue };
+        let text = text.to_ascii_lowercase();
+        let mut words = MACHINES.to_vec();
+        words.retain(|word| text.contains(&word.to_ascii_lowercase()));
         for (number, line) in text.lines().enumerate() {
-            let lower = line.to_lowercase();
-            let found = MACHINES
+            let found = words
                 .iter()
-                .filter(|word| lower.contains(&word.to_lowercase()));
+                .filter(|word| line.contains(&word.to_ascii_lowercase()));
             violations.extend(found.map(|word| format!("{path}:{}  {word}", number + 1)));
             let foreign = path == "Cargo.lock"
                 && line.starts_with("source = ")

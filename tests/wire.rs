@@ -10,6 +10,7 @@
 //! Also contains the tests of services that exist only in the API layer: locks, elections, the JSON
 //! gateway over HTTP and WebSocket, and reflection.
 
+mod clusters;
 mod compressed;
 mod crowd;
 mod early;
@@ -23,7 +24,6 @@ mod model;
 mod odd;
 mod paths;
 mod pings;
-mod quorum;
 mod raw;
 mod recipes;
 mod server;

@@ -27,7 +27,9 @@ const PAUSE: Duration = Duration::from_millis(4);
 
 /// Pause once the awaited changes are acknowledged, so that a test that waits for something else
 /// uses little processor time.
-const IDLE_PAUSE: Duration = Duration::from_millis(120);
+const IDLE_PAUSE: Duration = Duration::from_millis(250);
+/// Pause between the requests of a reader.
+const READ_PAUSE: Duration = Duration::from_millis(120);
 
 /// Running clients. [`Load::finish`] stops them and propagates their panics.
 #[derive(Debug)]
@@ -79,7 +81,7 @@ impl Load {
                 if let Ok((value, _)) = read_counter(&client, counter) {
                     ledger.read(counter, floor, value, &endpoint);
                 }
-                thread::sleep(IDLE_PAUSE);
+                thread::sleep(READ_PAUSE);
             }
         });
     }

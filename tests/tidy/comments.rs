@@ -21,6 +21,8 @@ fn comment(line: &str) -> Option<(&str, bool)> {
 #[test]
 fn comments_are_plain() {
     let (mut openers, mut people, mut lines) = (Vec::new(), Vec::new(), 0);
+    let mut personal = Vec::from_iter(PEOPLE.split_whitespace());
+    personal.sort_unstable();
     for source in ["src/", "sim/", "tests/", "examples/"]
         .into_iter()
         .flat_map(sources)
@@ -37,7 +39,7 @@ fn comments_are_plain() {
             if is_doc && !continues && OPENERS.split(' ').any(|opener| opener == first) {
                 openers.push(location());
             }
-            if words.any(|word| PEOPLE.split_whitespace().any(|of| of == word)) {
+            if words.any(|word| personal.binary_search(&word).is_ok()) {
                 people.push(location());
             }
             (continues, lines) = (is_doc, lines + 1);

@@ -61,12 +61,17 @@ pub fn is_written_source(path: &str) -> bool {
 }
 
 /// Returns every Rust file below a directory.
-pub fn sources(under: &str) -> Vec<Source> {
+pub fn sources(under: &'static str) -> impl Iterator<Item = &'static Source> {
+    static SOURCES: OnceLock<Vec<Source>> = OnceLock::new();
+    let all = SOURCES.get_or_init(read_sources).iter();
+    all.filter(move |source| source.path.starts_with(under))
+}
+
+fn read_sources() -> Vec<Source> {
     let (_, tests) = compiled();
-    let is_source = |path: &String| path.starts_with(under) && is_written_source(path);
     tracked()
         .into_iter()
-        .filter(is_source)
+        .filter(|path| is_written_source(path))
         .map(|path| {
             let text = text_of(&path).expect("source is text");
             let code = blank(&text);

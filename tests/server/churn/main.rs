@@ -214,7 +214,8 @@ impl ChurnWorkload {
     /// Runs the workload and stops between two compactions. History that is not compacted counts as
     /// live.
     fn run_to_end(&self, mut reference: Option<&mut ChurnRun<Memory>>) -> ChurnResult {
-        let directory = super::directory();
+        let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+        let directory = directory.expect("a temporary directory");
         let lmdb = Lmdb::open(directory.path()).expect("opened");
         let run = ChurnRun::new(lmdb.clone()).run_workload(self, reference.as_deref_mut());
         lmdb.verify(&mut |_| ControlFlow::Continue(()))
