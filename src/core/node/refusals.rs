@@ -3,10 +3,11 @@
 //! A member can lag behind. It then lacks a token that another member has just issued, or a role
 //! that was just granted. A rejected request therefore waits for a read barrier and is checked
 //! again, so that the decision includes everything committed before its arrival. Rejected writes
-//! and requests without valid credentials never enter the log.
+//! and requests without valid credentials never enter the log. A lease call with a signed token
+//! always waits, because the token is not checked for staleness when its entry is applied.
 //!
 //! Invariants: at most one barrier is in progress. Events of a held stream are queued behind it.
-//! The number and size of held requests are limited, and requests beyond the limits are rejected on
+//! The number and size of held requests are limited, and requests beyond the limits are decided on
 //! the local state.
 
 use std::collections::BTreeMap;
@@ -69,7 +70,8 @@ impl Refusals {
         machine: &StateMachine<B>,
         cx: &mut Context<'_, Mail>,
     ) -> Option<Event> {
-        if !machine.auth().is_enabled() && !self.barrier_in_flight {
+        let needs_current_state = is_signed_lease_write(&event);
+        if !machine.auth().is_enabled() && !self.barrier_in_flight && !needs_current_state {
             return Some(event);
         }
         let deferred = match event {
@@ -78,7 +80,7 @@ impl Refusals {
                 credentials,
                 request,
             } => match machine.admits(&credentials.identity, &request) {
-                Err(error) if self.should_defer(error, &request) => {
+                verdict if self.should_defer(verdict, needs_current_state, &request) => {
                     self.bytes += bytes(&request);
                     DeferredRequest::Call {
                         call,
@@ -186,11 +188,18 @@ impl Refusals {
         released
     }
 
-    /// Returns true if a request rejected with this error is held. Requests served from local state
-    /// are rejected at once, so that this works without a quorum. The exception is an unknown
-    /// token, which another member may have issued.
-    fn should_defer(&self, error: ApiError, request: &Request) -> bool {
-        let needs_barrier = error == ApiError::InvalidAuthToken || !is_local(request);
+    /// Returns true if a request with this verdict is held. Requests served from local state are
+    /// rejected at once, so that this works without a quorum. The exception is an unknown token,
+    /// which another member may have issued.
+    fn should_defer(
+        &self,
+        verdict: Result<(), ApiError>,
+        needs_current_state: bool,
+        request: &Request,
+    ) -> bool {
+        let needs_barrier = needs_current_state
+            || verdict
+                .is_err_and(|error| error == ApiError::InvalidAuthToken || !is_local(request));
         needs_barrier && self.has_space() && self.bytes + bytes(request) <= HELD_BYTES_MAX
     }
 
@@ -247,6 +256,21 @@ fn call_event(
         credentials,
         request,
     }
+}
+
+/// Returns true for the writes that a stale signed token can execute once they are in the log.
+fn is_signed_lease_write(event: &Event) -> bool {
+    matches!(
+        event,
+        Event::Call {
+            credentials: Credentials {
+                identity: Identity::Signed { .. },
+                ..
+            },
+            request: Request::LeaseGrant(_) | Request::LeaseRevoke(_),
+            ..
+        }
+    )
 }
 
 fn has_unknown_token<B: Backend>(credentials: &Credentials, machine: &StateMachine<B>) -> bool {

@@ -502,4 +502,5 @@ mod newcomers;
 mod reads;
 mod refill;
 mod stalls;
+mod users;
 mod wiring;

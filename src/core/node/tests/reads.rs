@@ -5,7 +5,7 @@ use rpc::range_request::{SortOrder, SortTarget};
 
 use super::*;
 use crate::{
-    kernel::{AuthRequest, RangeChunk, ReadOp},
+    kernel::{RangeChunk, ReadOp},
     mvcc::PartLimits,
 };
 
@@ -177,22 +177,7 @@ fn a_read_error_halts_the_member() {
 fn a_range_is_authorized_again_at_its_end() {
     let mut world = filled(1, NodeConfig::default());
     let call = world.send_and_hold(0, Request::Range(all_keys()));
-    let add = rpc::AuthUserAddRequest {
-        name: "root".into(),
-        options: Some(fated_proto::authpb::UserAddOptions { no_password: true }),
-        ..Default::default()
-    };
-    let grant = rpc::AuthUserGrantRoleRequest {
-        user: "root".into(),
-        role: "root".into(),
-    };
-    for request in [
-        AuthRequest::UserAdd(add),
-        AuthRequest::UserGrantRole(grant),
-        AuthRequest::Enable(rpc::AuthEnableRequest {}),
-    ] {
-        world.call(0, Request::Auth(request)).unwrap();
-    }
+    world.enable_authentication(0);
     world.release_reads();
     assert_eq!(world.response(call), Err(ApiError::UserEmpty));
 }

@@ -1,0 +1,81 @@
+//! Authorization at a member that is behind the others.
+
+use super::*;
+use crate::kernel::{AuthRequest, Identity};
+
+impl TestCluster {
+    /// Adds the user `root`, and enables authentication.
+    pub(super) fn enable_authentication(&mut self, at: usize) {
+        let add = rpc::AuthUserAddRequest {
+            name: "root".into(),
+            options: Some(fated_proto::authpb::UserAddOptions { no_password: true }),
+            ..Default::default()
+        };
+        let grant = rpc::AuthUserGrantRoleRequest {
+            user: "root".into(),
+            role: "root".into(),
+        };
+        for request in [
+            AuthRequest::UserAdd(add),
+            AuthRequest::UserGrantRole(grant),
+            AuthRequest::Enable(rpc::AuthEnableRequest {}),
+        ] {
+            self.call(at, Request::Auth(request)).unwrap();
+        }
+    }
+
+    /// Sends a request with a token of `root` that was signed at this auth revision.
+    fn call_signed(
+        &mut self,
+        at: usize,
+        revision: u64,
+        request: Request,
+    ) -> Result<Response, ApiError> {
+        self.calls += 1;
+        let (call, user) = (CallId::new(self.calls), "root".into());
+        let credentials = Credentials {
+            identity: Identity::Signed { user, revision },
+            ..Credentials::default()
+        };
+        let event = Event::Call {
+            call,
+            credentials,
+            request,
+        };
+        self.schedule(at, 1, event);
+        self.run_until("a reply", |world| world.replies.contains_key(&call));
+        self.replies.remove(&call).expect("just seen")
+    }
+
+    fn auth_revision(&self, at: usize) -> u64 {
+        let node = self.members[at].node.as_ref().expect("the member runs");
+        node.machine().auth().revision()
+    }
+}
+
+/// Goal: a stale signed token changes no lease, also if the member has not applied the change of
+/// users yet. Method: delays the log writes of a follower.
+#[test]
+fn a_lagging_member_rejects_a_stale_token_for_leases() {
+    const DELAY_NANOS: u64 = 200_000_000;
+    let grant = Request::LeaseGrant(rpc::LeaseGrantRequest { ttl: 60, id: 7 });
+    let revoke = Request::LeaseRevoke(rpc::LeaseRevokeRequest { id: 7 });
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(5 * DELAY_NANOS);
+    let leader = world.leader().unwrap();
+    let behind = (leader + 1) % 3;
+    world.enable_authentication(leader);
+    for (name, request) in [("first", grant), ("second", revoke)] {
+        world.run_for(DELAY_NANOS);
+        let old = world.auth_revision(leader);
+        let until = world.now + DELAY_NANOS;
+        world.stalled_until.insert((behind, IoQueue::Wal), until);
+        let add = AuthRequest::RoleAdd(rpc::AuthRoleAddRequest { name: name.into() });
+        world.call_signed(leader, old, Request::Auth(add)).unwrap();
+        assert_eq!(world.auth_revision(behind), old);
+        let rejected = world.call_signed(behind, old, request.clone());
+        assert_eq!(rejected, Err(ApiError::AuthOldRevision));
+        world.call_signed(behind, old + 1, request).unwrap();
+    }
+}
