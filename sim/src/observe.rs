@@ -180,6 +180,17 @@ impl Observer {
         self.durable_before_loss.insert(raft.id(), raft.durable());
     }
 
+    /// Records the entries that a member has committed in the turn in which it halts for a fault.
+    /// It may have sent their responses.
+    pub fn on_failed_turn(&mut self, node: &Node<Store>, counters: &mut Counters) -> Verdict {
+        let (member, raft, known) = (node.member(), node.raft(), self.committed());
+        if raft.committed() <= known {
+            return Ok(());
+        }
+        self.durable.insert(member, raft.durable());
+        self.on_commit(node, known, counters)
+    }
+
     /// Releases a member that starts after a loss of data from the promises that it admits to have
     /// lost. After a rollback, it learns of the loss only from the other members.
     pub fn on_data_loss(&mut self, raft: &Raft, is_rolled_back: bool) {

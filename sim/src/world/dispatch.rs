@@ -1,7 +1,7 @@
 //! Passes queued events and the effects of members to the parts of the world that handle them.
 
 use fated_core::{
-    kernel::{ApiError, Effect, Event, IoQueue, mutant},
+    kernel::{ApiError, Effect, Event, Fault, IoQueue, mutant},
     node::Node,
 };
 
@@ -196,6 +196,18 @@ impl World {
     pub fn observe_last_turn(&mut self, at: usize, node: &Node<Store>) {
         node.check();
         self.hosts.observe_turn(&mut self.env, at, node);
+    }
+
+    /// Records the turn in which a member halts for a fault. Only the state of Raft is complete.
+    pub fn observe_failed_turn(&mut self, at: usize, node: &Node<Store>, fault: &Fault) {
+        let observer = self.hosts.observer_mut(at);
+        observer.now = self.env.now();
+        if fault.is_damage() {
+            observer.on_damage(node.raft());
+        }
+        if let Err(violation) = observer.on_failed_turn(node, &mut self.env.counters) {
+            self.env.fail(violation);
+        }
     }
 
     /// Checks the invariants of a member after its turn.

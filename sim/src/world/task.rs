@@ -112,8 +112,8 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
         if let Some(fault) = halt {
             if matches!(fault, Fault::Stopped | Fault::Removed) {
                 shared.world().observe_last_turn(at, &node);
-            } else if fault.is_damage() {
-                shared.world().hosts.observer_mut(at).on_damage(node.raft());
+            } else {
+                shared.world().observe_failed_turn(at, &node, &fault);
             }
             return shared.world().on_halt(at, &fault);
         }
