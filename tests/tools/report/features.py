@@ -186,7 +186,8 @@ def chaos_report_leads_with_the_failure_of_the_program(reports):
     schedule = reports.directory / "schedule.json"
     schedule.write_text(json.dumps({"version": 1, "faults": [fault]}))
     put = f"{ctl} --dial-timeout 60s --command-timeout 60s put"
-    script = f"{put} q/1 job || {put} q/2 job; {put} 'a\u202eb' v; echo 'two \x1b jobs\u202e'; exit 3"
+    # A line has the time at which it is read. Directly before the exit, that can be after the end.
+    script = f"echo 'two \x1b jobs\u202e'; {put} q/1 job || {put} q/2 job; {put} 'a\u202eb' v; exit 3"
     flags = ["--schedule", schedule, "--report", reports.file]
     assert "two \x1b jobs" in reports.execute([fated, "chaos", *flags, "--", "sh", "-c", script], 3).stdout
     page = reports.open()
