@@ -373,17 +373,22 @@ impl Frontend {
     }
 
     /// Halts a terminated member if that is due. Called at the end of a step, so that the calls of
-    /// that step count. `has_held_calls` is true if calls wait before they reach the frontend.
-    pub(super) fn halt_if_done(&mut self, has_held_calls: bool, cx: &mut Context<'_, Mail>) {
+    /// that step count. `has_work` is true if other actors hold calls or writes that it waits for.
+    pub(super) fn halt_if_done(&mut self, has_work: bool, cx: &mut Context<'_, Mail>) {
         if self
             .shutdown
-            .must_halt(has_held_calls || self.pending.len() > 0, cx.now)
+            .must_halt(has_work || self.pending.len() > 0, cx.now)
         {
             self.halt(Fault::Stopped, cx);
         }
     }
 
     // ---- queries ----
+
+    /// Returns true if this member has received the signal to stop.
+    pub(super) fn is_terminating(&self) -> bool {
+        self.shutdown.is_terminating()
+    }
 
     /// Returns true if the state of this member may be shown to clients.
     pub fn has_data(&self) -> bool {

@@ -184,8 +184,7 @@ impl<B: Backend> Node<B> {
                 | self.journal.flush(&mut cx)
                 | (self.frontend.has_data() && self.early_streams.release(&mut cx));
             if !busy && !cx.has_mail() && !self.update_leader_wait(&mut cx) {
-                self.frontend
-                    .halt_if_done(self.leader_wait.calls() > 0, &mut cx);
+                self.halt_if_done(&mut cx);
                 if !cx.has_mail() {
                     break;
                 }
@@ -334,6 +333,19 @@ impl<B: Backend> Node<B> {
                 self.tokens.on_input(input, auth, cx);
             }
         }
+    }
+
+    /// Halts a terminated member if that is due. The only voter commits its store first. Otherwise
+    /// damage to the last write of its log would look like a crash, and remove acknowledged writes.
+    fn halt_if_done(&mut self, cx: &mut Context<'_, Mail>) {
+        if !self.frontend.is_terminating() {
+            return;
+        }
+        let raft = self.consensus.raft();
+        let is_only_voter = raft.conf_state().voters.len() == 1 && !raft.is_learner();
+        let awaits_commit = is_only_voter && !self.applier.commit_before_stop(cx.now);
+        let has_work = awaits_commit || self.leader_wait.calls() > 0;
+        self.frontend.halt_if_done(has_work, cx);
     }
 
     /// Fires expired deadlines, in a fixed order of actors.

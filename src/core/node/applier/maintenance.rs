@@ -21,6 +21,12 @@ impl<B: Backend> Applier<B> {
         self.size.used_bytes + self.machine.view().overlay_bytes() as u64
     }
 
+    /// Makes the open batch due. Returns true if the store already contains all applied entries.
+    pub(in crate::node) fn commit_before_stop(&mut self, now: Instant) -> bool {
+        self.commit_at = self.commit_at.map(|at| at.min(now));
+        self.commit_at.is_none() && self.commits.is_empty()
+    }
+
     /// Returns the start time of the oldest commit in progress.
     pub fn commits_since(&self) -> Option<Instant> {
         self.commits.front().map(|commit| commit.started_at)

@@ -376,3 +376,29 @@ fn a_leader_that_is_behind_keeps_its_leases() {
     assert!(node.machine().lessor().exists(LeaseId::new(1)));
     world.run_until("the expiry", |world| !world.has_lease(1));
 }
+
+/// Goal: after an orderly stop, the store of a single member contains all acknowledged writes. The
+/// stop does not wait for the batch interval, or for a stalled store.
+#[test]
+fn a_single_member_commits_its_store_before_it_stops() {
+    for is_stalled in [false, true] {
+        let config = NodeConfig {
+            batch_interval: Duration::from_secs(60),
+            ..NodeConfig::default()
+        };
+        let mut world = TestCluster::new(1, config);
+        world.run_until("ready", TestCluster::all_ready);
+        world.put(0, "k", "v").unwrap();
+        let (applied, start) = (world.raft(0).applied(), world.now);
+        if is_stalled {
+            world.stall(0, &[IoQueue::Backend], 60 * SECOND);
+        }
+        world.schedule(0, 1, Event::Signal(Signal::Terminate));
+        world.run_until("the stop", |world| world.members[0].stopped.is_some());
+        assert_eq!(world.now - start > SECOND / 10, is_stalled);
+        assert!(world.now - start < 2 * SECOND);
+        let backend = world.members[0].disk.backend.clone();
+        let stored = crate::apply::StateMachine::load(backend, 1).unwrap();
+        assert_eq!(stored.applied_index(), applied);
+    }
+}
