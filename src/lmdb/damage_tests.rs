@@ -43,11 +43,12 @@ impl Sample {
         let dir = tempfile::tempdir().unwrap();
         let lmdb = Lmdb::open(dir.path()).unwrap();
         let path = lmdb.live().store.dir().join(DATA_FILE);
-        let mut earlier = Vec::new();
+        let (page_bytes, mut earlier) = (lmdb.live().store.page_bytes(), Vec::new());
         for round in 0..8_u8 {
             let mut batch = WriteBatch::default();
             for number in (0..20).map(|number| u64::from(round) * 20 + number) {
-                let bytes = if number % 50 == 7 { 5000 } else { 300 };
+                // Values grow with the pages, so that the tree has the same shape on every system.
+                let bytes = if number % 50 == 7 { 5000 } else { 300 } * (page_bytes / 4096);
                 batch.put(Bucket::Key, key(number), vec![number as u8; bytes].into());
             }
             batch.delete(Bucket::Key, key(u64::from(round) * 7));
@@ -62,7 +63,7 @@ impl Sample {
         }
         Self {
             records: transfer(&lmdb).unwrap(),
-            page_bytes: lmdb.live().store.page_bytes(),
+            page_bytes,
             file: fs::read(&path).unwrap(),
             dir,
             path,
