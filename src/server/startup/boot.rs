@@ -7,7 +7,7 @@ use fated_core::{
     backend::{Backend, View},
     kernel::{ClusterId, Entropy, EntryId, Fault, MemberId},
     membership::{
-        BootstrapError, Cluster, InitialCluster, Member, assign_ids, cluster_id, initial_members,
+        BootstrapError, Cluster, InitialCluster, Member, cluster_id, initial_members,
         parse_initial_cluster, parse_urls, verify_advertised, verify_local,
     },
     node::{
@@ -21,8 +21,9 @@ use fated_platform::failpoint;
 use serde_json::{Value, json};
 
 use super::{
+    admission::{self, JoiningMember, Placement, RunningCluster, StartRefusal},
     api_layer, bootstrap,
-    cluster_info::{self, PeerAccess, RunningCluster},
+    cluster_info::{self, PeerAccess},
     identity::MemberIdentity,
     join, repair,
     resolve::PeerUrlResolver,
@@ -331,15 +332,15 @@ fn bootstrap_member(
     node.cluster = cluster;
     let others = members.iter().filter(|member| member.id != node.member);
     let urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
-    if let Ok(running) = cluster_info::fetch(&urls, access, INITIAL_TIMEOUT) {
-        let has_run = running.cluster == cluster && running.has_run(node.member);
-        if has_run && config.settings.auto_repair {
-            return Ok(enter_cluster(&running, node.member, node));
-        }
-        if let Some(reason) = cluster_info::initial_member_conflict(&running, cluster, node.member)
-        {
-            return Err(Fault::State(reason));
-        }
+    let reports = cluster_info::fetch(&urls, access, INITIAL_TIMEOUT).unwrap_or_default();
+    match admission::place_initial(
+        &reports,
+        (cluster, node.member),
+        config.settings.auto_repair,
+    ) {
+        Ok(Some(placement)) => return Ok(enter_cluster(placement, node)),
+        Ok(None) => {}
+        Err(refusal) => return Err(Fault::State(refusal.to_string())),
     }
     if matches!(config.bootstrap, Bootstrap::Srv { .. }) {
         // The records have no names, and the numbers that replace them differ between members.
@@ -350,11 +351,9 @@ fn bootstrap_member(
 }
 
 /// Makes this process a member of a running cluster. Returns true if that member has run before.
-fn enter_cluster(running: &RunningCluster, member: MemberId, node: &mut NodeConfig) -> bool {
-    (node.cluster, node.member) = (running.cluster, member);
-    node.joining = true;
-    node.initial_members = to_initial_members(running);
-    running.has_run(member)
+fn enter_cluster(placement: Placement<'_>, node: &mut NodeConfig) -> bool {
+    placement.configure(node);
+    placement.has_run()
 }
 
 /// Determines the id and the peers of a member that was added to a running cluster, by a request to
@@ -368,27 +367,26 @@ fn join_cluster(
     let to_fault = |error: BootstrapError| Fault::State(error.to_string());
     let mut initial = parse_initial_cluster(&config.initial_cluster).map_err(to_fault)?;
     verify_local(&initial, &node.name).map_err(to_fault)?;
-    let running = fetch_running_cluster(&initial, access, &node.name)?;
-    let unresolved = adopt_running_urls(&mut initial, &running.members, resolver);
-    // This error takes precedence over those about outdated flags.
-    let same_urls = |member: &&Member| member.peer_urls == initial[&node.name];
-    let existing = running.members.iter().find(same_urls);
-    if let Some(existing) = existing.filter(|existing| existing.started()) {
-        if config.settings.auto_repair && existing.name == node.name {
-            return Ok(enter_cluster(&running, existing.id, node));
+    let reports = fetch_running_cluster(&initial, access, &node.name)?;
+    let place = |initial: &InitialCluster| {
+        admission::place_added(&reports, initial, &node.name, config.settings.auto_repair)
+    };
+    let mut unresolved = None;
+    // Resolving takes long if an outdated report names a host that no longer exists.
+    let placement = place(&initial).or_else(|refusal| match refusal {
+        StartRefusal::Flags(_) => {
+            unresolved = adopt_running_urls(&mut initial, &reports[0].members, resolver);
+            place(&initial)
         }
-        return Err(Fault::State(format!(
-            "member {:x} has run before, and its data is not in this data directory; restore the \
-             directory, or start it under its name with --auto-repair to copy the data from the \
-             other members",
-            existing.id.get()
-        )));
+        refusal => Err(refusal),
+    });
+    match (placement, unresolved) {
+        (Ok(placement), _) => Ok(enter_cluster(placement, node)),
+        (Err(StartRefusal::Flags(error)), Some(reason)) => Err(Fault::State(format!(
+            "{error}, last resolver error ({reason})"
+        ))),
+        (Err(refusal), _) => Err(Fault::State(refusal.to_string())),
     }
-    let ids = assign_ids(&initial, &running.members).map_err(|error| {
-        let detail = unresolved.map(|reason| format!(", last resolver error ({reason})"));
-        Fault::State(format!("{error}{}", detail.unwrap_or_default()))
-    })?;
-    Ok(enter_cluster(&running, ids[&node.name], node))
 }
 
 /// Replaces URLs in `initial` by those of the running members if both resolve to the same
@@ -462,13 +460,14 @@ fn add_self_to_cluster(
     let advertised = config.advertise_peer.iter().map(ToString::to_string);
     let advertised: Vec<String> = advertised.collect();
     let peer_urls = parse_urls(&advertised).map_err(|error| Fault::State(error.to_string()))?;
-    let applicant = join::JoiningMember {
+    let applicant = JoiningMember {
         name: &node.name,
         peer_urls: &peer_urls,
         may_return: config.settings.auto_repair,
     };
     let slot = join::join_cluster(members(config, tls), &applicant, log)?;
-    let has_run = enter_cluster(&slot.running, slot.member, node);
+    let (running, member) = (&slot.running, slot.member);
+    let has_run = enter_cluster(Placement { running, member }, node);
     if !has_run {
         log.info("the cluster has added this member", &ids(node));
     }
@@ -510,8 +509,8 @@ fn reject_running_peers(
     let view = View::new(store.clone())?;
     let cluster = Cluster::load(&view)?;
     for other in cluster.members().filter(|other| other.id != node.member) {
-        if let Ok(running) = cluster_info::fetch(&other.peer_urls, access, JOIN_TIMEOUT)
-            && running.cluster == node.cluster
+        if let Ok(reports) = cluster_info::fetch(&other.peer_urls, access, JOIN_TIMEOUT)
+            && reports[0].cluster == node.cluster
         {
             return Err(Fault::State(format!(
                 "--force-new-cluster: member {:x} at {} still runs; if the cluster can be saved, \
@@ -537,7 +536,7 @@ fn refresh_peer_addresses(
     } else {
         let initial = parse_initial_cluster(&config.initial_cluster);
         let initial = initial.map_err(|error| Fault::State(error.to_string()))?;
-        fetch_running_cluster(&initial, access, &node.name)?
+        fetch_running_cluster(&initial, access, &node.name)?.swap_remove(0)
     };
     if running.cluster != node.cluster {
         return Err(Fault::State(
@@ -547,7 +546,7 @@ fn refresh_peer_addresses(
         ));
     }
     node.joining = true;
-    node.initial_members = to_initial_members(&running);
+    node.initial_members = running.initial_members();
     Ok(())
 }
 
@@ -555,7 +554,7 @@ fn fetch_running_cluster(
     initial: &InitialCluster,
     access: PeerAccess<'_>,
     local: &str,
-) -> Result<RunningCluster, Fault> {
+) -> Result<Vec<RunningCluster>, Fault> {
     let others = initial.iter().filter(|(name, _)| *name != local);
     let urls: Vec<String> = others.flat_map(|(_, urls)| urls.clone()).collect();
     cluster_info::fetch(&urls, access, JOIN_TIMEOUT).map_err(|reasons| {
@@ -565,16 +564,6 @@ fn fetch_running_cluster(
              --initial-cluster"
         ))
     })
-}
-
-fn to_initial_members(running: &RunningCluster) -> Vec<InitialMember> {
-    let members = running.members.iter();
-    let initial = members.map(|member| InitialMember {
-        id: member.id,
-        name: member.name.clone(),
-        peer_urls: member.peer_urls.clone(),
-    });
-    initial.collect()
 }
 
 /// Returns the id and the members of the initial cluster, validated by etcd's rules: this member is

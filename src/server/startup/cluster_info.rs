@@ -18,7 +18,6 @@ use fated_core::{
     host::wire::{
         DecodedHandshake, FrameHeader, HANDSHAKE_BYTES, HEADER_BYTES, Handshake, HandshakeVerdict,
     },
-    kernel::{ClusterId, MemberId},
     membership::Member,
 };
 use fated_net::Dialer;
@@ -26,26 +25,12 @@ use fated_proto::etcdserverpb::MemberListResponse;
 use fated_tls::Tls;
 use prost::Message;
 
+use super::admission::RunningCluster;
 use crate::host::socket::{NO_TLS_ERROR, PeerAddress, SocketTarget};
 
 /// Minimum timeout for members with TLS. They perform a handshake first, and may look up the name
 /// of the client.
 const SECURE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-
-/// Cluster id and members that a running member reports.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct RunningCluster {
-    pub cluster: ClusterId,
-    pub members: Vec<Member>,
-}
-
-impl RunningCluster {
-    /// Returns true if this member of the cluster has published its client URLs.
-    pub fn has_run(&self, id: MemberId) -> bool {
-        let mut members = self.members.iter();
-        members.any(|member| member.id == id && !member.client_urls.is_empty())
-    }
-}
 
 /// Settings for connections to other members before this one runs.
 #[derive(Clone, Copy, Default, Debug)]
@@ -56,13 +41,13 @@ pub(crate) struct PeerAccess<'a> {
     pub source: Option<IpAddr>,
 }
 
-/// Sends requests to all URLs concurrently. Returns the first successful response in the order of
-/// the URLs, or the errors of all.
+/// Sends requests to all URLs concurrently. Returns the successful responses in the order of the
+/// URLs, or the errors of all if there is none.
 pub(crate) fn fetch(
     urls: &[String],
     access: PeerAccess<'_>,
     timeout: Duration,
-) -> Result<RunningCluster, String> {
+) -> Result<Vec<RunningCluster>, String> {
     let responses: Vec<Result<RunningCluster, String>> = thread::scope(|scope| {
         let threads = urls.iter();
         let threads =
@@ -75,14 +60,17 @@ pub(crate) fn fetch(
         });
         responses.collect()
     });
-    let mut reasons = Vec::new();
+    let (mut reports, mut reasons) = (Vec::new(), Vec::new());
     for response in responses {
         match response {
-            Ok(running) => return Ok(running),
+            Ok(running) => reports.push(running),
             Err(reason) => reasons.push(reason),
         }
     }
-    Err(reasons.join("; "))
+    match reports.is_empty() {
+        true => Err(reasons.join("; ")),
+        false => Ok(reports),
+    }
 }
 
 fn fetch_cluster_info(
@@ -173,45 +161,4 @@ fn exchange<S: Read + Write>(
             members,
         })
     }))
-}
-
-/// Returns the reason why an initial member must not start beside the running members: their
-/// cluster has used its id before, or their cluster was restored and this member was not.
-pub(crate) fn initial_member_conflict(
-    running: &RunningCluster,
-    cluster: ClusterId,
-    local: MemberId,
-) -> Option<String> {
-    let entry = running.members.iter().find(|member| member.id == local);
-    if running.cluster != cluster {
-        // Member ids do not depend on the cluster id. If this member has client URLs, it has run in
-        // the other cluster, which the new one replaces.
-        let is_expected = entry.is_some_and(|member| member.client_urls.is_empty());
-        return is_expected.then(|| {
-            format!(
-                "cluster ID mismatch: the running members belong to cluster {:x} and wait for \
-                 this member, whose flags define cluster {:x}; if that cluster was restored from \
-                 a backup, restore this member from the same file with the same flags, else \
-                 correct --initial-cluster",
-                running.cluster.get(),
-                cluster.get()
-            )
-        });
-    }
-    match entry {
-        // Initial members have names from the beginning. A member has run if it has published its
-        // client URLs.
-        Some(member) if member.client_urls.is_empty() => None,
-        Some(_) => Some(format!(
-            "member {:x} has already been bootstrapped, and its data is not in this data \
-             directory; restore the directory, or start with --auto-repair to copy the data from \
-             the other members",
-            local.get()
-        )),
-        None => Some(format!(
-            "member {:x} was removed from the running cluster; add a new member and start it with \
-             --initial-cluster-state=existing",
-            local.get()
-        )),
-    }
 }

@@ -29,7 +29,10 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::cluster_info::{self, PeerAccess, RunningCluster};
+use super::{
+    admission::{JoiningMember, RunningCluster, find_slot},
+    cluster_info::{self, PeerAccess},
+};
 use crate::{
     config::{
         files::{SETTINGS_BYTES_MAX, read_text},
@@ -59,15 +62,6 @@ pub(crate) struct AssignedMembership {
     pub member: MemberId,
     /// Id and members of the cluster.
     pub running: RunningCluster,
-}
-
-/// Name and URLs of the joining member.
-pub(crate) struct JoiningMember<'a> {
-    pub name: &'a str,
-    /// Peer URLs, in the form in which members store them.
-    pub peer_urls: &'a [String],
-    /// Whether it takes the place of a member with this name and these URLs that has run before.
-    pub may_return: bool,
 }
 
 /// Running members that can add this one.
@@ -152,10 +146,10 @@ pub(crate) fn is_founded_without(
     let mut retry_log = JoinRetryLog::new(log);
     loop {
         match cluster_info::fetch(&urls, access, INQUIRY_TIMEOUT) {
-            Ok(running) => {
+            Ok(reports) => {
                 let is_expected =
-                    |member: &Member| member.id == local.id && member.client_urls.is_empty();
-                return running.cluster != cluster || !running.members.iter().any(is_expected);
+                    |it: &RunningCluster| it.cluster == cluster && it.expects(local.id);
+                return !reports.iter().all(is_expected);
             }
             Err(_) if is_first => return false,
             Err(reasons) => {
@@ -274,7 +268,7 @@ async fn try_join(
         Err(MemberListError::Unreachable(reason)) => return JoinOutcome::Unreachable(reason),
     };
     match find_slot(&running.members, applicant) {
-        Err(reason) => return JoinOutcome::Rejected(reason),
+        Err(refusal) => return JoinOutcome::Rejected(refusal.to_string()),
         Ok(Some(member)) => return JoinOutcome::Joined(AssignedMembership { member, running }),
         Ok(None) => {}
     }
@@ -373,49 +367,6 @@ fn cluster_from_wire(
     (!running.members.is_empty()).then_some(running)
 }
 
-/// Returns the id that an earlier attempt was assigned, if any. Returns an error if the name or a
-/// URL belongs to another member.
-fn find_slot(
-    members: &[Member],
-    applicant: &JoiningMember<'_>,
-) -> Result<Option<MemberId>, String> {
-    let JoiningMember {
-        name,
-        peer_urls,
-        may_return,
-    } = applicant;
-    let has_name = |member: &&Member| member.name == *name;
-    if let Some(other) = members.iter().find(has_name) {
-        if *may_return && other.peer_urls == *peer_urls && members.len() > 1 {
-            return Ok(Some(other.id));
-        }
-        return Err(format!(
-            "cannot join: member {:x} at {} has the name {name:?} already; give this one another \
-             --name, or, if that member no longer exists, remove it first (etcdctl member remove \
-             {:x})",
-            other.id.get(),
-            other.peer_urls.join(","),
-            other.id.get()
-        ));
-    }
-    let shares_url = |member: &&Member| member.peer_urls.iter().any(|url| peer_urls.contains(url));
-    let Some(other) = members.iter().find(shares_url) else {
-        return Ok(None);
-    };
-    if !other.started() && other.peer_urls == *peer_urls {
-        return Ok(Some(other.id));
-    }
-    Err(format!(
-        "cannot join: member {:x} ({:?}) has the peer URL {} already; give this one another \
-         --initial-advertise-peer-urls, or, if that member no longer exists, remove it first \
-         (etcdctl member remove {:x})",
-        other.id.get(),
-        other.name,
-        other.peer_urls.join(","),
-        other.id.get()
-    ))
-}
-
 /// Decides whether a rejected addition should be repeated.
 fn classify_rejection(status: &Status) -> JoinOutcome {
     let reason = status.message().to_owned();
@@ -442,44 +393,6 @@ fn classify_rejection(status: &Status) -> JoinOutcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn member(id: u64, name: &str, urls: &[&str]) -> Member {
-        Member {
-            id: MemberId::new(id),
-            name: name.to_owned(),
-            peer_urls: urls.iter().map(|url| (*url).to_owned()).collect(),
-            ..Member::default()
-        }
-    }
-
-    fn slot(members: &[Member], name: &str, url: &str) -> Result<Option<u64>, String> {
-        let urls = [url.to_owned()];
-        let applicant = JoiningMember {
-            may_return: false,
-            name,
-            peer_urls: &urls,
-        };
-        find_slot(members, &applicant).map(|id| id.map(MemberId::get))
-    }
-
-    #[test]
-    fn a_slot_is_free_left_over_or_taken() {
-        let members = [
-            member(1, "a", &["http://a:1", "http://a:2"]),
-            member(2, "", &["http://b:1"]),
-            member(3, "", &["http://c:1", "http://c:2"]),
-        ];
-        assert_eq!(slot(&members, "d", "http://d:1"), Ok(None));
-        assert_eq!(slot(&members, "d", "http://b:1"), Ok(Some(2)));
-        for (name, url, advice) in [
-            ("a", "http://d:1", "another --name"),
-            ("d", "http://a:2", "another --initial-advertise-peer-urls"),
-            ("d", "http://c:1", "etcdctl member remove 3"),
-        ] {
-            let refused = slot(&members, name, url).unwrap_err();
-            assert!(refused.contains(advice), "{refused}");
-        }
-    }
 
     #[test]
     fn rejections_name_a_remedy_or_are_retried() {

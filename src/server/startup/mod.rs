@@ -20,6 +20,8 @@ mod storage;
 
 // Only for the other packages of this workspace.
 #[doc(hidden)]
+pub mod admission;
+#[doc(hidden)]
 pub mod custom_loop;
 #[doc(hidden)]
 pub mod data_dir;

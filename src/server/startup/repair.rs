@@ -206,10 +206,10 @@ fn wait_for_source(identity: &MemberIdentity, access: PeerAccess<'_>, marker: &P
         let mut reasons = Vec::new();
         for (_, urls) in &identity.voters {
             reasons.push(match cluster_info::fetch(urls, access, INQUIRY_TIMEOUT) {
-                Ok(running) if running.cluster.get() != identity.cluster => {
+                Ok(reports) if reports[0].cluster.get() != identity.cluster => {
                     format!("{}: belongs to another cluster", urls.join(","))
                 }
-                Ok(running) if running.has_run(MemberId::new(identity.member)) => return,
+                Ok(reports) if reports[0].has_run(MemberId::new(identity.member)) => return,
                 Ok(_) => format!("{}: has no record of this member", urls.join(",")),
                 Err(reason) => reason,
             });

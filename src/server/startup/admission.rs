@@ -1,0 +1,250 @@
+//! Decides whether a process without data founds a cluster, enters a running one, or refuses to
+//! start. The input is the member lists that running members have reported. The functions do no
+//! I/O, so the simulator runs them too.
+//!
+//! A member reports its local state, which may be outdated. The order of the reports therefore
+//! never decides whether a member counts as new.
+//!
+//! Invariant: a member starts as a new one only if no report shows that it has run.
+
+use std::fmt;
+
+use fated_core::{
+    kernel::{ClusterId, MemberId},
+    membership::{BootstrapError, InitialCluster, Member, assign_ids},
+    node::{InitialMember, NodeConfig},
+};
+
+#[cfg(test)]
+mod tests;
+
+/// Cluster id and members that a running member reports.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RunningCluster {
+    /// Id of the cluster.
+    pub cluster: ClusterId,
+    /// Members in the state of the reporting member.
+    pub members: Vec<Member>,
+}
+
+/// Place of a process in a running cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Placement<'a> {
+    /// Report that contains the member.
+    pub running: &'a RunningCluster,
+    /// Id of the member.
+    pub member: MemberId,
+}
+
+/// Name and URLs of a process that was started with `--join`.
+#[derive(Debug)]
+pub struct JoiningMember<'a> {
+    /// Value of `--name`.
+    pub name: &'a str,
+    /// Peer URLs, in the form in which members store them.
+    pub peer_urls: &'a [String],
+    /// Whether it takes the place of a member with this name and these URLs that has run before.
+    pub may_return: bool,
+}
+
+/// Reason why a process without data must not start beside the running members.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StartRefusal {
+    /// The running members wait for this initial member, but in a cluster with another id.
+    OtherCluster {
+        /// Id of the running cluster.
+        running: ClusterId,
+        /// Id that the flags define.
+        configured: ClusterId,
+    },
+    /// This initial member has run before.
+    Bootstrapped(MemberId),
+    /// This initial member was removed.
+    Removed(MemberId),
+    /// This added member has run before.
+    HasRun(MemberId),
+    /// `--initial-cluster` does not match the running members.
+    Flags(BootstrapError),
+    /// This other member has the name.
+    NameTaken(Member),
+    /// This other member has one of the peer URLs.
+    UrlTaken(Member),
+}
+
+/// Decides the start of an initial member of `cluster`. Returns `None` if it founds the cluster.
+/// With `may_return`, a member that has run before gets its place back.
+pub fn place_initial(
+    reports: &[RunningCluster],
+    (cluster, member): (ClusterId, MemberId),
+    may_return: bool,
+) -> Result<Option<Placement<'_>>, StartRefusal> {
+    for running in reports {
+        let is_expected = running.expects(member);
+        if running.cluster != cluster {
+            // Member ids do not depend on the cluster id. A member that has run in the other
+            // cluster may start, because the new cluster replaces that one.
+            if is_expected {
+                return Err(StartRefusal::OtherCluster {
+                    running: running.cluster,
+                    configured: cluster,
+                });
+            }
+        } else if running.has_run(member) {
+            let placement = may_return.then_some(Placement { running, member });
+            return placement
+                .map(Some)
+                .ok_or(StartRefusal::Bootstrapped(member));
+        } else if !is_expected {
+            return Err(StartRefusal::Removed(member));
+        }
+    }
+    Ok(None)
+}
+
+/// Decides the start of the member `name`, which was added to a running cluster.
+///
+/// # Panics
+///
+/// Panics if there is no report, or if `initial` does not contain `name`.
+pub fn place_added<'a>(
+    reports: &'a [RunningCluster],
+    initial: &InitialCluster,
+    name: &str,
+    may_return: bool,
+) -> Result<Placement<'a>, StartRefusal> {
+    let place = |running: &'a RunningCluster| {
+        // A member that has run takes precedence over errors about outdated flags.
+        let is_own = |other: &&Member| other.peer_urls == initial[name] && other.started();
+        let member = match running.members.iter().find(is_own) {
+            Some(own) if may_return && own.name == name => own.id,
+            Some(own) => return Err(StartRefusal::HasRun(own.id)),
+            None => assign_ids(initial, &running.members).map_err(StartRefusal::Flags)?[name],
+        };
+        Ok(Placement { running, member })
+    };
+    let placements = reports.iter().filter_map(|running| place(running).ok());
+    // An outdated report can list a replaced member at the same URLs, so a new member comes first.
+    let Some(best) = placements.min_by_key(Placement::has_run) else {
+        return place(reports.first().expect("a member has reported"));
+    };
+    let newer = reports.iter().find(|running| running.has_run(best.member));
+    newer.map_or(Ok(best), place)
+}
+
+/// Returns the id that an earlier attempt to join was assigned, if any. `members` must be current.
+pub fn find_slot(
+    members: &[Member],
+    applicant: &JoiningMember<'_>,
+) -> Result<Option<MemberId>, StartRefusal> {
+    let peer_urls = applicant.peer_urls;
+    if let Some(other) = members.iter().find(|member| member.name == applicant.name) {
+        return match applicant.may_return && other.peer_urls == peer_urls && members.len() > 1 {
+            true => Ok(Some(other.id)),
+            false => Err(StartRefusal::NameTaken(other.clone())),
+        };
+    }
+    let shares_url = |member: &&Member| member.peer_urls.iter().any(|url| peer_urls.contains(url));
+    match members.iter().find(shares_url) {
+        None => Ok(None),
+        Some(other) if !other.started() && other.peer_urls == peer_urls => Ok(Some(other.id)),
+        Some(other) => Err(StartRefusal::UrlTaken(other.clone())),
+    }
+}
+
+impl RunningCluster {
+    /// Returns true if this member of the cluster has published its client URLs. Initial members
+    /// have names from the beginning.
+    pub fn has_run(&self, id: MemberId) -> bool {
+        let mut members = self.members.iter();
+        members.any(|member| member.id == id && !member.client_urls.is_empty())
+    }
+
+    /// Returns true if the cluster has this member, and it has not run yet.
+    pub fn expects(&self, id: MemberId) -> bool {
+        self.members.iter().any(|member| member.id == id) && !self.has_run(id)
+    }
+
+    /// Returns the members that a process contacts until it has data.
+    pub fn initial_members(&self) -> Vec<InitialMember> {
+        let initial = self.members.iter().map(|member| InitialMember {
+            id: member.id,
+            name: member.name.clone(),
+            peer_urls: member.peer_urls.clone(),
+        });
+        initial.collect()
+    }
+}
+
+impl Placement<'_> {
+    /// Returns true if the member has run before, so that it may have lost votes and entries.
+    pub fn has_run(&self) -> bool {
+        self.running.has_run(self.member)
+    }
+
+    /// Sets the ids and the peers of the node.
+    pub fn configure(&self, node: &mut NodeConfig) {
+        (node.cluster, node.member) = (self.running.cluster, self.member);
+        node.joining = true;
+        node.initial_members = self.running.initial_members();
+    }
+}
+
+impl fmt::Display for StartRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::OtherCluster {
+                running,
+                configured,
+            } => write!(
+                f,
+                "cluster ID mismatch: the running members belong to cluster {:x} and wait for \
+                 this member, whose flags define cluster {:x}; if that cluster was restored from \
+                 a backup, restore this member from the same file with the same flags, else \
+                 correct --initial-cluster",
+                running.get(),
+                configured.get()
+            ),
+            Self::Bootstrapped(id) => write!(
+                f,
+                "member {:x} has already been bootstrapped, and its data is not in this data \
+                 directory; restore the directory, or start with --auto-repair to copy the data \
+                 from the other members",
+                id.get()
+            ),
+            Self::Removed(id) => write!(
+                f,
+                "member {:x} was removed from the running cluster; add a new member and start it \
+                 with --initial-cluster-state=existing",
+                id.get()
+            ),
+            Self::HasRun(id) => write!(
+                f,
+                "member {:x} has run before, and its data is not in this data directory; restore \
+                 the directory, or start it under its name with --auto-repair to copy the data \
+                 from the other members",
+                id.get()
+            ),
+            Self::Flags(error) => error.fmt(f),
+            Self::NameTaken(other) => write!(
+                f,
+                "cannot join: member {0:x} at {1} has the name {2:?} already; give this one \
+                 another --name, or, if that member no longer exists, remove it first (etcdctl \
+                 member remove {0:x})",
+                other.id.get(),
+                other.peer_urls.join(","),
+                other.name
+            ),
+            Self::UrlTaken(other) => write!(
+                f,
+                "cannot join: member {0:x} ({1:?}) has the peer URL {2} already; give this one \
+                 another --initial-advertise-peer-urls, or, if that member no longer exists, \
+                 remove it first (etcdctl member remove {0:x})",
+                other.id.get(),
+                other.name,
+                other.peer_urls.join(",")
+            ),
+        }
+    }
+}
+
+impl std::error::Error for StartRefusal {}
