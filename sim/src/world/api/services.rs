@@ -6,7 +6,7 @@ use std::{pin::pin, time::Duration};
 use bytes::Bytes;
 use fated_core::kernel::ApiError;
 use fated_proto::{etcdserverpb as rpc, v3electionpb as election, v3lockpb as lock};
-use futures_util::future::{join, join_all};
+use futures_util::future::{FutureExt, join, join_all};
 use http::StatusCode;
 use tokio::time::{sleep, timeout};
 
@@ -125,9 +125,10 @@ impl Candidate<'_> {
                 }
                 Some(_) if fate == 2 => {
                     // The call has begun to wait once the core has answered all its requests.
-                    connection.await_idle(SECOND / 10).await;
                     let before = connection.status();
-                    drop(acquire);
+                    connection.await_idle(SECOND / 10).await;
+                    // The call may have failed meanwhile, and then the deletion of its key too.
+                    acquire.now_or_never().transpose()?;
                     connection.await_idle(SECOND / 2).await;
                     let is_waiting = self.position(0).await?.is_some_and(|older| older > 0);
                     let after = connection.status();
