@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use fated_core::kernel::{
-    ApiError, CallId, Event, IoQueue, LinkId, MemberId, Response, StreamId, StreamItem,
+    ApiError, CallId, ClusterId, Event, IoQueue, LinkId, MemberId, Response, StreamId, StreamItem,
 };
 use fated_proxy::ProxyEvent;
 
@@ -112,8 +112,8 @@ pub struct Replay {
     pub to: usize,
     /// Run numbers of sender and receiver when it was sent.
     pub incarnations: [u64; 2],
-    /// IDs of sender and receiver when it was sent.
-    pub ids: [MemberId; 2],
+    /// Cluster and member IDs of sender and receiver when it was sent.
+    pub ids: [(ClusterId, MemberId); 2],
     pub bytes: Bytes,
 }
 

@@ -77,7 +77,7 @@ impl Network {
             from,
             to,
             incarnations: [hosts[from].boot, hosts[to].boot],
-            ids: [hosts[from].id, hosts[to].id],
+            ids: [from, to].map(|at| (hosts.cluster_id(at), hosts[at].id)),
             bytes: frame.bytes.clone(),
         };
         let delay = draw::log_uniform(1_000, 10_000_000, &mut self.entropy);
@@ -93,8 +93,8 @@ impl Network {
             ids,
             bytes,
         } = replay;
-        // Another member has taken over one of the machines.
-        if ids != [hosts[from].id, hosts[to].id] {
+        // Another member has taken over one of the machines, or it was restored from a backup.
+        if ids != [from, to].map(|at| (hosts.cluster_id(at), hosts[at].id)) {
             return;
         }
         let range = (to, LinkId::ZERO)..=(to, LinkId::new(u64::MAX));
