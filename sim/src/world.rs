@@ -33,6 +33,7 @@ mod drill;
 mod env;
 pub(crate) mod event;
 pub(crate) mod hosts;
+mod inquiry;
 mod monitors;
 mod nemesis;
 mod network;

@@ -37,6 +37,8 @@ pub struct Circumstances {
     /// Whether damaged members repair themselves. Otherwise they stay down, and members with a torn
     /// write wait for them only for a short time.
     pub repairs: bool,
+    /// Whether a member without data requests the member lists, and decides its start by them.
+    pub inquiries: bool,
 }
 
 impl Circumstances {
@@ -80,6 +82,9 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     ("rolling", 5, rolling::add_rolling_change),
     ("repairs", 2, repairs::add_repairs),
     ("spells", 5, quiet::add_quiet_spells),
+    ("inquiries", 2, |plan, _| {
+        plan.circumstances.inquiries = true
+    }),
     ("long outage", 2, quiet::add_long_outage),
 ];
 

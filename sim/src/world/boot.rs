@@ -24,6 +24,9 @@ use crate::{
     world::{World, crash, env::Disturbance, event::WorldEvent},
 };
 
+/// Guarantee that a member breaks if it halts, or refuses to start, without a reason.
+pub(super) const HALTS_ONLY_FOR_ITS_DISK: &str = "a member halts only for a fault of its own disk";
+
 /// Reason why a boot was aborted.
 enum BootAbort {
     /// The member reported a fault.
@@ -245,8 +248,8 @@ impl World {
         };
         if !expected {
             let message = format!("{:x?} halts: {fault}", member.id);
-            let guarantee = "a member halts only for a fault of its own disk";
-            self.env.fail(Violation::new(guarantee, message));
+            self.env
+                .fail(Violation::new(HALTS_ONLY_FOR_ITS_DISK, message));
         }
         let pause = self.hosts[at].entropy.between(50_000_000, 2_000_000_000);
         let repairs = self.env.plan.circumstances.repairs && fault.is_damage();

@@ -9,7 +9,7 @@ use crate::{
     device::store::Store,
     observe::{Violation, guarantees::COPIES_ARE_CURRENT, trace},
     plan::faults::CrashPoint,
-    world::{World, event::WorldEvent, hosts::config, operator::machines::on_switch_off},
+    world::{World, event::WorldEvent, hosts::config, inquiry, operator::machines::on_switch_off},
 };
 
 /// Average number of turns between two comparisons of the copies of state in a member.
@@ -57,7 +57,10 @@ impl World {
             WorldEvent::Frame(frame) => network.deliver_frame(env, hosts, frame),
             WorldEvent::Replay(replay) => network.on_replay(env, hosts, replay),
             WorldEvent::Reset { at, link } => network.on_reset(env, hosts, at, link),
-            WorldEvent::Boot { at } => hosts.on_boot(env, at),
+            WorldEvent::Boot { at } => inquiry::on_boot(env, hosts, network, at),
+            WorldEvent::InquiryEnd { at, run, calls } => {
+                inquiry::on_end(env, hosts, at, run, calls)
+            }
             WorldEvent::MembershipStep(number) => self
                 .operator
                 .on_change(env, hosts, network, workload, number),

@@ -38,6 +38,12 @@ pub enum WorldEvent {
     Reset { at: usize, link: LinkId },
     /// Start of a member, if nothing forbids it.
     Boot { at: usize },
+    /// End of the wait for member lists. `run` has the ID and the last boot of the member.
+    InquiryEnd {
+        at: usize,
+        run: (MemberId, u64),
+        calls: Vec<CallId>,
+    },
     /// Start of a membership step of the plan.
     MembershipStep(usize),
     /// Periodic check of the operator's progress.

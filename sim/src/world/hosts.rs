@@ -284,12 +284,18 @@ impl Hosts {
         self.members[at].restored.unwrap_or(CLUSTER)
     }
 
+    /// Returns true if a member is down, and nothing keeps it down.
+    pub fn may_boot(&self, at: usize) -> bool {
+        let member = &self.members[at];
+        !member.up && member.start_blocks == 0 && !member.retired && member.slot_state.may_run()
+    }
+
     /// Starts the process of a member, unless something keeps it down.
     pub fn on_boot(&mut self, env: &Environment, at: usize) {
-        let member = &mut self.members[at];
-        if member.up || member.start_blocks > 0 || member.retired || !member.slot_state.may_run() {
+        if !self.may_boot(at) {
             return;
         }
+        let member = &mut self.members[at];
         member.up = true;
         member.powered = true;
         member.boot += 1;

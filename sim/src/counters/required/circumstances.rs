@@ -129,4 +129,19 @@ pub const LINES: &[CounterSpec] = &[
         "a leader was overloaded, with a low limit on its log",
         3,
     ),
+    (
+        "start: entered a running cluster",
+        "an added member took its id from the list of a running one",
+        150,
+    ),
+    (
+        "start: returned to its place",
+        "a member without data found that it has run before",
+        15,
+    ),
+    (
+        "start: decided by lists that differ",
+        "a member without data received current and outdated member lists",
+        8,
+    ),
 ];

@@ -223,7 +223,7 @@ impl SimMember {
         self.disk = Disk::default();
         self.store = self.store.after_loss();
         self.known_peers.clear();
-        self.self_promotes = false;
+        (self.self_promotes, self.has_identity_file) = (false, false);
         (self.is_updated, self.level) = (true, LEVEL_CURRENT);
         self.next_disk_fault = None;
         self.crash_at = None;
