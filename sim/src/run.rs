@@ -499,7 +499,7 @@ impl Runner {
             let committed = world.hosts.observer().committed();
             let equal = |at| {
                 let member: &SimMember = &world.hosts[at];
-                member.serving && member.view.applied == committed
+                member.serving && !member.terminating && member.view.applied == committed
             };
             let acknowledged = world.hosts.membership().unacknowledged().is_none();
             alive.all(equal)
