@@ -286,7 +286,11 @@ impl World {
             return;
         }
         if self.hosts[at].known_peers.is_empty() || self.hosts.observer().change_applied {
-            self.hosts[at].known_peers = node.machine().addresses();
+            let member = &mut self.hosts[at];
+            member.known_peers = node.machine().addresses();
+            if !member.known_peers.is_empty() {
+                member.identity_peers.clone_from(&member.known_peers);
+            }
         }
         if self.hosts.observer().change_applied {
             let (boot, point) = (self.hosts[at].boot, CrashPoint::ChangeApplied);

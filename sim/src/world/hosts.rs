@@ -388,7 +388,11 @@ impl Hosts {
         member.rolled_back_from.take_if(has_caught_up);
         let is_whole = node.raft().amnesia().is_none() && member.rolled_back_from.is_none();
         if is_whole && std::mem::take(&mut member.awaits_refill) {
-            env.counters.hit("repair: completed");
+            env.counters
+                .hit(match env.plan.membership.has_fixed_members() {
+                    true => "repair: completed",
+                    false => "repair: completed in a changing cluster",
+                });
         }
         member.is_leader = line.role == "leader";
         member.state_hash = node.machine().state_hash();

@@ -91,6 +91,8 @@ pub(super) fn on_end(
         Some(Ok(Some(placement))) if placement.member == run.0 => {
             let member = &mut hosts[at];
             member.has_identity_file = placement.has_run();
+            let listed = placement.running.members.iter();
+            member.identity_peers = listed.map(|it| (it.id, it.peer_urls.clone())).collect();
             if let SlotState::Joined(peers) = &mut member.slot_state {
                 *peers = placement.running.initial_members();
             }

@@ -133,13 +133,6 @@ impl Operator {
 
     /// Returns true if a majority of healthy voters remains after one is lost or removed.
     fn can_spare(&self, hosts: &Hosts, removed: bool) -> bool {
-        let is_damaged = |at: &usize| {
-            let member = &hosts[*at];
-            member.misdirect_next_write
-                || member.misdirect_next_read
-                || member.io_misdirected
-                || member.must_reject_log
-        };
         // As in etcd, a configuration takes effect when it is applied. A voter that has not applied
         // the last one contacts outdated peers, so it does not count as healthy.
         let up_to_date = |at: &usize| {
@@ -150,7 +143,7 @@ impl Operator {
         };
         let voters = hosts.voters().into_iter();
         let healthy = voters
-            .filter(|at| !is_damaged(at) && up_to_date(at))
+            .filter(|at| !hosts[*at].is_damaged() && up_to_date(at))
             .count();
         let left = hosts.voter_count() - usize::from(removed);
         // A joint configuration also needs a majority of the outgoing voters, and a pending change
@@ -163,7 +156,16 @@ impl Operator {
     /// Returns true if another disk may be damaged. The plan is drawn in advance and does not
     /// account for removed members.
     pub fn may_damage_disk(&self, env: &Environment, hosts: &Hosts, at: usize) -> bool {
+        // A single member can be repaired even while the set of voters changes.
+        let is_only_damage = env.plan.circumstances.repairs
+            && hosts.list_entry(at).is_some_and(|listed| listed.started())
+            && hosts.voter_count() >= 3
+            && hosts.voters().len() == hosts.voter_count()
+            && !hosts
+                .iter()
+                .any(|member| member.is_damaged() && !member.has_been_removed);
         env.plan.membership.has_fixed_members()
+            || is_only_damage
             || (hosts.is_voter(at) && self.can_spare(hosts, false))
     }
 

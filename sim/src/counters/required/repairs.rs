@@ -35,6 +35,11 @@ pub const LINES: &[CounterSpec] = &[
         100,
     ),
     (
+        "repair: completed in a changing cluster",
+        "the same, in a run in which members are added and removed",
+        50,
+    ),
+    (
         "fault: acknowledged write blanked",
         "the last write of a log lost its end after it was durable",
         2,

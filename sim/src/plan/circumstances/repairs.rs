@@ -5,16 +5,19 @@ use fated_core::kernel::Entropy;
 use crate::plan::{
     Plan, draw,
     faults::{DataDirPart, Fault, FaultKind, Target},
+    membership::SLOTS_MAX,
 };
 
 /// Enables repairs, and damages a minority of the members repeatedly, also during their repairs.
 pub fn add_repairs(plan: &mut Plan, entropy: &mut Entropy) {
     let members = plan.cluster.members;
-    let is_plain = plan.membership.is_nothing() && plan.restore_majority.is_none();
-    if members < 3 || !is_plain {
+    if members < 3 || plan.membership.force_new_cluster.is_some() || plan.restore_majority.is_some()
+    {
         return;
     }
     plan.circumstances.repairs = true;
+    let has_changes = !plan.membership.has_fixed_members();
+    plan.circumstances.inquiries |= has_changes;
     let (first, victims) = (draw::index(members, entropy), (members - 1) / 2);
     for fault in &mut plan.faults {
         if let FaultKind::Rot { member }
@@ -52,6 +55,11 @@ pub fn add_repairs(plan: &mut Plan, entropy: &mut Entropy) {
                 }
             }
         }
+        // With changes, the operator keeps the damaged members a minority, so any one may be hit.
+        let member = match has_changes {
+            true => draw::index((members + 2).min(SLOTS_MAX), entropy),
+            false => member,
+        };
         let parts = [DataDirPart::Log, DataDirPart::Store, DataDirPart::All];
         let kind = match draw::index(10, entropy) {
             part @ 0..3 => FaultKind::LostDisk {

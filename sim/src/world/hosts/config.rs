@@ -69,7 +69,16 @@ impl Hosts {
     fn planned_config(&self, env: &Environment, at: usize) -> NodeConfig {
         let cluster = &env.plan.cluster;
         let changes = &env.plan.membership;
-        let joined = match &self.members[at].slot_state {
+        let member = &self.members[at];
+        let unnamed = |(id, peer_urls)| InitialMember {
+            id,
+            name: String::new(),
+            peer_urls,
+        };
+        let joined = match &member.slot_state {
+            _ if member.has_identity_file && !member.identity_peers.is_empty() => {
+                Some(member.identity_peers.iter().cloned().map(unnamed).collect())
+            }
             SlotState::Joined(peers) => Some(peers.clone()),
             SlotState::Initial | SlotState::Free | SlotState::Reserved | SlotState::Lost => None,
         };

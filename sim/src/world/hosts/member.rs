@@ -115,6 +115,8 @@ pub struct SimMember {
     pub peer_progress: BTreeMap<MemberId, u64>,
     /// Whether a start without a log can tell that the member has run before.
     pub has_identity_file: bool,
+    /// Members that such a start contacts. If empty, it contacts those of its flags.
+    pub identity_peers: Vec<(MemberId, Vec<String>)>,
     /// Remains of the discarded log, for the next start only.
     pub remains: Remains,
     /// Whether the next boot reads one log sector from the wrong location.
@@ -196,6 +198,14 @@ impl SimMember {
         (self.up && is_due) || self.queued_events().next().is_some()
     }
 
+    /// Returns true if the member has lost data, or is about to.
+    pub fn is_damaged(&self) -> bool {
+        let is_misdirected =
+            self.misdirect_next_write || self.misdirect_next_read || self.io_misdirected;
+        let awaits_repair = self.must_reject_log || self.finds_damage || self.disk_damaged;
+        is_misdirected || awaits_repair || self.awaits_refill
+    }
+
     /// Returns the minimum TTL that the member grants, in seconds.
     pub fn lease_ttl_min(&self, plan: &Plan) -> i64 {
         plan.cluster
@@ -223,7 +233,10 @@ impl SimMember {
         self.disk = Disk::default();
         self.store = self.store.after_loss();
         self.known_peers.clear();
+        self.identity_peers.clear();
+        self.peer_progress.clear();
         (self.self_promotes, self.has_identity_file) = (false, false);
+        (self.awaits_refill, self.finds_damage) = (false, false);
         (self.is_updated, self.level) = (true, LEVEL_CURRENT);
         self.next_disk_fault = None;
         self.crash_at = None;
@@ -298,6 +311,7 @@ pub(super) fn new_member(
         rolled_back_from: None,
         peer_progress: BTreeMap::new(),
         has_identity_file: false,
+        identity_peers: Vec::new(),
         remains: Remains::default(),
         receives_snapshot: false,
         sends_snapshot: false,

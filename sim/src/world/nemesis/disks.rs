@@ -63,7 +63,15 @@ pub(super) fn inject_disk_fault(
         | FaultKind::Misread { member }
         | FaultKind::LostDisk { member, .. }
         | FaultKind::Rot { member }
+        | FaultKind::DamagedStore { member }
+        | FaultKind::DamagedRecords { member, .. }
+        | FaultKind::BlankedWrite { member }
             if !operator.may_damage_disk(env, hosts, *member) =>
+        {
+            None
+        }
+        FaultKind::CopiedDisk { .. } | FaultKind::RolledBackDisk { .. }
+            if !env.plan.membership.has_fixed_members() =>
         {
             None
         }
