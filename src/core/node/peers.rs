@@ -81,7 +81,8 @@ pub struct Peers {
     level: u32,
     /// Term in which this process started.
     start_term: Term,
-    /// Latest index that each member has reported as applied, in any of its processes.
+    /// Highest index that each member has reported as applied, in any of its processes. A member
+    /// that was rolled back reports a lower one, which must not erase the evidence of its loss.
     pub(super) applied: BTreeMap<MemberId, u64>,
     /// Members from which this process has a ping, or whose pings carry no evidence of a loss.
     introduced: BTreeSet<MemberId>,
@@ -465,7 +466,8 @@ impl Peers {
                 Some(_) if is_foreign => {}
                 Some(body) => {
                     if let Body::StateHash(hash) = &body {
-                        self.applied.insert(from, hash.index);
+                        let applied = self.applied.entry(from).or_default();
+                        *applied = hash.index.max(*applied);
                     }
                     deliver(self.member, from, body, cx);
                 }

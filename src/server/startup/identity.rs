@@ -41,7 +41,7 @@ pub(super) struct MemberIdentity {
     pub member: u64,
     /// Ids and peer URLs of the other voters.
     pub voters: Vec<(u64, Vec<String>)>,
-    /// Latest index that each other member has reported as applied. It reveals a member whose
+    /// Highest index that each other member has reported as applied. It reveals a member whose
     /// directory is rolled back later.
     pub applied: BTreeMap<u64, u64>,
     /// Unix times of the repairs of this member, in seconds.

@@ -76,7 +76,7 @@ impl Peers {
             let name = "etcd_network_peer_round_trip_time_seconds";
             report.add(name, to("To"), trips, help);
             let applied = MetricValue::Gauge(self.applied.get(id).copied().unwrap_or(0));
-            let help = "Latest log index that another member has reported as applied.";
+            let help = "Highest log index that another member has reported as applied.";
             report.add(PEER_APPLIED_METRIC, to("From"), applied, help);
             let is_foreign = MetricValue::Gauge(self.histories.foreign.contains(id).into());
             let help = "1 if another member is ignored because it has another history.";

@@ -52,6 +52,14 @@ impl TestCluster {
         self.boot_with(at, Some(recovery.remains()));
     }
 
+    fn copy_disk(&self, at: usize) -> Disk {
+        Disk {
+            segments: self.members[at].disk.segments.clone(),
+            backend: self.members[at].disk.backend.after_crash(),
+            executor: None,
+        }
+    }
+
     fn assert_stays_without_leader(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.run_for(SECOND);
@@ -175,11 +183,7 @@ fn a_member_with_an_older_directory_is_noticed_and_refilled() {
     world.run_until("ready", TestCluster::all_ready);
     let a = world.leader().expect("a leader");
     let b = (a + 1) % 3;
-    let older = Disk {
-        segments: world.members[b].disk.segments.clone(),
-        backend: world.members[b].disk.backend.after_crash(),
-        executor: None,
-    };
+    let older = world.copy_disk(b);
     world.put(a, "paid", "y").expect("written");
     world.run_for(SECOND);
     world.kill(b);
@@ -188,4 +192,27 @@ fn a_member_with_an_older_directory_is_noticed_and_refilled() {
     world.run_until("noticed", |world| world.amnesia(b).is_some());
     world.assert_heals();
     assert_eq!(world.leader(), Some(a));
+}
+
+/// Goal: the reports of a member that was rolled back do not erase the evidence of its loss.
+/// Method: a second rollback removes its own record of the loss, before it can be refilled.
+#[test]
+fn a_rollback_is_noticed_until_the_member_is_refilled() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let a = world.leader().expect("a leader");
+    let (b, c) = ((a + 1) % 3, (a + 2) % 3);
+    let copies = [world.copy_disk(b), world.copy_disk(b)];
+    world.put(a, "paid", "y").expect("written");
+    world.run_for(SECOND);
+    world.kill(c);
+    for older in copies {
+        world.kill(b);
+        world.members[b].disk = older;
+        world.boot(b);
+        world.run_for(5 * SECOND);
+        assert_eq!(world.amnesia(b), Some(Amnesia::Total));
+    }
+    world.boot(c);
+    world.assert_heals();
 }
