@@ -105,7 +105,10 @@ fn waits_for_disks_and_members_are_named() {
     set_slow_logs(&[1, 2]);
     let line = assert_cause(leader, "/other/disks", "quorum", |key| put(leader, key));
     assert!([id(one), id(other)].contains(&line["slowest member"].as_str().unwrap().into()));
-    assert_cause(leader, "/stopped/process", "processor", |key| {
+    // Only Linux reports the time without a processor.
+    let is_linux = cfg!(target_os = "linux") && option_env!("FATED_PORTABLE").is_none();
+    let cause = if is_linux { "processor" } else { "quorum" };
+    assert_cause(leader, "/stopped/process", cause, |key| {
         with_pause(&[leader], DELAY / 2, || put(leader, key));
     });
     set_slow_logs(&[]);
