@@ -248,8 +248,11 @@ impl World {
         };
         if !expected {
             let message = format!("{:x?} halts: {fault}", member.id);
-            self.env
-                .fail(Violation::new(HALTS_ONLY_FOR_ITS_DISK, message));
+            let guarantee = match message.contains("differs from the majority") {
+                true => "no false alarm about corruption",
+                false => HALTS_ONLY_FOR_ITS_DISK,
+            };
+            self.env.fail(Violation::new(guarantee, message));
         }
         let pause = self.hosts[at].entropy.between(50_000_000, 2_000_000_000);
         let repairs = self.env.plan.circumstances.repairs && fault.is_damage();
