@@ -50,7 +50,7 @@ pub(super) fn snapshots(plan: &mut Plan) {
     });
 }
 
-/// Adds the repairs that a third of the regular seeds have.
+/// Adds the repairs that about a fifth of the regular seeds have.
 pub(super) fn repairs(plan: &mut Plan) {
     add_repairs(plan, &mut Entropy::from_seed(plan.seed).fork("repairs"));
     plan.faults.sort_by_key(|fault| fault.at_ms);

@@ -36,3 +36,5 @@ pub const RESPONSES_ARE_WELL_FORMED: &str = "a response is complete and follows 
 pub const LOCKS_KEEP_THEIR_ORDER: &str = "the oldest candidate with a lease wins";
 pub const SCANS_ARE_LIMITED: &str = "waiters for locks cause a limited number of scans";
 pub const NODES_EXPIRE: &str = "v2 nodes expire whatever their size";
+/// A member neither halts nor refuses to start without a reason.
+pub const HALTS_ONLY_FOR_ITS_DISK: &str = "a member halts only for a fault of its own disk";

@@ -19,13 +19,10 @@ use fated_core::{
 
 use crate::{
     device::{disk::Disk, store::Store},
-    observe::Violation,
+    observe::{Violation, guarantees::HALTS_ONLY_FOR_ITS_DISK},
     plan::faults::CrashPoint,
     world::{World, crash, env::Disturbance, event::WorldEvent},
 };
-
-/// Guarantee that a member breaks if it halts, or refuses to start, without a reason.
-pub(super) const HALTS_ONLY_FOR_ITS_DISK: &str = "a member halts only for a fault of its own disk";
 
 /// Reason why a boot was aborted.
 enum BootAbort {

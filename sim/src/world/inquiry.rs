@@ -15,13 +15,12 @@ use fated_server::startup::admission::{
 };
 
 use super::{
-    boot::HALTS_ONLY_FOR_ITS_DISK,
     env::Environment,
     event::WorldEvent,
     hosts::{Hosts, member::SlotState},
     network::Network,
 };
-use crate::observe::Violation;
+use crate::observe::{Violation, guarantees::HALTS_ONLY_FOR_ITS_DISK};
 
 /// Time for which a member waits for the lists, and the pause before it is started again.
 const WAIT_NANOS: u64 = 200_000_000;
