@@ -96,7 +96,7 @@ pub struct Plan {
     /// Clients and watchers that use a proxy.
     #[serde(default, skip_serializing_if = "ProxyPlan::is_nothing")]
     pub proxy: ProxyPlan,
-    /// Queues of client connections. Without them, events and responses are passed on at once.
+    /// Several threads in each API layer. Without this, it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections: Option<ConnectionPlan>,
     /// Members of older versions, and whether the faults are a drill.
@@ -351,15 +351,15 @@ impl Plan {
     pub fn draw(seed: u64) -> Self {
         let mut plan = Self::draw_base(seed);
         failover::extend(&mut plan, &mut Entropy::from_seed(seed).fork("failover"));
-        connections::extend(&mut plan);
         circumstances::extend(&mut plan);
         plan.backup =
             BackupPlan::draw(plan.faults_ms, &mut Entropy::from_seed(seed).fork("backup"));
         api::extend(&mut plan);
+        connections::extend(&mut plan);
         plan
     }
 
-    /// Generates a plan without drills, firewalls, old members, queues of connections and
+    /// Generates a plan without drills, firewalls, old members, an API layer and
     /// circumstances, for callers that change it.
     pub(crate) fn draw_base(seed: u64) -> Self {
         let root = Entropy::from_seed(seed).fork("plan");

@@ -9,7 +9,6 @@
 mod api;
 mod backups;
 mod circumstances;
-mod connections;
 mod failover;
 mod monitors;
 mod network;
@@ -538,7 +537,6 @@ pub fn all() -> Vec<RequiredCounter> {
         users::LINES,
         proxies::LINES,
         failover::LINES,
-        connections::LINES,
         circumstances::LINES,
         monitors::LINES,
     ]

@@ -5,7 +5,6 @@ use fated_core::kernel::Entropy;
 use crate::plan::{
     ClockPlan, HostilePlan, MaintenancePlan, Plan, WatchLimits,
     circumstances::{quiet::add_quiet_spells, repairs::add_repairs, rolling, users},
-    connections::ConnectionPlan,
     draw, failover,
     faults::{CrashPoint, DiskFault, Fault, FaultKind, Target, silence},
     membership::{
@@ -894,13 +893,11 @@ fn quiet(plan: &mut Plan) {
     plan.circumstances.silences.clear();
 }
 
-/// Adds many watchers, and slow queues to all connections.
+/// Adds many watchers, which all use the API layer.
 pub(super) fn queued_watches(plan: &mut Plan) {
     many_watchers(plan);
-    plan.connections = Some(ConnectionPlan {
-        delay_us: 1_000,
-        cancelled_ppm: 50_000,
-    });
+    api(plan);
+    plan.api.iter_mut().for_each(|api| api.watchers = u64::MAX);
 }
 
 /// Kills members often, while all clients connect through the gateway.

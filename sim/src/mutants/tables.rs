@@ -546,8 +546,8 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
     biased(
         planted(
             "stream-responses-swapped",
-            "batches of API threads",
-            "A response of a stream overtakes the previous one in the queue of its connection.",
+            "queues of the API layer",
+            "A response of a stream overtakes the previous one in its queue.",
             &[Holds("WatchOrdered"), Holds("WatchReliable")],
         ),
         biases::queued_watches,

@@ -86,7 +86,6 @@ impl RecipeRole {
 pub fn draw(seed: u64) -> Plan {
     let mut plan = Plan::draw_base(seed);
     with_roles(&mut plan, &RecipeRole::ALL);
-    super::connections::extend(&mut plan);
     plan
 }
 

@@ -41,7 +41,11 @@ const EPISODE_TIME_MAX: Duration = Duration::from_secs(28);
 
 /// Returns true if the API layer has assigned the id of a call or a stream.
 pub(super) fn is_api_id(id: u64) -> bool {
-    id >> 56 > 0
+    thread_of(id) > 0
+}
+
+fn thread_of(id: u64) -> usize {
+    (id >> 56) as usize
 }
 
 fn plan_of(env: &Environment) -> &ApiPlan {
@@ -147,7 +151,7 @@ impl ApiHost {
         item: StreamItem,
     ) {
         if let Some((_, process)) = self.running(at) {
-            process.port.handle.stream_item(stream, item);
+            process.handle_of(stream.get()).stream_item(stream, item);
         }
         self.schedule_turns(env);
     }
@@ -256,18 +260,21 @@ impl ApiHost {
         env: &mut Environment,
         is_paused: impl Fn(&ApiProcess) -> bool,
     ) {
-        let delay_nanos = plan_of(env).delay_us * 1000;
-        let mut schedule = |event| {
-            let delay = 1 + self.entropy.below(delay_nanos);
+        let delay_us = plan_of(env).delay_us;
+        let batch_us = env.plan.connections.map_or(delay_us, |it| it.delay_us);
+        let mut schedule = |event, delay_us| {
+            let delay = 1 + self.entropy.below(delay_us * 1000);
             env.schedule_after(delay, WorldEvent::Api(event));
         };
         for (serial, process) in &mut self.processes {
-            if !is_paused(process) && process.runtime.claim_turn() {
-                schedule(ApiEvent::Turn(*serial));
+            let has_events = process.has_events();
+            if !is_paused(process) && process.runtime.claim_turn(has_events) {
+                let delay_us = if has_events { batch_us } else { delay_us };
+                schedule(ApiEvent::Turn(*serial), delay_us);
             }
         }
-        if self.runtime.claim_turn() {
-            schedule(ApiEvent::ClientTurn);
+        if self.runtime.claim_turn(false) {
+            schedule(ApiEvent::ClientTurn, delay_us);
         }
     }
 

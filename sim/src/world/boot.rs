@@ -264,12 +264,6 @@ impl World {
             self.hosts[at].retired = true;
         }
         self.env.counters.hit("member halted by itself");
-        if matches!(fault, Fault::Stopped | Fault::Removed) {
-            let outputs = self.hosts.take_all_outputs(at);
-            let (env, hosts) = (&mut self.env, &mut self.hosts);
-            self.workload
-                .send_outputs(env, hosts, &mut self.network, at, outputs);
-        }
         (self.workload.api.iter_mut()).for_each(|api| api.on_halt(at, fault));
         crash::end_process(
             &mut self.env,

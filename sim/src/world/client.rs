@@ -19,7 +19,7 @@ use crate::{
         api::carries_call,
         env::Environment,
         event::{ApiEvent, ClientEvent, ClientReply, WorldEvent},
-        hosts::{Hosts, connections::ConnectionId},
+        hosts::Hosts,
         network::Network,
         operation::{CallOutcome, ClientOperation, is_definite_failure},
         proxies::{ProxyHost, is_request_proxied},
@@ -254,16 +254,13 @@ impl Clients {
                     self.check_failure_is_explained(env, call, responses::UNANSWERED);
                     let operation = &self.history[self.open[&call]];
                     let (at, proxied) = (operation.member, operation.proxied);
-                    let (from, cancel) = (
-                        ConnectionId::Client(operation.client),
-                        Event::Cancel { call },
-                    );
+                    let (from, cancel) = (operation.client, Event::Cancel { call });
                     if proxied {
                         proxies.proxy_event(env, ProxyEvent::Client(cancel));
                     } else if self.in_api.contains(&call) {
                         env.schedule_after(0, ApiEvent::from_client(at, from, cancel));
                     } else if hosts[at].serving {
-                        hosts.deliver_from(env, at, from, cancel);
+                        hosts.deliver(env, at, cancel);
                     }
                     self.complete_call(env, hosts, network, proxies, call, ClientReply::Lost);
                 }
@@ -511,7 +508,6 @@ impl Clients {
         let at = operation.member;
         let proxied = operation.proxied;
         let (client, member) = (operation.client, &hosts[at]);
-        let connection = ConnectionId::Client(client);
         if !proxied && !member.serving {
             if member.powered {
                 network.reply_to_client(env, call, ClientReply::Refused);
@@ -553,10 +549,9 @@ impl Clients {
         }
         if uses_api {
             self.in_api.insert(call);
-            return env.schedule_after(0, ApiEvent::from_client(at, connection, event));
+            return env.schedule_after(0, ApiEvent::from_client(at, client, event));
         }
-        hosts.deliver_from(env, at, connection, event);
-        hosts.maybe_send_cancelled_call(env, at, connection);
+        hosts.deliver(env, at, event);
     }
 
     /// Breaks the client connections of a stopped member, if its machine has power to reset them.

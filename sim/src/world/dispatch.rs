@@ -40,17 +40,6 @@ impl World {
                     hosts.deliver(env, at, event);
                 }
             }
-            WorldEvent::EventBatch { at, boot } => {
-                if hosts[at].boot == boot {
-                    hosts.deliver_event_batch(env, at);
-                }
-            }
-            WorldEvent::OutputBatch { at, boot } => {
-                if hosts[at].boot == boot {
-                    let batch = hosts.take_output_batch(env, at);
-                    workload.send_outputs(env, hosts, network, at, batch);
-                }
-            }
             WorldEvent::Wake { at, boot } => hosts.on_wake(env, at, boot),
             WorldEvent::Io { at, boot, queue } => self.on_io(at, boot, queue),
             WorldEvent::Dial(dial) => network.on_dial(env, hosts, dial),

@@ -7,7 +7,7 @@ use fated_core::kernel::{
 };
 use fated_proxy::ProxyEvent;
 
-use crate::{plan::faults::CrashPoint, world::hosts::connections::ConnectionId};
+use crate::plan::faults::CrashPoint;
 
 /// Event in the queue of the world.
 #[derive(Debug)]
@@ -16,10 +16,6 @@ pub enum WorldEvent {
     Event { at: usize, boot: u64, event: Event },
     /// Call that is not part of the history. Dropped if the fault phase has ended by then.
     DirectCall { at: usize, boot: u64, event: Event },
-    /// Transfer of a batch of events from the client connections of a member to its core.
-    EventBatch { at: usize, boot: u64 },
-    /// Transfer of a batch of responses from the core of a member to its client connections.
-    OutputBatch { at: usize, boot: u64 },
     /// Timer that lets a member run if it is due.
     Wake { at: usize, boot: u64 },
     /// Progress of an I/O queue.
@@ -80,8 +76,6 @@ impl WorldEvent {
         matches!(
             self,
             Self::Event { .. }
-                | Self::EventBatch { .. }
-                | Self::OutputBatch { .. }
                 | Self::Io { .. }
                 | Self::Frame(_)
         )
@@ -193,17 +187,17 @@ pub enum ApiEvent {
     ClientTurn,
     /// Start of the episode with this position in the plan.
     Episode(usize),
-    /// Event that a scripted client or a watcher sends to a member.
+    /// Event that the scripted client or the watcher with the number `from` sends to a member.
     Client {
         at: usize,
-        from: ConnectionId,
+        from: usize,
         event: Box<Event>,
     },
 }
 
 impl ApiEvent {
     /// Returns the event with which a scripted client or a watcher uses the API layer.
-    pub fn from_client(at: usize, from: ConnectionId, event: Event) -> WorldEvent {
+    pub fn from_client(at: usize, from: usize, event: Event) -> WorldEvent {
         let event = Box::new(event);
         WorldEvent::Api(Self::Client { at, from, event })
     }

@@ -9,7 +9,6 @@ mod admission;
 mod calls;
 mod clocks;
 pub mod config;
-pub mod connections;
 pub mod io_queues;
 pub mod member;
 mod membership;
@@ -330,7 +329,6 @@ impl Hosts {
         let old = std::mem::take(&mut member.view);
         env.trace.on_state(env.now(), at, &old, &member.view);
         member.inbox.clear();
-        member.connections.close(&mut env.counters);
         member.calls = CallTracker::default();
         member.granted = false;
         member.waker = None;

@@ -27,7 +27,7 @@ use crate::{
     world::{
         env::Environment,
         event::{ClientReply, ProxyHostEvent, WorldEvent},
-        hosts::{Hosts, connections::ConnectionId},
+        hosts::Hosts,
         network::Network,
         work::requests::round_trip,
     },
@@ -241,8 +241,8 @@ impl ProxyHost {
         self.schedule_arrival(env, network.client_delay(), at, event);
     }
 
-    /// Schedules the arrival of an event at a member. In plans with queues of connections, it does
-    /// not overtake earlier events.
+    /// Schedules the arrival of an event at a member. With several API threads it does not
+    /// overtake earlier events, so that their order can be checked.
     fn schedule_arrival(&mut self, env: &mut Environment, delay: u64, at: usize, event: Event) {
         let mut when = env.now() + delay;
         if env.plan.connections.is_some() {
@@ -284,7 +284,7 @@ impl ProxyHost {
             return; // the connection broke before the event arrived
         }
         if hosts[at].serving {
-            return hosts.deliver_from(env, at, ConnectionId::Proxy, event);
+            return hosts.deliver(env, at, event);
         }
         let delay = match hosts[at].powered {
             true => network.client_delay(),
@@ -345,7 +345,7 @@ impl ProxyHost {
         let event = match item.clone().single() {
             StreamItem::Watch { response, bytes } => {
                 let credit = Event::StreamCredit { stream, bytes };
-                hosts.deliver_from(env, at, ConnectionId::Proxy, credit);
+                hosts.deliver(env, at, credit);
                 ProxyEvent::Watched { source, response }
             }
             StreamItem::End(error) => {

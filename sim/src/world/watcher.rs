@@ -31,7 +31,7 @@ use crate::{
         client::Clients,
         env::Environment,
         event::{ApiEvent, WatcherEvent, WorldEvent},
-        hosts::{Hosts, connections::ConnectionId},
+        hosts::Hosts,
         network::Network,
         proxies::{ProxyHost, is_watcher_proxied},
     },
@@ -224,13 +224,13 @@ impl Watchers {
         number: usize,
         event: Event,
     ) {
-        let (at, from) = (self.watchers[number].member, ConnectionId::Watcher(number));
+        let at = self.watchers[number].member;
         if is_watcher_proxied(&env.plan, number) {
             proxies.proxy_event(env, ProxyEvent::Client(event));
         } else if carries_watcher(&env.plan, number) {
-            env.schedule_after(0, ApiEvent::from_client(at, from, event));
+            env.schedule_after(0, ApiEvent::from_client(at, number, event));
         } else {
-            hosts.deliver_from(env, at, from, event);
+            hosts.deliver(env, at, event);
         }
     }
 

@@ -12,7 +12,7 @@ use crate::{
         client::Clients,
         env::Environment,
         event::{ApiEvent, ClientEvent, ProxyHostEvent, WatcherEvent},
-        hosts::{Hosts, connections::ConnectionOutput},
+        hosts::Hosts,
         network::Network,
         proxies::{ProxyHost, is_proxy_call},
         watcher::Watchers,
@@ -135,11 +135,11 @@ impl Workload {
             return api.on_reply(env, &mut self.clients, (at, call), result);
         }
         let result = result.map(Response::joined);
-        if !is_proxy_call(call) {
-            self.clients.check_reply(env, hosts, at, call, &result);
+        if is_proxy_call(call) {
+            return (self.proxies).forward_response_to_proxy(env, network, call, result);
         }
-        let unqueued = hosts.queue_output(env, at, ConnectionOutput::Reply { call, result });
-        self.send_outputs(env, hosts, network, at, unqueued);
+        self.clients.check_reply(env, hosts, at, call, &result);
+        (self.clients).send_reply(env, hosts, network, at, call, result);
     }
 
     /// Checks a stream item of a member and passes it to the connection of its reader.
@@ -162,39 +162,8 @@ impl Workload {
         let item = item.single();
         self.watchers
             .check_stream_item(env, hosts, &mut self.clients, stream, &item);
-        let unqueued = hosts.queue_output(env, at, ConnectionOutput::Stream { stream, item });
-        self.send_outputs(env, hosts, network, at, unqueued);
-    }
-
-    /// Sends outputs of a member over the network.
-    pub fn send_outputs(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        at: usize,
-        outputs: impl IntoIterator<Item = ConnectionOutput>,
-    ) {
-        let Self {
-            clients,
-            watchers,
-            proxies,
-            ..
-        } = self;
-        for output in outputs {
-            match output {
-                ConnectionOutput::Reply { call, result } if is_proxy_call(call) => {
-                    proxies.forward_response_to_proxy(env, network, call, result)
-                }
-                ConnectionOutput::Reply { call, result } => {
-                    clients.send_reply(env, hosts, network, at, call, result)
-                }
-                ConnectionOutput::Stream { stream, item } => {
-                    if !proxies.forward_item_to_proxy(env, hosts, network, stream, &item) {
-                        watchers.on_stream_item(env, network, clients, stream, item);
-                    }
-                }
-            }
+        if !(self.proxies).forward_item_to_proxy(env, hosts, network, stream, &item) {
+            (self.watchers).on_stream_item(env, network, &mut self.clients, stream, item);
         }
     }
 

@@ -15,7 +15,10 @@ use std::{
 };
 
 use bytes::{BufMut, BytesMut};
-use fated_core::kernel::{StreamItem, WatchId};
+use fated_core::{
+    kernel::{StreamItem, WatchId},
+    mutant,
+};
 use fated_http2::framing;
 use fated_proto::etcdserverpb as rpc;
 use prost::{
@@ -250,7 +253,9 @@ impl StreamQueue {
         if backlog.items.is_empty() {
             backlog.since = Instant::now();
         }
-        backlog.items.push_back(queued);
+        let overtakes = !backlog.items.is_empty() && mutant!("stream-responses-swapped");
+        let position = backlog.items.len() - usize::from(overtakes);
+        backlog.items.insert(position, queued);
         if let Some(reader) = backlog.reader.take() {
             reader.wake();
         }

@@ -15,6 +15,16 @@ pub const LINES: &[CounterSpec] = &[
         60_000,
     ),
     (
+        "api: event overtaken",
+        "an event reached the core after a later one of another thread",
+        5_000,
+    ),
+    (
+        "api: cancellation queued behind its call",
+        "a call and its cancellation reached the core together",
+        1_000,
+    ),
+    (
         "api: many large requests on one connection",
         "more request data than a connection's window was answered",
         90,

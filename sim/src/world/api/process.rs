@@ -1,7 +1,7 @@
 //! The API layer of one run of a member, and the checks of what it passes to the core.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard},
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -31,7 +31,7 @@ use crate::{
         Violation,
         guarantees::{CREDENTIALS_EXPIRE, SCANS_ARE_LIMITED, STOPS_FINISH_CALLS},
     },
-    plan::api::{ApiPlan, WIDE_WINDOW_BYTES},
+    plan::{api::{ApiPlan, WIDE_WINDOW_BYTES}, draw},
     world::{
         client::Clients,
         env::{Disturbance, Environment},
@@ -47,6 +47,8 @@ pub(super) const EXPIRING_USER: &str = "until-";
 pub(super) const RECORDING_PORT: u16 = 7777;
 /// Number of connections that can exhaust the memory for large responses.
 pub(super) const HOGS_MAX: usize = 4;
+/// Number of threads in plans with several.
+const THREADS: usize = 3;
 /// Duration of a password hash.
 const HASH_TIME: Duration = Duration::from_millis(60);
 /// Time from a signal until the core receives it, with a margin for the rate of the clock.
@@ -112,9 +114,11 @@ impl ApiSystem for ApiMachine {
 /// The client port of a process.
 pub(super) struct ClientPort {
     pub machine: Arc<ApiMachine>,
+    /// Handle of the first thread.
     pub handle: Handle,
     runtime: tokio::runtime::Handle,
-    service: ClientService,
+    /// Service of each thread. They get new connections in rotation.
+    services: Vec<ClientService>,
     stop: watch::Sender<bool>,
     connections: Mutex<Vec<AbortHandle>>,
 }
@@ -134,7 +138,7 @@ impl ClientPort {
             SocketAddr::from(([10, 0, 0, 1], port)),
             self.stop.subscribe(),
         );
-        let service = self.service.clone();
+        let service = self.services[self.connections().len() % self.services.len()].clone();
         let connection = service.connection(server, Some(address), certificate.map(Arc::new), stop);
         let task = self.runtime.spawn(connection).abort_handle();
         self.connections().push(task);
@@ -153,6 +157,14 @@ struct CoreCall {
     is_scan: bool,
 }
 
+/// One API thread. All of them share a runtime.
+struct ApiThread {
+    handle: Handle,
+    events: mpsc::UnboundedReceiver<Event>,
+    /// Checked events that the core has not taken.
+    queue: VecDeque<Event>,
+}
+
 /// The API layer of one run of a member.
 pub(super) struct ApiProcess {
     pub at: usize,
@@ -160,7 +172,8 @@ pub(super) struct ApiProcess {
     pub runtime: SteppedRuntime,
     /// Task that waits for the last responses after the core has halted.
     pub flush: Option<JoinHandle<()>>,
-    events: mpsc::UnboundedReceiver<Event>,
+    threads: Vec<ApiThread>,
+    entropy: Entropy,
     signals: mpsc::UnboundedSender<Event>,
     calls: BTreeMap<CallId, CoreCall>,
     /// Virtual time and the member's own time of the last run.
@@ -184,21 +197,29 @@ impl ApiProcess {
             entropy: Mutex::new(Entropy::from_seed(entropy.next_u64())),
         });
         let mut runtime = SteppedRuntime::new(entropy.next_u64());
-        let ((sender, events), (signals, relayed)) =
+        let ((unused, _), (signals, relayed)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let entered = runtime.handle().enter();
         let limits = api_limits(plan, &member.config, &machine);
-        let first =
-            Handle::with_system(sender.clone(), limits, Default::default(), machine.clone());
-        // The ids of a further thread differ from those of all other simulated clients.
-        let handle = first.for_thread(1, sender);
+        let first = Handle::with_system(unused, limits, Default::default(), machine.clone());
+        // The ids of further threads differ from those of all other simulated clients.
+        let count = env.plan.connections.map_or(1, |_| THREADS);
+        let threads = Vec::from_iter((1..=count).map(|number| {
+            let (sender, events) = mpsc::unbounded_channel();
+            ApiThread {
+                handle: first.for_thread(number, sender),
+                events,
+                queue: VecDeque::new(),
+            }
+        }));
+        let handle = threads[0].handle.clone();
         handle.enable_origins();
         handle.start_tasks(&member.config);
         let stop = watch::Sender::new(false);
         tokio::spawn(relay_signal(relayed, handle.clone(), stop.clone()));
         let port = ClientPort {
             machine,
-            service: ClientService::new(handle.clone()),
+            services: Vec::from_iter(threads.iter().map(|it| ClientService::new(it.handle.clone()))),
             handle,
             runtime: runtime.handle().clone(),
             stop,
@@ -211,7 +232,8 @@ impl ApiProcess {
             port: Arc::new(port),
             runtime,
             flush: None,
-            events,
+            threads,
+            entropy: Entropy::from_seed(entropy.next_u64()),
             signals,
             calls: BTreeMap::new(),
             ran_at: (env.now(), member.clock.now(env.now()).as_nanos()),
@@ -225,8 +247,8 @@ impl ApiProcess {
     fn levels(&self) -> Vec<(&'static str, usize)> {
         let tasks = self.runtime.handle().metrics().num_alive_tasks();
         let tasks = ("tasks", tasks - self.port.machine.status().workers);
-        let budgets = self.port.handle.budget_levels();
-        budgets.into_iter().chain([tasks]).collect()
+        let budgets = self.threads.iter().flat_map(|it| it.handle.budget_levels());
+        budgets.chain([tasks]).collect()
     }
 
     /// Describes a budget that is not as it was before the first client.
@@ -257,23 +279,59 @@ impl ApiProcess {
         }
         self.ran_at = (now, local);
         self.runtime.run(local_passed);
-        while let Ok(mut event) = self.events.try_recv() {
-            match &mut event {
-                Event::Call {
-                    call,
-                    credentials,
-                    request,
-                } => self.on_call(env, clients, *call, credentials, request),
-                Event::Cancel { call } => drop(self.calls.remove(call)),
-                Event::Signal(_) => {
-                    self.stop_nanos = None;
-                    hosts[self.at].terminating = true;
-                    env.disturb(Disturbance::Member(self.at));
+        for number in 0..self.threads.len() {
+            while let Ok(mut event) = self.threads[number].events.try_recv() {
+                match &mut event {
+                    Event::Call {
+                        call,
+                        credentials,
+                        request,
+                    } => self.on_call(env, clients, *call, credentials, request),
+                    Event::Cancel { call } => {
+                        self.calls.remove(call);
+                        let is_its_call = |it: &Event| matches!(it, Event::Call { call: it, .. } if it == call);
+                        let is_queued = self.threads[number].queue.iter().any(is_its_call);
+                        let name = "api: cancellation queued behind its call";
+                        env.counters.add(name, u64::from(is_queued));
+                    }
+                    Event::Signal(_) => {
+                        self.stop_nanos = None;
+                        hosts[self.at].terminating = true;
+                        env.disturb(Disturbance::Member(self.at));
+                    }
+                    _ => {}
                 }
-                _ => {}
+                self.threads[number].queue.push_back(event);
             }
-            hosts.deliver(env, self.at, event);
         }
+        self.pass_batches(env, hosts);
+    }
+
+    /// Passes the events of the threads to the core. One of several threads may pass on only its
+    /// first events, or none.
+    fn pass_batches(&mut self, env: &mut Environment, hosts: &mut Hosts) {
+        let count = self.threads.len();
+        let (first, mut is_overtaking) = (draw::index(count, &mut self.entropy), false);
+        for number in (first..count).chain(0..first) {
+            let queue = &mut self.threads[number].queue;
+            let passed = match count > 1 && self.entropy.one_in(2) {
+                true => draw::index(queue.len() + 1, &mut self.entropy),
+                false => queue.len(),
+            };
+            env.counters.add("api: event overtaken", u64::from(is_overtaking && passed > 0));
+            (queue.drain(..passed)).for_each(|event| hosts.deliver(env, self.at, event));
+            is_overtaking |= !queue.is_empty();
+        }
+    }
+
+    /// Returns true if a thread has events for a later batch.
+    pub fn has_events(&self) -> bool {
+        self.flush.is_none() && self.threads.iter().any(|it| !it.queue.is_empty())
+    }
+
+    /// Returns the handle of the thread that has assigned the id of a call or a stream.
+    pub fn handle_of(&self, id: u64) -> &Handle {
+        &self.threads[super::thread_of(id) - 1].handle
     }
 
     /// Counts the time of one tick in which the process was not paused.
@@ -350,7 +408,7 @@ impl ApiProcess {
             status.excuses += u64::from(is_retried);
             status.failures += u64::from(!concerns_the_request(error));
         }
-        self.port.handle.reply(call, result);
+        self.handle_of(call.get()).reply(call, result);
     }
 
     /// Begins an orderly stop.
@@ -368,7 +426,7 @@ impl ApiProcess {
         port.machine.status().is_cut = !is_orderly;
         (self.calls, self.stop_nanos) = (BTreeMap::new(), None);
         let _entered = self.runtime.handle().enter();
-        port.handle.close();
+        self.threads.iter().for_each(|it| it.handle.close());
         port.stop.send_replace(true);
         let flush = async move { port.handle.drain().flush(port.stop.closed()).await };
         self.flush = Some(tokio::spawn(flush));

@@ -49,10 +49,10 @@ impl SteppedRuntime {
         self.runtime.handle()
     }
 
-    /// Returns true once if a task has been woken since the last run.
-    pub fn claim_turn(&mut self) -> bool {
+    /// Returns true once if a task has been woken since the last run, or there is other work.
+    pub fn claim_turn(&mut self, has_work: bool) -> bool {
         let is_woken = || self.handle().metrics().global_queue_depth() > 0;
-        let is_due = !self.has_turn && is_woken();
+        let is_due = !self.has_turn && (has_work || is_woken());
         self.has_turn |= is_due;
         is_due
     }

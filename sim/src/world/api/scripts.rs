@@ -4,10 +4,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use fated_core::kernel::{
-    ApiError, CallId, Credentials, Event, Identity, Request, Response, StreamId, StreamItem,
+    ApiError, CallId, Credentials, Entropy, Event, Identity, Request, Response, StreamId, StreamItem,
     StreamRequest,
 };
-use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
+use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, LeaseTimeToLiveRequest, WatchResponse};
 use tokio::sync::mpsc;
 
 use super::{
@@ -15,11 +15,12 @@ use super::{
         CallError, CallResult, ClientOutput, ClientSide, ConnectOptions, Connection, SLOW_PATH,
         TaskGuard, framed,
     },
+    episodes::RANGE,
     process::RECORDING_PORT,
 };
 use crate::{
     plan::{Plan, api::ApiPlan, draw},
-    world::{event::ClientReply, hosts::connections::ConnectionId},
+    world::{event::ClientReply, work::requests},
 };
 
 /// Number of responses that a watcher takes from its stream before it has processed the first.
@@ -59,7 +60,7 @@ impl ScriptConnections {
     pub fn on_event(
         &mut self,
         (clients, plan): (&Arc<ClientSide>, &Plan),
-        (at, from): (usize, ConnectionId),
+        (at, from): (usize, usize),
         event: Event,
     ) {
         let api = plan.api.as_ref().expect("the plan has an API layer");
@@ -71,6 +72,12 @@ impl ScriptConnections {
                 request,
             } => {
                 let connection = self.connection(clients, api, (at, from), &credentials);
+                let ppm = plan.connections.map_or(0, |it| it.cancelled_ppm);
+                if let Ok(connection) = &connection
+                    && draw::chance(ppm, &mut Entropy::from_seed(plan.seed ^ call.get()))
+                {
+                    tokio::spawn(cancel_at_once(connection.clone(), call));
+                }
                 let timeout = format!("{}m", plan.timeout_ms);
                 let task = tokio::spawn(async move {
                     let headers: &[_] = match call.get() % 4 {
@@ -120,16 +127,13 @@ impl ScriptConnections {
         &mut self,
         clients: &Arc<ClientSide>,
         plan: &ApiPlan,
-        (member, from): (usize, ConnectionId),
+        (member, number): (usize, usize),
         credentials: &Credentials,
     ) -> CallResult<Connection> {
         let user = match &credentials.identity {
             Identity::Certificate(name) => Some(&**name),
             Identity::Member => Some("root"),
             _ => None,
-        };
-        let (ConnectionId::Client(number) | ConnectionId::Watcher(number)) = from else {
-            unreachable!("only clients and watchers use the API layer");
         };
         let key = (member, number % plan.connections, user.map(str::to_owned));
         let is_usable = |it: &&Connection| it.is_open() && !it.status().is_stopping;
@@ -177,6 +181,21 @@ async fn send_call(
         LeaseTimeToLive "Lease/LeaseTimeToLive",
         LeaseLeases "Lease/LeaseLeases",
     }
+}
+
+/// Sends a call and its cancellation together. The timeouts of the scripts are too long for that.
+async fn cancel_at_once(connection: Connection, beside: CallId) -> CallResult {
+    // The first waits for the read barrier, and a follower forwards the second to the leader.
+    let (method, request) = match beside.get() % 2 {
+        0 => (RANGE, framed(&requests::range("cancelled", Vec::new()))),
+        _ => (
+            "etcdserverpb.Lease/LeaseTimeToLive",
+            framed(&LeaseTimeToLiveRequest { id: 1, keys: false }),
+        ),
+    };
+    let _call = connection.send(method, &[], request)?;
+    tokio::task::yield_now().await;
+    Ok(())
 }
 
 fn to_reply(connection: &Connection, result: CallResult<Response>) -> ClientReply {

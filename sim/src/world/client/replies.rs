@@ -1,5 +1,4 @@
-//! Takes the replies of members to clients. They are checked in the turn that emits them, and sent
-//! when they leave the queue of their connection.
+//! Takes the replies of members to clients. They are checked in the turn that emits them.
 
 use fated_core::kernel::{ApiError, CallId, Request, Response};
 

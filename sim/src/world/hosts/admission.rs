@@ -215,7 +215,7 @@ impl Hosts {
             let message = format!("m{at} counts {crowd:?}, and {open} calls wait for it");
             env.fail(Violation::new(CALL_COUNT_IS_EXACT, message));
         }
-        // Without queues of connections, the events of the proxy arrive in any order.
+        // In other plans, the events of the proxy arrive in any order.
         let mut arrived = calls.arrived.iter().map(|(call, _)| call);
         let is_left =
             |call: &&CallId| calls.cancelled.contains(call) && calls.open.contains_key(call);

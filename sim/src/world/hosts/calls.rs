@@ -99,7 +99,7 @@ impl Hosts {
         call
     }
 
-    pub(super) fn make_call(&mut self, request: Request) -> (CallId, Event) {
+    fn make_call(&mut self, request: Request) -> (CallId, Event) {
         let call = self.next_call_id();
         let event = Event::Call {
             call,

@@ -16,7 +16,7 @@ use fated_core::{
     wal::Remains,
 };
 
-use super::{admission::CallTracker, connections::Connections, io_queues::IoQueueState};
+use super::{admission::CallTracker, io_queues::IoQueueState};
 use crate::{
     device::{
         clock::Clock,
@@ -173,7 +173,6 @@ pub struct SimMember {
     pub calls: CallTracker,
     /// Time of the last defragmentation, and the size of the store then.
     pub last_defragmentation: Option<(u64, BackendSize)>,
-    pub(super) connections: Connections,
     pub(super) inbox: VecDeque<Event>,
     pub(super) busy_until: u64,
     /// Deadline of its next timer, by its own clock.
@@ -188,7 +187,7 @@ pub struct SimMember {
 impl SimMember {
     /// Returns the events that the member has not processed yet.
     pub fn queued_events(&self) -> impl Iterator<Item = &Event> {
-        self.inbox.iter().chain(self.connections.queued_events())
+        self.inbox.iter()
     }
 
     /// Returns true if the member has events to process, or continues sliced work at once.
@@ -347,7 +346,6 @@ pub(super) fn new_member(
         space: (false, 0),
         calls: CallTracker::default(),
         last_defragmentation: None,
-        connections: Connections::new(root.fork(&format!("connections {at}"))),
         inbox: VecDeque::new(),
         busy_until: 0,
         until: None,

@@ -11,7 +11,7 @@ use crate::{
     observe::Violation,
     world::{
         env::Environment,
-        hosts::{Hosts, connections::ConnectionId},
+        hosts::Hosts,
     },
 };
 
@@ -49,7 +49,7 @@ impl KeepAliveStreams {
         };
         self.0.insert(stream, opened);
         let event = Event::LeaderRequired { stream };
-        hosts.deliver_from(env, member, ConnectionId::Stream(stream), event);
+        hosts.deliver(env, member, event);
     }
 
     /// Closes the keep-alive stream of a watcher.
@@ -62,7 +62,7 @@ impl KeepAliveStreams {
         let stream = StreamId::new(FIRST_STREAM_ID + watched.get());
         if let Some(closed) = self.0.remove(&stream) {
             let event = Event::StreamClosed { stream };
-            hosts.deliver_from(env, closed.member, ConnectionId::Stream(stream), event);
+            hosts.deliver(env, closed.member, event);
         }
     }
 

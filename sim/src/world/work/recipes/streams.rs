@@ -9,7 +9,7 @@ use fated_proto::etcdserverpb as rpc;
 use super::facts::{Create, RecipeState};
 use crate::world::{
     env::Environment,
-    hosts::{Hosts, connections::ConnectionId},
+    hosts::Hosts,
     network::Network,
 };
 
@@ -85,13 +85,13 @@ impl RecipeState {
                 StreamOp::Credit { stream, bytes } => {
                     if let Some(at) = self.member_of(stream) {
                         let event = Event::StreamCredit { stream, bytes };
-                        hosts.deliver_from(env, at, ConnectionId::Stream(stream), event);
+                        hosts.deliver(env, at, event);
                     }
                 }
                 StreamOp::Close { stream } => {
                     if let Some(at) = self.member_of(stream) {
                         let event = Event::StreamClosed { stream };
-                        hosts.deliver_from(env, at, ConnectionId::Stream(stream), event);
+                        hosts.deliver(env, at, event);
                     }
                     self.streams.remove(&stream);
                 }
@@ -131,20 +131,15 @@ impl RecipeState {
             ..Credentials::default()
         };
         env.counters.hit("recipe: watch opened");
-        let connection = ConnectionId::Stream(stream);
-        hosts.deliver_from(
-            env,
-            at,
-            connection,
-            Event::StreamOpened {
-                stream,
-                credentials,
-            },
-        );
+        let opened = Event::StreamOpened {
+            stream,
+            credentials,
+        };
+        hosts.deliver(env, at, opened);
         let union = rpc::watch_request::RequestUnion::CreateRequest(create);
         let request_union = Some(union);
         let item = StreamRequest::Watch(rpc::WatchRequest { request_union });
-        hosts.deliver_from(env, at, connection, Event::StreamItem { stream, item });
+        hosts.deliver(env, at, Event::StreamItem { stream, item });
     }
 
     /// Queues an item that a member sends on a stream of a recipe.
