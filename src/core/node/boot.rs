@@ -86,7 +86,11 @@ impl<B: Backend> Node<B> {
         let (snapshot_at, log_bytes) = log_usage(log.as_ref(), machine.applied_index());
         let (recovered, journal) = match log {
             None => create(config, &mut machine)?,
-            Some(log) => restore(config, log, &machine)?,
+            Some(log) => {
+                let is_alone = forces_new_cluster || is_sole_voter(config.member, &machine);
+                let lasting = if is_alone { recorded } else { amnesia };
+                restore(config, log, lasting, &machine)?
+            }
         };
         let boot_peers = match forces_new_cluster {
             true => Vec::new(),
@@ -94,14 +98,9 @@ impl<B: Backend> Node<B> {
         };
         let raft_config = raft_config(config);
         let mut raft = Raft::new(raft_config, recovered, entropy.fork("raft"));
-        let conf = raft.conf_state();
-        let is_sole_voter = conf
-            .voters
-            .union(&conf.voters_outgoing)
-            .eq([&config.member]);
         if forces_new_cluster {
             raft.force_new_cluster();
-        } else if let Some(amnesia) = amnesia.filter(|_| !is_sole_voter) {
+        } else if let Some(amnesia) = amnesia.filter(|_| !is_sole_voter(config.member, &machine)) {
             raft.set_amnesia(amnesia);
         }
         let (first_request, first_forward) = random_first_ids(&entropy);
@@ -169,6 +168,12 @@ impl<B: Backend> Node<B> {
         self.peers.set_start_term(remains.term);
         self
     }
+}
+
+/// Returns true if no other member could refill this one.
+fn is_sole_voter<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> bool {
+    let conf = machine.conf_state();
+    conf.voters.union(&conf.voters_outgoing).eq([&own])
 }
 
 /// Creates the actor that compares this member's state with those of all voters.
@@ -321,10 +326,11 @@ fn create<B: Backend>(
 }
 
 /// Checks the log against the backend. The log may be ahead of the backend, but never behind it,
-/// and there must be no gap between them.
+/// and there must be no gap between them. `amnesia` is recorded in place of a torn tail.
 fn restore<B: Backend>(
     config: &NodeConfig,
     log: RecoveredLog,
+    amnesia: Option<Amnesia>,
     machine: &StateMachine<B>,
 ) -> Result<(raft::RecoveredState, Journal), Fault> {
     assert_eq!(
@@ -338,7 +344,7 @@ fn restore<B: Backend>(
         let text = "the data directory holds a log but no store";
         return Err(Fault::Log(text.to_owned()));
     }
-    let encoder = Encoder::resume(&log, config.segment_bytes);
+    let encoder = Encoder::resume_with_amnesia(&log, config.segment_bytes, amnesia);
     let recovered = raft::RecoveredState {
         hard_state: log.hard_state,
         first: log.first,

@@ -93,7 +93,7 @@ impl Journal {
         }
     }
 
-    /// Prepares the first segments and zeroes the torn end of an earlier run.
+    /// Prepares the first segments and replaces the torn end of an earlier run.
     pub fn start(&mut self, cx: &mut Context<'_, Mail>) {
         self.prepare(0, cx);
         self.write(cx);

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::{
     FIRST_SEGMENT, Format, Outline, Position, Record, RecoveredLog, SECTOR_BYTES,
-    SEGMENT_BYTES_MIN,
+    SEGMENT_BYTES_MIN, TornTail,
     frame::{self, FramePosition, HEADER_BYTES},
     outline::SnapshotKind,
     record::SegmentHeader,
@@ -24,6 +24,7 @@ use super::{
 use crate::{
     kernel::{ClusterId, EntryId, LogIndex, MemberId, SegmentId, limits},
     mutant,
+    raft::Amnesia,
 };
 
 /// Space reserved for the records that a new segment repeats, except the snapshot record.
@@ -113,8 +114,17 @@ impl Encoder {
     }
 
     /// Creates an encoder that continues after the recovered log. If a torn tail was dropped, the
-    /// first batch begins with the writes that zero it.
+    /// first batch begins with the writes that replace it.
     pub fn resume(recovered: &RecoveredLog, segment_bytes: u64) -> Self {
+        Self::resume_with_amnesia(recovered, segment_bytes, recovered.recorded_amnesia())
+    }
+
+    /// Runs [`Self::resume`], and records `amnesia` in the write that replaces a torn tail.
+    pub fn resume_with_amnesia(
+        recovered: &RecoveredLog,
+        segment_bytes: u64,
+        amnesia: Option<Amnesia>,
+    ) -> Self {
         let resume = &recovered.resume;
         let (cluster, member) = recovered.header;
         let ready = true;
@@ -131,23 +141,14 @@ impl Encoder {
                 )
             })
             .collect();
-        let zeros = recovered.torn.iter().map(|torn| SegmentWrite {
-            segment: torn.segment,
-            offset: torn.offset,
-            bytes: Bytes::from(vec![
-                0;
-                usize::try_from(torn.bytes_cut)
-                    .expect("the length fits in usize")
-            ]),
-        });
-        Self {
+        let mut encoder = Self {
             cluster,
             member,
             segment_bytes: checked_segment_bytes(segment_bytes),
             outline: resume.outline.clone(),
             cursor: resume.cursor,
             buffer: Vec::new(),
-            sealed: zeros.collect(),
+            sealed: Vec::new(),
             spares,
             table: resume.table.clone(),
             in_flight: None,
@@ -155,6 +156,46 @@ impl Encoder {
                 segment: resume.cursor.segment,
                 snapshot: resume.outline.snapshot_index(),
             },
+        };
+        if let Some(torn) = recovered.torn {
+            encoder.replace_torn_tail(torn, amnesia);
+        }
+        encoder
+    }
+
+    /// Queues three writes: a mark in the first sector of the tail, zeros in its other sectors, and
+    /// the amnesia over the mark. After a crash at any point, recovery finds a torn tail or the
+    /// amnesia.
+    fn replace_torn_tail(&mut self, torn: TornTail, amnesia: Option<Amnesia>) {
+        let hard_state = *self.outline.hard_state();
+        let record = Record::Amnesia(&hard_state, amnesia);
+        let spare = self.spares.get(&torn.segment).copied();
+        // Only a file whose size was changed from outside has no space.
+        let fits = match spare {
+            Some(spare) => spare.bytes >= self.spare_bytes_needed(record.encoded_bytes()),
+            None => self.fits_current(record.encoded_bytes()),
+        };
+        let mut tail = vec![0; usize::try_from(torn.bytes_cut).expect("the length fits in usize")];
+        if fits {
+            frame::mark_torn(&mut tail);
+        }
+        let mut rest = Bytes::from(tail);
+        let first = rest.split_to(SECTOR_BYTES as usize);
+        let parts = [(torn.offset, first), (torn.offset + SECTOR_BYTES, rest)];
+        for (offset, bytes) in parts.into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
+            self.sealed.push(SegmentWrite {
+                segment: torn.segment,
+                offset,
+                bytes,
+            });
+        }
+        if fits {
+            if spare.is_some() {
+                self.rotate();
+            }
+            let (segment, offset) = (torn.segment, torn.offset);
+            assert_eq!(self.position(), Position { segment, offset });
+            self.append(record);
         }
     }
 
@@ -259,7 +300,7 @@ impl Encoder {
         (sealed + self.buffer.len()) as u64
     }
 
-    /// Returns the current batch: one write per segment, in order. Empty if nothing was appended.
+    /// Returns the writes of the current batch, in order. Empty if nothing was appended.
     pub fn take_writes(&mut self) -> Vec<SegmentWrite> {
         assert!(
             self.in_flight.is_none(),

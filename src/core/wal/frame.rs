@@ -97,7 +97,11 @@ pub(super) fn read(
     let Some((header, own)) = FrameHeader::decode(rest) else {
         return if rest.len() < SECTOR {
             FrameRead::Fault(Finding::HeaderDamaged)
-        } else if is_blank(&rest[..SECTOR]) {
+        } else if is_blank(
+            rest[..SECTOR]
+                .strip_prefix(&MAGIC)
+                .unwrap_or(&rest[..SECTOR]),
+        ) {
             if later_header(rest, segment, offset) {
                 FrameRead::Fault(Finding::WriteIncomplete)
             } else {
@@ -130,6 +134,17 @@ pub(super) fn read(
         (true, false) => FrameRead::Fault(Finding::WriteIncomplete),
         (false, _) => FrameRead::Fault(Finding::ContentDamaged),
     }
+}
+
+/// Marks the zeros that overwrite a torn tail, so that they still count as one. The mark is the
+/// magic number without a header.
+pub(super) fn mark_torn(zeros: &mut [u8]) {
+    zeros[..MAGIC.len()].copy_from_slice(&MAGIC);
+}
+
+/// Returns true if the bytes of a write extend the log. The other writes erase a torn tail.
+pub fn extends_log(bytes: &[u8]) -> bool {
+    FrameHeader::decode(bytes).is_some()
 }
 
 /// Returns true if all bytes are zero.

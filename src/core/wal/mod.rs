@@ -54,8 +54,9 @@
 //!   write fails its checksum although no sector and no trailer is missing, it was altered and not
 //!   interrupted: the log is corrupt.
 //! - If the last write lacks sectors or its trailer, or lacks its header sector and no later write
-//!   follows, it is a torn tail. Recovery drops it, reports it, and zeros it again before the next
-//!   append. A crash while zeroing does not change this result.
+//!   follows, it is a torn tail. Recovery drops it and reports it. Before the next append, the
+//!   encoder zeros it except for the magic number, which counts as a missing header sector, and
+//!   writes the member's amnesia over that. A crash in between leaves a torn tail.
 //! - A file shorter than the capacity in its headers was truncated by something other than a crash.
 //!
 //! Some corruption cannot be distinguished from a torn tail, because the bytes are the same: an
@@ -92,6 +93,7 @@ mod tests;
 pub use encode::{Encoder, Prepare, SegmentWrite};
 pub use fault::{Finding, LogFault};
 pub use files::{LogFiles, read_log, remove_unfinished, unfinished_name};
+pub use frame::extends_log;
 pub use outline::{Contradiction, Outline};
 pub use record::{Format, Record};
 pub use recover::{RecoveredLog, Recovery, Remains, TornTail};

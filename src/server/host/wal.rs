@@ -23,8 +23,8 @@ use fated_core::{
         limits,
     },
     wal::{
-        Encoder, LogFiles, Position, Record, parse_segment_name, remove_unfinished, segment_name,
-        unfinished_name,
+        Encoder, LogFiles, Position, Record, extends_log, parse_segment_name, remove_unfinished,
+        segment_name, unfinished_name,
     },
 };
 use fated_lmdb::{disk_error, sync_path};
@@ -275,8 +275,7 @@ impl WalWriter {
         let start_time = Instant::now();
         let mut bounds = self.dir.bounds();
         output.write_all_at(bytes, offset).map_err(to_error)?;
-        // A write without a header zeros a torn tail, which is not part of the log.
-        if bytes.first().is_some_and(|byte| *byte != 0) {
+        if extends_log(bytes) {
             let offset = offset + bytes.len() as u64;
             bounds.end = Some(Position { segment, offset });
         }

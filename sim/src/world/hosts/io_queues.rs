@@ -14,7 +14,7 @@ use fated_core::{
     kernel::{
         DiskError, DiskErrorKind, DiskOp, DiskOutcome, Entropy, Event, IoQueue, SegmentId, Ticket,
     },
-    wal::{parse_segment_name, segment_name, unfinished_name},
+    wal::{extends_log, parse_segment_name, segment_name, unfinished_name},
 };
 
 use self::reads::ReadObserver;
@@ -429,7 +429,7 @@ impl SimMember {
                 return Ok(());
             }
         }
-        if self.log_writes[0] != (segment, offset) {
+        if extends_log(bytes) && self.log_writes[0] != (segment, offset) {
             self.log_writes = [(segment, offset), self.log_writes[0]];
         }
         self.disk.write(&name, offset, bytes)

@@ -289,5 +289,6 @@ fn a_start_overwrites_a_torn_write() {
     let mut fixture = JournalFixture::new();
     fixture.segments.get_mut(&SegmentId::new(1)).unwrap()[2000] = 1;
     let encoder = Encoder::resume(&fixture.recover(), SEGMENT_BYTES);
-    assert_eq!(JournalFixture::starting(encoder).writes(), 1);
+    // The mark, the zeros behind it, and the record that replaces the mark.
+    assert_eq!(JournalFixture::starting(encoder).writes(), 3);
 }

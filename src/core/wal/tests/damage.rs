@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use super::disk::{MEMBER, TestDisk, TestLog, entry, hard_state, id, snapshot};
 use crate::{
     kernel::{ClusterId, EntryId, MemberId, SegmentId},
-    raft::{Entry, HardState},
+    raft::{Amnesia, Entry, HardState},
     wal::{
         Encoder, FIRST_SEGMENT, Finding, Record, RecoveredLog, SECTOR_BYTES, SegmentWrite, frame,
     },
@@ -193,8 +193,8 @@ fn blank_sectors_in_complete_writes_are_rejected() {
 }
 
 /// Goal: for every subset of the sectors of a write, the member starts with all earlier writes,
-/// even if the repair is interrupted. Method: writes every subset for each write, then zeros every
-/// prefix of the torn tail and appends a new write.
+/// and with amnesia even if the repair is interrupted. Method: writes every subset for each write,
+/// then every subset for each write of the repair, and appends a new entry.
 #[test]
 fn a_partial_last_write_is_a_torn_tail() {
     let log = sample();
@@ -206,13 +206,7 @@ fn a_partial_last_write_is_a_torn_tail() {
             .expect("sound")
             .map(|item| content(&item));
         for subset in 0..1_u32 << sectors {
-            let mut disk = before.clone();
-            let base = write.offset as usize;
-            for sector in (0..sectors).filter(|sector| subset & (1 << sector) != 0) {
-                let range = sector * SECTOR..(sector + 1) * SECTOR;
-                let file = disk.0.get_mut(&write.segment).unwrap();
-                file[base + range.start..base + range.end].copy_from_slice(&write.bytes[range]);
-            }
+            let disk = with_sectors(before, write, subset);
             let recovered = disk
                 .recover(EntryId::ZERO)
                 .expect("recovery succeeds after a crash");
@@ -239,8 +233,23 @@ fn a_partial_last_write_is_a_torn_tail() {
     }
 }
 
+/// Returns the disk after the sectors of a write whose bits are set in `subset`.
+fn with_sectors(before: &TestDisk, write: &SegmentWrite, subset: u32) -> TestDisk {
+    let mut disk = before.clone();
+    for (sector, part) in write.bytes.chunks(SECTOR).enumerate() {
+        if subset & (1 << sector) != 0 {
+            disk.write(&SegmentWrite {
+                segment: write.segment,
+                offset: write.offset + (sector * SECTOR) as u64,
+                bytes: write.bytes.slice_ref(part),
+            });
+        }
+    }
+    disk
+}
+
 fn repair_and_append(disk: &TestDisk, recovered: &RecoveredLog) {
-    let mut encoder = Encoder::resume(recovered, 4096);
+    let mut encoder = Encoder::resume_with_amnesia(recovered, 4096, recovered.amnesia());
     let last = recovered
         .entries
         .last()
@@ -248,6 +257,19 @@ fn repair_and_append(disk: &TestDisk, recovered: &RecoveredLog) {
     let next = entry(9, last.index.get() + 1, vec![0xee; 300]);
     let record = Record::Entry(&next);
     let mut disk = disk.clone();
+    let repair = encoder.take_writes();
+    assert_eq!(repair.is_empty(), recovered.torn.is_none());
+    for write in &repair {
+        for subset in 0..1_u32 << (write.bytes.len() / SECTOR) {
+            let found = with_sectors(&disk, write, subset).recovered();
+            assert_eq!(content(&found), content(recovered));
+            assert_eq!(found.amnesia(), Some(Amnesia::LastWrite), "{subset:b}");
+        }
+        disk.write(write);
+    }
+    if !repair.is_empty() {
+        encoder.on_durable();
+    }
     while let Some(prepare) = encoder.take_prepare(record.encoded_bytes()) {
         disk.0
             .insert(prepare.segment, vec![0; prepare.bytes as usize]);
@@ -255,23 +277,6 @@ fn repair_and_append(disk: &TestDisk, recovered: &RecoveredLog) {
     }
     encoder.append(record);
     let writes = encoder.take_writes();
-    let zeroing = usize::from(recovered.torn.is_some());
-    assert!(writes.len() > zeroing, "zeros first, then the new entry");
-    for write in &writes[..zeroing] {
-        assert!(frame::is_blank(&write.bytes));
-        for keep in 0..=write.bytes.len() / SECTOR {
-            let mut partial = disk.clone();
-            let bytes = write.bytes.slice(keep * SECTOR..);
-            let offset = write.offset + (keep * SECTOR) as u64;
-            let segment = write.segment;
-            partial.write(&SegmentWrite {
-                segment,
-                offset,
-                bytes,
-            });
-            assert_eq!(content(&partial.recovered()), content(recovered));
-        }
-    }
     writes.iter().for_each(|write| disk.write(write));
     let after = disk.recovered();
     assert_eq!(after.torn, None);
