@@ -208,6 +208,10 @@ impl Proxy {
             self.sync_at = None;
             let request = Request::MemberList(MemberListRequest::default());
             let last_identity = self.last_identity.clone();
+            // Each use of a stored token postpones its expiry.
+            if token_digest(&last_identity.identity).is_some() {
+                self.last_identity = Credentials::default();
+            }
             let endpoints = &self.endpoints;
             self.requests
                 .send(RequestPurpose::Sync, last_identity, request, endpoints, out);

@@ -666,3 +666,32 @@ fn a_member_authorizes_new_watches() {
         assert_eq!(delivered, [(1, vec![6]), (2, vec![6])]);
     }
 }
+
+#[test]
+fn the_member_list_is_read_only_once_with_the_token_of_a_client() {
+    let mut tested = TestProxy::new(ProxySettings {
+        sync_interval: Some(Duration::from_secs(1)),
+        ..settings()
+    });
+    let token = Identity::Token(TokenDigest::new([7; TokenDigest::BYTES]));
+    tested.call(token.clone(), Request::Health);
+    let mut running = CallId::new(1);
+    for expected in [token, Identity::Anonymous] {
+        let outcome = Err(UpstreamError::Said(ApiError::UserEmpty));
+        tested.step(vec![ProxyEvent::Answered {
+            ask: running,
+            outcome,
+        }]);
+        let effects = tested.wait(2000);
+        let [
+            ProxyEffect::Ask {
+                ask, credentials, ..
+            },
+        ] = &effects[..]
+        else {
+            panic!("{effects:?}");
+        };
+        assert_eq!(credentials.identity, expected);
+        running = *ask;
+    }
+}
