@@ -131,6 +131,16 @@ pub fn place_added<'a>(
     newer.map_or(Ok(best), place)
 }
 
+/// Returns the report whose members a process with ids but no state contacts. A report that lacks
+/// the process itself is older than its addition, so it may also lack the leader.
+pub fn find_contacts(
+    reports: &[RunningCluster],
+    (cluster, member): (ClusterId, MemberId),
+) -> Option<&RunningCluster> {
+    let own = reports.iter().filter(|running| running.cluster == cluster);
+    own.min_by_key(|running| running.members.iter().all(|other| other.id != member))
+}
+
 /// Returns the id that an earlier attempt to join was assigned, if any. `members` must be current.
 pub fn find_slot(
     members: &[Member],

@@ -531,20 +531,20 @@ fn refresh_peer_addresses(
     node: &mut NodeConfig,
     log: &Log,
 ) -> Result<(), Fault> {
-    let running = if has_join_urls(config) {
-        join::list_members(members(config, tls), log)?
+    let reports = if has_join_urls(config) {
+        vec![join::list_members(members(config, tls), log)?]
     } else {
         let initial = parse_initial_cluster(&config.initial_cluster);
         let initial = initial.map_err(|error| Fault::State(error.to_string()))?;
-        fetch_running_cluster(&initial, access, &node.name)?.swap_remove(0)
+        fetch_running_cluster(&initial, access, &node.name)?
     };
-    if running.cluster != node.cluster {
+    let Some(running) = admission::find_contacts(&reports, (node.cluster, node.member)) else {
         return Err(Fault::State(
             "the running members and this data directory belong to different clusters; correct \
              --initial-cluster or --join, or remove the directory"
                 .to_owned(),
         ));
-    }
+    };
     node.joining = true;
     node.initial_members = running.initial_members();
     Ok(())

@@ -91,6 +91,22 @@ fn an_added_member_has_run_if_any_report_shows_it() {
 }
 
 #[test]
+fn contacts_come_from_a_report_of_the_own_cluster_that_lists_the_member() {
+    let (ids, current) = ((CLUSTER, MemberId::new(2)), report(Some((2, ""))));
+    let foreign = RunningCluster {
+        cluster: ClusterId::new(10),
+        ..current.clone()
+    };
+    for other in [report(None), foreign.clone()] {
+        for reports in orders(other, current.clone()) {
+            assert_eq!(find_contacts(&reports, ids), Some(&current));
+        }
+    }
+    assert_eq!(find_contacts(&[report(None)], ids), Some(&report(None)));
+    assert_eq!(find_contacts(&[foreign], ids), None);
+}
+
+#[test]
 fn a_slot_is_free_left_over_or_taken() {
     let members = [
         member(1, "a", &["http://a:1", "http://a:2"]),
