@@ -5,7 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use fated_core::kernel::{Credentials, StreamId, WatchId, limits};
+use fated_core::{
+    bound,
+    kernel::{Credentials, StreamId, WatchId, limits},
+};
 use fated_proto::{
     etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse},
     mvccpb::{Event, event::EventType},
@@ -68,7 +71,7 @@ impl ClientStream {
     pub fn window(all_in_flight: u64) -> u64 {
         match all_in_flight >= limits::STREAM_WINDOWS_BYTES_MAX {
             true => limits::STREAM_WINDOW_BYTES_MIN,
-            false => limits::STREAM_WINDOW_BYTES,
+            false => bound!(limits::STREAM_WINDOW_BYTES),
         }
     }
 

@@ -451,7 +451,8 @@ impl ChunkEncoder {
             1 + varint_bytes(key.len()) + varint_bytes(value.len()) + key.len() + value.len();
         assert!(bytes <= BLOCK_BYTES_MAX, "a record of {bytes} bytes");
         if let Some(begin) = self.open
-            && self.out.len() - begin - BLOCK_HEADER_BYTES + bytes > BLOCK_BYTES
+            && self.out.len() - begin - BLOCK_HEADER_BYTES + bytes
+                > crate::bound!("stream block_bytes", BLOCK_BYTES)
         {
             self.close();
         }

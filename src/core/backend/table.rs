@@ -54,7 +54,7 @@ impl CowTable {
             }
             Err(at) => leaf.insert(at, (key, value)),
         }
-        let crowded = leaf.len() > LEAF_PAIRS_MAX;
+        let crowded = leaf.len() > crate::bound!("table leaf_pairs", LEAF_PAIRS_MAX);
         self.records += 1;
         if crowded {
             self.split(&bound);

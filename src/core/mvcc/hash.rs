@@ -126,7 +126,7 @@ impl Store {
         // A caller without a record limit gets the whole hash in one slice.
         let bytes_max = match records_max {
             usize::MAX => BYTES_MAX,
-            _ => SLICE_BYTES,
+            _ => crate::bound!("hash slice_bytes", SLICE_BYTES),
         };
         match hash.advance(self, view, (records_max.min(left), bytes_max)) {
             Ok(None) if hash.records < RECORDS_MAX && hash.bytes < BYTES_MAX => {
@@ -210,7 +210,11 @@ impl HashKv {
         if store.compact_revision_for_hash(self.requested) != self.compacted {
             *self = Self::new(store, self.requested, self.revision)?;
         }
-        self.advance(store, view, (records_max, SLICE_BYTES))
+        self.advance(
+            store,
+            view,
+            (records_max, crate::bound!("hash slice_bytes", SLICE_BYTES)),
+        )
     }
 
     /// Hashes at most `records_max` further records and about `bytes_max` bytes. Returns the result

@@ -133,7 +133,7 @@ impl<'a> HistoryScan<'a> {
             // The replay may stop only between two revisions.
             let full = events.len() >= self.revisions_max
                 || (!events.is_empty() && self.bytes >= self.bytes_max)
-                || self.scanned >= RECORDS_SCANNED_MAX;
+                || self.scanned >= crate::bound!("history scanned_max", RECORDS_SCANNED_MAX);
             if full {
                 self.history.next = revision.main;
                 return Ok(ControlFlow::Break(()));

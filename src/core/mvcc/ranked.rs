@@ -42,7 +42,9 @@ impl Store {
             count += 1;
             if let Some(rank) = rank(meta).filter(|rank| *rank < bound) {
                 candidates.push((rank, RecordLookup { key, meta }));
-                if candidates.len() == query.limit + SPARE_CANDIDATES {
+                if candidates.len()
+                    == query.limit + crate::bound!("ranked spare_candidates", SPARE_CANDIDATES)
+                {
                     keep_best(&mut candidates);
                     bound = candidates[query.limit - 1].0;
                 }

@@ -81,7 +81,7 @@ pub(super) fn read<B: Backend>(
     requested: &[RecordLookup<'_>],
 ) -> Result<Vec<KeyValue>, DiskError> {
     let mut parts = Vec::with_capacity(requested.len().div_ceil(BATCH_RECORDS_MAX));
-    for some in requested.chunks(BATCH_RECORDS_MAX) {
+    for some in requested.chunks(crate::bound!("read batch_records", BATCH_RECORDS_MAX)) {
         let (part, _) = append_records(view, some, usize::MAX)?;
         parts.push(part.into());
     }
@@ -158,7 +158,7 @@ pub(super) fn read_keys<B: Backend>(
     requested: &[RecordLookup<'_>],
 ) -> Result<Vec<KeyValue>, DiskError> {
     let mut parts = Vec::with_capacity(requested.len().div_ceil(BATCH_RECORDS_MAX));
-    for some in requested.chunks(BATCH_RECORDS_MAX) {
+    for some in requested.chunks(crate::bound!("read batch_records", BATCH_RECORDS_MAX)) {
         let (part, _) = append_keys(view, some, usize::MAX)?;
         parts.push(part.into());
     }

@@ -47,7 +47,7 @@ impl<K, V> Default for IdMap<K, V> {
     fn default() -> Self {
         Self {
             entries: Vec::new(),
-            slots: vec![EMPTY; SLOTS_MIN],
+            slots: vec![EMPTY; crate::bound!("id slots", SLOTS_MIN)],
         }
     }
 }
@@ -81,7 +81,9 @@ impl<K: MapId, V> IdMap<K, V> {
         self.slots[last] = position;
         let (_, value) = self.entries.swap_remove(position as usize);
         self.clear_slot(slot);
-        if self.slots.len() > SLOTS_MIN && self.entries.len() < self.slots.len() / 16 {
+        if self.slots.len() > crate::bound!("id slots", SLOTS_MIN)
+            && self.entries.len() < self.slots.len() / 16
+        {
             self.rebuild(self.slots.len() / 2);
             self.entries.shrink_to(self.slots.len() / 2);
         }

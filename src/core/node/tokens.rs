@@ -154,14 +154,15 @@ impl Tokens {
     pub(super) fn on_deadline(&mut self, auth: &AuthStore, cx: &mut Context<'_, Mail>) {
         if self.report_at.take_if(|at| *at <= cx.now).is_some() {
             let unreported = std::mem::take(&mut self.unreported);
-            for tokens in unreported.chunks(TOKENS_PER_ENTRY_MAX) {
+            for tokens in unreported.chunks(crate::bound!("tokens per_entry", TOKENS_PER_ENTRY_MAX))
+            {
                 self.propose(Action::TokensUsed(token_list(tokens)), cx);
             }
         }
         let mut expired = Vec::new();
         while let Some((last_use, token)) = self.order.first().copied()
             && self.expiry(last_use) <= cx.now
-            && expired.len() < TOKENS_PER_ENTRY_MAX
+            && expired.len() < crate::bound!("tokens per_entry", TOKENS_PER_ENTRY_MAX)
         {
             let is_revoked = auth.holder(&token).is_none();
             if is_revoked {

@@ -105,8 +105,8 @@ struct ResponseHolder {
 impl Default for LargeRevisions {
     fn default() -> Self {
         Self {
-            small_events_max: SMALL_EVENTS_MAX,
-            bytes_max: LARGE_RESPONSES_BYTES_MAX,
+            small_events_max: crate::bound!("watch small_events", SMALL_EVENTS_MAX),
+            bytes_max: crate::bound!("watch large_bytes", LARGE_RESPONSES_BYTES_MAX),
             cached: None,
             responses: BTreeMap::new(),
             holders: BTreeMap::new(),

@@ -185,9 +185,9 @@ pub fn is_small(response: &RangeResponse) -> bool {
     let bytes = response
         .kvs
         .iter()
-        .take(RECORDS_PER_YIELD)
+        .take(bound!("records per_yield", RECORDS_PER_YIELD))
         .map(|kv| kv.key.len() + kv.value.len());
-    response.kvs.len() <= RECORDS_PER_YIELD
+    response.kvs.len() <= bound!("records per_yield", RECORDS_PER_YIELD)
         && bytes.sum::<usize>() < bound!(limits::LARGE_READ_BYTES)
 }
 
@@ -196,7 +196,10 @@ pub fn is_small(response: &RangeResponse) -> bool {
 pub async fn encode_in_parts(mut response: RangeResponse) -> EncodedRange {
     let kvs = std::mem::take(&mut response.kvs);
     let mut parts = Vec::new();
-    for (at, records) in kvs.chunks(RECORDS_PER_YIELD).enumerate() {
+    for (at, records) in kvs
+        .chunks(bound!("records per_yield", RECORDS_PER_YIELD))
+        .enumerate()
+    {
         if at > 0 {
             tokio::task::yield_now().await;
         }

@@ -16,6 +16,7 @@ use std::{
 
 use bytes::{BufMut, BytesMut};
 use fated_core::{
+    bound,
     kernel::{StreamItem, WatchId},
     mutant,
 };
@@ -91,7 +92,7 @@ impl LargeResponse {
         for event in &response.events[self.events_taken..] {
             message::encode(EVENTS_TAG, event, out);
             self.events_taken += 1;
-            if out.len() >= PIECE_BYTES {
+            if out.len() >= bound!("watch piece_bytes", PIECE_BYTES) {
                 break;
             }
         }
@@ -163,7 +164,7 @@ impl QueuedItem {
 fn reserve(out: &mut BytesMut, bytes: usize, following: usize) {
     let need = framing::PREFIX_BYTES + bytes;
     if out.capacity() - out.len() < need {
-        let ahead = PIECE_BYTES.saturating_sub(out.len());
+        let ahead = bound!("watch piece_bytes", PIECE_BYTES).saturating_sub(out.len());
         out.reserve(need + ahead.min(need * following));
     }
 }
@@ -222,12 +223,14 @@ impl StreamQueue {
                 watch,
                 response,
                 bytes,
-            } if bytes > SHARED_BYTES_MAX => QueuedItem::Large(LargeResponse {
-                watch,
-                response,
-                bytes,
-                events_taken: 0,
-            }),
+            } if bytes > bound!("watch shared_bytes", SHARED_BYTES_MAX) => {
+                QueuedItem::Large(LargeResponse {
+                    watch,
+                    response,
+                    bytes,
+                    events_taken: 0,
+                })
+            }
             StreamItem::Watch { response, bytes } => QueuedItem::Response(response, bytes),
             StreamItem::Shared {
                 watch,

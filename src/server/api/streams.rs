@@ -153,7 +153,9 @@ impl StreamItems {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<(), Status>>> {
         self.poll_take(cx, |queued, following| match queued.put(following, out) {
-            None => ItemProgress::Complete(out.len() < PIECE_BYTES),
+            None => ItemProgress::Complete(
+                out.len() < fated_core::bound!("watch piece_bytes", PIECE_BYTES),
+            ),
             Some(credit) => ItemProgress::Partial(credit),
         })
     }

@@ -51,7 +51,7 @@ impl PageCounts {
             None => store.count_at(key, range_end, revision),
         };
         if count > limit.max(KEYS_MIN) && key.len() + range_end.len() <= BOUNDS_BYTES_MAX {
-            if self.0.len() == LISTS_MAX {
+            if self.0.len() == crate::bound!("page lists", LISTS_MAX) {
                 self.0.pop_front();
             }
             self.0.push_back(PageCount {
