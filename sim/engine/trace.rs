@@ -338,6 +338,7 @@ pub fn digest_effect(effect: &Effect) -> u64 {
                 Ok(Response::EncodedRange(range)) => encoded(d, &range.clone().joined()),
                 Ok(Response::Txn(response)) => encoded(d, response),
                 Ok(Response::EncodedTxn(txn)) => encoded(d, &txn.clone().joined()),
+                Ok(Response::SnapshotChunk { data, .. }) => d.bytes(data),
                 Ok(response) => debug(d, response),
                 Err(error) => d.number(u64::from(error.number())),
             }

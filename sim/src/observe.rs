@@ -65,6 +65,8 @@ type Verdict = Result<(), Violation>;
 /// Facts observed during the run.
 #[derive(Default, Debug)]
 pub struct Observer {
+    /// Whether the members receive wrong state hashes.
+    pub expects_corruption: bool,
     leaders: BTreeMap<Term, MemberId>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
     /// Digest of each entry. `before` contains the preceding entry.
@@ -216,10 +218,21 @@ impl Observer {
     /// Checks that a started member has everything that it confirmed to others. A member with a
     /// damaged disk may refuse to start, but must not start with missing data.
     pub fn on_booted(&mut self, node: &Node<Store>) -> Verdict {
-        let (member, raft) = (node.member(), node.raft());
         let counter = "resend: duplicate skipped after a restart";
-        self.resends
-            .on_loaded(member, node.machine().applied_index(), counter);
+        (self.resends).on_loaded(node.member(), node.machine().applied_index(), counter);
+        self.check_booted(node)
+    }
+
+    /// Checks that a member starts with all that it has promised, and with a state of the cluster.
+    pub fn check_booted(&self, node: &Node<Store>) -> Verdict {
+        let (member, raft, machine) = (node.member(), node.raft(), node.machine());
+        if self
+            .state_at(machine.applied_index())
+            .is_some_and(|it| it != machine.state_hash())
+        {
+            let message = format!("{member:x?} starts with another state");
+            return Err(Violation::new("one state after one index", message));
+        }
         if let Some(claimed) = self.claimed.get(&member)
             && raft.durable() < *claimed
         {
@@ -332,7 +345,7 @@ impl Observer {
                 return Err(Violation::new("one state after one index", message));
             }
         }
-        if node.is_corrupt() {
+        if node.is_corrupt() && !self.expects_corruption {
             let message = format!("{member:x?} reports its own state as corrupt");
             return Err(Violation::new("no false alarm about corruption", message));
         }

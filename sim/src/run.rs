@@ -41,6 +41,7 @@ use crate::{
 
 mod agreement;
 mod backup;
+mod divergence;
 mod force_new_cluster;
 mod recipes;
 mod restore_majority;
@@ -386,6 +387,8 @@ impl Runner {
             self.force_new_cluster(force).await;
         } else if let Some(restore) = &plan.restore_majority {
             self.restore_majority(restore).await;
+        } else if let Some(is_total) = plan.circumstances.divergence {
+            self.diverge(is_total).await;
         }
         self.shared.world().env.counters.hit("run: came to its end");
     }
@@ -490,6 +493,7 @@ impl Runner {
         self.check_recipes().await;
         self.settle_versions().await;
         self.check_idle().await;
+        self.compare_metrics().await;
         self.free_space().await;
     }
 

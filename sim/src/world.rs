@@ -228,6 +228,17 @@ impl World {
         (restored, old.collect())
     }
 
+    /// Ends the checked history, and changes the state hashes that `victim` receives, or with
+    /// `is_total` all of them. Returns the run of the victim.
+    pub fn diverge(&mut self, victim: usize, is_total: bool) -> u64 {
+        self.history_end = Some(self.current_history_end());
+        self.workload.watchers.stop();
+        self.network.divergence = Some((!is_total).then_some(victim));
+        self.hosts[victim].expects_halt = !is_total;
+        self.hosts.observer_mut(victim).expects_corruption = is_total;
+        self.hosts[victim].boot
+    }
+
     /// Returns the situations that members have reached, and those in which a fault hit them.
     pub fn take_coverage(&mut self) -> Coverage {
         std::mem::take(&mut self.nemesis.triggers.coverage)

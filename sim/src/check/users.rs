@@ -238,10 +238,12 @@ impl Users {
                 user.roles.remove(&request.role).then_some(())?;
             }
             Action::RoleAdd(request) => {
-                (!self.roles.contains_key(&request.name)).then_some(())?;
+                (!self.roles.contains_key(&request.name) && !request.name.is_empty())
+                    .then_some(())?;
                 self.roles.insert(request.name.clone(), Vec::new());
             }
             Action::RoleDelete(request) => {
+                (!self.enabled || request.role != ROOT).then_some(())?;
                 self.roles.remove(&request.role)?;
                 for user in self.users.values_mut() {
                     user.roles.remove(&request.role);
@@ -251,6 +253,7 @@ impl Users {
                 let permission = request.perm.as_ref()?;
                 let grants = self.roles.get_mut(&request.name)?;
                 let (key, range_end) = (&permission.key[..], &permission.range_end[..]);
+                (matches!(range_end, b"" | b"\0") || key < range_end).then_some(())?;
                 grants.retain(|grant| (&grant.key[..], &grant.range_end[..]) != (key, range_end));
                 grants.push(RangePermission {
                     reads: permission.perm_type != 1,

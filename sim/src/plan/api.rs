@@ -79,7 +79,7 @@ pub enum ApiEpisode {
     },
     /// Sends the first halves of more requests than a connection has permits, and then a whole one.
     SlowSender,
-    /// Sends requests at and beyond the limits of size, count and depth.
+    /// Sends requests at and beyond the limits of size, count and depth, and unusual frames.
     Limits,
     /// Lets candidates wait for a lock or an election. Some cancel, and some lose their lease.
     Locks { waiters: u64, is_election: bool },
@@ -171,7 +171,7 @@ fn draw_steps(plan: &Plan, api: &ApiPlan, entropy: &mut Entropy) -> Vec<ApiStep>
 }
 
 fn draw_episode(plan: &Plan, api: &ApiPlan, entropy: &mut Entropy) -> ApiEpisode {
-    match entropy.below(20) {
+    match entropy.below(22) {
         0 => ApiEpisode::Uploads {
             calls: entropy.between(50, 110),
             bytes: entropy.between(140 << 10, 200 << 10),
@@ -193,7 +193,7 @@ fn draw_episode(plan: &Plan, api: &ApiPlan, entropy: &mut Entropy) -> ApiEpisode
             }
         }
         5 => ApiEpisode::SlowSender,
-        6 => ApiEpisode::Limits,
+        6 | 19 => ApiEpisode::Limits,
         7..=10 => ApiEpisode::Locks {
             waiters: entropy.between(2, 12),
             is_election: entropy.one_in(2),

@@ -39,6 +39,12 @@ pub struct Circumstances {
     pub repairs: bool,
     /// Whether a member without data requests the member lists, and decides its start by them.
     pub inquiries: bool,
+    /// A member is started from a copy of its disks after one in this many writes; 0 for never.
+    pub trial_starts_one_in: u64,
+    /// Whether operators clear the alarms that they have listed.
+    pub disarms: bool,
+    /// Whether, at the end, the state hash of one voter differs (false), or that of each (true).
+    pub divergence: Option<bool>,
 }
 
 impl Circumstances {
@@ -65,13 +71,21 @@ const HARMLESS: &[(&str, u64, Extension)] = &[
     ("rival", 2, |plan, _| {
         plan.circumstances.rival_operator = true
     }),
+    ("disarms", 2, |plan, _| plan.circumstances.disarms = true),
+    ("trial starts", 3, |plan, entropy| {
+        plan.circumstances.trial_starts_one_in = entropy.between(8, 64)
+    }),
     ("quiet end", 12, quiet::add_quiet_end),
     ("internal sizes", 2, sizes::lower_internal_sizes),
 ];
 
+/// Users are refused some calls, which a drill does not permit.
+const USERS: (&str, u64, Extension) = ("users", 6, users::add_users);
+const GAPS: (&str, u64, Extension) = ("gaps", 2, |plan, _| quiet::open_gaps(plan));
+
 /// The same for plans that may have faults. Quiet spells remove the faults added before them.
 const DISTURBING: &[(&str, u64, Extension)] = &[
-    ("users", 6, users::add_users),
+    USERS,
     ("effects", 3, crashes::add_effect_crashes),
     ("clean-ups", 12, crashes::interrupt_clean_ups),
     ("many leases", 10, sizes::add_many_leases),
@@ -85,6 +99,9 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     ("inquiries", 2, |plan, _| {
         plan.circumstances.inquiries = true
     }),
+    ("divergence", 3, |plan, entropy| {
+        plan.circumstances.divergence = Some(entropy.one_in(2))
+    }),
     ("long outage", 2, quiet::add_long_outage),
 ];
 
@@ -92,7 +109,8 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
 pub(super) fn extend(plan: &mut Plan) {
     let root = Entropy::from_seed(plan.seed).fork("circumstances");
     let rest: &[(&str, u64, Extension)] = match plan.is_undisturbed() {
-        true => &[("gaps", 2, |plan, _| quiet::open_gaps(plan))],
+        true if plan.failover.is_drill => &[GAPS],
+        true => &[USERS, GAPS],
         false => DISTURBING,
     };
     for (name, one_in, extension) in HARMLESS.iter().chain(rest) {

@@ -14,10 +14,10 @@ pub struct ConnectionPlan {
     pub cancelled_ppm: u64,
 }
 
-/// Adds further threads to half of the API layers.
+/// Adds further threads to three of four API layers.
 pub(super) fn extend(plan: &mut Plan) {
     let entropy = &mut Entropy::from_seed(plan.seed).fork("connections");
-    if plan.api.is_some() && entropy.one_in(2) {
+    if plan.api.is_some() && !entropy.one_in(4) {
         // A request waits for few batches, so the time limits of the checks still apply.
         let delay_us_max = (plan.cluster.heartbeat_ms * 100).min(5_000);
         plan.connections = Some(ConnectionPlan {

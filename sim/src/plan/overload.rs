@@ -138,8 +138,9 @@ impl OverloadPlan {
     /// Draws the limits that are independent of overload.
     fn draw_limits(&mut self, entropy: &mut Entropy) {
         self.bounds = bounds::draw(&mut entropy.fork("bounds"));
-        if self.calm {
-            // After a snapshot, a member cannot determine the outcome of its earlier proposals.
+        if self.calm || self.movers > 0 {
+            // After a snapshot, a member cannot determine the outcome of its earlier proposals. A
+            // transfer to a member that needs one may time out.
             self.bounds.remove("LOG_BYTES_MAX");
         }
         if self.part_keys == limits::RANGE_PART_KEYS && entropy.one_in(2) {
@@ -183,6 +184,7 @@ pub fn overload(plan: &mut Plan, entropy: &mut Entropy) {
 /// Disables all faults and adds operators that transfer leadership back and forth.
 pub fn move_leaders(plan: &mut Plan, entropy: &mut Entropy) {
     remove_disturbances(plan);
+    plan.cluster.catchup_entries = 100_000;
     plan.overload.movers = entropy.between(1, 3);
     let each_us = 2 * draw::log_uniform(100_000, 4_000_000, entropy);
     // Leaves enough time between two transfers for a response to a session.

@@ -25,8 +25,8 @@ impl ProxyPlan {
         *self == Self::default()
     }
 
-    /// One of five plans has a proxy. One of eight has a gateway, if it has no membership changes.
-    pub fn draw(plan: &Plan, entropy: &mut Entropy) -> Self {
+    /// One of five plans has a proxy. One of eight has a gateway.
+    pub fn draw(_: &Plan, entropy: &mut Entropy) -> Self {
         let drawn = Self {
             clients: entropy.next_u64(),
             watchers: entropy.next_u64(),
@@ -37,7 +37,7 @@ impl ProxyPlan {
             false => Self::default(),
         };
         let mut gateway = entropy.fork("gateway");
-        match gateway.one_in(8) && plan.membership.has_fixed_members() {
+        match gateway.one_in(8) {
             true => Self {
                 gateway: gateway.next_u64(),
                 ..proxied

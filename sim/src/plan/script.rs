@@ -112,21 +112,34 @@ pub fn draw_user(entropy: &mut Entropy) -> UserStep {
     match entropy.below(40) {
         0..2 => UserStep::Enable,
         2 if entropy.one_in(3) => UserStep::Disable,
-        2..10 => UserStep::Change {
-            kind: entropy.below(16),
+        2..10 => draw_change(0..16, entropy),
+        15..19 => UserStep::As {
             user,
-            role: entropy.below(3),
-            from,
-            to: (!entropy.one_in(3)).then(|| from + 1 + entropy.below(8)),
+            proof: entropy.below(6),
+            what: Box::new(ClientAction::User(draw_change(17..22, entropy))),
         },
+        19..21 => draw_change(17..22, entropy),
         10..15 => UserStep::LogIn { user },
         _ => UserStep::Act {
             user,
-            proof: entropy.below(4),
+            proof: entropy.below(10) % 6,
             kind: entropy.below(8),
             from,
             to: from + 1 + entropy.below(4),
         },
+    }
+}
+
+/// Draws a change or a lookup of one of these kinds. Some concern `root`, no name or no key.
+fn draw_change(kinds: std::ops::Range<u64>, entropy: &mut Entropy) -> UserStep {
+    let draw_account = |entropy: &mut Entropy| entropy.below(8) % 5;
+    let from = entropy.below(12);
+    UserStep::Change {
+        kind: entropy.between(kinds.start, kinds.end - 1),
+        user: draw_account(entropy),
+        role: draw_account(entropy),
+        from,
+        to: (!entropy.one_in(3)).then(|| from + entropy.below(9)),
     }
 }
 

@@ -1,11 +1,13 @@
-//! Checks that all voters of a healed cluster return the same hashes and member lists.
+//! Checks that all voters of a healed cluster return the same hashes and member lists, and true
+//! metrics.
 
 use std::fmt::Debug;
 
-use fated_core::kernel::{Request, Response};
+use fated_core::kernel::{Request, Response, metric::MetricValue};
 use fated_proto::etcdserverpb as rpc;
 
 use super::{CallResult, PollOutcome, Runner};
+use crate::{observe::guarantees::METRICS_ARE_TRUE, world::World};
 
 /// Time for all members to apply a membership change of a healed cluster, in nanoseconds.
 const SETTLE_NANOS: u64 = 5_000_000_000;
@@ -86,6 +88,24 @@ impl Runner {
             .await;
     }
 
+    /// Checks that the metrics of each voter show its state.
+    pub(super) async fn compare_metrics(&self) {
+        let show_state = |responses: &[CallResult]| {
+            let world = self.shared.world();
+            let mut pairs = world.hosts.voters().into_iter().zip(responses);
+            pairs.all(|(at, response)| wrong_metric(&world, at, response).is_none())
+        };
+        if let PollOutcome::Mismatched(all) =
+            self.request_until(&Request::Metrics, show_state).await
+        {
+            let world = self.shared.world();
+            let mut pairs = world.hosts.voters().into_iter().zip(&all);
+            let message = pairs.find_map(|(at, response)| wrong_metric(&world, at, response));
+            drop(world);
+            self.fail(METRICS_ARE_TRUE, message.unwrap_or_default());
+        }
+    }
+
     /// Repeats a request until all voters return the same result. A lease may expire between two
     /// responses.
     async fn compare<T: PartialEq + Debug>(
@@ -112,4 +132,34 @@ impl Runner {
             }
         }
     }
+}
+
+/// Describes a metric of an idle voter that differs from its observed state.
+fn wrong_metric(world: &World, at: usize, response: &CallResult) -> Option<String> {
+    let Ok(Response::Metrics(metrics)) = response else {
+        return Some(format!("m{at} returns {response:?}"));
+    };
+    let member = &world.hosts[at];
+    let expected = [
+        ("server_has_leader", member.leader.is_some().into()),
+        ("server_is_leader", member.is_leader.into()),
+        ("server_is_learner", 0),
+        ("server_proposals_pending", 0),
+        ("server_proposals_committed_total", member.view.commit.get()),
+        ("server_proposals_applied_total", member.view.applied.get()),
+        (
+            "debugging_mvcc_current_revision",
+            member.view.revision.cast_unsigned(),
+        ),
+        ("server_snapshot_apply_in_progress_total", 0),
+    ];
+    expected.into_iter().find_map(|(name, expected)| {
+        let metric = metrics
+            .iter()
+            .find(|it| it.name.strip_prefix("etcd_") == Some(name));
+        match metric.map(|metric| &metric.value) {
+            Some(MetricValue::Gauge(it) | MetricValue::Counter(it)) if *it == expected => None,
+            other => Some(format!("m{at} has {other:?} for {name}, not {expected}")),
+        }
+    })
 }

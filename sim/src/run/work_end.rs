@@ -4,7 +4,10 @@ use fated_core::kernel::{LogIndex, Response};
 
 use super::{Runner, TIMEOUT_NANOS};
 use crate::{
-    observe::{Violation, guarantees::BUDGETS_RETURN},
+    observe::{
+        Violation,
+        guarantees::{BUDGETS_RETURN, CREDENTIALS_EXPIRE},
+    },
     world::{World, work},
 };
 
@@ -71,7 +74,7 @@ impl Runner {
         world.workload.api.iter_mut().for_each(|api| api.end());
     }
 
-    /// Checks properties that are only visible at the end: all leases expire, no queue item is
+    /// Checks properties that are only visible at the end: leases and tokens expire, no queue item is
     /// lost, no two clients owned a lock at the same time, and snapshots match a committed state.
     pub(super) async fn check_work(&self) {
         let has_api = self.shared.world().env.plan.api.is_some();
@@ -83,6 +86,11 @@ impl Runner {
             if !self.run_until(2 * self.timeout(), over).await {
                 self.fail("a lease that nobody renews ends", self.cluster_summary());
             }
+        }
+        let has_ended =
+            |world: &World| (world.hosts.voters().iter()).all(|at| !world.hosts[*at].has_tokens);
+        if !self.run_until(self.timeout(), has_ended).await {
+            self.fail(CREDENTIALS_EXPIRE, "an unused token remains".to_owned());
         }
         if self.check_locks() {
             self.check_queues().await;

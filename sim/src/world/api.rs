@@ -8,10 +8,12 @@
 
 mod connection;
 mod episodes;
+mod frames;
 mod process;
 mod runtime;
 mod scripts;
 mod services;
+mod validation;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,6 +23,7 @@ use tokio::task::JoinHandle;
 pub(super) use self::{
     connection::ClientOutput,
     scripts::{carries_call, carries_watcher},
+    validation::INVALID_WATCH_ID,
 };
 use self::{
     connection::ClientSide, episodes::Episode, process::ApiProcess, runtime::SteppedRuntime,

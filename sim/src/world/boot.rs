@@ -18,6 +18,7 @@ use fated_core::{
 };
 
 use crate::{
+    counters::Counters,
     device::{disk::Disk, store::Store},
     observe::{Violation, guarantees::HALTS_ONLY_FOR_ITS_DISK},
     plan::faults::CrashPoint,
@@ -25,6 +26,7 @@ use crate::{
 };
 
 /// Reason why a boot was aborted.
+#[derive(Debug)]
 enum BootAbort {
     /// The member reported a fault.
     Fault(Fault),
@@ -54,11 +56,20 @@ impl From<LogFault> for BootAbort {
 struct BootFiles<'a> {
     world: &'a mut World,
     at: usize,
+    /// Copy from which a trial start reads instead. No fault hits it.
+    copy: Option<Disk>,
 }
 
 impl BootFiles<'_> {
     fn disk(&mut self) -> &mut Disk {
-        &mut self.world.hosts[self.at].disk
+        (self.copy.as_mut()).unwrap_or(&mut self.world.hosts[self.at].disk)
+    }
+
+    fn crash_point(&mut self, point: CrashPoint) -> Result<(), BootAbort> {
+        match self.copy {
+            Some(_) => Ok(()),
+            None => self.world.boot_point(self.at, point),
+        }
     }
 
     /// Requires the member to reject its log if a read returned the wrong sector.
@@ -80,7 +91,7 @@ impl LogFiles for BootFiles<'_> {
     }
 
     fn sync_names(&mut self) -> Result<(), BootAbort> {
-        self.world.boot_point(self.at, CrashPoint::BootBegun)?;
+        self.crash_point(CrashPoint::BootBegun)?;
         self.disk().sync_names();
         Ok(())
     }
@@ -101,6 +112,9 @@ impl LogFiles for BootFiles<'_> {
     }
 
     fn read(&mut self, segment: SegmentId) -> Result<Vec<u8>, BootAbort> {
+        if let Some(copy) = &mut self.copy {
+            return Ok(copy.read(&segment_name(segment))?);
+        }
         Ok(self
             .world
             .hosts
@@ -109,13 +123,13 @@ impl LogFiles for BootFiles<'_> {
 
     fn write(&mut self, segment: SegmentId, content: &[u8]) -> Result<(), BootAbort> {
         self.disk().write(&segment_name(segment), 0, content)?;
-        self.world.boot_point(self.at, CrashPoint::BootLogWritten)
+        self.crash_point(CrashPoint::BootLogWritten)
     }
 
     fn sync(&mut self, segment: SegmentId) -> Result<(), BootAbort> {
         self.disk().sync(&segment_name(segment))?;
         self.require_log_rejection();
-        self.world.boot_point(self.at, CrashPoint::BootLogSynced)
+        self.crash_point(CrashPoint::BootLogSynced)
     }
 }
 
@@ -161,7 +175,11 @@ impl World {
         member.store = member.store.after_crash();
         let backend = member.store.clone();
         let remains = std::mem::take(&mut member.remains);
-        let mut files = BootFiles { world: self, at };
+        let mut files = BootFiles {
+            world: self,
+            at,
+            copy: None,
+        };
         remove_unfinished(&mut files)?;
         let log = recover(&mut files, &backend)?;
         self.boot_point(at, CrashPoint::BootSnapshotSettled)?;
@@ -204,6 +222,44 @@ impl World {
             api.on_boot(&mut self.env, &self.hosts, at);
         }
         Ok(node)
+    }
+
+    /// Sometimes starts a member from a copy of its disks as a loss of power would leave them now.
+    /// The run continues as without it.
+    pub(super) fn try_start_from_copy(&mut self, at: usize) {
+        let (one_in, member) = (
+            self.env.plan.circumstances.trial_starts_one_in,
+            &self.hosts[at],
+        );
+        let entropy = &mut Entropy::from_seed(self.env.plan.seed ^ self.env.now());
+        let is_damaged = member.disk_damaged || member.awaits_refill || member.io_misdirected;
+        if one_in == 0 || !entropy.one_in(one_in) || is_damaged || self.history_end.is_some() {
+            return;
+        }
+        let (mut disk, backend, config) = (
+            member.disk.clone(),
+            member.store.copy(),
+            member.config.clone(),
+        );
+        disk.power_cut(entropy, &mut Counters::default());
+        let mut files = BootFiles {
+            world: self,
+            at,
+            copy: Some(disk),
+        };
+        let node = remove_unfinished(&mut files)
+            .and_then(|()| recover(&mut files, &backend))
+            .and_then(|log| Ok(Node::boot(&config, log, backend, entropy.fork("node"))?));
+        self.env.counters.hit("boot: trial start from a copy");
+        let verdict = match node {
+            Ok(node) => self.hosts.observer().check_booted(&node),
+            Err(BootAbort::Fault(Fault::Removed)) => Ok(()),
+            Err(error) => {
+                let message = format!("m{at} could not start after a loss of power: {error:?}");
+                Err(Violation::new(HALTS_ONLY_FOR_ITS_DISK, message))
+            }
+        };
+        verdict.unwrap_or_else(|violation| self.env.fail(violation));
     }
 
     fn boot_point(&mut self, at: usize, point: CrashPoint) -> Result<(), BootAbort> {

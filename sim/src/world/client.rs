@@ -123,7 +123,7 @@ impl Clients {
             SimClient::new(script, number % plan.cluster.members)
         };
         let mut shared = JobState::new(plan.drift_ppm());
-        shared.movers = plan.overload.movers;
+        (shared.movers, shared.disarms) = (plan.overload.movers, plan.circumstances.disarms);
         Self {
             shared,
             clients: plan.clients.iter().enumerate().map(client).collect(),
@@ -532,7 +532,8 @@ impl Clients {
             return network.reply_to_client(env, call, ClientReply::Reply(Err(error)));
         }
         // Other callers may first wait for authorization, before free space is checked.
-        if users::has_all_permissions(&identity) && !proxied && !uses_api {
+        let is_nameless = self.has_users && identity == Identity::Anonymous;
+        if users::has_all_permissions(&identity) && !is_nameless && !proxied && !uses_api {
             self.quota_tracker.record_space_request(at, call, &request);
         }
         let credentials = Credentials {

@@ -103,6 +103,9 @@ impl World {
             return;
         }
         let step = self.hosts.begin_io_step(&mut self.env, at, queue);
+        if queue != IoQueue::Read {
+            self.try_start_from_copy(at);
+        }
         if self.survives(at, &step.crash_points()) {
             self.hosts.finish_io_step(&mut self.env, at, queue, step);
         } else if step.is_within_removal() {

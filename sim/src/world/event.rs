@@ -73,12 +73,7 @@ pub enum WorldEvent {
 impl WorldEvent {
     /// Returns true if members may be waiting for this event to finish their work.
     pub fn is_in_flight(&self) -> bool {
-        matches!(
-            self,
-            Self::Event { .. }
-                | Self::Io { .. }
-                | Self::Frame(_)
-        )
+        matches!(self, Self::Event { .. } | Self::Io { .. } | Self::Frame(_))
     }
 }
 

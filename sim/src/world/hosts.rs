@@ -395,6 +395,8 @@ impl Hosts {
         member.is_leader = line.role == "leader";
         member.state_hash = node.machine().state_hash();
         member.leases = node.machine().lessor().len();
+        member.is_corrupt = node.is_corrupt();
+        member.has_tokens = node.machine().auth().tokens().next().is_some();
         let view = MemberView {
             role: line.role,
             term: line.term,

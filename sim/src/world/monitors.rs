@@ -145,6 +145,7 @@ impl Monitors {
         self.member(hosts, at);
         let member = &mut self.members[at];
         member.calls.on_turn(env, &hosts[at], node);
+        member.calls.check_stop(env, &hosts[at], node);
         for (call, error) in member.calls.take_rejected() {
             if error == fated_core::kernel::ApiError::NoSpace {
                 member.alarm.on_no_space(&call.request);
@@ -163,6 +164,7 @@ impl Monitors {
             .streams
             .on_turn(env, &member.calls, (at, &hosts[at]), node);
         member.alarm.on_turn(env, &hosts[at], node);
+        member.alarm.check_raised(env, at, settled_since);
     }
 
     /// Checks that nothing waits in a healthy cluster in which nothing is in flight. Whatever is
@@ -194,6 +196,6 @@ impl Monitors {
         let Workload {
             clients, watchers, ..
         } = workload;
-        watchers.check_idle(env, hosts, clients.expected_state(hosts));
+        watchers.check_idle(env, (hosts, since), clients.expected_state(hosts));
     }
 }

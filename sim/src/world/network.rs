@@ -51,6 +51,8 @@ pub struct Partition {
 /// State of the network.
 #[derive(Debug)]
 pub struct Network {
+    /// Member that receives wrong state hashes, or `Some(None)` if all do.
+    pub divergence: Option<Option<usize>>,
     /// Current network settings.
     quality: NetworkPlan,
     entropy: Entropy,
@@ -89,6 +91,7 @@ impl Network {
     /// Creates a network without links.
     pub fn new(quality: NetworkPlan, entropy: Entropy) -> Self {
         Self {
+            divergence: None,
             quality,
             entropy,
             blocked: BTreeMap::new(),
@@ -566,6 +569,11 @@ impl Network {
     ) {
         self.last_received.insert((to, from), env.now());
         self.record_delivered_ack(env, from, to, &bytes);
+        let bytes = match self.divergence {
+            Some(None) => malformed::with_other_hash(bytes, 1 + from as u64),
+            Some(victim) if victim == Some(to) => malformed::with_other_hash(bytes, 1),
+            _ => bytes,
+        };
         hosts.deliver(env, to, Event::Frame { link, bytes });
     }
 

@@ -4,9 +4,13 @@
 //! When a member stops, its connections to the proxy break immediately if its machine has power,
 //! and otherwise after a timeout. Open connections lose no data.
 
+mod monitor;
+mod namespace;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Bound,
+    time::Duration,
 };
 
 use fated_core::{
@@ -21,8 +25,9 @@ use fated_proto::etcdserverpb::{
 };
 use fated_proxy::{Proxy, ProxyEffect, ProxyEvent, ProxySettings, UpstreamError};
 
+use self::monitor::ProxyMonitor;
 use crate::{
-    observe::Violation,
+    observe::{Violation, guarantees::PROXY_RELAYS},
     plan::Plan,
     world::{
         env::Environment,
@@ -45,12 +50,18 @@ const UNREACHABLE_AFTER_NANOS: u64 = 2_000_000_000;
 /// Duration of a step of the proxy, in nanoseconds.
 const STEP_NANOS: u64 = 20_000;
 
+/// Interval at which the proxy follows the changes of the members.
+const SYNC_INTERVAL: Duration = Duration::from_secs(2);
+
 const OWN_WRITES: &str = "what was written through a proxy is read there";
 
 /// The proxy and its connections to the members.
 #[derive(Debug)]
 pub struct ProxyHost {
     proxy: Option<Proxy>,
+    monitor: ProxyMonitor,
+    /// Slot of each of its endpoints.
+    slots: Vec<usize>,
     inbox: VecDeque<ProxyEvent>,
     /// Time of its next turn.
     turn_at: Option<u64>,
@@ -77,10 +88,15 @@ impl ProxyHost {
     pub fn new(plan: &Plan) -> Self {
         let settings = || ProxySettings {
             endpoints: (0..plan.cluster.members)
-                .map(|at| format!("m{at}"))
+                .map(|at| format!("http://m{at}:2379"))
                 .collect(),
-            sync_interval: None,
-            namespace: Default::default(),
+            sync_interval: (!plan.membership.has_fixed_members()).then_some(SYNC_INTERVAL),
+            namespace: if has_namespace(plan) {
+                namespace::PREFIX
+            } else {
+                b""
+            }
+            .into(),
             advertised: None,
             registration: None,
             ordered: true,
@@ -88,6 +104,8 @@ impl ProxyHost {
         let is_used = plan.proxy.clients | plan.proxy.watchers > 0;
         Self {
             proxy: is_used.then(|| Proxy::new(settings(), plan.seed)),
+            monitor: ProxyMonitor::default(),
+            slots: (0..plan.cluster.members).collect(),
             inbox: VecDeque::new(),
             turn_at: None,
             pending: BTreeMap::new(),
@@ -102,6 +120,10 @@ impl ProxyHost {
     }
 }
 
+fn has_namespace(plan: &Plan) -> bool {
+    plan.seed.is_multiple_of(2)
+}
+
 /// Returns the request of the proxy that a call belongs to.
 fn request_id(call: CallId) -> CallId {
     CallId::new((call.get() - FIRST_ID) & ((1 << REQUEST_BITS) - 1))
@@ -112,6 +134,16 @@ impl ProxyHost {
     pub fn proxy_event(&mut self, env: &mut Environment, event: ProxyEvent) {
         if let ProxyEvent::Client(Event::Call { call, request, .. }) = &event {
             self.on_call(*call, request);
+        }
+        // Such a client also has a stream of keep-alives, which ends together with this one.
+        if let ProxyEvent::Client(Event::StreamOpened {
+            stream,
+            credentials,
+        }) = &event
+            && credentials.require_leader
+        {
+            let stream = *stream;
+            (self.inbox).push_back(ProxyEvent::Client(Event::LeaderRequired { stream }));
         }
         self.inbox.push_back(event);
         self.schedule_proxy_turn(env, env.now() + STEP_NANOS);
@@ -127,13 +159,46 @@ impl ProxyHost {
     }
 
     /// Runs the proxy if its turn is due. Returns its effects and its next deadline.
-    pub fn run_turn(&mut self, env: &Environment) -> Option<(Vec<ProxyEffect>, Option<Instant>)> {
-        self.turn_at.take_if(|at| *at == env.now())?;
+    pub fn run_turn(
+        &mut self,
+        env: &mut Environment,
+    ) -> Option<(Vec<ProxyEffect>, Option<Instant>)> {
+        let now = self.turn_at.take_if(|at| *at == env.now())?;
         let mut events: Vec<ProxyEvent> = self.inbox.drain(..).collect();
         let mut effects = Vec::new();
-        let proxy = self.proxy.as_mut()?;
-        proxy.step(Instant::from_nanos(env.now()), &mut events, &mut effects);
+        let (proxy, monitor) = (self.proxy.as_mut()?, &mut self.monitor);
+        for event in &mut events {
+            monitor.on_event(now, event);
+            match event {
+                _ if !has_namespace(&env.plan) => {}
+                ProxyEvent::Answered {
+                    outcome: Ok(it), ..
+                } => namespace::prefix_response(it),
+                ProxyEvent::Watched { response, .. } => {
+                    let events = response.events.iter_mut();
+                    namespace::prefix_pairs(
+                        events.flat_map(|it| it.kv.iter_mut().chain(&mut it.prev_kv)),
+                    );
+                }
+                _ => {}
+            }
+        }
+        proxy.step(Instant::from_nanos(now), &mut events, &mut effects);
         proxy.check();
+        for effect in effects.iter_mut().filter(|_| has_namespace(&env.plan)) {
+            match effect {
+                ProxyEffect::Ask { request, .. } => namespace::strip_request(request),
+                ProxyEffect::Watch { create, .. } => {
+                    namespace::strip_range(&mut create.key, &mut create.range_end)
+                }
+                _ => {}
+            }
+        }
+        let fault = effects.iter().find_map(|it| monitor.on_effect(now, it));
+        let endpoints = env.plan.cluster.members;
+        if let Some(fault) = fault.or(monitor.on_step_end(now, proxy.deadline(), endpoints)) {
+            env.fail(Violation::new(PROXY_RELAYS, format!("the proxy {fault}")));
+        }
         Some((effects, proxy.deadline()))
     }
 
@@ -148,7 +213,13 @@ impl ProxyHost {
             ProxyEffect::Client(Effect::Reply { call, result }) => {
                 self.on_proxy_reply(env, network, call, result)
             }
-            ProxyEffect::Client(_) | ProxyEffect::Turn { .. } | ProxyEffect::Endpoint { .. } => {}
+            ProxyEffect::Client(_) | ProxyEffect::Turn { .. } => {}
+            ProxyEffect::Endpoint { url } => {
+                env.counters.hit("proxy: endpoint of a new member added");
+                let slot = url.trim_start_matches("http://m").trim_end_matches(":2379");
+                self.slots
+                    .push(slot.parse().expect("members have such URLs"));
+            }
             ProxyEffect::Ask {
                 ask,
                 endpoint,
@@ -156,6 +227,7 @@ impl ProxyHost {
                 request,
             } => {
                 env.counters.hit("proxy: member asked");
+                let endpoint = self.slots[endpoint];
                 self.pending.insert(ask, endpoint);
                 *self.attempts.entry(ask).or_default() += 1;
                 let call = self.attempt_id(ask);
@@ -182,7 +254,14 @@ impl ProxyHost {
                 endpoint,
                 credentials,
                 create,
-            } => self.open_proxy_watch(env, network, source, endpoint, credentials, *create),
+            } => self.open_proxy_watch(
+                env,
+                network,
+                source,
+                self.slots[endpoint],
+                credentials,
+                *create,
+            ),
             ProxyEffect::Progress { source } => {
                 let progress = WatchProgressRequest {};
                 let union = watch_request::RequestUnion::ProgressRequest(progress);

@@ -54,6 +54,8 @@ pub struct Watchers {
     /// Whether watchers have stopped opening streams.
     stopped: bool,
     keep_alives: KeepAliveStreams,
+    /// Recent time at which the cluster was idle, with its revision.
+    mark: Option<(u64, i64)>,
     /// Members without a leader, by slot and run.
     leaderless: BTreeMap<(usize, u64), LeaderlessPeriod>,
 }
@@ -83,12 +85,16 @@ struct WatchClient {
     watches: BTreeMap<i64, SimWatch>,
     /// Requested watches, oldest first. A member creates them in that order.
     pending_creates: VecDeque<SimWatch>,
+    /// Time of its last request for a watch or a cancellation, and of the last response.
+    sent_at: u64,
     last_arrival: u64,
     /// Whether it cancelled its watch and is checking that no more events arrive.
     cancelled: bool,
     /// Watches it has cancelled, and a copy of that list for each pending progress request.
     pending_cancels: Vec<i64>,
     cancels_before_progress: VecDeque<Vec<i64>>,
+    /// Time of a progress request that must be answered, unless another response follows.
+    progress_due: Option<u64>,
 }
 
 /// Watch on a stream.
@@ -102,6 +108,8 @@ struct SimWatch {
     id: i64,
     /// First revision whose events may not have been received.
     next: i64,
+    /// Highest revision in the headers of its responses.
+    seen: i64,
     /// Applied index of the member when the watch was requested.
     applied: LogIndex,
 }
@@ -118,10 +126,12 @@ impl Watchers {
             next: vec![0; watcher_plan.more.len() + 1],
             watches: BTreeMap::new(),
             pending_creates: VecDeque::new(),
+            sent_at: 0,
             last_arrival: 0,
             cancelled: false,
             pending_cancels: Vec::new(),
             cancels_before_progress: VecDeque::new(),
+            progress_due: None,
         };
         Self {
             watchers: plan.watchers.iter().enumerate().map(watcher).collect(),
@@ -131,6 +141,7 @@ impl Watchers {
             history: Vec::new(),
             stopped: false,
             keep_alives: KeepAliveStreams::default(),
+            mark: None,
             leaderless: BTreeMap::new(),
         }
     }
@@ -177,6 +188,7 @@ impl Watchers {
                         .cancels_before_progress
                         .push_back(watcher.pending_cancels.clone());
                     let at = watcher.member;
+                    watcher.on_progress_request(env.now());
                     let union = rpc::watch_request::RequestUnion::ProgressRequest(
                         rpc::WatchProgressRequest {},
                     );
@@ -339,9 +351,10 @@ impl Watchers {
                 _ => env.now().cast_signed() / 1000 * 16 + plan as i64 + 1,
             },
             next: 0,
+            seen: 0,
             applied: hosts[watcher.member].view.applied,
         };
-        watcher.requested += 1;
+        (watcher.requested, watcher.sent_at) = (watcher.requested + 1, env.now());
         let mut create = create_request(&watch.request);
         create.watch_id = watch.id;
         watcher.pending_creates.push_back(watch);
@@ -363,6 +376,7 @@ impl Watchers {
         env.counters.hit("watch: cancelled by its client");
         if let Some(number) = self.open.get(&stream) {
             self.watchers[*number].pending_cancels.push(watch_id);
+            self.watchers[*number].sent_at = env.now();
         }
         let cancel = rpc::WatchCancelRequest { watch_id };
         let union = rpc::watch_request::RequestUnion::CancelRequest(cancel);
@@ -419,57 +433,6 @@ impl Watchers {
             pause,
             WorldEvent::Watch(WatcherEvent::Open { watcher: number }),
         );
-    }
-
-    /// Records after a turn whether a member has a leader.
-    pub fn record_leader_presence(
-        &mut self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        at: usize,
-        has_leader: bool,
-    ) {
-        let member = &hosts[at];
-        let key = (at, member.boot);
-        if has_leader {
-            self.leaderless.remove(&key);
-            return;
-        }
-        let local = member.clock.now(env.now()).as_nanos();
-        let longest = 3 * 1_000_000 * env.plan.cluster.election_ms;
-        let entry = self.leaderless.entry(key);
-        let state = entry.or_insert(LeaderlessPeriod {
-            since: local,
-            overdue: 0,
-        });
-        let is_overdue = local.saturating_sub(state.since) > longest;
-        state.overdue += u32::from(is_overdue);
-        if is_overdue {
-            self.keep_alives.check_keep_alives(env, hosts, at);
-        }
-    }
-
-    /// Checks that a member without a leader has ended the streams that require one. It ends them
-    /// in the turn in which the time limit passes, so no items may follow in later turns.
-    fn check_leader_lost(
-        &self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        number: usize,
-        at: usize,
-        item: &StreamItem,
-    ) {
-        let watcher = &self.watchers[number];
-        let key = (at, hosts[at].boot);
-        let state = self.leaderless.get(&key).copied();
-        let is_overdue = state.is_some_and(|state| state.overdue > 1);
-        if watcher.plan.requires_leader && is_overdue && matches!(item, StreamItem::Watch { .. }) {
-            let message = format!("m{at} still answers watcher {number}: {state:?}");
-            env.fail(Violation::new(
-                "a stream that wants a leader ends without one",
-                message,
-            ));
-        }
     }
 
     /// Checks a stream item against the current state of the member that emits it.

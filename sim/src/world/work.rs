@@ -108,6 +108,8 @@ pub struct JobState {
     pub streamed: Vec<streams::StreamedRange>,
     /// Number of running jobs that move leadership while no fault interferes.
     pub movers: u64,
+    /// Whether operators clear the alarms that they have listed.
+    pub disarms: bool,
     /// Target members of these leadership transfers.
     pub transferees: BTreeSet<usize>,
     /// First violation found by a job.

@@ -2,8 +2,10 @@
 //!
 //! Invariant: the ranges of call and stream IDs are disjoint, so each item has one receiver.
 
-use fated_core::kernel::{ApiError, CallId, Effect, Entropy, Response, StreamId, StreamItem};
-use fated_proxy::ProxyEffect;
+use fated_core::kernel::{
+    ApiError, CallId, Effect, Entropy, Event, Response, StreamId, StreamItem,
+};
+use fated_proxy::{ProxyEffect, ProxyEvent};
 
 use crate::{
     plan::Plan,
@@ -105,6 +107,10 @@ impl Workload {
         };
         for effect in effects {
             if let ProxyEffect::Client(Effect::Stream { stream, item }) = effect {
+                if matches!(item, StreamItem::End(_)) {
+                    let closed = ProxyEvent::Client(Event::StreamClosed { stream });
+                    self.proxies.proxy_event(env, closed);
+                }
                 self.watchers.on_stream_item(
                     env,
                     network,

@@ -5,6 +5,16 @@ use super::CounterSpec;
 /// Counters with their meaning and minimum.
 pub const LINES: &[CounterSpec] = &[
     (
+        "api: validity of a request confirmed",
+        "a request was accepted or rejected as etcd's rules say",
+        5000,
+    ),
+    (
+        "api: leader of an election observed",
+        "Leader and Observe returned the proclaimed value",
+        500,
+    ),
+    (
         "api: call of a script ended",
         "a scripted call passed through HTTP/2",
         150_000,
@@ -48,6 +58,11 @@ pub const LINES: &[CounterSpec] = &[
         "api: request at a limit answered",
         "a request at or beyond a limit got the expected status",
         600,
+    ),
+    (
+        "api: own frames answered",
+        "unusual or invalid frames caused the reaction of the RFC",
+        2_000,
     ),
     (
         "api: call answered during a stop",

@@ -5,6 +5,11 @@ use super::CounterSpec;
 /// Counters with their meaning and minimum.
 pub const LINES: &[CounterSpec] = &[
     (
+        "boot: trial start from a copy",
+        "a member could have recovered from a loss of power after a write",
+        30_000,
+    ),
+    (
         "users: lease call of a user answered",
         "a user with limited rights used a lease",
         500,

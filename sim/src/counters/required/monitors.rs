@@ -5,6 +5,21 @@ use super::CounterSpec;
 /// Counters with their meaning and minimum.
 pub const LINES: &[CounterSpec] = &[
     (
+        "health: lost leader replaced in time",
+        "the leader of a settled cluster ended, and another one followed",
+        10,
+    ),
+    (
+        "space: alarm followed a rejection",
+        "a member without space raised its alarm",
+        20,
+    ),
+    (
+        "lateness: relayed stream checked",
+        "a watcher behind the proxy or an API layer had all older events",
+        50,
+    ),
+    (
         "rejection: reason of a member change confirmed",
         "a member change was rejected for a reason",
         1000,

@@ -5,6 +5,11 @@ use super::CounterSpec;
 /// Counters with their meaning and minimum.
 pub const LINES: &[CounterSpec] = &[
     (
+        "proxy: endpoint of a new member added",
+        "the proxy followed a change of the members",
+        30,
+    ),
+    (
         "gateway: client connected",
         "a gateway connected a client to a member",
         1000,

@@ -5,6 +5,16 @@ use super::CounterSpec;
 /// Counters with their meaning and minimum.
 pub const LINES: &[CounterSpec] = &[
     (
+        "divergence: one voter halted",
+        "a voter whose state hash differed from the others stopped",
+        20,
+    ),
+    (
+        "divergence: all voters refused to serve",
+        "no state hash had a majority",
+        20,
+    ),
+    (
         "repair: begun with the end of the log",
         "a member discarded its data and kept term, vote and last entry",
         20,

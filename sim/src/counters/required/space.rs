@@ -5,6 +5,11 @@ use super::CounterSpec;
 /// Counters with their meaning and minimum.
 pub const LINES: &[CounterSpec] = &[
     (
+        "space: alarm disarmed by an operator",
+        "a client cleared the alarm of a member",
+        50,
+    ),
+    (
         "space: a write was refused",
         "a client received a no-space error",
         200,

@@ -5,6 +5,11 @@ use super::CounterSpec;
 /// Counters with their meaning and minimum.
 pub const LINES: &[CounterSpec] = &[
     (
+        "users: lookup confirmed",
+        "users, roles or permissions were returned as the log has them",
+        3_000,
+    ),
+    (
         "users: have to say who they are",
         "authentication was enabled",
         40,

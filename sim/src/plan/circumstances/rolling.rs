@@ -75,6 +75,8 @@ pub fn add_rolling_change(plan: &mut Plan, entropy: &mut Entropy) {
         // The history needs the minimum TTL of the member that a grant reaches.
         plan.proxy.clients = 0;
     }
+    // The feature level is that of the last member that has started.
+    plan.circumstances.trial_starts_one_in = 0;
     plan.circumstances.rolling = Some(RollingPlan {
         from_ms,
         old_level: entropy.below(LEVEL_CURRENT + 1),

@@ -13,6 +13,9 @@ pub const EXPIRY_RATE: &str = "lease expiries_per_second";
 /// Name of the time without an acknowledgement after which a snapshot transfer is aborted.
 pub const TRANSFER_TIMEOUT_MS: &str = "snapshot timeout_ms";
 
+/// Name of the memory for large watch responses. A stream waits while slow ones hold all of it.
+pub const LARGE_EVENTS_BYTES: &str = "watch large_bytes";
+
 /// Largest container that a value fills. Larger values would slow down the run.
 const CONTAINER_BYTES_MAX: u64 = 20 << 10;
 /// Upper bound on the bytes that a container needs in addition to the value.
@@ -21,16 +24,30 @@ const OVERHEAD_BYTES_MAX: u64 = 200;
 /// Limits that a run would not reach otherwise, with the range from which each is drawn.
 const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("index node_items", 4, 16),
+    ("id slots", 16, 16),
+    ("table leaf_pairs", 4, 16),
+    ("history scanned_max", 4, 64),
+    ("ranked spare_candidates", 1, 4),
+    ("read batch_records", 1, 8),
+    ("hash slice_bytes", 1 << 10, 16 << 10),
+    ("stream block_bytes", 256, 4 << 10),
+    ("page lists", 1, 2),
+    ("tokens per_entry", 1, 2),
+    ("watch small_events", 1, 4),
+    ("watch shared_bytes", 256, 2 << 10),
+    ("watch piece_bytes", 64, 2 << 10),
+    ("records per_yield", 1, 8),
     ("PROXY_CACHE_RESPONSES_MAX", 1, 8),
     ("PROXY_CACHE_BYTES_MAX", 512, 32 << 10),
     ("PROXY_WRITES_MAX", 1, 4),
+    ("STREAM_WINDOW_BYTES", 512, 8 << 10),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {
     plan.overload.bounds.insert(name.to_owned(), value);
 }
 
-/// Lowers the page size of the key index and the limits of the proxy. Plans with the limits of
+/// Lowers the sizes of pages, batches and pieces, and the limits of the proxy. Plans with the limits of
 /// production keep them, because some checks run only there.
 pub fn lower_internal_sizes(plan: &mut Plan, entropy: &mut Entropy) {
     if plan.overload.is_off() {
@@ -38,6 +55,13 @@ pub fn lower_internal_sizes(plan: &mut Plan, entropy: &mut Entropy) {
     }
     for (name, least, most) in INTERNAL_SIZES {
         set_bound(plan, name, draw::log_uniform(*least, *most, entropy));
+    }
+    if entropy.one_in(4) {
+        set_bound(
+            plan,
+            LARGE_EVENTS_BYTES,
+            draw::log_uniform(1 << 10, 16 << 10, entropy),
+        );
     }
 }
 

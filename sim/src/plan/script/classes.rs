@@ -297,7 +297,7 @@ impl WorkloadMix {
             8 => LeaseStep::List,
             _ => LeaseStep::Put {
                 key: entropy.below(self.keys),
-                pick,
+                pick: pick + 8 * entropy.below(6),
                 bytes: 1 + entropy.below(self.bytes_max),
             },
         }

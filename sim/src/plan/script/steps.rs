@@ -17,7 +17,7 @@ pub enum LeaseStep {
     TimeToLive { pick: u64, keys: bool },
     /// Lists all leases.
     List,
-    /// Writes a key that is attached to a lease.
+    /// Writes a key that is attached to a lease. A `pick` from 8 on varies the options of the put.
     Put { key: u64, pick: u64, bytes: u64 },
 }
 
@@ -85,7 +85,7 @@ pub enum UserStep {
     Enable,
     /// Disables authentication.
     Disable,
-    /// Changes a user, a role or its permissions. `kind` selects the type of the change.
+    /// Changes or reads a user, a role or its permissions. `kind` selects the request.
     Change {
         kind: u64,
         user: u64,

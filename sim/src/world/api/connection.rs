@@ -134,6 +134,7 @@ impl Connection {
         let port = port.ok_or(CallError::Refused)?;
         let socket = port.accept(options.socket_bytes, options.port, options.user);
         let handshake = h2::client::Builder::new()
+            .header_table_size(4096 * (options.member as u32 % 2))
             .initial_window_size(options.window_bytes)
             .initial_connection_window_size(options.window_bytes.max(8 << 10) * 16)
             // The library measures this time on a clock that the world does not control.
@@ -208,7 +209,12 @@ impl Connection {
 
     /// Sends the headers of a gRPC call.
     pub fn begin(&self, method: &str, headers: &[(&str, &str)]) -> CallResult<Call> {
-        let grpc = [("content-type", "application/grpc"), ("te", "trailers")];
+        // The last field has long Huffman codes.
+        let grpc = [
+            ("content-type", "application/grpc"),
+            ("te", "trailers"),
+            ("x-text", "~<[^]>"),
+        ];
         self.request("POST", method, &[&grpc, headers].concat())
     }
 
@@ -378,6 +384,12 @@ impl Call {
     pub async fn next<R: Message + Default>(&mut self) -> CallResult<Option<R>> {
         if self.body.is_none() {
             let headers = self.head().await?.headers;
+            if headers
+                .get("content-type")
+                .is_none_or(|it| it != "application/grpc")
+            {
+                return Err(self.connection.malformed(format!("not gRPC: {headers:?}")));
+            }
             if headers.contains_key("grpc-status") {
                 return self.end(&headers);
             }

@@ -6,9 +6,15 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use fated_core::kernel::{ApiError, limits};
-use fated_proto::etcdserverpb::{self as rpc, compare::TargetUnion, request_op};
-use futures_util::{StreamExt, future::join, stream::FuturesUnordered};
+use fated_core::kernel::{ApiError, Entropy, limits};
+use fated_proto::etcdserverpb::{
+    self as rpc, compare::TargetUnion, range_request::SortTarget, request_op,
+};
+use futures_util::{
+    StreamExt,
+    future::{join, join_all},
+    stream::FuturesUnordered,
+};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
@@ -17,8 +23,9 @@ use super::{
         Allowance::{self, LargeResponse, Long, Short},
         Call, CallError, CallResult, ClientSide, ConnectOptions, Connection, SLOW_PATH, framed,
     },
+    frames,
     process::ApiMachine,
-    services,
+    services, validation,
 };
 use crate::{
     plan::{Plan, api::ApiEpisode, draw},
@@ -31,6 +38,8 @@ const RANGE_STREAM: &str = "etcdserverpb.KV/RangeStream";
 const TXN: &str = "etcdserverpb.KV/Txn";
 const LIST: &str = "api/list/";
 const LIST_KEYS: usize = 12;
+/// Number of random frames and transactions in one episode.
+const CASES: usize = 24;
 /// Window of a client that reads promptly.
 const WIDE: u32 = 1 << 20;
 
@@ -65,7 +74,10 @@ impl Episode {
     pub async fn run(&self, what: ApiEpisode) -> CallResult {
         match what {
             ApiEpisode::Fill => self.fill().await,
-            ApiEpisode::Probe => probe(&self.connect(0)?).await,
+            ApiEpisode::Probe => {
+                let connection = &self.connect(0)?;
+                join(probe(connection), idle_renewals(connection)).await.0
+            }
             ApiEpisode::Download => self.download().await,
             ApiEpisode::Uploads { calls, bytes } => self.uploads(calls, bytes).await,
             ApiEpisode::Frozen {
@@ -78,7 +90,7 @@ impl Episode {
                 self.frozen(connections, calls, time, stops_socket).await
             }
             ApiEpisode::SlowSender => self.slow_sender().await,
-            ApiEpisode::Limits => at_limits(&self.connect(0)?).await,
+            ApiEpisode::Limits => self.limits().await,
             ApiEpisode::Locks {
                 waiters,
                 is_election,
@@ -189,6 +201,26 @@ impl Episode {
         Ok(())
     }
 
+    async fn limits(&self) -> CallResult {
+        let mut entropy =
+            Entropy::from_seed(self.plan.seed).fork(&format!("limits {}", self.number));
+        let cases =
+            (0..CASES).map(|_| frames::send_case(self, Entropy::from_seed(entropy.next_u64())));
+        // Errors of the other requests would excuse every wrong reaction.
+        join_all(cases).await;
+        let connection = &self.connect(0)?;
+        let requests = async {
+            validation::send_operations(connection).await?;
+            validation::send_watches(connection).await?;
+            for _ in 0..CASES {
+                validation::send_txn(connection, &mut entropy).await?;
+            }
+            Ok(())
+        };
+        let (limits, requests) = join(at_limits(connection), requests).await;
+        limits.and(requests)
+    }
+
     async fn slow_sender(&self) -> CallResult {
         let connection = &self.connect(0)?;
         let permits = self.plan.overload.bounds.get("CLIENT_RESPONSES_MAX");
@@ -260,6 +292,16 @@ async fn probe(connection: &Connection) -> CallResult {
     Ok(())
 }
 
+/// Holds a silent stream of renewals that requires a leader. It may end only with a status.
+async fn idle_renewals(connection: &Connection) -> CallResult {
+    let wait = || async {
+        let mut call = connection.begin(KEEP_ALIVE, &[("hasleader", "true")])?;
+        let end = tokio::time::timeout(Duration::from_secs(2), call.next::<()>()).await;
+        end.map_or(Ok(()), |end| end.and(Err(CallError::Broken)))
+    };
+    connection.served(Long, "a stream of renewals", wait).await
+}
+
 /// Renews a lease that does not exist.
 async fn renew(connection: &Connection) -> CallResult {
     let request = rpc::LeaseKeepAliveRequest { id: i64::MAX };
@@ -288,7 +330,15 @@ fn begin_list(connection: &Connection, number: usize) -> CallResult<Call> {
     connection.send(
         method_of(number),
         headers_of(number),
-        framed(&list_of(LIST_KEYS)),
+        // The values have the order of their keys.
+        framed(&rpc::RangeRequest {
+            sort_target: if number % 4 == 3 {
+                SortTarget::Value
+            } else {
+                SortTarget::Key
+            } as i32,
+            ..list_of(LIST_KEYS)
+        }),
     )
 }
 

@@ -8,10 +8,12 @@ use std::{
 };
 
 use fated_core::{
-    kernel::{ApiError, CallId, Credentials, Entropy, Event, Identity, Request, Response, Signal},
+    kernel::{
+        ApiError, CallId, Credentials, Entropy, Event, Identity, Request, Response, Signal, error,
+    },
     node::NodeConfig,
 };
-use fated_proto::etcdserverpb::range_request::SortTarget;
+use fated_proto::etcdserverpb::{LeaseTimeToLiveRequest, range_request::SortTarget};
 use fated_server::api::{
     ApiLimits, ClientCertificate, Handle, Signer,
     drain::relay_signal,
@@ -31,11 +33,15 @@ use crate::{
         Violation,
         guarantees::{CREDENTIALS_EXPIRE, SCANS_ARE_LIMITED, STOPS_FINISH_CALLS},
     },
-    plan::{api::{ApiPlan, WIDE_WINDOW_BYTES}, draw},
+    plan::{
+        api::{ApiPlan, WIDE_WINDOW_BYTES},
+        draw,
+    },
     world::{
         client::Clients,
         env::{Disturbance, Environment},
         hosts::{Hosts, config::TOKEN_TTL},
+        work::requests,
     },
 };
 
@@ -47,6 +53,8 @@ pub(super) const EXPIRING_USER: &str = "until-";
 pub(super) const RECORDING_PORT: u16 = 7777;
 /// Number of connections that can exhaust the memory for large responses.
 pub(super) const HOGS_MAX: usize = 4;
+/// Time for the answer to a ping. Exceeds the pauses of frozen clients.
+pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(12);
 /// Number of threads in plans with several.
 const THREADS: usize = 3;
 /// Duration of a password hash.
@@ -219,7 +227,11 @@ impl ApiProcess {
         tokio::spawn(relay_signal(relayed, handle.clone(), stop.clone()));
         let port = ClientPort {
             machine,
-            services: Vec::from_iter(threads.iter().map(|it| ClientService::new(it.handle.clone()))),
+            services: Vec::from_iter(
+                threads
+                    .iter()
+                    .map(|it| ClientService::new(it.handle.clone())),
+            ),
             handle,
             runtime: runtime.handle().clone(),
             stop,
@@ -289,7 +301,8 @@ impl ApiProcess {
                     } => self.on_call(env, clients, *call, credentials, request),
                     Event::Cancel { call } => {
                         self.calls.remove(call);
-                        let is_its_call = |it: &Event| matches!(it, Event::Call { call: it, .. } if it == call);
+                        let is_its_call =
+                            |it: &Event| matches!(it, Event::Call { call: it, .. } if it == call);
                         let is_queued = self.threads[number].queue.iter().any(is_its_call);
                         let name = "api: cancellation queued behind its call";
                         env.counters.add(name, u64::from(is_queued));
@@ -314,11 +327,14 @@ impl ApiProcess {
         let (first, mut is_overtaking) = (draw::index(count, &mut self.entropy), false);
         for number in (first..count).chain(0..first) {
             let queue = &mut self.threads[number].queue;
-            let passed = match count > 1 && self.entropy.one_in(2) {
+            let passed = match count > 1 {
                 true => draw::index(queue.len() + 1, &mut self.entropy),
                 false => queue.len(),
             };
-            env.counters.add("api: event overtaken", u64::from(is_overtaking && passed > 0));
+            env.counters.add(
+                "api: event overtaken",
+                u64::from(is_overtaking && passed > 0),
+            );
             (queue.drain(..passed)).for_each(|event| hosts.deliver(env, self.at, event));
             is_overtaking |= !queue.is_empty();
         }
@@ -366,6 +382,20 @@ impl ApiProcess {
         }
         let origin = credentials.origin.take();
         let is_recorded = origin.is_some_and(|it| it.contains(&format!(":{RECORDING_PORT}")));
+        let ppm = env.plan.connections.map_or(0, |it| it.cancelled_ppm);
+        if is_recorded && draw::chance(ppm, &mut self.entropy) {
+            // The first waits for the read barrier, and a follower forwards the second.
+            let request = match self.entropy.one_in(2) {
+                true => Request::Range(requests::range("cancelled", Vec::new())),
+                false => Request::LeaseTimeToLive(LeaseTimeToLiveRequest { id: 1, keys: false }),
+            };
+            // The timeouts of the scripts are too long to cancel a call that is still queued.
+            let _entered = self.runtime.handle().enter();
+            drop(
+                self.handle_of(call.get())
+                    .call(credentials.clone(), request),
+            );
+        }
         let operation = (!is_recorded).then(|| clients.begin_internal(env, self.at, request));
         let by_creation = SortTarget::Create as i32;
         let is_scan =
@@ -408,6 +438,7 @@ impl ApiProcess {
             status.excuses += u64::from(is_retried);
             status.failures += u64::from(!concerns_the_request(error));
         }
+        let _entered = self.runtime.handle().enter();
         self.handle_of(call.get()).reply(call, result);
     }
 
@@ -447,7 +478,7 @@ fn concerns_the_request(error: ApiError) -> bool {
     matches!(
         error,
         Compacted | FutureRev | KeyNotFound | LeaseExist | LeaseNotFound
-    ) || error == ApiError::RequestTooLarge
+    ) || error.code() == error::Code::InvalidArgument
         || is_auth_error(error)
 }
 
@@ -462,6 +493,9 @@ fn api_limits(plan: &ApiPlan, config: &NodeConfig, machine: &Arc<ApiMachine>) ->
     });
     ApiLimits {
         request_bytes_max: config.request_bytes_max,
+        streams_max: 300,
+        keepalive_interval: Some(PING_TIMEOUT / 3),
+        keepalive_timeout: PING_TIMEOUT,
         bcrypt_cost: 4,
         token_time_to_live: TOKEN_TTL,
         signer,

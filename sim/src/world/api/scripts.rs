@@ -4,10 +4,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use fated_core::kernel::{
-    ApiError, CallId, Credentials, Entropy, Event, Identity, Request, Response, StreamId, StreamItem,
+    ApiError, CallId, Credentials, Event, Identity, Request, Response, StreamId, StreamItem,
     StreamRequest,
 };
-use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, LeaseTimeToLiveRequest, WatchResponse};
+use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
 use tokio::sync::mpsc;
 
 use super::{
@@ -15,12 +15,11 @@ use super::{
         CallError, CallResult, ClientOutput, ClientSide, ConnectOptions, Connection, SLOW_PATH,
         TaskGuard, framed,
     },
-    episodes::RANGE,
     process::RECORDING_PORT,
 };
 use crate::{
     plan::{Plan, api::ApiPlan, draw},
-    world::{event::ClientReply, work::requests},
+    world::event::ClientReply,
 };
 
 /// Number of responses that a watcher takes from its stream before it has processed the first.
@@ -72,12 +71,6 @@ impl ScriptConnections {
                 request,
             } => {
                 let connection = self.connection(clients, api, (at, from), &credentials);
-                let ppm = plan.connections.map_or(0, |it| it.cancelled_ppm);
-                if let Ok(connection) = &connection
-                    && draw::chance(ppm, &mut Entropy::from_seed(plan.seed ^ call.get()))
-                {
-                    tokio::spawn(cancel_at_once(connection.clone(), call));
-                }
                 let timeout = format!("{}m", plan.timeout_ms);
                 let task = tokio::spawn(async move {
                     let headers: &[_] = match call.get() % 4 {
@@ -181,21 +174,6 @@ async fn send_call(
         LeaseTimeToLive "Lease/LeaseTimeToLive",
         LeaseLeases "Lease/LeaseLeases",
     }
-}
-
-/// Sends a call and its cancellation together. The timeouts of the scripts are too long for that.
-async fn cancel_at_once(connection: Connection, beside: CallId) -> CallResult {
-    // The first waits for the read barrier, and a follower forwards the second to the leader.
-    let (method, request) = match beside.get() % 2 {
-        0 => (RANGE, framed(&requests::range("cancelled", Vec::new()))),
-        _ => (
-            "etcdserverpb.Lease/LeaseTimeToLive",
-            framed(&LeaseTimeToLiveRequest { id: 1, keys: false }),
-        ),
-    };
-    let _call = connection.send(method, &[], request)?;
-    tokio::task::yield_now().await;
-    Ok(())
 }
 
 fn to_reply(connection: &Connection, result: CallResult<Response>) -> ClientReply {

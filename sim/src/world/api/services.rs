@@ -8,6 +8,7 @@ use fated_core::kernel::ApiError;
 use fated_proto::{etcdserverpb as rpc, v3electionpb as election, v3lockpb as lock};
 use futures_util::future::{FutureExt, join, join_all};
 use http::StatusCode;
+use prost::Message;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -20,6 +21,7 @@ use crate::{
     world::work::requests,
 };
 
+const OBSERVE: &str = "v3electionpb.Election/Observe";
 const SECOND: Duration = Duration::from_secs(1);
 /// First id of the leases of candidates. No other client chooses such ids.
 const FIRST_LEASE: i64 = 0x7a << 48;
@@ -39,13 +41,64 @@ pub(super) async fn locks(episode: &Episode, waiters: u64, is_election: bool) ->
         };
         async move {
             candidate.grant().await?;
-            if !candidate.compete(number % 4).await? {
-                candidate.revoke().await?;
+            let before = candidate.connection.status();
+            let result = candidate.compete(number % 4).await;
+            let after = candidate.connection.status();
+            let is_calm = (before.failures, before.excuses) == (after.failures, after.excuses);
+            // Only the end of a lease, a limit or a compaction explains an error without a fault.
+            let has_reason = |text: &str| {
+                [
+                    "lease",
+                    "session",
+                    "not leader",
+                    "no leader",
+                    "large",
+                    "compacted",
+                ]
+                .iter()
+                .any(|it| text.contains(it))
+            };
+            match result {
+                Err(CallError::Status(_, text))
+                    if is_calm && !after.is_stopping && !after.is_cut && !has_reason(&text) =>
+                {
+                    candidate.fail(&format!("fails: {text}"));
+                }
+                Ok(false) => drop(candidate.revoke().await?),
+                _ => {}
             }
             CallResult::Ok(())
         }
     };
-    join_all((0..waiters).map(run)).await;
+    tokio::select! {
+        biased;
+        Err(()) = observe(&connections[1], &name), if is_election => {}
+        _ = join_all((0..waiters).map(run)) => {}
+    }
+    Ok(())
+}
+
+/// Follows an election from before its first candidate. Fails if a leader is older than the last.
+async fn observe(connection: &Connection, name: &str) -> Result<(), ()> {
+    let request = framed(&election::LeaderRequest {
+        name: name.to_owned().into(),
+    });
+    let Ok(mut call) = connection.send(OBSERVE, &[], request) else {
+        return Ok(());
+    };
+    let mut last = 0;
+    while let Ok(Some(election::LeaderResponse { kv, .. })) = call.next().await {
+        let kv = kv.unwrap_or_default();
+        if !kv.key.starts_with(name.as_bytes())
+            || std::mem::replace(&mut last, kv.create_revision) > last
+        {
+            connection.fail(
+                LOCKS_KEEP_THEIR_ORDER,
+                format!("an observer of {name} gets {kv:?}"),
+            );
+            return Err(());
+        }
+    }
     Ok(())
 }
 
@@ -95,13 +148,59 @@ impl Candidate<'_> {
             let request = election::CampaignRequest { name, lease, value };
             let election::CampaignResponse { leader, .. } =
                 self.connection.unary(method, &[], &request).await?;
+            self.check_key(&leader.clone().unwrap_or_default().key);
             let request = election::ResignRequest { leader };
             return Ok(("v3electionpb.Election/Resign", framed(&request)));
         }
         let request = lock::LockRequest { name, lease };
         let lock::LockResponse { key, .. } =
             (self.connection.unary("v3lockpb.Lock/Lock", &[], &request)).await?;
+        self.check_key(&key);
         Ok(("v3lockpb.Lock/Unlock", framed(&lock::UnlockRequest { key })))
+    }
+
+    fn check_key(&self, key: &[u8]) {
+        if key != format!("{}/{:x}", self.name, self.lease).as_bytes() {
+            self.fail(&format!("has the key {}", key.escape_ascii()));
+        }
+    }
+
+    /// Proclaims a value as the leader, and with a wrong revision. Observers must see the first.
+    async fn proclaim(&self, leader: Option<election::LeaderKey>) -> CallResult {
+        let connection = self.connection;
+        let send = async |leader, value: &'static str| {
+            let (method, value) = ("v3electionpb.Election/Proclaim", value.into());
+            let request = election::ProclaimRequest { leader, value };
+            connection
+                .unary::<election::ProclaimResponse>(method, &[], &request)
+                .await
+        };
+        let stale = (leader.clone()).map(|it| election::LeaderKey {
+            rev: it.rev - 1,
+            ..it
+        });
+        send(leader, "leads").await?;
+        if send(stale, "stale").await.is_ok() {
+            self.fail("has proclaimed with another revision");
+        }
+        let request = framed(&election::LeaderRequest {
+            name: self.name.to_owned().into(),
+        });
+        for method in ["v3electionpb.Election/Leader", OBSERVE] {
+            let mut call = connection.send(method, &[], request.clone())?;
+            // The stream is silent if the lease has ended and no other candidate is left.
+            let Ok(seen) = timeout(SECOND, call.next::<election::LeaderResponse>()).await else {
+                continue;
+            };
+            let seen = seen?.ok_or(CallError::Broken)?;
+            let kv = seen.kv.unwrap_or_default();
+            let is_right = kv.lease == self.lease && kv.value == "leads" && seen.header.is_some();
+            if !is_right && self.position(0).await?.is_some() {
+                self.fail(&format!("leads, but {method} returns {kv:?}"));
+            }
+            connection.count("api: leader of an election observed");
+        }
+        Ok(())
     }
 
     fn fail(&self, what: &str) {
@@ -154,6 +253,11 @@ impl Candidate<'_> {
             self.fail("has won before an older one");
         }
         connection.count("api: lock or leadership acquired");
+        if self.is_election {
+            let resignation = election::ResignRequest::decode(request.slice(5..));
+            self.proclaim(resignation.expect("it was encoded").leader)
+                .await?;
+        }
         sleep(SECOND / 3).await;
         // Both responses consist of a header.
         let released = connection.send(method, &[], request)?;
@@ -201,7 +305,28 @@ pub(super) async fn logins(episode: &Episode) -> CallResult {
         let request = rpc::AuthenticateRequest { name, password };
         let call = || connection.unary("etcdserverpb.Auth/Authenticate", &[], &request);
         let response = connection.served(Short, "a login", call).await;
-        response.map(drop::<rpc::AuthenticateResponse>)
+        response.map(|it: rpc::AuthenticateResponse| it.token)
+    };
+    // Checks a token, unless users or roles have changed since `before`.
+    let status = async || {
+        let (method, request) = ("etcdserverpb.Auth/AuthStatus", rpc::AuthStatusRequest {});
+        let status: rpc::AuthStatusResponse = connections[0].unary(method, &[], &request).await?;
+        CallResult::Ok(status.auth_revision)
+    };
+    let check_token = async |token: &str, before: u64, is_valid: bool| {
+        let request = rpc::AuthUserGetRequest { name: name.clone() };
+        let (method, headers) = ("etcdserverpb.Auth/UserGet", [("token", token)]);
+        let result = connections[1].unary::<()>(method, &headers, &request).await;
+        let is_refused =
+            |it: &CallError| it.is(ApiError::PermissionDenied) || it.is(ApiError::UserEmpty);
+        let is_wrong = result.as_ref().map_or_else(is_refused, |()| !is_valid);
+        if is_wrong && status().await? == before {
+            connections[1].fail(
+                CREDENTIALS_EXPIRE,
+                format!("a token of {name} gives {result:?}"),
+            );
+        }
+        CallResult::Ok(())
     };
     let request = rpc::AuthUserAddRequest {
         name: name.clone(),
@@ -210,8 +335,10 @@ pub(super) async fn logins(episode: &Episode) -> CallResult {
     };
     let method = "etcdserverpb.Auth/UserAdd";
     (connections[0].unary::<rpc::AuthUserAddResponse>(method, &[], &request)).await?;
-    for connection in &connections {
-        log_in(connection, "old").await?;
+    let (before, mut token) = (status().await?, String::new());
+    for connection in connections.iter().chain(&connections) {
+        token = log_in(connection, "old").await?;
+        check_token(&token, before, true).await?;
     }
     let request = rpc::AuthUserChangePasswordRequest {
         name: name.clone(),
@@ -220,13 +347,15 @@ pub(super) async fn logins(episode: &Episode) -> CallResult {
     };
     let method = "etcdserverpb.Auth/UserChangePassword";
     (connections[0].unary::<rpc::AuthUserChangePasswordResponse>(method, &[], &request)).await?;
+    let before = status().await?;
     for connection in &connections {
         let (old, new) = join(log_in(connection, "old"), log_in(connection, "new")).await;
         if old.is_ok() || new.as_ref().is_err_and(|it| it.is(ApiError::AuthFailed)) {
             let message = format!("the old password of {name} gives {old:?}, the new one {new:?}");
             connection.fail(CREDENTIALS_EXPIRE, message);
         }
-        new?;
+        check_token(&new?, before, true).await?;
+        check_token(&token, before, false).await?;
         connection.count("api: login after a change of the password");
     }
     Ok(())

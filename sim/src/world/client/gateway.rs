@@ -31,13 +31,18 @@ pub struct GatewayHost {
     serving: BTreeMap<usize, (u64, u64)>,
 }
 
+/// Returns the priority of a member. All are equal in half of the plans.
+fn priority(plan: &Plan, at: usize) -> u16 {
+    u16::from(plan.seed % 2 == 1 && at % 2 == 1)
+}
+
 impl GatewayHost {
     /// Creates the gateway, if the plan has one.
     pub fn new(plan: &Plan) -> Self {
         let target = |at| Target {
             address: format!("m{at}").into(),
-            priority: 0,
-            weight: 0,
+            priority: priority(plan, at),
+            weight: (at as u64 * (plan.seed % 3)) as u16,
         };
         let targets = (0..plan.cluster.members).map(target).collect();
         let is_used = plan.proxy.gateway > 0;
@@ -99,6 +104,14 @@ impl GatewayHost {
             for effect in effects {
                 match effect {
                     GatewayEffect::Connect { connection, target } => {
+                        let is_better = |(at, (_, since)): (&usize, &(u64, u64))| {
+                            priority(&env.plan, *at) < priority(&env.plan, target)
+                                && env.now() - since > GATEWAY_DETECTION_NANOS_MAX
+                        };
+                        if connection != self.last || self.serving.iter().any(is_better) {
+                            let message = format!("{connection:?} goes to m{target}");
+                            env.fail(Violation::new(GATEWAY_FINDS_MEMBERS, message));
+                        }
                         if hosts[target].serving {
                             connected = Some(target);
                             continue;
@@ -127,7 +140,7 @@ impl GatewayHost {
     }
 
     fn update_serving_members(&mut self, env: &Environment, hosts: &Hosts) {
-        for (at, member) in hosts.iter().enumerate() {
+        for (at, member) in hosts[..env.plan.cluster.members].iter().enumerate() {
             let known = self.serving.get(&at).map(|(boot, _)| *boot);
             if !member.serving {
                 self.serving.remove(&at);

@@ -107,7 +107,16 @@ impl Clients {
             let done = (at, compact.revision);
             self.reports.physical.push(done);
         }
-        if let Some(header) = header(response) {
+        let own = match response {
+            Response::Auth(auth) => Some(auth.clone().header().unwrap_or_default()),
+            Response::Compact(compact) => Some(compact.header.unwrap_or_default()),
+            _ => None,
+        };
+        if own.is_some_and(|header| header.revision < 1) {
+            let message = format!("m{at} returns {response:?} without a revision");
+            env.fail(Violation::new(HEADER, message));
+        }
+        if let Some(header) = own.as_ref().or(header(response)) {
             self.check_header(env, hosts, at, header);
         }
         if let Response::HashKv(hash) = response {
@@ -440,11 +449,14 @@ fn status_matches(status: &rpc::StatusResponse, before: RaftStatus, now: RaftSta
     // There is no leader between two leaders, and intermediate terms within a turn are not
     // observed.
     let changes = before.leader != now.leader && status.leader == 0;
+    let no_leader = ApiError::NoLeader.text();
     let passes = before.term < status.raft_term && status.raft_term < now.term;
     let is_lost_again = before.term < status.raft_term && now.leader.is_none();
     (changes || passes || is_lost_again || leaders.contains(&status.leader))
         && (before.term..=now.term).contains(&status.raft_term)
         && (before.applied..=now.applied).contains(&status.raft_applied_index)
+        && (status.errors.iter()).all(|it| !it.ends_with("NOSPACE") || it.starts_with("memberID:"))
+        && status.errors.iter().any(|it| it == no_leader) == (status.leader == 0)
         && status.raft_index >= status.raft_applied_index
         && [before.is_learner, now.is_learner].contains(&status.is_learner)
 }
@@ -456,7 +468,6 @@ fn header(response: &Response) -> Option<&rpc::ResponseHeader> {
         Response::Put(response) => response.header.as_ref(),
         Response::DeleteRange(response) => response.header.as_ref(),
         Response::Txn(response) => response.header.as_ref(),
-        Response::Compact(response) => response.header.as_ref(),
         Response::LeaseGrant(response) => response.header.as_ref(),
         Response::LeaseRevoke(response) => response.header.as_ref(),
         Response::LeaseKeepAlive(response) => response.header.as_ref(),
@@ -474,8 +485,9 @@ fn header(response: &Response) -> Option<&rpc::ResponseHeader> {
         Response::Prefixes(response) => response.header.as_ref(),
         Response::HashKv(response) => response.header.as_ref(),
         Response::Downgrade(response) => response.header.as_ref(),
-        Response::Auth(_) => None,
-        Response::EncodedRange(_)
+        Response::Auth(_)
+        | Response::Compact(_)
+        | Response::EncodedRange(_)
         | Response::EncodedTxn(_)
         | Response::Defragment(_)
         | Response::MoveLeader(_)

@@ -43,6 +43,8 @@ pub(super) struct QuotaTracker {
     known: BTreeMap<usize, (u64, [Option<u64>; 2])>,
     pending: Vec<(usize, CallId, u64)>,
     removals: BTreeMap<usize, Removals>,
+    /// Highest size of the committed data since the backend last had no operation in flight.
+    stored: BTreeMap<usize, u64>,
 }
 
 /// Progress of the compactions of a member after its last turn.
@@ -156,14 +158,17 @@ impl Clients {
         let before = member.space;
         // The backend may have completed operations that it has not reported yet. Until all are
         // reported, the size known to the member may be as high as before the first of them.
+        let overlay = node.machine().view().overlay_bytes() as u64;
+        let stored = self.quota_tracker.stored.entry(at).or_default();
+        *stored = (live - overlay).max(if in_flight > 0 { *stored } else { 0 });
         let known = match in_flight {
             0 => live,
-            _ => live.max(before.1),
+            _ => (*stored + overlay).max(before.1),
         };
         member.space = (alarmed, known);
         let quota = env.plan.cluster.maintenance.quota_bytes.cast_unsigned();
         for refused in std::mem::take(&mut self.refused) {
-            let fits = live.max(before.1) + refused.cost < quota;
+            let fits = known.max(before.1) + refused.cost < quota;
             if refused.at == at && !alarmed && !before.0 && (fits || quota == 0) {
                 let message = format!(
                     "m{at} with {live} live bytes of {quota} refused {} more",

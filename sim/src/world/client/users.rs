@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use fated_core::kernel::{ApiError, CallId, Credentials, Identity, LogIndex, Request, Response};
+use fated_core::kernel::{
+    ApiError, AuthResponse, CallId, Credentials, Identity, LogIndex, Request, Response,
+};
 
 use super::Clients;
 use crate::{
@@ -38,6 +40,8 @@ struct AuthDecision {
     request: Option<Request>,
     demand: Option<Demand>,
     error: Option<ApiError>,
+    /// Response to a call about users and roles.
+    response: Option<AuthResponse>,
 }
 
 #[derive(Clone, Debug)]
@@ -164,6 +168,10 @@ impl Clients {
                 demand: Demand::of(request),
                 request: Some(request.clone()),
                 error,
+                response: match result {
+                    Ok(Response::Auth(response)) => Some(response.clone()),
+                    _ => None,
+                },
             });
         }
     }
@@ -183,6 +191,7 @@ impl Clients {
             request: None,
             demand: Some(demand),
             error: is_denied.then_some(ApiError::PermissionDenied),
+            response: None,
         });
     }
 
@@ -214,28 +223,22 @@ impl Clients {
 
 impl AuthDecision {
     fn is_explained_by(&self, users: &Users) -> bool {
-        let demand = self.demand.as_ref();
-        let is_allowed = demand.is_none_or(|demand| users.allow(&self.identity, demand));
-        match (self.error, &self.request) {
-            (None, _) => is_allowed,
-            (Some(error), Some(Request::Auth(request))) if users.rejects(request, error) => true,
-            (
-                Some(
-                    ApiError::PermissionDenied
-                    | ApiError::UserEmpty
-                    | ApiError::UserNotFound
-                    | ApiError::InvalidAuthToken
-                    | ApiError::AuthOldRevision,
-                ),
-                _,
-            ) => !is_allowed,
-            (Some(_), _) => false,
+        let denial = (self.demand.as_ref()).and_then(|it| users.denial(&self.identity, it));
+        match &self.request {
+            Some(Request::Auth(request)) => {
+                let denial = denial.filter(|_| !users.is_own_lookup(&self.identity, request));
+                self.error == denial.or(users.refusal(request))
+                    && (self.response.iter()).all(|response| users.is_shown_by(request, response))
+            }
+            Some(_) => self.error == denial,
+            None => self.error.is_some() == denial.is_some(),
         }
     }
 
     fn counter(&self, is_user: bool) -> &'static str {
         match (&self.request, self.error) {
             (Some(Request::Auth(_)), Some(_)) if !is_user => "users: error of a change confirmed",
+            (Some(Request::Auth(request)), None) if !request.changes() => "users: lookup confirmed",
             (_, Some(_)) => "users: refused for who asks",
             (_, None) if !is_user => "users: answered",
             (None, None) => "users: watch of a user with rights created",

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::{
-    kernel::{CallId, Event, LogIndex, Request, Signal, Term},
+    kernel::{AuthRequest, CallId, Event, LogIndex, Request, Signal, Term},
     node::{Node, frontend::InflightLoad},
     raft::{Raft, Role},
     requests,
@@ -293,6 +293,7 @@ fn kind(request: &Request) -> CallClass {
         Request::LeaseKeepAlive(_)
         | Request::LeaseTimeToLive(_)
         | Request::Status(_)
+        | Request::Auth(AuthRequest::Status(_))
         | Request::Health
         | Request::Metrics
         | Request::MoveLeader(_)

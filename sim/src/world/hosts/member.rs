@@ -167,6 +167,10 @@ pub struct SimMember {
     pub state_hash: u64,
     /// Number of leases in its state.
     pub leases: usize,
+    /// Whether its state has a token.
+    pub has_tokens: bool,
+    /// Whether it has found that its state differs from that of the others.
+    pub is_corrupt: bool,
     /// Whether the NOSPACE alarm is set in its state, and the size of its live data in bytes.
     pub space: (bool, u64),
     /// Calls that it has not replied to.
@@ -343,6 +347,8 @@ pub(super) fn new_member(
         is_leader: false,
         state_hash: 0,
         leases: 0,
+        has_tokens: false,
+        is_corrupt: false,
         space: (false, 0),
         calls: CallTracker::default(),
         last_defragmentation: None,

@@ -10,12 +10,18 @@ use fated_proto::etcdserverpb::AlarmType;
 
 use crate::{
     device::store::Store,
-    observe::{Violation, guarantees::ALARMS_DO_NOT_FLUTTER},
+    observe::{
+        Violation,
+        guarantees::{ALARMS_DO_NOT_FLUTTER, NOTHING_WAITS},
+    },
     world::{env::Environment, hosts::member::SimMember, quota},
 };
 
 /// Minimum time with enough room before an alarm is cleared, by the member's clock.
 const ROOM_NANOS_MIN: u64 = 1_500_000_000;
+
+/// Time from a rejection to the alarm. Covers a lost proposal.
+const RAISE_NANOS_MAX: u64 = 3_000_000_000;
 
 /// Space of one run of a member.
 #[derive(Default)]
@@ -27,6 +33,8 @@ pub(super) struct AlarmMonitor {
     /// Size of the committed data after the last turn, if nothing else was pending.
     live_bytes: Option<u64>,
     was_raised: bool,
+    /// Time of a rejection for which the alarm is not yet raised.
+    due_since: Option<u64>,
     full_since: Option<Instant>,
     /// Last time at which the member had lacked room for long enough to notice it.
     full_at: Instant,
@@ -87,7 +95,8 @@ impl AlarmMonitor {
             .machine()
             .alarms()
             .is_raised(member.id, AlarmType::Nospace);
-        if std::mem::replace(&mut self.was_raised, is_raised) && !is_raised {
+        let was_raised = std::mem::replace(&mut self.was_raised, is_raised);
+        if was_raised && !is_raised {
             (self.rejected_bytes, self.full_since) = (0, None);
         }
         // Without an applied entry in this turn, the member has rejected the request at its arrival.
@@ -96,7 +105,15 @@ impl AlarmMonitor {
         for cost in std::mem::take(&mut self.rejected_now) {
             if is_for_alarm && unchanged.is_some_and(|live| live + cost > quota) {
                 self.rejected_bytes = self.rejected_bytes.max(cost);
+                self.due_since.get_or_insert(env.now());
             }
+        }
+        if self
+            .due_since
+            .take_if(|_| is_raised || was_raised)
+            .is_some()
+        {
+            env.counters.hit("space: alarm followed a rejection");
         }
         let margin = (quota / 20).max(self.rejected_bytes.min(quota / 4));
         let now = member.clock.now(env.now());
@@ -110,6 +127,16 @@ impl AlarmMonitor {
         {
             let sampled = now.as_nanos() - 2 * env.plan.cluster.heartbeat_ms * 1_000_000;
             self.full_at = Instant::from_nanos(sampled);
+        }
+    }
+
+    /// Checks that a rejection raises the alarm in a cluster that is settled from `since` on.
+    pub fn check_raised(&self, env: &mut Environment, at: usize, since: Option<u64>) {
+        if let Some((due, since)) = self.due_since.zip(since)
+            && env.now() > due.max(since) + RAISE_NANOS_MAX
+        {
+            let message = format!("m{at} had no space at {due}, and has no alarm");
+            env.fail(Violation::new(NOTHING_WAITS, message));
         }
     }
 

@@ -3,12 +3,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    time::Duration,
 };
 
 use fated_core::{
     kernel::{
         ApiError, CallId, Credentials, Event, Instant, LogIndex, MemberId, Request, Response,
-        SnapshotId, Term,
+        Signal, SnapshotId, Term,
     },
     node::Node,
     requests,
@@ -16,8 +17,12 @@ use fated_core::{
 
 use crate::{
     device::store::Store,
+    observe::{Violation, guarantees::STOPS_FINISH_CALLS},
     world::{env::Environment, hosts::member::SimMember},
 };
+
+/// Time without calls after which a terminated follower must have halted.
+const IDLE_STOP_MAX: Duration = Duration::from_millis(25);
 
 /// Call that a member has received.
 pub(super) struct ReceivedCall {
@@ -62,10 +67,21 @@ pub(super) struct CallMonitor {
     /// Time of the last turn during which each condition may have held.
     held_at: [Option<u64>; 6],
     leadership: (Term, Option<MemberId>),
+    /// Time of the signal to stop, and the last time at which a call was open, by its own clock.
+    stop: Option<(Instant, Instant)>,
 }
 
 impl CallMonitor {
     pub fn on_event(&mut self, env: &Environment, member: &SimMember, event: &Event) {
+        let now = member.clock.now(env.now());
+        if let Event::Signal(Signal::Terminate) = event {
+            self.stop.get_or_insert((now, now));
+        }
+        if matches!(event, Event::Call { .. }) || !self.open.is_empty() {
+            self.stop = self
+                .stop
+                .map(|(signal, busy_at)| (signal, busy_at.max(now)));
+        }
         if let Event::Cancel { call } = event {
             self.open.remove(call);
         }
@@ -84,7 +100,7 @@ impl CallMonitor {
             request: request.clone(),
             credentials: credentials.clone(),
             arrived_at: env.now(),
-            arrived_local: member.clock.now(env.now()),
+            arrived_local: now,
             applied: member.view.applied,
             revision: member.view.revision,
         };
@@ -123,6 +139,26 @@ impl CallMonitor {
         }
     }
 
+    /// Checks after a turn that a terminated member has a reason to continue.
+    pub fn check_stop(&mut self, env: &mut Environment, member: &SimMember, node: &Node<Store>) {
+        let now = member.clock.now(env.now());
+        let is_busy = node.inflight_load().calls > 0 || !self.open.is_empty() || member.is_leader;
+        let Some((signal, busy_at)) = &mut self.stop else {
+            return;
+        };
+        // A member that was the leader waits for its successor.
+        if is_busy || member.leader.is_none() || node.raft().conf_state().voters.len() < 2 {
+            *busy_at = signal.after(member.config.election);
+        }
+        if now.since(*signal) > member.config.election || now.since(*busy_at) > IDLE_STOP_MAX {
+            let message = format!(
+                "{:x?} runs at {now:?} after a signal at {signal:?}",
+                member.id
+            );
+            env.fail(Violation::new(STOPS_FINISH_CALLS, message));
+        }
+    }
+
     /// Returns true if the condition may have held at any time from `since` on.
     pub fn has_held(&self, condition: MemberCondition, since: u64) -> bool {
         self.held_at[condition as usize] >= Some(since)
@@ -149,6 +185,8 @@ fn is_prompt(request: &Request) -> bool {
         Request::Compact(compact) => !compact.physical,
         requests!(Kv | Lease) => true,
         Request::Auth(_) | Request::Status(_) | Request::MemberList(_) | Request::Alarm(_) => true,
+        Request::HashKv(_) | Request::Revision(_) | requests!(Snapshot) => true,
+        Request::MemberAdd(_) | Request::MemberUpdate(_) | Request::Downgrade(_) => true,
         _ => false,
     }
 }

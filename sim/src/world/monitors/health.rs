@@ -20,7 +20,9 @@ use crate::{
     device::store::Store,
     observe::{
         Violation,
-        guarantees::{CLUSTER_SETTLES, NO_NEEDLESS_ELECTION, NO_NEEDLESS_RECONNECT},
+        guarantees::{
+            CLUSTER_SETTLES, LEADER_IS_REPLACED, NO_NEEDLESS_ELECTION, NO_NEEDLESS_RECONNECT,
+        },
     },
     plan::{HostilePlan, Plan, overload::has_limited_delays},
     world::{
@@ -40,6 +42,9 @@ const UNSETTLED_NANOS_MAX: u64 = 12_000_000_000;
 const UNSETTLED_TIMEOUTS_MAX: u64 = 20;
 /// Maximum backlog of a link in a calm cluster. Slow links leave a longer one behind.
 const BACKLOG_NANOS_MAX: u64 = 200_000_000;
+
+/// Round trips with a sync that an election may need, including competing candidates.
+const ROUNDS_MAX: u64 = 12;
 
 /// Health of the cluster.
 pub(super) struct Health {
@@ -63,6 +68,8 @@ struct SettledPeriod {
     term: Term,
     /// Whether the leader keeps its quorum and its term if any one follower fails.
     tolerates_follower: bool,
+    /// Whether another member has led since.
+    is_replaced: bool,
 }
 
 impl Health {
@@ -128,6 +135,7 @@ impl Health {
         if std::mem::replace(&mut self.roster_version, version) != version || has_left {
             env.disturb(Disturbance::Cluster);
         }
+        self.check_failover(env, hosts);
         let Some(settled) = self.settled.filter(|settled| settled.leader == at) else {
             return;
         };
@@ -152,6 +160,44 @@ impl Health {
         }
         if has_left {
             env.disturb(Disturbance::Cluster);
+        }
+    }
+
+    /// Checks that the only fault of a settled cluster, the end of its leader, is followed by an
+    /// election. If its machine refuses dials, the others do not wait for their timeout.
+    fn check_failover(&mut self, env: &mut Environment, hosts: &Hosts) {
+        let Some(settled) = self.settled.as_mut().filter(|it| it.tolerates_follower) else {
+            return;
+        };
+        let leader = &hosts[settled.leader];
+        if env.disturbance != Some(Disturbance::Member(settled.leader))
+            || leader.up
+            || settled.is_replaced
+        {
+            return;
+        }
+        let (plan, waited) = (&env.plan, env.now() - env.disturbed_at);
+        let latency_us = plan.network.delay_us + plan.network.jitter_us;
+        let round_us = 2 * (latency_us + plan.cluster.step_us) + 8 * plan.disks.sync_us;
+        let timeout_us = hosts
+            .iter()
+            .map(|it| it.config.election)
+            .max()
+            .unwrap_or_default()
+            .as_micros() as u64;
+        // The address of a member that the operator replaces is unreachable.
+        let limit_us = match leader.powered && leader.slot_state.may_run() {
+            true => ROUNDS_MAX * round_us + timeout_us / 2,
+            false => ROUNDS_MAX * round_us + 12 * timeout_us,
+        };
+        settled.is_replaced = hosts
+            .iter()
+            .any(|it| it.is_leader && it.view.term > settled.term);
+        if settled.is_replaced {
+            env.counters.hit("health: lost leader replaced in time");
+        } else if waited > limit_us * 1000 {
+            let message = format!("m{} has had no successor for {waited} ns", settled.leader);
+            env.fail(Violation::new(LEADER_IS_REPLACED, message));
         }
     }
 
@@ -212,6 +258,7 @@ impl Health {
         self.settled = Some(SettledPeriod {
             since: env.now(),
             leader,
+            is_replaced: false,
             term: hosts[leader].view.term,
             tolerates_follower: has_pre_votes && keeps_pre_votes && hosts.voter_count() >= 3,
         });

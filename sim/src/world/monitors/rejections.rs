@@ -58,7 +58,8 @@ impl RejectionContext<'_> {
             ApiError::KeyNotFound | ApiError::LeaseNotFound | ApiError::LeaseExist => {
                 matches!(call.request, requests!(Kv | Lease))
             }
-            _ => is_auth_error(error) && call.credentials.identity != Identity::Anonymous,
+            _ if call.credentials.identity != Identity::Anonymous => is_auth_error(error),
+            _ => is_auth_error(error) && matches!(call.request, Request::Auth(_)),
         };
         if is_checked_elsewhere {
             return;

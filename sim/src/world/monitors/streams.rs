@@ -24,7 +24,8 @@ use crate::{
             WATCH_IDS_ARE_UNIQUE,
         },
     },
-    world::{env::Environment, hosts::member::SimMember},
+    plan::circumstances::sizes::LARGE_EVENTS_BYTES,
+    world::{api::INVALID_WATCH_ID, env::Environment, hosts::member::SimMember},
 };
 
 /// Watch streams of one run of a member.
@@ -123,7 +124,10 @@ impl StreamMonitor {
             let has_reason = match error {
                 ApiError::NoLeader => stream.requires_leader && held(MemberCondition::Leaderless),
                 ApiError::Stopped => held(MemberCondition::Stopping),
-                ApiError::Timeout => held(MemberCondition::Starting),
+                ApiError::Timeout => {
+                    held(MemberCondition::Starting)
+                        || env.plan.overload.bounds.contains_key(LARGE_EVENTS_BYTES)
+                }
                 ApiError::TooManyRequests => {
                     env.plan.overload.bounds.contains_key("watch control_max")
                 }
@@ -205,6 +209,8 @@ impl MonitoredStream {
         let reason = &response.cancel_reason;
         // The watcher checks permission errors, which are the only ones with a gRPC code.
         let has_reason = reason.starts_with("rpc error")
+            // `api::validation` checks its own invalid requests.
+            || self.chosen_ids.contains(&INVALID_WATCH_ID)
             || (reason == ApiError::TooManyRequests.text()
                 && limit.is_some_and(|limit| self.watches_peak as u64 > *limit));
         match has_reason {

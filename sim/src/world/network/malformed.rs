@@ -3,10 +3,13 @@
 //! for headers and handshakes must reject all of it. Only intact but old frames reach the members,
 //! which must tolerate them.
 
+use bytes::Bytes;
 use fated_core::{
     host::wire::{self, DecodedHandshake, FrameHeader, HEADER_BYTES, Handshake, HandshakeVerdict},
     kernel::{ClusterId, LinkId, MemberId, limits},
+    node::wire::{Frame, decode, encode_peer},
 };
+use fated_proto::fated::peer::peer_message::Body;
 
 use super::{LinkEnd, Network};
 use crate::{
@@ -178,4 +181,15 @@ fn receive(bytes: &[u8]) -> Result<(), String> {
     let header = FrameHeader::decode(header)?;
     let payload = &bytes[HEADER_BYTES..];
     header.check(&payload[..payload.len().min(header.length())])
+}
+
+/// Changes these bits of the state hash in a frame, if it has one.
+pub(super) fn with_other_hash(frame: Bytes, bits: u64) -> Bytes {
+    let Some(Frame::Peer(mut message)) = decode(frame.clone()) else {
+        return frame;
+    };
+    if let Some(Body::StateHash(report)) = &mut message.body {
+        report.hash ^= bits;
+    }
+    encode_peer(&message)
 }

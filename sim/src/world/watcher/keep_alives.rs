@@ -9,10 +9,7 @@ use fated_core::kernel::{Event, StreamId, StreamItem};
 
 use crate::{
     observe::Violation,
-    world::{
-        env::Environment,
-        hosts::Hosts,
-    },
+    world::{env::Environment, hosts::Hosts},
 };
 
 /// First stream ID. Keeps these IDs separate from those of watch streams.

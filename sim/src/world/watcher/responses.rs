@@ -4,7 +4,22 @@ use fated_proto::etcdserverpb as rpc;
 
 use super::{SimWatch, WatchClient};
 
+/// Time without a response after which no watch of a stream is catching up.
+const QUIET_NANOS_MIN: u64 = 300_000_000;
+
 impl WatchClient {
+    /// Records a progress request. Members ignore it while a watch has not begun or catches up.
+    pub(super) fn on_progress_request(&mut self, now: u64) {
+        let has_begun = |watch: &SimWatch| watch.request.start_revision <= watch.seen;
+        if !self.watches.is_empty()
+            && self.last_arrival + QUIET_NANOS_MIN < now
+            && self.watches.values().all(has_begun)
+            && self.pending_creates.len() + self.pending_cancels.len() == 0
+        {
+            self.progress_due = Some(now);
+        }
+    }
+
     /// Returns a watch that was cancelled before the answered progress request, if the cancellation
     /// was not confirmed first.
     pub(super) fn unconfirmed_cancellation(
@@ -44,8 +59,10 @@ impl WatchClient {
         revision: i64,
     ) -> Option<SimWatch> {
         let id = response.watch_id;
+        self.progress_due = None;
         if response.created {
             let mut watch = self.pending_creates.pop_front()?;
+            watch.seen = revision;
             watch.next = match watch.request.start_revision {
                 0 => revision + 1,
                 start => start,
@@ -76,6 +93,7 @@ impl WatchClient {
             *next = (*next).max(last + 1);
         }
         let watch = self.watches.get_mut(&id)?;
+        watch.seen = watch.seen.max(revision);
         if !response.events.is_empty() {
             watch.next = watch.next.max(last + i64::from(!response.fragment));
         }

@@ -207,7 +207,8 @@ impl LeaseJob {
             LeaseStep::Put { key, pick, bytes } => {
                 let mut put = requests::put(requests::name(key), context.write_id, bytes);
                 put.lease = known(context, pick).unwrap_or(0);
-                put.prev_kv = true;
+                (put.prev_kv, put.ignore_lease) = (pick & 8 == 0, pick >= 32);
+                put.lease *= i64::from(!put.ignore_lease);
                 Request::Put(put)
             }
         }

@@ -93,6 +93,16 @@ impl Job for MemberRequestJob {
             }
             Some(Response::Alarm(alarms)) => {
                 context.counters.hit("work: alarms listed");
+                // Like `etcdctl alarm disarm`, some operators then clear an alarm.
+                let alarm = alarms.alarms.first().filter(|_| context.shared.disarms);
+                self.request = alarm.map(|alarm| {
+                    context.counters.hit("space: alarm disarmed by an operator");
+                    Request::Alarm(rpc::AlarmRequest {
+                        action: rpc::alarm_request::AlarmAction::Deactivate as i32,
+                        member_id: alarm.member_id,
+                        alarm: alarm.alarm,
+                    })
+                });
                 let corrupt =
                     |alarm: &&rpc::AlarmMember| alarm.alarm == rpc::AlarmType::Corrupt as i32;
                 if let Some(alarm) = alarms.alarms.iter().find(corrupt) {

@@ -43,12 +43,17 @@ struct UserJob {
     login: Option<Login>,
 }
 
-fn user_name(user: u64) -> String {
-    format!("u{user}")
+/// Returns the name of a user or a role. The numbers after the regular ones are special cases.
+fn account_name(prefix: &str, number: u64) -> String {
+    match number {
+        3 => ROOT.to_owned(),
+        4 => String::new(),
+        _ => format!("{prefix}{number}"),
+    }
 }
 
-fn role_name(role: u64) -> String {
-    format!("r{role}")
+fn user_name(user: u64) -> String {
+    account_name("u", user)
 }
 
 fn add_user(name: String) -> AuthRequest {
@@ -63,7 +68,7 @@ fn grant_role(user: String, role: String) -> AuthRequest {
     AuthRequest::UserGrantRole(rpc::AuthUserGrantRoleRequest { user, role })
 }
 
-/// Returns a request that changes a user, a role or a permission.
+/// Returns a request that changes or reads users, roles or permissions.
 fn change(kind: u64, user: u64, role: String, from: u64, to: Option<u64>) -> AuthRequest {
     let (key, range_end): (Bytes, Bytes) = match to {
         Some(u64::MAX) => ("\0".into(), "\0".into()),
@@ -86,12 +91,17 @@ fn change(kind: u64, user: u64, role: String, from: u64, to: Option<u64>) -> Aut
         5..8 => grant_role(user, role),
         8 => AuthRequest::UserRevokeRole(rpc::AuthUserRevokeRoleRequest { name: user, role }),
         9..11 => AuthRequest::RoleAdd(rpc::AuthRoleAddRequest { name: role }),
-        11 if from == 0 => AuthRequest::RoleDelete(rpc::AuthRoleDeleteRequest { role }),
+        11 if from < 4 => AuthRequest::RoleDelete(rpc::AuthRoleDeleteRequest { role }),
         12 => AuthRequest::RoleRevokePermission(rpc::AuthRoleRevokePermissionRequest {
             role,
             key,
             range_end,
         }),
+        17 => AuthRequest::Status(rpc::AuthStatusRequest {}),
+        18 => AuthRequest::UserGet(rpc::AuthUserGetRequest { name: user }),
+        19 => AuthRequest::UserList(rpc::AuthUserListRequest {}),
+        20 => AuthRequest::RoleGet(rpc::AuthRoleGetRequest { role }),
+        21 => AuthRequest::RoleList(rpc::AuthRoleListRequest {}),
         _ => AuthRequest::RoleGrantPermission(rpc::AuthRoleGrantPermissionRequest {
             name: role,
             perm: Some(Permission {
@@ -166,7 +176,7 @@ fn digest(write_id: WriteId) -> TokenDigest {
 }
 
 impl Logins {
-    /// Returns a token, a signed token or a certificate of a user, as `proof` selects.
+    /// Returns a token, a signed token or a certificate of a user, or no valid one, as `proof` selects.
     pub(super) fn identity(&self, user: u64, proof: u64) -> Identity {
         let name = user_name(user);
         let token = self.tokens.iter().find(|(known, _)| *known == name);
@@ -176,6 +186,8 @@ impl Logins {
                 user: Arc::from(name),
                 revision: self.revision.max(1),
             },
+            (4, _) => Identity::Anonymous,
+            (5, _) => Identity::Forged,
             (_, _) => Identity::Certificate(Arc::from(name)),
         }
     }
@@ -198,7 +210,7 @@ impl Job for UserJob {
                     to,
                 },
                 1,
-            ) => change(*kind, *user, role_name(*role), *from, *to),
+            ) => change(*kind, *user, account_name("r", *role), *from, *to),
             (UserStep::LogIn { user }, 1) => AuthRequest::Password {
                 user: user_name(*user),
             },

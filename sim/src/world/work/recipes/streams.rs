@@ -7,11 +7,7 @@ use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamItem, Str
 use fated_proto::etcdserverpb as rpc;
 
 use super::facts::{Create, RecipeState};
-use crate::world::{
-    env::Environment,
-    hosts::Hosts,
-    network::Network,
-};
+use crate::world::{env::Environment, hosts::Hosts, network::Network};
 
 /// First stream ID. Does not overlap with the IDs of watchers.
 const FIRST_STREAM_ID: u64 = 1 << 40;
