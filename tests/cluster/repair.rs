@@ -69,6 +69,35 @@ fn a_member_with_a_damaged_log_waits_for_the_others_and_is_refilled() {
     cluster.assert_same_hash();
 }
 
+/// Goal: a crash while a start replaces a torn tail does not make the log look whole.
+#[cfg(any(debug_assertions, feature = "failpoints"))]
+#[test]
+fn a_torn_tail_is_not_forgotten_in_a_second_crash() {
+    let mut cluster = Cluster::builder(3).start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    cluster.settle();
+    cluster.kill_all();
+    let member = &mut cluster.members[0];
+    let segment = member
+        .plan()
+        .data_dir
+        .join("member/wal/0000000000000001.wal");
+    let bytes = fs::read(&segment).unwrap();
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64;
+    let file = fs::OpenOptions::new().write(true).open(segment).unwrap();
+    file.write_all_at(b"torn", end + 2048).unwrap();
+
+    let failpoint = ("GOFAIL_FAILPOINTS".into(), "walAfterSync=panic".into());
+    member.plan_mut().variables.push(failpoint);
+    member.spawn();
+    assert_eq!(member.wait_exit(TIMEOUT).code(), Some(2));
+    member.plan_mut().variables.pop();
+    member.spawn();
+    member.wait_log("does not vote until these members report", TIMEOUT);
+    cluster.members[1..].iter_mut().for_each(Server::spawn);
+    assert_refilled(&cluster.members[0]);
+}
+
 #[test]
 fn a_member_that_lost_its_volume_returns_under_its_id() {
     let mut cluster = Cluster::builder(3).start();
