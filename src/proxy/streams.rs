@@ -7,7 +7,7 @@ use std::{
 
 use fated_core::{
     bound,
-    kernel::{Credentials, StreamId, WatchId, limits},
+    kernel::{Credentials, Instant, StreamId, WatchId, limits},
 };
 use fated_proto::{
     etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse},
@@ -48,6 +48,8 @@ pub(super) struct ProxyWatch {
     pub progress_floor: i64,
     /// Revision of the last event or progress notification sent to the client.
     pub sent_revision: i64,
+    /// Time of that response, or of the creation.
+    pub sent_at: Instant,
     pub source: Option<StreamId>,
     /// Whether the client has been notified of the creation.
     pub created_sent: bool,
@@ -63,6 +65,17 @@ impl ProxyWatch {
         };
         let early = kv.mod_revision < self.next;
         !filtered && !early
+    }
+
+    /// Returns true if a periodic notification may report this revision, and records it.
+    pub fn take_notification(&mut self, revision: i64, now: Instant) -> bool {
+        let is_next = self.progress_floor.max(self.sent_revision) <= revision;
+        let is_sent = self.progress_notify && is_next;
+        if is_sent {
+            (self.sent_revision, self.sent_at) = (revision, now);
+            self.next = self.next.max(revision + 1);
+        }
+        is_sent
     }
 }
 

@@ -33,6 +33,9 @@ use super::{
 
 /// Pause before the progress of a stream's sources is requested again.
 const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Interval of the notifications for a watch whose filters drop all events of its source. A member
+/// sends none to a source that receives events.
+const FILTERED_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Estimated memory overhead of a response in bytes, in addition to its encoded size.
 const RESPONSE_OVERHEAD_BYTES: u64 = 200;
 
@@ -206,6 +209,7 @@ impl ProxyWatches {
             next: create.start_revision,
             progress_floor: create.start_revision,
             sent_revision: 0,
+            sent_at: out.now,
             source: None,
             created_sent: false,
         };
@@ -431,7 +435,12 @@ impl ProxyWatches {
             };
             watch.next = watch.next.max(next);
             if !responses.is_empty() {
-                watch.sent_revision = next - 1;
+                (watch.sent_revision, watch.sent_at) = (next - 1, out.now);
+            } else if out.now.since(watch.sent_at) >= FILTERED_PROGRESS_INTERVAL
+                && watch.created_sent
+                && watch.take_notification(next - 1, out.now)
+            {
+                self.send(key.0, progress(key.1.get(), next - 1, &out.header), out);
             }
             for (response, bytes) in responses {
                 self.count(key.0, *bytes);
@@ -575,10 +584,7 @@ impl ProxyWatches {
                 .get_mut(&key.1)
                 .expect("sources refer to open watches");
             if is_tick {
-                let is_next = watch.progress_floor.max(watch.sent_revision) <= revision;
-                if watch.progress_notify && is_next && !stream.blocked {
-                    watch.sent_revision = revision;
-                    watch.next = watch.next.max(revision + 1);
+                if !stream.blocked && watch.take_notification(revision, out.now) {
                     let watch_id = key.1.get();
                     self.send(key.0, progress(watch_id, revision, &out.header), out);
                 }
