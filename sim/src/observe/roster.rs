@@ -149,26 +149,24 @@ impl Roster {
         counters: &mut Counters,
     ) -> Result<(), Violation> {
         let cluster = node.machine().cluster();
-        if let Some(known) = self.at.get(&applied) {
-            if **known != *cluster {
+        let found = match self.at.get(&applied) {
+            Some(known) if **known != *cluster => {
                 let message = format!(
                     "after index {applied}, {:x?} has {cluster:?} and another had {known:?}",
                     node.member()
                 );
                 return Err(Violation::new("one member set after one index", message));
             }
-            self.known.insert(node.member(), known.clone());
-            return Ok(());
-        }
-        let mut found = self.cluster.clone();
+            Some(known) => known.clone(),
+            None if *self.cluster == *cluster => self.cluster.clone(),
+            None => Arc::new(cluster.clone()),
+        };
         // A removal that only the removed member has applied does not count for the cluster yet.
-        let leaves = cluster.is_removed(node.member());
-        if leaves {
+        if cluster.is_removed(node.member()) {
             self.left.insert(node.member());
-        }
-        if *found != *cluster {
-            found = Arc::new(cluster.clone());
-            if applied > self.newest && !leaves {
+        } else if applied > self.newest {
+            self.newest = applied;
+            if found != self.cluster {
                 count(&self.cluster, cluster, counters);
                 let votes = |id| cluster.get(id).is_some_and(|listed| !listed.learner);
                 let learners = self.cluster.members().filter(|listed| listed.learner);
@@ -177,9 +175,6 @@ impl Roster {
                 self.cluster = found.clone();
                 self.version += 1;
             }
-        }
-        if !leaves {
-            self.newest = self.newest.max(applied);
         }
         self.known.insert(node.member(), found.clone());
         self.at.insert(applied, found);
