@@ -173,20 +173,22 @@ impl CallMonitor {
     }
 
     /// Returns an open call that arrived after `since` and has no reason to wait for a timer.
-    pub fn prompt_call_since(&self, since: u64) -> Option<&ReceivedCall> {
+    /// `dropped` is the index of the last entry that may replace a dropped membership change.
+    pub fn prompt_call_since(&self, since: u64, dropped: LogIndex) -> Option<&ReceivedCall> {
         let mut calls = self.open.values();
-        calls.find(|call| call.arrived_at > since && is_prompt(&call.request))
+        calls.find(|call| call.arrived_at > since && is_prompt(call, dropped))
     }
 }
 
-fn is_prompt(request: &Request) -> bool {
-    match request {
+fn is_prompt(call: &ReceivedCall, dropped: LogIndex) -> bool {
+    match &call.request {
         // A compaction pauses between its slices.
         Request::Compact(compact) => !compact.physical,
         requests!(Kv | Lease) => true,
         Request::Auth(_) | Request::Status(_) | Request::MemberList(_) | Request::Alarm(_) => true,
         Request::HashKv(_) | Request::Revision(_) | requests!(Snapshot) => true,
-        Request::MemberAdd(_) | Request::MemberUpdate(_) | Request::Downgrade(_) => true,
+        Request::MemberAdd(_) | Request::MemberUpdate(_) => dropped <= call.applied,
+        Request::Downgrade(_) => true,
         _ => false,
     }
 }

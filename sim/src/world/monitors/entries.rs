@@ -38,6 +38,9 @@ const USE_REPORT_NANOS: u64 = 1_500_000_000;
 #[derive(Default)]
 pub(super) struct EntryMonitor {
     scanned: LogIndex,
+    /// Index of the last entry without data. The leader replaces a membership change that it drops
+    /// by such an entry.
+    pub last_empty: LogIndex,
     /// Term of the last entry, and the commit time of its first entry.
     term: (Term, u64),
     /// Arrival times of the calls with each token, while the cluster was settled.
@@ -94,6 +97,9 @@ impl EntryMonitor {
             let name = "sizes: new leader had more leases than expire in a second";
             env.counters
                 .add(name, u64::from(rate.is_some_and(|rate| leases > rate)));
+        }
+        if entry.data.is_empty() {
+            self.last_empty = entry.id.index;
         }
         if entry.kind == EntryKind::ConfChange {
             return;
