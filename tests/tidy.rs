@@ -190,10 +190,13 @@ fn ports_have_no_default_methods() {
         for at in source.words("trait") {
             let open = at + source.code[at..].find('{').expect("a trait has a body");
             let body = &source.code[open + 1..block_end(&source.code, open) - 1];
-            violations.extend(
-                body.find('{')
-                    .map(|inner| source.location(open + 1 + inner)),
-            );
+            for (inner, _) in body.match_indices('{') {
+                let method = body[..inner].rsplit("fn ").next().unwrap_or_default();
+                let is_excused = |(name, _): &(&str, &str)| method.starts_with(&format!("{name}("));
+                if !tables::DEFAULTS_EXCUSED.iter().any(is_excused) {
+                    violations.push(source.location(open + 1 + inner));
+                }
+            }
         }
     }
     assert_none(

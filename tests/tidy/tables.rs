@@ -6,8 +6,8 @@ pub const CORE: &str = "core proxy v2";
 /// Parts of the standard library that the core may use.
 pub const CORE_STD: &str = "array borrow cmp collections::BTreeMap collections::BTreeSet \
     collections::BinaryHeap collections::VecDeque collections::btree_map collections::btree_set \
-    collections::vec_deque convert error::Error fmt iter marker mem net::Ipv6Addr num ops slice \
-    str string sync::Arc time::Duration vec";
+    collections::vec_deque convert error::Error fmt hint::black_box iter marker mem \
+    net::Ipv6Addr num ops slice str string sync::Arc time::Duration vec";
 
 /// Words that are forbidden in the core, one per line.
 pub const CORE_BANNED: &[&str] = &[
@@ -48,6 +48,11 @@ pub const PROTOCOL_ENUMS: &[&str] = &[
 /// Files that may have a catch-all arm for these enums, with the reason.
 pub const CATCH_ALL_EXCUSED: &[(&str, &str)] = &[
     ("src/server/host/wal.rs", "a worker returns an error for the operations of other queues"),
+];
+
+/// Methods of ports that may have a default, with the reason.
+pub const DEFAULTS_EXCUSED: &[(&str, &str)] = &[
+    ("find_all", "it only repeats `find`, and implementations in other programs must compile"),
 ];
 
 /// Markers of unfinished work. Assembled with `concat!`, so that this file does not match.
