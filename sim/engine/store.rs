@@ -309,6 +309,17 @@ impl ReadSnapshot for Snapshot {
         Ok(found)
     }
 
+    fn find_all(&self, bucket: Bucket, keys: &[&[u8]]) -> Result<Vec<Option<&[u8]>>, DiskError> {
+        (keys.iter()).try_for_each(|key| self.damage.check(bucket, key))?;
+        let memory = self.memory.find_all(bucket, keys)?;
+        let Some(lmdb) = &self.lmdb else {
+            return Ok(memory);
+        };
+        let found = lmdb.find_all(bucket, keys)?;
+        assert_eq!(found, memory, "memory and LMDB return different values");
+        Ok(found)
+    }
+
     fn range<'s>(
         &'s self,
         bucket: Bucket,

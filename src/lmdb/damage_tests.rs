@@ -195,7 +195,12 @@ fn a_changed_value_fails_every_access() {
         lmdb.commit(&batch).map(drop)
     }
     let sample = Sample::new();
-    let accesses: [Access; 7] = [
+    let accesses: [Access; 8] = [
+        |lmdb| {
+            lmdb.snapshot()?
+                .find_all(Bucket::Key, &[&key(99), &key(100)])
+                .map(drop)
+        },
         |lmdb| lmdb.snapshot()?.get(Bucket::Key, &key(100)).map(drop),
         |lmdb| transfer(lmdb).map(drop),
         |lmdb| verify(lmdb).map(drop),
@@ -219,6 +224,42 @@ fn a_changed_value_fails_every_access() {
         let check = verify::check_file(sample.path.parent().unwrap(), CheckDepth::Records);
         assert_eq!(unless_corrupt(check), None);
     }
+}
+
+/// Goal: lookups in the memory map return no wrong record and do not panic, whichever pages are
+/// damaged under an open snapshot.
+#[test]
+fn lookups_in_a_damaged_map_return_no_wrong_record() {
+    let (sample, mut random) = (Sample::new(), Entropy::from_seed(46));
+    let lmdb = sample.open();
+    let snapshot = lmdb.snapshot().unwrap();
+    let records = sample.records.iter();
+    let records = records.filter(|((bucket, _), _)| *bucket == Bucket::Key);
+    let (keys, values): (Vec<_>, Vec<_>) = records.map(|(key, value)| (&key.1[..], value)).unzip();
+    let mut incomplete = 0;
+    for round in 0..2000 {
+        sample.write(0, &sample.file);
+        for _ in 0..=round % 2 {
+            let file = sample.damaged(&mut random);
+            let pages = file
+                .chunks(sample.page_bytes)
+                .zip(sample.file.chunks(sample.page_bytes));
+            for (number, (page, _)) in pages.enumerate().filter(|(_, (new, old))| new != old) {
+                sample.write(number * sample.page_bytes, page);
+            }
+        }
+        let stored = snapshot.keys.as_ref().unwrap().find_all(&keys);
+        let mut found = 0;
+        for ((key, value), stored) in keys.iter().zip(&values).zip(stored) {
+            let decode = |stored| DataFormat::Checksummed.decode(Bucket::Key, key, stored);
+            if let Some(checked) = stored.and_then(decode) {
+                assert_eq!(checked.value, &value[..], "round {round}");
+                found += 1;
+            }
+        }
+        incomplete += u32::from(found < keys.len());
+    }
+    assert!((200..1900).contains(&incomplete), "{incomplete} incomplete");
 }
 
 /// Goal: a leaf that loses its last record under a running store fails a transfer, a copy and a

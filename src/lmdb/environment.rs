@@ -24,6 +24,7 @@ use super::{
     checksum::DataFormat,
     comparator::BytewiseComparator,
     layout::DATA_FILE,
+    lookup::{MapAddress, MappedTable},
     os_error::store_error,
     pages::META_PAGES,
     repack::{self, Sweep},
@@ -36,6 +37,8 @@ use super::{
 pub struct Environment {
     env: Env<WithoutTls>,
     tables: Tables,
+    /// `None` if it is unknown. LMDB then finds each record.
+    map: Option<MapAddress>,
     /// Shared with the snapshots, so that its reference count reveals them.
     pub health: Arc<StoreHealth>,
     /// Repacking state of `Bucket::Key`, the only table from which many records are removed.
@@ -49,6 +52,8 @@ pub struct Environment {
 pub struct Tables {
     buckets: [LmdbTable; Bucket::ALL.len()],
     internal: LmdbTable,
+    /// The list of the tables, whose values describe their trees.
+    list: Database<'static, types::Bytes, types::Bytes>,
     format: DataFormat,
     page_bytes: usize,
 }
@@ -81,6 +86,7 @@ impl Environment {
         let (tables, state) = opened.map_err(|failure| health.report(failure))?;
         let (transaction, last_page) = newest_meta(&env);
         let store = Self {
+            map: locate_map(&env, tables, &health.dir),
             env,
             tables,
             health,
@@ -202,7 +208,20 @@ impl Environment {
             }
             let size = self.tables.size(&txn, &state)?;
             let health = Arc::clone(&self.health);
-            Ok(LmdbSnapshot::new(txn, self.tables, state, size, health))
+            let entry = self.tables.list.get(&txn, Bucket::Key.name().as_bytes())?;
+            let keys = self.map.zip(entry).and_then(|(map, entry)| {
+                let (info, page_bytes) = (self.env.info(), self.page_bytes());
+                let last_page = info.last_page_number.min(info.map_size / page_bytes - 1);
+                // SAFETY: `last_page` is within the map, and the snapshot owns `txn` and the table.
+                unsafe { MappedTable::new(map, page_bytes, last_page as u64, entry) }
+            });
+            Ok(LmdbSnapshot::new(
+                txn,
+                (self.tables, keys),
+                state,
+                size,
+                health,
+            ))
         };
         open().map_err(|failure| self.health.report(failure))
     }
@@ -401,18 +420,27 @@ fn open_tables(
             let record = StateRecord::empty(format).encode(txn.id() as u64);
             internal.put(txn, STATE_KEY, &record)?;
         }
-        Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit((buckets, internal)))
+        let list = opener.create_database(txn, None)?;
+        Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit((buckets, internal, list)))
     })?;
-    let (buckets, internal) = opened.commit().expect("the closure above never aborts");
+    let (buckets, internal, list) = opened.commit().expect("the closure above never aborts");
     let txn = env.read_txn()?;
     let state = read_state(internal, &txn)?;
     let tables = Tables {
         buckets,
         internal,
+        list,
         format: state.format(),
         page_bytes: env.unnamed_database_stat().page_size as usize,
     };
     Ok((tables, state))
+}
+
+/// Returns the address of the memory map. No commit may be running.
+fn locate_map(env: &Env<WithoutTls>, tables: Tables, dir: &Path) -> Option<MapAddress> {
+    let (txn, name) = (env.read_txn().ok()?, Bucket::Key.name());
+    let entry = tables.list.get(&txn, name.as_bytes()).ok()??;
+    MapAddress::locate(&dir.join(DATA_FILE), txn.id() as u64, name, entry)
 }
 
 fn open_table<'e>(

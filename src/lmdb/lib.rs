@@ -39,6 +39,7 @@ mod deprecated;
 mod environment;
 mod layout;
 mod longkey;
+mod lookup;
 mod map_size;
 mod os_error;
 mod pages;

@@ -217,6 +217,7 @@ impl Tree {
 }
 
 /// Returns true if a page has this number and exactly these flags.
+#[inline]
 pub fn has_header(page: &[u8], number: u64, flags: u16) -> bool {
     read_u64(page, 0) == Some(number) && read_u16(page, 10) == Some(flags)
 }
@@ -227,26 +228,46 @@ pub fn overflow_pages(page: &[u8], number: u64) -> Option<u64> {
     pages.map(u64::from)
 }
 
+/// Returns the number of nodes of a page, if it has this number and exactly these flags.
+#[inline]
+pub fn node_count(page: &[u8], number: u64, flags: u16) -> Option<usize> {
+    has_header(page, number, flags).then(|| offset_count(page))
+}
+
+#[inline]
+fn offset_count(page: &[u8]) -> usize {
+    let lower = usize::from(read_u16(page, 12).unwrap_or(0)).min(page.len());
+    lower.saturating_sub(HEADER_BYTES) / size_of::<u16>()
+}
+
 /// Returns the nodes of a page, with `None` for each one that exceeds the page.
 pub fn nodes(page: &[u8], flags: u16) -> impl Iterator<Item = Option<PageNode<'_>>> {
-    let lower = usize::from(read_u16(page, 12).unwrap_or(0)).min(page.len());
-    let offsets = page.get(HEADER_BYTES..lower).unwrap_or_default();
-    offsets.chunks_exact(2).map(move |offset| {
-        let node = page.get(usize::from(read_u16(offset, 0)?)..)?;
-        let (number, node_flags) = (read_u32(node, 0)?, read_u16(node, 4)?);
-        let key_bytes = usize::from(read_u16(node, 6)?);
-        let (key, rest) = node.get(NODE_BYTES..)?.split_at_checked(key_bytes)?;
-        let data_bytes = match flags {
-            FLAG_BRANCH => 0,
-            _ if node_flags & NODE_BIG != 0 => size_of::<u64>(),
-            _ => number as usize,
-        };
-        Some(PageNode {
-            number,
-            flags: node_flags,
-            key,
-            data: rest.get(..data_bytes)?,
-        })
+    (0..offset_count(page)).map(move |index| node(page, flags, index))
+}
+
+/// Returns the position of a node in its page.
+#[inline]
+pub fn node_offset(page: &[u8], index: usize) -> Option<usize> {
+    read_u16(page, HEADER_BYTES + index * size_of::<u16>()).map(usize::from)
+}
+
+/// Returns one node of a page, or `None` if it exceeds the page.
+#[inline(always)]
+pub fn node(page: &[u8], flags: u16, index: usize) -> Option<PageNode<'_>> {
+    let node = page.get(node_offset(page, index)?..)?;
+    let (number, node_flags) = (read_u32(node, 0)?, read_u16(node, 4)?);
+    let key_bytes = usize::from(read_u16(node, 6)?);
+    let (key, rest) = node.get(NODE_BYTES..)?.split_at_checked(key_bytes)?;
+    let data_bytes = match flags {
+        FLAG_BRANCH => 0,
+        _ if node_flags & NODE_BIG != 0 => size_of::<u64>(),
+        _ => number as usize,
+    };
+    Some(PageNode {
+        number,
+        flags: node_flags,
+        key,
+        data: rest.get(..data_bytes)?,
     })
 }
 

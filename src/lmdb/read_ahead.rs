@@ -16,7 +16,7 @@ const RECORD_BYTES_MAX: usize = 1024;
 /// Size of LMDB's header before each key.
 const HEADER_BYTES: usize = 8;
 /// Size of a cache line.
-const LINE_BYTES: usize = 64;
+pub const LINE_BYTES: usize = 64;
 
 /// Page size of a store on most machines. With other page sizes the prefetches are useless but
 /// harmless.

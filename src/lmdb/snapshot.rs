@@ -23,14 +23,22 @@ use super::{
     checksum::{CheckedValue, TableDigest},
     environment::{StoreHealth, Tables, TxnError},
     longkey::{self, PREFIX_BYTES},
+    lookup::{MappedTable, prefetch_all},
     read_ahead::Prefetcher,
     state::StateRecord,
 };
+
+/// Number of values by which their prefetches precede their checksums, and the bytes prefetched of
+/// each. The processor prefetches the rest of a longer value itself.
+const VALUES_AHEAD: usize = 4;
+const PREFETCH_BYTES_MAX: usize = 1280;
 
 /// A snapshot of an LMDB store. It keeps the environment open.
 pub struct LmdbSnapshot {
     txn: RoTxn<'static, WithoutTls>,
     tables: Tables,
+    /// The table of `Bucket::Key`, unless it is empty or only LMDB can read it.
+    pub(crate) keys: Option<MappedTable>,
     pub(crate) state: StateRecord,
     /// Size without that of the file, and the number of records.
     pub(crate) size: (BackendSize, u64),
@@ -50,7 +58,7 @@ struct TableScan {
 impl LmdbSnapshot {
     pub(crate) fn new(
         txn: RoTxn<'static, WithoutTls>,
-        tables: Tables,
+        (tables, keys): (Tables, Option<MappedTable>),
         state: StateRecord,
         size: (BackendSize, u64),
         health: Arc<StoreHealth>,
@@ -58,6 +66,7 @@ impl LmdbSnapshot {
         Self {
             txn,
             tables,
+            keys,
             state,
             size,
             scans: Mutex::default(),
@@ -215,6 +224,28 @@ impl ReadSnapshot for LmdbSnapshot {
         }
         let found = self.entry(bucket, key);
         found.map_err(|failure| self.health.report(failure))
+    }
+
+    fn find_all(&self, bucket: Bucket, keys: &[&[u8]]) -> Result<Vec<Option<&[u8]>>, DiskError> {
+        let _access = StoreAccess::begin();
+        let mapped = self.keys.as_ref().filter(|_| bucket == Bucket::Key);
+        let mut values = mapped.map_or_else(|| vec![None; keys.len()], |it| it.find_all(keys));
+        let prefetch = |value: &[u8]| prefetch_all(&value[..value.len().min(PREFETCH_BYTES_MAX)]);
+        let first = values.iter().take(VALUES_AHEAD);
+        first.flatten().copied().for_each(prefetch);
+        let format = self.state.format();
+        for (at, key) in keys.iter().enumerate() {
+            if let Some(Some(later)) = values.get(at + VALUES_AHEAD) {
+                prefetch(later);
+            }
+            // The entry of a long key holds several records.
+            let stored = values[at].filter(|_| key.len() < PREFIX_BYTES);
+            values[at] = match stored.and_then(|stored| format.decode(bucket, key, stored)) {
+                Some(checked) => Some(checked.value),
+                None => self.find(bucket, key)?,
+            };
+        }
+        Ok(values)
     }
 
     fn range<'s>(

@@ -23,7 +23,7 @@ use super::{
 };
 
 /// Maximum depth of a tree, which is that of LMDB's cursors.
-const DEPTH_MAX: u16 = 32;
+pub const DEPTH_MAX: u16 = 32;
 /// Maximum number of adjacent pages in one read. They still fit into the processor's cache.
 const RUN_PAGES_MAX: usize = 32;
 /// Height of the pages whose children are shared among threads. Each child has about 100 leaves.

@@ -74,6 +74,12 @@ pub trait ReadSnapshot: Send + 'static {
     /// Returns a reference to the value of a key, without a copy.
     fn find(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, DiskError>;
 
+    /// Returns the result of `find` for each of several ascending keys. A backend can find them
+    /// faster together.
+    fn find_all(&self, bucket: Bucket, keys: &[&[u8]]) -> Result<Vec<Option<&[u8]>>, DiskError> {
+        keys.iter().map(|key| self.find(bucket, key)).collect()
+    }
+
     /// Visits the keys from `from` up to but excluding `to`, in byte order.
     fn range<'s>(
         &'s self,

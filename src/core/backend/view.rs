@@ -55,6 +55,35 @@ impl<B: Backend> View<B> {
         self.base.find(bucket, key)
     }
 
+    /// Returns the result of `find` for each of several ascending keys.
+    pub(crate) fn find_all(
+        &self,
+        bucket: Bucket,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<&[u8]>>, DiskError> {
+        let layers = self.layers().filter_map(|batch| batch.writes.get(&bucket));
+        let layers: Vec<_> = layers.collect();
+        let (mut stored, mut written) = (Vec::with_capacity(keys.len()), Vec::new());
+        for (position, key) in keys.iter().enumerate() {
+            match layers.iter().find_map(|writes| writes.get(key)) {
+                Some(write) => written.push((position, write.as_deref())),
+                None => stored.push(*key),
+            }
+        }
+        let found = self.base.find_all(bucket, &stored)?;
+        assert_eq!(found.len(), stored.len(), "each key has a result");
+        if written.is_empty() {
+            return Ok(found);
+        }
+        let (mut found, mut values) = (found.into_iter(), Vec::with_capacity(keys.len()));
+        for (position, write) in written {
+            values.extend(found.by_ref().take(position - values.len()));
+            values.push(write);
+        }
+        values.extend(found);
+        Ok(values)
+    }
+
     /// Visits the keys from `from` up to but excluding `to`, in byte order.
     pub fn range<'s>(
         &'s self,

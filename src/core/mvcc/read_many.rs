@@ -1,14 +1,9 @@
 //! Reads the records of many keys.
 //!
 //! The index returns revisions, and records are stored in revision order. So the revisions are
-//! sorted first. Records with nearby revisions are read by one scan, which costs a fraction of
-//! separate lookups. The others are looked up in an order in which the pages of the previous lookup
-//! are still cached. In a large range whose keys were written in key order, nearly all revisions
-//! are close to each other.
+//! sorted, and the backend finds all their records in one pass.
 //!
 //! Invariant: every record is compared with the index entry of its key before it is used.
-
-use std::{cmp::Ordering, ops::ControlFlow};
 
 use bytes::Bytes;
 use fated_proto::mvccpb::KeyValue;
@@ -17,22 +12,13 @@ use prost::encoding::{self, WireType};
 use super::{
     key_index::KeyMeta,
     record::{self, RecordHeader},
-    revision::{RecordKey, Revision, corrupt},
-    store::after,
+    revision::{EncodedKey, RecordKey, Revision, corrupt},
     writer,
 };
 use crate::{
     backend::{Backend, Bucket, View},
     kernel::{DiskError, EncodedRange, ReadOutcome, order::compare, reads::RecordsRead},
 };
-
-/// Largest distance between two revisions that are read by the same scan.
-const SCAN_DISTANCE_MAX: i64 = 4;
-/// Minimum number of records for which a scan is cheaper than separate lookups.
-const SCAN_RECORDS_MIN: usize = 4;
-/// Number of unrelated records that a scan skips before it stops, because a lookup is then cheaper.
-/// A single revision may have many records.
-const SKIPPED_RECORDS_MAX: usize = 8;
 
 /// Maximum number of records read together. Limits the memory for their sorted revisions.
 pub(super) const BATCH_RECORDS_MAX: usize = 1000;
@@ -203,92 +189,20 @@ pub(super) fn find<'v, B: Backend>(
     view: &'v View<B>,
     requested: &[RecordLookup<'_>],
 ) -> Result<Vec<&'v [u8]>, DiskError> {
-    let mut order: Vec<RequestedRecord> = requested
-        .iter()
-        .enumerate()
-        .map(|(place, requested)| (requested.meta.revision(), place))
-        .collect();
+    let revisions = requested.iter().map(|lookup| lookup.meta.revision());
+    let mut order: Vec<(Revision, usize)> = revisions.zip(0..).collect();
     order.sort_unstable();
-    let mut found: Vec<&[u8]> = vec![&[]; order.len()];
     // Single keys may be requested several times. Each revision is looked up once.
-    let mut repeats = Vec::new();
-    order.dedup_by(|later, first| {
-        let is_repeat = later.0 == first.0;
-        repeats.extend(is_repeat.then_some((later.1, first.1)));
-        is_repeat
-    });
-    let mut rest = &order[..];
-    while let Some(((revision, place), behind)) = rest.split_first() {
-        let run = scan_length(rest);
-        if run < SCAN_RECORDS_MIN {
-            let key = RecordKey::put(*revision).encode();
-            let stored = view.find(Bucket::Key, key.as_slice())?;
-            found[*place] = stored.ok_or_else(|| missing_record_error(*revision))?;
-            rest = behind;
-        } else {
-            let scanned = walk(view, &rest[..run], &mut found)?;
-            rest = &rest[scanned..];
-        }
-    }
-    for (later, first) in repeats {
-        found[later] = found[first];
+    let repeats = || order.chunk_by(|first, second| first.0 == second.0);
+    let mut encoded = Vec::with_capacity(order.len());
+    encoded.extend(repeats().map(|same| RecordKey::put(same[0].0).encode()));
+    let keys: Vec<&[u8]> = encoded.iter().map(EncodedKey::as_slice).collect();
+    let mut found: Vec<&[u8]> = vec![&[]; order.len()];
+    for (same, stored) in repeats().zip(view.find_all(Bucket::Key, &keys)?) {
+        let stored = stored.ok_or_else(|| missing_record_error(same[0].0))?;
+        same.iter().for_each(|(_, place)| found[*place] = stored);
     }
     Ok(found)
-}
-
-/// Revision, and the position of its record among the requested ones.
-type RequestedRecord = (Revision, usize);
-
-/// Returns the number of records at the beginning of `rest` that are each close to the previous
-/// one.
-fn scan_length(rest: &[RequestedRecord]) -> usize {
-    let pairs = rest.windows(2);
-    let near = pairs.take_while(|pair| pair[1].0.main - pair[0].0.main <= SCAN_DISTANCE_MAX);
-    1 + near.count()
-}
-
-/// Scans records that are close to each other. Returns the number of records found, at least one.
-/// The caller looks up the others.
-fn walk<'v, B: Backend>(
-    view: &'v View<B>,
-    run: &[RequestedRecord],
-    found: &mut [&'v [u8]],
-) -> Result<usize, DiskError> {
-    let (first, last) = (run[0].0, run[run.len() - 1].0);
-    let from = RecordKey::put(first).encode();
-    let to = RecordKey::put(after(last)).encode();
-    let (mut scanned, mut passed, mut next) = (0, 0, from);
-    view.range(
-        Bucket::Key,
-        from.as_slice(),
-        Some(to.as_slice()),
-        &mut |key, value| match compare(key, next.as_slice()) {
-            Ordering::Less => {
-                passed += 1;
-                match passed > SKIPPED_RECORDS_MAX {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
-                }
-            }
-            Ordering::Equal => {
-                found[run[scanned].1] = value;
-                scanned += 1;
-                passed = 0;
-                match run.get(scanned) {
-                    Some((revision, _)) => {
-                        next = RecordKey::put(*revision).encode();
-                        ControlFlow::Continue(())
-                    }
-                    None => ControlFlow::Break(()),
-                }
-            }
-            Ordering::Greater => ControlFlow::Break(()),
-        },
-    )?;
-    match scanned {
-        0 => Err(missing_record_error(first)),
-        _ => Ok(scanned),
-    }
 }
 
 /// Returns the error for a missing record. The index was built from the records, so this is
