@@ -3,7 +3,8 @@
 //! The keys of records are revisions, so most batches are written in key order. Such writes are
 //! appended to a vector, which is much cheaper than a tree, and a lookup of an older record ends
 //! after a comparison with the first key. The first write out of order, for example by a
-//! compaction, converts the vector to a tree.
+//! compaction, converts the vector to a tree. A lookup in the vector first searches a list of the
+//! beginnings of the keys, which needs far fewer cache lines than the keys themselves.
 //!
 //! Invariant: keys are in ascending order, and each occurs once.
 
@@ -26,7 +27,8 @@ pub struct Writes(WritesRepr);
 
 #[derive(Clone, Debug)]
 enum WritesRepr {
-    Rising(Vec<WriteEntry>),
+    /// The writes, and the `head` of each key.
+    Rising(Vec<WriteEntry>, Vec<u64>),
     Any(BTreeMap<Bytes, Option<Bytes>>),
 }
 
@@ -42,7 +44,7 @@ enum IterRepr<'a> {
 
 impl Default for Writes {
     fn default() -> Self {
-        Self(WritesRepr::Rising(Vec::new()))
+        Self(WritesRepr::Rising(Vec::new(), Vec::new()))
     }
 }
 
@@ -59,11 +61,12 @@ impl Writes {
     /// Adds or replaces the write of a key. `None` removes the key.
     pub fn insert(&mut self, key: Bytes, write: Option<Bytes>) {
         match &mut self.0 {
-            WritesRepr::Rising(pairs) => {
+            WritesRepr::Rising(pairs, heads) => {
                 if pairs
                     .last()
                     .is_none_or(|(last, _)| compare(last, &key).is_lt())
                 {
+                    heads.push(head(&key));
                     pairs.push((key, write));
                     return;
                 }
@@ -80,11 +83,13 @@ impl Writes {
     /// Returns the write of a key, or `None` if there is none.
     pub fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
         match &self.0 {
-            WritesRepr::Rising(pairs) => {
-                let (first, _) = pairs.first()?;
-                if compare(key, first).is_lt() {
+            WritesRepr::Rising(pairs, heads) => {
+                let head = head(key);
+                if head < *heads.first()? {
                     return None;
                 }
+                let start = heads.partition_point(|at| *at < head);
+                let pairs = &pairs[start..][..heads[start..].partition_point(|at| *at == head)];
                 let position = pairs.binary_search_by(|(at, _)| compare(at, key));
                 position.ok().map(|position| &pairs[position].1)
             }
@@ -101,7 +106,7 @@ impl Writes {
     /// below `from`.
     pub fn range(&self, from: &[u8], to: Option<&[u8]>) -> Iter<'_> {
         Iter(match &self.0 {
-            WritesRepr::Rising(pairs) => {
+            WritesRepr::Rising(pairs, _) => {
                 let before =
                     |bound: &[u8]| pairs.partition_point(|(key, _)| compare(key, bound).is_lt());
                 let end = to.map_or(pairs.len(), before);
@@ -117,7 +122,7 @@ impl Writes {
     /// Returns the number of written keys, including removed ones.
     pub fn len(&self) -> usize {
         match &self.0 {
-            WritesRepr::Rising(pairs) => pairs.len(),
+            WritesRepr::Rising(pairs, _) => pairs.len(),
             WritesRepr::Any(tree) => tree.len(),
         }
     }
@@ -135,10 +140,17 @@ impl Writes {
     /// Removes and returns the write of the last key.
     pub fn pop_last(&mut self) -> Option<(Bytes, Option<Bytes>)> {
         match &mut self.0 {
-            WritesRepr::Rising(pairs) => pairs.pop(),
+            WritesRepr::Rising(pairs, heads) => heads.pop().and(pairs.pop()),
             WritesRepr::Any(tree) => tree.pop_last(),
         }
     }
+}
+
+/// Returns the first eight bytes of a key as a number, which never decreases in key order.
+#[inline]
+fn head(key: &[u8]) -> u64 {
+    let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
+    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
 }
 
 impl<'a> Iterator for Iter<'a> {
@@ -178,7 +190,15 @@ mod tests {
 
     /// Generates a key, and whether it is removed.
     fn written() -> impl Strategy<Value = (Vec<u8>, bool)> {
-        (prop::collection::vec(0..4u8, 1..4), any::<bool>())
+        (
+            prop::collection::vec(0..4u8, 1..4).prop_map(stretch),
+            any::<bool>(),
+        )
+    }
+
+    /// Repeats the first byte of half of the keys, so that long keys share their `head`.
+    fn stretch(key: Vec<u8>) -> Vec<u8> {
+        [vec![key[0]; usize::from(key[0] % 2) * 7], key].concat()
     }
 
     fn bytes(key: &[u8]) -> Bytes {
@@ -206,7 +226,7 @@ mod tests {
                 model.insert(bytes(key), write);
             }
             let rises = keys.is_sorted_by(|left, right| left.0 < right.0);
-            prop_assert_eq!(matches!(writes.0, WritesRepr::Rising(_)), rises);
+            prop_assert_eq!(matches!(writes.0, WritesRepr::Rising(..)), rises);
             prop_assert!(writes.iter().eq(&model));
             prop_assert!(writes.iter().rev().eq(model.iter().rev()));
             prop_assert_eq!(writes.len(), model.len());

@@ -163,6 +163,15 @@ impl KeyIndex {
         }
     }
 
+    /// Reads the fields that `at` needs first, which brings them into the cache.
+    #[inline]
+    pub fn load(&self) -> i64 {
+        match self {
+            Self::One { .. } => 0,
+            Self::Many(history) => history.last.main ^ history.latest.map_or(0, |meta| meta.create),
+        }
+    }
+
     /// Returns the current metadata, or `None` if the key is deleted.
     pub fn latest(&self) -> Option<KeyMeta> {
         match self {

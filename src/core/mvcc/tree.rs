@@ -12,7 +12,7 @@
 //! - No node is empty, except the leaf of an empty tree.
 //! - A sum equals the content of its node.
 
-use std::ops::ControlFlow;
+use std::{hint::black_box, ops::ControlFlow};
 
 use super::{key::Key, key_index::KeyIndex};
 use crate::{bound, kernel::order::compare};
@@ -20,6 +20,13 @@ use crate::{bound, kernel::order::compare};
 /// Maximum number of entries of a leaf and of children of a branch. Small in tests, so that a few
 /// keys create a deep tree.
 const NODE_MAX: usize = if cfg!(test) { 4 } else { 64 };
+
+/// Number of items between two keys that the first round of a search compares. The square root of
+/// `NODE_MAX` gives both rounds the same size.
+const BLOCK_ITEMS: usize = NODE_MAX.isqrt();
+
+/// Number of entries that a visit loads together. It may stop before it has used them.
+const VISIT_ITEMS: usize = NODE_MAX / 4;
 
 fn node_max() -> usize {
     bound!("index node_items", NODE_MAX)
@@ -325,8 +332,14 @@ impl TreeNode {
         match self {
             Self::Leaf(entries) => {
                 let (start, end) = span.bounds_in(entries);
-                for (key, entry) in &entries[start..end] {
-                    visit(key, entry)?;
+                for group in entries[start..end].chunks(VISIT_ITEMS) {
+                    // Loads the keys and the histories of the group in parallel.
+                    for (key, entry) in group {
+                        black_box((load(key.as_slice()), entry.load()));
+                    }
+                    for (key, entry) in group {
+                        visit(key, entry)?;
+                    }
                 }
             }
             Self::Branch(children) => {
@@ -445,7 +458,36 @@ fn exists(entry: &KeyIndex) -> i64 {
 }
 
 fn find_position(entries: &[(Key, KeyIndex)], key: &[u8]) -> Result<usize, usize> {
-    entries.binary_search_by(|(at, _)| compare(at.as_slice(), key))
+    let behind = count_up_to(entries, |(at, _)| at.as_slice(), key);
+    let last = behind.checked_sub(1);
+    last.filter(|last| compare(entries[*last].0.as_slice(), key).is_eq())
+        .ok_or(behind)
+}
+
+/// Returns the number of items whose keys are not above `key`.
+///
+/// A binary search of a large index waits for memory at each comparison, twice for a long key. This
+/// search has two rounds, and each first loads all of its keys, which the processor does in
+/// parallel.
+#[inline]
+fn count_up_to<T>(items: &[T], key_of: impl Fn(&T) -> &[u8], key: &[u8]) -> usize {
+    let load = |sum: u8, item: &T| sum ^ load(key_of(item));
+    let is_up_to = |item: &T| compare(key_of(item), key).is_le();
+    let (blocks, _) = items.as_chunks::<BLOCK_ITEMS>();
+    black_box(blocks.iter().map(|[.., last]| last).fold(0, load));
+    let start = BLOCK_ITEMS * blocks.partition_point(|[.., last]| is_up_to(last));
+    let block = &items[start..items.len().min(start + BLOCK_ITEMS - 1)];
+    black_box(block.iter().fold(0, load));
+    start + block.partition_point(is_up_to)
+}
+
+/// Reads both ends of a key, which brings it into the cache.
+#[inline]
+fn load(key: &[u8]) -> u8 {
+    match key {
+        [first, .., last] => first ^ last,
+        [] | [_] => 0,
+    }
 }
 
 /// Like `find_position`, but first compares with the last entry at the end of the tree, because new
@@ -459,8 +501,7 @@ fn position_in_order(entries: &[(Key, KeyIndex)], key: &[u8], last: bool) -> Res
 
 /// Returns the index of the child whose key range contains the key.
 fn child_index(children: &[Child], key: &[u8]) -> usize {
-    let behind = children.partition_point(|child| compare(child.first.as_slice(), key).is_le());
-    behind.saturating_sub(1)
+    count_up_to(children, |child| child.first.as_slice(), key).saturating_sub(1)
 }
 
 /// Like `child_index`, but first compares with the last child at the end of the tree, because new
