@@ -133,14 +133,13 @@ pub fn document(rows: &[Row], results: &Results, binaries: &Binaries, sizes: &Ro
     let mut text = String::new();
     let mut write_line =
         |line: &str| writeln!(text, "{line}").expect("writing to a String cannot fail");
-    write_line("# What was measured\n");
-    write_line("Written by `cargo bench-server compare`;");
+    write_line("# Benchmark results\n");
+    write_line("Look up the figures and the targets of each row here.");
+    write_line("`cargo bench-server compare` writes this file.");
     write_line("`docs/comparing.md` describes the rows and the method.");
-    write_line("A measurement is the median of the pairs, with the least and the greatest.");
     write_line(
-        "Within a pair the servers ran one after the other, with fresh data and default flags,",
+        "Each figure is the median of the pairs. The spread is their minimum and maximum.\n",
     );
-    write_line("every write synced, server and load on the same cores.\n");
     write_line(&format!("Machine: {}.", machine()));
     for (side, binary) in binaries
         .iter()
@@ -160,11 +159,11 @@ pub fn document(rows: &[Row], results: &Results, binaries: &Binaries, sizes: &Ro
         }
     }
     write_line(&format!(
-        "Seconds that count in a cell: {}.\n",
+        "Measured seconds of each cell: {}.\n",
         sizes.seconds
     ));
     write_line("## Targets\n");
-    write_line("| row | what | measurement | seen | spread | pairs | target | |");
+    write_line("| row | load | measurement | median | spread | pairs | target | |");
     write_line("|---|---|---|---|---|---|---|---|");
     for row in rows {
         let pairs = results.pairs(row.name, &row.sides(), binaries);
@@ -192,18 +191,10 @@ pub fn document(rows: &[Row], results: &Results, binaries: &Binaries, sizes: &Ro
         }
     }
     write_line("\n## Loads\n");
-    write_line(
-        "Medians. `CPU` is the server's processor time per operation, of all members together;",
-    );
-    write_line(
-        "`own` is that of the load. `memory` is the greatest (`VmHWM`) of any member, `disk` the",
-    );
-    write_line(
-        "blocks of the first one's data directory. `sync` is the median of small synced writes",
-    );
-    write_line(
-        "right before. `stolen` is what others had of the machine's processors while a cell ran.\n",
-    );
+    write_line("`CPU` is the processor time of all members per operation, `own` that of the load.");
+    write_line("`memory` is the peak of the largest member, `disk` the data of the first one.");
+    write_line("`sync` is the duration of a small synced write before the cell.");
+    write_line("`stolen` is the processor time that the host gave to other guests.\n");
     write_loads(&mut text, rows, results, binaries);
     write_extra_measurements(&mut text, rows, results, binaries);
     text
