@@ -106,8 +106,8 @@ pub const CALLS_MAX: usize = 200_000;
 /// Bytes of the keys in a response to `fated.audit.Audit/Revision`. Further keys are omitted.
 pub const REVISION_BYTES_MAX: usize = 1024 * 1024;
 
-/// Keys of a range that a member with one API thread reads in one step. With few cores, a read
-/// worker would only add the cost of changing threads.
+/// Keys of a range that are read in one step at most. Workers also read shorter ranges if they can
+/// run in parallel with other calls.
 pub const RANGE_FIRST_KEYS: usize = 1000;
 /// Bytes after which reading such a range in one step stops. Responses up to this size are also
 /// sent without pacing.
@@ -117,8 +117,8 @@ pub const RANGE_PART_KEYS: usize = 1000;
 /// Has no effect, because parts of ranges are read by workers.
 #[deprecated = "ranges are paced by `RANGE_PARTS_MAX` alone"]
 pub const CALLS_PER_RANGE_PART: usize = 4;
-/// Operations at the read workers from which on further parts of ranges wait. Two for each of at
-/// most four workers.
+/// Operations at the read workers from which on further parts of ranges wait, except the first
+/// one of a range. Two for each of at most four workers.
 pub const RANGE_PARTS_MAX: usize = 8;
 /// Bytes of keys and values after which a range part ends. Also the target size of a RangeStream
 /// chunk.

@@ -309,7 +309,10 @@ impl<B: Backend> Node<B> {
                 self.refill.on_input(input, raft, cluster, cx);
             }
             Mail::Journal(input) => self.journal.on_input(input, cx),
-            Mail::Applier(input) => self.applier.on_input(input, cx),
+            Mail::Applier(input) => {
+                self.applier.set_calls(self.frontend.inflight_load().calls);
+                self.applier.on_input(input, cx);
+            }
             Mail::Watches(input) => self.watches.on_input(input, self.applier.machine(), cx),
             Mail::Leases(input) => self.leases.on_input(input, self.applier.machine_mut(), cx),
             Mail::Peers(input) => {
@@ -463,6 +466,13 @@ impl<B: Backend> Node<B> {
     #[doc(hidden)]
     pub fn observe_writes(&mut self, observer: Box<dyn WriteObserver>) {
         self.applier.machine_mut().observe_writes(observer);
+    }
+
+    /// Lets the read workers serve pages while this member has at least `calls_min` calls. Useful
+    /// only if the workers have a processor of their own.
+    #[doc(hidden)]
+    pub fn read_pages_in_parallel(&mut self, calls_min: usize) {
+        self.applier.read_pages_in_parallel(calls_min);
     }
 
     /// Returns the raft core, for observers.

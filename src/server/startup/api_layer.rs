@@ -4,7 +4,6 @@ use std::{io, thread::available_parallelism};
 
 use fated_core::{
     kernel::{ApiError, CallId, Event, Fault, Response, StreamId, StreamItem},
-    node::NodeConfig,
     reactor,
 };
 use fated_platform::failpoint;
@@ -21,9 +20,8 @@ use crate::{
     },
 };
 
-/// Keys of a list that a shared core reads in a step. They take about as long as passing the list
-/// to a read worker.
-const SHARED_STEP_KEYS_MAX: usize = 32;
+/// Number of calls from which on a single API thread has other work while a worker reads a page.
+const PARALLEL_CALLS_MIN: usize = 4;
 
 /// Both ends of an event queue.
 type EventQueue = (UnboundedSender<Event>, UnboundedReceiver<Event>);
@@ -38,11 +36,16 @@ pub(super) fn thread_count(settings: &ServerSettings) -> usize {
     }
 }
 
-/// Leaves all but short lists to the read workers if several API threads share the core, because
-/// the core then limits the rate.
-pub(super) fn limit_step_reads(settings: &ServerSettings, node: &mut NodeConfig) {
-    if thread_count(settings) > 1 {
-        node.range_first.keys_max = node.range_first.keys_max.min(SHARED_STEP_KEYS_MAX);
+/// Returns the number of calls from which on read workers serve pages. Several API threads always
+/// use them, because the core limits their rate. On one core, the transfer would only add work.
+pub(super) fn parallel_calls_min(settings: &ServerSettings) -> usize {
+    match (
+        thread_count(settings),
+        available_parallelism().map_or(1, usize::from),
+    ) {
+        (2.., _) => 0,
+        (_, 2..) => PARALLEL_CALLS_MIN,
+        (_, _) => usize::MAX,
     }
 }
 

@@ -112,7 +112,6 @@ pub(super) fn boot_locked(
     };
     let (store, recovered, loaded) = read_data(config, &wal, log)?;
     let mut node_config = config.node.clone();
-    api_layer::limit_step_reads(&config.settings, &mut node_config);
     if let Some(stored) = &recovered {
         restart_member(config, stored, &mut node_config, log);
     }
@@ -146,6 +145,7 @@ pub(super) fn boot_locked(
     };
     let entropy = Entropy::from_seed(random_seed());
     let mut node = Node::boot_loaded(&node_config, recovered, loaded, entropy)?;
+    node.read_pages_in_parallel(api_layer::parallel_calls_min(&config.settings));
     if let Some(remains) = remains {
         let message = "this member has run before and has no data; the leader will refill it";
         log.warn(message, &ids(&node_config));

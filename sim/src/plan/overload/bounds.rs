@@ -51,6 +51,10 @@ const BOUNDS: &[(&str, u64, u64)] = &[
     ("TXN_READ_BYTES_MAX", 1 << 10, 32 << 10),
     ("TXN_KEYS_MAX", 256, 4 << 10),
     ("SNAPSHOT_FRAME_BYTES_MAX", 1 << 10, 16 << 10),
+    // Pages that workers read only under load.
+    ("range parallel_calls", 1, 4),
+    ("range short_keys", 1, 4),
+    ("range page_tasks", 1, 4),
 ];
 
 /// Draws the limits. In half of the plans all have their production values. In the others, each is

@@ -5,6 +5,9 @@
 //! committed yet. A worker reads, checks and encodes the records. Ranges alternate, and each has
 //! up to `PARTS_PER_RANGE_MAX` parts in progress. A worker also sorts and filters a large response.
 //!
+//! A page is read in the step, which is fastest for a single client. It goes to the workers if the
+//! core has other calls and the workers have little to do, so that both run in parallel.
+//!
 //! A transaction that only reads one page takes the same path. Other ranges within transactions are
 //! not divided and delay other work, as in etcd.
 //!
@@ -44,6 +47,16 @@ use crate::{
 /// Number of parts of one range in progress. With two, a worker finds the next part waiting when it
 /// completes one.
 const PARTS_PER_RANGE_MAX: usize = 2;
+/// Keys of a list that are always read in the step. They take about as long as passing the list to
+/// a worker.
+const SHORT_LIST_KEYS: usize = 32;
+/// Size of the records after which workers continue a page even if the core has no other calls.
+/// Records that are not cached take up to half a millisecond for it.
+const STEP_BYTES_MAX: usize = 128 * 1024;
+/// Number of ranges in progress, and size of their records, from which on a page would wait longer
+/// for a worker than it takes in the step.
+const PAGE_TASKS_MAX: usize = 64;
+const PAGE_TASKS_BYTES_MAX: usize = 8 * limits::RANGE_FIRST_BYTES;
 
 /// Ranges in progress.
 #[derive(Debug)]
@@ -52,6 +65,10 @@ pub(super) struct RangeScheduler {
     first: PartLimits,
     /// Size of a part for the workers.
     part: PartLimits,
+    /// Number of calls in flight at this member.
+    calls: usize,
+    /// Number of calls from which on workers read pages. `usize::MAX` if they have no processor.
+    parallel_calls_min: usize,
     /// Tasks in the order in which they get their next part.
     tasks: VecDeque<RangeTask>,
     counts: PageCounts,
@@ -106,6 +123,8 @@ impl RangeScheduler {
         Self {
             first,
             part,
+            calls: 0,
+            parallel_calls_min: usize::MAX,
             tasks: VecDeque::new(),
             counts: PageCounts::default(),
         }
@@ -118,7 +137,7 @@ impl RangeScheduler {
     /// Returns true if a chunk of a RangeStream is read by the workers. Only a short first chunk is
     /// not, so that a small stream needs no worker.
     pub fn is_large_chunk(&self, chunk: &RangeChunk) -> bool {
-        let is_long = chunk.after.is_some() || chunk.keys_max > self.first.keys_max as u64;
+        let is_long = chunk.after.is_some() || chunk.keys_max > self.step_limits().keys_max as u64;
         is_long && !chunk.request.count_only
     }
 
@@ -138,10 +157,36 @@ impl RangeScheduler {
         self.tasks.iter().flat_map(RangeTask::tickets)
     }
 
+    fn parallel_calls_min(&self) -> usize {
+        bound!("range parallel_calls", self.parallel_calls_min)
+    }
+
+    /// Returns true if the workers have a processor, and would soon read a further page.
+    fn accepts_pages(&self) -> bool {
+        self.parallel_calls_min() < usize::MAX
+            && self.tasks.len() < bound!("range page_tasks", PAGE_TASKS_MAX)
+            && self.bytes() < PAGE_TASKS_BYTES_MAX.min(bound!(limits::RANGES_BYTES_MAX))
+    }
+
+    /// Returns the size up to which the next range is read in the step.
+    fn step_limits(&self) -> PartLimits {
+        let mut step = self.first;
+        if self.accepts_pages() {
+            step.bytes_max = step.bytes_max.min(STEP_BYTES_MAX);
+            if self.calls >= self.parallel_calls_min() {
+                step.keys_max = (step.keys_max).min(bound!("range short_keys", SHORT_LIST_KEYS));
+            }
+        }
+        step
+    }
+
+    fn bytes(&self) -> usize {
+        self.tasks.iter().map(RangeTask::bytes).sum()
+    }
+
     /// Returns true if only the first range may continue.
     fn is_over_budget(&self) -> bool {
-        let bytes: usize = self.tasks.iter().map(RangeTask::bytes).sum();
-        bytes >= bound!(limits::RANGES_BYTES_MAX)
+        self.bytes() >= bound!(limits::RANGES_BYTES_MAX)
     }
 
     /// Returns the position of the task that gets the next operation.
@@ -203,6 +248,16 @@ impl RangePart {
 }
 
 impl<B: Backend> Applier<B> {
+    /// Lets the workers read pages while this member has at least this number of calls.
+    pub(crate) fn read_pages_in_parallel(&mut self, calls_min: usize) {
+        self.ranges.parallel_calls_min = calls_min;
+    }
+
+    /// Records the number of calls in flight at this member.
+    pub(crate) fn set_calls(&mut self, calls: usize) {
+        self.ranges.calls = calls;
+    }
+
     /// Starts a range. A small one is completed at once.
     pub(super) fn start_range(
         &mut self,
@@ -216,7 +271,7 @@ impl<B: Backend> Applier<B> {
             self.reply_to_range(call, result, cx);
             return Ok(());
         }
-        let first = self.ranges.first;
+        let first = self.ranges.step_limits();
         let mut begin = || {
             let mut walk = self.counted_walk(&request)?;
             let has_more = !walk.ends_within(first.keys_max, self.machine.store())
@@ -253,14 +308,15 @@ impl<B: Backend> Applier<B> {
         request: TxnRequest,
         cx: &mut Context<'_, Mail>,
     ) -> Option<TxnRequest> {
-        let has_long_pages = self.ranges.first.keys_max < limits::RANGE_FIRST_KEYS;
+        let keys_max = self.ranges.step_limits().keys_max;
+        let has_long_pages = keys_max < limits::RANGE_FIRST_KEYS;
         let list = has_long_pages.then(|| self.machine.sole_list(&request));
         let Some((succeeded, range)) = list.flatten() else {
             return Some(request);
         };
         let store = self.machine.store();
         let is_page = |walk: &RangeWalk| {
-            !walk.ends_within(self.ranges.first.keys_max, store)
+            !walk.ends_within(keys_max, store)
                 && walk.ends_within(limits::RANGE_FIRST_KEYS + 1, store)
         };
         let Some(walk) = self.machine.range_walk(range).ok().filter(is_page) else {
@@ -336,7 +392,7 @@ impl<B: Backend> Applier<B> {
         walk: RangeWalk,
         cx: &mut Context<'_, Mail>,
     ) {
-        self.ranges.tasks.push_back(RangeTask {
+        let mut task = RangeTask {
             call,
             identity,
             kind,
@@ -346,7 +402,13 @@ impl<B: Backend> Applier<B> {
             keys_max: self.ranges.part.keys_max,
             decoded: Vec::new(),
             sort: None,
-        });
+        };
+        // `RANGE_PARTS_MAX` would leave the workers idle for most of a step with many short lists.
+        if self.ranges.accepts_pages() && self.reads.len() < PAGE_TASKS_MAX {
+            self.submit_part(&mut task, cx);
+        }
+        let task = self.finish_if_read(task, cx);
+        self.ranges.tasks.extend(task);
         self.continue_ranges(cx);
     }
 
@@ -486,20 +548,10 @@ impl<B: Backend> Applier<B> {
                 return Some(task);
             }
         };
-        self.reply_to_task(task.call, &task.kind, result, cx);
-        None
-    }
-
-    fn reply_to_task(
-        &mut self,
-        call: CallId,
-        kind: &RangeKind,
-        result: Result<Response, ApiError>,
-        cx: &mut Context<'_, Mail>,
-    ) {
-        let is_range = !matches!(kind, RangeKind::Txn(_));
+        let (call, is_range) = (task.call, !matches!(task.kind, RangeKind::Txn(_)));
         self.metrics.on_read(&result, is_range);
         cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
+        None
     }
 
     fn reply_to_range(

@@ -325,3 +325,53 @@ fn large_lists_in_transactions_are_paced() {
     }
     assert!((1..12).contains(&rejected), "{rejected} were rejected");
 }
+
+/// Sends copies of a request in one step, and checks that each response has all keys. Returns the
+/// number of operations that the workers receive in that step.
+fn parts_of_concurrent(world: &mut TestCluster, request: &Request, copies: u64) -> usize {
+    world.held_reads = Some(Vec::new());
+    let calls: Vec<_> = (0..copies).map(|n| CallId::new(1 << 40 | n)).collect();
+    let event = |call: &CallId| Event::Call {
+        call: *call,
+        credentials: Default::default(),
+        request: request.clone(),
+    };
+    world.step(0, calls.iter().map(event).collect());
+    let parts = world.held_reads.as_ref().unwrap().len();
+    world.release_reads();
+    for call in calls {
+        let response = format!("{:?}", world.response(call).unwrap());
+        assert_eq!(response.matches("KeyValue").count(), 2 * KEYS);
+    }
+    parts
+}
+
+/// Goal: workers read a page only if they have a processor, if the core has other calls or the page
+/// has many bytes, and if few pages wait for them.
+#[test]
+fn workers_read_pages_under_load() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let fill = |world: &mut TestCluster, bytes| {
+        for number in 0..2 * KEYS {
+            let (key, value) = (format!("k{number:02}"), "v".repeat(bytes));
+            world.put(0, &key, &value).unwrap();
+        }
+    };
+    fill(&mut world, 10);
+    let range = Request::Range(all_keys());
+    let request = Some(rpc::request_op::Request::RequestRange(all_keys()));
+    let txn = Request::Txn(rpc::TxnRequest {
+        success: vec![rpc::RequestOp { request }],
+        ..Default::default()
+    });
+    assert_eq!(parts_of_concurrent(&mut world, &range, 10), 0);
+    let node = world.members[0].node.as_mut().unwrap();
+    node.read_pages_in_parallel(4);
+    for request in [&range, &txn] {
+        let parts = [3, 10, 100].map(|copies| parts_of_concurrent(&mut world, request, copies));
+        assert_eq!(parts, [0, 10, 64]);
+    }
+    fill(&mut world, 5000);
+    assert_eq!(parts_of_concurrent(&mut world, &range, 1), 1);
+}
