@@ -21,7 +21,8 @@ use crate::{
 };
 
 /// Number of calls from which on a single API thread has other work while a worker reads a page.
-const PARALLEL_CALLS_MIN: usize = 4;
+/// With ten clients that only list, the workers added a fifth of processor time at the same rate.
+const PARALLEL_CALLS_MIN: usize = 16;
 
 /// Both ends of an event queue.
 type EventQueue = (UnboundedSender<Event>, UnboundedReceiver<Event>);

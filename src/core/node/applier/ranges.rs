@@ -51,8 +51,8 @@ const PARTS_PER_RANGE_MAX: usize = 2;
 /// a worker.
 const SHORT_LIST_KEYS: usize = 32;
 /// Size of the records after which workers continue a page even if the core has no other calls.
-/// Records that are not cached take up to half a millisecond for it.
-const STEP_BYTES_MAX: usize = 128 * 1024;
+/// Records that are not in the processor's cache take about a millisecond for it.
+const STEP_BYTES_MAX: usize = 384 * 1024;
 /// Number of ranges in progress, and size of their records, from which on a page would wait longer
 /// for a worker than it takes in the step.
 const PAGE_TASKS_MAX: usize = 64;

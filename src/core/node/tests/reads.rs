@@ -372,6 +372,6 @@ fn workers_read_pages_under_load() {
         let parts = [3, 10, 100].map(|copies| parts_of_concurrent(&mut world, request, copies));
         assert_eq!(parts, [0, 10, 64]);
     }
-    fill(&mut world, 5000);
+    fill(&mut world, 15_000);
     assert_eq!(parts_of_concurrent(&mut world, &range, 1), 1);
 }
