@@ -355,7 +355,7 @@ impl TreeNode {
 
     fn visit_mut(
         &mut self,
-        from: Option<&Key>,
+        mut from: Option<&Key>,
         visit: &mut impl FnMut(&Key, &mut KeyIndex) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         match self {
@@ -369,7 +369,8 @@ impl TreeNode {
             Self::Branch(children) => {
                 let start = from.map_or(0, |from| child_index(children, from.as_slice()));
                 for child in &mut children[start..] {
-                    child.node.visit_mut(from, visit)?;
+                    // Later children are visited from their first key on, without a search.
+                    child.node.visit_mut(from.take(), visit)?;
                 }
             }
         }
