@@ -129,9 +129,9 @@ fn one_key_with_a_long_history_is_compacted_in_slices() {
     while world.slice(10) {
         slices += 1;
     }
-    // Two slices hash the history, one samples it, and one removes the few records that remain of
+    // Four slices hash the history, one samples it, and one removes the few records that remain of
     // the sample.
-    assert_eq!((slices, world.records().len()), (14, 1));
+    assert_eq!((slices, world.records().len()), (16, 1));
     assert_eq!(world.store.meta(b"a").unwrap().version, 100);
 }
 
