@@ -46,11 +46,13 @@ fn lookups_in_the_map_equal_those_of_lmdb() {
     let (lmdb, mut random) = (Lmdb::open(dir.path()).unwrap(), Entropy::from_seed(46));
     let empty = lmdb.snapshot().unwrap();
     assert_eq!(empty.find_all(Bucket::Key, &[&key(0)]), Ok(vec![None]));
+    // Values grow with the pages, so that the trees have the same depths on every system.
+    let scale = lmdb.live().store.page_bytes() / 4096;
     let mut snapshots = Vec::new();
     for count in [2, 60, KEYS] {
         let mut batch = WriteBatch::default();
         for number in 0..count {
-            let bytes = [0, 30, 300, 1500, 20_000][random.below(5) as usize];
+            let bytes = [0, 30, 300, 1500, 5000][random.below(5) as usize] * scale;
             let value = vec![random.next_u64() as u8; bytes];
             match number % 7 == count % 7 {
                 true => batch.delete(Bucket::Key, key(number).into()),
