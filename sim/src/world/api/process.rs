@@ -317,6 +317,7 @@ impl ApiProcess {
                 self.threads[number].queue.push_back(event);
             }
         }
+        self.check_scans(env);
         self.pass_batches(env, hosts);
     }
 
@@ -402,22 +403,19 @@ impl ApiProcess {
             !is_recorded && matches!(request, Request::Range(it) if it.sort_target == by_creation);
         let operation = operation.flatten();
         self.calls.insert(call, CoreCall { operation, is_scan });
-        if let Some(limit) = env
-            .plan
-            .overload
-            .bounds
-            .get("lock scans")
-            .filter(|_| is_scan)
-        {
-            let scans = self.calls.values().filter(|call| call.is_scan).count() as u64;
-            env.counters.add(
-                "api: scans of locks at their limit",
-                u64::from(scans == *limit),
-            );
-            if scans > *limit {
-                let message = format!("m{} has {scans} scans in its core", self.at);
-                env.fail(Violation::new(SCANS_ARE_LIMITED, message));
-            }
+    }
+
+    /// Checks the number of scans for locks. The cancellations of all threads must be counted.
+    fn check_scans(&self, env: &mut Environment) {
+        let Some(limit) = env.plan.overload.bounds.get("lock scans").copied() else {
+            return;
+        };
+        let scans = self.calls.values().filter(|call| call.is_scan).count() as u64;
+        let name = "api: scans of locks at their limit";
+        env.counters.add(name, u64::from(scans == limit));
+        if scans > limit {
+            let message = format!("m{} has {scans} scans in its core", self.at);
+            env.fail(Violation::new(SCANS_ARE_LIMITED, message));
         }
     }
 

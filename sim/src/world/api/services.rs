@@ -12,7 +12,10 @@ use prost::Message;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    connection::{Allowance::Short, CallError, CallResult, Connection, SLOW_PATH, framed},
+    connection::{
+        Allowance::{LargeResponse, Short},
+        CallError, CallResult, Connection, SLOW_PATH, framed,
+    },
     episodes::{self, Episode, KEEP_ALIVE, RANGE},
     process::{EXPIRING_USER, SIGNED_TOKEN_TTL},
 };
@@ -135,7 +138,9 @@ impl Candidate<'_> {
             revision,
             ..requests::range(&*prefix, requests::prefix_range_end(&prefix))
         };
-        let mut list: rpc::RangeResponse = self.connection.unary(RANGE, &[], &request).await?;
+        let (connection, what) = (self.connection, "a list of candidates");
+        let call = || connection.unary(RANGE, &[], &request);
+        let mut list: rpc::RangeResponse = connection.served(LargeResponse, what, call).await?;
         list.kvs.sort_by_key(|kv| kv.create_revision);
         Ok(list.kvs.iter().position(|kv| kv.lease == self.lease))
     }

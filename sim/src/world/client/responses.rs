@@ -446,9 +446,9 @@ impl Clients {
 /// Returns true if a status response matches the member's state before or after the turn.
 fn status_matches(status: &rpc::StatusResponse, before: RaftStatus, now: RaftStatus) -> bool {
     let leaders = [before.leader, now.leader].map(|id| id.map_or(0, MemberId::get));
-    // There is no leader between two leaders, and intermediate terms within a turn are not
+    // There is no leader between two leaders or terms, and intermediate terms within a turn are not
     // observed.
-    let changes = before.leader != now.leader && status.leader == 0;
+    let changes = (before.leader, before.term) != (now.leader, now.term) && status.leader == 0;
     let no_leader = ApiError::NoLeader.text();
     let passes = before.term < status.raft_term && status.raft_term < now.term;
     let is_lost_again = before.term < status.raft_term && now.leader.is_none();

@@ -148,6 +148,7 @@ fn roll_back_disk(env: &mut Environment, hosts: &mut Hosts, at: usize) -> Option
     let seen = others.map(|other| hosts[other].peer_progress.get(&id).copied());
     let seen = seen.min()?.filter(|seen| *seen > end)?;
     let member = &mut hosts[at];
+    disk.capacity = member.disk.capacity;
     (member.disk, member.store, member.log_writes) = (disk, store, Default::default());
     (member.disk_damaged, member.must_reject_log) = (true, false);
     member.rolled_back_from = Some(seen);
