@@ -671,6 +671,9 @@ fn count_changes(previous: &MemberObservation, node: &Node<Store>, counters: &mu
             counters.hit("raft: leader stepped down for want of a quorum");
         }
     }
+    if node.machine().has_unfinished_entry() {
+        counters.hit("apply: turn ends within a deletion");
+    }
     let last = previous.last;
     let first = raft.first().index;
     if last.index > first && raft.term_at(last.index) != Some(last.term) {

@@ -1,12 +1,14 @@
 //! Implements the history interface that watches read, on top of the store.
 
+use std::ops::Range;
+
 use fated_proto::mvccpb::{Event, KeyValue};
 
 use super::StateMachine;
 use crate::{
     backend::Backend,
     kernel::DiskError,
-    mvcc::{HistoryQuery, ReadError},
+    mvcc::{HistoryQuery, ReadError, RevisionCursor},
     watch::History,
 };
 
@@ -26,6 +28,19 @@ impl<B: Backend> History for StateMachine<B> {
             Err(ReadError::Compacted | ReadError::FutureRevision) => Ok(None),
             Err(ReadError::Disk(error)) => Err(error),
         }
+    }
+
+    fn key_bounds(&self, revision: i64) -> Option<[&[u8]; 2]> {
+        let divided = self.divided.as_ref().filter(|it| it.revision == revision)?;
+        Some(divided.keys.each_ref().map(|key| &key[..]))
+    }
+
+    fn first_large(&self, revisions: Range<i64>, events_max: usize) -> Option<RevisionCursor> {
+        self.store.first_large(revisions, events_max)
+    }
+
+    fn part(&self, at: &mut RevisionCursor, events_max: usize) -> Result<Vec<Event>, DiskError> {
+        self.store.history_part(&self.view, at, events_max)
     }
 
     fn events(

@@ -1,10 +1,10 @@
-//! Put, DeleteRange, Range and Compact.
+//! Put, Range and Compact.
 
 use bytes::Bytes;
 use fated_proto::{
     etcdserverpb::{
-        CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-        PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp,
+        CompactionRequest, CompactionResponse, PutRequest, PutResponse, RangeRequest,
+        RangeResponse, ResponseHeader, ResponseOp,
         range_request::{SortOrder, SortTarget},
         response_op::Response as OpResponse,
     },
@@ -111,18 +111,6 @@ impl<B: Backend> StateMachine<B> {
         let mut txn = self.store.write(&mut self.view);
         check_previous(&txn, &request)?;
         let response = put_in_txn(&mut txn, &mut self.lessor, request, budget)?;
-        commit(txn, revisions);
-        Ok(response)
-    }
-
-    pub(super) fn delete_range(
-        &mut self,
-        request: &DeleteRangeRequest,
-        budget: &mut ReadBudget,
-        revisions: &mut Vec<(i64, Vec<Event>)>,
-    ) -> Result<DeleteRangeResponse, ApplyError> {
-        let mut txn = self.store.write(&mut self.view);
-        let response = delete_in_txn(&mut txn, &mut self.lessor, request, budget)?;
         commit(txn, revisions);
         Ok(response)
     }
@@ -241,8 +229,9 @@ impl<B: Backend> StateMachine<B> {
 
 /// Finishes a transaction and appends its events if it changed anything.
 pub(super) fn commit<B: Backend>(txn: WriteTxn<'_, B>, revisions: &mut Vec<(i64, Vec<Event>)>) {
+    let has_changes = txn.has_changes();
     let committed = txn.finish();
-    if !committed.events.is_empty() {
+    if has_changes {
         revisions.push((committed.revision, committed.events));
     }
 }
@@ -313,32 +302,6 @@ pub(super) fn put_in_txn<B: Backend>(
     Ok(PutResponse {
         header: header(txn.revision_seen()),
         prev_kv: if request.prev_kv { previous } else { None },
-    })
-}
-
-/// Deletes a range within a transaction. Returns the previous records only if the budget permits
-/// it.
-pub(super) fn delete_in_txn<B: Backend>(
-    txn: &mut WriteTxn<'_, B>,
-    lessor: &mut Lessor,
-    request: &DeleteRangeRequest,
-    budget: &mut ReadBudget,
-) -> Result<DeleteRangeResponse, ApplyError> {
-    let mut previous = Vec::new();
-    let query = span_query(&request.key, &request.range_end);
-    if request.prev_kv
-        && let Some(walked) = txn.reader().read_encoded(&query, budget)?
-    {
-        previous = EncodedRange::records(walked.parts);
-    }
-    let deleted = txn.delete_range(&request.key, &request.range_end);
-    for key in &deleted {
-        lessor.detach(key);
-    }
-    Ok(DeleteRangeResponse {
-        header: header(txn.revision_seen()),
-        deleted: i64::try_from(deleted.len()).unwrap_or(i64::MAX),
-        prev_kvs: previous,
     })
 }
 

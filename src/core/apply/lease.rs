@@ -4,14 +4,14 @@ use bytes::Bytes;
 use fated_proto::{
     etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeResponse},
     fated::command::{LeaseCheckpoint, LeaseRevoke},
-    mvccpb::Event,
 };
 
-use super::{ApplyError, Notice, StateMachine, kv::commit};
+use super::{AppliedEntry, ApplyError, Notice, StateMachine, divided::suspend, kv::commit};
 use crate::{
     backend::Backend,
     kernel::{Instant, LeaseId, LogIndex},
     lease::{Grant, Incarnation},
+    mvcc::WriteTxn,
 };
 
 impl<B: Backend> StateMachine<B> {
@@ -38,45 +38,51 @@ impl<B: Backend> StateMachine<B> {
         })
     }
 
-    /// Revokes leases. The keys of each lease are deleted in one separate revision.
+    /// Revokes the leases of the request and removes them from it. The keys of each lease are
+    /// deleted in one separate revision. Returns `None` if more than `keys_max` keys would have to
+    /// be deleted. A lease is then divided only if it has more keys by itself.
     pub(super) fn lease_revoke(
         &mut self,
-        request: &LeaseRevoke,
-        revisions: &mut Vec<(i64, Vec<Event>)>,
-        notices: &mut Vec<Notice>,
-    ) -> Result<LeaseRevokeResponse, ApplyError> {
-        if request.expired {
-            for (id, grant_index) in request.ids.iter().zip(&request.grant_indexes) {
-                let id = LeaseId::new(*id);
-                let lease = Incarnation {
-                    id,
-                    grant_index: LogIndex::new(*grant_index),
-                };
-                // Skips a lease that no longer exists or was granted again in the meantime.
-                if let Ok(keys) = self.lessor.revoke_expired(&mut self.view, lease) {
-                    self.delete_keys(&keys, revisions);
+        request: &mut LeaseRevoke,
+        keys_max: usize,
+        applied: &mut AppliedEntry,
+    ) -> Result<Option<LeaseRevokeResponse>, ApplyError> {
+        // No member proposes such a list. It can fail after a part, when its result is hashed.
+        let may_fail_late = !request.expired && request.ids.len() > 1;
+        let keys_max = if may_fail_late { usize::MAX } else { keys_max };
+        let mut keys_left = keys_max;
+        for (position, id) in request.ids.iter().copied().map(LeaseId::new).enumerate() {
+            let granted = self.lessor.incarnation(id).map(|it| it.grant_index.get());
+            // Skips a lease that no longer exists or was granted again in the meantime.
+            let is_gone = granted.is_none_or(|it| request.grant_indexes.get(position) != Some(&it));
+            if request.expired && is_gone {
+                continue;
+            }
+            if self.lessor.keys(id).nth(keys_left).is_some() {
+                if keys_left == keys_max {
+                    let keys: Vec<Bytes> = self.lessor.keys(id).take(keys_max).cloned().collect();
+                    keys.iter().for_each(|key| self.lessor.detach(key));
+                    suspend(self.delete_keys(&keys), &mut applied.revisions);
                 }
+                request.ids.drain(..position);
+                (request.grant_indexes).drain(..position.min(request.grant_indexes.len()));
+                return Ok(None);
             }
-        } else {
-            for id in &request.ids {
-                let keys = self.lessor.revoke(&mut self.view, LeaseId::new(*id))?;
-                self.delete_keys(&keys, revisions);
-            }
+            let keys = self.lessor.revoke(&mut self.view, id)?;
+            keys_left -= keys.len();
+            commit(self.delete_keys(&keys), &mut applied.revisions);
         }
-        notices.push(Notice::Leases);
+        applied.notices.push(Notice::Leases);
         let header = super::kv::header(self.store.revision());
-        Ok(LeaseRevokeResponse { header })
+        Ok(Some(LeaseRevokeResponse { header }))
     }
 
-    fn delete_keys(&mut self, keys: &[Bytes], revisions: &mut Vec<(i64, Vec<Event>)>) {
-        if keys.is_empty() {
-            return;
-        }
-        let mut txn = self.store.write(&mut self.view);
+    fn delete_keys(&mut self, keys: &[Bytes]) -> WriteTxn<'_, B> {
+        let mut txn = self.store.resume(&mut self.view);
         for key in keys {
             txn.delete_range(key, &[]);
         }
-        commit(txn, revisions);
+        txn
     }
 
     pub(super) fn lease_checkpoint(

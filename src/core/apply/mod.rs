@@ -13,9 +13,11 @@ mod authorize;
 pub(crate) mod cluster;
 mod compare;
 pub(crate) mod cost;
+mod divided;
 mod duplicates;
 pub(crate) mod envelope;
 pub mod export;
+mod hash;
 pub(crate) mod history;
 pub(crate) mod identity;
 pub mod import;
@@ -44,13 +46,15 @@ pub use result::{AppliedEntry, ApplyError, Notice, Origin, split_error};
 #[doc(hidden)]
 pub use txn::{is_read_only, is_serializable};
 
-use fated_proto::{
-    etcdserverpb::AlarmType,
-    fated::command::command::Body,
-    mvccpb::{Event, KeyValue},
-};
+use fated_proto::{etcdserverpb::AlarmType, fated::command::command::Body};
 
-use self::{duplicates::DuplicateFilter, read_limits::Callers};
+use self::{
+    divided::{Deletion, DividedRevision, DivisibleWrite, SliceOutcome, UnfinishedEntry},
+    duplicates::DuplicateFilter,
+    hash::EntryHash,
+    read_limits::Callers,
+    txn::BranchRun,
+};
 use crate::{
     auth::AuthStore,
     backend::{Backend, Bucket, View, WriteBatch, WriteObserver},
@@ -82,6 +86,9 @@ pub struct StateMachine<B: Backend> {
     history_id: Option<u64>,
     applied: EntryId,
     hash: Digest,
+    unfinished: Option<UnfinishedEntry>,
+    /// Latest revision whose events were dropped.
+    divided: Option<DividedRevision>,
     min_ttl_seconds: i64,
 }
 
@@ -136,6 +143,8 @@ impl<B: Backend> StateMachine<B> {
             history_id: history.and_then(|id| id.first_chunk().copied().map(u64::from_be_bytes)),
             applied: base,
             hash,
+            unfinished: None,
+            divided: None,
             min_ttl_seconds,
             view,
         })
@@ -187,15 +196,19 @@ impl<B: Backend> StateMachine<B> {
 
     /// Applies the next entry. `now` only starts the expiry of leases on a leader.
     pub fn apply(&mut self, entry: &Entry, now: Instant) -> Result<AppliedEntry, Fault> {
-        self.apply_for(entry, now, &mut Callers::new(None))
+        self.apply_for(entry, now, &mut Callers::new(None), usize::MAX)
     }
 
     /// Applies the next entry, and reads the records for its response only if a caller waits.
+    ///
+    /// Deletes at most `keys_max` keys. If `has_unfinished_entry` is true afterwards, the result
+    /// has only the events so far, and the caller must pass the same entry again.
     pub(crate) fn apply_for(
         &mut self,
         entry: &Entry,
         now: Instant,
         callers: &mut Callers,
+        keys_max: usize,
     ) -> Result<AppliedEntry, Fault> {
         assert_eq!(
             entry.id.index,
@@ -213,19 +226,57 @@ impl<B: Backend> StateMachine<B> {
         };
         let changes = entry.kind == EntryKind::ConfChange;
         let before = changes.then(|| self.conf_state());
-        let mut budget = None;
-        match entry.kind {
-            EntryKind::Normal if entry.data.is_empty() => {}
-            EntryKind::Normal | EntryKind::Auth => {
-                budget = self.apply_command(&entry.data, now, callers, &mut applied)?;
+        let (mut budget, mut begun) = (None, None);
+        let outcome = match (self.unfinished.take(), entry.kind) {
+            (Some(rest), _) => {
+                (applied.origin, applied.op) = (rest.origin, rest.op);
+                (budget, begun) = (rest.budget, Some(rest.hash));
+                let mut closed = ReadBudget::CLOSED;
+                let limits = (budget.as_mut().unwrap_or(&mut closed), keys_max);
+                Some(self.write_slice(*rest.write, limits, &mut applied))
             }
-            EntryKind::ConfChange => self.apply_conf_change(&entry.data, &mut applied)?,
+            (None, EntryKind::Normal) if entry.data.is_empty() => None,
+            (None, EntryKind::Normal | EntryKind::Auth) => {
+                let limits = (&mut budget, keys_max);
+                Some(self.apply_command(&entry.data, now, callers, limits, &mut applied)?)
+            }
+            (None, EntryKind::ConfChange) => {
+                self.apply_conf_change(&entry.data, &mut applied)?;
+                None
+            }
+        };
+        match outcome {
+            None => {}
+            Some(Ok(SliceOutcome::Done(response))) => applied.result = Ok(response),
+            Some(Ok(SliceOutcome::Paused(write))) => {
+                let mut hash = begun.unwrap_or_else(|| EntryHash::new(self.hash, entry.id, None));
+                hash.add(&applied.revisions);
+                self.unfinished = Some(UnfinishedEntry {
+                    write,
+                    origin: applied.origin.take(),
+                    op: applied.op.take(),
+                    budget,
+                    hash,
+                });
+                return Ok(applied);
+            }
+            Some(Err(error)) => applied.result = split_error(Err::<Response, _>(error))?,
         }
         if let (Some(change), Some(before)) = (&applied.conf_change, &before) {
             self.reconfigure(before, change);
         }
+        assert!(
+            !self.store.is_writing(),
+            "a transaction ends with its entry"
+        );
         self.applied = entry.id;
-        self.fold(&applied);
+        let error = applied.result.as_ref().err().copied();
+        assert!(
+            begun.is_none() || error.is_none(),
+            "a divided entry succeeds"
+        );
+        let hash = begun.unwrap_or_else(|| EntryHash::new(self.hash, entry.id, error));
+        self.fold(hash, &applied);
         self.view.advance(entry.id, self.hash.value());
         // Follows the hash, because this error exists only at this member.
         if let Some(budget) = budget {
@@ -237,14 +288,16 @@ impl<B: Backend> StateMachine<B> {
         Ok(applied)
     }
 
-    /// Applies a command. Returns the budget of its results if a caller waits for them.
+    /// Applies the first slice of a command. Sets `awaited` to the budget of its results if a
+    /// caller waits for them.
     fn apply_command(
         &mut self,
         data: &Bytes,
         now: Instant,
         callers: &Callers,
+        (awaited, keys_max): (&mut Option<ReadBudget>, usize),
         applied: &mut AppliedEntry,
-    ) -> Result<Option<ReadBudget>, Fault> {
+    ) -> Result<Result<SliceOutcome, ApplyError>, Fault> {
         let (mut command, session) = decode_command(data).map_err(|error| {
             Fault::State(format!(
                 "entry {} of the log cannot be decoded ({error}); it was written by a newer \
@@ -259,27 +312,25 @@ impl<B: Backend> StateMachine<B> {
         applied.origin = Some(origin);
         let is_member = |id| self.cluster.get(id).is_some();
         if session.is_some_and(|session| !self.duplicates.admit(origin, session, is_member)) {
-            applied.result = Err(SKIPPED);
-            return Ok(None);
+            return Ok(Err(SKIPPED.into()));
         }
-        let awaited = callers.budget(origin, command.body.as_ref());
-        let mut budget = awaited.unwrap_or(ReadBudget::CLOSED);
+        *awaited = callers.budget(origin, command.body.as_ref());
+        let mut closed = ReadBudget::CLOSED;
+        let limits = (awaited.as_mut().unwrap_or(&mut closed), keys_max);
         applied.op = command.body.as_ref().map(op_name);
-        let outcome = match command.body.take() {
+        Ok(match command.body.take() {
             Some(body) => {
                 let permitted = self.check_alarms(&body);
                 match permitted.and_then(|()| self.authorize_command(&command, &body)) {
                     Ok(()) => {
                         self.record_writer(&command, &body);
-                        self.run(body, now, &mut budget, applied)
+                        self.run(body, now, limits, applied)
                     }
                     Err(error) => Err(error.into()),
                 }
             }
             None => Err(ApiError::NotCapable.into()),
-        };
-        applied.result = split_error(outcome)?;
-        Ok(awaited.and(Some(budget)))
+        })
     }
 
     /// Rejects commands that a raised alarm forbids.
@@ -326,9 +377,9 @@ impl<B: Backend> StateMachine<B> {
         &mut self,
         body: Body,
         now: Instant,
-        budget: &mut ReadBudget,
+        limits: (&mut ReadBudget, usize),
         applied: &mut AppliedEntry,
-    ) -> Result<Response, ApplyError> {
+    ) -> Result<SliceOutcome, ApplyError> {
         let grant_index = applied.id.index;
         let AppliedEntry {
             revisions,
@@ -336,18 +387,23 @@ impl<B: Backend> StateMachine<B> {
             origin,
             ..
         } = applied;
-        Ok(match body {
-            Body::Put(request) => Response::Put(self.put(request, budget, revisions)?),
+        Ok(SliceOutcome::Done(match body {
+            Body::Put(request) => Response::Put(self.put(request, limits.0, revisions)?),
             Body::DeleteRange(request) => {
-                Response::DeleteRange(self.delete_range(&request, budget, revisions)?)
+                let write = DivisibleWrite::Delete(Deletion::new(request));
+                return self.write_slice(write, limits, applied);
             }
-            Body::Txn(request) => txn::into_response(self.txn(request, budget, revisions)?),
+            Body::Txn(request) => {
+                let mut path = self.checked_path(&request)?;
+                let write = DivisibleWrite::Txn(BranchRun::new(request, &mut path), path);
+                return self.write_slice(write, limits, applied);
+            }
             Body::Compact(request) => Response::Compact(self.compact(&request, notices)?),
             Body::LeaseGrant(request) => {
                 Response::LeaseGrant(self.lease_grant(&request, grant_index, now, notices)?)
             }
             Body::LeaseRevoke(request) => {
-                Response::LeaseRevoke(self.lease_revoke(&request, revisions, notices)?)
+                return self.write_slice(DivisibleWrite::Revoke(request), limits, applied);
             }
             Body::LeaseCheckpoint(request) => {
                 self.lease_checkpoint(&request, notices);
@@ -377,30 +433,7 @@ impl<B: Backend> StateMachine<B> {
                 notices.extend(auth::token_notice(&command));
                 Response::Auth(self.change_auth(command, grant_index)?)
             }
-        })
-    }
-
-    /// Adds the effects of an entry to the running hash: position, result, records and revisions.
-    fn fold(&mut self, applied: &AppliedEntry) {
-        let hash = &mut self.hash;
-        hash.number(applied.id.term.get());
-        hash.number(applied.id.index.get());
-        hash.number(match &applied.result {
-            Ok(_) => 0,
-            Err(error) => u64::from(error.number()),
-        });
-        for (revision, events) in &applied.revisions {
-            hash.number(revision.cast_unsigned());
-            events.iter().for_each(|event| fold_event(hash, event));
-        }
-        if !applied.notices.is_empty() {
-            hash.number(self.store.compact_revision().cast_unsigned());
-            cluster::fold(hash, &self.cluster);
-            hash.number(self.alarms.fingerprint());
-        }
-        if let Some(written) = self.auth.take_written() {
-            hash.number(written);
-        }
+        }))
     }
 }
 
@@ -420,25 +453,6 @@ fn op_name(body: &Body) -> &'static str {
         Body::Downgrade(_) => "DowngradeInfoSet",
         Body::MembersSettled(_) => "MembersSettled",
         Body::Auth(command) => auth::op_name(command),
-    }
-}
-
-fn fold_event(hash: &mut Digest, event: &Event) {
-    hash.number(u64::from(event.r#type.cast_unsigned()));
-    if let Some(kv) = &event.kv {
-        let KeyValue {
-            key,
-            create_revision,
-            mod_revision,
-            version,
-            value,
-            lease,
-        } = kv;
-        hash.bytes(key);
-        hash.bytes(value);
-        for number in [create_revision, mod_revision, version, lease] {
-            hash.number(number.cast_unsigned());
-        }
     }
 }
 
@@ -472,6 +486,7 @@ impl<B: Backend> StateMachine<B> {
 
     /// Closes the open write batch and returns it for the commit to disk.
     pub fn cut(&mut self) -> Option<Arc<WriteBatch>> {
+        assert!(self.unfinished.is_none(), "a batch holds whole entries");
         self.duplicates.store(&mut self.view);
         self.view.cut()
     }

@@ -1,4 +1,4 @@
-//! Limits the reads of transactions and deletions, which run within one step.
+//! Limits the reads of transactions and deletions, which are not divided among steps.
 //!
 //! The member that receives a write estimates its reads on the local state, and rejects it before
 //! the proposal if they exceed a limit. Once a write is in the log, no limit changes its outcome,

@@ -1,30 +1,29 @@
 //! Transactions: evaluates the compares on the state before the transaction, checks the chosen
-//! branches, then runs the operations.
+//! branches, then runs the operations. A run can pause within a deletion; see `divided`.
 
-use fated_proto::{
-    etcdserverpb::{
-        RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op::Request,
-        response_op::Response,
-    },
-    mvccpb::Event,
+use std::vec;
+
+use fated_proto::etcdserverpb::{
+    RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op::Request,
+    response_op::Response,
 };
 
 use super::{
     ApplyError, StateMachine,
     compare::Compares,
+    divided::{Deletion, WriteSlice},
     kv::{self, header},
     order, read_limits,
 };
 use crate::{
     backend::Backend,
     kernel::{ApiError, DiskError, EncodedRange, EncodedTxn, Response as Answer},
-    lease::Lessor,
-    mvcc::{ReadBudget, WriteTxn},
+    mvcc::ReadBudget,
 };
 
 /// The branches that the compares chose: one for the transaction itself and, depth first, one for
 /// each nested transaction that will run. All compares see the state before the first write.
-struct BranchPath {
+pub(super) struct BranchPath {
     branches: Vec<bool>,
     next: usize,
 }
@@ -57,20 +56,6 @@ fn operations(txn: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
 }
 
 impl<B: Backend> StateMachine<B> {
-    /// Runs a transaction that writes. The budget limits its results, never its writes.
-    pub(super) fn txn(
-        &mut self,
-        mut request: TxnRequest,
-        budget: &mut ReadBudget,
-        revisions: &mut Vec<(i64, Vec<Event>)>,
-    ) -> Result<EncodedTxn, ApplyError> {
-        let mut path = self.checked_path(&request)?;
-        let mut txn = self.store.write(&mut self.view);
-        let answer = execute(&mut txn, &mut self.lessor, &mut request, &mut path, budget)?;
-        kv::commit(txn, revisions);
-        Ok(answer)
-    }
-
     /// Runs a transaction of ranges only, without a limit.
     pub fn read_txn(&self, request: &TxnRequest) -> Result<Answer, ApplyError> {
         let mut budget = ReadBudget::UNLIMITED;
@@ -134,7 +119,7 @@ impl<B: Backend> StateMachine<B> {
 
     /// Chooses the branches, then rejects the transaction if an operation in them would fail,
     /// before anything is written.
-    fn checked_path(&self, request: &TxnRequest) -> Result<BranchPath, ApplyError> {
+    pub(super) fn checked_path(&self, request: &TxnRequest) -> Result<BranchPath, ApplyError> {
         let mut branches = Vec::new();
         let compares = Compares::new(self.store.reader(&self.view), request)?;
         choose_branches(&compares, request, &mut branches)?;
@@ -212,45 +197,98 @@ fn choose_branches<'a, B: Backend>(
     Ok(())
 }
 
-fn execute<B: Backend>(
-    txn: &mut WriteTxn<'_, B>,
-    lessor: &mut Lessor,
-    request: &mut TxnRequest,
-    path: &mut BranchPath,
-    budget: &mut ReadBudget,
-) -> Result<EncodedTxn, ApplyError> {
-    let succeeded = path.next_branch();
-    let branch = if succeeded {
-        &mut request.success
-    } else {
-        &mut request.failure
-    };
-    let mut answer = empty_response(branch.len());
-    for op in branch.drain(..) {
-        let response = match op.request {
-            Some(Request::RequestRange(range)) => {
-                kv::range_in_txn(&txn.reader(), &range, budget, &mut answer)?;
-                continue;
-            }
-            Some(Request::RequestPut(put)) => Some(Response::ResponsePut(kv::put_in_txn(
-                txn, lessor, put, budget,
-            )?)),
-            Some(Request::RequestDeleteRange(delete)) => Some(Response::ResponseDeleteRange(
-                kv::delete_in_txn(txn, lessor, &delete, budget)?,
-            )),
-            Some(Request::RequestTxn(mut nested)) => {
-                let mut response = execute(txn, lessor, &mut nested, path, budget)?.joined();
-                // Only the outermost response carries a revision.
-                response.header = header(0);
-                Some(Response::ResponseTxn(response))
-            }
-            None => None,
+/// Chosen branch of a transaction that writes, and the responses to its completed operations.
+pub(super) struct BranchRun {
+    operations: vec::IntoIter<RequestOp>,
+    answer: EncodedTxn,
+    /// Operation at which the last slice has ended.
+    paused: Option<Box<LongOperation>>,
+}
+
+/// Operation that may take several slices.
+enum LongOperation {
+    Delete(Deletion),
+    Txn(BranchRun),
+}
+
+impl BranchRun {
+    /// Begins the next branch of the path.
+    pub fn new(request: TxnRequest, path: &mut BranchPath) -> Self {
+        let succeeded = path.next_branch();
+        let branch = match succeeded {
+            true => request.success,
+            false => request.failure,
         };
-        answer.push(ResponseOp { response });
+        let mut answer = empty_response(branch.len());
+        answer.rest.succeeded = succeeded;
+        Self {
+            operations: branch.into_iter(),
+            answer,
+            paused: None,
+        }
     }
-    answer.rest.header = header(txn.revision_seen());
-    answer.rest.succeeded = succeeded;
-    Ok(answer)
+
+    /// Runs operations until the slice is used up. Returns the response after the last one. The
+    /// budget of the slice limits the results, never the writes.
+    pub fn advance<B: Backend>(
+        &mut self,
+        path: &mut BranchPath,
+        slice: &mut WriteSlice<'_, B>,
+    ) -> Result<Option<EncodedTxn>, ApplyError> {
+        if let Some(paused) = self.paused.take() {
+            self.advance_operation(*paused, path, slice)?;
+        }
+        while self.paused.is_none() {
+            let Some(operation) = self.operations.next() else {
+                self.answer.rest.header = header(slice.txn.revision_seen());
+                return Ok(Some(std::mem::replace(&mut self.answer, empty_response(0))));
+            };
+            match operation.request {
+                Some(Request::RequestRange(range)) => {
+                    kv::range_in_txn(&slice.txn.reader(), &range, slice.budget, &mut self.answer)?;
+                }
+                Some(Request::RequestPut(put)) => {
+                    let put = kv::put_in_txn(&mut slice.txn, slice.lessor, put, slice.budget)?;
+                    let response = Some(Response::ResponsePut(put));
+                    self.answer.push(ResponseOp { response });
+                }
+                Some(Request::RequestDeleteRange(delete)) => {
+                    let deletion = LongOperation::Delete(Deletion::new(delete));
+                    self.advance_operation(deletion, path, slice)?;
+                }
+                Some(Request::RequestTxn(nested)) => {
+                    let nested = LongOperation::Txn(Self::new(nested, path));
+                    self.advance_operation(nested, path, slice)?;
+                }
+                None => self.answer.push(ResponseOp { response: None }),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Adds the response to an operation, or keeps the operation for the next slice.
+    fn advance_operation<B: Backend>(
+        &mut self,
+        mut operation: LongOperation,
+        path: &mut BranchPath,
+        slice: &mut WriteSlice<'_, B>,
+    ) -> Result<(), ApplyError> {
+        let response = match &mut operation {
+            LongOperation::Delete(it) => it.advance(slice)?.map(Response::ResponseDeleteRange),
+            LongOperation::Txn(nested) => nested.advance(path, slice)?.map(|answer| {
+                // Only the outermost response carries a revision.
+                Response::ResponseTxn(TxnResponse {
+                    header: header(0),
+                    ..answer.joined()
+                })
+            }),
+        };
+        match response {
+            Some(_) => self.answer.push(ResponseOp { response }),
+            None => self.paused = Some(Box::new(operation)),
+        }
+        Ok(())
+    }
 }
 
 /// Returns an empty response with capacity for this number of operations.

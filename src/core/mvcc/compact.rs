@@ -164,7 +164,7 @@ impl Store {
         view: &mut View<B>,
         max: SliceLimits,
     ) -> SliceResult {
-        assert!(!self.writing, "a slice within a write transaction");
+        assert!(!self.is_writing(), "a slice within a write transaction");
         let mut sliced = SliceResult {
             more: false,
             quarters: 0,

@@ -68,6 +68,15 @@ impl RecordCounts {
         count.saturating_add(since).min(*limit)
     }
 
+    /// Returns the first of these revisions with more than `records_max` records, which must be at
+    /// least one.
+    pub fn first_above(&self, revisions: Range<i64>, records_max: u64) -> Option<i64> {
+        let start = (self.marks).partition_point(|(main, _)| *main < revisions.start);
+        let marked = self.marks.range(start..).map(|(main, _)| *main);
+        let mut marked = marked.take_while(|main| *main < revisions.end);
+        marked.find(|main| self.within(*main..main + 1) > records_max)
+    }
+
     /// Returns the number of records of revisions that no compaction has reached.
     pub fn within(&self, revisions: Range<i64>) -> u64 {
         self.below(revisions.end)
@@ -108,6 +117,8 @@ mod tests {
             for main in first..8 {
                 let expected = records.iter().filter(|record| **record < main).count();
                 assert_eq!(counts.below(main), expected as u64, "{records:?}, {main}");
+                let large = (main.max(0)..4).find(|main| size(*main) > 1);
+                assert_eq!(counts.first_above(main..4, 1), large, "{records:?}, {main}");
             }
         }
     }

@@ -91,7 +91,7 @@ pub struct HashResult {
 impl Store {
     /// Starts a hash at a revision. Zero selects the current one.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
-        assert!(!self.writing, "a hash within a write transaction");
+        assert!(!self.is_writing(), "a hash within a write transaction");
         let at = if revision == 0 {
             self.revision
         } else {
@@ -203,7 +203,7 @@ impl HashKv {
         view: &View<B>,
         records_max: usize,
     ) -> Result<Option<HashResult>, ReadError> {
-        assert!(!store.writing, "a hash within a write transaction");
+        assert!(!store.is_writing(), "a hash within a write transaction");
         if let Some(hashed) = store.hashed(self.requested) {
             return Ok(Some(hashed));
         }

@@ -1,10 +1,10 @@
 //! Replay of past changes for watches that start at an earlier revision.
 //!
-//! A result never contains only a part of a revision. It does not depend on a running compaction,
-//! because a compaction keeps every record of the compact revision, and older revisions are
-//! rejected.
+//! A `History` never contains only a part of a revision. A large revision can be read in parts with
+//! a `RevisionCursor`. Neither depends on a running compaction, because a compaction keeps every
+//! record of the compact revision, and older revisions are rejected.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use fated_proto::mvccpb::{Event, KeyValue, event::EventType};
@@ -55,7 +55,66 @@ pub struct History {
     pub next: i64,
 }
 
+/// Position in a revision that is read in parts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RevisionCursor {
+    /// Main revision, and the lowest sub-revision that is not read yet.
+    pub next: Revision,
+    /// Number of events that are not read yet.
+    pub left: usize,
+}
+
 impl Store {
+    /// Returns the start of the first of these revisions with more than `events_max` events.
+    pub(crate) fn first_large(
+        &self,
+        revisions: Range<i64>,
+        events_max: usize,
+    ) -> Option<RevisionCursor> {
+        let main = self.counts.first_above(revisions, events_max as u64)?;
+        let left = self.counts.within(main..main + 1);
+        Some(RevisionCursor {
+            next: Revision::new(main, 0),
+            left: usize::try_from(left).expect("the index fits in memory"),
+        })
+    }
+
+    /// Reads the next events, from one to `events_max`, and advances the cursor. The revision must
+    /// not be compacted, and must have events left.
+    pub(crate) fn history_part<B: Backend>(
+        &self,
+        view: &View<B>,
+        cursor: &mut RevisionCursor,
+        events_max: usize,
+    ) -> Result<Vec<Event>, DiskError> {
+        let (main, count) = (cursor.next.main, events_max.min(cursor.left));
+        assert!(main >= self.compacted && count > 0, "the part exists");
+        let (first, end) = (RecordKey::put(cursor.next), Revision::floor(main + 1));
+        let (first, mut events, mut failed) = (first.encode(), Vec::with_capacity(count), None);
+        let mut add = |key: &[u8], value: &[u8]| {
+            let key = RecordKey::decode(key)?;
+            cursor.next.sub = key.revision.sub.saturating_add(1);
+            events.push(event_of(key, record::header(value)?.key, value)?);
+            Ok::<_, DiskError>(events.len() == count)
+        };
+        let (first, end) = (first.as_slice(), Some(end.as_slice()));
+        view.range(Bucket::Key, first, end, &mut |key, value| {
+            match add(key, value) {
+                Ok(false) => return ControlFlow::Continue(()),
+                Ok(true) => {}
+                Err(error) => failed = Some(error),
+            }
+            ControlFlow::Break(())
+        })?;
+        failed.map_or(Ok(()), Err)?;
+        cursor.left -= events.len();
+        if events.len() < count {
+            let expected = self.counts.within(main..main + 1);
+            check_count(main..main + 1, expected, expected as usize - cursor.left)?;
+        }
+        Ok(events)
+    }
+
     /// Replays the changes of a range of keys. Puts contain the whole record, deletions only key
     /// and revision. The result may end before the requested revision, see `History::next`.
     pub fn history<B: Backend>(
@@ -63,7 +122,6 @@ impl Store {
         view: &View<B>,
         query: &HistoryQuery<'_>,
     ) -> Result<History, ReadError> {
-        assert!(!self.writing, "history within a write transaction");
         let from = query.from.max(1);
         if from < self.compacted {
             return Err(ReadError::Compacted);
@@ -124,11 +182,8 @@ impl<'a> HistoryScan<'a> {
     }
 
     fn add(&mut self, key: &[u8], value: &[u8]) -> Result<ControlFlow<()>, DiskError> {
-        let RecordKey {
-            revision,
-            tombstone,
-        } = RecordKey::decode(key)?;
-        let events = &mut self.history.events;
+        let key = RecordKey::decode(key)?;
+        let (revision, events) = (key.revision, &mut self.history.events);
         if revision.main != self.current {
             // The replay may stop only between two revisions.
             let full = events.len() >= self.revisions_max
@@ -146,21 +201,25 @@ impl<'a> HistoryScan<'a> {
             return Ok(ControlFlow::Continue(()));
         }
         self.bytes += value.len();
-        let event = if tombstone {
-            let kv = KeyValue {
-                key: Bytes::copy_from_slice(header.key),
-                mod_revision: revision.main,
-                ..KeyValue::default()
-            };
-            event(EventType::Delete, kv)
-        } else {
-            let kv = record::decode(Bytes::copy_from_slice(value))?;
-            event(EventType::Put, kv)
-        };
+        let event = event_of(key, header.key, value)?;
         match events.last_mut() {
             Some((main, list)) if *main == revision.main => list.push(event),
             Some(_) | None => events.push((revision.main, vec![event])),
         }
         Ok(ControlFlow::Continue(()))
     }
+}
+
+/// Returns the event of the record of a key.
+fn event_of(at: RecordKey, key: &[u8], record: &[u8]) -> Result<Event, DiskError> {
+    if !at.tombstone {
+        let kv = record::decode(Bytes::copy_from_slice(record))?;
+        return Ok(event(EventType::Put, kv));
+    }
+    let kv = KeyValue {
+        key: Bytes::copy_from_slice(key),
+        mod_revision: at.revision.main,
+        ..KeyValue::default()
+    };
+    Ok(event(EventType::Delete, kv))
 }

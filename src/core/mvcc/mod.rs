@@ -47,7 +47,7 @@ pub use compact::{
 pub use files::{compaction_of, compaction_record, outline};
 pub(crate) use hash::workers::{HashWalk, hash_buckets, hash_slice};
 pub use hash::{HashKv, HashResult};
-pub use history::{History, HistoryQuery};
+pub use history::{History, HistoryQuery, RevisionCursor};
 pub use key::KeyRange;
 pub use key_index::KeyMeta;
 pub use prefixes::{PrefixCount, PrefixQuery};

@@ -60,7 +60,7 @@ pub(super) struct RecordBuffer {
 }
 
 impl RecordBuffer {
-    /// Encodes a put. Returns the encoded record key, and the record preceded by `writer`.
+    /// Encodes a change. Returns the encoded record key, and the record preceded by `writer`.
     pub fn record(&mut self, at: RecordKey, writer: &[u8], kv: &KeyValue) -> (Bytes, Bytes) {
         let at = at.encode();
         let (at, record_bytes) = (at.as_slice(), writer.len() + kv.encoded_len());
@@ -78,21 +78,12 @@ impl RecordBuffer {
     }
 }
 
-/// Encodes a put, preceded by `writer`.
+/// Encodes a change, preceded by `writer`.
 pub(super) fn encode(writer: &[u8], kv: &KeyValue) -> Bytes {
     let mut record = Vec::with_capacity(writer.len() + kv.encoded_len());
     record.extend_from_slice(writer);
     kv.encode_raw(&mut record);
     record.into()
-}
-
-/// Encodes a deletion, preceded by `writer`.
-pub(super) fn encode_tombstone(writer: &[u8], key: &Bytes) -> Bytes {
-    let kv = KeyValue {
-        key: key.clone(),
-        ..KeyValue::default()
-    };
-    encode(writer, &kv)
 }
 
 /// Decodes a whole record. Key and value share the memory of `record`.
@@ -257,7 +248,11 @@ mod tests {
 
     #[test]
     fn a_tombstone_holds_its_key_only() {
-        let record = encode_tombstone(&[], &Bytes::from_static(b"ab"));
+        let kv = KeyValue {
+            key: "ab".into(),
+            ..KeyValue::default()
+        };
+        let record = encode(&[], &kv);
         assert_eq!(&record[..], b"\x0a\x02ab");
     }
 }

@@ -46,8 +46,8 @@ pub struct Store {
     pub(super) hashing: Option<HashKv>,
     /// `HashKV` values computed by the last compactions, oldest first.
     pub(super) hashed: VecDeque<HashResult>,
-    /// Whether a transaction has made changes and is not finished.
-    pub(super) writing: bool,
+    /// Number of changes of the transaction that is not finished.
+    pub(super) open_changes: u32,
     /// Number of records that compactions removed since the store was loaded.
     pub(super) removed: u64,
     pub(super) buffer: RecordBuffer,
@@ -104,7 +104,7 @@ impl Store {
             pass: None,
             hashing: None,
             hashed: VecDeque::new(),
-            writing: false,
+            open_changes: 0,
             removed: 0,
             buffer: RecordBuffer::default(),
             writer: Bytes::new(),
@@ -135,6 +135,11 @@ impl Store {
         self.removed
     }
 
+    /// Returns true if a transaction has made changes and is not finished.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.open_changes > 0
+    }
+
     /// Asserts the invariants that hold between calls.
     pub fn check(&self) {
         assert!(self.revision >= 1, "the revision starts at one");
@@ -151,7 +156,7 @@ impl Store {
             self.finished < self.compacted,
             "a recorded compaction runs until it is finished"
         );
-        assert!(!self.writing, "a write transaction was not finished");
+        assert!(!self.is_writing(), "a write transaction was not finished");
     }
 }
 

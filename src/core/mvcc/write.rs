@@ -4,7 +4,8 @@
 //! Changes are applied to the index and the view immediately, so later operations of the
 //! transaction see them. A transaction cannot be rolled back: everything that can reject it is
 //! checked before its first change. The store revision advances in `finish`, and only if the
-//! transaction changed something.
+//! transaction changed something. Reads at the store revision therefore do not see a suspended
+//! transaction.
 
 use std::ops::ControlFlow;
 
@@ -16,7 +17,6 @@ use super::{
     key::KeyRange,
     key_index::KeyMeta,
     read::{RangeQuery, RangeResult, ReadError, fetch},
-    record,
     revision::{RecordKey, Revision},
     store::Store,
     walk::WalkResult,
@@ -47,7 +47,12 @@ pub struct TxnResult {
 impl Store {
     /// Opens a write transaction.
     pub fn write<'a, B: Backend>(&'a mut self, view: &'a mut View<B>) -> WriteTxn<'a, B> {
-        assert!(!self.writing, "a write transaction was not finished");
+        assert!(!self.is_writing(), "a write transaction was not finished");
+        self.resume(view)
+    }
+
+    /// Continues the suspended transaction, or opens one if there is none.
+    pub(crate) fn resume<'a, B: Backend>(&'a mut self, view: &'a mut View<B>) -> WriteTxn<'a, B> {
         WriteTxn {
             store: self,
             view,
@@ -78,9 +83,17 @@ impl<B: Backend> WriteTxn<'_, B> {
 
     /// Deletes the existing keys of a range and returns them in key order.
     pub fn delete_range(&mut self, key: &[u8], range_end: &[u8]) -> Vec<Bytes> {
+        self.delete_first(key, range_end, usize::MAX)
+    }
+
+    /// Deletes the first `keys_max` existing keys of a range and returns them in key order.
+    pub(crate) fn delete_first(&mut self, key: &[u8], end: &[u8], keys_max: usize) -> Vec<Bytes> {
         let mut keys = Vec::new();
-        let range = KeyRange::new(key, range_end);
+        let range = KeyRange::new(key, end);
         self.store.index.visit(range, i64::MAX, |key, _| {
+            if keys.len() == keys_max {
+                return ControlFlow::Break(());
+            }
             keys.push(Bytes::copy_from_slice(key));
             ControlFlow::Continue(())
         });
@@ -128,7 +141,12 @@ impl<B: Backend> WriteTxn<'_, B> {
     /// Returns the revision that reads of this transaction see. It is one above the store revision
     /// once the transaction has changed something.
     pub fn revision_seen(&self) -> i64 {
-        self.store.revision + i64::from(!self.events.is_empty())
+        self.store.revision + i64::from(self.store.is_writing())
+    }
+
+    /// Returns true if the transaction has changed something, also before it was resumed.
+    pub(crate) fn has_changes(&self) -> bool {
+        self.store.is_writing()
     }
 
     /// Returns the changes made so far.
@@ -136,20 +154,24 @@ impl<B: Backend> WriteTxn<'_, B> {
         &self.events
     }
 
+    /// Suspends the transaction until `Store::resume`. Returns the changes since it was opened or
+    /// resumed.
+    pub(crate) fn suspend(self) -> TxnResult {
+        TxnResult {
+            revision: self.revision_seen(),
+            events: self.events,
+        }
+    }
+
     /// Finishes the transaction and advances the store revision if something changed.
     pub fn finish(self) -> TxnResult {
         let revision = self.revision_seen();
-        if !self.store.has_writers && !self.store.writer.is_empty() && !self.events.is_empty() {
+        if !self.store.has_writers && !self.store.writer.is_empty() && self.store.is_writing() {
             let key = Bytes::from_static(Bucket::WRITERS_KEY);
             self.view.put(Bucket::Meta, key, Bytes::from_static(b"1"));
             self.store.has_writers = true;
         }
-        assert_eq!(
-            self.store.writing,
-            !self.events.is_empty(),
-            "a change makes a transaction unfinished"
-        );
-        self.store.writing = false;
+        self.store.open_changes = 0;
         self.store.revision = revision;
         TxnResult {
             revision,
@@ -160,21 +182,21 @@ impl<B: Backend> WriteTxn<'_, B> {
     fn delete(&mut self, key: &Bytes) {
         let at = self.next();
         self.store.index.delete(key, at);
-        let stored = RecordKey::tombstone(at).encode().to_bytes();
-        let record = record::encode_tombstone(&self.store.writer, key);
-        self.view.put(Bucket::Key, stored, record);
-        let kv = KeyValue {
+        let mut kv = KeyValue {
             key: key.clone(),
-            mod_revision: at.main,
             ..KeyValue::default()
         };
+        let store = &mut *self.store;
+        let (stored, record) = (store.buffer).record(RecordKey::tombstone(at), &store.writer, &kv);
+        self.view.put(Bucket::Key, stored, record);
+        kv.mod_revision = at.main;
         self.events.push(event(EventType::Delete, kv));
     }
 
     /// Returns the revision of the next change and marks the transaction as unfinished.
     fn next(&mut self) -> Revision {
-        self.store.writing = true;
-        let sub = u32::try_from(self.events.len()).expect("a transaction's changes fit in memory");
+        let sub = self.store.open_changes;
+        self.store.open_changes = sub.checked_add(1).expect("the changes fit in memory");
         self.store.counts.add(self.store.revision + 1);
         Revision::new(self.store.revision + 1, sub)
     }

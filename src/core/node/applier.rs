@@ -2,7 +2,7 @@
 //! batches to the backend, runs compaction in slices, and installs snapshots.
 //!
 //! Inputs: `ApplierInput`. Timers: the batch interval, the next slice of a compaction, the next
-//! part of a defragmentation.
+//! part of a defragmentation, the next slice of a large deletion.
 //! Invariants:
 //! - Entries are applied in order, each once. An entry and its effects share a batch.
 //! - `batch.consistent <= applied`: the backend is never ahead of the log.
@@ -10,6 +10,7 @@
 
 pub mod compaction;
 mod defragmentation;
+mod entries;
 mod hashes;
 mod maintenance;
 mod metrics;
@@ -29,22 +30,20 @@ use std::{
 use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeRequest};
 
 use self::{
-    compaction::BatchRemovals, defragmentation::Defragmentation, hashes::HashQueue,
-    metrics::ApplierMetrics, pacing::ReadPacer, ranges::RangeScheduler, reads::ReadsInFlight,
+    compaction::BatchRemovals, defragmentation::Defragmentation, entries::DeletionSlices,
+    hashes::HashQueue, metrics::ApplierMetrics, pacing::ReadPacer, ranges::RangeScheduler,
+    reads::ReadsInFlight,
 };
 use super::{
     NodeConfig,
     log_bytes::LogBytes,
-    mail::{
-        ApplierInput, ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, LocalRead, Mail,
-        MaintenanceInput, PeersInput, RaftStatus, TokensInput, WatchesInput,
-    },
+    mail::{ApplierInput, ConsensusInput, FrontendInput, LocalRead, Mail, PeersInput, RaftStatus},
     query,
     reconfigure::{MembershipChange, ReconfigureRules},
     ticket::{TicketOwner, Tickets},
 };
 use crate::{
-    apply::{AppliedEntry, Notice, Origin, StateMachine, read_limits::Callers, split_error},
+    apply::{StateMachine, split_error},
     backend::Backend,
     bound,
     kernel::{
@@ -89,6 +88,7 @@ pub struct Applier<B: Backend> {
     install: Option<SnapshotInstall>,
     /// Entries committed during the installation.
     deferred_entries: VecDeque<Entry>,
+    slices: DeletionSlices,
     defragmentation: Defragmentation,
     compaction_at: Option<Instant>,
     /// Revision of a finished compaction, and number of the batch with its last deletions.
@@ -183,6 +183,7 @@ impl<B: Backend> Applier<B> {
             pending_reads: BTreeMap::new(),
             install: None,
             deferred_entries: VecDeque::new(),
+            slices: DeletionSlices::new(),
             defragmentation: Defragmentation::new(config.defragment),
             compaction_at,
             compaction_done: None,
@@ -227,6 +228,7 @@ impl<B: Backend> Applier<B> {
     pub fn on_input(&mut self, input: ApplierInput, cx: &mut Context<'_, Mail>) {
         let outcome = match input {
             _ if self.has_failed => return,
+            input if self.slices.holds(&input) => return self.slices.hold(input),
             ApplierInput::Apply(entries) => self.on_apply(entries, cx),
             ApplierInput::Read { index, calls } => self.on_read(index, calls, cx),
             ApplierInput::Status { call, raft } => {
@@ -272,97 +274,6 @@ impl<B: Backend> Applier<B> {
         if let Err(fault) = outcome {
             self.has_failed = true;
             cx.emit(Effect::Halt(fault));
-        }
-    }
-
-    // ---- apply ----
-
-    fn on_apply(&mut self, entries: Vec<Entry>, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        if let Some(last) = entries.last() {
-            self.committed = self.committed.max(last.id.index);
-        }
-        if self.install.is_some() {
-            self.deferred_entries.extend(entries);
-            return Ok(());
-        }
-        self.apply_all(entries, cx)
-    }
-
-    fn apply_all(&mut self, entries: Vec<Entry>, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        let mut revisions = Vec::new();
-        let (mut applied_bytes, term) = (0, self.term);
-        let mut hashes = Vec::with_capacity(entries.len());
-        let mut callers = Callers::new(Some(Origin {
-            proposer: self.member,
-            request: self.first_request,
-        }));
-        for entry in entries {
-            let bytes = entry.data.len() as u64;
-            let leases = self.machine.lessor().len();
-            let applied = self.machine.apply_for(&entry, cx.now, &mut callers)?;
-            let lessor = self.machine.lessor();
-            self.metrics.on_applied(&applied, leases, lessor.len());
-            hashes.push(self.machine.state_hash());
-            applied_bytes += bytes;
-            if entry.id.term != self.term {
-                self.term = entry.id.term;
-                cx.send(Mail::Leases(LeasesInput::Term(self.term)));
-                cx.send(Mail::Maintenance(MaintenanceInput::Term(self.term)));
-            }
-            self.distribute(applied, &mut revisions, cx);
-        }
-        if self.term != term {
-            // Follows the results, so that the applied proposals are not resent.
-            cx.send(Mail::Frontend(FrontendInput::Term(self.term)));
-        }
-        let index = self.machine.applied_index();
-        self.log_bytes.applied(index, applied_bytes);
-        if !revisions.is_empty() {
-            cx.send(Mail::Watches(WatchesInput::Revisions(revisions)));
-        }
-        cx.send(Mail::Integrity(IntegrityInput::Applied { index, hashes }));
-        cx.send(Mail::Consensus(ConsensusInput::Applied { index }));
-        self.run_ready_reads(cx)?;
-        self.commit_or_schedule_batch(cx);
-        Ok(())
-    }
-
-    fn distribute(
-        &mut self,
-        applied: AppliedEntry,
-        revisions: &mut Vec<(i64, Vec<fated_proto::mvccpb::Event>)>,
-        cx: &mut Context<'_, Mail>,
-    ) {
-        revisions.extend(applied.revisions);
-        if let Some(change) = applied.conf_change {
-            cx.send(Mail::Consensus(ConsensusInput::ConfChange(change)));
-        }
-        for notice in applied.notices {
-            match notice {
-                Notice::Compacted { .. } => {
-                    self.compaction_at = Some(cx.now);
-                    cx.send(Mail::Watches(WatchesInput::Compacted));
-                }
-                Notice::Leases => self.reply_for_revoked_leases(cx),
-                Notice::Members => self.send_member_set(cx),
-                Notice::RemovalsAcknowledged { up_to } => {
-                    self.send_member_set(cx);
-                    cx.send(Mail::Frontend(FrontendInput::RemovalsAcknowledged {
-                        up_to,
-                    }));
-                }
-                Notice::Alarms => {}
-                Notice::TokensUsed(tokens) => cx.send(Mail::Tokens(TokensInput::Used(tokens))),
-            }
-        }
-        if let Some(origin) = applied.origin
-            && origin.proposer == self.member
-        {
-            cx.send(Mail::Frontend(FrontendInput::Applied {
-                request: origin.request,
-                index: applied.id.index,
-                result: applied.result,
-            }));
         }
     }
 
@@ -642,6 +553,9 @@ impl<B: Backend> Applier<B> {
 
     /// Returns the time at which `on_deadline` is due.
     pub fn deadline(&self) -> Option<Instant> {
+        if self.is_paused() {
+            return Some(self.slices.resume_at);
+        }
         let busy = self.can_continue_hash().then_some(Instant::ZERO);
         let commit_at = self
             .commit_at
@@ -657,6 +571,10 @@ impl<B: Backend> Applier<B> {
 
     /// Commits the open batch if it is due, and continues hashing, compaction and defragmentation.
     pub fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
+        self.resume(cx);
+        if self.is_paused() || self.has_failed {
+            return;
+        }
         self.continue_defragmentation(cx);
         let outcome = self
             .continue_hash(cx)
@@ -677,8 +595,12 @@ impl<B: Backend> Applier<B> {
     pub fn check(&self) {
         self.check_reads();
         assert!(
+            self.is_paused() || self.has_failed || !self.machine.has_unfinished_entry(),
+            "an unfinished entry is not continued"
+        );
+        assert!(
             self.pending_reads.keys().next().is_none_or(|index| {
-                *index > self.machine.applied_index() || self.install.is_some()
+                *index > self.machine.applied_index() || self.install.is_some() || self.is_paused()
             }),
             "a read waits for an index that is applied"
         );

@@ -371,6 +371,7 @@ pub enum WatchesInput {
     LeaderRequired {
         stream: StreamId,
     },
+    /// Applied revisions with their events. One that was applied in slices has none.
     Revisions(Vec<(i64, Vec<fated_proto::mvccpb::Event>)>),
     Compacted,
     /// The store was replaced by a snapshot of this revision. The store itself may have advanced

@@ -297,6 +297,13 @@ impl<B: Backend> Node<B> {
                 }
                 self.frontend.on_input(input, cx);
             }
+            // Raft must not replace its configuration before the entries that it has released.
+            Mail::Consensus(ConsensusInput::Restore { .. }) if self.applier.is_paused() => {
+                while self.applier.is_paused() {
+                    self.applier.resume(cx);
+                }
+                cx.send(mail);
+            }
             Mail::Consensus(mut input) => {
                 if let ConsensusInput::Step(message) = &mut input {
                     self.refill

@@ -493,6 +493,7 @@ fn put(key: &str, value: &str) -> rpc::PutRequest {
 }
 
 mod advisories;
+mod deletions;
 mod failover;
 mod leases;
 mod load;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use fated_proto::{
     etcdserverpb as rpc,
-    mvccpb::{Event, event::EventType},
+    mvccpb::{Event, KeyValue, event::EventType},
 };
 use prost::{
     Message,
-    encoding::{int64, message::encoded_len},
+    encoding::{encoded_len_varint, int64, key_len, message::encoded_len},
 };
 
 use super::{History, watcher::Watcher};
@@ -31,6 +31,8 @@ const _: () = assert!(size_of::<Event>() <= EVENT_OVERHEAD_BYTES);
 const WATCH_ID_TAG: u32 = 2;
 /// Field number of `WatchResponse.events`.
 const EVENTS_TAG: u32 = 11;
+/// Field number of `Event.prev_kv`.
+const PREV_KV_TAG: u32 = 3;
 
 /// Events in revision order, with and without the previous value.
 #[derive(Debug)]
@@ -59,8 +61,9 @@ pub(super) struct BatchEvent {
     /// Event without the previous value.
     pub event: Event,
     bytes: usize,
-    /// Event with the previous value, and its encoded size. Read when the first watch needs it.
-    with_prev: Option<(Event, usize)>,
+    /// Previous value, and the encoded size of the event with it. Read when the first watch needs
+    /// it.
+    previous: Option<(Option<KeyValue>, usize)>,
 }
 
 impl EventBatch {
@@ -81,6 +84,17 @@ impl EventBatch {
         }
     }
 
+    /// Reserves memory for this number of further events.
+    pub fn reserve(&mut self, count: usize) {
+        self.items.reserve_exact(count);
+    }
+
+    /// Appends further events of the last revision.
+    pub fn extend(&mut self, revision: i64, events: &[Event]) {
+        let items = events.iter().map(|event| BatchEvent::new(revision, event));
+        self.items.extend(items);
+    }
+
     /// Returns the events.
     pub fn items(&self) -> &[BatchEvent] {
         &self.items
@@ -98,10 +112,9 @@ impl EventBatch {
         for position in positions {
             let item = &mut self.items[*position];
             if watcher.prev_kv {
-                taken.push(item.with_prev(store)?.clone());
-            } else {
-                taken.push((item.event.clone(), item.bytes));
+                item.keep_previous(store)?;
             }
+            taken.push(item.for_watch(watcher, store)?);
         }
         Ok(taken)
     }
@@ -121,7 +134,7 @@ impl EventBatch {
                 return Ok(count);
             }
             revision = item.revision;
-            bytes += item.with_prev(store)?.1 - item.bytes;
+            bytes += item.keep_previous(store)? - item.bytes;
         }
         Ok(positions.len())
     }
@@ -185,7 +198,7 @@ impl BatchEvent {
             revision,
             bytes: encoded_len(EVENTS_TAG, &event),
             event,
-            with_prev: None,
+            previous: None,
         }
     }
 
@@ -194,20 +207,44 @@ impl BatchEvent {
         event_key(&self.event)
     }
 
-    fn with_prev(&mut self, store: &dyn History) -> Result<&(Event, usize), DiskError> {
-        if self.with_prev.is_none() {
-            let kv = self.event.kv.as_ref().expect("an event has a key");
-            let created =
-                self.event.r#type() == EventType::Put && kv.create_revision == kv.mod_revision;
-            let mut event = self.event.clone();
-            if !created {
-                let before = self.revision - i64::from(!mutant!("watch-shows-the-new-pair-as-old"));
-                event.prev_kv = store.at(&kv.key, before)?;
-            }
-            let bytes = encoded_len(EVENTS_TAG, &event);
-            self.with_prev = Some((event, bytes));
+    /// Returns the event in the form requested by the watch, and its encoded size.
+    pub fn for_watch(
+        &self,
+        watcher: &Watcher,
+        store: &dyn History,
+    ) -> Result<(Event, usize), DiskError> {
+        let (prev_kv, bytes) = match &self.previous {
+            _ if !watcher.prev_kv => (None, self.bytes),
+            Some(known) => known.clone(),
+            None => self.read_previous(store)?,
+        };
+        let event = Event {
+            prev_kv,
+            ..self.event.clone()
+        };
+        Ok((event, bytes))
+    }
+
+    /// Keeps the previous value for all watches. Returns the encoded size of the event with it.
+    fn keep_previous(&mut self, store: &dyn History) -> Result<usize, DiskError> {
+        let known = match self.previous.take() {
+            Some(known) => known,
+            None => self.read_previous(store)?,
+        };
+        Ok(self.previous.insert(known).1)
+    }
+
+    fn read_previous(&self, store: &dyn History) -> Result<(Option<KeyValue>, usize), DiskError> {
+        let kv = self.event.kv.as_ref().expect("an event has a key");
+        if self.event.r#type() == EventType::Put && kv.create_revision == kv.mod_revision {
+            return Ok((None, self.bytes));
         }
-        Ok(self.with_prev.as_ref().expect("the value was set above"))
+        let before = self.revision - i64::from(!mutant!("watch-shows-the-new-pair-as-old"));
+        let previous = store.at(&kv.key, before)?;
+        let added = (previous.as_ref()).map_or(0, |kv| encoded_len(PREV_KV_TAG, kv));
+        let body = self.event.encoded_len() + added;
+        let bytes = key_len(EVENTS_TAG) + encoded_len_varint(body as u64) + body;
+        Ok((previous, bytes))
     }
 }
 
@@ -248,30 +285,75 @@ pub(super) fn responses(
         !events.is_empty(),
         "a response without events would read as progress"
     );
-    let base = rpc::WatchResponse {
-        header: Some(header(revision)),
-        watch_id: id.get(),
-        ..Default::default()
-    };
-    let base_bytes = base.encoded_len() + HEADER_FILL_BYTES;
-    let total = base_bytes + events.iter().map(|(_, bytes)| bytes).sum::<usize>();
-    let limit = fragment_bytes.filter(|limit| total >= *limit);
-    let limit = limit.unwrap_or(usize::MAX);
-    // The `fragment` flag takes two bytes in each response except the last.
-    let empty_bytes = base_bytes + if limit < usize::MAX { 2 } else { 0 };
-    let mut parts = Vec::with_capacity(1);
-    let (mut part, mut part_bytes) = (base.clone(), empty_bytes);
-    for (event, bytes) in events {
-        if !part.events.is_empty() && part_bytes + bytes >= limit {
-            part.fragment = true;
-            parts.push((part, part_bytes as u64));
-            (part, part_bytes) = (base.clone(), empty_bytes);
-        }
-        part.events.push(event);
-        part_bytes += bytes;
+    let mut fragments = Fragments::new(id, revision, None);
+    let total = fragments.bytes + events.iter().map(|(_, bytes)| bytes).sum::<usize>();
+    if fragment_bytes.is_some_and(|limit| total >= limit) {
+        fragments = Fragments::new(id, revision, fragment_bytes);
     }
-    parts.push((part, part_bytes as u64));
-    parts
+    events.into_iter().for_each(|event| fragments.push(event));
+    fragments.finish()
+}
+
+/// Collects events in responses of a limited size.
+#[derive(Debug)]
+pub(super) struct Fragments {
+    complete: Vec<(rpc::WatchResponse, u64)>,
+    last: rpc::WatchResponse,
+    /// Encoded size of `last`, and of a response without events.
+    bytes: usize,
+    empty_bytes: usize,
+    limit: usize,
+}
+
+impl Fragments {
+    /// Begins a response. With a limit, only a fragment with a single event reaches it.
+    pub fn new(id: WatchId, revision: i64, limit: Option<usize>) -> Self {
+        let last = rpc::WatchResponse {
+            header: Some(header(revision)),
+            watch_id: id.get(),
+            ..Default::default()
+        };
+        // The `fragment` flag takes two bytes in each response except the last.
+        let bytes = last.encoded_len() + HEADER_FILL_BYTES + limit.map_or(0, |_| 2);
+        Self {
+            complete: Vec::with_capacity(1),
+            last,
+            bytes,
+            empty_bytes: bytes,
+            limit: limit.unwrap_or(usize::MAX),
+        }
+    }
+
+    /// Reserves memory for this number of events if they will be in one response.
+    pub fn reserve(&mut self, count: usize) {
+        if self.limit == usize::MAX {
+            self.last.events.reserve_exact(count);
+        }
+    }
+
+    /// Appends an event with its encoded size.
+    pub fn push(&mut self, (event, bytes): (Event, usize)) {
+        if !self.last.events.is_empty() && self.bytes + bytes >= self.limit {
+            let events = std::mem::take(&mut self.last.events);
+            let fragment = rpc::WatchResponse {
+                events,
+                fragment: true,
+                ..self.last.clone()
+            };
+            self.complete.push((fragment, self.bytes as u64));
+            self.bytes = self.empty_bytes;
+        }
+        self.last.events.push(event);
+        self.bytes += bytes;
+    }
+
+    /// Returns the responses with their encoded sizes. There are none without events.
+    pub fn finish(mut self) -> Vec<(rpc::WatchResponse, u64)> {
+        if !self.last.events.is_empty() {
+            self.complete.push((self.last, self.bytes as u64));
+        }
+        self.complete
+    }
 }
 
 /// Returns a header with only the revision. The caller sets the other fields.

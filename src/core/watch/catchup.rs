@@ -40,6 +40,9 @@ impl Hub {
     /// a request or an installed snapshot can create more work.
     pub fn catch_up(&mut self, store: &dyn History) -> Result<bool, DiskError> {
         self.compact_revision = max(self.compact_revision, store.compact_revision());
+        if self.continue_job(store)? {
+            return Ok(true);
+        }
         let picked = self.pick();
         let mut skipped = BTreeMap::new();
         let mut window: Option<HistoryWindow> = None;
@@ -56,19 +59,30 @@ impl Hub {
                 skipped.entry(watch.stream).or_insert(watch.id);
                 continue;
             }
-            let window = match &mut window {
-                Some(window) => window,
-                none => none.insert(self.read_window(next, store)?),
+            let is_first = window.is_none();
+            if is_first {
+                window = self.read_window(next, store)?;
+            }
+            let Some(current) = &mut window else {
+                self.begin_next_slice_with(*watch);
+                return Ok(true);
             };
-            if !(window.from..window.end).contains(&next) {
+            let small = self.large.small_events_max;
+            if !(current.from..current.end).contains(&next) {
                 skipped.entry(watch.stream).or_insert(watch.id);
-            } else if !self.large.is_large(window) {
-                examined += self.serve(*watch, next, window, store)?;
-            } else if let Some(work) = self.send_selection(*watch, window, true, store)? {
-                self.advance(*watch, window.end);
+            } else if !self.large.is_large(current) {
+                examined += self.serve(*watch, next, current, store)?;
+            } else if let Some(work) = self.send_selection(*watch, current, small, store)? {
+                self.advance(*watch, current.end);
                 examined += work;
-            } else {
+            } else if !self.large.make_space() {
                 self.wait_for_memory(watch.stream);
+                skipped.entry(watch.stream).or_insert(watch.id);
+            } else if let Some(window) = window.take_if(|_| is_first) {
+                self.start_response(*watch, window, store);
+                self.begin_next_slice_with(*watch);
+                return Ok(true);
+            } else {
                 skipped.entry(watch.stream).or_insert(watch.id);
             }
         }
@@ -77,6 +91,12 @@ impl Hub {
         }
         self.advance_catch_up_cursors(&picked, &skipped);
         Ok(self.needs_catch_up())
+    }
+
+    /// Makes a watch the first one after its job, so that no other one replaces the result.
+    fn begin_next_slice_with(&mut self, watch: WatchKey) {
+        let stream = self.streams.get_mut(&watch.stream).expect("it was picked");
+        (self.next_stream, stream.cursor) = (watch.stream, watch.id);
     }
 
     /// Returns the watches to visit. Begins with the stream at `next_stream`, and in each stream at
@@ -127,7 +147,12 @@ impl Hub {
         self.respond(watch.stream, answer);
     }
 
-    fn read_window(&mut self, from: i64, store: &dyn History) -> Result<HistoryWindow, DiskError> {
+    /// Returns the window that begins at `from`, or `None` after starting a job that reads it.
+    fn read_window(
+        &mut self,
+        from: i64,
+        store: &dyn History,
+    ) -> Result<Option<HistoryWindow>, DiskError> {
         assert!(
             from <= self.revision,
             "catch-up must not start after the hub's revision"
@@ -137,30 +162,28 @@ impl Hub {
             "catch-up must not read compacted revisions"
         );
         if let Some(window) = self.large.take_cached(from, store) {
-            return Ok(window);
+            return Ok(Some(window));
         }
-        let cached = self.large.cached_revision().filter(|cached| *cached > from);
-        let to = cached.map_or(self.revision, |cached| cached - 1);
         let (revisions_max, bytes_max) =
             (self.settings.catchup_revisions, self.settings.catchup_bytes);
-        let (revisions, mut end) = store.events(from, to, revisions_max, bytes_max)?;
+        let ahead = i64::try_from(revisions_max.max(1)).unwrap_or(i64::MAX);
+        let end = from.saturating_add(ahead).min(self.revision + 1);
+        let to = match store.first_large(from..end, self.large.small_events_max) {
+            Some(cursor) if cursor.next.main == from => {
+                self.start_reading(cursor, store);
+                return Ok(None);
+            }
+            Some(cursor) => cursor.next.main - 1,
+            None => end - 1,
+        };
+        let (revisions, end) = store.events(from, to, revisions_max, bytes_max)?;
         assert!(end > from, "reading history makes progress");
         assert!(
             end <= self.revision + 1,
             "the store reads no further than requested"
         );
         let revisions = revisions.iter().map(|(at, events)| (*at, &events[..]));
-        let is_large = |(_, events): &(i64, &[Event])| events.len() > self.large.small_events_max;
-        if let Some((at, events)) = revisions.clone().find(is_large) {
-            let large = HistoryWindow::new(at, at + 1, [(at, events)]);
-            if at == from {
-                return Ok(large);
-            }
-            self.large.maybe_cache(large, store);
-            end = at;
-        }
-        let revisions = revisions.take_while(|(at, _)| *at < end);
-        Ok(HistoryWindow::new(from, end, revisions))
+        Ok(Some(HistoryWindow::new(from, end, revisions)))
     }
 
     /// Sends a watch its events of the window, or only the first revisions if their previous values
@@ -255,15 +278,22 @@ impl HistoryWindow {
         let items = batch.items();
         assert!(items.first().is_none_or(|first| first.revision >= from));
         assert!(items.last().is_none_or(|last| last.revision < end));
-        let mut by_key: Vec<usize> = (0..items.len()).collect();
-        by_key.sort_by(|left, right| items[*left].key().cmp(items[*right].key()));
-        Self {
+        let mut window = Self {
             from,
             end,
             batch,
             built: BTreeMap::new(),
-            by_key,
-        }
+            by_key: Vec::new(),
+        };
+        window.sort();
+        window
+    }
+
+    /// Orders the events by key. Must be called after events were added to the batch.
+    pub fn sort(&mut self) {
+        let items = self.batch.items();
+        self.by_key = (0..items.len()).collect();
+        (self.by_key).sort_by(|left, right| items[*left].key().cmp(items[*right].key()));
     }
 
     /// Returns the positions of the events on these keys, in revision order.

@@ -77,7 +77,7 @@ pub struct HubCounters {
     pub events_sent: u64,
     /// Number of times a watch caught up with the history since boot.
     pub caught_up: u64,
-    /// Number of times a synced watch fell behind because its stream was blocked, since boot.
+    /// Number of times a synced watch fell behind, for example on a blocked stream, since boot.
     pub fell_behind: u64,
     /// Number of times an installed snapshot made a synced watch read history, since boot.
     pub set_back: u64,
@@ -180,7 +180,7 @@ impl Hub {
 
     /// Sends the events of an applied revision to the synced watches. Must be called exactly once
     /// for every revision, in order, after the store has applied it. `events` contains all events
-    /// of the revision.
+    /// of the revision, or none if the watches must read them from the store.
     pub fn on_revision(
         &mut self,
         revision: i64,
@@ -198,6 +198,12 @@ impl Hub {
         );
         self.revision = revision;
         if self.streams.is_empty() {
+            return Ok(());
+        }
+        if events.is_empty() {
+            let bounds = store.key_bounds(revision);
+            let is_changed = |span: &WatchSpan| bounds.is_none_or(|keys| span.overlaps(keys));
+            self.fell_behind += self.rewind_synced_watches(revision - 1, is_changed);
             return Ok(());
         }
         if events.len() > self.large.small_events_max {
@@ -245,19 +251,21 @@ impl Hub {
         );
         let old = mem::replace(&mut self.revision, revision);
         assert!(revision >= old, "an installed snapshot is never older");
-        self.rewind_synced_watches(old, store);
+        self.compact_revision = max(self.compact_revision, store.compact_revision());
+        self.set_back += self.rewind_synced_watches(old, |_| true);
     }
 
-    /// Makes the synced watches read the revisions after `old` from the history.
-    fn rewind_synced_watches(&mut self, old: i64, store: &dyn History) {
-        self.compact_revision = max(self.compact_revision, store.compact_revision());
+    /// Makes the selected synced watches read the revisions after `old` from the history. Returns
+    /// their number.
+    fn rewind_synced_watches(&mut self, old: i64, select: impl Fn(&WatchSpan) -> bool) -> u64 {
+        let mut count = 0;
         for (stream, found) in &mut self.streams {
             for (id, watcher) in &mut found.watches {
                 let WatchPosition::Synced { from } = watcher.position else {
                     continue;
                 };
                 let next = from.max(old + 1);
-                if next <= self.revision {
+                if next <= self.revision && select(&watcher.span) {
                     let watch = WatchKey {
                         stream: *stream,
                         id: *id,
@@ -265,13 +273,14 @@ impl Hub {
                     self.synced.remove(&watcher.span, watch);
                     watcher.position = WatchPosition::Behind { next };
                     found.behind.insert(*id);
-                    self.set_back += 1;
+                    count += 1;
                 }
             }
             if found.is_ready() {
                 self.ready.insert(*stream);
             }
         }
+        count
     }
 
     /// Returns the time of the next call of `on_deadline`.
@@ -343,7 +352,7 @@ impl Hub {
     /// Returns true if `catch_up` has work to do. Requests, credit and installed snapshots can
     /// create work, so the caller checks this after each of them.
     pub fn needs_catch_up(&self) -> bool {
-        !self.ready.is_empty()
+        !self.ready.is_empty() || self.large.job.is_some()
     }
 
     /// Returns the counters for metrics.

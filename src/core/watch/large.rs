@@ -3,6 +3,7 @@
 //! The events of such a revision are sorted by key, so that the events of a watch are one slice of
 //! them. Watches with the same slice and options share their responses. A watch whose responses
 //! exceed the work of a step falls behind, and catch-up serves it from the same sorted events.
+//! Catch-up reads such a revision and builds its large responses in `slices`.
 //!
 //! A response cannot be smaller than its revision, so the windows of streams do not limit the
 //! memory of large ones. They have a common budget. A stream that needs a new one waits while the
@@ -18,12 +19,14 @@ use std::{
 };
 
 use fated_proto::{etcdserverpb as rpc, mvccpb::Event};
+use prost::Message;
 
 use super::{
     History,
-    batch::{event_key, overhead_bytes, responses, watch_id_bytes},
+    batch::{event_key, header, overhead_bytes, responses, watch_id_bytes},
     catchup::HistoryWindow,
     hub::Hub,
+    slices::LargeJob,
     watcher::{WatchKey, WatchPosition, Watcher},
 };
 use crate::kernel::{ApiError, DiskError, StreamId, WatchId};
@@ -38,7 +41,7 @@ pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of sweeps without progress after which a stream is ended, if others wait for its memory.
 pub(super) const STALLED_SWEEPS_MAX: u32 = 5;
 /// Watch id with the longest encoding. Shared responses leave space for it.
-const LONGEST_ID: WatchId = WatchId::STREAM;
+pub(super) const LONGEST_ID: WatchId = WatchId::STREAM;
 
 /// Everything that determines the responses of a watch for one revision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -67,6 +70,8 @@ pub(super) struct LargeRevisions {
     pub small_events_max: usize,
     /// Memory of `responses` at which no further one is built.
     pub bytes_max: u64,
+    /// Work of catch-up that takes several slices.
+    pub job: Option<Box<LargeJob>>,
     cached: Option<CachedRevision>,
     responses: BTreeMap<ResponsesKey, ChargedResponse>,
     holders: BTreeMap<StreamId, ResponseHolder>,
@@ -107,6 +112,7 @@ impl Default for LargeRevisions {
         Self {
             small_events_max: crate::bound!("watch small_events", SMALL_EVENTS_MAX),
             bytes_max: crate::bound!("watch large_bytes", LARGE_RESPONSES_BYTES_MAX),
+            job: None,
             cached: None,
             responses: BTreeMap::new(),
             holders: BTreeMap::new(),
@@ -133,11 +139,6 @@ impl LargeRevisions {
         }
     }
 
-    /// Returns the cached revision.
-    pub fn cached_revision(&self) -> Option<i64> {
-        self.cached.as_ref().map(|cached| cached.window.from)
-    }
-
     /// Removes and returns the cached window if it has this revision and is still valid.
     pub fn take_cached(&mut self, revision: i64, store: &dyn History) -> Option<HistoryWindow> {
         let cached = self.cached.take_if(|it| it.window.from == revision)?;
@@ -150,7 +151,7 @@ impl LargeRevisions {
     }
 
     /// Returns true if a further response may be built. Frees consumed responses if necessary.
-    fn make_space(&mut self) -> bool {
+    pub fn make_space(&mut self) -> bool {
         if self.bytes() >= self.bytes_max {
             self.responses.retain(|_, response| response.holders > 0);
         }
@@ -164,10 +165,10 @@ impl LargeRevisions {
         Some((*header, Arc::clone(&response.fragments)))
     }
 
-    /// Records that a response was sent on a stream, which now has `in_flight` unconsumed bytes.
-    fn hold(&mut self, key: ResponsesKey, fragments: SharedFragments, sent: (StreamId, u64)) {
-        let (stream, in_flight) = sent;
-        let response = self.responses.entry(key).or_insert_with(|| {
+    /// Counts a response towards the budget, unless it is known. Without a holder, it stays until
+    /// the next sweep or until its memory is needed.
+    fn charge(&mut self, key: ResponsesKey, fragments: SharedFragments) -> &mut ChargedResponse {
+        self.responses.entry(key).or_insert_with(|| {
             let sizes = fragments.iter();
             let sizes = sizes.map(|(response, bytes)| bytes + overhead_bytes(response));
             ChargedResponse {
@@ -175,8 +176,13 @@ impl LargeRevisions {
                 fragments,
                 holders: 0,
             }
-        });
-        response.holders += 1;
+        })
+    }
+
+    /// Records that a response was sent on a stream, which now has `in_flight` unconsumed bytes.
+    fn hold(&mut self, key: ResponsesKey, fragments: SharedFragments, sent: (StreamId, u64)) {
+        let (stream, in_flight) = sent;
+        self.charge(key, fragments).holders += 1;
         let holder = self.holders.entry(stream).or_default();
         holder.responses.push((key, in_flight));
     }
@@ -220,9 +226,10 @@ impl Hub {
             if matches!(position, WatchPosition::Synced { from } if from > revision) {
                 continue;
             }
+            let events_max = if work < work_max { usize::MAX } else { 0 };
             let sent = match stream.is_blocked() {
                 true => None,
-                false => self.send_selection(watch, &mut window, work < work_max, store)?,
+                false => self.send_selection(watch, &mut window, events_max, store)?,
             };
             work += sent.unwrap_or(0);
             if sent.is_none() {
@@ -238,23 +245,18 @@ impl Hub {
     }
 
     /// Sends a watch its events of a window with one revision. Returns the number of events that
-    /// were copied, or `None` if nothing was sent because the responses may not be built now.
+    /// were copied, or `None` if nothing was sent because the responses may not be built now:
+    /// they have more than `events_max` events, or the budget is used up.
     pub(super) fn send_selection(
         &mut self,
         watch: WatchKey,
         window: &mut HistoryWindow,
-        may_build: bool,
+        events_max: usize,
         store: &dyn History,
     ) -> Result<Option<usize>, DiskError> {
         let watcher = &self.streams[&watch.stream].watches[&watch.id];
-        let keys = window.key_range(&watcher.span);
-        let selection = EventSelection {
-            revision: window.from,
-            keys: (keys.start, keys.end),
-            options: watcher.options(),
-            compacted: store.compact_revision(),
-            term: self.shared_header.raft_term,
-        };
+        let selection = self.selection(watcher, window, store);
+        let keys = selection.keys.0..selection.keys.1;
         let is_large = keys.len() > self.large.small_events_max;
         let built = window.built.get(&selection).cloned();
         let known = built
@@ -262,7 +264,9 @@ impl Hub {
             .or_else(|| self.large.find(selection, watcher.header_revision));
         let ((header, fragments), work) = match known {
             Some(known) => (known, 0),
-            None if !may_build || (is_large && !self.large.make_space()) => return Ok(None),
+            None if keys.len() > events_max || (is_large && !self.large.make_space()) => {
+                return Ok(None);
+            }
             None => {
                 let fragments = self.build_fragments(watcher, window, store)?;
                 if !is_large || fragments.is_empty() {
@@ -290,6 +294,33 @@ impl Hub {
         Ok(Some(work))
     }
 
+    fn selection(
+        &self,
+        watcher: &Watcher,
+        window: &HistoryWindow,
+        store: &dyn History,
+    ) -> EventSelection {
+        let keys = window.key_range(&watcher.span);
+        EventSelection {
+            revision: window.from,
+            keys: (keys.start, keys.end),
+            options: watcher.options(),
+            compacted: store.compact_revision(),
+            term: self.shared_header.raft_term,
+        }
+    }
+
+    /// Stores the responses that a job has built, where `send_selection` finds them.
+    pub(super) fn keep_fragments(
+        &mut self,
+        (watcher, window): (&Watcher, &HistoryWindow),
+        fragments: Vec<(rpc::WatchResponse, u64)>,
+        store: &dyn History,
+    ) {
+        let key = (self.selection(watcher, window, store), self.revision);
+        self.large.charge(key, self.share(fragments));
+    }
+
     fn build_fragments(
         &self,
         watcher: &Watcher,
@@ -303,8 +334,14 @@ impl Hub {
         }
         let events = window.batch.take(&positions, watcher, store)?;
         let fragment_bytes = watcher.fragment.then_some(self.settings.fragment_bytes);
-        let fragments = responses(LONGEST_ID, self.revision, events, fragment_bytes);
+        Ok(self.share(responses(LONGEST_ID, self.revision, events, fragment_bytes)))
+    }
+
+    /// Completes the headers of responses that were built for `LONGEST_ID`.
+    fn share(&self, fragments: Vec<(rpc::WatchResponse, u64)>) -> SharedFragments {
         let share = |(mut response, bytes): (rpc::WatchResponse, u64)| {
+            let built_bytes = response.header.unwrap_or_default().encoded_len();
+            let bytes = bytes + header(self.revision).encoded_len() as u64 - built_bytes as u64;
             response.watch_id = 0;
             response.header = Some(rpc::ResponseHeader {
                 revision: self.revision,
@@ -314,7 +351,7 @@ impl Hub {
             let bytes = bytes - watch_id_bytes(LONGEST_ID) as u64;
             (Arc::new(response), bytes)
         };
-        Ok(fragments.into_iter().map(share).collect())
+        fragments.into_iter().map(share).collect()
     }
 
     /// Suspends the catch-up of a stream until a large response is consumed.

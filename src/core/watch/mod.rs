@@ -26,13 +26,14 @@ mod group;
 mod hub;
 mod interval;
 mod large;
+mod slices;
 mod stream;
 mod watcher;
 
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 pub use hub::{Hub, HubCounters};
 pub(crate) use large::SWEEP_INTERVAL;
@@ -42,6 +43,7 @@ use fated_proto::mvccpb::{Event, KeyValue};
 use crate::{
     bound,
     kernel::{DiskError, limits},
+    mvcc::RevisionCursor,
 };
 
 /// Filter that the API layer adds to a create request if the signed token of its stream has
@@ -75,6 +77,28 @@ pub trait History {
         revisions_max: usize,
         bytes_max: usize,
     ) -> Result<Replay, DiskError>;
+
+    /// Returns the lowest and the highest key that a revision changes, if they are known.
+    fn key_bounds(&self, _revision: i64) -> Option<[&[u8]; 2]> {
+        None
+    }
+
+    /// Returns the start of the first of these revisions that has more than `events_max` events.
+    /// The hub reads it with `part`. By default it reads all revisions with `events`.
+    fn first_large(&self, _revisions: Range<i64>, _events_max: usize) -> Option<RevisionCursor> {
+        None
+    }
+
+    /// Returns the next events of a revision that is not compacted, from one to `events_max`, and
+    /// advances the cursor. The default reads the whole revision for each part.
+    fn part(&self, at: &mut RevisionCursor, events_max: usize) -> Result<Vec<Event>, DiskError> {
+        let (revisions, _) = self.events(at.next.main, at.next.main, 1, usize::MAX)?;
+        let all = revisions.into_iter().flat_map(|(_, events)| events);
+        let part = Vec::from_iter(all.skip(at.next.sub as usize).take(events_max));
+        at.next.sub += part.len() as u32;
+        at.left -= part.len();
+        Ok(part)
+    }
 }
 
 /// Limits and intervals of a hub.

@@ -90,6 +90,14 @@ impl HubFixture {
         }
     }
 
+    /// Reports a new revision like one that was applied in slices.
+    fn notify_without_events(&mut self) {
+        if self.summarize < self.log.revision() {
+            self.summarize += 1;
+            (self.hub.on_revision(self.summarize, &[], &self.log)).unwrap();
+        }
+    }
+
     fn install(&mut self) {
         self.install_at(self.log.revision());
     }

@@ -41,6 +41,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("PROXY_CACHE_BYTES_MAX", 512, 32 << 10),
     ("PROXY_WRITES_MAX", 1, 4),
     ("STREAM_WINDOW_BYTES", 512, 8 << 10),
+    ("apply slice_keys", 1, 6),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {

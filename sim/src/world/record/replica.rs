@@ -227,7 +227,8 @@ impl ExpectedState {
     pub fn is_due(&mut self, boot: u64, node: &Node<Store>) -> bool {
         let applied = node.machine().applied_index();
         // During the installation of a snapshot, the applied index of raft is ahead of the state.
-        if applied.is_zero() || node.raft().applied() != applied {
+        let is_divided = node.machine().has_unfinished_entry();
+        if applied.is_zero() || node.raft().applied() != applied || is_divided {
             return false;
         }
         let running = node.machine().store().compaction_running();

@@ -8,7 +8,6 @@ use prost::Message;
 
 use super::*;
 use crate::{
-    apply::AppliedEntry,
     backend::Memory,
     kernel::{ApiError, EntryId, Response, Term},
     raft::{Entry, EntryKind},

@@ -42,7 +42,7 @@ fn apply(machine: &mut StateMachine<Memory>, body: Body, mut callers: Callers) -
         kind: EntryKind::Normal,
         data: command.encode_to_vec().into(),
     };
-    let applied = machine.apply_for(&entry, Instant::ZERO, &mut callers);
+    let applied = machine.apply_for(&entry, Instant::ZERO, &mut callers, usize::MAX);
     applied.unwrap()
 }
 

@@ -29,7 +29,9 @@ impl<B: Backend> Applier<B> {
 
     /// Returns the start time of the oldest commit in progress.
     pub fn commits_since(&self) -> Option<Instant> {
-        self.commits.front().map(|commit| commit.started_at)
+        // A pause holds the completions, so the commits may have ended.
+        let oldest = self.commits.front().filter(|_| !self.is_paused());
+        oldest.map(|commit| commit.started_at)
     }
 
     /// Sends the backlog and the space usage of this member to admission.

@@ -27,6 +27,7 @@ enum WatchStep {
     /// Puts, deletes or skips each key. The hub gets the revision immediately or later.
     Write([u8; 5], bool),
     Tell,
+    WriteInSlices([u8; 5]),
     Compact(i64),
     /// Writes that arrive in a snapshot.
     Install([u8; 5]),
@@ -68,6 +69,7 @@ fn steps() -> impl Strategy<Value = WatchStep> {
         16 => (writes(), prop::bool::weighted(0.8))
             .prop_map(|(keys, now)| WatchStep::Write(keys, now)),
         3 => Just(WatchStep::Tell),
+        4 => writes().prop_map(WatchStep::WriteInSlices),
         2 => (0..6_i64).prop_map(WatchStep::Compact),
         1 => writes().prop_map(WatchStep::Install),
         10 => Just(WatchStep::Slice),
@@ -158,6 +160,11 @@ impl CheckedHub {
                 if now {
                     fixture.notify();
                 }
+            }
+            WatchStep::WriteInSlices(keys) => {
+                fixture.notify();
+                write(&mut fixture.log, keys);
+                fixture.notify_without_events();
             }
             WatchStep::Tell => fixture.notify(),
             WatchStep::Compact(back) => {

@@ -1,12 +1,13 @@
 //! Tests the work and memory of revisions with many events for many watches.
 
-use std::{cell::Cell, collections::BTreeSet, sync::Arc};
+use std::{cell::Cell, collections::BTreeSet, ops::Range, sync::Arc};
 
-use fated_proto::mvccpb::KeyValue;
+use fated_proto::mvccpb::{Event, KeyValue};
 
 use super::*;
 use crate::{
     kernel::DiskError,
+    mvcc::RevisionCursor,
     watch::{Replay, large::STALLED_SWEEPS_MAX},
 };
 
@@ -15,7 +16,8 @@ const KEYS: usize = 100;
 /// Store that counts the reads of the hub.
 struct CountingLog<'a> {
     log: &'a EventLog,
-    replays: Cell<usize>,
+    /// Number of events that were read.
+    replayed: Cell<usize>,
     lookups: Cell<usize>,
 }
 
@@ -33,9 +35,18 @@ impl History for CountingLog<'_> {
         self.log.at(key, revision)
     }
 
-    fn events(&self, from: i64, to: i64, count: usize, bytes: usize) -> Result<Replay, DiskError> {
-        self.replays.set(self.replays.get() + 1);
-        self.log.events(from, to, count, bytes)
+    fn events(&self, _: i64, _: i64, _: usize, _: usize) -> Result<Replay, DiskError> {
+        panic!("a large revision is read in parts")
+    }
+
+    fn first_large(&self, revisions: Range<i64>, events_max: usize) -> Option<RevisionCursor> {
+        self.log.first_large(revisions, events_max)
+    }
+
+    fn part(&self, at: &mut RevisionCursor, events_max: usize) -> Result<Vec<Event>, DiskError> {
+        let part = self.log.part(at, events_max)?;
+        self.replayed.set(self.replayed.get() + part.len());
+        Ok(part)
     }
 }
 
@@ -105,7 +116,7 @@ fn watches_share_a_large_revision() {
         }
         let store = CountingLog {
             log: &fixture.log,
-            replays: Cell::new(0),
+            replayed: Cell::new(0),
             lookups: Cell::new(0),
         };
         let mut sent = Vec::new();
@@ -114,8 +125,10 @@ fn watches_share_a_large_revision() {
                 fixture.hub.credit(stream, u64::MAX);
                 sent.push(response);
             }
+            let work = store.replayed.get() + store.lookups.get();
             fixture.hub.catch_up(&store).unwrap();
             fixture.hub.check();
+            assert!(store.replayed.get() + store.lookups.get() <= work + 10);
         }
         assert_eq!(sent.len(), 40);
         assert!(sent.iter().all(|response| response.events.len() == KEYS));
@@ -125,7 +138,7 @@ fn watches_share_a_large_revision() {
             sent.iter().map(Arc::as_ptr).collect::<BTreeSet<_>>().len(),
             2
         );
-        assert_eq!(store.replays.get(), usize::from(is_late));
+        assert_eq!(store.replayed.get(), KEYS * usize::from(is_late));
         assert!(store.lookups.get() <= KEYS);
         fixture.hub.sweep();
         fixture.hub.sweep();
@@ -140,7 +153,7 @@ fn different_ranges_are_served_in_slices() {
     (1..=40).for_each(|stream| watch(&mut fixture, stream, stream, Default::default()));
     delete_all(&mut fixture);
     let mut served = 0;
-    for _ in 0..40 {
+    for _ in 0..1000 {
         let sent = take_shared(&mut fixture.hub);
         let mut copied = 0;
         for (stream, response) in &sent {
@@ -176,6 +189,45 @@ fn stalled_streams_give_up_the_budget() {
     assert!(streams(&mut fixture.hub).eq([StreamId::new(3)]));
     (0..=STALLED_SWEEPS_MAX).for_each(|_| fixture.hub.sweep());
     assert!(fixture.take().is_empty(), "no stream waits for memory");
+}
+
+/// Goal: a revision without listed events delays only the watches of its keys.
+#[test]
+fn other_watches_stay_synced() {
+    let mut fixture = filled_hub(2);
+    watch(&mut fixture, 1, 99, Default::default());
+    watch(&mut fixture, 2, 100, Default::default());
+    fixture.log.write(&[], &["k098", "k099"]);
+    fixture.notify_without_events();
+    assert_eq!(fixture.hub.counters().watchers_behind, 1);
+    fixture.catch_up();
+    assert_eq!(fixture.take_events(), [("k099".to_owned(), 3)]);
+}
+
+/// Goal: a compaction between two slices removes the previous values of all events or of none.
+#[test]
+fn a_compaction_restarts_a_response() {
+    for slices in 0..40 {
+        let mut fixture = filled_hub(1);
+        let base = rpc::WatchCreateRequest {
+            prev_kv: true,
+            ..Default::default()
+        };
+        watch(&mut fixture, 1, 0, base);
+        let keys = keys();
+        let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+        fixture.log.write(&[], &keys);
+        fixture.notify_without_events();
+        let is_complete = (0..slices).any(|_| !fixture.slice());
+        fixture.compact(3);
+        fixture.catch_up();
+        let [(_, response)] = &take_shared(&mut fixture.hub)[..] else {
+            panic!("one response");
+        };
+        assert_eq!(response.events.len(), KEYS);
+        let mut events = response.events.iter();
+        assert!(events.all(|it| it.prev_kv.is_some() == is_complete));
+    }
 }
 
 /// Goal: previous values count towards the size of a catch-up batch.

@@ -1,6 +1,7 @@
 //! Simple store for tests, and clients that compare every response with it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 use bytes::Bytes;
 use fated_proto::{
@@ -10,6 +11,7 @@ use fated_proto::{
 use prost::Message;
 
 use crate::kernel::{ApiError, DiskError, StreamId, StreamItem};
+use crate::mvcc::{Revision, RevisionCursor};
 use crate::watch::{History, HubSettings, Replay, batch};
 
 /// Log of all events. Compaction only forbids access to old revisions.
@@ -86,6 +88,20 @@ impl History for EventLog {
         let last = past.find(|event| kv(event).key == key);
         let put = last.filter(|event| event.r#type() == EventType::Put);
         Ok(put.map(|event| kv(event).clone()))
+    }
+
+    fn key_bounds(&self, revision: i64) -> Option<[&[u8]; 2]> {
+        let keys = self.events_at(revision).iter().map(|it| &kv(it).key[..]);
+        Some([keys.clone().min()?, keys.max()?]).filter(|_| revision % 4 != 0)
+    }
+
+    fn first_large(&self, revisions: Range<i64>, events_max: usize) -> Option<RevisionCursor> {
+        let start = |main| RevisionCursor {
+            next: Revision::new(main, 0),
+            left: self.events_at(main).len(),
+        };
+        let mut starts = revisions.filter(|main| *main >= 2).map(start);
+        starts.find(|start| start.left > events_max)
     }
 
     fn events(

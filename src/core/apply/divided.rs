@@ -1,0 +1,200 @@
+//! Applies an entry that deletes many keys in slices, so that the member stays responsive.
+//!
+//! Between two slices, the write transaction of the store is suspended. The events of each slice
+//! are hashed and then dropped, so their memory does not grow with the entry. Watches read them
+//! from the store.
+//!
+//! Invariants:
+//! - Records, response and state hash do not depend on the size of the slices.
+//! - An entry is divided only after all checks that can reject it.
+//! - The write batch is not cut before the last slice.
+
+use bytes::Bytes;
+use fated_proto::{
+    etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse},
+    fated::command::LeaseRevoke,
+    mvccpb::Event,
+};
+
+use super::{
+    AppliedEntry, ApplyError, Origin, StateMachine,
+    hash::EntryHash,
+    kv::{self, header},
+    txn::{self, BranchPath, BranchRun},
+};
+use crate::{
+    backend::Backend,
+    kernel::{EncodedRange, Response},
+    lease::Lessor,
+    mutant,
+    mvcc::{ReadBudget, WriteTxn},
+};
+
+/// Remaining work of a command that deletes keys.
+pub(super) enum DivisibleWrite {
+    Delete(Deletion),
+    Txn(BranchRun, BranchPath),
+    Revoke(LeaseRevoke),
+}
+
+/// Entry between two of its slices.
+pub(super) struct UnfinishedEntry {
+    pub write: Box<DivisibleWrite>,
+    pub origin: Option<Origin>,
+    pub op: Option<&'static str>,
+    /// Budget of the results, if a caller waits for them.
+    pub budget: Option<ReadBudget>,
+    pub hash: EntryHash,
+}
+
+/// Revision that spans several slices, with the lowest and the highest key that it changes.
+pub(super) struct DividedRevision {
+    pub revision: i64,
+    pub keys: [Bytes; 2],
+}
+
+/// Result of one slice of a command.
+pub(super) enum SliceOutcome {
+    Done(Response),
+    Paused(Box<DivisibleWrite>),
+}
+
+/// State that the operations of one slice share.
+pub(super) struct WriteSlice<'a, B: Backend> {
+    pub txn: WriteTxn<'a, B>,
+    pub lessor: &'a mut Lessor,
+    pub budget: &'a mut ReadBudget,
+    /// Number of keys that the slice may still delete.
+    keys_left: usize,
+}
+
+/// Deletion of a range, and its response so far.
+pub(super) struct Deletion {
+    /// Its `prev_kv` is cleared once the previous records are read.
+    request: DeleteRangeRequest,
+    response: DeleteRangeResponse,
+}
+
+impl Deletion {
+    pub fn new(request: DeleteRangeRequest) -> Self {
+        let response = DeleteRangeResponse::default();
+        Self { request, response }
+    }
+
+    /// Deletes keys until the slice is used up. Returns the response after the last one. It has the
+    /// previous records only if the budget permits it.
+    pub fn advance<B: Backend>(
+        &mut self,
+        slice: &mut WriteSlice<'_, B>,
+    ) -> Result<Option<DeleteRangeResponse>, ApplyError> {
+        let needs_previous = std::mem::take(&mut self.request.prev_kv);
+        let (key, range_end) = (&self.request.key, &self.request.range_end);
+        let query = kv::span_query(key, range_end);
+        if needs_previous
+            && let Some(walked) = slice.txn.reader().read_encoded(&query, slice.budget)?
+        {
+            self.response.prev_kvs = EncodedRange::records(walked.parts);
+        }
+        let deleted = slice.txn.delete_first(key, range_end, slice.keys_left);
+        deleted.iter().for_each(|key| slice.lessor.detach(key));
+        self.response.deleted += deleted.len() as i64;
+        slice.keys_left -= deleted.len();
+        if slice.keys_left == 0 && !mutant!("deletion-ends-with-its-slice") {
+            return Ok(None);
+        }
+        self.response.header = header(slice.txn.revision_seen());
+        Ok(Some(std::mem::take(&mut self.response)))
+    }
+}
+
+impl<B: Backend> StateMachine<B> {
+    /// Returns true if an entry has been applied in part. Its deletions are then in the view and
+    /// missing from the leases, but reads at the revision of the store do not see them.
+    #[doc(hidden)]
+    pub fn has_unfinished_entry(&self) -> bool {
+        self.unfinished.is_some()
+    }
+
+    /// Drops the events of the latest slice that belong to a revision with several slices. The
+    /// last slice leaves that revision in the list, without events.
+    pub(crate) fn drop_divided_events(&mut self, revisions: &mut Vec<(i64, Vec<Event>)>) {
+        // A slice that begins or continues such a revision has no events before those of it.
+        let Some((revision, events)) = revisions.first_mut() else {
+            return;
+        };
+        let earlier = self.divided.as_ref().filter(|it| it.revision == *revision);
+        let is_open = *revision > self.store.revision();
+        if earlier.is_none() && !is_open {
+            return;
+        }
+        let keys = events.iter().filter_map(|it| Some(&it.kv.as_ref()?.key));
+        let keys = keys.chain(earlier.into_iter().flat_map(|it| &it.keys));
+        let keys = [keys.clone().min(), keys.max()];
+        self.divided = Some(DividedRevision {
+            revision: *revision,
+            keys: keys.map(|key| key.expect("the first slice has events").clone()),
+        });
+        *events = Vec::new();
+        if is_open {
+            revisions.clear();
+        }
+    }
+
+    /// Runs one slice of a write, which deletes at most `keys_max` keys.
+    pub(super) fn write_slice(
+        &mut self,
+        mut write: DivisibleWrite,
+        (budget, keys_max): (&mut ReadBudget, usize),
+        applied: &mut AppliedEntry,
+    ) -> Result<SliceOutcome, ApplyError> {
+        assert!(keys_max > 0, "each slice makes progress");
+        let revisions = &mut applied.revisions;
+        let response = match &mut write {
+            DivisibleWrite::Delete(deletion) => self
+                .in_txn(budget, keys_max, revisions, |it| deletion.advance(it))?
+                .map(Response::DeleteRange),
+            DivisibleWrite::Txn(run, path) => self
+                .in_txn(budget, keys_max, revisions, |it| run.advance(path, it))?
+                .map(txn::into_response),
+            DivisibleWrite::Revoke(request) => self
+                .lease_revoke(request, keys_max, applied)?
+                .map(Response::LeaseRevoke),
+        };
+        Ok(match response {
+            Some(response) => SliceOutcome::Done(response),
+            None => SliceOutcome::Paused(Box::new(write)),
+        })
+    }
+
+    /// Runs `advance` in the write transaction, and finishes that if there is a response.
+    fn in_txn<T>(
+        &mut self,
+        budget: &mut ReadBudget,
+        keys_max: usize,
+        revisions: &mut Vec<(i64, Vec<Event>)>,
+        advance: impl FnOnce(&mut WriteSlice<'_, B>) -> Result<Option<T>, ApplyError>,
+    ) -> Result<Option<T>, ApplyError> {
+        let mut slice = WriteSlice {
+            txn: self.store.resume(&mut self.view),
+            lessor: &mut self.lessor,
+            budget,
+            keys_left: keys_max,
+        };
+        let response = advance(&mut slice)?;
+        match response {
+            Some(_) => kv::commit(slice.txn, revisions),
+            None => suspend(slice.txn, revisions),
+        }
+        Ok(response)
+    }
+}
+
+/// Suspends a transaction and appends the events of its slice.
+pub(super) fn suspend<B: Backend>(txn: WriteTxn<'_, B>, revisions: &mut Vec<(i64, Vec<Event>)>) {
+    let part = txn.suspend();
+    assert!(!part.events.is_empty(), "a slice ends after a deletion");
+    revisions.push((part.revision, part.events));
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,224 @@
+//! Applies committed entries, and passes their results to the other actors.
+//!
+//! A step deletes about `SLICE_KEYS` keys. If entries remain, the applier pauses: it holds them and
+//! all later inputs, and continues in the next step. The other actors keep working, so that a large
+//! deletion delays no heartbeat and no log write.
+//!
+//! Invariant: the applier is paused while the state machine has an unfinished entry. It then serves
+//! no read, cuts no batch and runs no compaction.
+
+use std::{collections::VecDeque, mem, time::Duration};
+
+use fated_proto::mvccpb::{Event, event::EventType};
+
+use super::Applier;
+use crate::{
+    apply::{AppliedEntry, Notice, Origin, read_limits::Callers},
+    backend::Backend,
+    bound,
+    kernel::{Context, Fault, Instant},
+    node::mail::{
+        ApplierInput, ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, Mail,
+        MaintenanceInput, TokensInput, WatchesInput,
+    },
+    raft::Entry,
+};
+
+/// Number of keys that one slice deletes, in one or two milliseconds. Kubernetes attaches at most
+/// 1,000 keys to a lease.
+const SLICE_KEYS: usize = 1024;
+/// Time from the start of one slice to the next, which lets waiting events in.
+const SLICE_INTERVAL: Duration = Duration::from_micros(100);
+
+/// Work that waits for the next slice.
+#[derive(Debug)]
+pub(super) struct DeletionSlices {
+    keys_max: usize,
+    /// Time of the latest step that has deleted keys, and their number.
+    deleted: (Instant, usize),
+    /// Remaining entries, followed by the inputs since the pause. Empty unless paused.
+    held: VecDeque<ApplierInput>,
+    /// Time of the next slice.
+    pub resume_at: Instant,
+}
+
+impl DeletionSlices {
+    pub fn new() -> Self {
+        Self {
+            keys_max: bound!("apply slice_keys", SLICE_KEYS),
+            deleted: (Instant::ZERO, 0),
+            held: VecDeque::new(),
+            resume_at: Instant::ZERO,
+        }
+    }
+
+    /// Returns true if the input must wait. The exceptions carry the present state of raft, and
+    /// read neither keys nor leases.
+    pub fn holds(&self, input: &ApplierInput) -> bool {
+        use ApplierInput::{Reconfigure, Status};
+        !self.held.is_empty() && !matches!(input, Status { .. } | Reconfigure(_))
+    }
+
+    /// Keeps an input until the earlier ones are handled.
+    pub fn hold(&mut self, input: ApplierInput) {
+        self.held.push_back(input);
+    }
+
+    fn is_used_up(&self, now: Instant) -> bool {
+        self.deleted.0 == now && self.deleted.1 >= self.keys_max
+    }
+
+    fn count(&mut self, revisions: &[(i64, Vec<Event>)], now: Instant) {
+        let events = revisions.iter().flat_map(|(_, events)| events);
+        let count = events.filter(|it| it.r#type() == EventType::Delete).count();
+        let earlier = if self.deleted.0 == now {
+            self.deleted.1
+        } else {
+            0
+        };
+        self.deleted = (now, earlier + count);
+    }
+}
+
+impl<B: Backend> Applier<B> {
+    pub(super) fn on_apply(
+        &mut self,
+        entries: Vec<Entry>,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        if let Some(last) = entries.last() {
+            self.committed = self.committed.max(last.id.index);
+        }
+        if self.install.is_some() {
+            self.deferred_entries.extend(entries);
+            return Ok(());
+        }
+        self.apply_all(entries, cx)
+    }
+
+    /// Returns true if committed entries wait for the next slice.
+    pub(in crate::node) fn is_paused(&self) -> bool {
+        !self.slices.held.is_empty()
+    }
+
+    /// Runs the next slice, and then handles the held inputs unless that has paused again.
+    pub(in crate::node) fn resume(&mut self, cx: &mut Context<'_, Mail>) {
+        let mut held = mem::take(&mut self.slices.held);
+        self.slices.deleted.1 = 0;
+        while !self.is_paused()
+            && let Some(input) = held.pop_front()
+        {
+            self.on_input(input, cx);
+        }
+        if let Some(entries) = self.slices.held.pop_front() {
+            held.push_front(entries);
+            self.slices.held = held;
+        }
+    }
+
+    pub(super) fn apply_all(
+        &mut self,
+        entries: Vec<Entry>,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        let mut revisions = Vec::new();
+        let (mut applied_bytes, term) = (0, self.term);
+        let mut hashes = Vec::with_capacity(entries.len());
+        let mut callers = Callers::new(Some(Origin {
+            proposer: self.member,
+            request: self.first_request,
+        }));
+        let mut entries = VecDeque::from(entries);
+        while let Some(entry) = entries.front().filter(|_| !self.slices.is_used_up(cx.now)) {
+            self.apply_slice(entry, &mut callers, &mut revisions, cx)?;
+            if self.machine.has_unfinished_entry() {
+                break;
+            }
+            hashes.push(self.machine.state_hash());
+            applied_bytes += entry.data.len() as u64;
+            entries.pop_front();
+        }
+        if !entries.is_empty() {
+            self.slices.hold(ApplierInput::Apply(entries.into()));
+            self.slices.resume_at = cx.now.after(SLICE_INTERVAL);
+        }
+        if self.term != term {
+            // Follows the results, so that the applied proposals are not resent.
+            cx.send(Mail::Frontend(FrontendInput::Term(self.term)));
+        }
+        let index = self.machine.applied_index();
+        self.log_bytes.applied(index, applied_bytes);
+        if !revisions.is_empty() {
+            cx.send(Mail::Watches(WatchesInput::Revisions(revisions)));
+        }
+        cx.send(Mail::Integrity(IntegrityInput::Applied { index, hashes }));
+        cx.send(Mail::Consensus(ConsensusInput::Applied { index }));
+        if !self.machine.has_unfinished_entry() {
+            self.run_ready_reads(cx)?;
+            self.commit_or_schedule_batch(cx);
+        }
+        Ok(())
+    }
+
+    /// Applies an entry or its next slice, and appends the revisions that are complete in it.
+    fn apply_slice(
+        &mut self,
+        entry: &Entry,
+        callers: &mut Callers,
+        revisions: &mut Vec<(i64, Vec<Event>)>,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        let (machine, keys_max) = (&mut self.machine, self.slices.keys_max);
+        let leases = machine.lessor().len();
+        let mut applied = machine.apply_for(entry, cx.now, callers, keys_max)?;
+        (self.metrics).on_applied(&applied, leases, machine.lessor().len());
+        self.slices.count(&applied.revisions, cx.now);
+        machine.drop_divided_events(&mut applied.revisions);
+        if entry.id.term != self.term && !machine.has_unfinished_entry() {
+            self.term = entry.id.term;
+            cx.send(Mail::Leases(LeasesInput::Term(self.term)));
+            cx.send(Mail::Maintenance(MaintenanceInput::Term(self.term)));
+        }
+        self.distribute(applied, revisions, cx);
+        Ok(())
+    }
+
+    fn distribute(
+        &mut self,
+        applied: AppliedEntry,
+        revisions: &mut Vec<(i64, Vec<Event>)>,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        revisions.extend(applied.revisions);
+        if let Some(change) = applied.conf_change {
+            cx.send(Mail::Consensus(ConsensusInput::ConfChange(change)));
+        }
+        for notice in applied.notices {
+            match notice {
+                Notice::Compacted { .. } => {
+                    self.compaction_at = Some(cx.now);
+                    cx.send(Mail::Watches(WatchesInput::Compacted));
+                }
+                Notice::Leases => self.reply_for_revoked_leases(cx),
+                Notice::Members => self.send_member_set(cx),
+                Notice::RemovalsAcknowledged { up_to } => {
+                    self.send_member_set(cx);
+                    cx.send(Mail::Frontend(FrontendInput::RemovalsAcknowledged {
+                        up_to,
+                    }));
+                }
+                Notice::Alarms => {}
+                Notice::TokensUsed(tokens) => cx.send(Mail::Tokens(TokensInput::Used(tokens))),
+            }
+        }
+        if let Some(origin) = applied.origin
+            && origin.proposer == self.member
+        {
+            cx.send(Mail::Frontend(FrontendInput::Applied {
+                request: origin.request,
+                index: applied.id.index,
+                result: applied.result,
+            }));
+        }
+    }
+}

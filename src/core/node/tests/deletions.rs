@@ -1,0 +1,97 @@
+//! Tests of the other work of a member while it applies a large deletion in slices.
+
+use super::*;
+use crate::{
+    node::mail::{ConsensusInput, Mail},
+    raft::SnapshotMeta,
+};
+
+const KEYS: i64 = 5_000;
+
+impl TestCluster {
+    fn is_deleting(&self, at: usize) -> bool {
+        let node = self.members[at].node.as_ref().unwrap();
+        node.machine().has_unfinished_entry()
+    }
+
+    /// Writes `KEYS` keys with lease 7, and runs until `at` has begun to apply the request.
+    fn begin_deletion(&mut self, at: usize, request: Request) -> CallId {
+        self.run_until("ready", Self::all_ready);
+        let grant = rpc::LeaseGrantRequest { id: 7, ttl: 60 };
+        self.call(at, Request::LeaseGrant(grant)).unwrap();
+        let calls = Vec::from_iter((0..KEYS).map(|number| {
+            let put = put(&format!("k{number:04}"), "v");
+            self.send(at, Request::Put(rpc::PutRequest { lease: 7, ..put }))
+        }));
+        let last = *calls.last().unwrap();
+        self.run_until("the puts", |world| world.replies.contains_key(&last));
+        let call = self.send(at, request);
+        self.run_until("the first slice", |world| world.is_deleting(at));
+        call
+    }
+}
+
+fn delete_all() -> Request {
+    Request::DeleteRange(rpc::DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: false,
+    })
+}
+
+fn count() -> Request {
+    Request::Range(rpc::RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        serializable: true,
+        count_only: true,
+        ..Default::default()
+    })
+}
+
+/// Goal: no read sees a part of a deletion, and a kill within it loses nothing.
+#[test]
+fn a_deletion_is_atomic_for_reads_and_restarts() {
+    let revoke = Request::LeaseRevoke(rpc::LeaseRevokeRequest { id: 7 });
+    for request in [delete_all(), revoke] {
+        for is_killed in [false, true] {
+            let mut world = TestCluster::new(1, NodeConfig::default());
+            let call = world.begin_deletion(0, request.clone());
+            let status = world.call(0, Request::Status(Default::default()));
+            assert!(status.is_ok() && world.is_deleting(0));
+            if is_killed {
+                world.kill(0);
+                world.boot(0);
+                world.run_until("ready", TestCluster::all_ready);
+            }
+            let counted = world.call(0, count());
+            assert!(matches!(counted, Ok(Response::Range(it)) if it.count == 0));
+            assert_eq!(
+                world.replies.get(&call).is_some_and(Result::is_ok),
+                !is_killed
+            );
+        }
+    }
+}
+
+/// Goal: raft sees a snapshot only after the entries that it has released are applied.
+#[test]
+fn a_received_snapshot_waits_for_the_deletion() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.begin_deletion(0, delete_all());
+    let node = world.members[0].node.as_mut().unwrap();
+    let restore = Mail::Consensus(ConsensusInput::Restore {
+        snapshot: crate::kernel::SnapshotId::new(1),
+        meta: SnapshotMeta::default(),
+        from: id_of(1),
+        term: crate::kernel::Term::new(9),
+    });
+    let now = Instant::from_nanos(world.now);
+    let outbox = Outbox::of(now, |cx| node.deliver(restore, cx));
+    assert!(!node.machine().has_unfinished_entry());
+    let last = outbox.mail.back();
+    assert!(matches!(
+        last,
+        Some(Mail::Consensus(ConsensusInput::Restore { .. }))
+    ));
+}
