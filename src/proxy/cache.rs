@@ -97,7 +97,9 @@ impl Cache {
 
     /// Returns the cached response to a serializable read.
     pub fn get(&mut self, key: &CacheKey, now: Instant) -> Option<RangeResponse> {
-        self.evict_expired(now);
+        if !mutant!("proxy-serves-expired-responses") {
+            self.evict_expired(now);
+        }
         let found = self.entries.get(key);
         match found {
             Some(_) => self.hits += 1,

@@ -1056,3 +1056,13 @@ pub(super) fn backups(plan: &mut Plan) {
 pub(super) fn api(plan: &mut Plan) {
     crate::plan::api::add(plan, &mut Entropy::from_seed(plan.seed).fork("api"));
 }
+
+/// Divides each deletion of several keys.
+pub(super) fn divided_deletions(plan: &mut Plan) {
+    plan.overload.bounds.insert("apply slice_keys".into(), 1);
+}
+
+/// Lets one voter differ from the others at the end.
+pub(super) fn divergence(plan: &mut Plan) {
+    plan.circumstances.divergence = Some(false);
+}

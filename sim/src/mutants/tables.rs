@@ -7,10 +7,11 @@ use super::{
 use crate::observe::{
     guarantees::{
         BACKUP_IS_EXACT, BUDGETS_RETURN, CALLS_SURVIVE, CLIENTS_ARE_SERVED, CLUSTER_SETTLES,
-        CREDENTIALS_EXPIRE, DEADLINE_IS_ANNOUNCED, LEADER_IS_KEPT, LEADER_IS_REPLACED,
-        LOCKS_KEEP_THEIR_ORDER, NO_NEEDLESS_RECONNECT, NODES_EXPIRE, NOTHING_WAITS,
-        OLD_MEMBERS_CAN_FOLLOW, PERMITTED, REJECTIONS_HAVE_A_REASON, SCANS_ARE_LIMITED,
-        STOPS_FINISH_CALLS, TRANSFER_HAS_ONE_CANDIDATE, WRITES_AWAIT_THEIR_DEADLINE,
+        CREDENTIALS_EXPIRE, DEADLINE_IS_ANNOUNCED, DIVERGENCE_IS_FOUND, LEADER_IS_KEPT,
+        LEADER_IS_REPLACED, LOCKS_KEEP_THEIR_ORDER, METRICS_ARE_TRUE, NO_NEEDLESS_RECONNECT,
+        NODES_EXPIRE, NOTHING_WAITS, OLD_MEMBERS_CAN_FOLLOW, PERMITTED, PROXY_RELAYS,
+        REJECTIONS_HAVE_A_REASON, RESPONSES_ARE_WELL_FORMED, SCANS_ARE_LIMITED, STOPS_FINISH_CALLS,
+        TRANSFER_HAS_ONE_CANDIDATE, WRITES_AWAIT_THEIR_DEADLINE,
     },
     resends::OLD_MEMBERS_READ_THE_LOG,
 };
@@ -318,6 +319,30 @@ pub(super) const STATE: &[PlantedBug] = &[
             &[Holds("every watch that is asked for is answered")],
         ),
         biases::blocked_streams,
+    ),
+    biased(
+        planted(
+            "deletion-ends-with-its-slice",
+            "divided deletions",
+            "A large deletion removes only its first keys.",
+            &[Holds("what is stored is what the log says")],
+        ),
+        biases::divided_deletions,
+    ),
+    biased(
+        planted(
+            "outvoted-member-serves",
+            "synthetic",
+            "A member whose state differs from the majority's keeps serving.",
+            &[Holds(DIVERGENCE_IS_FOUND)],
+        ),
+        biases::divergence,
+    ),
+    planted(
+        "applied-metric-is-the-next-index",
+        "synthetic",
+        "The metric of the applied index is one too high.",
+        &[Holds(METRICS_ARE_TRUE)],
     ),
     planted(
         "catch-up-includes-the-range-end",
@@ -663,6 +688,24 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
             &[Holds("the v2 tree is what its requests make of it")],
         ),
         biases::trees,
+    ),
+    biased(
+        planted(
+            "proxy-serves-expired-responses",
+            "caches without a timer",
+            "The proxy serves cached reads beyond their second.",
+            &[Holds(PROXY_RELAYS)],
+        ),
+        biases::proxied,
+    ),
+    biased(
+        planted(
+            "stream-accepts-filters",
+            "synthetic",
+            "A RangeStream accepts filters that it cannot apply.",
+            &[Holds(RESPONSES_ARE_WELL_FORMED)],
+        ),
+        biases::api,
     ),
     biased(
         planted(

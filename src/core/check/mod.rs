@@ -14,7 +14,7 @@ use fated_proto::etcdserverpb::{
 };
 
 pub use self::shape::encoded_txn;
-use crate::kernel::ApiError;
+use crate::{kernel::ApiError, mutant};
 
 /// Rejects a Range without a key or with unknown sort options.
 pub fn range(request: &RangeRequest) -> Result<(), ApiError> {
@@ -54,7 +54,7 @@ pub fn range_stream_unsupported(request: &RangeRequest) -> Option<&'static str> 
         request.min_create_revision,
         request.max_create_revision,
     ];
-    if filters.iter().any(|revision| *revision != 0) {
+    if filters.iter().any(|revision| *revision != 0) && !mutant!("stream-accepts-filters") {
         return Some("RangeStream does not support revision filters");
     }
     None

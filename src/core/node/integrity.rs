@@ -196,7 +196,7 @@ impl Integrity {
             .map(|(hash, _)| *hash);
         let all_reported = self.voters.iter().all(|voter| votes.contains_key(voter));
         let is_divergent = match majority_hash {
-            Some(hash) => hash != own_hash,
+            Some(hash) => hash != own_hash && !mutant!("outvoted-member-serves"),
             None => all_reported,
         };
         if is_divergent && !self.corrupt {

@@ -316,6 +316,7 @@ impl<B: Backend> Applier<B> {
         self.metrics.metrics(report);
         let machine = &self.machine;
         let applied = machine.applied_index().get();
+        let applied = applied + u64::from(crate::mutant!("applied-metric-is-the-next-index"));
         let help = "Index of the last log entry that was applied.";
         report.gauge("etcd_server_proposals_applied_total", applied, help);
         let help = "Bytes of the store's file, free pages included.";
