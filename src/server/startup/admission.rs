@@ -125,10 +125,14 @@ pub fn place_added<'a>(
     let placements = reports.iter().filter_map(|running| place(running).ok());
     // An outdated report can list a replaced member at the same URLs, so a new member comes first.
     let Some(best) = placements.min_by_key(Placement::has_run) else {
-        return place(reports.first().expect("a member has reported"));
+        // The flags may be right, and the first report outdated.
+        let has_run = |result: &Result<_, _>| matches!(result, Err(StartRefusal::HasRun(_)));
+        let refusal = reports.iter().map(place).min_by_key(|it| !has_run(it));
+        return refusal.expect("a member has reported");
     };
+    // Other reports of a member that has run may have its earlier URLs.
     let newer = reports.iter().find(|running| running.has_run(best.member));
-    newer.map_or(Ok(best), place)
+    newer.filter(|_| !best.has_run()).map_or(Ok(best), place)
 }
 
 /// Returns the report whose members a process with ids but no state contacts. A report that lacks

@@ -91,6 +91,17 @@ fn an_added_member_has_run_if_any_report_shows_it() {
 }
 
 #[test]
+fn a_member_returns_although_a_report_has_its_earlier_url() {
+    let mut outdated = report(Some((2, "b")));
+    outdated.members[1].peer_urls = vec!["http://earlier:1".to_owned()];
+    for reports in orders(outdated, report(Some((2, "b")))) {
+        assert_eq!(added(&reports, true), Ok((2, true)));
+        let refusal = StartRefusal::HasRun(MemberId::new(2));
+        assert_eq!(added(&reports, false), Err(refusal));
+    }
+}
+
+#[test]
 fn contacts_come_from_a_report_of_the_own_cluster_that_lists_the_member() {
     let (ids, current) = ((CLUSTER, MemberId::new(2)), report(Some((2, ""))));
     let foreign = RunningCluster {
