@@ -18,7 +18,7 @@ mod txn_codec;
 mod unary;
 mod watch;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use fated_core::kernel::{ApiError, Credentials, Request, Response, limits};
 use fated_proto as pb;
@@ -106,6 +106,18 @@ impl GrpcServices {
     }
 }
 
+/// Server reflection, in both versions that tools use. All API threads share the descriptors.
+static REFLECTION: LazyLock<tonic::service::Routes> = LazyLock::new(|| {
+    let builder = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(pb::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let reason = "generated descriptors are valid";
+    tonic::service::Routes::new(builder().build_v1().expect(reason))
+        .add_service(builder().build_v1alpha().expect(reason))
+});
+
 fn routes(handle: &Handle, bytes_max: usize) -> tonic::service::Routes {
     let api = || CoreService {
         handle: handle.clone(),
@@ -119,16 +131,6 @@ fn routes(handle: &Handle, bytes_max: usize) -> tonic::service::Routes {
                 .max_encoding_message_size(usize::MAX)
         };
     }
-    // Server reflection, in both versions that tools use.
-    macro_rules! reflection {
-        ($build:ident) => {
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(pb::DESCRIPTORS)
-                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-                .$build()
-                .expect("generated descriptors are valid")
-        };
-    }
     let health = HealthReporter::new();
     tokio::spawn(follow_readiness(handle.clone(), health.clone()));
     let health = tonic_health::pb::health_server::HealthServer::new(
@@ -139,7 +141,8 @@ fn routes(handle: &Handle, bytes_max: usize) -> tonic::service::Routes {
         api: api(),
         bytes_max,
     };
-    tonic::service::Routes::new(kv)
+    (REFLECTION.clone())
+        .add_service(kv)
         .add_service(bounded!(WatchServer))
         .add_service(bounded!(LeaseServer))
         .add_service(bounded!(ClusterServer))
@@ -150,8 +153,6 @@ fn routes(handle: &Handle, bytes_max: usize) -> tonic::service::Routes {
         .add_service(bounded!(LockServer))
         .add_service(bounded!(ElectionServer))
         .add_service(health)
-        .add_service(reflection!(build_v1))
-        .add_service(reflection!(build_v1alpha))
         .prepare()
 }
 

@@ -62,9 +62,21 @@ struct MethodMetrics {
     started: IntCounter,
     received: IntCounter,
     sent: IntCounter,
-    /// Completed calls, indexed by status code.
-    handled: Vec<IntCounter>,
+    /// Completed calls, indexed by status code. Added to `handled_family` at their first use.
+    handled: [OnceLock<IntCounter>; CODES.len()],
+    handled_family: IntCounterVec,
+    labels: [String; 3],
     handling: Option<Histogram>,
+}
+
+impl MethodMetrics {
+    /// Returns the counter of the calls that have ended with a status code.
+    fn handled(&self, code: usize) -> &IntCounter {
+        self.handled[code].get_or_init(|| {
+            let [rpc_type, service, name] = self.labels.each_ref().map(String::as_str);
+            (self.handled_family).with_label_values(&[rpc_type, service, name, CODES[code]])
+        })
+    }
 }
 
 /// A running call.
@@ -78,7 +90,12 @@ struct ActiveCall {
 
 impl RpcMetrics {
     pub(super) fn new(registry: &Registry, detail: MetricsLevel) -> Self {
-        Self::with_tracer(registry, detail, Arc::default())
+        let metrics = Self::with_tracer(registry, detail, Arc::default());
+        // As in etcd, each series exists from the start. Further threads only add to them.
+        for method in metrics.shared.methods.values() {
+            (0..CODES.len()).for_each(|code| _ = method.handled(code));
+        }
+        metrics
     }
 
     /// Creates the metrics of a further API thread in its registry.
@@ -117,15 +134,14 @@ impl RpcMetrics {
         let methods = methods::all().into_iter().map(|method| {
             let (service, name) = (method.service.as_str(), method.name.as_str());
             let labels = [method.rpc_type, service, name];
-            let ends = CODES
-                .iter()
-                .map(|code| handled.with_label_values(&[method.rpc_type, service, name, *code]));
             let metrics = MethodMetrics {
                 unary: method.rpc_type == UNARY,
                 started: started.with_label_values(&labels),
                 received: received.with_label_values(&labels),
                 sent: sent.with_label_values(&labels),
-                handled: ends.collect(),
+                handled: Default::default(),
+                handled_family: handled.clone(),
+                labels: labels.map(str::to_owned),
                 handling: handling.as_ref().map(|all| all.with_label_values(&labels)),
             };
             (format!("/{service}/{name}"), Arc::new(metrics))
@@ -357,7 +373,7 @@ impl ActiveCall {
             span.finish(code);
         }
         let method = &self.method;
-        method.handled[code.min(CODES.len() - 1)].inc();
+        method.handled(code.min(CODES.len() - 1)).inc();
         if let Some(handling) = &method.handling {
             handling.observe(self.start_time.elapsed().as_secs_f64());
         }
