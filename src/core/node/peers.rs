@@ -65,6 +65,8 @@ pub struct Peers {
     member: MemberId,
     peers: BTreeMap<MemberId, Peer>,
     incoming: BTreeMap<LinkId, MemberId>,
+    /// Incoming links without a frame since their peer has opened a newer one.
+    superseded: BTreeSet<LinkId>,
     /// Removed members. Their messages are ignored, and they are notified of the removal.
     removed: BTreeSet<MemberId>,
     /// Time of the next notification of removed members that are still connected.
@@ -141,6 +143,7 @@ impl Peers {
             member,
             peers: BTreeMap::new(),
             incoming: BTreeMap::new(),
+            superseded: BTreeSet::new(),
             removed: BTreeSet::new(),
             removal_notice_at: None,
             next_link: LinkId::ZERO,
@@ -340,6 +343,7 @@ impl Peers {
             known.probe = None;
         }
         if !outgoing {
+            self.supersede_links(peer);
             self.incoming.insert(link, peer);
             self.close_excess_links(peer, cx);
             cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer }));
@@ -441,6 +445,7 @@ impl Peers {
         let Some(from) = self.remote_member(link) else {
             return;
         };
+        self.superseded.remove(&link);
         // The remote end of a link is authenticated, so this is the removed member itself.
         if self.removed.contains(&from) {
             send_removal_notice(link, from, cx);

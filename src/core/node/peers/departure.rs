@@ -5,6 +5,9 @@
 //! incoming link from it is open. None of these is sufficient alone: networks reset connections,
 //! and a firewall or a wrong URL can block the dials of one direction.
 //!
+//! A peer has one outgoing link. If it has closed an earlier one during a partition, that link
+//! stays open here. It does not count while it carries no frame.
+//!
 //! A TCP proxy in front of the peer accepts each dial and closes it instead. So does a proxy that
 //! reloads, or a running peer that is flooded with connections. Such a dial therefore counts as
 //! refused only after [`RECONNECT_TIME`], in which a running peer opens a new link. A dial that
@@ -65,11 +68,20 @@ impl DepartureProbe {
 }
 
 impl Peers {
+    /// Marks the open incoming links of a peer that opens a new one.
+    pub(super) fn supersede_links(&mut self, peer: MemberId) {
+        let superseded = &self.superseded;
+        let links = self.incoming.iter();
+        let links = links.filter(|(link, from)| **from == peer || superseded.contains(link));
+        self.superseded = links.map(|(link, _)| *link).collect();
+    }
+
     /// Reports a peer to the consensus actor if the evidence for its end is complete.
     pub(super) fn report_if_gone(&self, peer: MemberId, cx: &mut Context<'_, Mail>) {
         let probe = self.peers.get(&peer).and_then(|peer| peer.probe.as_ref());
         let absent = probe.is_some_and(|probe| probe.absent || mutant!("closed-link-is-evidence"));
-        let is_linked = self.incoming.values().any(|from| *from == peer);
+        let mut links = self.incoming.iter();
+        let is_linked = links.any(|(link, from)| *from == peer && !self.superseded.contains(link));
         if absent && !is_linked {
             cx.send(Mail::Consensus(ConsensusInput::PeerGone { peer }));
         }

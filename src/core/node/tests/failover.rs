@@ -110,6 +110,23 @@ fn a_leader_that_restarts_before_the_next_dial_is_replaced() {
 }
 
 #[test]
+fn a_link_left_over_from_a_partition_does_not_delay_a_failover() {
+    let (mut world, leader, follower) = idle_cluster(3, NodeConfig::default());
+    let left_over = Event::LinkUp {
+        link: LinkId::new(1001),
+        peer: id_of(leader),
+        outgoing: false,
+    };
+    world.schedule(follower, 1, left_over);
+    world.run_exactly(MILLISECOND);
+    world.reset_links(leader, follower);
+    world.run_exactly(1000 * MILLISECOND);
+    world.kill(leader);
+    world.run_exactly(100 * MILLISECOND);
+    assert!(world.leader().is_some());
+}
+
+#[test]
 fn reset_links_lose_no_write_and_cause_no_election() {
     for delay in (1..1_500_000).step_by(100_000) {
         let (mut world, leader, follower) = idle_cluster(3, NodeConfig::default());
