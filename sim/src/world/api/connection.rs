@@ -344,7 +344,7 @@ pub(super) struct Call {
     response: ResponseFuture,
     body: Option<RecvStream>,
     buffer: BytesMut,
-    /// Time that the client takes for each piece of the response.
+    /// Time that the reader takes for each byte. A narrow window splits frames ever further.
     pub pause: Duration,
 }
 
@@ -372,7 +372,7 @@ impl Call {
         let data = data.map_err(|error| self.connection.to_call_error(&error))?;
         self.buffer.extend_from_slice(&data);
         if !self.pause.is_zero() {
-            sleep(self.pause).await;
+            sleep(self.pause * data.len() as u32).await;
         }
         // The next read shows why a stream has ended.
         let _ = body.flow_control().release_capacity(data.len());

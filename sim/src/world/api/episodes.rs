@@ -140,7 +140,7 @@ impl Episode {
         let is_slow = self.plan.overload.bounds.contains_key("long transfer");
         let read = || async {
             let mut call = begin_list(connection, self.number)?;
-            call.pause = Duration::from_millis(100) * u32::from(is_slow);
+            call.pause = Duration::from_millis(is_slow.into());
             finish_list(connection, call, self.number).await
         };
         connection.served(Long, "a slowly read list", read).await
