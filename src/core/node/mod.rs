@@ -382,7 +382,11 @@ impl<B: Backend> Node<B> {
         }
         if due(self.leases.deadline(self.applier.machine()), cx.now) {
             let expiry = self.applier.machine().lessor().next_expiry();
-            let log_waits = [self.journal.pending_since(), self.consensus.lagging_since()];
+            let log_waits = [
+                self.journal.pending_since(),
+                self.consensus.lagging_since(),
+                self.applier.unfinished_since(),
+            ];
             let pending_renewals = PendingRenewals {
                 log_pending_since: log_waits.into_iter().flatten().min(),
                 leases: match due(expiry, cx.now) {

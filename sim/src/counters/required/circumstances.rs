@@ -5,6 +5,11 @@ use super::CounterSpec;
 /// Counters with their meaning and minimum.
 pub const LINES: &[CounterSpec] = &[
     (
+        "apply: turn ends within a deletion",
+        "other events could reach a member between two slices of an entry",
+        20_000,
+    ),
+    (
         "boot: trial start from a copy",
         "a member could have recovered from a loss of power after a write",
         30_000,

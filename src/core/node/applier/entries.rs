@@ -40,6 +40,8 @@ pub(super) struct DeletionSlices {
     held: VecDeque<ApplierInput>,
     /// Time of the next slice.
     pub resume_at: Instant,
+    /// Time of the first slice of the unfinished entry.
+    unfinished_since: Option<Instant>,
 }
 
 impl DeletionSlices {
@@ -49,6 +51,7 @@ impl DeletionSlices {
             deleted: (Instant::ZERO, 0),
             held: VecDeque::new(),
             resume_at: Instant::ZERO,
+            unfinished_since: None,
         }
     }
 
@@ -101,6 +104,11 @@ impl<B: Backend> Applier<B> {
         !self.slices.held.is_empty()
     }
 
+    /// Returns the time since which one entry has delayed all reads and lease renewals.
+    pub(in crate::node) fn unfinished_since(&self) -> Option<Instant> {
+        self.slices.unfinished_since
+    }
+
     /// Runs the next slice, and then handles the held inputs unless that has paused again.
     pub(in crate::node) fn resume(&mut self, cx: &mut Context<'_, Mail>) {
         let mut held = mem::take(&mut self.slices.held);
@@ -132,8 +140,10 @@ impl<B: Backend> Applier<B> {
         while let Some(entry) = entries.front().filter(|_| !self.slices.is_used_up(cx.now)) {
             self.apply_slice(entry, &mut callers, &mut revisions, cx)?;
             if self.machine.has_unfinished_entry() {
+                self.slices.unfinished_since.get_or_insert(cx.now);
                 break;
             }
+            self.slices.unfinished_since = None;
             hashes.push(self.machine.state_hash());
             applied_bytes += entry.data.len() as u64;
             entries.pop_front();

@@ -74,6 +74,18 @@ fn a_deletion_is_atomic_for_reads_and_restarts() {
     }
 }
 
+/// Goal: a deletion that delays all renewals lets no lease expire.
+#[test]
+fn no_lease_expires_during_a_long_deletion() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.begin_deletion(0, delete_all());
+    let expired = |world: &TestCluster| world.members[0].node.as_ref().unwrap().leases.expired();
+    world.now += 61_000_000_000;
+    world.run_until("the last slice", |world| !world.is_deleting(0));
+    assert_eq!(expired(&world), 0);
+    world.run_until("the expiry", |world| expired(world) == 1);
+}
+
 /// Goal: raft sees a snapshot only after the entries that it has released are applied.
 #[test]
 fn a_received_snapshot_waits_for_the_deletion() {
