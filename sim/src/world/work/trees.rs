@@ -49,7 +49,7 @@ pub(super) fn job(step: &V2Step) -> Box<dyn Job> {
         exchange: None,
         request: None,
         index_at_start: 0,
-        was_too_large: false,
+        too_large: 0,
     })
 }
 
@@ -96,8 +96,8 @@ struct TreeJob {
     request: Option<Request>,
     /// Highest index that any client had received when this job started.
     index_at_start: u64,
-    /// Whether a member has rejected a transaction of this job for its size.
-    was_too_large: bool,
+    /// Number of transactions of the exchange that were too large.
+    too_large: usize,
 }
 
 fn path_of(node: u64) -> Path {
@@ -219,14 +219,14 @@ impl TreeJob {
         let Some((exchange, operation)) = &mut self.exchange else {
             return;
         };
-        self.was_too_large |= matches!(received, Some(Err(ApiError::RequestTooLarge)));
+        self.too_large += usize::from(matches!(received, Some(Err(ApiError::RequestTooLarge))));
         let end = match exchange.turn(received) {
             Next::Ask(mut request) => {
                 if let Some(tag) = tag_txn(&mut request, context.write_id) {
                     context
                         .shared
                         .trees
-                        .on_sent(tag, operation.clone(), self.was_too_large);
+                        .on_sent(tag, operation.clone(), self.too_large);
                 }
                 self.request = Some(request);
                 return;

@@ -67,9 +67,9 @@ pub struct TreeChange {
 /// Requests and responses of all clients.
 #[derive(Debug, Default)]
 pub struct TreeHistory {
-    /// Request of each transaction, and whether it replaces one that was too large. Only then may
-    /// its stored events lack their values.
-    sent: BTreeMap<Vec<u8>, (TreeRequest, bool)>,
+    /// Request of each transaction, and the number of earlier ones that were too large. After one,
+    /// its stored events may lack their values. An expiry skips a node after three.
+    sent: BTreeMap<Vec<u8>, (TreeRequest, usize)>,
     /// Events returned to the clients that made the changes, by index.
     written: BTreeMap<u64, Event>,
     /// Other responses, by the index of the tree that they describe.
@@ -89,8 +89,8 @@ impl TreeHistory {
         self.changed.get(path).copied().unwrap_or(1)
     }
 
-    pub(super) fn on_sent(&mut self, tag: Vec<u8>, operation: TreeRequest, is_reduced: bool) {
-        self.sent.insert(tag, (operation, is_reduced));
+    pub(super) fn on_sent(&mut self, tag: Vec<u8>, operation: TreeRequest, too_large: usize) {
+        self.sent.insert(tag, (operation, too_large));
     }
 
     pub(super) fn on_written(&mut self, path: Path, written: WriteResult) {
@@ -124,7 +124,7 @@ impl TreeHistory {
         let mut replay = TreeReplay::default();
         self.check_answers(&replay)?;
         for change in changes {
-            let Some((operation, is_reduced)) = self.sent.get(&change.tag) else {
+            let Some((operation, too_large)) = self.sent.get(&change.tag) else {
                 return Err(format!("no client sent {}", change.tag.escape_ascii()));
             };
             let mut events = Vec::new();
@@ -138,7 +138,7 @@ impl TreeHistory {
                 };
             }
             events.sort_by_key(fated_v2::index_of);
-            self.check_events(&mut replay, operation, *is_reduced, &events)?;
+            self.check_events(&mut replay, operation, *too_large, &events)?;
         }
         if let Some((index, _)) = self.answers.range(replay.tree.index + 1..).next() {
             return Err(format!(
@@ -156,7 +156,7 @@ impl TreeHistory {
         &self,
         replay: &mut TreeReplay,
         operation: &TreeRequest,
-        is_reduced: bool,
+        too_large: usize,
         events: &[Event],
     ) -> Result<(), String> {
         let (mut writes, now) = match operation {
@@ -165,13 +165,15 @@ impl TreeHistory {
                 ([].iter(), 0)
             }
         };
+        let is_reduced = too_large > 0;
         for event in events {
             let expected = match operation {
                 TreeRequest::Write { .. } => writes
                     .find_map(|write| replay.tree.write(write, now).ok())
                     .ok_or_else(|| format!("{operation:?} must fail, but caused {event:?}"))?,
                 TreeRequest::Expire { until } => {
-                    let ended = replay.tree.expire(*until);
+                    let key = reported_event(event).map(|it| it.key);
+                    let ended = replay.tree.expire(*until, too_large / 3, key);
                     ended.ok_or_else(|| format!("nothing was due at {until}, and {event:?}"))?
                 }
                 TreeRequest::Read { .. } | TreeRequest::Wait { .. } => {

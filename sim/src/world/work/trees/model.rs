@@ -232,16 +232,15 @@ impl ModelTree {
         }
     }
 
-    /// Removes the node that expired first, if any is due by `until`.
-    pub fn expire(&mut self, until: i64) -> Option<TreeEvent> {
-        let due = self
-            .nodes
-            .iter()
-            .filter_map(|(path, node)| Some((node.ends?, path.clone())));
-        let (ends, path) = due.min()?;
-        if ends > until {
-            return None;
-        }
+    /// Removes the node that expired first, if any is due by `until`. Removes the node `key`
+    /// instead if at most `skipped` ones expired before it.
+    pub fn expire(&mut self, until: i64, skipped: usize, key: Option<String>) -> Option<TreeEvent> {
+        let nodes = self.nodes.iter();
+        let due = nodes.filter_map(|(path, node)| Some((node.ends?, path.clone())));
+        let mut due: Vec<_> = due.filter(|(ends, _)| *ends <= until).collect();
+        due.sort();
+        let paths = due.into_iter().take(skipped + 1).map(|(_, path)| path);
+        let path = paths.min_by_key(|path| Some(path) != key.as_ref())?;
         self.index += 1;
         let node = self.nodes[&path].clone();
         Some(self.remove("expire", &path, node, until))
