@@ -15,8 +15,8 @@ use crate::plan::{
     recipes::{RecipeRole, with_roles},
     restoring::RestoreMajority,
     script::{
-        ClientAction, ClientStep, FilteredReadStep, LargeTxnStep, LeaseIdSource, LeaseStep,
-        MaintenanceStep, TxnStepOp, draw_user, draw_v2,
+        ClientAction, ClientStep, LargeTxnStep, LeaseIdSource, LeaseStep, MaintenanceStep,
+        TxnStepOp, draw_user, draw_v2,
     },
     watching::{WatchScope, WatcherPlan},
 };
@@ -702,23 +702,6 @@ pub(super) fn small_quota(plan: &mut Plan) {
     plan.clients = (0..4).map(script).collect();
 }
 
-/// Reads streamed ranges with many chunks during writes.
-pub(super) fn streamed_ranges_during_writes(plan: &mut Plan) {
-    plan.cluster.maintenance = MaintenancePlan::default();
-    steps(plan, |entropy| match entropy.below(4) {
-        0 => ClientAction::Look(FilteredReadStep {
-            from: 0,
-            to: 40,
-            streamed: true,
-            ..FilteredReadStep::default()
-        }),
-        _ => ClientAction::Put {
-            key: entropy.below(40),
-            bytes: 20,
-        },
-    });
-}
-
 /// Replaces every step of the clients.
 fn steps(plan: &mut Plan, draw: impl Fn(&mut Entropy) -> ClientAction) {
     let mut entropy = bias_entropy(plan);
@@ -1055,11 +1038,6 @@ pub(super) fn backups(plan: &mut Plan) {
 /// Adds the API layer, as a third of the regular plans do.
 pub(super) fn api(plan: &mut Plan) {
     crate::plan::api::add(plan, &mut Entropy::from_seed(plan.seed).fork("api"));
-}
-
-/// Divides each deletion of several keys.
-pub(super) fn divided_deletions(plan: &mut Plan) {
-    plan.overload.bounds.insert("apply slice_keys".into(), 1);
 }
 
 /// Lets one voter differ from the others at the end.

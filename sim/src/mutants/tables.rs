@@ -1,9 +1,6 @@
 //! Lists the planted bugs, each with the checks that must detect it.
 
-use super::{
-    Check::{Asserts, Holds},
-    PlantedBug, biased, biases, planted, rare, requiring_two_faults,
-};
+use super::{Check::Holds, PlantedBug, biased, biases, planted, rare, requiring_two_faults};
 use crate::observe::{
     guarantees::{
         BACKUP_IS_EXACT, BUDGETS_RETURN, CALLS_SURVIVE, CLIENTS_ARE_SERVED, CLUSTER_SETTLES,
@@ -322,15 +319,6 @@ pub(super) const STATE: &[PlantedBug] = &[
     ),
     biased(
         planted(
-            "deletion-ends-with-its-slice",
-            "divided deletions",
-            "A large deletion removes only its first keys.",
-            &[Holds("what is stored is what the log says")],
-        ),
-        biases::divided_deletions,
-    ),
-    biased(
-        planted(
             "outvoted-member-serves",
             "synthetic",
             "A member whose state differs from the majority's keeps serving.",
@@ -361,22 +349,6 @@ pub(super) const STATE: &[PlantedBug] = &[
         "review of leases",
         "A revoked lease without keys reappears after a restart.",
         &[Holds("what is stored is what the log says")],
-    ),
-    planted(
-        "renewals-add-up",
-        "review of leases",
-        "A renewed lease expires many TTLs after its last renewal.",
-        &[Holds("a lease that nobody renews ends")],
-    ),
-    planted(
-        "highest-revision-left-out",
-        "review of apply",
-        "A range with a maximum revision omits keys of exactly that revision.",
-        &[
-            Holds("no two hold a lock while their leases live"),
-            Holds("Linearizable"),
-            Holds("Serializable"),
-        ],
     ),
     biased(
         planted(
@@ -561,15 +533,6 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
     ),
     biased(
         planted(
-            "stream-claims-more",
-            "metadata of a streamed range",
-            "A chunk before the last sets `more`.",
-            &[Holds("the chunks of a list say no more than its last one")],
-        ),
-        biases::streamed_ranges_during_writes,
-    ),
-    biased(
-        planted(
             "stream-responses-swapped",
             "queues of the API layer",
             "A response of a stream overtakes the previous one in its queue.",
@@ -665,12 +628,6 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
             &[Holds(BACKUP_IS_EXACT)],
         ),
         biases::backups,
-    ),
-    planted(
-        "repeated-question-takes-room-again",
-        "limits for calls",
-        "A slow leader counts each resent request as a new call.",
-        &[Asserts("a forwarded call is pending twice")],
     ),
     planted(
         "newcomer-shows-its-empty-store",

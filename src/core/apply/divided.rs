@@ -26,7 +26,6 @@ use crate::{
     backend::Backend,
     kernel::{EncodedRange, Response},
     lease::Lessor,
-    mutant,
     mvcc::{ReadBudget, WriteTxn},
 };
 
@@ -99,7 +98,7 @@ impl Deletion {
         deleted.iter().for_each(|key| slice.lessor.detach(key));
         self.response.deleted += deleted.len() as i64;
         slice.keys_left -= deleted.len();
-        if slice.keys_left == 0 && !mutant!("deletion-ends-with-its-slice") {
+        if slice.keys_left == 0 {
             return Ok(None);
         }
         self.response.header = header(slice.txn.revision_seen());

@@ -10,8 +10,6 @@ use fated_proto::{
     mvccpb::KeyValue,
 };
 
-use crate::mutant;
-
 /// Returns true if the request selects ascending key order.
 pub fn is_key_order(request: &RangeRequest) -> bool {
     // A target other than the key without an order means ascending, so it needs sorting.
@@ -55,8 +53,7 @@ pub fn filter(kvs: &mut Vec<KeyValue>, request: &RangeRequest) {
 /// Returns true if the revision filters admit a key with these revisions.
 pub(super) fn passes_filters(request: &RangeRequest, modified: i64, created: i64) -> bool {
     let within = |value: i64, low: i64, high: i64| {
-        let high_in = value < high || (value == high && !mutant!("highest-revision-left-out"));
-        (low == 0 || value >= low) && (high == 0 || high_in)
+        (low == 0 || value >= low) && (high == 0 || value <= high)
     };
     within(modified, request.min_mod_revision, request.max_mod_revision)
         && within(

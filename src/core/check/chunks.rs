@@ -15,10 +15,7 @@ use fated_proto::{
 };
 use prost::Message;
 
-use crate::{
-    kernel::{RangeChunk, RangeChunkResponse},
-    mutant,
-};
+use crate::kernel::{RangeChunk, RangeChunkResponse};
 
 /// Number of keys in the first chunk. The size of the values determines later ones.
 const FIRST_CHUNK_KEYS: u64 = 10;
@@ -78,7 +75,7 @@ impl RangeStreamCursor {
             response.header = self.header.take();
             return Some(StreamChunk::Last(response));
         }
-        response.more = mutant!("stream-claims-more");
+        response.more = false;
         response.count = 0;
         // A chunk that is empty but not the last would be requested again endlessly.
         self.after = Some(response.kvs.last()?.key.clone());

@@ -232,10 +232,7 @@ impl ExpirySchedule {
         now: Instant,
     ) -> LeaseTimers {
         assert!(now < old.deadline, "a lease was renewed after its deadline");
-        let start = match mutant!("renewals-add-up") {
-            true => old.deadline,
-            false => now.max(self.floor),
-        };
+        let start = now.max(self.floor);
         // A new leader may have set a later deadline, and `LeaseTimeToLive` has reported it.
         let deadline = start.after(ttl_duration(ttl)).max(old.deadline);
         let wait = checkpoint_timeout(ttl);

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::{
     kernel::{ApiError, CallId, Context, MemberId, Request, Response},
-    mutant,
     node::{
         mail::{Mail, PeerRequest, PeersInput},
         pending::ResponseRecipient,
@@ -58,9 +57,7 @@ impl Frontend {
         request: PeerRequest,
         cx: &mut Context<'_, Mail>,
     ) {
-        if self.pending.contains_peer_call(from, id)
-            && !mutant!("repeated-question-takes-room-again")
-        {
+        if self.pending.contains_peer_call(from, id) {
             return;
         }
         let rejection = if self.member.is_corrupt() {
