@@ -5,7 +5,8 @@
 //! from the store.
 //!
 //! Invariants:
-//! - Records, response and state hash do not depend on the size of the slices.
+//! - Records, response and state hash do not depend on the size of the slices. Neither does the
+//!   order of the writes, from which a restore finds the end of a revision.
 //! - An entry is divided only after all checks that can reject it.
 //! - The write batch is not cut before the last slice.
 

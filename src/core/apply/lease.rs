@@ -10,7 +10,7 @@ use super::{AppliedEntry, ApplyError, Notice, StateMachine, divided::suspend, kv
 use crate::{
     backend::Backend,
     kernel::{Instant, LeaseId, LogIndex},
-    lease::{Grant, Incarnation},
+    lease::{Grant, Incarnation, Lessor},
     mvcc::WriteTxn,
 };
 
@@ -58,8 +58,12 @@ impl<B: Backend> StateMachine<B> {
             if request.expired && is_gone {
                 continue;
             }
+            let is_begun = self.store.is_writing();
             if self.lessor.keys(id).nth(keys_left).is_some() {
                 if keys_left == keys_max {
+                    if !is_begun {
+                        Lessor::delete_record(&mut self.view, id);
+                    }
                     let keys: Vec<Bytes> = self.lessor.keys(id).take(keys_max).cloned().collect();
                     keys.iter().for_each(|key| self.lessor.detach(key));
                     suspend(self.delete_keys(&keys), &mut applied.revisions);
@@ -68,7 +72,10 @@ impl<B: Backend> StateMachine<B> {
                 (request.grant_indexes).drain(..position.min(request.grant_indexes.len()));
                 return Ok(None);
             }
-            let keys = self.lessor.revoke(&mut self.view, id)?;
+            let keys = match is_begun {
+                true => self.lessor.forget(id)?,
+                false => self.lessor.revoke(&mut self.view, id)?,
+            };
             keys_left -= keys.len();
             commit(self.delete_keys(&keys), &mut applied.revisions);
         }

@@ -226,6 +226,20 @@ impl Lessor {
         view: &mut View<B>,
         id: LeaseId,
     ) -> Result<Vec<Bytes>, ApiError> {
+        let keys = self.forget(id)?;
+        if !(keys.is_empty() && mutant!("keyless-lease-returns-with-a-restart")) {
+            Self::delete_record(view, id);
+        }
+        Ok(keys)
+    }
+
+    /// Deletes the record of a lease. The caller must `forget` the lease within the same entry.
+    pub(crate) fn delete_record<B: Backend>(view: &mut View<B>, id: LeaseId) {
+        view.delete(Bucket::Lease, record_key(id));
+    }
+
+    /// Removes a lease from memory. Returns the attached keys in byte order.
+    pub(crate) fn forget(&mut self, id: LeaseId) -> Result<Vec<Bytes>, ApiError> {
         let lease = self.leases.remove(&id).ok_or(ApiError::LeaseNotFound)?;
         if let Some(schedule) = &mut self.schedule {
             schedule.remove(id, lease.timing);
@@ -235,9 +249,6 @@ impl Lessor {
             let owner = self.owner.remove(key);
             assert_eq!(owner, Some(id), "a lease held a key of another lease");
             self.attached.remove(&(id, key.clone()));
-        }
-        if !(keys.is_empty() && mutant!("keyless-lease-returns-with-a-restart")) {
-            view.delete(Bucket::Lease, record_key(id));
         }
         Ok(keys)
     }
