@@ -32,6 +32,7 @@ NOT_RUN = [
     ("docs/installing.md", "docker build -f deploy/Dockerfile", "there is no registry, and no Kubernetes"),
     ("docs/loads.md", "cargo build --release", "it measures for minutes"),
     ("docs/loads.md", "cargo bench-server load put", "it measures for minutes"),
+    ("docs/loads.md", "cargo bench-server load range", "it measures for minutes"),
     ("docs/loads.md", "taskset -c 1 cargo bench-server core", "it measures for minutes"),
     ("docs/releasing.md", "sudo apt-get install", "it compiles for many minutes; see tests/deploy/release/run"),
     ("docs/releasing.md", "git tag", "it publishes a release"),
