@@ -139,9 +139,12 @@ impl CallAnalysis<'_> {
     fn follow(&mut self, entry: usize, path: CallPath, is_answered: bool) {
         self.advance(WaitKind::Queue, self.steps[entry].start);
         let last = match path.barrier {
-            CallBarrier::None => entry,
+            CallBarrier::None => self.follow_read(entry),
             CallBarrier::Commit => self.follow_write(entry, is_answered),
-            CallBarrier::ReadIndex => self.follow_barrier(entry),
+            CallBarrier::ReadIndex => {
+                let released = self.follow_barrier(entry);
+                self.follow_read(released)
+            }
         };
         if let Some(step) = self.steps.get(last) {
             // A short read that shares its step with entries has waited for them.
@@ -183,20 +186,34 @@ impl CallAnalysis<'_> {
         }
         self.wait(WaitKind::LogWrite, entry, durable);
         self.wait_for_members(WaitKind::Quorum, entry, committed);
-        let applied = self.first(entry, |step| step.applied >= index);
-        self.wait(WaitKind::Apply, entry, applied);
-        applied
+        self.wait_for_applier(WaitKind::Apply, entry, index)
     }
 
-    /// Follows a linearizable read until the member may serve it, and returns that step.
+    /// Follows a linearizable read until its entries are durable here, and returns that step.
     fn follow_barrier(&mut self, entry: usize) -> usize {
         let before = entry.checked_sub(1).map(|at| &self.steps[at]);
         let barrier = before.map_or(0, |step| step.barriers_started) + 1;
         let ended = self.first(entry, |step| step.barriers_ended >= barrier);
         self.wait_for_members(WaitKind::ReadIndex, entry, ended);
         let index = self.steps.get(ended).map_or(0, |step| step.committed);
-        let applied = self.first(ended, |step| step.applied >= index);
-        self.wait(WaitKind::LogWrite, entry, applied);
+        let durable = self.first(ended, |step| step.durable >= index);
+        self.wait(WaitKind::LogWrite, entry, durable);
+        durable
+    }
+
+    /// Follows a read that the step `from` has passed to the applier, and returns the step that
+    /// serves it. That is a later one if the applier deletes keys in slices.
+    fn follow_read(&mut self, from: usize) -> usize {
+        let released = |step: &StepRecord| step.committed.min(step.durable);
+        let index = self.steps.get(from).map_or(0, released);
+        self.wait_for_applier(WaitKind::Queue, from, index)
+    }
+
+    /// Counts the time until the step that applies the end of an entry, and returns that step.
+    fn wait_for_applier(&mut self, kind: WaitKind, from: usize, index: u64) -> usize {
+        let applied = self.first(from, |step| step.applied >= index);
+        let until = self.steps.get(applied).map_or(self.end, |step| step.start);
+        self.advance(kind, until);
         applied
     }
 

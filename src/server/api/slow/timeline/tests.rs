@@ -51,10 +51,17 @@ impl Script {
         self.zero + Duration::from_millis(millis)
     }
 
-    fn step(mut self, (start, end): (u64, u64), change: impl Fn(&mut StepRecord)) -> Self {
+    fn step(self, interval: (u64, u64), change: impl Fn(&mut StepRecord)) -> Self {
+        self.slice(interval, |state| {
+            change(state);
+            state.applied = state.committed.min(state.durable);
+        })
+    }
+
+    /// Adds a step that completes no entry.
+    fn slice(mut self, (start, end): (u64, u64), change: impl Fn(&mut StepRecord)) -> Self {
         (self.state.start, self.state.end) = (self.at(start), self.at(end));
         change(&mut self.state);
-        self.state.applied = self.state.committed.min(self.state.durable);
         self.timeline.push(self.state);
         self
     }
@@ -136,6 +143,24 @@ fn a_read_waits_for_the_next_barrier_and_the_log() {
         script.waits(551, CallPath { is_long, ..READ }, true),
         "log-write 10, read-index 40, read 500"
     );
+}
+
+#[test]
+fn the_slices_of_a_deletion_are_its_work_and_the_queue_of_reads() {
+    let done = |it: &mut StepRecord| (it.durable, it.committed, it.barriers_ended) = (6, 6, 1);
+    let script = appended(true).slice((3, 13), done).slice((13, 23), |_| {});
+    let script = script.step((23, 33), |_| {});
+    assert_eq!(script.waits(33, WRITE, true), "log-write 2, apply 30");
+    assert_eq!(script.waits(33, READ, true), "read-index 2, queue 30");
+
+    let list = CallPath {
+        barrier: CallBarrier::None,
+        is_long: true,
+        ..READ
+    };
+    let script = Script::new(true).slice((1, 11), done);
+    let script = script.step((11, 12), |_| {});
+    assert_eq!(script.waits(15, list, true), "queue 10, read 4");
 }
 
 #[test]
