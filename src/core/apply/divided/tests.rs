@@ -1,6 +1,6 @@
 //! Compares entries that are applied in slices with entries that are applied at once.
 
-use std::ops::ControlFlow;
+use std::sync::mpsc::{Receiver, Sender, channel};
 
 use fated_proto::{
     etcdserverpb::{
@@ -14,8 +14,8 @@ use prost::Message;
 use super::*;
 use crate::{
     apply::read_limits::Callers,
-    backend::{Bucket, Memory},
-    kernel::{EntryId, Instant, LeaseId, Term},
+    backend::{Bucket, Memory, WriteObserver},
+    kernel::{EntryId, Instant, LeaseId, LogIndex, Term},
     raft::{Entry, EntryKind},
     watch::History,
 };
@@ -80,16 +80,27 @@ fn bodies() -> impl Strategy<Value = Body> {
     ]
 }
 
-fn records(machine: &StateMachine<Memory>) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut all = Vec::new();
-    for bucket in Bucket::ALL {
-        let read = machine.view.range(bucket, b"", None, &mut |key, value| {
-            all.push((key.to_vec(), value.to_vec()));
-            ControlFlow::Continue(())
-        });
-        read.unwrap();
+/// Sends each write as text.
+#[derive(Debug)]
+struct WriteLog(Sender<String>);
+
+impl WriteObserver for WriteLog {
+    fn on_state(&mut self, _: LogIndex, _: u64, _: i64) {}
+
+    fn on_write(&mut self, bucket: Bucket, key: &[u8], value: Option<&[u8]>) {
+        self.0.send(format!("{:?}", (bucket, key, value))).unwrap();
     }
-    all
+
+    fn on_entry(&mut self, index: LogIndex, state_hash: u64) {
+        self.0.send(format!("{:?}", (index, state_hash))).unwrap();
+    }
+}
+
+fn observed_machine() -> (StateMachine<Memory>, Receiver<String>) {
+    let mut machine = StateMachine::load(Memory::default(), 1).unwrap();
+    let (sender, writes) = channel();
+    machine.observe_writes(Box::new(WriteLog(sender)));
+    (machine, writes)
 }
 
 /// Applies an entry in slices. Returns its last result, with the revisions of all slices as a watch
@@ -137,8 +148,8 @@ proptest! {
         bodies in prop::collection::vec(bodies(), 1..5),
         keys_max in 1..5_usize,
     ) {
-        let load = || StateMachine::load(Memory::default(), 1).unwrap();
-        let (mut whole, mut sliced) = (load(), load());
+        let (mut whole, whole_writes) = observed_machine();
+        let (mut sliced, sliced_writes) = observed_machine();
         let grants = (1..=LEASES).map(|id| Body::LeaseGrant(LeaseGrantRequest { id, ttl: 9 }));
         let puts = (0..).zip(leases).map(|(key, lease)| Body::Put(put(key, lease)));
         for body in grants.chain(puts).chain(bodies) {
@@ -152,7 +163,8 @@ proptest! {
             let actual = apply_in_slices(&mut sliced, &entry, keys_max);
             prop_assert_eq!(format!("{actual:?}"), format!("{expected:?}"));
             prop_assert_eq!(sliced.state_hash(), whole.state_hash());
-            prop_assert_eq!(records(&sliced), records(&whole));
+            let writes = |log: &Receiver<String>| Vec::from_iter(log.try_iter());
+            prop_assert_eq!(writes(&sliced_writes), writes(&whole_writes));
             for id in (1..=LEASES).map(LeaseId::new) {
                 prop_assert!(sliced.lessor.keys(id).eq(whole.lessor.keys(id)));
             }
