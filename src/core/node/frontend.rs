@@ -416,6 +416,10 @@ impl Frontend {
         self.admission.inflight_load(&self.pending)
     }
 
+    pub(super) fn set_apply_gap(&mut self, apply_gap: u64) {
+        self.admission.set_apply_gap(apply_gap);
+    }
+
     /// Returns the number of barriers retried since boot.
     pub fn barriers_repeated(&self) -> u64 {
         self.barrier.retries()

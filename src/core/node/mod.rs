@@ -319,6 +319,10 @@ impl<B: Backend> Node<B> {
             Mail::Applier(input) => {
                 self.applier.set_calls(self.frontend.inflight_load().calls);
                 self.applier.on_input(input, cx);
+                // A paused applier reports no load, because its batch is incomplete.
+                if self.applier.is_paused() {
+                    self.frontend.set_apply_gap(self.applier.apply_gap());
+                }
             }
             Mail::Watches(input) => self.watches.on_input(input, self.applier.machine(), cx),
             Mail::Leases(input) => self.leases.on_input(input, self.applier.machine_mut(), cx),

@@ -62,11 +62,6 @@ impl DeletionSlices {
         !self.held.is_empty() && !matches!(input, Status { .. } | Reconfigure(_))
     }
 
-    /// Keeps an input until the earlier ones are handled.
-    pub fn hold(&mut self, input: ApplierInput) {
-        self.held.push_back(input);
-    }
-
     fn is_used_up(&self, now: Instant) -> bool {
         self.deleted.0 == now && self.deleted.1 >= self.keys_max
     }
@@ -89,14 +84,31 @@ impl<B: Backend> Applier<B> {
         entries: Vec<Entry>,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
-        if let Some(last) = entries.last() {
-            self.committed = self.committed.max(last.id.index);
-        }
+        self.record_committed(&entries);
         if self.install.is_some() {
             self.deferred_entries.extend(entries);
             return Ok(());
         }
         self.apply_all(entries, cx)
+    }
+
+    /// Keeps an input until the earlier ones are handled.
+    pub(super) fn hold(&mut self, input: ApplierInput) {
+        if let ApplierInput::Apply(entries) = &input {
+            self.record_committed(entries);
+        }
+        self.slices.held.push_back(input);
+    }
+
+    fn record_committed(&mut self, entries: &[Entry]) {
+        if let Some(last) = entries.last() {
+            self.committed = self.committed.max(last.id.index);
+        }
+    }
+
+    /// Returns the number of committed entries that are not applied yet.
+    pub(in crate::node) fn apply_gap(&self) -> u64 {
+        self.machine.applied_index().distance_to(self.committed)
     }
 
     /// Returns true if committed entries wait for the next slice.
@@ -149,7 +161,7 @@ impl<B: Backend> Applier<B> {
             entries.pop_front();
         }
         if !entries.is_empty() {
-            self.slices.hold(ApplierInput::Apply(entries.into()));
+            self.hold(ApplierInput::Apply(entries.into()));
             self.slices.resume_at = cx.now.after(SLICE_INTERVAL);
         }
         if self.term != term {

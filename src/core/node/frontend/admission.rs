@@ -101,6 +101,11 @@ impl Admission {
         self.live_bytes = live_bytes;
     }
 
+    /// Stores the number of unapplied entries between two reports of the applier.
+    pub fn set_apply_gap(&mut self, apply_gap: u64) {
+        self.apply_gap = apply_gap;
+    }
+
     /// Updates the time since which a full backend has made no progress.
     fn update_store_stall(&mut self, overlay_bytes: usize, now: Instant) {
         let full = overlay_bytes > self.limits.overlay_bytes_max;

@@ -74,6 +74,20 @@ fn a_deletion_is_atomic_for_reads_and_restarts() {
     }
 }
 
+/// Goal: the limit on unapplied entries covers those that wait for a deletion.
+#[test]
+fn entries_behind_a_deletion_count_as_unapplied() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.begin_deletion(0, delete_all());
+    let load = |world: &TestCluster| world.members[0].node.as_ref().unwrap().inflight_load();
+    assert_eq!(load(&world).apply_gap, 1);
+    let call = world.send(0, Request::Put(put("later", "v")));
+    world.run_until("the commit", |world| load(world).apply_gap == 2);
+    assert!(world.is_deleting(0));
+    world.run_until("the put", |world| world.replies.contains_key(&call));
+    assert_eq!(load(&world).apply_gap, 0);
+}
+
 /// Goal: a deletion that delays all renewals lets no lease expire.
 #[test]
 fn no_lease_expires_during_a_long_deletion() {
