@@ -180,8 +180,15 @@ fn a_survivor_and_a_second_history_ignore_each_other() {
     assert_eq!(cluster.members[1].metric("fated_network_peer_foreign"), 1);
     assert_eq!(member_files(&cluster.members[0], "damaged-").len(), 0);
 
-    cluster.members[1..].iter_mut().for_each(empty);
+    // With the default timeout, the emptied members wait for a survivor that responds late.
+    cluster.members[0].pause();
+    for member in &mut cluster.members[1..] {
+        empty(member);
+        member.plan_mut().flags.clear();
+    }
     cluster.members[1..].iter_mut().for_each(Server::spawn);
+    cluster.members[1].wait_log("waiting for the other initial members", TIMEOUT);
+    cluster.members[0].resume();
     cluster.members.iter().for_each(assert_refilled);
     cluster.assert_same_hash();
 }

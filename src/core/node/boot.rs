@@ -15,6 +15,7 @@ use super::{
     leader_wait::LeaderWait,
     leases::Leases,
     log_bytes::LogBytes,
+    mail::Mail,
     maintenance::Maintenance,
     peers::Peers,
     refill::Refill,
@@ -29,7 +30,8 @@ use crate::{
     backend::{Backend, ReadSnapshot},
     bound,
     kernel::{
-        BackendSize, DiskError, Entropy, EntryId, Fault, LogIndex, MemberId, Outbox, RequestId,
+        BackendSize, Context, DiskError, Entropy, EntryId, Fault, LogIndex, MemberId, Outbox,
+        RequestId,
     },
     mutant,
     raft::{self, Amnesia, HardState, Raft, SnapshotMeta},
@@ -115,6 +117,7 @@ impl<B: Backend> Node<B> {
             frontend.hold();
         }
         frontend.set_startup_state(startup_state(config.member, &machine));
+        let replay_end = Some(raft.committed());
         let peers = peers.with_election(config.election);
         let peers = peers.with_process(config, raft.term());
         Ok(Self {
@@ -141,6 +144,7 @@ impl<B: Backend> Node<B> {
             advisories: Advisories::new(MemberNames::from_config(&config.initial_members)),
             keeps_writers: config.keeps_writers,
             started: false,
+            replay_end,
             advance_ticks: advance_ticks(config, new),
             boot_peers,
         })
@@ -167,6 +171,18 @@ impl<B: Backend> Node<B> {
         self.refill.exclude_founding();
         self.peers.set_start_term(remains.term);
         self
+    }
+
+    /// Serves local reads once the log is replayed, if only the log has the publication of this
+    /// member. Its store lacks the publication if it has stopped before the next batch.
+    pub(super) fn finish_replay(&mut self, cx: &mut Context<'_, Mail>) {
+        let machine = self.applier.machine();
+        let end = self
+            .replay_end
+            .take_if(|end| machine.applied_index() >= *end);
+        if end.is_some() && startup_state(self.member, machine) == StartupState::Data {
+            self.frontend.release_early_calls(cx);
+        }
     }
 }
 

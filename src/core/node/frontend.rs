@@ -239,12 +239,17 @@ impl Frontend {
     fn on_published(&mut self, cx: &mut Context<'_, Mail>) {
         if self.publication.complete() {
             cx.emit(Effect::Ready);
-            for (call, request) in self.early_calls.release() {
-                if self.pending.contains(call) {
-                    self.run_local(call, request, cx);
-                }
-            }
+            self.release_early_calls(cx);
             self.maybe_request_promotion(cx);
+        }
+    }
+
+    /// Runs the calls that have waited until this member has data, and holds no further ones.
+    pub(super) fn release_early_calls(&mut self, cx: &mut Context<'_, Mail>) {
+        for (call, request) in self.early_calls.release() {
+            if self.pending.contains(call) {
+                self.run_local(call, request, cx);
+            }
         }
     }
 

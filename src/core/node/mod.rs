@@ -75,8 +75,8 @@ use self::{
 use crate::{
     backend::{Backend, WriteObserver},
     kernel::{
-        ApiError, Context, DiskError, DiskErrorKind, Effect, Entropy, Event, Instant, MemberId,
-        Outbox, Request, Signal, WallTime,
+        ApiError, Context, DiskError, DiskErrorKind, Effect, Entropy, Event, Instant, LogIndex,
+        MemberId, Outbox, Request, Signal, WallTime,
         effect::{Caller, LogLevel, LogLine},
         limits,
         trace::TraceLine,
@@ -124,6 +124,8 @@ pub struct Node<B: Backend> {
     /// Whether writes proposed by this member are to record the user and the time of the write.
     keeps_writers: bool,
     started: bool,
+    /// Commit index at boot, until it is applied.
+    replay_end: Option<LogIndex>,
     advance_ticks: u32,
     /// Peer URLs of the members, as known at boot.
     boot_peers: Vec<(MemberId, Vec<String>)>,
@@ -177,6 +179,7 @@ impl<B: Backend> Node<B> {
             } else if machine.auth().is_used() {
                 self.journal.ensure_format(Format::Users);
             }
+            self.finish_replay(&mut cx);
             self.refill.flush(self.consensus.raft(), &mut cx);
             // A flush may create mail for another actor, so this repeats until all are idle.
             let busy = self.frontend.flush(&mut cx)

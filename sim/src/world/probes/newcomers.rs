@@ -64,6 +64,8 @@ impl Newcomers {
         let newcomer = match self.members.entry(at) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(_) if hosts[at].serving || has_served(node) => return,
+            // The rest of its log may show that it has served.
+            Entry::Vacant(_) if node.machine().applied_index() < node.raft().committed() => return,
             Entry::Vacant(position) => {
                 let reported = hosts.iter().map(|member| member.view.revision);
                 position.insert(Newcomer {

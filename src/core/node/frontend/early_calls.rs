@@ -61,7 +61,7 @@ impl EarlyCalls {
         self.calls.push_back((deadline, call, request));
     }
 
-    /// Returns all held calls, and holds no further ones. Called when the member starts to serve.
+    /// Returns all held calls, and holds no further ones. Called when the member has data.
     pub fn release(&mut self) -> impl Iterator<Item = (CallId, Request)> + use<> {
         self.startup_state = StartupState::Data;
         let calls = std::mem::take(&mut self.calls).into_iter();

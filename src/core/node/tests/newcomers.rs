@@ -98,6 +98,29 @@ fn a_late_member_serves_no_empty_store() {
     assert_eq!(seen[0].kv.as_ref().unwrap().value, "new");
 }
 
+/// Goal: a member that has served shows its data without a quorum, even if only its log has them.
+#[test]
+fn a_member_serves_the_data_of_its_log() {
+    let config = NodeConfig {
+        batch_interval: std::time::Duration::from_secs(60),
+        ..NodeConfig::default()
+    };
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
+    for value in ["1", "2"] {
+        world.put(0, "a", value).expect("written");
+    }
+    (0..3).for_each(|at| world.kill(at));
+    world.boot(0);
+    let calls = world.send_all_local_calls(0);
+    let answered = |world: &TestCluster| calls.iter().all(|call| world.replies.contains_key(call));
+    world.run_until("answers", answered);
+    for call in &calls {
+        let shown = revision(&world.replies[call]);
+        assert!(shown.is_none_or(|shown| shown >= 2), "revision {shown:?}");
+    }
+}
+
 /// Goal: an initial member without a connection to the others ends calls and watches with an error
 /// that makes clients try another member. A member that has served before responds with its data.
 #[test]
