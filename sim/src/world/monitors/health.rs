@@ -45,6 +45,8 @@ const BACKLOG_NANOS_MAX: u64 = 200_000_000;
 
 /// Round trips with a sync that an election may need, including competing candidates.
 const ROUNDS_MAX: u64 = 12;
+/// Time by which a TCP proxy delays the detection of an ended process; see `docs/guarantees.md`.
+const PROXY_DELAY_US: u64 = 60_000;
 
 /// Health of the cluster.
 pub(super) struct Health {
@@ -185,9 +187,10 @@ impl Health {
             .max()
             .unwrap_or_default()
             .as_micros() as u64;
+        let proxy_us = PROXY_DELAY_US * u64::from(plan.failover.has_tcp_proxies);
         // The address of a member that the operator replaces is unreachable.
         let limit_us = match leader.powered && leader.slot_state.may_run() {
-            true => ROUNDS_MAX * round_us + timeout_us / 2,
+            true => ROUNDS_MAX * round_us + proxy_us + timeout_us / 2,
             false => ROUNDS_MAX * round_us + 12 * timeout_us,
         };
         settled.is_replaced = hosts
