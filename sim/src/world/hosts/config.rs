@@ -17,6 +17,7 @@ use crate::{
     plan::{
         MaintenancePlan,
         circumstances::rolling::{LEVEL_CURRENT, LEVEL_WRITERS, OtherSettings},
+        membership::MemberChange,
     },
     world::env::Environment,
 };
@@ -88,12 +89,15 @@ impl Hosts {
             name: format!("m{other} as m{at} calls it"),
             peer_urls: vec![peer_url(other, 0)],
         };
-        // With repairs, every member returns. Otherwise a minority may be lost for good.
-        let timeout = Duration::from_millis(cluster.election_ms);
-        let timeout = Some(timeout).filter(|_| !env.plan.circumstances.repairs);
+        // With repairs, every member returns unless the operator replaces it. Otherwise a minority
+        // may be lost for good. The timeout loses no acknowledged write of an undamaged member.
+        let election = Duration::from_millis(cluster.election_ms);
+        let timeout = Some(election).filter(|_| !env.plan.circumstances.repairs);
+        let mut steps = changes.steps.iter();
+        let replaces = steps.any(|step| matches!(step.what, MemberChange::Replace { .. }));
         let mut config = NodeConfig {
             founding_timeout: timeout.unwrap_or(Duration::MAX),
-            torn_write_timeout: timeout,
+            torn_write_timeout: timeout.or((replaces && !member.is_damaged()).then_some(election)),
             cluster: self.cluster_id(at),
             member: self.members[at].id,
             name: format!("m{at}"),
@@ -109,7 +113,7 @@ impl Hosts {
             health_interval: Duration::from_millis(changes.health_ms),
             joint_changes: changes.joint,
             heartbeat: Duration::from_millis(cluster.heartbeat_ms),
-            election: Duration::from_millis(cluster.election_ms),
+            election,
             pre_vote: cluster.pre_vote,
             snapshot_count: cluster.snapshot_count,
             catchup_entries: cluster.catchup_entries,
