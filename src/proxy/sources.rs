@@ -2,6 +2,9 @@
 //!
 //! Each source has a separate stream, so that a member can report its progress independently.
 //!
+//! A member reports no progress of a watch that starts after its revision. A source whose watches
+//! have begun therefore starts one revision earlier in an idle cluster, and its watches skip that.
+//!
 //! Invariants: `next` is the first revision whose events a source has not delivered. It never
 //! decreases, regardless of the member that serves the source. The fragments of a split response
 //! are delivered together.
@@ -48,6 +51,8 @@ pub(super) struct WatchSource {
     pub credentials: Credentials,
     /// First revision that is not yet delivered. 0 until a member has reported the start revision.
     pub next: i64,
+    /// Lowest revision at which its first watch reports progress.
+    progress_floor: i64,
     /// Whether a member has created the watch.
     pub serving: bool,
     /// Whether all events that existed at its creation are delivered.
@@ -91,14 +96,14 @@ impl WatchSources {
 
     /// Returns a source that a watch starting at revision `next` can join. `next` is 0 for a watch
     /// that starts now. A source whose start is after the `current` revision cannot serve it,
-    /// because it omits earlier events.
+    /// because it omits earlier events. A source must also report progress from `floor` on.
     ///
     /// `new_at` is the current time if no member has authorized the watch yet. It then needs a
     /// source whose creation is pending, which is merged with the others afterwards.
     pub fn find(
         &self,
         topic: &WatchTopic,
-        (next, current): (i64, i64),
+        (next, floor, current): (i64, i64, i64),
         new_at: Option<Instant>,
     ) -> Option<StreamId> {
         let known = self.by_topic.get(topic)?;
@@ -106,7 +111,7 @@ impl WatchSources {
             let source = &self.all[*source];
             let is_recent = |now: Instant| now.since(source.authorized_at) < ANONYMOUS_JOIN_PERIOD;
             let is_authorized = new_at.is_none_or(|now| topic.token.is_none() && is_recent(now));
-            if source.serving && !is_authorized {
+            if (source.serving && !is_authorized) || source.progress_floor > floor.max(current) {
                 return false;
             }
             match next {
@@ -123,7 +128,7 @@ impl WatchSources {
         &mut self,
         topic: WatchTopic,
         credentials: Credentials,
-        next: i64,
+        (next, progress_floor): (i64, i64),
         endpoints: &Endpoints,
         out: &mut StepOutput<'_>,
     ) -> StreamId {
@@ -135,6 +140,7 @@ impl WatchSources {
             topic,
             credentials,
             next,
+            progress_floor,
             serving: false,
             synced: next == 0,
             watches: BTreeSet::new(),
@@ -144,7 +150,7 @@ impl WatchSources {
             failures: 0,
             retry_at: None,
         };
-        out.effects.push(source.effect(id));
+        out.effects.push(source.effect(id, out.header.revision));
         self.all.insert(id, source);
         self.progress_check_at
             .get_or_insert(out.now.after(PROGRESS_CHECK_INTERVAL));
@@ -228,7 +234,7 @@ impl WatchSources {
             let source = self.at(id);
             source.retry_at = None;
             source.endpoint = endpoints.current();
-            let effect = source.effect(id);
+            let effect = source.effect(id, out.header.revision);
             out.effects.push(effect);
         }
     }
@@ -248,7 +254,7 @@ impl WatchSources {
             source.serving && source.synced && source.parts.is_empty()
         };
         let mut same: Vec<StreamId> = same.filter(fits).collect();
-        same.sort_by_key(|id| self.all[id].next);
+        same.sort_by_key(|id| (self.all[id].next, self.all[id].progress_floor));
         let (first, last) = (*same.first()?, *same.last()?);
         if first == last {
             return None;
@@ -274,7 +280,8 @@ impl WatchSources {
 }
 
 impl WatchSource {
-    fn effect(&self, id: StreamId) -> ProxyEffect {
+    fn effect(&self, id: StreamId, current: i64) -> ProxyEffect {
+        let repeats_revision = self.progress_floor.max(current) < self.next;
         ProxyEffect::Watch {
             source: id,
             endpoint: self.endpoint,
@@ -282,7 +289,7 @@ impl WatchSource {
             create: Box::new(WatchCreateRequest {
                 key: self.topic.key.clone(),
                 range_end: self.topic.range_end.clone(),
-                start_revision: self.next,
+                start_revision: self.next - i64::from(repeats_revision),
                 progress_notify: true,
                 prev_kv: self.topic.prev_kv,
                 fragment: self.topic.fragment,

@@ -228,15 +228,14 @@ impl ProxyWatches {
             .watches
             .get_mut(&key.1)
             .expect("the caller checked that the entry exists");
-        let revisions = (watch.next, out.header.revision);
+        let revisions = (watch.next, watch.progress_floor, out.header.revision);
         let new_at = (!watch.created_sent).then_some(out.now);
         let id = match self.sources.find(&watch.topic, revisions, new_at) {
             Some(source) => source,
             None => {
                 let credentials = stream.credentials.clone();
-                let topic = watch.topic.clone();
-                self.sources
-                    .open(topic, credentials, watch.next, endpoints, out)
+                let (topic, start) = (watch.topic.clone(), (watch.next, watch.progress_floor));
+                self.sources.open(topic, credentials, start, endpoints, out)
             }
         };
         watch.source = Some(id);
@@ -474,6 +473,9 @@ impl ProxyWatches {
                 .watches
                 .get_mut(&watch)
                 .expect("sources refer to open watches");
+            if found.created_sent {
+                found.next = found.next.max(source.next);
+            }
             // The compacted revision itself can still be read.
             if response.compact_revision > 0 && found.next >= response.compact_revision {
                 // This watch needs none of the removed history, unlike others of its source.

@@ -1,0 +1,200 @@
+//! Tests how the watches of clients share the watches at members.
+
+use super::*;
+
+#[test]
+fn equal_watches_share_one_source() {
+    let mut tried = TestProxy::new(settings());
+    let [(source, 0)] = opened(&tried.watch(1, 0))[..] else {
+        panic!("the first opens a source");
+    };
+    tried.watch_event(source, created(5));
+    for stream in 2..=1000 {
+        assert_eq!(opened(&tried.watch(stream, 0)), []);
+    }
+    let delivered = delivered(tried.watch_event(source, events(&[6, 7])));
+    assert_eq!(delivered.len(), 1000);
+    assert!(delivered.iter().all(|(_, revisions)| revisions == &[6, 7]));
+    // A watch with a start revision in the past has a separate source until it has caught up.
+    let [(late, 3)] = opened(&tried.watch(1001, 3))[..] else {
+        panic!("the past is read for it alone");
+    };
+    tried.watch_event(late, created(7));
+    assert_eq!(tried.proxy.sources(), 2);
+    tried.watch_event(late, events(&[3, 6, 7]));
+    tried.watch_event(late, progress(7));
+    assert_eq!(tried.proxy.sources(), 1);
+}
+
+/// Goal: a stream reports a revision only if all its watches have reached it, including those
+/// created while the progress was requested.
+#[test]
+fn a_stream_is_as_far_as_its_last_watch() {
+    let mut tried = TestProxy::new(settings());
+    let (first, _) = opened(&tried.watch(1, 0))[0];
+    tried.watch_event(first, created(9));
+    tried.request(1, RequestUnion::ProgressRequest(WatchProgressRequest {}));
+    let (late, _) = opened(&tried.request(1, create(3)))[0];
+    tried.watch_event(late, created(9));
+    assert_eq!(delivered(tried.watch_event(first, progress(9))), []);
+    assert_eq!(delivered(tried.watch_event(late, events(&[3, 6]))).len(), 1);
+    tried.wait(20);
+    assert_eq!(delivered(tried.watch_event(first, progress(9))), []);
+    assert_eq!(
+        delivered(tried.watch_event(late, progress(9))),
+        [(1, vec![])]
+    );
+}
+
+#[test]
+fn a_watch_goes_on_at_another_member_where_it_stood() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 0))[0];
+    tried.watch_event(source, created(5));
+    tried.watch_event(source, events(&[6]));
+    let failure = UpstreamError::Lost;
+    let effects = tried.step(vec![ProxyEvent::Unwatched { source, failure }]);
+    // A member that is idle at revision 6 would report no progress of a watch from 7.
+    assert_eq!(opened(&effects), [(source, 6)]);
+    // The client is not notified.
+    assert_eq!(delivered(tried.watch_event(source, created(9))), []);
+    assert_eq!(delivered(tried.watch_event(source, events(&[6]))), []);
+    assert_eq!(
+        delivered(tried.watch_event(source, events(&[8]))),
+        [(1, vec![8])]
+    );
+}
+
+/// Goal: the compaction of a revision that is only repeated cancels no watch.
+#[test]
+fn a_resumed_watch_needs_no_earlier_history() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 0))[0];
+    tried.watch_event(source, created(5));
+    let tick = WatchResponse {
+        watch_id: 0,
+        ..progress(6)
+    };
+    tried.watch_event(source, tick);
+    let failure = UpstreamError::Lost;
+    tried.step(vec![ProxyEvent::Unwatched { source, failure }]);
+    tried.watch_event(source, created(9));
+    let compacted = WatchResponse {
+        canceled: true,
+        compact_revision: 7,
+        ..WatchResponse::default()
+    };
+    let effects = tried.watch_event(source, compacted);
+    assert!(matches!(opened(&effects)[..], [(_, 7)]));
+    assert_eq!(delivered(effects), []);
+}
+
+/// Goal: a watch that has begun does not depend on a source whose progress is not reported yet.
+#[test]
+fn a_watch_from_the_next_revision_does_not_serve_a_current_one() {
+    let mut tried = TestProxy::new(settings());
+    let [(later, 6)] = opened(&tried.watch(1, 6))[..] else {
+        panic!("a watch that has not begun repeats no revision");
+    };
+    tried.watch_event(later, created(5));
+    let (now, _) = opened(&tried.watch(2, 0))[0];
+    let effects = tried.watch_event(now, created(5));
+    let is_closed =
+        |it: &ProxyEffect| matches!(it, ProxyEffect::Unwatch { source } if *source == later);
+    assert!(effects.iter().any(is_closed));
+    assert_eq!(delivered(tried.watch_event(now, events(&[6]))).len(), 2);
+}
+
+#[test]
+fn a_slow_client_does_not_delay_others() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 0))[0];
+    tried.watch_event(source, created(5));
+    tried.watch(2, 0);
+    let mut large = events(&[6]);
+    large.events[0].kv.as_mut().unwrap().value = Bytes::from(vec![0; 5 << 20]);
+    assert_eq!(delivered(tried.watch_event(source, large)).len(), 2);
+    let credit = |stream| {
+        let (stream, bytes) = (StreamId::new(stream), u64::MAX);
+        vec![ProxyEvent::Client(Event::StreamCredit { stream, bytes })]
+    };
+    tried.step(credit(2));
+    assert_eq!(
+        delivered(tried.watch_event(source, events(&[7]))),
+        [(2, vec![7])]
+    );
+    let [(late, 7)] = opened(&tried.step(credit(1)))[..] else {
+        panic!("the watch resumes at its next revision");
+    };
+    tried.watch_event(late, created(7));
+    assert_eq!(
+        delivered(tried.watch_event(late, events(&[7]))),
+        [(1, vec![7])]
+    );
+}
+
+/// A member cancels a shared watch whose position was compacted. Clients that have received
+/// everything before the compacted revision continue, those that are further behind do not.
+#[test]
+fn a_compaction_cancels_only_watches_that_need_removed_history() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 5))[0];
+    for (stream, start) in [(2, 8), (3, 9), (4, 10)] {
+        assert_eq!(opened(&tried.watch(stream, start)), []);
+    }
+    tried.watch_event(source, created(20));
+    let compacted = WatchResponse {
+        header: header(0),
+        canceled: true,
+        compact_revision: 9,
+        ..WatchResponse::default()
+    };
+    let effects = tried.watch_event(source, compacted);
+    let [(next, 9)] = opened(&effects)[..] else {
+        panic!("the compacted revision itself can still be read");
+    };
+    assert_eq!(delivered(effects), [(1, vec![]), (2, vec![])]);
+    tried.watch_event(next, created(20));
+    let effects = tried.watch_event(next, events(&[9, 10]));
+    assert_eq!(delivered(effects), [(3, vec![9, 10]), (4, vec![10])]);
+}
+
+/// A client that stopped reading continues at the first event it has not received, even if the
+/// watch was idle for long before: older history may be compacted.
+#[test]
+fn a_client_that_did_not_read_needs_no_history_from_before_its_next_event() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 0))[0];
+    tried.watch_event(source, created(5));
+    tried.watch(2, 0);
+    let mut large = events(&[6]);
+    large.events[0].kv.as_mut().unwrap().value = Bytes::from(vec![0; 5 << 20]);
+    tried.watch_event(source, large);
+    let credit = |stream| {
+        let (stream, bytes) = (StreamId::new(stream), u64::MAX);
+        vec![ProxyEvent::Client(Event::StreamCredit { stream, bytes })]
+    };
+    tried.step(credit(2));
+    assert_eq!(
+        delivered(tried.watch_event(source, events(&[90]))),
+        [(2, vec![90])]
+    );
+    assert_eq!(opened(&tried.step(credit(1)))[0].1, 90);
+}
+
+#[test]
+fn future_watches_do_not_serve_current_ones() {
+    let mut tried = TestProxy::new(settings());
+    let (later, _) = opened(&tried.watch(1, 100))[0];
+    tried.watch_event(later, created(50));
+    let [(now, 0)] = opened(&tried.watch(2, 0))[..] else {
+        panic!("what begins later cannot show what comes before");
+    };
+    tried.watch_event(now, created(50));
+    assert_eq!(tried.proxy.sources(), 1);
+    assert_eq!(
+        delivered(tried.watch_event(now, events(&[51])))[..],
+        [(2, vec![51])]
+    );
+    assert_eq!(delivered(tried.watch_event(now, events(&[100]))).len(), 2);
+}
