@@ -8,12 +8,13 @@
 //! - The number of calls in flight never exceeds the limits.
 //!
 //! A member admits the calls of a turn before it does anything else. Admission therefore depends on
-//! the calls in flight after the previous turn, and on the earlier calls of the same turn.
+//! the calls in flight after the previous turn, and on the earlier calls of the same turn. The
+//! only voter can also hold a call for its authorization, and release it later in that turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::{
-    kernel::{AuthRequest, CallId, Event, LogIndex, Request, Signal, Term},
+    kernel::{AuthRequest, CallId, Event, Identity, LogIndex, Request, Signal, Term},
     node::{Node, frontend::InflightLoad},
     raft::{Raft, Role},
     requests,
@@ -55,6 +56,10 @@ pub struct CallTracker {
     open: BTreeMap<CallId, CallClass>,
     /// Calls that arrived in the current turn, in order.
     arrived: Vec<(CallId, CallClass)>,
+    /// Those of `arrived` that authorization may hold.
+    unprivileged: BTreeSet<CallId>,
+    /// Whether the member was the only voter, with users, after the previous turn.
+    authorizes_alone: bool,
     /// Calls whose cancellation arrived while they were not open.
     cancelled: BTreeSet<CallId>,
     /// Load after the previous turn. `None` during the first one.
@@ -71,9 +76,17 @@ impl CallTracker {
     /// Records the events of a turn.
     pub(super) fn on_turn(&mut self, events: &[Event]) {
         self.arrived.clear();
+        self.unprivileged.clear();
         for event in events {
             match event {
-                Event::Call { call, request, .. } => {
+                Event::Call {
+                    call,
+                    credentials,
+                    request,
+                } => {
+                    if self.authorizes_alone && credentials.identity != Identity::Member {
+                        self.unprivileged.insert(*call);
+                    }
                     let kind = kind(request);
                     self.open.insert(*call, kind);
                     self.arrived.push((*call, kind));
@@ -159,10 +172,14 @@ impl Hosts {
             }
             return;
         };
-        let in_flight = before.calls + position;
-        let earlier = calls.arrived[..position].iter();
-        let bytes = earlier.map(|(_, kind)| kind.bytes()).sum::<usize>();
         let kind = calls.arrived[position].1;
+        let last = match calls.unprivileged.contains(&call) {
+            true => calls.arrived.len() - 1,
+            false => position,
+        };
+        let in_flight = before.calls + last;
+        let earlier = calls.arrived[..=last].iter();
+        let bytes = earlier.map(|(_, kind)| kind.bytes()).sum::<usize>() - kind.bytes();
         let (full, counter) = match kind {
             CallClass::Vital => (
                 in_flight >= limits.calls_max + limits.vital_max,
@@ -210,6 +227,8 @@ impl Hosts {
         let others = others.filter(|kind| matches!(kind, CallClass::Read | CallClass::Write(_)));
         let others = others.count();
         calls.before = Some(crowd);
+        calls.authorizes_alone =
+            node.machine().auth().is_used() && node.raft().conf_state().voters.len() == 1;
         calls.check_unexplained(env, node.raft());
         if crowd.of_clients != open {
             let message = format!("m{at} counts {crowd:?}, and {open} calls wait for it");
