@@ -58,8 +58,9 @@ pub struct CallTracker {
     arrived: Vec<(CallId, CallClass)>,
     /// Those of `arrived` that authorization may hold.
     unprivileged: BTreeSet<CallId>,
-    /// Whether the member was the only voter, with users, after the previous turn.
-    authorizes_alone: bool,
+    /// Whether the member was the only voter after the previous turn, and whether it had users.
+    is_only_voter: bool,
+    has_users: bool,
     /// Calls whose cancellation arrived while they were not open.
     cancelled: BTreeSet<CallId>,
     /// Load after the previous turn. `None` during the first one.
@@ -84,7 +85,12 @@ impl CallTracker {
                     credentials,
                     request,
                 } => {
-                    if self.authorizes_alone && credentials.identity != Identity::Member {
+                    let may_be_held = match credentials.identity {
+                        Identity::Member => false,
+                        Identity::Signed { .. } => true,
+                        _ => self.has_users,
+                    };
+                    if self.is_only_voter && may_be_held {
                         self.unprivileged.insert(*call);
                     }
                     let kind = kind(request);
@@ -227,8 +233,8 @@ impl Hosts {
         let others = others.filter(|kind| matches!(kind, CallClass::Read | CallClass::Write(_)));
         let others = others.count();
         calls.before = Some(crowd);
-        calls.authorizes_alone =
-            node.machine().auth().is_used() && node.raft().conf_state().voters.len() == 1;
+        calls.is_only_voter = node.raft().conf_state().voters.len() == 1;
+        calls.has_users = node.machine().auth().is_used();
         calls.check_unexplained(env, node.raft());
         if crowd.of_clients != open {
             let message = format!("m{at} counts {crowd:?}, and {open} calls wait for it");
