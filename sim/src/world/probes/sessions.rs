@@ -90,6 +90,9 @@ struct Session {
     leases: Vec<i64>,
     /// Number of answered grants and renewals.
     confirmations: usize,
+    /// Time of the first grant request, and the time until the last grant was answered.
+    began_at: u64,
+    grants_took: u64,
     ttl: u64,
     /// Time for three renewals in nanoseconds. Each takes four network delays.
     retry_margin: u64,
@@ -174,8 +177,10 @@ impl Sessions {
             };
             session.is_over = true;
             // A session renews nothing until all its grants are answered. A grant may be lost on
-            // the way to the leader, or wait for a stalled disk.
-            if session.confirmations < session.leases.len() {
+            // the way to the leader, or wait for a stalled disk. Its TTL runs meanwhile, so after a
+            // late response the first renewals may come too late.
+            let rounds = 1 + usize::from(session.grants_took > session.ttl / 3);
+            if session.confirmations < rounds * session.leases.len() {
                 continue;
             }
             let grace = session.ttl + 6 * election(env) + 2 * SECOND;
@@ -364,6 +369,8 @@ impl Sessions {
             boot: hosts[at].boot,
             leases: (first..first + count).collect(),
             confirmations: 0,
+            began_at: env.now(),
+            grants_took: 0,
             ttl: ttl.cast_unsigned() * SECOND,
             retry_margin: 3 * 4 * quality.delay_us * 1000,
             open: None,
@@ -392,6 +399,9 @@ impl Session {
                     self.ttl = ttl.cast_unsigned() * SECOND;
                     self.confirmed_at = Some(env.now());
                     self.confirmations += 1;
+                    if self.confirmations == self.leases.len() {
+                        self.grants_took = env.now() - self.began_at;
+                    }
                     send_at = env.now().max(sent_at + self.pause());
                 }
                 // The lease has expired. `check_lease_removals` checks whether that was permitted.
