@@ -73,6 +73,10 @@ pub(super) struct HandlerStream<P: CallPlan> {
     uncredited: usize,
     /// Whether a message is being processed.
     busy: bool,
+    /// Whether a task sends its response in parts. Trailers would cut that message.
+    is_sending: bool,
+    /// Trailers of an error that has occurred meanwhile.
+    failure: Option<HeaderMap>,
 }
 
 /// Result of processing received data.
@@ -108,6 +112,8 @@ impl<P: CallPlan> HandlerStream<P> {
             buffer: BytesMut::new(),
             uncredited: 0,
             busy: false,
+            is_sending: false,
+            failure: None,
         }
     }
 
@@ -201,19 +207,26 @@ impl<P: CallPlan> ConnectionState<P> {
         if let Some(stream) = self.streams.get_mut(&id)
             && let RequestSink::Handler(handled) = &mut stream.inbound
         {
-            let end = Some(handled.handler.fail(error));
-            let credit = std::mem::take(&mut handled.uncredited);
-            self.apply_progress(id, HandlerProgress { credit, end });
+            handled.failure = Some(handled.handler.fail(error));
+            if !handled.is_sending {
+                self.on_response_queued(id);
+            }
         }
     }
 
-    /// Continues with the next message after a response has been queued.
+    /// Continues after a response has been queued: with the next message, or with the failure.
     fn on_response_queued(&mut self, id: u32) {
         if let Some(stream) = self.streams.get_mut(&id)
             && let RequestSink::Handler(handled) = &mut stream.inbound
         {
-            handled.busy = false;
-            let progress = handled.process_next(stream.ended);
+            (handled.busy, handled.is_sending) = (false, false);
+            let progress = match handled.failure.take() {
+                None => handled.process_next(stream.ended),
+                end => HandlerProgress {
+                    credit: std::mem::take(&mut handled.uncredited),
+                    end,
+                },
+            };
             self.apply_progress(id, progress);
         }
     }
@@ -249,6 +262,7 @@ impl<P: CallPlan> ConnectionState<P> {
         {
             let overflow = out.split_off(data).freeze();
             out.truncate(start);
+            handled.is_sending = true;
             return Some(overflow);
         }
         frame::put_length(&mut out[start..], length);

@@ -310,3 +310,20 @@ async fn streams_end_from_outside() {
     raw.wait_for_running_calls(0).await;
     raw.disconnect().await;
 }
+
+/// Goal: trailers never cut a message, which clients would report instead of their status.
+#[tokio::test]
+async fn an_error_follows_the_whole_response() {
+    let mut raw = RawClient::open_stream(&[(setting::INITIAL_WINDOW_SIZE, 1)]).await;
+    let words = [framed(b"one"), framed(b"two")].concat();
+    raw.send(&frame(DATA, 0, 1, &words)).await;
+    raw.respond_to(b"one").await;
+    assert_eq!(raw.receive().await.payload, framed(b"one")[..1]);
+    let end = raw.echo.ends.lock().unwrap().pop().unwrap();
+    end.end(());
+    raw.expect_no_frame().await;
+    raw.send(&window(1, 100)).await;
+    assert_eq!(raw.receive().await.payload, framed(b"one")[1..]);
+    raw.expect_trailers("ended", 0).await;
+    raw.wait_for_running_calls(0).await;
+}

@@ -107,7 +107,9 @@ async fn read_reaction(
                 let body = bodies.remove(&stream).unwrap_or_default();
                 let (mut rest, mut messages) = (&body[..], 0);
                 while !rest.is_empty() {
-                    rest = &rest[5 + (&rest[1..]).get_u32() as usize..];
+                    let length = rest.get(1..5).map(|mut it| it.get_u32() as usize);
+                    let later = length.and_then(|length| rest.get(5 + length..));
+                    rest = later.expect("a stream ends between two messages");
                     messages += 1;
                 }
                 is_served |= stream == LAST_STREAM;
