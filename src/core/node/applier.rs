@@ -23,7 +23,7 @@ mod snapshots;
 pub mod waste;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -84,6 +84,8 @@ pub struct Applier<B: Backend> {
     commit_at: Option<Instant>,
     /// Reads that wait until an index is applied.
     pending_reads: BTreeMap<LogIndex, Vec<LocalRead>>,
+    /// Calls that have ended since `pending_reads` was last cleared of them.
+    ended_calls: BTreeSet<CallId>,
     /// The snapshot that is being installed.
     install: Option<SnapshotInstall>,
     /// Entries committed during the installation.
@@ -181,6 +183,7 @@ impl<B: Backend> Applier<B> {
             removals: BatchRemovals::default(),
             commit_at: None,
             pending_reads: BTreeMap::new(),
+            ended_calls: BTreeSet::new(),
             install: None,
             deferred_entries: VecDeque::new(),
             slices: DeletionSlices::new(),
@@ -309,6 +312,7 @@ impl<B: Backend> Applier<B> {
     }
 
     fn run_ready_reads(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
+        self.drop_ended_reads();
         while let Some(first) = self.pending_reads.first_entry()
             && *first.key() <= self.machine.applied_index()
         {

@@ -160,6 +160,30 @@ fn a_cancelled_range_releases_its_revision() {
     assert_eq!(world.get(0, "k00"), Some("new".into()));
 }
 
+/// Goal: a member that catches up does not serve the ranges whose clients have given up.
+#[test]
+fn a_cancelled_range_stops_waiting_for_its_index() {
+    for is_cancelled in [false, true] {
+        let mut world = filled(3, NodeConfig::default());
+        let leader = world.leader().unwrap();
+        let follower = (leader + 1) % 3;
+        let stall = ((follower, IoQueue::Wal), world.now + SECOND / 2);
+        world.stalled_until.extend([stall]);
+        world.put(leader, "other", "v").unwrap();
+        let range = rpc::RangeRequest {
+            serializable: false,
+            ..all_keys()
+        };
+        world.held_reads = Some(Vec::new());
+        let call = world.send(follower, Request::Range(range));
+        if is_cancelled {
+            world.schedule(follower, SECOND / 4, Event::Cancel { call });
+        }
+        world.run_for(SECOND);
+        assert_eq!(world.held_reads.as_ref().unwrap().is_empty(), is_cancelled);
+    }
+}
+
 /// Goal: a failed read of a range in progress halts the member.
 #[test]
 fn a_read_error_halts_the_member() {
