@@ -98,6 +98,11 @@ impl InstrumentedFile {
                 around.min_by_key(|(node, _)| node.len())
             })
         };
+        // Without an exit, a loop continues after a change of what it borrows.
+        let exit_of_block = || {
+            let rest = primary.end..self.block_end(primary.end);
+            self.exits.iter().find(|(node, _)| contains(&rest, node))
+        };
         // A dropped assignment causes an error after it.
         let last_before_the_end = || {
             let before = self
@@ -108,8 +113,19 @@ impl InstrumentedFile {
         };
         let found = in_inserted_text
             .or_else(exit_between)
-            .or_else(innermost_around);
+            .or_else(innermost_around)
+            .or_else(exit_of_block);
         found.or_else(last_before_the_end).map(|(_, id)| *id)
+    }
+
+    /// Returns the position of the brace that closes the block around `position`.
+    fn block_end(&self, position: usize) -> usize {
+        let mut depth = 1;
+        let closes = |byte: u8| {
+            depth += i32::from(byte == b'{') - i32::from(byte == b'}');
+            depth == 0
+        };
+        position + self.text[position..].bytes().position(closes).unwrap_or(0)
     }
 }
 
@@ -139,5 +155,15 @@ mod tests {
         let start = file.text.find("Default::default()").unwrap();
         let span = start..start + 7;
         assert_eq!(file.culprit(&[span]), Some(1));
+    }
+
+    #[test]
+    fn a_change_within_a_loop_belongs_to_the_exit_that_follows_it() {
+        let source = "fn f() { for x in &a { if b { a.clear(); return; } } }";
+        let mut mutants = find::mutants("a.rs", source).unwrap();
+        mutants.retain(|mutant| mutant.key.change.starts_with("no exit"));
+        let file = instrument(source, &[(7, &mutants[0])]);
+        let span = |text: &str| file.text.find(text).map(|at| at..at + text.len()).unwrap();
+        assert_eq!(file.culprit(&[span("a.clear()"), span("&a")]), Some(7));
     }
 }
