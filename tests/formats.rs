@@ -214,10 +214,13 @@ fn peer_bodies() -> Vec<peer_message::Body> {
             ..Default::default()
         }),
         Body::PositionRequest(peer::PositionRequest {
+            known: Vec::new(),
             round: 1,
             last_index: 2,
         }),
         Body::Position(peer::Position {
+            non_voters: Vec::new(),
+            has_pending_change: false,
             round: 1,
             term: 2,
             last_term: 3,

@@ -168,7 +168,7 @@ pub struct Pong {
     pub reports_positions: bool,
 }
 /// Sent by a member that may have lost votes or acknowledged entries.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PositionRequest {
     /// Never 0. Returned in the Position.
     #[prost(uint64, tag = "1")]
@@ -176,6 +176,9 @@ pub struct PositionRequest {
     /// End of the sender's log.
     #[prost(uint64, tag = "2")]
     pub last_index: u64,
+    /// Other members that the sender had at its start.
+    #[prost(uint64, repeated, tag = "3")]
+    pub known: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Position {
@@ -207,6 +210,12 @@ pub struct Position {
     /// Whether the sender's state shows that the requester has run.
     #[prost(bool, tag = "9")]
     pub has_seen_requester: bool,
+    /// Those of `known` that the sender has neither as voters nor as removed.
+    #[prost(uint64, repeated, tag = "12")]
+    pub non_voters: ::prost::alloc::vec::Vec<u64>,
+    /// Whether the sender's log has a change of the configuration after `applied`.
+    #[prost(bool, tag = "13")]
+    pub has_pending_change: bool,
 }
 /// Informs the receiver that it was permanently removed from the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

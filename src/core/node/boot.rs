@@ -83,7 +83,6 @@ impl<B: Backend> Node<B> {
         let amnesia = log.as_ref().and_then(RecoveredLog::amnesia);
         let amnesia = amnesia.or(founds.then_some(Amnesia::Total));
         let recorded = log.as_ref().and_then(RecoveredLog::recorded_amnesia);
-        let refill = Refill::new(config, recorded, founds, random_start(&entropy, "refill"));
         let forces_new_cluster = force_new_cluster::prepare(config, log.as_mut(), &machine)?;
         let (snapshot_at, log_bytes) = log_usage(log.as_ref(), machine.applied_index());
         let (recovered, journal) = match log {
@@ -98,6 +97,9 @@ impl<B: Backend> Node<B> {
             true => Vec::new(),
             false => addresses(config, &machine),
         };
+        let known = boot_peers.iter().map(|(id, _)| *id);
+        let refill = Refill::new(config, recorded, founds, random_start(&entropy, "refill"))
+            .with_known(known.filter(|id| *id != config.member));
         let raft_config = raft_config(config);
         let mut raft = Raft::new(raft_config, recovered, entropy.fork("raft"));
         if forces_new_cluster {

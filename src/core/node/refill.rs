@@ -7,6 +7,10 @@
 //! - the leader of the highest term has reported, and each quorum contains a member whose report is
 //!   reliable.
 //!
+//! The voters are those of the report with the highest applied index. That report can be outdated,
+//! for example if removed members still run. So the member also waits for each member that it had
+//! at its start, if that report does not list it, or lists it as a learner that may be promoted.
+//!
 //! An empty directory may also belong to a new cluster. Its member therefore accepts the reports of
 //! a quorum after the founding timeout, unless one of them shows that it has run before. A
 //! member with a torn write does the same only if the operator has set a timeout for that.
@@ -31,7 +35,7 @@ use crate::{
     membership::Cluster,
     mutant,
     raft::{
-        Amnesia, Body, ConfState, Message, Raft,
+        Amnesia, Body, ConfState, EntryKind, Message, Raft,
         quorum::{self, VoteResult},
     },
 };
@@ -43,6 +47,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Refill {
     request_interval: Duration,
+    /// Ids of the other members at the start of this one.
+    known: Vec<u64>,
     /// Time for which this member waits for all initial members. `None` unless its directory was
     /// empty and no report shows that it has run before.
     founding_timeout: Option<Duration>,
@@ -72,6 +78,7 @@ impl Refill {
     pub fn new(config: &NodeConfig, recorded: Option<Amnesia>, is_new: bool, round: u64) -> Self {
         Self {
             request_interval: config.heartbeat,
+            known: Vec::new(),
             founding_timeout: is_new.then_some(config.founding_timeout),
             torn_write_timeout: config.torn_write_timeout,
             round,
@@ -79,6 +86,12 @@ impl Refill {
             evidence: LogIndex::ZERO,
             recorded,
         }
+    }
+
+    /// Sets the other members that this one has at its start.
+    pub fn with_known(mut self, known: impl Iterator<Item = MemberId>) -> Self {
+        self.known = known.map(MemberId::get).collect();
+        self
     }
 
     /// Records that this member has run before, although it has no log.
@@ -97,9 +110,7 @@ impl Refill {
         match input {
             RefillInput::Request { from, request } => {
                 raft.report_log_end(from, LogIndex::new(request.last_index));
-                let has_run = cluster.get(from);
-                let has_run = has_run.is_some_and(|member| !member.client_urls.is_empty());
-                let body = peer_message::Body::Position(position(raft, request.round, has_run));
+                let body = peer_message::Body::Position(position(raft, cluster, from, request));
                 let to = Some(from);
                 cx.send(Mail::Peers(PeersInput::Refill { to, body }));
             }
@@ -198,8 +209,10 @@ impl Refill {
         };
         let is_late = timeout.is_some_and(|limit| cx.now.since(inquiry.since) >= limit)
             && quorum::vote(&conf, has_reported) == VoteResult::Won;
-        let missing = missing_voters(&conf, own, reports);
-        let is_certain = missing.is_empty() || (covers_quorums && reports.values().any(leads));
+        let missing = missing_members(raft, reports);
+        let has_leader = covers_quorums && reports.values().any(leads);
+        let is_certain =
+            missing.is_empty() || (has_leader && possible_voters(raft, reports).is_empty());
         if !is_certain && !is_late && !mutant!("refill-without-reports") {
             return;
         }
@@ -227,6 +240,7 @@ impl Refill {
         let body = peer_message::Body::PositionRequest(PositionRequest {
             round: self.round,
             last_index: raft.last().index.get(),
+            known: self.known.clone(),
         });
         cx.send(Mail::Peers(PeersInput::Refill { to, body }));
     }
@@ -312,7 +326,7 @@ impl Refill {
                      with the most data with --force-new-cluster"
                 }
             };
-            let missing = missing_voters(&newest_conf(raft, reports), raft.id(), reports);
+            let missing = missing_members(raft, reports);
             log(LogLevel::Warn, message, &missing, cx);
         }
     }
@@ -326,8 +340,16 @@ impl Refill {
     }
 }
 
-fn position(raft: &Raft, round: u64, has_seen_requester: bool) -> Position {
+fn position(raft: &Raft, cluster: &Cluster, from: MemberId, request: PositionRequest) -> Position {
     let (last, promised) = (raft.last(), raft.last_promised());
+    let (round, mut non_voters) = (request.round, request.known);
+    non_voters.retain(|id| {
+        let id = MemberId::new(*id);
+        !raft.conf_state().is_voter(id) && !cluster.is_removed(id)
+    });
+    let applied = raft.applied().max(raft.first().index);
+    let pending = raft.entries(applied.next(), last.index, usize::MAX);
+    let requester = cluster.get(from);
     Position {
         round,
         term: raft.term().get(),
@@ -339,29 +361,61 @@ fn position(raft: &Raft, round: u64, has_seen_requester: bool) -> Position {
         conf_state: Some(raft.conf_state().into()),
         has_bounds: raft.has_bounds(),
         has_led_term: raft.has_led_term(),
-        has_seen_requester,
+        has_seen_requester: requester.is_some_and(|member| !member.client_urls.is_empty()),
+        non_voters,
+        has_pending_change: pending
+            .iter()
+            .any(|entry| entry.kind == EntryKind::ConfChange),
     }
+}
+
+/// Returns the report with the most applied entries, unless this member has at least as many.
+fn newest_report<'a>(
+    raft: &Raft,
+    reports: &'a BTreeMap<MemberId, Position>,
+) -> Option<&'a Position> {
+    let has_voters = |report: &&Position| {
+        report
+            .conf_state
+            .as_ref()
+            .is_some_and(|it| !it.voters.is_empty())
+    };
+    let newest = reports
+        .values()
+        .filter(has_voters)
+        .max_by_key(|report| report.applied);
+    newest.filter(|report| {
+        raft.conf_state().voters.is_empty() || report.applied > raft.applied().get()
+    })
 }
 
 /// Returns the configuration of the member that has applied the most entries.
 fn newest_conf(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> ConfState {
-    let reported = reports
-        .values()
-        .filter_map(|report| Some((report.applied, ConfState::from(report.conf_state.as_ref()?))));
-    let all = reported.chain([(raft.applied().get(), raft.conf_state().clone())]);
-    let newest = all.max_by_key(|(applied, conf)| (!conf.voters.is_empty(), *applied));
-    newest.expect("the own configuration is among them").1
+    let reported = newest_report(raft, reports).and_then(|report| report.conf_state.as_ref());
+    reported.map_or_else(|| raft.conf_state().clone(), ConfState::from)
 }
 
-fn missing_voters(
-    conf: &ConfState,
-    own: MemberId,
-    reports: &BTreeMap<MemberId, Position>,
-) -> Vec<MemberId> {
-    let voters = conf.voters.union(&conf.voters_outgoing).copied();
-    voters
-        .filter(|id| *id != own && !reports.contains_key(id))
+/// Returns the known members that have not reported, and may have become voters after the newest
+/// configuration. A quorum of that configuration has the entry of such a change.
+fn possible_voters(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> Vec<MemberId> {
+    let Some(newest) = newest_report(raft, reports) else {
+        return Vec::new();
+    };
+    let learners = newest_conf(raft, reports).learners;
+    let has_change =
+        |report: &Position| report.has_pending_change && report.last_index > newest.applied;
+    let may_promote = reports.values().any(has_change);
+    let ids = newest.non_voters.iter().copied().map(MemberId::new);
+    ids.filter(|id| !reports.contains_key(id) && (may_promote || !learners.contains(id)))
         .collect()
+}
+
+/// Returns the voters and the possible voters that have not reported.
+fn missing_members(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> Vec<MemberId> {
+    let conf = newest_conf(raft, reports);
+    let voters = conf.voters.union(&conf.voters_outgoing).copied();
+    let missing = voters.filter(|id| *id != raft.id() && !reports.contains_key(id));
+    missing.chain(possible_voters(raft, reports)).collect()
 }
 
 #[track_caller]

@@ -16,7 +16,7 @@ fn add(at: usize, is_learner: bool) -> Request {
     })
 }
 
-fn remove(id: MemberId) -> Request {
+pub(super) fn remove(id: MemberId) -> Request {
     Request::MemberRemove(rpc::MemberRemoveRequest { id: id.get() })
 }
 
@@ -24,7 +24,7 @@ fn promote(id: MemberId) -> Request {
     Request::MemberPromote(rpc::MemberPromoteRequest { id: id.get() })
 }
 
-fn quick() -> NodeConfig {
+pub(super) fn quick() -> NodeConfig {
     NodeConfig {
         health_interval: Duration::from_millis(100),
         ..NodeConfig::default()
@@ -33,7 +33,7 @@ fn quick() -> NodeConfig {
 
 impl TestCluster {
     /// Adds a member and starts it with an empty disk.
-    fn join(&mut self, via: usize, is_learner: bool) -> usize {
+    pub(super) fn join(&mut self, via: usize, is_learner: bool) -> usize {
         let at = self.members.len();
         let added = match self.call(via, add(at, is_learner)) {
             Ok(Response::MemberAdd(added)) => added,
