@@ -20,19 +20,17 @@ mod point_reads;
 mod ranges;
 mod reads;
 mod snapshots;
+mod waiting_reads;
 pub mod waste;
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::{collections::VecDeque, time::Duration};
 
 use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeRequest};
 
 use self::{
     compaction::BatchRemovals, defragmentation::Defragmentation, entries::DeletionSlices,
     hashes::HashQueue, metrics::ApplierMetrics, pacing::ReadPacer, ranges::RangeScheduler,
-    reads::ReadsInFlight,
+    reads::ReadsInFlight, waiting_reads::WaitingReads,
 };
 use super::{
     NodeConfig,
@@ -82,10 +80,7 @@ pub struct Applier<B: Backend> {
     removals: BatchRemovals,
     /// Latest time at which the open batch is committed.
     commit_at: Option<Instant>,
-    /// Reads that wait until an index is applied.
-    pending_reads: BTreeMap<LogIndex, Vec<LocalRead>>,
-    /// Calls that have ended since `pending_reads` was last cleared of them.
-    ended_calls: BTreeSet<CallId>,
+    waiting_reads: WaitingReads,
     /// The snapshot that is being installed.
     install: Option<SnapshotInstall>,
     /// Entries committed during the installation.
@@ -182,8 +177,7 @@ impl<B: Backend> Applier<B> {
             committed_revision,
             removals: BatchRemovals::default(),
             commit_at: None,
-            pending_reads: BTreeMap::new(),
-            ended_calls: BTreeSet::new(),
+            waiting_reads: WaitingReads::default(),
             install: None,
             deferred_entries: VecDeque::new(),
             slices: DeletionSlices::new(),
@@ -305,18 +299,14 @@ impl<B: Backend> Applier<B> {
     ) -> Result<(), Fault> {
         let is_behind = index > self.machine.applied_index();
         if (is_behind && !mutant!("read-before-applied")) || self.install.is_some() {
-            self.pending_reads.entry(index).or_default().extend(calls);
+            self.waiting_reads.push(index, calls);
             return Ok(());
         }
         self.read_all(calls, cx)
     }
 
     fn run_ready_reads(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        self.drop_ended_reads();
-        while let Some(first) = self.pending_reads.first_entry()
-            && *first.key() <= self.machine.applied_index()
-        {
-            let reads = first.remove();
+        while let Some(reads) = self.waiting_reads.pop_ready(self.machine.applied_index()) {
             self.read_all(reads, cx)?;
         }
         Ok(())
@@ -603,10 +593,18 @@ impl<B: Backend> Applier<B> {
             "an unfinished entry is not continued"
         );
         assert!(
-            self.pending_reads.keys().next().is_none_or(|index| {
-                *index > self.machine.applied_index() || self.install.is_some() || self.is_paused()
+            self.waiting_reads.first_index().is_none_or(|index| {
+                index > self.machine.applied_index() || self.install.is_some() || self.is_paused()
             }),
             "a read waits for an index that is applied"
+        );
+        let revisions = self.commits.iter().map(|commit| commit.revision);
+        let revisions = [self.committed_revision].into_iter().chain(revisions);
+        assert!(
+            revisions
+                .chain([self.machine.store().revision()])
+                .is_sorted(),
+            "the revisions of the batches do not ascend to the current one"
         );
         assert!(
             self.deferred_entries.is_empty() || self.install.is_some(),

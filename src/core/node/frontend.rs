@@ -43,6 +43,7 @@ use self::{
     shutdown::Shutdown,
 };
 use crate::{
+    bound,
     kernel::{
         ApiError, CallId, Context, Effect, Fault, Instant, LeaseId, LogIndex, Request, RequestId,
         Response, metric::MetricReport,
@@ -51,7 +52,7 @@ use crate::{
     node::{
         NodeConfig,
         mail::{ApplierInput, ConsensusInput, FrontendInput, Mail, WatchesInput},
-        pending::{PendingCalls, ResponseRecipient},
+        pending::{ENDED_CALLS_SPARE, PendingCalls, ResponseRecipient},
         writers::WriterTracking,
     },
     raft::RoleChange,
@@ -224,7 +225,27 @@ impl Frontend {
     /// Starts a barrier for the waiting reads. Called when the mailbox is empty. Returns true if it
     /// started one.
     pub fn flush(&mut self, cx: &mut Context<'_, Mail>) -> bool {
+        self.drop_ended_calls();
         self.barrier.flush(cx)
+    }
+
+    fn drop_ended_calls(&mut self) {
+        if self.queued_calls() > self.queued_calls_max() {
+            self.barrier.drop_ended(&self.pending);
+            self.forwarder.drop_ended(&self.pending);
+            self.early_calls.drop_ended(&self.pending);
+        }
+    }
+
+    /// Returns the number of calls that wait for a barrier, a leader or data, including ended ones.
+    fn queued_calls(&self) -> usize {
+        self.barrier.len() + self.forwarder.leaderless_len() + self.early_calls.len()
+    }
+
+    /// Returns the number of queued calls above which the ended ones are dropped, because no limit
+    /// counts them. They are then the majority, so this costs constant time for each call.
+    fn queued_calls_max(&self) -> usize {
+        2 * self.pending.len() + bound!("ended calls_spare", ENDED_CALLS_SPARE)
     }
 
     // ---- startup, leadership and shutdown ----
@@ -322,6 +343,7 @@ impl Frontend {
         for call in self.pending.all() {
             self.reply(call, Err(ApiError::Stopped), cx);
         }
+        self.drop_ended_calls();
         cx.emit(Effect::Halt(fault));
     }
 
@@ -449,6 +471,11 @@ impl Frontend {
     pub fn check(&self) {
         self.pending.check();
         self.barrier.check();
+        // The barriers of the publication belong to no call.
+        assert!(
+            self.queued_calls() <= self.queued_calls_max() || !self.publication.is_complete(),
+            "the requests of ended calls pile up"
+        );
         let mut kept = self.proposer.resends.requests();
         assert!(
             kept.all(|request| self.pending.call_for_request(request).is_some()),

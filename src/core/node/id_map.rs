@@ -121,6 +121,24 @@ impl<K: MapId, V> IdMap<K, V> {
         ids
     }
 
+    /// Asserts that the size of the table fits the number of entries, and that each is found.
+    pub fn check(&self) {
+        let (entries, slots) = (self.entries.len(), self.slots.len());
+        let slots_min = crate::bound!("id slots", SLOTS_MIN);
+        assert!(
+            slots >= slots_min.max(2 * entries),
+            "the table is too small"
+        );
+        assert!(
+            slots == slots_min || entries >= slots / 16,
+            "the table is too large"
+        );
+        assert!(
+            self.iter().all(|(id, _)| self.contains(id)),
+            "an entry is not found"
+        );
+    }
+
     fn home_slot(&self, id: K) -> usize {
         let shift = u64::BITS - self.slots.len().trailing_zeros();
         (id.number().wrapping_mul(MULTIPLIER) >> shift) as usize

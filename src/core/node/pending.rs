@@ -15,6 +15,10 @@ use crate::kernel::{CallId, Identity, Instant, LeaseId, MemberId, Request, Reque
 /// Bit that marks calls created by this node, to separate their ids from those of the host.
 const INTERNAL_CALL_BIT: u64 = 1 << 63;
 
+/// Number of ended calls that a queue may hold, in addition to one for each waiting call. Each can
+/// have a request of the maximum size.
+pub(super) const ENDED_CALLS_SPARE: usize = 16;
+
 /// Event that a call waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CallWait {
@@ -336,6 +340,16 @@ impl PendingCalls {
 
     /// Asserts every invariant.
     pub fn check(&self) {
+        self.calls.check();
+        self.requests.check();
+        assert!(
+            (self.deadlines.front()).is_none_or(|(_, call)| self.contains(*call)),
+            "the next deadline is that of a call that has ended"
+        );
+        assert!(
+            self.identities.iter().all(|(call, _)| self.contains(call)),
+            "an identity is kept without a call"
+        );
         let bytes: usize = self.states().map(|state| state.bytes).sum();
         assert_eq!(bytes, self.bytes, "bytes of proposals are counted once");
         let forwarded = self.states().filter_map(|state| match state.recipient {

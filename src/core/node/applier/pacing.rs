@@ -15,6 +15,7 @@ use super::Applier;
 use crate::{
     apply::{ApplyError, read_limits, txn},
     backend::Backend,
+    bound,
     kernel::{ApiError, Instant, Request, Response},
     mvcc::{ReadBudget, ReadCost},
 };
@@ -48,14 +49,19 @@ impl ReadPacer {
     ) -> Result<T, ApiError> {
         let idle_at = self.idle_at.map_or(now, |at| at.max(now));
         let is_busy = idle_at.since(now) > BACKLOG_MAX;
+        let cheap_max = ReadCost {
+            keys: bound!("pacing cheap_keys", CHEAP_MAX.keys),
+            ..CHEAP_MAX
+        };
         let mut budget = ReadBudget::new(match is_busy {
-            true => CHEAP_MAX,
+            true => cheap_max,
             false => read_limits::cost_max(),
         });
         let output = read(&mut budget);
         let ReadCost { keys, bytes } = budget.used;
-        if !is_busy && (keys > CHEAP_MAX.keys || bytes > CHEAP_MAX.bytes) {
-            let nanos = keys * NANOS_PER_KEY + bytes / BYTES_PER_NANO;
+        if !is_busy && (keys > cheap_max.keys || bytes > cheap_max.bytes) {
+            let nanos =
+                keys * bound!("pacing nanos_per_key", NANOS_PER_KEY) + bytes / BYTES_PER_NANO;
             self.idle_at = Some(idle_at.after(Duration::from_nanos(nanos as u64)));
         }
         match (budget.is_exceeded(), is_busy) {

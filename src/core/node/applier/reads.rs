@@ -12,13 +12,8 @@ use std::{collections::BTreeSet, mem, sync::Arc};
 use super::{Applier, Mail};
 use crate::{
     backend::Backend,
-    kernel::{
-        CallId, Context, DiskError, DiskOp, DiskOutcome, Effect, Fault, ReadOp, Request, Ticket,
-    },
+    kernel::{CallId, Context, DiskError, DiskOp, DiskOutcome, Effect, Fault, ReadOp, Ticket},
 };
-
-/// Number of ended calls at which the waiting reads are searched for them, in one pass.
-const ENDED_CALLS_MAX: usize = 1024;
 
 /// Operations at the read workers, including those whose task has ended.
 #[derive(Debug, Default)]
@@ -85,29 +80,10 @@ impl<B: Backend> Applier<B> {
     pub(super) fn on_call_ended(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
         self.ranges.remove(call);
         self.hashes.remove(call);
-        if !self.pending_reads.is_empty() {
-            self.ended_calls.insert(call);
-        }
-        if self.ended_calls.len() >= ENDED_CALLS_MAX {
-            self.drop_ended_reads();
-        }
+        self.waiting_reads
+            .on_call_ended(call, self.machine.lessor());
         // The budget may have been exceeded because of this range.
         self.continue_ranges(cx);
-    }
-
-    /// Drops the waiting reads whose calls have ended, because no limit counts them any more. A
-    /// renewal that has arrived in time still takes effect.
-    pub(super) fn drop_ended_reads(&mut self) {
-        if self.ended_calls.is_empty() {
-            return;
-        }
-        let ended = mem::take(&mut self.ended_calls);
-        self.pending_reads.retain(|_, reads| {
-            reads.retain(|read| {
-                !ended.contains(&read.call) || matches!(read.request, Request::LeaseKeepAlive(_))
-            });
-            !reads.is_empty()
-        });
     }
 
     /// Restarts all tasks, because the state was replaced.

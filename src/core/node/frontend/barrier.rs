@@ -63,6 +63,21 @@ impl ReadBarrier {
         extracted
     }
 
+    /// Returns the number of reads, including those whose calls have ended.
+    pub fn len(&self) -> usize {
+        self.waiting.len() + self.round.as_ref().map_or(0, |round| round.calls.len())
+    }
+
+    /// Drops the reads whose calls have ended, and the barrier in progress if it has no others.
+    pub fn drop_ended(&mut self, pending: &PendingCalls) {
+        self.waiting.retain(|read| is_pending(read, pending));
+        if let Some(round) = &mut self.round {
+            round.calls.retain(|read| is_pending(read, pending));
+        }
+        let dropped = self.round.take_if(|round| round.calls.is_empty());
+        self.failures += u64::from(dropped.is_some());
+    }
+
     /// Starts a barrier for the waiting reads. Called when the mailbox is empty. Returns true if it
     /// started one.
     pub fn flush(&mut self, cx: &mut Context<'_, Mail>) -> bool {
@@ -97,11 +112,8 @@ impl ReadBarrier {
         let Some(round) = self.round.take() else {
             return;
         };
-
-        let is_pending = |(call, action): &(CallId, BarrierAction)| {
-            matches!(action, BarrierAction::Publish) || pending.contains(*call)
-        };
-        let calls: Vec<_> = round.calls.into_iter().filter(is_pending).collect();
+        let mut calls = round.calls;
+        calls.retain(|read| is_pending(read, pending));
         if calls.is_empty() {
             self.failures += 1;
         } else {
@@ -172,4 +184,8 @@ impl ReadBarrier {
             "a read barrier is in progress without calls"
         );
     }
+}
+
+fn is_pending((call, action): &(CallId, BarrierAction), pending: &PendingCalls) -> bool {
+    matches!(action, BarrierAction::Publish) || pending.contains(*call)
 }

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use crate::{
     kernel::{CallId, Instant, Request},
     mutant,
+    node::pending::PendingCalls,
 };
 
 /// Content of a member's own state at startup.
@@ -59,6 +60,15 @@ impl EarlyCalls {
     /// Holds a call until this member serves.
     pub fn push(&mut self, call: CallId, request: Request, deadline: Instant) {
         self.calls.push_back((deadline, call, request));
+    }
+
+    pub fn len(&self) -> usize {
+        self.calls.len()
+    }
+
+    /// Drops the calls that were cancelled.
+    pub fn drop_ended(&mut self, pending: &PendingCalls) {
+        self.calls.retain(|(_, call, _)| pending.contains(*call));
     }
 
     /// Returns all held calls, and holds no further ones. Called when the member has data.

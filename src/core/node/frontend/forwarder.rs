@@ -11,7 +11,10 @@ use std::{
 use super::RETRY_INTERVAL;
 use crate::{
     kernel::{CallId, Context, Instant, MemberId},
-    node::mail::{Mail, PeerRequest, PeersInput},
+    node::{
+        mail::{Mail, PeerRequest, PeersInput},
+        pending::PendingCalls,
+    },
 };
 
 /// A call that was sent to a leader.
@@ -67,6 +70,15 @@ impl Forwarder {
     /// Holds a call until there is a leader.
     pub fn wait_for_leader(&mut self, call: CallId, request: PeerRequest) {
         self.leaderless.push((call, request));
+    }
+
+    pub fn leaderless_len(&self) -> usize {
+        self.leaderless.len()
+    }
+
+    /// Drops the calls that have ended while they waited for a leader.
+    pub fn drop_ended(&mut self, pending: &PendingCalls) {
+        self.leaderless.retain(|(call, _)| pending.contains(*call));
     }
 
     pub fn take_leaderless(&mut self) -> Vec<(CallId, PeerRequest)> {

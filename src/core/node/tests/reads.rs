@@ -184,6 +184,32 @@ fn a_cancelled_range_stops_waiting_for_its_index() {
     }
 }
 
+/// Goal: the requests of cancelled calls do not pile up at a member without a leader.
+#[test]
+fn cancelled_calls_leave_a_member_without_a_leader() {
+    let mut world = filled(3, NodeConfig::default());
+    (1..3).for_each(|other| world.kill(other));
+    world.run_for(5 * SECOND);
+    let keys = Vec::from_iter((0..200).map(|number| Bytes::from(format!("key {number}"))));
+    for key in &keys {
+        let range = rpc::RangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        };
+        let renewal = rpc::LeaseKeepAliveRequest { id: 1 };
+        for request in [Request::Range(range), Request::LeaseKeepAlive(renewal)] {
+            let call = world.send(0, request);
+            world.schedule(0, 1_000, Event::Cancel { call });
+        }
+        world.run_for(SECOND / 1000);
+    }
+    let held = keys.iter().filter(|key| !key.is_unique()).count();
+    assert!(
+        held <= pending::ENDED_CALLS_SPARE,
+        "{held} requests are held"
+    );
+}
+
 /// Goal: a failed read of a range in progress halts the member.
 #[test]
 fn a_read_error_halts_the_member() {
