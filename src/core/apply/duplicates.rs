@@ -90,6 +90,16 @@ impl DuplicateFilter {
         self.changed = true;
         session == ids.session && ids.insert(origin.request.get())
     }
+
+    /// Asserts that the ranges are few and separate, and that they are stored unless they changed.
+    pub fn check_loaded<B: Backend>(&self, view: &View<B>) -> Result<(), Fault> {
+        for SessionIds { ranges, .. } in self.sessions.values() {
+            assert!(ranges.len() <= bound!(limits::APPLIED_ID_RANGES_MAX));
+            assert!(ranges.is_sorted_by(|one, next| one.end < next.start));
+        }
+        assert!(self.changed || Self::load(view)?.sessions == self.sessions);
+        Ok(())
+    }
 }
 
 impl SessionIds {

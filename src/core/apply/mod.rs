@@ -540,6 +540,20 @@ impl<B: Backend> StateMachine<B> {
         &self.cluster
     }
 
+    /// Asserts the invariants of all parts, and that a start would load the same state from the
+    /// view. Reads every record, so it is only for tests and simulations. No entry may be
+    /// unfinished.
+    #[doc(hidden)]
+    pub fn check_loaded(&self) -> Result<(), Fault> {
+        self.lessor.check();
+        self.cluster.check();
+        self.store.check_loaded(&self.view)?;
+        assert_eq!(Cluster::load(&self.view)?, self.cluster);
+        assert_eq!(Alarms::load(&self.view)?, self.alarms);
+        assert_eq!(AuthStore::load(&self.view)?, self.auth);
+        self.duplicates.check_loaded(&self.view)
+    }
+
     /// Returns the CRC-32C of every bucket except `meta`, for the Hash call.
     pub fn hash_backend(&self) -> Result<u32, DiskError> {
         let (hash, _) = crate::mvcc::hash_buckets(&self.view)?;

@@ -5,11 +5,9 @@
 
 use std::ops::ControlFlow;
 
-#[cfg(test)]
-use super::key_index::Dump;
 use super::{
     key::{Key, KeyRange},
-    key_index::{CompactionWalk, KeyIndex, KeyMeta, RestoredPut},
+    key_index::{CompactionWalk, Dump, KeyIndex, KeyMeta, RestoredPut},
     revision::{RecordKey, Revision},
     tree::{KeySpan, Tree},
 };
@@ -168,8 +166,12 @@ impl Index {
         self.keys.len()
     }
 
-    /// Returns every key with its changes. For tests.
-    #[cfg(test)]
+    /// Asserts the invariants of the tree.
+    pub fn check(&self) {
+        self.keys.check();
+    }
+
+    /// Returns every key with its changes.
     pub fn dump(&self) -> Vec<(Key, Dump)> {
         let mut all = Vec::new();
         let everything = KeySpan {

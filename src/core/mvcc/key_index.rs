@@ -19,7 +19,6 @@ const _: () = assert!(size_of::<KeyIndex>() == 24);
 const _: () = assert!(size_of::<KeyChange>() == 16);
 
 /// Changes of one key with the metadata after each.
-#[cfg(test)]
 pub(super) type Dump = Vec<(RecordKey, Option<KeyMeta>)>;
 
 /// Parameters of a compaction walk. It removes the records that a compaction at `target` does not
@@ -328,12 +327,11 @@ impl KeyIndex {
         }
     }
 
-    /// Returns every change with the metadata after it. For tests.
-    #[cfg(test)]
+    /// Returns every change with the metadata after it.
     pub fn dump(&self) -> Dump {
         match self {
             Self::One { .. } => {
-                let meta = self.latest().unwrap();
+                let meta = self.latest().expect("a single put exists");
                 vec![(RecordKey::put(meta.revision()), Some(meta))]
             }
             Self::Many(history) => history

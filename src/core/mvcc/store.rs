@@ -140,6 +140,23 @@ impl Store {
         self.open_changes > 0
     }
 
+    /// Asserts the invariants of the index, and that a start would load the same one. Reads every
+    /// record.
+    pub(crate) fn check_loaded<B: Backend>(&self, view: &View<B>) -> Result<(), DiskError> {
+        self.check();
+        self.index.check();
+        // A compaction removes records from the index before it removes them from the backend.
+        if self.pass.is_none() {
+            let loaded = Self::load(view)?;
+            assert_eq!(loaded.index.dump(), self.index.dump());
+            assert_eq!(
+                (loaded.revision, loaded.finished, loaded.raised),
+                (self.revision, self.finished, self.raised)
+            );
+        }
+        Ok(())
+    }
+
     /// Asserts the invariants that hold between calls.
     pub fn check(&self) {
         assert!(self.revision >= 1, "the revision starts at one");

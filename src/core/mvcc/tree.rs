@@ -6,7 +6,7 @@
 //! revision or a later one, the stored number is valid. So counting visits two paths from the root
 //! to a leaf, and the leaves in which keys were created or deleted since.
 //!
-//! Invariants, asserted by `check` in tests:
+//! Invariants, asserted by `check`:
 //! - Keys are sorted. The `first` of a child is greater than every key of the previous child and
 //!   not greater than any key of the child. All leaves have the same depth.
 //! - No node is empty, except the leaf of an empty tree.
@@ -162,7 +162,6 @@ impl Tree {
     }
 
     /// Visits the entries of a span in key order.
-    #[cfg(test)]
     pub fn visit<'t>(
         &'t self,
         span: KeySpan<'_>,
@@ -199,9 +198,39 @@ impl Tree {
     pub fn count(&self, span: KeySpan<'_>, main: i64, examined: &mut usize) -> u64 {
         self.root.count(span, main, examined)
     }
+
+    /// Asserts every invariant.
+    pub fn check(&self) {
+        let mut keys = Vec::new();
+        self.root.check(&mut keys);
+        assert!(keys.is_sorted(), "the keys of the index do not ascend");
+        assert_eq!(keys.len(), self.len, "the index has another length");
+    }
 }
 
 impl TreeNode {
+    /// Checks a node and adds its keys to `keys`. Returns its depth.
+    fn check<'t>(&'t self, keys: &mut Vec<&'t [u8]>) -> usize {
+        assert!(self.len() <= node_max(), "a node is too large");
+        let children = match self {
+            Self::Leaf(entries) => {
+                keys.extend(entries.iter().map(|(key, _)| key.as_slice()));
+                return 0;
+            }
+            Self::Branch(children) => children,
+        };
+        let mut depths = Vec::new();
+        for child in children {
+            let (before, first) = (keys.len(), child.first.as_slice());
+            depths.push(child.node.check(keys));
+            assert!(keys.len() > before, "a node is empty");
+            assert!(first <= keys[before] && (before == 0 || keys[before - 1] < first));
+            assert_eq!(child.summary.live_keys, child.node.live_keys());
+        }
+        assert!(depths.iter().all(|depth| *depth == depths[0]));
+        depths[0] + 1
+    }
+
     /// Changes an entry. Returns the result and the change of the number of existing keys.
     fn change<R>(
         &mut self,

@@ -7,48 +7,6 @@ use proptest::prelude::*;
 use super::*;
 use crate::mvcc::{key_index::CompactionWalk, revision::Revision};
 
-impl Tree {
-    /// Asserts every invariant.
-    fn check(&self) {
-        let mut keys = Vec::new();
-        let (_, _) = self.root.check(&mut keys);
-        assert!(keys.is_sorted(), "keys rise");
-        assert_eq!(keys.len(), self.len);
-    }
-}
-
-impl TreeNode {
-    /// Checks a node and adds its keys to `keys`. Returns its depth and the number of existing
-    /// keys.
-    fn check<'t>(&'t self, keys: &mut Vec<&'t [u8]>) -> (usize, u64) {
-        match self {
-            Self::Leaf(entries) => {
-                keys.extend(entries.iter().map(|(key, _)| key.as_slice()));
-                assert!(entries.len() <= NODE_MAX);
-                (0, self.live_keys())
-            }
-            Self::Branch(children) => {
-                assert!((1..=NODE_MAX).contains(&children.len()));
-                let mut depths = Vec::new();
-                for child in children {
-                    let before = keys.len();
-                    let (depth, live_keys) = child.node.check(keys);
-                    assert!(keys.len() > before, "no node is empty");
-                    assert!(child.first.as_slice() <= keys[before]);
-                    assert!(before == 0 || keys[before - 1] < child.first.as_slice());
-                    assert_eq!(
-                        child.summary.live_keys, live_keys,
-                        "a summary must match its node"
-                    );
-                    depths.push(depth);
-                }
-                assert!(depths.iter().all(|depth| *depth == depths[0]));
-                (depths[0] + 1, self.live_keys())
-            }
-        }
-    }
-}
-
 #[derive(Clone, Debug)]
 enum TreeStep {
     Put(u8),

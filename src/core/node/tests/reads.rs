@@ -201,8 +201,8 @@ fn cancelled_calls_leave_a_member_without_a_leader() {
             let call = world.send(0, request);
             world.schedule(0, 1_000, Event::Cancel { call });
         }
-        world.run_for(SECOND / 1000);
     }
+    world.run_for(1_000);
     let held = keys.iter().filter(|key| !key.is_unique()).count();
     assert!(
         held <= pending::ENDED_CALLS_SPARE,
