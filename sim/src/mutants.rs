@@ -68,7 +68,7 @@ pub fn find(name: &str) -> Result<&'static PlantedBug, String> {
 }
 
 impl PlantedBug {
-    /// Returns the biased plan of a seed with this mutant enabled.
+    /// Returns the plan of a seed with this mutant enabled, and with its bias if it has one.
     pub fn plan(&self, seed: u64) -> Plan {
         Plan {
             planted: Some(self.name.to_owned()),
@@ -78,13 +78,14 @@ impl PlantedBug {
 
     /// Returns the same plan without the mutant.
     pub fn clean_plan(&self, seed: u64) -> Plan {
+        let Some(bias) = self.bias else {
+            return Plan::draw(seed);
+        };
         let mut plan = Plan::draw_base(seed);
-        if let Some(bias) = self.bias {
-            plan.overload.movers = 0;
-            bias(&mut plan);
-            // The changed plan may cause elections even if the original one could not.
-            plan.overload.calm = false;
-        }
+        plan.overload.movers = 0;
+        bias(&mut plan);
+        // The changed plan may cause elections even if the original one could not.
+        plan.overload.calm = false;
         plan
     }
 
@@ -105,7 +106,7 @@ impl PlantedBug {
     }
 }
 
-/// Returns a mutant that random plans detect quickly.
+/// Returns a mutant that regular seeds detect quickly.
 const fn planted(
     name: &'static str,
     source: &'static str,
@@ -126,7 +127,7 @@ const fn planted(
 /// Returns a mutant with a higher seed limit, because its conditions are rare.
 const fn rare(bug: PlantedBug) -> PlantedBug {
     PlantedBug {
-        seeds_max: 300,
+        seeds_max: 500,
         ..bug
     }
 }

@@ -551,10 +551,7 @@ impl ClockPlan {
     /// Draws a clock, with errors if `skewed`.
     pub fn draw(skewed: bool, entropy: &mut Entropy) -> Self {
         if !skewed {
-            return Self {
-                rate_ppm: 0,
-                offset_ms: 0,
-            };
+            return Self::EXACT;
         }
         Self {
             rate_ppm: draw::signed(draw::log_uniform(1, 20_000, entropy), entropy),

@@ -486,14 +486,15 @@ impl Runner {
         self.await_votes().await;
         self.probe_all().await;
         self.converge().await;
-        self.compare_hashes().await;
+        self.compare_hashes(Request::HashKv(Default::default()))
+            .await;
         self.compare_members().await;
-        self.compare_contents().await;
+        self.compare_hashes(Request::Hash(Default::default())).await;
         self.check_work().await;
         self.check_recipes().await;
         self.settle_versions().await;
         self.check_idle().await;
-        self.compare_metrics().await;
+        self.await_compaction().await;
         self.free_space().await;
     }
 

@@ -8,7 +8,6 @@ use std::{
     collections::BTreeMap,
     io::{IsTerminal, Write},
     sync::Mutex,
-    thread,
     time::{Duration, Instant},
 };
 
@@ -74,6 +73,7 @@ pub struct MutantsArgs {
 }
 
 /// Result of one batch.
+#[derive(Default)]
 struct MutantBatch {
     /// Number of seeds until the expected check failed, and name of the check.
     caught: Option<(u64, String)>,
@@ -128,7 +128,7 @@ pub fn mutants(options: &MutantsArgs, json: bool) -> CommandResult {
         .collect();
     let from = options.pool.from;
     let progress = MutantProgress::new(jobs.len());
-    let done = parallel_map(options.pool.threads(), &jobs, |&(bug, batch)| {
+    let done = options.pool.map(&jobs, |&(bug, batch)| {
         let first = from.wrapping_add(batch * BATCH_SEEDS);
         let most = options.seeds.unwrap_or(bugs[bug].seeds_max);
         let done = run_batch(bugs[bug], first, most);
@@ -210,7 +210,7 @@ impl MutantsArgs {
             .iter()
             .flat_map(|bug| (0..seeds).map(move |number| (*bug, number)))
             .collect();
-        let runs = parallel_map(self.pool.threads(), &jobs, |(bug, number)| {
+        let runs = self.pool.map(&jobs, |(bug, number)| {
             let seed = self.pool.from.wrapping_add(*number);
             let report = run::run(bug.clean_plan(seed), TraceMode::Hash);
             if let Some(violation) = &report.violation {
@@ -245,14 +245,7 @@ impl MutantsArgs {
 /// Runs seeds until the expected check fails.
 fn run_batch(bug: &PlantedBug, first: u64, most: u64) -> MutantBatch {
     let started = Instant::now();
-    let mut batch = MutantBatch {
-        caught: None,
-        reached: 0,
-        seeds: 0,
-        others: BTreeMap::new(),
-        took: Duration::ZERO,
-        totals: BatchTotals::default(),
-    };
+    let mut batch = MutantBatch::default();
     while batch.caught.is_none() && batch.seeds < most {
         let seed = first.wrapping_add(batch.seeds);
         let mut report = run::run(bug.plan(seed), TraceMode::Hash);
@@ -287,33 +280,6 @@ fn assertion_text(message: &str) -> String {
         .chars()
         .take(100)
         .collect()
-}
-
-/// Runs jobs on several threads. The results are in the order of the jobs.
-pub(super) fn parallel_map<J: Sync, T: Send>(
-    threads: usize,
-    jobs: &[J],
-    work: impl Fn(&J) -> T + Sync,
-) -> Vec<T> {
-    let next = Mutex::new(0..jobs.len());
-    let done = Mutex::new(Vec::new());
-    thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                loop {
-                    let number = next.lock().expect("the lock is not poisoned").next();
-                    let Some(number) = number else { return };
-                    let result = work(&jobs[number]);
-                    done.lock()
-                        .expect("the lock is not poisoned")
-                        .push((number, result));
-                }
-            });
-        }
-    });
-    let mut done = done.into_inner().expect("the lock is not poisoned");
-    done.sort_by_key(|(number, _)| *number);
-    done.into_iter().map(|(_, result)| result).collect()
 }
 
 impl MutantResult {

@@ -2,7 +2,6 @@
 //! `branch` runs the variants of one seed with a further fault.
 
 use std::{
-    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
     time::Instant,
@@ -95,7 +94,10 @@ pub fn search(args: &SearchArgs, json: bool) -> CommandResult {
         };
         let size = ROUND_PLANS.min(args.count - totals.seeds);
         let plans: Vec<Plan> = (0..size).map(next_plan).collect();
-        let reports = run_all(&plans, &args.pool);
+        let reports = args.pool.map(&plans, |plan| run::Report {
+            history: History::default(),
+            ..run::run(plan.clone(), TraceMode::Hash)
+        });
         for (plan, report) in plans.into_iter().zip(reports) {
             totals.add(&report);
             if report.violation.is_some() {
@@ -123,22 +125,6 @@ pub fn search(args: &SearchArgs, json: bool) -> CommandResult {
         }
     }
     Ok(first_failure.is_none())
-}
-
-/// Returns the reports of the plans, in their order.
-fn run_all(plans: &[Plan], pool: &PoolArgs) -> impl Iterator<Item = run::Report> + use<> {
-    let mut reports = BTreeMap::new();
-    let positions = PoolArgs { from: 0, ..*pool };
-    positions.for_each_seed(
-        plans.len() as u64,
-        || true,
-        |at| run::Report {
-            history: History::default(),
-            ..run::run(plans[at as usize].clone(), TraceMode::Hash)
-        },
-        |at, report| drop(reports.insert(at, report)),
-    );
-    reports.into_values()
 }
 
 fn save_failure(

@@ -19,9 +19,7 @@ use fated_sim::{
 use serde_json::{Value, json};
 
 use super::{
-    CommandResult, PoolArgs, file_error,
-    mutants::parallel_map,
-    plan_text,
+    CommandResult, PoolArgs, file_error, plan_text,
     report::BatchTotals,
     shrink::{ShrinkLimits, ShrinkProgress, ShrinkResult, check, shrink_plan},
 };
@@ -68,7 +66,7 @@ pub fn shrink_all(
     if let Some(dir) = &bounds.save {
         fs::create_dir_all(dir).map_err(|error| file_error(dir, &error))?;
     }
-    let rows = parallel_map(pool.threads(), bugs, |bug| {
+    let rows = pool.map(bugs, |bug| {
         let row = ShrunkMutant::new(bug, bounds, limits, pool.from);
         if !json {
             println!("{}", row.line());

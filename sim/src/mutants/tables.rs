@@ -24,35 +24,26 @@ pub(super) const CONSENSUS: &[PlantedBug] = &[
         ),
         biases::users_during_an_upgrade,
     ),
-    biased(
-        planted(
-            "ack-before-sync",
-            "acknowledging before the sync",
-            "A follower acknowledges entries before they are durable.",
-            &[
-                Holds("committed means durable on a quorum"),
-                Holds("what was committed is durable"),
-            ],
-        ),
-        biases::crashes,
+    planted(
+        "ack-before-sync",
+        "acknowledging before the sync",
+        "A follower acknowledges entries before they are durable.",
+        &[
+            Holds("committed means durable on a quorum"),
+            Holds("what was committed is durable"),
+        ],
     ),
-    biased(
-        rare(planted(
-            "refill-without-reports",
-            "lost volumes, etcd 14102",
-            "A member that has lost data votes without waiting for the reports of the others.",
-            &[Holds("leader completeness")],
-        )),
-        biases::repairs,
-    ),
-    biased(
-        planted(
-            "frame-checksum-unchecked",
-            "synthetic",
-            "A corrupt peer message is accepted.",
-            &[Holds("a link takes only whole frames")],
-        ),
-        biases::damaged_frames,
+    rare(planted(
+        "refill-without-reports",
+        "lost volumes, etcd 14102",
+        "A member that has lost data votes without waiting for the reports of the others.",
+        &[Holds("leader completeness")],
+    )),
+    planted(
+        "frame-checksum-unchecked",
+        "synthetic",
+        "A corrupt peer message is accepted.",
+        &[Holds("a link takes only whole frames")],
     ),
     planted(
         "half-of-the-voters-elects",
@@ -77,15 +68,12 @@ pub(super) const CONSENSUS: &[PlantedBug] = &[
             Holds("a healed cluster serves"),
         ],
     ),
-    biased(
-        planted(
-            "url-of-a-learner-counts-as-free",
-            "review of membership",
-            "A member may take the peer URL of a learner, and then no member can restart.",
-            &[Holds("a change of the members that cannot be is refused")],
-        ),
-        biases::invalid_changes,
-    ),
+    rare(planted(
+        "url-of-a-learner-counts-as-free",
+        "review of membership",
+        "A member may take the peer URL of a learner, and then no member can restart.",
+        &[Holds("a change of the members that cannot be is refused")],
+    )),
     biased(
         planted(
             "segments-removed-only-once",
@@ -104,47 +92,35 @@ pub(super) const CONSENSUS: &[PlantedBug] = &[
         ),
         biases::peer_url_changes,
     )),
-    biased(
-        planted(
-            "closed-link-is-evidence",
-            "failover",
-            "Closed links start a failover without a refused dial.",
-            &[Holds(LEADER_IS_KEPT)],
-        ),
-        biases::leader_resets,
-    ),
-    biased(
-        planted(
-            "dead-leader-awaits-timeout",
-            "failover",
-            "A killed leader is replaced only after the election timeout.",
-            &[Holds(LEADER_IS_REPLACED)],
-        ),
-        biases::leader_kills,
-    ),
-    biased(
-        planted(
-            "resends-despite-old-members",
-            "failover",
-            "Writes have an envelope that an older member cannot read.",
-            &[Holds(OLD_MEMBERS_READ_THE_LOG)],
-        ),
-        biases::one_old_member,
-    ),
-    biased(
-        planted(
-            "learner-flag-lost-by-a-restart",
-            "non-voters in quorums, etcd 19557",
-            "A restarted member treats learners as voters.",
-            &[
-                Holds("raft and stored members agree"),
-                Holds("one member set after one index"),
-                Holds("one state after one index"),
-                Holds("committed means durable on a quorum"),
-                Holds("a leader has the votes of a quorum"),
-            ],
-        ),
-        biases::many_learners,
+    rare(planted(
+        "closed-link-is-evidence",
+        "failover",
+        "Closed links start a failover without a refused dial.",
+        &[Holds(LEADER_IS_KEPT)],
+    )),
+    rare(planted(
+        "dead-leader-awaits-timeout",
+        "failover",
+        "A killed leader is replaced only after the election timeout.",
+        &[Holds(LEADER_IS_REPLACED)],
+    )),
+    rare(planted(
+        "resends-despite-old-members",
+        "failover",
+        "Writes have an envelope that an older member cannot read.",
+        &[Holds(OLD_MEMBERS_READ_THE_LOG)],
+    )),
+    planted(
+        "learner-flag-lost-by-a-restart",
+        "non-voters in quorums, etcd 19557",
+        "A restarted member treats learners as voters.",
+        &[
+            Holds("raft and stored members agree"),
+            Holds("one member set after one index"),
+            Holds("one state after one index"),
+            Holds("committed means durable on a quorum"),
+            Holds("a leader has the votes of a quorum"),
+        ],
     ),
     biased(
         planted(
@@ -155,42 +131,30 @@ pub(super) const CONSENSUS: &[PlantedBug] = &[
         ),
         biases::lost_majorities,
     ),
-    biased(
-        planted(
-            "restored-cluster-keeps-its-id",
-            "etcdutl snapshot restore",
-            "A cluster that was restored from a backup has the id of the old one.",
-            &[Holds("a restored cluster keeps the state of its backup")],
-        ),
-        biases::restored_majorities,
+    rare(planted(
+        "restored-cluster-keeps-its-id",
+        "etcdutl snapshot restore",
+        "A cluster that was restored from a backup has the id of the old one.",
+        &[Holds("a restored cluster keeps the state of its backup")],
+    )),
+    rare(planted(
+        "healthy-members-not-counted",
+        "rejections",
+        "A healthy cluster rejects a new member as unhealthy.",
+        &[Holds(REJECTIONS_HAVE_A_REASON)],
+    )),
+    planted(
+        "batch-timer-not-announced",
+        "lateness",
+        "The backend batch is committed only when another event or timer wakes the member.",
+        &[Holds(DEADLINE_IS_ANNOUNCED)],
     ),
-    biased(
-        planted(
-            "healthy-members-not-counted",
-            "rejections",
-            "A healthy cluster rejects a new member as unhealthy.",
-            &[Holds(REJECTIONS_HAVE_A_REASON)],
-        ),
-        biases::quiet_addition,
-    ),
-    biased(
-        planted(
-            "batch-timer-not-announced",
-            "lateness",
-            "The backend batch is committed only when another event or timer wakes the member.",
-            &[Holds(DEADLINE_IS_ANNOUNCED)],
-        ),
-        |plan| plan.circumstances.early_wakes = true,
-    ),
-    biased(
-        planted(
-            "quiet-peers-not-pinged",
-            "disturbance",
-            "Followers close their idle links to each other again and again.",
-            &[Holds(NO_NEEDLESS_RECONNECT), Holds(CLUSTER_SETTLES)],
-        ),
-        biases::idle_links,
-    ),
+    rare(planted(
+        "quiet-peers-not-pinged",
+        "disturbance",
+        "Followers close their idle links to each other again and again.",
+        &[Holds(NO_NEEDLESS_RECONNECT), Holds(CLUSTER_SETTLES)],
+    )),
     requiring_two_faults(biased(
         planted(
             "failed-sync-ignored",
@@ -275,15 +239,12 @@ pub(super) const STATE: &[PlantedBug] = &[
         ),
         biases::interrupted_snapshot_transfers,
     ),
-    biased(
-        planted(
-            "defragmentation-frees-nothing",
-            "review of the backend",
-            "Defragment succeeds and gives no space back.",
-            &[Holds("a defragmentation gives back what is free")],
-        ),
-        biases::defragmentation_after_deletions,
-    ),
+    rare(planted(
+        "defragmentation-frees-nothing",
+        "review of the backend",
+        "Defragment succeeds and gives no space back.",
+        &[Holds("a defragmentation gives back what is free")],
+    )),
     planted(
         "saved-without-leases",
         "review of backups",
@@ -308,24 +269,18 @@ pub(super) const STATE: &[PlantedBug] = &[
         "A watch on a range gets no live events of the range's first key.",
         &[Holds("WatchBookmarkable")],
     ),
-    biased(
-        planted(
-            "progress-request-drops-answers",
-            "review of watches",
-            "A progress request on a blocked stream drops the queued responses.",
-            &[Holds("every watch that is asked for is answered")],
-        ),
-        biases::blocked_streams,
-    ),
-    biased(
-        planted(
-            "outvoted-member-serves",
-            "synthetic",
-            "A member whose state differs from the majority's keeps serving.",
-            &[Holds(DIVERGENCE_IS_FOUND)],
-        ),
-        biases::divergence,
-    ),
+    rare(planted(
+        "progress-request-drops-answers",
+        "review of watches",
+        "A progress request on a blocked stream drops the queued responses.",
+        &[Holds("every watch that is asked for is answered")],
+    )),
+    rare(planted(
+        "outvoted-member-serves",
+        "synthetic",
+        "A member whose state differs from the majority's keeps serving.",
+        &[Holds(DIVERGENCE_IS_FOUND)],
+    )),
     planted(
         "applied-metric-is-the-next-index",
         "synthetic",
@@ -383,32 +338,23 @@ pub(super) const STATE: &[PlantedBug] = &[
         ),
         biases::snapshots,
     ),
-    biased(
-        planted(
-            "catch-up-waits-for-an-event",
-            "lateness",
-            "A watch that is behind reads its next slice only after another event.",
-            &[Holds(NOTHING_WAITS)],
-        ),
-        biases::quiet_catch_up,
+    rare(planted(
+        "catch-up-waits-for-an-event",
+        "lateness",
+        "A watch that is behind reads its next slice only after another event.",
+        &[Holds(NOTHING_WAITS)],
+    )),
+    planted(
+        "no-space-refuses-deletes",
+        "etcd 9992",
+        "A full cluster refuses deletes, and so can never be emptied.",
+        &[Holds("only what grows is refused for want of space")],
     ),
-    biased(
-        planted(
-            "no-space-refuses-deletes",
-            "etcd 9992",
-            "A full cluster refuses deletes, and so can never be emptied.",
-            &[Holds("only what grows is refused for want of space")],
-        ),
-        biases::small_quota,
-    ),
-    biased(
-        planted(
-            "alarm-never-cleared",
-            "etcd 16779",
-            "The alarm stays active after space is freed.",
-            &[Holds("a healed cluster serves")],
-        ),
-        biases::small_quota,
+    planted(
+        "alarm-never-cleared",
+        "etcd 16779",
+        "The alarm stays active after space is freed.",
+        &[Holds("a healed cluster serves")],
     ),
     planted(
         "read-before-applied",
@@ -416,50 +362,35 @@ pub(super) const STATE: &[PlantedBug] = &[
         "A read does not wait until its index is applied.",
         &[Holds("Linearizable")],
     ),
-    biased(
-        planted(
-            "interrupted-compaction-never-ends",
-            "compactions that a crash interrupts",
-            "A compaction that a crash interrupts counts as done.",
-            &[Holds("healed members become equal")],
-        ),
-        biases::slow_compactions,
-    ),
-    biased(
-        planted(
-            "cancelled-watch-goes-on",
-            "synthetic",
-            "A watch that is cancelled still gets events.",
-            &[Holds("WatchLifetime")],
-        ),
-        biases::many_watchers,
-    ),
-    biased(
-        planted(
-            "watch-shows-the-new-pair-as-old",
-            "synthetic",
-            "The `prev_kv` of an event is the new pair.",
-            &[Holds("WatchPrevKv")],
-        ),
-        biases::many_watchers,
-    ),
-    biased(
-        planted(
-            "stream-outlives-its-leader",
-            "synthetic",
-            "A stream that requires a leader stays open without one.",
-            &[Holds("a stream that wants a leader ends without one")],
-        ),
-        biases::isolated_single_members,
-    ),
-    biased(
-        planted(
-            "promotion-takes-unknown-for-over",
-            "leases across leader changes",
-            "A new leader expires every lease that has no checkpoint.",
-            &[Holds("LeaseEarly")],
-        ),
-        biases::short_leases_during_transfers,
+    rare(planted(
+        "interrupted-compaction-never-ends",
+        "compactions that a crash interrupts",
+        "A compaction that a crash interrupts counts as done.",
+        &[Holds("healed members become equal")],
+    )),
+    rare(planted(
+        "cancelled-watch-goes-on",
+        "synthetic",
+        "A watch that is cancelled still gets events.",
+        &[Holds("WatchLifetime")],
+    )),
+    rare(planted(
+        "watch-shows-the-new-pair-as-old",
+        "synthetic",
+        "The `prev_kv` of an event is the new pair.",
+        &[Holds("WatchPrevKv")],
+    )),
+    rare(planted(
+        "stream-outlives-its-leader",
+        "synthetic",
+        "A stream that requires a leader stays open without one.",
+        &[Holds("a stream that wants a leader ends without one")],
+    )),
+    planted(
+        "promotion-takes-unknown-for-over",
+        "leases across leader changes",
+        "A new leader expires every lease that has no checkpoint.",
+        &[Holds("LeaseEarly")],
     ),
     biased(
         planted(
@@ -470,33 +401,24 @@ pub(super) const STATE: &[PlantedBug] = &[
         ),
         biases::unrenewed_leases_during_transfers,
     ),
-    biased(
-        planted(
-            "keep-alive-of-a-gone-lease",
-            "renewals of expired leases",
-            "A keep-alive of a nonexistent lease succeeds.",
-            &[Holds("LeaseAnswer")],
-        ),
-        biases::short_leases,
+    planted(
+        "keep-alive-of-a-gone-lease",
+        "renewals of expired leases",
+        "A keep-alive of a nonexistent lease succeeds.",
+        &[Holds("LeaseAnswer")],
     ),
-    biased(
-        planted(
-            "version-stays-low",
-            "synthetic",
-            "The leader does not raise the version after a downgrade is cancelled.",
-            &[Holds("the version of the cluster follows its downgrade")],
-        ),
-        biases::downgrades,
+    planted(
+        "version-stays-low",
+        "synthetic",
+        "The leader does not raise the version after a downgrade is cancelled.",
+        &[Holds("the version of the cluster follows its downgrade")],
     ),
-    biased(
-        planted(
-            "else-branch-not-checked",
-            "etcd's first check of transactions",
-            "A transaction needs no permission for the branch that it does not take.",
-            &[Holds(PERMITTED)],
-        ),
-        biases::users,
-    ),
+    rare(planted(
+        "else-branch-not-checked",
+        "etcd's first check of transactions",
+        "A transaction needs no permission for the branch that it does not take.",
+        &[Holds(PERMITTED)],
+    )),
 ];
 
 /// Bugs of the handling of calls, the proxies, the v2 API and the recipes.
@@ -507,24 +429,18 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
         "A cancelled call keeps its admission slot until it times out.",
         &[Holds("a call counts until it ends and no longer")],
     ),
-    biased(
-        planted(
-            "forwarded-keep-alive-without-its-room",
-            "overload",
-            "A busy leader refuses the renewals that other members forward.",
-            &[Holds("what keeps leases alive has a limit of its own")],
-        ),
-        biases::overload_with_bursts,
-    ),
-    biased(
-        planted(
-            "refused-though-there-is-room",
-            "overload",
-            "Half of the admission capacity is never used.",
-            &[Holds("a call is refused only where a limit is reached")],
-        ),
-        biases::overload_with_bursts,
-    ),
+    rare(planted(
+        "forwarded-keep-alive-without-its-room",
+        "overload",
+        "A busy leader refuses the renewals that other members forward.",
+        &[Holds("what keeps leases alive has a limit of its own")],
+    )),
+    rare(planted(
+        "refused-though-there-is-room",
+        "overload",
+        "Half of the admission capacity is never used.",
+        &[Holds("a call is refused only where a limit is reached")],
+    )),
     planted(
         "header-of-the-term-before",
         "member and term in headers",
@@ -538,7 +454,7 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
             "A response of a stream overtakes the previous one in its queue.",
             &[Holds("WatchOrdered"), Holds("WatchReliable")],
         ),
-        biases::queued_watches,
+        biases::api,
     ),
     planted(
         "physical-compaction-not-awaited",
@@ -548,33 +464,24 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
             "a compaction that is to be physical is done when it is answered",
         )],
     ),
-    biased(
-        planted(
-            "writes-not-resent",
-            "failover",
-            "Writes that the previous leader dropped time out.",
-            &[Holds(CALLS_SURVIVE)],
-        ),
-        biases::transfers,
-    ),
-    biased(
-        planted(
-            "transfers-overlap",
-            "failover",
-            "A second transfer starts although the first target already campaigns.",
-            &[Holds(TRANSFER_HAS_ONE_CANDIDATE)],
-        ),
-        biases::concurrent_transfers,
-    ),
-    biased(
-        planted(
-            "skipped-write-fails",
-            "failover",
-            "A write that the duplicate filter skips without a duplicate is not proposed again.",
-            &[Holds(WRITES_AWAIT_THEIR_DEADLINE)],
-        ),
-        biases::cancelled_writes,
-    ),
+    rare(planted(
+        "writes-not-resent",
+        "failover",
+        "Writes that the previous leader dropped time out.",
+        &[Holds(CALLS_SURVIVE)],
+    )),
+    rare(planted(
+        "transfers-overlap",
+        "failover",
+        "A second transfer starts although the first target already campaigns.",
+        &[Holds(TRANSFER_HAS_ONE_CANDIDATE)],
+    )),
+    rare(planted(
+        "skipped-write-fails",
+        "failover",
+        "A write that the duplicate filter skips without a duplicate is not proposed again.",
+        &[Holds(WRITES_AWAIT_THEIR_DEADLINE)],
+    )),
     biased(
         planted(
             "promotion-asked-once",
@@ -584,33 +491,24 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
         ),
         biases::members_that_join,
     ),
-    biased(
-        planted(
-            "gateway-never-looks-again",
-            "permanently excluded endpoints",
-            "A gateway never retries a member that failed once.",
-            &[Holds("a gateway leads to whoever serves")],
-        ),
-        biases::gateway,
-    ),
-    biased(
-        planted(
-            "proxy-forgets-its-own-writes",
-            "missing cache invalidation",
-            "A serializable read returns the value from before the preceding write.",
-            &[Holds("what was written through a proxy is read there")],
-        ),
-        biases::proxied,
-    ),
-    biased(
-        planted(
-            "proxy-repeats-a-write",
-            "retries of etcd's Java client",
-            "A write whose connection broke is sent to another member as well.",
-            &[Holds("Committed")],
-        ),
-        biases::lost_members,
-    ),
+    rare(planted(
+        "gateway-never-looks-again",
+        "permanently excluded endpoints",
+        "A gateway never retries a member that failed once.",
+        &[Holds("a gateway leads to whoever serves")],
+    )),
+    rare(planted(
+        "proxy-forgets-its-own-writes",
+        "missing cache invalidation",
+        "A serializable read returns the value from before the preceding write.",
+        &[Holds("what was written through a proxy is read there")],
+    )),
+    rare(planted(
+        "proxy-repeats-a-write",
+        "retries of etcd's Java client",
+        "A write whose connection broke is sent to another member as well.",
+        &[Holds("Committed")],
+    )),
     biased(
         planted(
             "recipe-write-without-the-lock",
@@ -620,15 +518,12 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
         ),
         biases::lockers,
     ),
-    biased(
-        planted(
-            "backup-without-deletions",
-            "backups from a watch",
-            "A continuous backup lacks the removal of leases, users and roles.",
-            &[Holds(BACKUP_IS_EXACT)],
-        ),
-        biases::backups,
-    ),
+    rare(planted(
+        "backup-without-deletions",
+        "backups from a watch",
+        "A continuous backup lacks the removal of leases, users and roles.",
+        &[Holds(BACKUP_IS_EXACT)],
+    )),
     planted(
         "newcomer-shows-its-empty-store",
         "clients before a member is ready",
@@ -646,51 +541,36 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
         ),
         biases::trees,
     ),
-    biased(
-        planted(
-            "proxy-serves-expired-responses",
-            "caches without a timer",
-            "The proxy serves cached reads beyond their second.",
-            &[Holds(PROXY_RELAYS)],
-        ),
-        biases::proxied,
-    ),
-    biased(
-        planted(
-            "stream-accepts-filters",
-            "synthetic",
-            "A RangeStream accepts filters that it cannot apply.",
-            &[Holds(RESPONSES_ARE_WELL_FORMED)],
-        ),
-        biases::api,
-    ),
-    biased(
-        planted(
-            "one-client-fills-the-budget",
-            "clients that stop reading",
-            "One connection may use all memory for large responses.",
-            &[Holds(CLIENTS_ARE_SERVED)],
-        ),
-        biases::api,
-    ),
-    biased(
-        planted(
-            "dropped-response-stays-counted",
-            "leaked budgets",
-            "A response whose client has gone still counts as unsent bytes.",
-            &[Holds(BUDGETS_RETURN)],
-        ),
-        biases::api,
-    ),
-    biased(
-        planted(
-            "signed-token-checked-once",
-            "caches of identities",
-            "A signed token stays valid on a connection that repeats its headers.",
-            &[Holds(CREDENTIALS_EXPIRE)],
-        ),
-        biases::api,
-    ),
+    rare(planted(
+        "proxy-serves-expired-responses",
+        "caches without a timer",
+        "The proxy serves cached reads beyond their second.",
+        &[Holds(PROXY_RELAYS)],
+    )),
+    rare(planted(
+        "stream-accepts-filters",
+        "synthetic",
+        "A RangeStream accepts filters that it cannot apply.",
+        &[Holds(RESPONSES_ARE_WELL_FORMED)],
+    )),
+    rare(planted(
+        "one-client-fills-the-budget",
+        "clients that stop reading",
+        "One connection may use all memory for large responses.",
+        &[Holds(CLIENTS_ARE_SERVED)],
+    )),
+    rare(planted(
+        "dropped-response-stays-counted",
+        "leaked budgets",
+        "A response whose client has gone still counts as unsent bytes.",
+        &[Holds(BUDGETS_RETURN)],
+    )),
+    rare(planted(
+        "signed-token-checked-once",
+        "caches of identities",
+        "A signed token stays valid on a connection that repeats its headers.",
+        &[Holds(CREDENTIALS_EXPIRE)],
+    )),
     biased(
         planted(
             "stop-cuts-long-calls",
@@ -700,24 +580,18 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
         ),
         biases::api,
     ),
-    biased(
-        planted(
-            "campaign-without-its-key",
-            "etcd's election",
-            "A candidate whose lease has ended while it waited is told that it leads.",
-            &[Holds(LOCKS_KEEP_THEIR_ORDER)],
-        ),
-        biases::api,
-    ),
-    biased(
-        planted(
-            "lock-scans-unlimited",
-            "costs that multiply",
-            "All waiters for a lock examine its keys at the same time.",
-            &[Holds(SCANS_ARE_LIMITED)],
-        ),
-        biases::api,
-    ),
+    rare(planted(
+        "campaign-without-its-key",
+        "etcd's election",
+        "A candidate whose lease has ended while it waited is told that it leads.",
+        &[Holds(LOCKS_KEEP_THEIR_ORDER)],
+    )),
+    rare(planted(
+        "lock-scans-unlimited",
+        "costs that multiply",
+        "All waiters for a lock examine its keys at the same time.",
+        &[Holds(SCANS_ARE_LIMITED)],
+    )),
     biased(
         planted(
             "v2-expiry-stops-at-large-nodes",

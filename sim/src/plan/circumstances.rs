@@ -32,6 +32,10 @@ pub struct Circumstances {
     pub early_wakes: bool,
     /// Whether clients cancel calls and close streams at members that are still catching up.
     pub early_cancels: bool,
+    /// Whether a quarter of the clients that time out vanish without cancelling their call.
+    pub lost_cancels: bool,
+    /// Whether all members have calls in flight at each fault of a drill.
+    pub aimed_calls: bool,
     /// Whether a second operator sends a request about the same member at the same time.
     pub rival_operator: bool,
     /// Whether damaged members repair themselves. Otherwise they stay down, and members with a torn
@@ -61,12 +65,19 @@ type Extension = fn(&mut Plan, &mut Entropy);
 const HARMLESS: &[(&str, u64, Extension)] = &[
     ("mixed reads", 3, untidy::add_mixed_reads),
     ("lease ids", 4, untidy::add_colliding_lease_ids),
+    ("cached reads", 1, untidy::add_cached_reads),
     ("watch ids", 2, untidy::mix_watch_ids),
     ("early cancels", 2, |plan, _| {
         plan.circumstances.early_cancels = true
     }),
     ("early wakes", 3, |plan, _| {
         plan.circumstances.early_wakes = true
+    }),
+    ("lost cancels", 2, |plan, _| {
+        plan.circumstances.lost_cancels = true
+    }),
+    ("aimed calls", 1, |plan, _| {
+        plan.circumstances.aimed_calls = true
     }),
     ("rival", 2, |plan, _| {
         plan.circumstances.rival_operator = true
@@ -92,6 +103,7 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     ("full containers", 5, sizes::fill_containers),
     ("long transfers", 10, sizes::prolong_transfers),
     ("uncommitted", 12, sizes::limit_uncommitted_bytes),
+    ("pacing", 4, sizes::pace_reads),
     ("slow leaders", 30, slow_leaders::add_slow_leaders),
     ("rolling", 5, rolling::add_rolling_change),
     ("repairs", 2, repairs::add_repairs),

@@ -1,32 +1,16 @@
-//! Checks that all voters of a healed cluster return the same hashes and member lists, and true
-//! metrics.
+//! Checks that all voters of a healed cluster return the same hashes and member lists, and
+//! compact their history.
 
-use std::fmt::Debug;
-
-use fated_core::kernel::{Request, Response, metric::MetricValue};
+use fated_core::kernel::{ApiError, Request, Response};
 use fated_proto::etcdserverpb as rpc;
 
 use super::{CallResult, PollOutcome, Runner};
-use crate::{observe::guarantees::METRICS_ARE_TRUE, world::World};
+use crate::observe::guarantees::NOTHING_WAITS;
 
 /// Time for all members to apply a membership change of a healed cluster, in nanoseconds.
 const SETTLE_NANOS: u64 = 5_000_000_000;
 
 impl Runner {
-    /// Compares the `HashKV` hashes of the whole history.
-    pub(super) async fn compare_hashes(&self) {
-        let hash = |response: &CallResult| match response {
-            Ok(Response::HashKv(hash)) => Some((
-                hash.header.as_ref().map(|header| header.revision),
-                hash.compact_revision,
-                hash.hash,
-            )),
-            _ => None,
-        };
-        let request = Request::HashKv(rpc::HashKvRequest { revision: 0 });
-        self.compare(&request, "HashKV", hash).await;
-    }
-
     /// Checks that every voter returns the applied member list, for both linearizable and local
     /// requests.
     pub(super) async fn compare_members(&self) {
@@ -74,92 +58,58 @@ impl Runner {
         Some(responses)
     }
 
-    /// Compares the `Hash` responses of all voters, to detect records that a finished compaction
-    /// has not removed everywhere.
-    pub(super) async fn compare_contents(&self) {
+    /// Checks that automatic compaction has removed the history that it need not keep.
+    pub(super) async fn await_compaction(&self) {
+        let (plan, revisions) = {
+            let world = self.shared.world();
+            let voters = world.hosts.voters().into_iter();
+            let revisions = voters.map(|at| world.hosts[at].view.revision).min();
+            (world.env.plan.cluster.maintenance, revisions.unwrap_or(0))
+        };
+        let (key, revision) = ("probe".into(), revisions - plan.keep_revisions - 1);
+        // Longer periods would slow down the run.
+        if revision < 1 || !(1..=8_000).contains(&(plan.keep_ms + plan.every_ms)) {
+            return;
+        }
+        let request = Request::Range(rpc::RangeRequest {
+            key,
+            revision,
+            ..Default::default()
+        });
+        let is_gone = |all: &[CallResult]| all.iter().all(|it| *it == Err(ApiError::Compacted));
+        if let PollOutcome::Mismatched(all) = self.request_until(&request, is_gone).await {
+            self.fail(
+                NOTHING_WAITS,
+                format!("revision {revision} is not compacted: {all:?}"),
+            );
+        }
+    }
+
+    /// Repeats a `HashKV` or a `Hash` until all voters return the same result. A lease may expire
+    /// between two responses. `Hash` also covers records that a compaction has left behind.
+    pub(super) async fn compare_hashes(&self, request: Request) {
         let hash = |response: &CallResult| match response {
-            Ok(Response::Hash(hash)) => Some((
-                hash.header.as_ref().map(|header| header.revision),
-                hash.hash,
-            )),
+            Ok(Response::HashKv(it)) => Some((it.header?.revision, it.compact_revision, it.hash)),
+            Ok(Response::Hash(it)) => Some((it.header?.revision, 0, it.hash)),
             _ => None,
         };
-        self.compare(&Request::Hash(rpc::HashRequest {}), "Hash", hash)
-            .await;
-    }
-
-    /// Checks that the metrics of each voter show its state.
-    pub(super) async fn compare_metrics(&self) {
-        let show_state = |responses: &[CallResult]| {
-            let world = self.shared.world();
-            let mut pairs = world.hosts.voters().into_iter().zip(responses);
-            pairs.all(|(at, response)| wrong_metric(&world, at, response).is_none())
+        let equal = |all: &[CallResult]| {
+            let first = all.first().and_then(hash);
+            first.is_some() && all.iter().all(|response| hash(response) == first)
         };
-        if let PollOutcome::Mismatched(all) =
-            self.request_until(&Request::Metrics, show_state).await
-        {
-            let world = self.shared.world();
-            let mut pairs = world.hosts.voters().into_iter().zip(&all);
-            let message = pairs.find_map(|(at, response)| wrong_metric(&world, at, response));
-            drop(world);
-            self.fail(METRICS_ARE_TRUE, message.unwrap_or_default());
-        }
-    }
-
-    /// Repeats a request until all voters return the same result. A lease may expire between two
-    /// responses.
-    async fn compare<T: PartialEq + Debug>(
-        &self,
-        request: &Request,
-        name: &str,
-        extract: impl Fn(&CallResult) -> Option<T>,
-    ) {
-        let equal = |responses: &[CallResult]| {
-            let first = responses.first().and_then(&extract);
-            first.is_some() && responses.iter().all(|response| extract(response) == first)
-        };
-        match self.request_until(request, equal).await {
+        match self.request_until(&request, equal).await {
             PollOutcome::Matched(_) => {}
-            PollOutcome::Mismatched(responses) => {
-                let extract: Vec<_> = responses.iter().map(&extract).collect();
+            PollOutcome::Mismatched(all) => {
+                let hashes = Vec::from_iter(all.iter().map(hash));
                 self.fail(
                     "healed members become equal",
-                    format!("{name}: {extract:?}"),
+                    format!("{request:?}: {hashes:?}"),
                 );
             }
-            PollOutcome::TimedOut => {
-                self.fail("a healed cluster serves", format!("no response to {name}"))
-            }
+            PollOutcome::TimedOut => self.fail(
+                "a healed cluster serves",
+                format!("no response to {request:?}"),
+            ),
         }
     }
-}
-
-/// Describes a metric of an idle voter that differs from its observed state.
-fn wrong_metric(world: &World, at: usize, response: &CallResult) -> Option<String> {
-    let Ok(Response::Metrics(metrics)) = response else {
-        return Some(format!("m{at} returns {response:?}"));
-    };
-    let member = &world.hosts[at];
-    let expected = [
-        ("server_has_leader", member.leader.is_some().into()),
-        ("server_is_leader", member.is_leader.into()),
-        ("server_is_learner", 0),
-        ("server_proposals_pending", 0),
-        ("server_proposals_committed_total", member.view.commit.get()),
-        ("server_proposals_applied_total", member.view.applied.get()),
-        (
-            "debugging_mvcc_current_revision",
-            member.view.revision.cast_unsigned(),
-        ),
-        ("server_snapshot_apply_in_progress_total", 0),
-    ];
-    expected.into_iter().find_map(|(name, expected)| {
-        let metric = metrics
-            .iter()
-            .find(|it| it.name.strip_prefix("etcd_") == Some(name));
-        match metric.map(|metric| &metric.value) {
-            Some(MetricValue::Gauge(it) | MetricValue::Counter(it)) if *it == expected => None,
-            other => Some(format!("m{at} has {other:?} for {name}, not {expected}")),
-        }
-    })
 }

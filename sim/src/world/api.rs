@@ -248,8 +248,8 @@ impl ApiHost {
         };
         let what = step.what;
         self.episodes.push(self.runtime.handle().spawn(async move {
-            // Checks report their findings themselves. A failed call only ends the episode.
-            let _ = tokio::time::timeout(EPISODE_TIME_MAX, episode.run(what)).await;
+            // Checks report their findings themselves.
+            let _ = tokio::time::timeout(EPISODE_TIME_MAX, episode.run_checked(what)).await;
         }));
     }
 

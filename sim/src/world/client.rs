@@ -45,7 +45,7 @@ mod steps;
 mod users;
 
 /// All clients and the history of their operations.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Clients {
     clients: Vec<SimClient>,
     open: BTreeMap<CallId, usize>,
@@ -127,23 +127,9 @@ impl Clients {
         Self {
             shared,
             clients: plan.clients.iter().enumerate().map(client).collect(),
-            open: BTreeMap::new(),
-            in_api: BTreeSet::new(),
-            calls: 0,
-            history: Vec::new(),
-            stopped: false,
-            skips_pauses: false,
-            refused: Vec::new(),
-            quota_tracker: space::QuotaTracker::default(),
-            reports: responses::ReportedStates::default(),
-            background: background::PendingBackgroundWork::default(),
-            replica: record::ExpectedState::default(),
-            was_full: false,
-            has_space: false,
             has_users: users::uses_authentication(plan),
-            next_identity: None,
-            identities: users::AuthTracker::default(),
             gateway: GatewayHost::new(plan),
+            ..Self::default()
         }
     }
 
@@ -259,7 +245,9 @@ impl Clients {
                         proxies.proxy_event(env, ProxyEvent::Client(cancel));
                     } else if self.in_api.contains(&call) {
                         env.schedule_after(0, ApiEvent::from_client(at, from, cancel));
-                    } else if hosts[at].serving {
+                    } else if hosts[at].serving
+                        && !(env.plan.circumstances.lost_cancels && call.get().is_multiple_of(4))
+                    {
                         hosts.deliver(env, at, cancel);
                     }
                     self.complete_call(env, hosts, network, proxies, call, ClientReply::Lost);

@@ -191,6 +191,7 @@ impl World {
     pub fn observe_last_turn(&mut self, at: usize, node: &Node<Store>) {
         node.check();
         self.hosts.observe_turn(&mut self.env, at, node);
+        self.monitors.on_stop(&mut self.env, &self.hosts, at, node);
     }
 
     /// Records the turn in which a member halts for a fault. Only the state of Raft is complete.
@@ -233,7 +234,7 @@ impl World {
             .record_leader_presence(env, hosts, at, node.raft().leader().is_some());
         config::check_checkpoints(env, hosts, at, node);
         if self.history_end.is_none() {
-            let parts = (&*hosts, &*network, &workload.clients);
+            let parts = (&*hosts, &*network, &mut workload.clients);
             self.monitors
                 .on_turn(env, parts, self.nemesis.has_faults(), at, node);
         }

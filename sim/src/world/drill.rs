@@ -9,9 +9,12 @@
 //!
 //! Invariant: the checks end if a fault begins before the cluster has recovered from the last one.
 
-use fated_core::kernel::{ApiError, CallId, error::Code};
+use fated_core::kernel::{ApiError, CallId, Request, error::Code};
+use fated_proto::etcdserverpb as rpc;
 
-use super::{env::Environment, hosts::Hosts, network::Network};
+use super::{
+    env::Environment, hosts::Hosts, network::Network, work::requests::write_without_effect,
+};
 use crate::{
     observe::{
         Violation,
@@ -45,13 +48,14 @@ impl Drill {
     pub fn on_fault(
         &mut self,
         env: &mut Environment,
-        hosts: &Hosts,
+        hosts: &mut Hosts,
         network: &Network,
         number: usize,
     ) {
         if !self.is_active(env) {
             return;
         }
+        aim_calls(env, hosts, number);
         let is_healthy = |at: usize| {
             let is_linked = |to| to == at || network.is_reachable(at, to, u64::MAX);
             hosts[at].serving && !hosts[at].terminating && (0..hosts.len()).all(is_linked)
@@ -147,6 +151,28 @@ impl Drill {
     pub fn check_halt(&self, env: &mut Environment, hosts: &Hosts, at: usize) {
         if let Some(call) = hosts[at].calls.before_stop().next() {
             self.check_error(env, hosts, at, call, ApiError::Stopped);
+        }
+    }
+}
+
+/// Schedules a write, a read and a forwarded call for each member, at several moments of the last
+/// round trip before the next fault.
+fn aim_calls(env: &mut Environment, hosts: &mut Hosts, number: usize) {
+    let plan = env.plan.clone();
+    let Some(next) = plan
+        .faults
+        .get(number + 1)
+        .filter(|_| plan.circumstances.aimed_calls)
+    else {
+        return;
+    };
+    let begins_at = env.now() + (next.at_ms - plan.faults[number].at_ms) * 1_000_000;
+    for (at, step) in (0..hosts.len()).flat_map(|at| (0..4).map(move |step| (at, step))) {
+        let when = begins_at - step * plan.network.delay_us * 700;
+        let read = Request::MemberList(rpc::MemberListRequest { linearizable: true });
+        let forwarded = Request::LeaseTimeToLive(rpc::LeaseTimeToLiveRequest::default());
+        for request in [write_without_effect(), read, forwarded] {
+            hosts.call_at(env, when, at, request);
         }
     }
 }

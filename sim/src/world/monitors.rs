@@ -10,6 +10,7 @@ mod deadlines;
 mod entries;
 mod health;
 mod links;
+mod metrics;
 mod rejections;
 mod streams;
 
@@ -20,7 +21,7 @@ use fated_core::{
 
 use self::{
     alarms::AlarmMonitor, calls::CallMonitor, deadlines::LeaseMonitor, entries::EntryMonitor,
-    health::Health, links::LinkMonitor, streams::StreamMonitor,
+    health::Health, links::LinkMonitor, metrics::MetricMonitor, streams::StreamMonitor,
 };
 use super::{
     client::Clients, env::Environment, hosts::Hosts, network::Network, workload::Workload,
@@ -35,6 +36,7 @@ use crate::{
 };
 
 /// State of all monitors.
+#[derive(Default)]
 pub struct Monitors {
     health: Health,
     links: LinkMonitor,
@@ -52,6 +54,7 @@ struct MemberMonitors {
     calls: CallMonitor,
     streams: StreamMonitor,
     alarm: AlarmMonitor,
+    metrics: MetricMonitor,
 }
 
 impl Monitors {
@@ -59,11 +62,8 @@ impl Monitors {
     pub fn new(plan: &Plan, slots: usize) -> Self {
         Self {
             health: Health::new(plan),
-            links: LinkMonitor::default(),
-            entries: EntryMonitor::default(),
-            leases: LeaseMonitor::default(),
             members: (0..slots).map(|_| MemberMonitors::default()).collect(),
-            checked_idle_at: 0,
+            ..Self::default()
         }
     }
 
@@ -94,7 +94,7 @@ impl Monitors {
                 }
             }
             let member = self.member(hosts, at);
-            member.calls.on_event(env, &hosts[at], event);
+            member.calls.on_event(env, hosts, at, event);
             member.streams.on_event(env, &hosts[at], event);
         }
     }
@@ -113,6 +113,7 @@ impl Monitors {
             let message = format!("m{at} has no event and no due deadline, but emits {text}");
             env.fail(Violation::new(DEADLINE_IS_ANNOUNCED, message));
         }
+        self.member(hosts, at).metrics.on_effect(effect);
         match effect {
             Effect::Reply { call, result } => self.member(hosts, at).calls.on_reply(*call, result),
             Effect::Stream { stream, item } => {
@@ -129,7 +130,7 @@ impl Monitors {
     pub fn on_turn(
         &mut self,
         env: &mut Environment,
-        (hosts, network, clients): (&Hosts, &Network, &Clients),
+        (hosts, network, clients): (&Hosts, &Network, &mut Clients),
         has_faults: bool,
         at: usize,
         node: &Node<Store>,
@@ -146,6 +147,9 @@ impl Monitors {
         let member = &mut self.members[at];
         member.calls.on_turn(env, &hosts[at], node);
         member.calls.check_stop(env, &hosts[at], node);
+        let connected_since = self.health.connected_since(env, hosts, network);
+        member.calls.check_times(env, &hosts[at], connected_since);
+        member.metrics.on_turn(env, hosts, clients, at, node);
         for (call, error) in member.calls.take_rejected() {
             if error == fated_core::kernel::ApiError::NoSpace {
                 member.alarm.on_no_space(&call.request);
@@ -165,6 +169,11 @@ impl Monitors {
             .on_turn(env, &member.calls, (at, &hosts[at]), node);
         member.alarm.on_turn(env, &hosts[at], node);
         member.alarm.check_raised(env, at, settled_since);
+    }
+
+    /// Checks the state in which a member ends an orderly stop.
+    pub fn on_stop(&mut self, env: &mut Environment, hosts: &Hosts, at: usize, node: &Node<Store>) {
+        (self.member(hosts, at).calls).check_last_commit(env, &hosts[at], node);
     }
 
     /// Checks that nothing waits in a healthy cluster in which nothing is in flight. Whatever is

@@ -56,7 +56,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 const OWN_WRITES: &str = "what was written through a proxy is read there";
 
 /// The proxy and its connections to the members.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ProxyHost {
     proxy: Option<Proxy>,
     monitor: ProxyMonitor,
@@ -104,18 +104,8 @@ impl ProxyHost {
         let is_used = plan.proxy.clients | plan.proxy.watchers > 0;
         Self {
             proxy: is_used.then(|| Proxy::new(settings(), plan.seed)),
-            monitor: ProxyMonitor::default(),
             slots: (0..plan.cluster.members).collect(),
-            inbox: VecDeque::new(),
-            turn_at: None,
-            pending: BTreeMap::new(),
-            attempts: BTreeMap::new(),
-            watches: BTreeMap::new(),
-            opened: 0,
-            last_arrival: BTreeMap::new(),
-            last_sent: BTreeMap::new(),
-            written: BTreeMap::new(),
-            min_revision: BTreeMap::new(),
+            ..Self::default()
         }
     }
 }

@@ -5,6 +5,7 @@ use std::{
     future::poll_fn,
     sync::{Arc, Mutex, MutexGuard},
     task::Poll,
+    time::Duration,
 };
 
 use fated_backup::Journal;
@@ -107,6 +108,7 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
     loop {
         // Same loop as `reactor::run`, with a check of the node after each turn.
         let halt = reactor::run_once(&mut node, &mut host, &mut events, &mut effects);
+        node.stepped(Duration::ZERO);
         // The checks read the intact records.
         let divisor = damage.replace(0);
         if let Some(fault) = halt {

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Instant};
 use fated_sim::{mutants::PlantedBug, observe::trace::TraceMode, plan::Plan, run};
 use serde_json::json;
 
-use super::{CommandResult, PoolArgs, parallel_map};
+use super::{CommandResult, PoolArgs};
 
 /// Result for one bug.
 struct BlindResult {
@@ -25,7 +25,7 @@ pub fn blind(
     json: bool,
 ) -> CommandResult {
     let started = Instant::now();
-    let found = parallel_map(pool.threads(), bugs, |bug| {
+    let found = pool.map(bugs, |bug| {
         let found = find(bug, seeds, pool.from);
         eprintln!("{}", found.line(seeds));
         found

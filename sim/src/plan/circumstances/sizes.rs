@@ -16,6 +16,9 @@ pub const TRANSFER_TIMEOUT_MS: &str = "snapshot timeout_ms";
 /// Name of the memory for large watch responses. A stream waits while slow ones hold all of it.
 pub const LARGE_EVENTS_BYTES: &str = "watch large_bytes";
 
+/// Name of the number of keys above which transactions and deletions are paced.
+pub const PACED_KEYS: &str = "pacing cheap_keys";
+
 /// Largest container that a value fills. Larger values would slow down the run.
 const CONTAINER_BYTES_MAX: u64 = 20 << 10;
 /// Upper bound on the bytes that a container needs in addition to the value.
@@ -42,6 +45,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("PROXY_WRITES_MAX", 1, 4),
     ("STREAM_WINDOW_BYTES", 512, 8 << 10),
     ("apply slice_keys", 1, 6),
+    ("ended calls_spare", 1, 2),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {
@@ -70,6 +74,18 @@ pub fn lower_internal_sizes(plan: &mut Plan, entropy: &mut Entropy) {
 pub fn limit_uncommitted_bytes(plan: &mut Plan, entropy: &mut Entropy) {
     let bytes = draw::log_uniform(2 << 10, 32 << 10, entropy);
     set_bound(plan, "UNCOMMITTED_BYTES_MAX", bytes);
+}
+
+/// Lets a few transactions fill the backlog of costly requests, unless limits are as in production.
+pub fn pace_reads(plan: &mut Plan, entropy: &mut Entropy) {
+    if !plan.overload.is_off() {
+        set_bound(plan, PACED_KEYS, draw::log_uniform(1, 16, entropy));
+        set_bound(
+            plan,
+            "pacing nanos_per_key",
+            entropy.between(1, 8) * 1_000_000,
+        );
+    }
 }
 
 /// Adds a client that grants more leases than a new leader lets expire in a second, and kills the

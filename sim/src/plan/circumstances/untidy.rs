@@ -12,7 +12,7 @@ fn add_client(
     plan: &mut Plan,
     count: u64,
     entropy: &mut Entropy,
-    what: fn(&mut Entropy) -> ClientAction,
+    what: impl Fn(&mut Entropy) -> ClientAction,
 ) {
     let step = |_| ClientStep {
         wait_us: entropy.below(plan.faults_ms * 2000 / count),
@@ -76,4 +76,17 @@ pub fn mix_watch_ids(plan: &mut Plan, _: &mut Entropy) {
     for watcher in &mut plan.watchers {
         watcher.mixes_ids = true;
     }
+}
+
+/// Adds a client of the proxy that repeats its reads, so that the cache serves them.
+pub fn add_cached_reads(plan: &mut Plan, entropy: &mut Entropy) {
+    if plan.proxy.clients == 0 || plan.clients.len() >= 64 {
+        return;
+    }
+    plan.proxy.clients |= 1 << plan.clients.len();
+    let (key, serializable) = (entropy.below(8), true);
+    add_client(plan, 160, entropy, |entropy| match entropy.one_in(4) {
+        true => ClientAction::Put { key, bytes: 8 },
+        false => ClientAction::Get { key, serializable },
+    });
 }

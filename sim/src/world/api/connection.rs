@@ -395,6 +395,12 @@ impl Call {
             }
         }
         loop {
+            // No response is compressed or has 16 MiB.
+            if self.buffer.iter().take(2).any(|byte| *byte != 0) {
+                return Err(self
+                    .connection
+                    .malformed("a message has no prefix".to_owned()));
+            }
             if let Some(mut prefix) = self.buffer.get(1..PREFIX_BYTES)
                 && let length = PREFIX_BYTES + prefix.get_u32() as usize
                 && length <= self.buffer.len()

@@ -1,7 +1,7 @@
 //! Clients that burden the API layer, and well-behaved ones that must be served beside them.
 //!
-//! An episode ends at its first failed call. Its checks hold in every state of the cluster, because
-//! they count only the time for which the API layer does not wait for the core.
+//! An episode ends at its first failed call, which needs a reason. Its checks hold in every state
+//! of the cluster, because they count only the time in which the core has none of their calls.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,10 +24,11 @@ use super::{
         Call, CallError, CallResult, ClientSide, ConnectOptions, Connection, SLOW_PATH, framed,
     },
     frames,
-    process::ApiMachine,
+    process::{ApiMachine, concerns_the_request},
     services, validation,
 };
 use crate::{
+    observe::guarantees::CLIENTS_ARE_SERVED,
     plan::{Plan, api::ApiEpisode, draw},
     world::work::requests,
 };
@@ -71,7 +72,21 @@ impl Drop for Hog {
 }
 
 impl Episode {
-    pub async fn run(&self, what: ApiEpisode) -> CallResult {
+    /// Runs the episode. If it fails, a fault or an error of a core must explain that.
+    pub async fn run_checked(&self, what: ApiEpisode) -> CallResult {
+        let witnesses = [self.connect(0)?, self.connect(1)?];
+        let before = witnesses.each_ref().map(Connection::status);
+        let error = match self.run(what).await {
+            Err(error) if !is_expected(&error) => error,
+            result => return result,
+        };
+        if (witnesses.iter().zip(before)).all(|(it, before)| it.status().is_calm_since(before)) {
+            witnesses[0].fail(CLIENTS_ARE_SERVED, format!("{what:?} fails with {error:?}"));
+        }
+        Err(error)
+    }
+
+    async fn run(&self, what: ApiEpisode) -> CallResult {
         match what {
             ApiEpisode::Fill => self.fill().await,
             ApiEpisode::Probe => {
@@ -129,8 +144,7 @@ impl Episode {
             };
             (connection.unary::<rpc::PutResponse>("etcdserverpb.KV/Put", &[], &request)).await
         };
-        await_each(connection, Short, "a put", (0..LIST_KEYS).map(put)).await;
-        Ok(())
+        await_each(connection, Short, "a put", (0..LIST_KEYS).map(put)).await
     }
 
     async fn download(&self) -> CallResult {
@@ -158,9 +172,9 @@ impl Episode {
         let calls = (0..calls).map(send).collect::<CallResult<Vec<_>>>()?;
         let responses = calls.into_iter().map(Call::only::<rpc::TxnResponse>);
         let uploads = await_each(connection, Short, "a large request", responses);
-        let (_, renewal) = join(uploads, renew(connection)).await;
+        let (uploads, renewal) = join(uploads, renew(connection)).await;
         connection.count("api: many large requests on one connection");
-        renewal
+        renewal.and(uploads)
     }
 
     async fn frozen(
@@ -192,13 +206,7 @@ impl Episode {
         drop(frozen);
         let lists = calls.into_iter().enumerate();
         let lists = lists.map(|(number, call)| finish_list(&connection, call, number));
-        for result in await_each(&connection, Long, "a list after a pause", lists).await {
-            if matches!(result, Err(CallError::Status(_, text)) if text.contains("stopped reading"))
-            {
-                connection.count("api: response of a frozen client dropped");
-            }
-        }
-        Ok(())
+        await_each(&connection, Long, "a list after a pause", lists).await
     }
 
     async fn limits(&self) -> CallResult {
@@ -238,8 +246,7 @@ impl Episode {
         let lists = calls
             .into_iter()
             .map(|call| finish_list(connection, call, 0));
-        await_each(connection, Short, "a completed request", lists).await;
-        Ok(())
+        await_each(connection, Short, "a completed request", lists).await
     }
 }
 
@@ -253,18 +260,32 @@ fn absent_key() -> rpc::RangeRequest {
     requests::range("api/none", Vec::new())
 }
 
+/// Returns true if a healthy API layer may return this error for a valid request.
+fn is_expected(error: &CallError) -> bool {
+    let is_legal = |it: &ApiError| concerns_the_request(*it) || *it == ApiError::TooManyRequests;
+    is_dropped(error) || ApiError::ALL.iter().any(|it| is_legal(it) && error.is(*it))
+}
+
+fn is_dropped(error: &CallError) -> bool {
+    matches!(error, CallError::Status(_, text) if text.contains("stopped reading"))
+}
+
 /// Waits for concurrent calls of one connection, of which one must end within each allowance.
-async fn await_each<F: Future>(
+/// Returns the first error that is not expected.
+async fn await_each<T>(
     connection: &Connection,
     allowance: Allowance,
     what: &str,
-    calls: impl Iterator<Item = F>,
-) -> Vec<F::Output> {
-    let (mut calls, mut results) = (FuturesUnordered::from_iter(calls), Vec::new());
+    calls: impl Iterator<Item = impl Future<Output = CallResult<T>>>,
+) -> CallResult {
+    let (mut calls, mut first) = (FuturesUnordered::from_iter(calls), None);
     while let Some(result) = connection.within(allowance, what, calls.next()).await {
-        results.push(result);
+        if result.as_ref().is_err_and(is_dropped) {
+            connection.count("api: response of a frozen client dropped");
+        }
+        first = first.or(result.err().filter(|error| !is_expected(error)));
     }
-    results
+    first.map_or(Ok(()), Err)
 }
 
 /// Sends one call of each path through the API layer.

@@ -31,7 +31,7 @@ use crate::{
     check::users::is_auth_error,
     observe::{
         Violation,
-        guarantees::{CREDENTIALS_EXPIRE, SCANS_ARE_LIMITED, STOPS_FINISH_CALLS},
+        guarantees::{BUDGETS_RETURN, CREDENTIALS_EXPIRE, SCANS_ARE_LIMITED, STOPS_FINISH_CALLS},
     },
     plan::{
         api::{ApiPlan, WIDE_WINDOW_BYTES},
@@ -81,8 +81,18 @@ pub(super) struct ProcessStatus {
     pub is_stopping: bool,
     /// Whether it has ended without an orderly stop.
     pub is_cut: bool,
+    /// Number of calls that have reached the core with a signed token.
+    pub signed_calls: u64,
     /// Number of tasks that replace a thread.
     workers: usize,
+}
+
+impl ProcessStatus {
+    /// Returns true if nothing since an earlier status explains a failed call.
+    pub fn is_calm_since(self, before: Self) -> bool {
+        let is_same = (before.failures, before.excuses) == (self.failures, self.excuses);
+        is_same && !self.is_stopping && !self.is_cut
+    }
 }
 
 /// The machine as the API layer sees it.
@@ -184,6 +194,8 @@ pub(super) struct ApiProcess {
     entropy: Entropy,
     signals: mpsc::UnboundedSender<Event>,
     calls: BTreeMap<CallId, CoreCall>,
+    /// Number of dropped calls whose cancellation has not followed yet.
+    dropped_calls: u64,
     /// Virtual time and the member's own time of the last run.
     ran_at: (u64, u64),
     /// Time for which it has held a signal.
@@ -248,6 +260,7 @@ impl ApiProcess {
             entropy: Entropy::from_seed(entropy.next_u64()),
             signals,
             calls: BTreeMap::new(),
+            dropped_calls: 0,
             ran_at: (env.now(), member.clock.now(env.now()).as_nanos()),
             stop_nanos: None,
             idle_levels: Vec::new(),
@@ -301,6 +314,7 @@ impl ApiProcess {
                     } => self.on_call(env, clients, *call, credentials, request),
                     Event::Cancel { call } => {
                         self.calls.remove(call);
+                        self.dropped_calls = self.dropped_calls.saturating_sub(1);
                         let is_its_call =
                             |it: &Event| matches!(it, Event::Call { call: it, .. } if it == call);
                         let is_queued = self.threads[number].queue.iter().any(is_its_call);
@@ -316,6 +330,10 @@ impl ApiProcess {
                 }
                 self.threads[number].queue.push_back(event);
             }
+        }
+        if self.dropped_calls > 0 {
+            let message = format!("m{} does not cancel a call that was dropped", self.at);
+            env.fail(Violation::new(BUDGETS_RETURN, message));
         }
         self.check_scans(env);
         self.pass_batches(env, hosts);
@@ -378,6 +396,8 @@ impl ApiProcess {
             let message = format!("m{} still accepts the token of {user}", self.at);
             env.fail(Violation::new(CREDENTIALS_EXPIRE, message));
         }
+        let is_signed = matches!(credentials.identity, Identity::Signed { .. });
+        self.port.machine.status().signed_calls += u64::from(is_signed);
         if credentials.identity == Identity::Forged {
             env.counters.hit("api: expired token not accepted");
         }
@@ -392,6 +412,7 @@ impl ApiProcess {
             };
             // The timeouts of the scripts are too long to cancel a call that is still queued.
             let _entered = self.runtime.handle().enter();
+            self.dropped_calls += 1;
             drop(
                 self.handle_of(call.get())
                     .call(credentials.clone(), request),
@@ -471,7 +492,7 @@ impl ApiProcess {
 }
 
 /// Returns true if a healthy cluster returns this error too.
-fn concerns_the_request(error: ApiError) -> bool {
+pub(super) fn concerns_the_request(error: ApiError) -> bool {
     use ApiError::{Compacted, FutureRev, KeyNotFound, LeaseExist, LeaseNotFound};
     matches!(
         error,

@@ -10,6 +10,7 @@ use futures_util::future::{FutureExt, join, join_all};
 use http::StatusCode;
 use prost::Message;
 use tokio::time::{sleep, timeout};
+use tonic::Code;
 
 use super::{
     connection::{
@@ -46,25 +47,12 @@ pub(super) async fn locks(episode: &Episode, waiters: u64, is_election: bool) ->
             candidate.grant().await?;
             let before = candidate.connection.status();
             let result = candidate.compete(number % 4).await;
-            let after = candidate.connection.status();
-            let is_calm = (before.failures, before.excuses) == (after.failures, after.excuses);
+            let is_calm = candidate.connection.status().is_calm_since(before);
             // Only the end of a lease, a limit or a compaction explains an error without a fault.
-            let has_reason = |text: &str| {
-                [
-                    "lease",
-                    "session",
-                    "not leader",
-                    "no leader",
-                    "large",
-                    "compacted",
-                ]
-                .iter()
-                .any(|it| text.contains(it))
-            };
+            let reasons = "lease,session,not leader,no leader,large,compacted".split(',');
+            let has_reason = |text: &str| reasons.clone().any(|it| text.contains(it));
             match result {
-                Err(CallError::Status(_, text))
-                    if is_calm && !after.is_stopping && !after.is_cut && !has_reason(&text) =>
-                {
+                Err(CallError::Status(_, text)) if is_calm && !has_reason(&text) => {
                     candidate.fail(&format!("fails: {text}"));
                 }
                 Ok(false) => drop(candidate.revoke().await?),
@@ -90,9 +78,10 @@ async fn observe(connection: &Connection, name: &str) -> Result<(), ()> {
         return Ok(());
     };
     let mut last = 0;
-    while let Ok(Some(election::LeaderResponse { kv, .. })) = call.next().await {
+    while let Ok(Some(election::LeaderResponse { kv, header })) = call.next().await {
         let kv = kv.unwrap_or_default();
         if !kv.key.starts_with(name.as_bytes())
+            || header.is_none_or(|it| it.revision < kv.mod_revision)
             || std::mem::replace(&mut last, kv.create_revision) > last
         {
             connection.fail(
@@ -297,8 +286,12 @@ pub(super) async fn signed_token(connection: &Connection) -> CallResult {
             sleep(SIGNED_TOKEN_TTL / 8).await;
         }
     };
+    let before = connection.status();
     join(join_all(renewals), reads).await;
-    Ok(())
+    match connection.status().signed_calls > before.signed_calls {
+        true => Ok(()),
+        false => Err(CallError::Broken),
+    }
 }
 
 /// Logs in at two members, changes the password, and tries both passwords at both members.
@@ -374,11 +367,18 @@ pub(super) async fn nodes(episode: &Episode, count: u64) -> CallResult {
     let form = format!("ttl=1&value={value}");
     let paths = Vec::from_iter((0..count).map(|number| format!("{directory}/{number}")));
     let writes = join_all(paths.iter().map(|path| connection.http("PUT", path, &form))).await;
-    let was_written = |write: &CallResult<(StatusCode, _)>| {
-        write.as_ref().is_ok_and(|(status, _)| status.is_success())
-    };
-    if !writes.iter().all(was_written) {
-        return Err(CallError::Broken);
+    for write in writes {
+        let (status, body) = write?;
+        // The v2 API has its own timer for the core.
+        if body.escape_ascii().to_string().contains("timed out") {
+            return Ok(());
+        }
+        if !status.is_success() {
+            return Err(CallError::Status(
+                Code::Unknown,
+                body.escape_ascii().to_string(),
+            ));
+        }
     }
     // Five seconds after the leader, every member removes the nodes.
     let due = connection.status().wall + 6 * SECOND;

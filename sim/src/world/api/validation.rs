@@ -55,72 +55,40 @@ pub(super) async fn send_txn(connection: &Connection, entropy: &mut Entropy) -> 
 
 /// Sends one request that breaks each rule for single operations.
 pub(super) async fn send_operations(connection: &Connection) -> CallResult {
-    let (key, value) = ("api/none".into(), "x".into());
-    let put = rpc::PutRequest {
-        key,
-        value,
-        lease: 7,
-        ..Default::default()
+    let put = |change: fn(&mut rpc::PutRequest)| {
+        let mut put = rpc::PutRequest::default();
+        (put.key, put.value, put.lease) = ("api/none".into(), "x".into(), 7);
+        change(&mut put);
+        put
     };
     for (put, error) in [
-        (rpc::PutRequest::default(), ApiError::EmptyKey),
-        (
-            rpc::PutRequest {
-                ignore_value: true,
-                ..put.clone()
-            },
-            ApiError::ValueProvided,
-        ),
-        (
-            rpc::PutRequest {
-                ignore_lease: true,
-                ..put
-            },
-            ApiError::LeaseProvided,
-        ),
+        (put(|it| it.key.clear()), ApiError::EmptyKey),
+        (put(|it| it.ignore_value = true), ApiError::ValueProvided),
+        (put(|it| it.ignore_lease = true), ApiError::LeaseProvided),
     ] {
         expect(connection, "Put", &put, Some(error)).await?;
     }
-    let range = requests::range("api/none", Vec::new());
-    for (method, range, error) in [
-        (
-            "DeleteRange",
-            rpc::RangeRequest::default(),
-            ApiError::EmptyKey,
-        ),
-        (
-            "RangeStream",
-            rpc::RangeRequest::default(),
-            ApiError::EmptyKey,
-        ),
-        (
-            "Range",
-            rpc::RangeRequest {
-                sort_order: 9,
-                ..range.clone()
-            },
-            ApiError::InvalidSortOption,
-        ),
-        (
-            "Range",
-            rpc::RangeRequest {
-                sort_target: 9,
-                ..range
-            },
-            ApiError::InvalidSortOption,
-        ),
-    ] {
-        expect(connection, method, &range, Some(error)).await?;
-    }
-    let unsupported = |change: fn(&mut rpc::RangeRequest)| {
+    let range = |change: fn(&mut rpc::RangeRequest)| {
         let mut range = requests::range("api/none", Vec::new());
         change(&mut range);
-        connection.send("etcdserverpb.KV/RangeStream", &[], framed(&range))
+        range
     };
-    for call in [
-        unsupported(|it| it.sort_order = 2)?,
-        unsupported(|it| it.max_mod_revision = 1)?,
+    let (no_key, bad_sort) = (Some(ApiError::EmptyKey), Some(ApiError::InvalidSortOption));
+    for (method, range, error) in [
+        ("DeleteRange", range(|it| it.key.clear()), no_key),
+        ("RangeStream", range(|it| it.key.clear()), no_key),
+        ("RangeStream", range(|it| it.sort_order = 1), None),
+        ("Range", range(|it| it.sort_order = 9), bad_sort),
+        ("Range", range(|it| it.sort_target = 9), bad_sort),
     ] {
+        expect(connection, method, &range, error).await?;
+    }
+    for range in [
+        range(|it| it.sort_order = 2),
+        range(|it| (it.sort_order, it.sort_target) = (1, 1)),
+        range(|it| it.max_mod_revision = 1),
+    ] {
+        let call = connection.send("etcdserverpb.KV/RangeStream", &[], framed(&range))?;
         if call.only::<()>().await.is_ok() {
             return Err(connection.malformed("a stream is sorted or filtered".to_owned()));
         }
@@ -185,8 +153,7 @@ async fn expect(
         (Some(error), Some(expected)) => error.is(expected),
         (error, expected) => error.is_none() && expected.is_none(),
     };
-    let after = connection.status();
-    if !is_right && (before.failures, before.excuses) == (after.failures, after.excuses) {
+    if !is_right && connection.status().is_calm_since(before) {
         return Err(connection.malformed(format!("{error:?}, not {expected:?}, for {request:?}")));
     }
     connection.count("api: validity of a request confirmed");

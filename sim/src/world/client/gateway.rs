@@ -21,7 +21,7 @@ const GATEWAY_DETECTION_NANOS_MAX: u64 = 2_000_000_000;
 const GATEWAY_FINDS_MEMBERS: &str = "a gateway leads to whoever serves";
 
 /// The gateway, a bit set of its clients, and the member to which each client is connected.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct GatewayHost {
     gateway: Option<Gateway>,
     clients: u64,
@@ -49,9 +49,7 @@ impl GatewayHost {
         Self {
             gateway: is_used.then(|| Gateway::new(targets, RETRY_DELAY, plan.seed)),
             clients: plan.proxy.gateway,
-            connections: BTreeMap::new(),
-            last: LinkId::ZERO,
-            serving: BTreeMap::new(),
+            ..Self::default()
         }
     }
 

@@ -302,8 +302,8 @@ impl Clients {
         let by_time = times.filter(|ms| *ms > 0).map(revision_before);
         let by_count = (plan.keep_revisions > 0).then_some(revision - plan.keep_revisions);
         let newest = by_time.chain(by_count).max().unwrap_or(revision);
-        if compacted > newest {
-            let message = format!("{compaction:?} goes beyond {newest}, of {plan:?}");
+        if !(1..=newest).contains(&compacted) {
+            let message = format!("{compaction:?} is not within 1 to {newest}, of {plan:?}");
             env.fail(Violation::new(
                 "history is kept as long as it was asked for",
                 message,

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::{
+    apply::is_counted,
     kernel::{AuthRequest, CallId, Event, Identity, LogIndex, Request, Signal, Term},
     node::{Node, frontend::InflightLoad},
     raft::{Raft, Role},
@@ -23,7 +24,10 @@ use fated_proto::etcdserverpb::alarm_request::AlarmAction;
 use prost::Message as _;
 
 use super::Hosts;
-use crate::{device::store::Store, observe::Violation, world::env::Environment};
+use crate::{
+    device::store::Store, observe::Violation, plan::circumstances::sizes::PACED_KEYS,
+    world::env::Environment,
+};
 
 const LIMITS: &str = "a call is refused only where a limit is reached";
 const VITAL_CALLS_HAVE_OWN_LIMIT: &str = "what keeps leases alive has a limit of its own";
@@ -58,6 +62,8 @@ pub struct CallTracker {
     arrived: Vec<(CallId, CallClass)>,
     /// Those of `arrived` that authorization may hold.
     unprivileged: BTreeSet<CallId>,
+    /// Calls that the member may reject because of their cost.
+    costly: BTreeSet<CallId>,
     /// Whether the member was the only voter after the previous turn, and whether it had users.
     is_only_voter: bool,
     has_users: bool,
@@ -93,6 +99,7 @@ impl CallTracker {
                     if self.is_only_voter && may_be_held {
                         self.unprivileged.insert(*call);
                     }
+                    self.costly.extend(is_counted(request).then_some(*call));
                     let kind = kind(request);
                     self.open.insert(*call, kind);
                     self.arrived.push((*call, kind));
@@ -156,6 +163,9 @@ impl Hosts {
     pub fn check_overload_rejection(&mut self, env: &mut Environment, at: usize, call: CallId) {
         let limits = env.plan.overload.admission();
         let calls = &self.members[at].calls;
+        if calls.costly.contains(&call) && env.plan.overload.bounds.contains_key(PACED_KEYS) {
+            return env.counters.hit("overload: a costly request was paced");
+        }
         if calls.open.get(&call) == Some(&CallClass::Snapshot) {
             return;
         }

@@ -1,4 +1,5 @@
-//! Records the open calls of a member, and the conditions under which it may reject one.
+//! Records the open calls of a member and the conditions under which it may reject one, and checks
+//! when they end.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,6 +8,7 @@ use std::{
 };
 
 use fated_core::{
+    apply::is_serializable,
     kernel::{
         ApiError, CallId, Credentials, Event, Instant, LogIndex, MemberId, Request, Response,
         Signal, SnapshotId, Term,
@@ -15,14 +17,23 @@ use fated_core::{
     requests,
 };
 
+use super::health::round_us;
 use crate::{
     device::store::Store,
-    observe::{Violation, guarantees::STOPS_FINISH_CALLS},
-    world::{env::Environment, hosts::member::SimMember},
+    observe::{
+        Violation,
+        guarantees::{CALLS_END_IN_TIME, READS_FOLLOW_COMMITS, STOPS_FINISH_CALLS},
+    },
+    world::{
+        env::Environment,
+        hosts::{Hosts, member::SimMember},
+    },
 };
 
 /// Time without calls after which a terminated follower must have halted.
 const IDLE_STOP_MAX: Duration = Duration::from_millis(25);
+/// Time from a change of a link or of the leader until calls are sent again.
+const RESEND_NANOS_MAX: u64 = 60_000_000;
 
 /// Call that a member has received.
 pub(super) struct ReceivedCall {
@@ -34,6 +45,8 @@ pub(super) struct ReceivedCall {
     /// State of the member at its arrival.
     pub applied: LogIndex,
     pub revision: i64,
+    /// Highest index that was committed at its arrival.
+    committed: LogIndex,
 }
 
 impl fmt::Display for ReceivedCall {
@@ -69,10 +82,15 @@ pub(super) struct CallMonitor {
     leadership: (Term, Option<MemberId>),
     /// Time of the signal to stop, and the last time at which a call was open, by its own clock.
     stop: Option<(Instant, Instant)>,
+    /// Linearizable reads that were answered in this turn.
+    reads: Vec<ReceivedCall>,
+    /// Whether the backend had all removals of all compactions after the last turn.
+    has_compacted: bool,
 }
 
 impl CallMonitor {
-    pub fn on_event(&mut self, env: &Environment, member: &SimMember, event: &Event) {
+    pub fn on_event(&mut self, env: &Environment, hosts: &Hosts, at: usize, event: &Event) {
+        let member = &hosts[at];
         let now = member.clock.now(env.now());
         if let Event::Signal(Signal::Terminate) = event {
             self.stop.get_or_insert((now, now));
@@ -103,6 +121,7 @@ impl CallMonitor {
             arrived_local: now,
             applied: member.view.applied,
             revision: member.view.revision,
+            committed: hosts.observer().committed(),
         };
         self.open.insert(*call, received);
     }
@@ -111,16 +130,19 @@ impl CallMonitor {
         match (self.open.remove(&call), result) {
             (Some(received), Err(error)) => self.rejected.push((received, *error)),
             (_, Ok(Response::SnapshotOpened { id, .. })) => drop(self.pinned.insert(*id)),
-            (_, _) => {}
+            (call, _) => self
+                .reads
+                .extend(call.filter(|it| is_linearizable(&it.request))),
         }
     }
 
     /// Records the conditions before, during and after a turn.
     pub fn on_turn(&mut self, env: &Environment, member: &SimMember, node: &Node<Store>) {
-        let raft = node.raft();
+        let (raft, machine) = (node.raft(), node.machine());
+        self.has_compacted = !machine.store().compaction_running() && is_stored(node);
         let leadership = (raft.term(), raft.leader());
         let has_changed = std::mem::replace(&mut self.leadership, leadership) != leadership;
-        let listed = node.machine().cluster().get(member.id);
+        let listed = machine.cluster().get(member.id);
         let conditions = [
             raft.leader().is_none(),
             !member.is_leader,
@@ -128,7 +150,7 @@ impl CallMonitor {
             listed.is_some_and(|listed| listed.learner) || raft.is_learner(),
             member.terminating || listed.is_none() || member.has_been_removed,
             !member.serving,
-            raft.first().index > node.machine().applied_index(),
+            raft.first().index > machine.applied_index(),
         ];
         let before = self.conditions.replace(conditions).unwrap_or([true; 6]);
         for (at, held_at) in self.held_at.iter_mut().enumerate() {
@@ -159,6 +181,59 @@ impl CallMonitor {
         }
     }
 
+    /// Checks that the only voter commits its store before it halts, unless that takes too long.
+    pub fn check_last_commit(&self, env: &mut Environment, member: &SimMember, node: &Node<Store>) {
+        let (now, voters) = (
+            member.clock.now(env.now()),
+            &node.raft().conf_state().voters,
+        );
+        let has_time = |(signal, _)| now.since(signal) < member.config.election;
+        if self.stop.is_some_and(has_time) && voters.iter().eq([&member.id]) && !is_stored(node) {
+            let message = format!("{:x?} halts with writes that only its log has", member.id);
+            env.fail(Violation::new(STOPS_FINISH_CALLS, message));
+        }
+    }
+
+    /// Checks after a turn that no read was answered early, and that no call is overdue. In a
+    /// drill, `connected_since` is the time from which nothing has kept calls from completing.
+    pub fn check_times(
+        &mut self,
+        env: &mut Environment,
+        member: &SimMember,
+        connected_since: Option<u64>,
+    ) {
+        let (id, applied) = (member.id, member.view.applied);
+        // The history shows an early read only if a client has seen one of the missing writes.
+        if let Some(read) = self.reads.drain(..).find(|read| applied < read.committed) {
+            let message = format!("{id:x?} at {applied} of {} answers {read}", read.committed);
+            env.fail(Violation::new(READS_FOLLOW_COMMITS, message));
+        }
+        // A call can wait for a leader and for its authorization before its own deadline begins.
+        let time_max = 3 * member.config.call_time_to_live();
+        let late_at = |since: u64| since + RESEND_NANOS_MAX + 6_000 * round_us(&env.plan);
+        let is_overdue = |call: &&ReceivedCall| match &call.request {
+            Request::Range(_)
+            | Request::Put(_)
+            | Request::LeaseTimeToLive(_)
+            | Request::Alarm(_)
+            | Request::MemberList(_) => {
+                member.clock.now(env.now()).since(call.arrived_local) > time_max
+                    || connected_since
+                        .is_some_and(|it| env.now() > late_at(it.max(call.arrived_at)))
+            }
+            _ => false,
+        };
+        if let Some(call) = self
+            .open
+            .values()
+            .find(is_overdue)
+            .filter(|_| member.serving)
+        {
+            let message = format!("{id:x?} has not answered {call}");
+            env.fail(Violation::new(CALLS_END_IN_TIME, message));
+        }
+    }
+
     /// Returns true if the condition may have held at any time from `since` on.
     pub fn has_held(&self, condition: MemberCondition, since: u64) -> bool {
         self.held_at[condition as usize] >= Some(since)
@@ -176,14 +251,29 @@ impl CallMonitor {
     /// `dropped` is the index of the last entry that may replace a dropped membership change.
     pub fn prompt_call_since(&self, since: u64, dropped: LogIndex) -> Option<&ReceivedCall> {
         let mut calls = self.open.values();
-        calls.find(|call| call.arrived_at > since && is_prompt(call, dropped))
+        calls.find(|call| call.arrived_at > since && is_prompt(call, dropped, self.has_compacted))
     }
 }
 
-fn is_prompt(call: &ReceivedCall, dropped: LogIndex) -> bool {
+/// Returns true if the backend contains all that is applied.
+fn is_stored(node: &Node<Store>) -> bool {
+    let view = node.machine().view();
+    view.in_flight() == 0 && view.overlay_bytes() == 0
+}
+
+fn is_linearizable(request: &Request) -> bool {
+    match request {
+        Request::Range(range) => !range.serializable,
+        Request::Txn(txn) => !is_serializable(txn),
+        Request::MemberList(list) => list.linearizable,
+        _ => matches!(request, Request::Alarm(_) | Request::Revision(_)),
+    }
+}
+
+fn is_prompt(call: &ReceivedCall, dropped: LogIndex, has_compacted: bool) -> bool {
     match &call.request {
         // A compaction pauses between its slices.
-        Request::Compact(compact) => !compact.physical,
+        Request::Compact(compact) => !compact.physical || has_compacted,
         requests!(Kv | Lease) => true,
         Request::Auth(_) | Request::Status(_) | Request::MemberList(_) | Request::Alarm(_) => true,
         Request::HashKv(_) | Request::Revision(_) | requests!(Snapshot) => true,

@@ -49,6 +49,7 @@ const ROUNDS_MAX: u64 = 12;
 const PROXY_DELAY_US: u64 = 60_000;
 
 /// Health of the cluster.
+#[derive(Default)]
 pub(super) struct Health {
     has_limited_delays: bool,
     poll_at: u64,
@@ -61,6 +62,8 @@ pub(super) struct Health {
     settled: Option<SettledPeriod>,
     /// Last time at which the leader probed a follower or sent it a snapshot.
     probed_at: u64,
+    /// Time since which the running members of a drill have had their links and one leader.
+    connected_since: Option<u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -78,13 +81,7 @@ impl Health {
     pub fn new(plan: &Plan) -> Self {
         Self {
             has_limited_delays: has_limited_delays(plan),
-            poll_at: 0,
-            roster_version: 0,
-            calm_since: 0,
-            whole_since: 0,
-            whole_term: 0,
-            settled: None,
-            probed_at: 0,
+            ..Self::default()
         }
     }
 
@@ -98,6 +95,21 @@ impl Health {
     pub fn replicating_since(&self, env: &Environment) -> Option<u64> {
         let since = self.settled_since(env)?.max(self.probed_at);
         (since < env.now()).then_some(since)
+    }
+
+    /// Updates and returns the time since which no fault of a drill has had an effect.
+    pub fn connected_since(
+        &mut self,
+        env: &Environment,
+        hosts: &Hosts,
+        network: &Network,
+    ) -> Option<u64> {
+        let is_drill = env.plan.failover.is_drill && !env.faults_ended();
+        let leader = hosts.leader().filter(|at| is_drill && hosts[*at].up);
+        let running = || Vec::from_iter((0..hosts.len()).filter(|at| hosts[*at].up));
+        let leader = leader.filter(|at| is_whole(env, hosts, network, &running(), *at));
+        self.connected_since = leader.and(self.connected_since.or(Some(env.now())));
+        Some(self.connected_since?.max(env.disturbed_at))
     }
 
     pub fn on_request(&self, env: &mut Environment, request: &Request) {
@@ -179,8 +191,7 @@ impl Health {
             return;
         }
         let (plan, waited) = (&env.plan, env.now() - env.disturbed_at);
-        let latency_us = plan.network.delay_us + plan.network.jitter_us;
-        let round_us = 2 * (latency_us + plan.cluster.step_us) + 8 * plan.disks.sync_us;
+        let round_us = round_us(plan);
         let timeout_us = hosts
             .iter()
             .map(|it| it.config.election)
@@ -266,6 +277,12 @@ impl Health {
             tolerates_follower: has_pre_votes && keeps_pre_votes && hosts.voter_count() >= 3,
         });
     }
+}
+
+/// Returns the longest time for a round trip with a sync.
+pub(super) fn round_us(plan: &Plan) -> u64 {
+    let latency_us = plan.network.delay_us + plan.network.jitter_us;
+    2 * (latency_us + plan.cluster.step_us) + 8 * plan.disks.sync_us
 }
 
 /// Returns true if nothing outside the members keeps the cluster from working.

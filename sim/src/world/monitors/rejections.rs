@@ -112,7 +112,7 @@ impl RejectionContext<'_> {
                 is_old || !self.was_healthy(call, 0)
             }
             (ApiError::Timeout | ApiError::TimeoutDueToLeaderFail, _) => {
-                self.may_time_out(env, call)
+                self.may_time_out(env, call, error)
             }
             (ApiError::LeaderChanged, _) => !self.was_healthy(call, 0),
             (ApiError::Canceled, Request::SnapshotRead { id, .. }) => !self.calls.is_pinned(*id),
@@ -142,7 +142,7 @@ impl RejectionContext<'_> {
         since.is_some_and(|since| since + nanos < call.arrived_at)
     }
 
-    fn may_time_out(&self, env: &Environment, call: &ReceivedCall) -> bool {
+    fn may_time_out(&self, env: &Environment, call: &ReceivedCall, error: ApiError) -> bool {
         let member = &self.hosts[self.at];
         let waited = member.clock.now(env.now()).since(call.arrived_local);
         let held = |condition| self.calls.has_held(condition, call.arrived_at);
@@ -160,7 +160,9 @@ impl RejectionContext<'_> {
         };
         // Calls of users can wait for the read barrier of an earlier call.
         let has_own_timer = has_own_timer && !self.node.machine().auth().is_used();
-        waited >= limit || (!has_own_timer && !self.was_healthy(call, 0))
+        let is_exact = error == ApiError::Timeout || held(MemberCondition::Leaderless);
+        (waited >= limit && (is_exact || !has_own_timer))
+            || (!has_own_timer && !self.was_healthy(call, 0))
     }
 
     /// Returns true if a member list that may have decided the call has the property.
@@ -188,6 +190,7 @@ impl RejectionContext<'_> {
             ApiError::MemberNotFound => {
                 !matches!(call.request, Request::MemberAdd(_)) && cluster.get(id).is_none()
             }
+            ApiError::MemberBadUrls => urls.iter().any(|url| url.contains("bad")),
             ApiError::MemberNotLearner => is_voter,
             ApiError::BadLeaderTransferee => !is_voter,
             ApiError::PeerUrlExist | ApiError::MemberExist => {

@@ -21,7 +21,7 @@ use crate::{
         Violation,
         guarantees::{
             CLOSED_STREAMS_END, FRAGMENTS_KEEP_THEIR_LIMIT, REJECTIONS_HAVE_A_REASON,
-            WATCH_IDS_ARE_UNIQUE,
+            RESPONSES_ARE_WELL_FORMED, WATCH_IDS_ARE_UNIQUE,
         },
     },
     plan::circumstances::sizes::LARGE_EVENTS_BYTES,
@@ -168,6 +168,12 @@ impl MonitoredStream {
         response: &WatchResponse,
     ) -> Result<(), (&'static str, String)> {
         let id = response.watch_id;
+        if response.header.is_none_or(|it| it.revision < 1) && response.compact_revision == 0 {
+            return Err((
+                RESPONSES_ARE_WELL_FORMED,
+                format!("no revision in {response:?}"),
+            ));
+        }
         if response.created {
             let accepts_fragments = self.requested.pop_front().unwrap_or(false);
             if response.canceled {

@@ -11,15 +11,17 @@ use super::{Goal, Operator};
 use crate::{
     observe::Violation,
     plan::membership::InvalidChange,
-    world::{
-        env::Environment,
-        hosts::{Hosts, member::peer_url},
-    },
+    world::{env::Environment, hosts::Hosts},
 };
 
 const INVALID_CHANGE_IS_REJECTED: &str = "a change of the members that cannot be is refused";
 const VALID_CHANGE_IS_ACCEPTED: &str =
     "a change of the members that can be is not refused for its content";
+
+/// Peer URLs, of which those with `bad` are invalid.
+const URLS: &str = "http://bad http://bad:x http://bad:65536 http://bad:+1 http://:1?bad bad:1 \
+    ftp://bad:1 http://bad:1/ http://[bad]:1 http://b@bad:1 http://[::1%25]:1#bad unix://bad\u{7f} \
+    HTTPS://a.b-c_~:1 http://[::1]:2380 http://[fe80::1%25eth0]:2380 unix://a:1 unixs://a";
 
 impl Operator {
     /// Sends an invalid membership change, if the current membership is certain.
@@ -27,7 +29,7 @@ impl Operator {
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        what: InvalidChange,
+        mut what: InvalidChange,
         nth: usize,
     ) {
         if self.voters_may_change(hosts) {
@@ -39,11 +41,24 @@ impl Operator {
         let voter = cluster.members().find(has_role(false)).cloned();
         let voters = cluster.members().filter(has_role(false)).count();
         let taken = learner.as_ref().or(voter.as_ref()).cloned();
+        let urls = Vec::from_iter(URLS.split(' ').map(str::to_owned));
+        let url = urls[(env.now() / 1000 % urls.len() as u64) as usize].clone();
         let request = match (what, learner, voter) {
+            (InvalidChange::Nobody | InvalidChange::LastVoter, ..)
+                if url.contains("bad") && voters > 1 =>
+            {
+                let (peer_ur_ls, is_learner) = (vec![url], true);
+                let request = Request::MemberAdd(rpc::MemberAddRequest {
+                    peer_ur_ls,
+                    is_learner,
+                });
+                what = InvalidChange::Nobody;
+                request
+            }
             (InvalidChange::TakenUrl, Some(listed), _)
             | (InvalidChange::TakenUrl, None, Some(listed)) => {
                 Request::MemberAdd(rpc::MemberAddRequest {
-                    peer_ur_ls: vec![peer_url(90, 0), listed.peer_urls[0].clone()],
+                    peer_ur_ls: vec![url, listed.peer_urls[0].clone()],
                     is_learner: nth.is_multiple_of(2),
                 })
             }

@@ -2,16 +2,13 @@
 //! one. Each cancelled write leaves a gap in the request ids, so the duplicate filter closes the
 //! gaps of the open writes. `monitors::rejections` checks that these do not fail early.
 
-use fated_core::{
-    bound,
-    kernel::{Event, Request},
-    node::Node,
-};
-use fated_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use fated_core::{bound, kernel::Event, node::Node};
 
 use crate::{
     device::store::Store,
-    world::{client::Clients, env::Environment, hosts::Hosts},
+    world::{
+        client::Clients, env::Environment, hosts::Hosts, work::requests::write_without_effect,
+    },
 };
 
 /// Minimum time between two bursts at any members. Keeps the log of a run short.
@@ -42,12 +39,7 @@ impl CancelledWrites {
         }
         self.send_at = env.now() + INTERVAL_NANOS;
         env.counters.hit("resend: burst of cancelled writes");
-        // This request passes through the log and changes nothing, so the history does not need it.
-        let write = Request::Alarm(AlarmRequest {
-            action: AlarmAction::Activate.into(),
-            member_id: 0,
-            alarm: AlarmType::None.into(),
-        });
+        let write = write_without_effect();
         for _ in 0..=bound!(limits::APPLIED_ID_RANGES_MAX) {
             hosts.call_as(env, at, clients.direct_credentials(), write.clone());
             let call = hosts.call_as(env, at, clients.direct_credentials(), write.clone());

@@ -214,6 +214,17 @@ impl ExpectedState {
         changes.map(|change| (&change.key[..], change.is_tombstone))
     }
 
+    /// Returns the number of puts after a revision and up to another one, and their bytes.
+    pub fn puts(&self, after: i64, up_to: i64) -> (u64, u64) {
+        let changes = self
+            .until(up_to)
+            .filter(|(main, _, it)| *main > after && !it.is_tombstone);
+        let puts = changes.flat_map(|(.., it)| mvccpb::KeyValue::decode(&it.record[..]));
+        puts.fold((0, 0), |sum, kv| {
+            (sum.0 + 1, sum.1 + (kv.key.len() + kv.value.len()) as u64)
+        })
+    }
+
     /// Returns the auth states that were current at `index` or later.
     pub fn users_since(&self, index: LogIndex) -> impl Iterator<Item = &Users> {
         let later = self.users_at.partition_point(|(at, _)| *at <= index);
@@ -369,6 +380,7 @@ impl ExpectedState {
         };
         self.compare_records(node, bounds)?;
         compare_extent(node)?;
+        (machine.check_loaded()).or_else(|fault| violation(node, fault.to_string()))?;
         if applied == self.applied.index {
             self.compare_leases(node)?;
             self.compare_alarms(node)?;

@@ -186,3 +186,11 @@ pub fn round_trip(request: &Request) -> Request {
         other => other.clone(),
     }
 }
+
+/// Returns a request that passes through the log and changes nothing. The history does not need it.
+pub fn write_without_effect() -> Request {
+    Request::Alarm(rpc::AlarmRequest {
+        action: rpc::alarm_request::AlarmAction::Activate.into(),
+        ..Default::default()
+    })
+}

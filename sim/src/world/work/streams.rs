@@ -10,6 +10,7 @@ use fated_proto::etcdserverpb as rpc;
 use super::{Job, JobAction, JobContext, ok_response};
 use crate::world::operation::CallOutcome;
 
+const LIST_ENDS: &str = "a list in chunks comes to its end";
 /// Target size of a chunk in bytes. Small, so that a few keys already need several chunks.
 const CHUNK_BYTES: usize = 64;
 /// Time for which a client processes a chunk, in nanoseconds.
@@ -73,6 +74,11 @@ impl Job for ChunkReader {
                     context.shared.fail(guarantee, message);
                 }
                 self.kvs.extend(response.kvs);
+                if !self.kvs.is_sorted_by(|one, next| one.key < next.key) {
+                    context
+                        .shared
+                        .fail(LIST_ENDS, format!("{:?} repeats a key", self.request));
+                }
                 self.chunks = chunks;
                 self.waits = true;
             }
@@ -88,9 +94,7 @@ impl Job for ChunkReader {
             }
             None => {
                 let message = format!("the stream cannot continue after {chunk:?}");
-                context
-                    .shared
-                    .fail("a list in chunks comes to its end", message);
+                context.shared.fail(LIST_ENDS, message);
             }
         }
     }
