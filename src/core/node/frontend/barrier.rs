@@ -123,7 +123,7 @@ impl ReadBarrier {
         }
     }
 
-    /// Passes the reads of a confirmed barrier to the applier.
+    /// Passes the reads of a confirmed barrier to the applier, unless their calls have ended.
     pub fn on_read_state(
         &mut self,
         id: ReadId,
@@ -134,9 +134,16 @@ impl ReadBarrier {
         let Some(round) = self.round.take_if(|round| round.id == id) else {
             return;
         };
-        let mut reads = Vec::with_capacity(round.calls.len());
+        let (mut reads, mut ended) = (Vec::with_capacity(round.calls.len()), Vec::new());
         for (call, action) in round.calls {
             match action {
+                // A renewal that has arrived in time still takes effect.
+                BarrierAction::Read(request) if !pending.contains(call) => {
+                    if matches!(request, Request::LeaseKeepAlive(_)) {
+                        reads.push(pending.local_read(call, request));
+                        ended.push(call);
+                    }
+                }
                 BarrierAction::Read(request) => reads.push(pending.local_read(call, request)),
                 BarrierAction::Publish => cx.send(Mail::Frontend(FrontendInput::Published)),
             }
@@ -146,6 +153,9 @@ impl ReadBarrier {
                 index,
                 calls: reads,
             }));
+        }
+        for call in ended {
+            cx.send(Mail::Applier(ApplierInput::CallEnded { call }));
         }
     }
 

@@ -163,7 +163,8 @@ fn a_cancelled_range_releases_its_revision() {
 /// Goal: a member that catches up does not serve the ranges whose clients have given up.
 #[test]
 fn a_cancelled_range_stops_waiting_for_its_index() {
-    for is_cancelled in [false, true] {
+    // The first cancellation arrives before the barrier is confirmed, and the second one after that.
+    for cancel_after in [None, Some(1_000), Some(SECOND / 4)] {
         let mut world = filled(3, NodeConfig::default());
         let leader = world.leader().unwrap();
         let follower = (leader + 1) % 3;
@@ -176,11 +177,14 @@ fn a_cancelled_range_stops_waiting_for_its_index() {
         };
         world.held_reads = Some(Vec::new());
         let call = world.send(follower, Request::Range(range));
-        if is_cancelled {
-            world.schedule(follower, SECOND / 4, Event::Cancel { call });
+        if let Some(nanos) = cancel_after {
+            world.schedule(follower, nanos, Event::Cancel { call });
         }
         world.run_for(SECOND);
-        assert_eq!(world.held_reads.as_ref().unwrap().is_empty(), is_cancelled);
+        assert_eq!(
+            world.held_reads.as_ref().unwrap().is_empty(),
+            cancel_after.is_some()
+        );
     }
 }
 
@@ -202,7 +206,7 @@ fn cancelled_calls_leave_a_member_without_a_leader() {
             world.schedule(0, 1_000, Event::Cancel { call });
         }
     }
-    world.run_for(1_000);
+    world.run_for(2_000);
     let held = keys.iter().filter(|key| !key.is_unique()).count();
     assert!(
         held <= pending::ENDED_CALLS_SPARE,
