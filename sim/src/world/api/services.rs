@@ -369,15 +369,12 @@ pub(super) async fn nodes(episode: &Episode, count: u64) -> CallResult {
     let writes = join_all(paths.iter().map(|path| connection.http("PUT", path, &form))).await;
     for write in writes {
         let (status, body) = write?;
-        // The v2 API has its own timer for the core.
-        if body.escape_ascii().to_string().contains("timed out") {
+        let text = body.escape_ascii().to_string();
+        // The v2 API has its own timer for the core, and a rolling change may lower the size limit.
+        if text.contains("timed out") || (text.contains("too large") && value.len() < 1 << 10) {
             return Ok(());
-        }
-        if !status.is_success() {
-            return Err(CallError::Status(
-                Code::Unknown,
-                body.escape_ascii().to_string(),
-            ));
+        } else if !status.is_success() {
+            return Err(CallError::Status(Code::Unknown, text));
         }
     }
     // Five seconds after the leader, every member removes the nodes.

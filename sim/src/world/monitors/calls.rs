@@ -32,8 +32,9 @@ use crate::{
 
 /// Time without calls after which a terminated follower must have halted.
 const IDLE_STOP_MAX: Duration = Duration::from_millis(25);
-/// Time from a change of a link or of the leader until calls are sent again.
-const RESEND_NANOS_MAX: u64 = 60_000_000;
+/// Time from a change of a link or of the leader until all that was lost is sent again. A leader
+/// repeats a lost probe of a follower's log with its next heartbeat, which is 100 ms in a drill.
+const RESEND_NANOS_MAX: u64 = 110_000_000;
 
 /// Call that a member has received.
 pub(super) struct ReceivedCall {
