@@ -1,7 +1,7 @@
 //! Holds the reads that wait until their index is applied.
 //!
-//! No limit counts a call that has ended, so its read must not stay. A sweep removes such reads once
-//! they may outnumber the others, which costs constant time for each call.
+//! No limit counts a call that has ended, so its read must not stay. A sweep removes such reads
+//! once they may outnumber the others, which costs constant time for each call.
 //!
 //! Invariant: the read of an ended call is not served, unless it is a renewal. A renewal that has
 //! arrived in time still takes effect, but a sweep keeps only one for each existing lease.

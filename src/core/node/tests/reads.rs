@@ -163,7 +163,7 @@ fn a_cancelled_range_releases_its_revision() {
 /// Goal: a member that catches up does not serve the ranges whose clients have given up.
 #[test]
 fn a_cancelled_range_stops_waiting_for_its_index() {
-    // The first cancellation arrives before the barrier is confirmed, and the second one after that.
+    // The first cancellation arrives before the barrier is confirmed, and the second one later.
     for cancel_after in [None, Some(1_000), Some(SECOND / 4)] {
         let mut world = filled(3, NodeConfig::default());
         let leader = world.leader().unwrap();
