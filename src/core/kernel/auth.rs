@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use fated_proto::etcdserverpb as messages;
+use prost::Message;
 
 use super::{
     TokenDigest,
@@ -45,6 +46,16 @@ macro_rules! calls {
             /// Returns true if the request is a write, which goes through the log.
             pub fn changes(&self) -> bool {
                 self.kind().load == Load::Write
+            }
+
+            /// Returns the size of the fields that a client can enlarge.
+            pub(super) fn payload_bytes(&self) -> usize {
+                match self {
+                    $(Self::$name(request) => request.encoded_len(),)*
+                    Self::Password { user } => user.len(),
+                    // A login has the name of an existing user.
+                    Self::Holder(_) | Self::Login(_) => 0,
+                }
             }
 
             /// Returns the properties of this kind of request.

@@ -24,8 +24,8 @@ pub const TXN_KEYS_MAX: usize = 32_000_000;
 /// Bytes of the records that a transaction or a deletion reads. More are rejected with
 /// ResponseTooLarge.
 pub const TXN_READ_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Bytes of the records that a range reads. More fail with ResponseTooLarge. No client of gRPC in
-/// Go can receive more.
+/// Bytes of the records that a range reads, and of a watch response. More fail with
+/// ResponseTooLarge. No client of gRPC in Go can receive more.
 pub const RANGE_BYTES_MAX: usize = i32::MAX as usize;
 /// Bytes of the keys in the response to LeaseTimeToLive. More fail with ResponseTooLarge.
 pub const LEASE_KEYS_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -138,7 +138,11 @@ pub const RANGE_PIECE_BYTES: usize = 16 * 1024;
 /// Calls in flight in addition to `CALLS_MAX` that are reserved for lease renewals, status requests
 /// and maintenance.
 pub const VITAL_CALLS_MAX: usize = 50_000;
-/// Bytes of proposals in flight at one member. Further ones are rejected with TooManyRequests.
+/// Size from which on a request that is not a write counts against a limit in bytes. `CALLS_MAX`
+/// smaller ones need about as much memory as that limit allows.
+pub const LARGE_REQUEST_BYTES: usize = 1024;
+/// Bytes of proposals in flight at one member, and separately of the large requests of reads.
+/// Further ones are rejected with TooManyRequests.
 pub const PROPOSAL_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Bytes of one chunk of a snapshot stream between members.
@@ -182,6 +186,10 @@ pub const APPLIED_ID_RANGES_MAX: usize = 64;
 /// Events of calls and streams that require a leader and wait for the next one. Beyond it, the wait
 /// ends and they fail with NoLeader.
 pub const LEADER_WAIT_EVENTS_MAX: usize = 4096;
+/// Bytes of the requests that wait in front of the frontend and the watches, for each reason: a
+/// change of leader, a member without data, or the confirmation of a rejection by authorization.
+/// Also the size of the requests that `PROXY_REQUESTS_MAX` counts.
+pub const HELD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Events retained by the v2 API. Requests for older ones fail with EventIndexCleared.
 pub const V2_EVENTS_MAX: u64 = 1000;

@@ -5,6 +5,7 @@ use fated_proto::{
     etcdserverpb as messages,
     fated::{audit::RevisionRequest, inspect::PrefixesRequest},
 };
+use prost::Message;
 
 use super::{ApiError, AuthRequest, SnapshotId, StoreCursor};
 
@@ -163,6 +164,46 @@ impl RequestProperties {
 }
 
 impl Request {
+    /// Returns the encoded size of the request, or 0 if it has only fields of a fixed size.
+    #[doc(hidden)]
+    pub fn payload_bytes(&self) -> usize {
+        match self {
+            Self::Range(request) | Self::RangeChunk(RangeChunk { request, .. }) => {
+                request.encoded_len()
+            }
+            Self::Put(request) => request.encoded_len(),
+            Self::DeleteRange(request) => request.encoded_len(),
+            Self::Txn(request) => request.encoded_len(),
+            Self::MemberAdd(request) => request.encoded_len(),
+            Self::MemberUpdate(request) => request.encoded_len(),
+            Self::Downgrade(request) => request.encoded_len(),
+            Self::Prefixes(request) => request.encoded_len(),
+            Self::Auth(request) => request.payload_bytes(),
+            Self::Invalid(_, request) => request.payload_bytes(),
+            Self::Compact(_)
+            | Self::LeaseGrant(_)
+            | Self::LeaseRevoke(_)
+            | Self::LeaseKeepAlive(_)
+            | Self::LeaseTimeToLive(_)
+            | Self::LeaseLeases(_)
+            | Self::MemberList(_)
+            | Self::MemberRemove(_)
+            | Self::MemberPromote(_)
+            | Self::Alarm(_)
+            | Self::Status(_)
+            | Self::Defragment(_)
+            | Self::Hash(_)
+            | Self::HashKv(_)
+            | Self::MoveLeader(_)
+            | Self::Revision(_)
+            | Self::SnapshotOpen
+            | Self::SnapshotRead { .. }
+            | Self::SnapshotClose { .. }
+            | Self::Health
+            | Self::Metrics => 0,
+        }
+    }
+
     /// Returns the properties of the request that do not depend on its content.
     pub fn kind(&self) -> RequestProperties {
         use Access::{Public, Root, User};

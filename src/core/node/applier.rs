@@ -298,7 +298,8 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         let is_behind = index > self.machine.applied_index();
-        if (is_behind && !mutant!("read-before-applied")) || self.install.is_some() {
+        let is_busy = self.install.is_some() || self.is_paused();
+        if (is_behind && !mutant!("read-before-applied")) || is_busy {
             self.waiting_reads.push(index, calls);
             return Ok(());
         }

@@ -234,12 +234,15 @@ impl Frontend {
             self.barrier.drop_ended(&self.pending);
             self.forwarder.drop_ended(&self.pending);
             self.early_calls.drop_ended(&self.pending);
+            self.pending.forget_ended();
         }
     }
 
     /// Returns the number of calls that wait for a barrier, a leader or data, including ended ones.
+    /// An ended call with a large request counts several times.
     fn queued_calls(&self) -> usize {
-        self.barrier.len() + self.forwarder.leaderless_len() + self.early_calls.len()
+        let queued = self.barrier.len() + self.forwarder.leaderless_len() + self.early_calls.len();
+        queued + self.pending.ended_weight()
     }
 
     /// Returns the number of queued calls above which the ended ones are dropped, because no limit
@@ -443,6 +446,11 @@ impl Frontend {
         self.admission.inflight_load(&self.pending)
     }
 
+    /// Returns the number of calls in flight.
+    pub(super) fn calls(&self) -> usize {
+        self.pending.len()
+    }
+
     pub(super) fn set_apply_gap(&mut self, apply_gap: u64) {
         self.admission.set_apply_gap(apply_gap);
     }
@@ -471,9 +479,8 @@ impl Frontend {
     pub fn check(&self) {
         self.pending.check();
         self.barrier.check();
-        // The barriers of the publication belong to no call.
         assert!(
-            self.queued_calls() <= self.queued_calls_max() || !self.publication.is_complete(),
+            self.queued_calls() - self.barrier.publications() <= self.queued_calls_max(),
             "the requests of ended calls pile up"
         );
         let mut kept = self.proposer.resends.requests();

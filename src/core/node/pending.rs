@@ -10,14 +10,22 @@ use super::{
     id_map::IdMap,
     mail::{LocalRead, PeerRequest},
 };
-use crate::kernel::{CallId, Identity, Instant, LeaseId, MemberId, Request, RequestId};
+use crate::{
+    bound,
+    kernel::{CallId, Identity, Instant, LeaseId, MemberId, Request, RequestId},
+};
 
 /// Bit that marks calls created by this node, to separate their ids from those of the host.
 const INTERNAL_CALL_BIT: u64 = 1 << 63;
 
-/// Number of ended calls that a queue may hold, in addition to one for each waiting call. Each can
-/// have a request of the maximum size.
+/// Number of ended calls that a queue may hold, in addition to one for each waiting call.
 pub(super) const ENDED_CALLS_SPARE: usize = 16;
+
+/// Returns the number of further ended calls that a request of this size counts as. It is 0 unless
+/// the request is large.
+pub(super) fn size_weight(bytes: usize) -> usize {
+    bytes / bound!(limits::LARGE_REQUEST_BYTES)
+}
 
 /// Event that a call waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,6 +63,8 @@ pub struct AutoIdGrant {
 pub struct PendingCall {
     /// Size of its proposal in bytes.
     pub bytes: usize,
+    /// Size of its request in bytes, if that is a large read.
+    pub read_bytes: usize,
     /// Event that the call waits for.
     pub kind: CallWait,
     /// Recipient of the response.
@@ -79,6 +89,7 @@ impl PendingCall {
     pub fn new(recipient: ResponseRecipient, leader_changes: u64) -> Self {
         Self {
             bytes: 0,
+            read_bytes: 0,
             kind: CallWait::Other,
             recipient,
             leader_changes,
@@ -104,6 +115,10 @@ pub struct PendingCalls {
     internal_calls: u64,
     /// Total size of all proposals in bytes.
     bytes: usize,
+    /// Total size of the large requests of reads in bytes.
+    read_bytes: usize,
+    /// Sum of the `size_weight` of the reads that have ended since `forget_ended`.
+    ended_weight: usize,
     /// Identities of the callers that are authenticated.
     identities: IdMap<CallId, Identity>,
 }
@@ -119,6 +134,8 @@ impl PendingCalls {
             call_timeout,
             internal_calls: 0,
             bytes: 0,
+            read_bytes: 0,
+            ended_weight: 0,
             identities: IdMap::default(),
         }
     }
@@ -131,13 +148,21 @@ impl PendingCalls {
         }
     }
 
-    /// Returns the identity of a caller. Calls of other members were already authorized there.
+    /// Returns the identity of a caller, or `None` if the call has ended. Calls of other members
+    /// were already authorized there.
+    pub fn caller(&self, call: CallId) -> Option<Identity> {
+        Some(
+            match self.calls.get(call)?.recipient == ResponseRecipient::Client {
+                true => self.identities.get(call).cloned().unwrap_or_default(),
+                false => Identity::Member,
+            },
+        )
+    }
+
+    /// Returns the identity of a caller, also of one whose call is not inserted yet.
     pub fn identity(&self, call: CallId) -> Identity {
-        let is_client_call = |state: &PendingCall| state.recipient == ResponseRecipient::Client;
-        match self.calls.get(call).is_none_or(is_client_call) {
-            true => self.identities.get(call).cloned().unwrap_or_default(),
-            false => Identity::Member,
-        }
+        let recorded = || self.identities.get(call).cloned();
+        self.caller(call).or_else(recorded).unwrap_or_default()
     }
 
     /// Adds the identity of the caller to a request.
@@ -196,10 +221,18 @@ impl PendingCalls {
         state.bytes = bytes;
     }
 
-    /// Starts to measure the duration of a call, unless it is already complete.
-    pub fn start_timing(&mut self, call: CallId, kind: Option<&'static str>, now: Instant) {
+    /// Starts to measure the duration of a call and counts its request, unless the call has ended.
+    pub fn on_admitted(
+        &mut self,
+        call: CallId,
+        kind: Option<&'static str>,
+        read_bytes: usize,
+        now: Instant,
+    ) {
         if let Some(state) = self.calls.get_mut(call) {
             state.timing = kind.map(|kind| (kind, now));
+            state.read_bytes = read_bytes;
+            self.read_bytes += read_bytes;
         }
     }
 
@@ -269,6 +302,8 @@ impl PendingCalls {
         }
         let state = self.calls.remove(call)?;
         self.bytes -= state.bytes;
+        self.read_bytes -= state.read_bytes;
+        self.ended_weight += size_weight(state.read_bytes);
         if let CallWait::Write(request) = state.kind {
             self.requests.remove(request);
         }
@@ -323,6 +358,21 @@ impl PendingCalls {
         self.bytes
     }
 
+    /// Returns the total size of the large requests of waiting reads in bytes.
+    pub fn read_bytes(&self) -> usize {
+        self.read_bytes
+    }
+
+    /// Returns the sum of the `size_weight` of the ended reads that a queue may still hold.
+    pub fn ended_weight(&self) -> usize {
+        self.ended_weight
+    }
+
+    /// Records that no queue holds an ended call.
+    pub fn forget_ended(&mut self) {
+        self.ended_weight = 0;
+    }
+
     /// Returns the number of waiting calls.
     pub fn len(&self) -> usize {
         self.calls.len()
@@ -352,6 +402,8 @@ impl PendingCalls {
         );
         let bytes: usize = self.states().map(|state| state.bytes).sum();
         assert_eq!(bytes, self.bytes, "bytes of proposals are counted once");
+        let bytes: usize = self.states().map(|state| state.read_bytes).sum();
+        assert_eq!(bytes, self.read_bytes, "bytes of reads are counted once");
         let forwarded = self.states().filter_map(|state| match state.recipient {
             ResponseRecipient::Peer(from, id) => Some((from, id)),
             ResponseRecipient::Client

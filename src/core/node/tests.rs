@@ -23,6 +23,8 @@ use crate::{
     wal::Recovery,
 };
 
+const SECOND: u64 = 1_000_000_000;
+
 const DISK_NANOS: u64 = 200_000;
 const LINK_NANOS: u64 = 300_000;
 

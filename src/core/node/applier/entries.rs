@@ -1,7 +1,7 @@
 //! Applies committed entries, and passes their results to the other actors.
 //!
 //! A step deletes about `SLICE_KEYS` keys. If entries remain, the applier pauses: it holds them and
-//! all later inputs, and continues in the next step. The other actors keep working, so that a large
+//! most later inputs, and continues in the next step. The other actors keep working, so that a large
 //! deletion delays no heartbeat and no log write.
 //!
 //! Invariant: the applier is paused while the state machine has an unfinished entry. It then serves
@@ -55,11 +55,15 @@ impl DeletionSlices {
         }
     }
 
-    /// Returns true if the input must wait. The exceptions carry the present state of raft, and
-    /// read neither keys nor leases.
+    /// Returns true if the input must wait. Two exceptions carry the present state of raft, and
+    /// read neither keys nor leases. Reads wait in `WaitingReads`, which drops those of ended calls.
     pub fn holds(&self, input: &ApplierInput) -> bool {
-        use ApplierInput::{Reconfigure, Status};
-        !self.held.is_empty() && !matches!(input, Status { .. } | Reconfigure(_))
+        use ApplierInput::{CallEnded, Read, Reconfigure, Status};
+        !self.held.is_empty()
+            && !matches!(
+                input,
+                Status { .. } | Reconfigure(_) | Read { .. } | CallEnded { .. }
+            )
     }
 
     fn is_used_up(&self, now: Instant) -> bool {
@@ -123,8 +127,11 @@ impl<B: Backend> Applier<B> {
 
     /// Runs the next slice, and then handles the held inputs unless that has paused again.
     pub(in crate::node) fn resume(&mut self, cx: &mut Context<'_, Mail>) {
-        let mut held = mem::take(&mut self.slices.held);
         self.slices.deleted.1 = 0;
+        if !self.is_paused() {
+            return;
+        }
+        let mut held = mem::take(&mut self.slices.held);
         while !self.is_paused()
             && let Some(input) = held.pop_front()
         {
@@ -133,6 +140,9 @@ impl<B: Backend> Applier<B> {
         if let Some(entries) = self.slices.held.pop_front() {
             held.push_front(entries);
             self.slices.held = held;
+        } else if !self.has_failed {
+            // A range that has ended during the pause may have freed the budget.
+            self.continue_ranges(cx);
         }
     }
 

@@ -83,7 +83,9 @@ impl<B: Backend> Applier<B> {
         self.waiting_reads
             .on_call_ended(call, self.machine.lessor());
         // The budget may have been exceeded because of this range.
-        self.continue_ranges(cx);
+        if !self.is_paused() {
+            self.continue_ranges(cx);
+        }
     }
 
     /// Restarts all tasks, because the state was replaced.

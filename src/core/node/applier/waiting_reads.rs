@@ -1,7 +1,8 @@
 //! Holds the reads that wait until their index is applied.
 //!
 //! No limit counts a call that has ended, so its read must not stay. A sweep removes such reads
-//! once they may outnumber the others, which costs constant time for each call.
+//! once they may outnumber the others, which costs constant time for each call. A large request
+//! counts as several.
 //!
 //! Invariant: the read of an ended call is not served, unless it is a renewal. A renewal that has
 //! arrived in time still takes effect, but a sweep keeps only one for each existing lease.
@@ -15,7 +16,10 @@ use crate::{
     bound,
     kernel::{CallId, LeaseId, LogIndex, Request},
     lease::Lessor,
-    node::{mail::LocalRead, pending::ENDED_CALLS_SPARE},
+    node::{
+        mail::LocalRead,
+        pending::{ENDED_CALLS_SPARE, size_weight},
+    },
 };
 
 /// Reads by the index that they wait for.
@@ -24,12 +28,20 @@ pub(super) struct WaitingReads {
     by_index: BTreeMap<LogIndex, Vec<LocalRead>>,
     /// Calls that have ended since the last sweep. Empty while no read waits.
     ended: BTreeSet<CallId>,
+    /// The `size_weight` of each waiting read with a large request.
+    large: BTreeMap<CallId, usize>,
+    /// Sum of the `size_weight` of `ended`.
+    ended_weight: usize,
     /// Number of reads that the last sweep has kept.
     kept: usize,
 }
 
 impl WaitingReads {
     pub fn push(&mut self, index: LogIndex, reads: Vec<LocalRead>) {
+        let weights = reads
+            .iter()
+            .map(|read| (read.call, size_weight(read.request.payload_bytes())));
+        self.large.extend(weights.filter(|(_, weight)| *weight > 0));
         self.by_index.entry(index).or_default().extend(reads);
     }
 
@@ -42,7 +54,10 @@ impl WaitingReads {
     pub fn pop_ready(&mut self, applied: LogIndex) -> Option<Vec<LocalRead>> {
         let first = self.by_index.first_entry();
         let mut reads = first.filter(|first| *first.key() <= applied)?.remove();
-        reads.retain(|read| !self.ended.remove(&read.call) || renewed_lease(read).is_some());
+        reads.retain(|read| {
+            self.large.remove(&read.call);
+            !self.ended.remove(&read.call) || renewed_lease(read).is_some()
+        });
         if self.by_index.is_empty() {
             *self = Self::default();
         }
@@ -55,7 +70,9 @@ impl WaitingReads {
             return;
         }
         self.ended.insert(call);
-        if self.ended.len() > self.kept + bound!("ended calls_spare", ENDED_CALLS_SPARE) {
+        self.ended_weight += self.large.remove(&call).unwrap_or(0);
+        let ended_max = self.kept + bound!("ended calls_spare", ENDED_CALLS_SPARE);
+        if self.ended.len() + self.ended_weight > ended_max {
             self.sweep(lessor);
         }
     }
@@ -69,6 +86,7 @@ impl WaitingReads {
             });
             !reads.is_empty()
         });
+        self.ended_weight = 0;
         self.kept = self.by_index.values().map(Vec::len).sum();
     }
 }
@@ -82,7 +100,8 @@ fn renewed_lease(read: &LocalRead) -> Option<LeaseId> {
 
 #[cfg(test)]
 mod tests {
-    use fated_proto::etcdserverpb::LeaseKeepAliveRequest;
+    use bytes::Bytes;
+    use fated_proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest};
 
     use super::*;
     use crate::{
@@ -90,6 +109,24 @@ mod tests {
         kernel::{Identity, Instant},
         lease::Grant,
     };
+
+    #[test]
+    fn the_large_request_of_an_ended_call_is_dropped_at_once() {
+        let view = View::new(Memory::default()).unwrap();
+        let (mut waiting, key) = (WaitingReads::default(), Bytes::from(vec![1; 100_000]));
+        let range = RangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        };
+        let read = LocalRead {
+            call: CallId::new(1),
+            identity: Identity::Anonymous,
+            request: Request::Range(range),
+        };
+        waiting.push(LogIndex::new(5), vec![read]);
+        waiting.on_call_ended(CallId::new(1), &Lessor::load(&view, 1).unwrap());
+        assert!(key.is_unique());
+    }
 
     #[test]
     fn ended_renewals_leave_one_for_each_lease() {

@@ -2,8 +2,9 @@
 //!
 //! Each kind of call is limited by the resource that it uses. Writes are limited by the bytes of
 //! pending proposals, the number of unapplied entries and the backlog of the backend. Reads are
-//! limited only by the number of calls. Lease keep-alives and the calls with which an operator
-//! inspects and repairs a member have additional slots, so that other calls cannot block them.
+//! limited by the number of calls and by the bytes of their large requests. Lease keep-alives and
+//! the calls with which an operator inspects and repairs a member have additional slots, so that
+//! other calls cannot block them.
 //!
 //! Requests that would grow the store beyond the quota are rejected before they are proposed. Each
 //! member checks this against its own store. The NOSPACE alarm, which all members must agree on,
@@ -17,7 +18,7 @@ use crate::{
     mutant,
     node::{
         mail::{Mail, MaintenanceInput},
-        pending::{PendingCalls, ResponseRecipient},
+        pending::{PendingCalls, ResponseRecipient, size_weight},
     },
 };
 
@@ -28,7 +29,7 @@ pub struct AdmissionLimits {
     pub calls_max: usize,
     /// Number of additional slots for vital calls.
     pub vital_max: usize,
-    /// Total size of pending proposals, in bytes.
+    /// Total size of pending proposals in bytes, and separately of the large requests of reads.
     pub proposal_bytes_max: usize,
     /// Number of committed entries that are not applied yet.
     pub apply_gap_max: u64,
@@ -135,14 +136,21 @@ impl Admission {
         Err(ApiError::NoSpace)
     }
 
-    /// Rejects a call that would exceed the limits.
+    /// Rejects a call that would exceed the limits. Returns the size of its request if that counts
+    /// against the limit for reads, and otherwise 0.
     pub fn check_load_limits(
         &self,
         pending: &PendingCalls,
         request: &Request,
-    ) -> Result<(), ApiError> {
+    ) -> Result<usize, ApiError> {
         let limits = &self.limits;
         let load = load(request);
+        // A write counts with its proposal.
+        let read_bytes = (load != Load::Write).then(|| request.payload_bytes());
+        let read_bytes = read_bytes.filter(|bytes| size_weight(*bytes) > 0);
+        if read_bytes.is_some() && pending.read_bytes() >= limits.proposal_bytes_max {
+            return Err(ApiError::TooManyRequests);
+        }
         let calls = pending.len() << u32::from(mutant!("refused-though-there-is-room"));
         let is_overloaded = match load {
             Load::Vital => calls >= limits.calls_max.saturating_add(limits.vital_max),
@@ -156,7 +164,7 @@ impl Admission {
         };
         match is_overloaded {
             true => Err(ApiError::TooManyRequests),
-            false => Ok(()),
+            false => Ok(read_bytes.unwrap_or(0)),
         }
     }
 

@@ -6,9 +6,9 @@
 
 use super::RETRY_INTERVAL;
 use crate::{
-    kernel::{CallId, Context, Instant, LogIndex, ReadId, Request},
+    kernel::{CallId, Context, Identity, Instant, LogIndex, ReadId, Request},
     node::{
-        mail::{ApplierInput, ConsensusInput, FrontendInput, Mail},
+        mail::{ApplierInput, ConsensusInput, FrontendInput, LocalRead, Mail},
         pending::PendingCalls,
     },
 };
@@ -66,6 +66,14 @@ impl ReadBarrier {
     /// Returns the number of reads, including those whose calls have ended.
     pub fn len(&self) -> usize {
         self.waiting.len() + self.round.as_ref().map_or(0, |round| round.calls.len())
+    }
+
+    /// Returns the number of entries for the publication, which belong to no call.
+    pub fn publications(&self) -> usize {
+        let in_progress = self.round.iter().flat_map(|round| &round.calls);
+        let all = self.waiting.iter().chain(in_progress);
+        all.filter(|(_, action)| matches!(action, BarrierAction::Publish))
+            .count()
     }
 
     /// Drops the reads whose calls have ended, and the barrier in progress if it has no others.
@@ -137,14 +145,22 @@ impl ReadBarrier {
         let (mut reads, mut ended) = (Vec::with_capacity(round.calls.len()), Vec::new());
         for (call, action) in round.calls {
             match action {
-                // A renewal that has arrived in time still takes effect.
-                BarrierAction::Read(request) if !pending.contains(call) => {
-                    if matches!(request, Request::LeaseKeepAlive(_)) {
-                        reads.push(pending.local_read(call, request));
-                        ended.push(call);
-                    }
+                BarrierAction::Read(request) => {
+                    let identity = match pending.caller(call) {
+                        Some(identity) => identity,
+                        // A renewal that has arrived in time still takes effect.
+                        None if matches!(request, Request::LeaseKeepAlive(_)) => {
+                            ended.push(call);
+                            Identity::Anonymous
+                        }
+                        None => continue,
+                    };
+                    reads.push(LocalRead {
+                        call,
+                        identity,
+                        request,
+                    });
                 }
-                BarrierAction::Read(request) => reads.push(pending.local_read(call, request)),
                 BarrierAction::Publish => cx.send(Mail::Frontend(FrontendInput::Published)),
             }
         }

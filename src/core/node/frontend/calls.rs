@@ -46,13 +46,13 @@ impl Frontend {
             .and_then(|()| self.admission.check_quota(inner, cx))
             .and(validity)
             .and_then(|()| self.admission.check_load_limits(&self.pending, inner));
-        if let Err(error) = admission {
-            cx.emit(Effect::Reply {
-                call,
-                result: Err(error),
-            });
-            return;
-        }
+        let read_bytes = match admission {
+            Ok(read_bytes) => read_bytes,
+            Err(error) => {
+                let result = Err(error);
+                return cx.emit(Effect::Reply { call, result });
+            }
+        };
         self.pending.set_identity(call, &credentials.identity);
         let label = duration_label(&request);
         match route(request, &self.grants) {
@@ -82,7 +82,7 @@ impl Frontend {
                 self.send_to_leader(call, request, cx);
             }
         }
-        self.pending.start_timing(call, label, cx.now);
+        self.pending.on_admitted(call, label, read_bytes, cx.now);
     }
 
     /// Rejects a request that this member cannot serve in its current state.

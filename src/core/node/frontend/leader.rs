@@ -80,7 +80,8 @@ impl Frontend {
         let call = self.pending.next_internal_id();
         self.register(call, ResponseRecipient::Peer(from, id), true, cx.now);
         if matches!(request, PeerRequest::Promote(_)) {
-            self.pending.start_timing(call, Some(PROMOTE_LABEL), cx.now);
+            self.pending
+                .on_admitted(call, Some(PROMOTE_LABEL), 0, cx.now);
         }
         self.serve_as_leader(call, request);
     }

@@ -1,7 +1,7 @@
 //! Lease renewals that wait until the reset of the lease's recorded remaining time is applied.
 //!
-//! Invariant: each new reset removes those whose calls have ended, so the limit for calls also
-//! bounds this table.
+//! Invariant: a new reset removes those whose calls have ended once they are the majority, so the
+//! limit for calls also bounds this table.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,9 @@ impl LeaseResets {
         proposer: &mut Proposer,
         cx: &mut Context<'_, Mail>,
     ) {
-        self.resets.retain(|_, (call, _)| pending.contains(*call));
+        if self.resets.len() > 2 * pending.len() {
+            self.resets.retain(|_, (call, _)| pending.contains(*call));
+        }
 
         let lease = reset.lease();
         let leases = vec![LeaseRemaining {

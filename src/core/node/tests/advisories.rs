@@ -2,8 +2,6 @@
 
 use super::*;
 
-const SECOND: u64 = 1_000_000_000;
-
 impl TestCluster {
     /// Removes all collected log lines, and returns those of one member that start with
     /// `beginning`.

@@ -74,6 +74,23 @@ fn a_deletion_is_atomic_for_reads_and_restarts() {
     }
 }
 
+/// Goal: the requests of cancelled reads do not pile up behind a deletion.
+#[test]
+fn a_cancelled_read_leaves_during_a_deletion() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.begin_deletion(0, delete_all());
+    let key = Bytes::from(vec![1; 100_000]);
+    let range = rpc::RangeRequest {
+        key: key.clone(),
+        serializable: true,
+        ..Default::default()
+    };
+    let call = world.send(0, Request::Range(range));
+    world.schedule(0, 1_000, Event::Cancel { call });
+    world.run_until("the cancellation", |_| key.is_unique());
+    assert!(world.is_deleting(0));
+}
+
 /// Goal: the limit on unapplied entries covers those that wait for a deletion.
 #[test]
 fn entries_behind_a_deletion_count_as_unapplied() {

@@ -123,6 +123,41 @@ fn pending_proposal_bytes_are_limited() {
     world.put(1, "later", &value).expect("admitted again");
 }
 
+/// Goal: reads with large requests cannot fill the memory of a member without a leader, whether
+/// they wait or are cancelled, and do not displace small ones.
+#[test]
+fn large_requests_of_reads_are_limited() {
+    let admission = AdmissionLimits {
+        proposal_bytes_max: 300_000,
+        ..AdmissionLimits::default()
+    };
+    let mut world = crowded(NodeConfig {
+        admission,
+        ..NodeConfig::default()
+    });
+    (1..3).for_each(|other| world.kill(other));
+    world.run_for(5 * SECOND);
+    let keys = [100_000, 100_000, 100_000, 100_000, 10].map(|bytes| Bytes::from(vec![1; bytes]));
+    let range = |key: &Bytes| {
+        Request::Range(rpc::RangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        })
+    };
+    for _ in 0..2 {
+        let calls = keys.each_ref().map(|key| world.send(0, range(key)));
+        world.run_for(SECOND / 10);
+        let errors = calls.map(|call| world.replies.get(&call).cloned());
+        let rejected = Some(Err(ApiError::TooManyRequests));
+        assert_eq!(errors, [None, None, None, rejected, None]);
+        for call in &calls[..3] {
+            world.schedule(0, 1_000, Event::Cancel { call: *call });
+        }
+        world.run_for(2_000);
+        assert!(keys[..4].iter().all(Bytes::is_unique));
+    }
+}
+
 #[test]
 fn a_range_read_in_parts_is_complete() {
     let range_part = crate::mvcc::PartLimits {

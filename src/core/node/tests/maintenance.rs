@@ -8,8 +8,6 @@ use fated_proto::etcdserverpb::{
 use super::*;
 use crate::node::maintenance::AutoCompaction;
 
-const SECOND: u64 = 1_000_000_000;
-
 fn small(quota_bytes: i64, clears: bool) -> NodeConfig {
     NodeConfig {
         quota_bytes,

@@ -6,8 +6,6 @@ use crate::{
     wal::{Remains, SECTOR_BYTES},
 };
 
-const SECOND: u64 = 1_000_000_000;
-
 /// Returns a stopped cluster in which only the first two of the returned members have the key
 /// `paid`. The first one was the leader.
 fn with_a_write_on_two(config: NodeConfig) -> (TestCluster, [usize; 3]) {

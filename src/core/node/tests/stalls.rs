@@ -3,8 +3,6 @@
 use super::*;
 use crate::kernel::LeaseId;
 
-const SECOND: u64 = 1_000_000_000;
-
 fn renewal(id: i64) -> Request {
     Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id })
 }

@@ -2,7 +2,6 @@
 
 use super::*;
 
-const SECOND: u64 = 1_000_000_000;
 const PROMOTED: &str = "this member was promoted to a voter";
 
 /// Returns three voters and a learner that has just requested its promotion.
