@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fated_proto::etcdserverpb as rpc;
+use prost::Message;
 
 use super::{
-    CallId, DiskError, DiskOutcome, Identity, LinkId, MemberId, Request, StreamId, Ticket,
+    CallId, DiskError, DiskOutcome, Identity, LinkId, MemberId, Request, StreamId, Ticket, limits,
 };
 
 /// One input of the core, delivered by the host.
@@ -93,4 +94,13 @@ impl Credentials {
 #[derive(Clone, PartialEq, Debug)]
 pub enum StreamRequest {
     Watch(rpc::WatchRequest),
+}
+
+impl StreamRequest {
+    /// Returns the size that counts against `HELD_BYTES_MAX`. Its minimum limits the number of held
+    /// requests to 10,000, because one step releases them all.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let Self::Watch(request) = self;
+        request.encoded_len().max(limits::HELD_BYTES_MAX / 10_000)
+    }
 }

@@ -4,24 +4,24 @@
 //! until the member serves. If that takes longer than the call timeout, the stream ends with an
 //! error, so that the client tries another member.
 //!
-//! Invariant: at most `REQUESTS_MAX` requests are held. A further one ends its stream.
+//! Invariant: at most `HELD_BYTES_MAX` of requests are held. A further one ends its stream.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::mail::{Mail, WatchesInput};
-use crate::kernel::{
-    ApiError, Context, Credentials, Effect, Event, Instant, StreamId, StreamItem, StreamRequest,
+use crate::{
+    bound,
+    kernel::{
+        ApiError, Context, Credentials, Effect, Event, Instant, StreamId, StreamItem, StreamRequest,
+    },
 };
-
-/// Maximum number of held requests on all streams. Few are expected, because a member usually
-/// serves soon after its start.
-const REQUESTS_MAX: usize = 10_000;
 
 /// Held streams, in the order of their ids.
 #[derive(Debug)]
 pub(super) struct EarlyStreams {
     streams: BTreeMap<StreamId, EarlyStream>,
-    requests: usize,
+    /// Sum of the `held_bytes` of all requests.
+    bytes: usize,
     timeout: Duration,
 }
 
@@ -37,7 +37,7 @@ impl EarlyStreams {
     pub(super) fn new(timeout: Duration) -> Self {
         Self {
             streams: BTreeMap::new(),
-            requests: 0,
+            bytes: 0,
             timeout,
         }
     }
@@ -59,10 +59,10 @@ impl EarlyStreams {
             Event::StreamItem { stream, item } => {
                 // The stream is missing here if this member has already ended it.
                 if let Some(early) = self.streams.get_mut(&stream) {
+                    self.bytes += item.held_bytes();
                     early.requests.push(item);
-                    self.requests += 1;
                 }
-                if self.requests > REQUESTS_MAX {
+                if self.bytes > bound!(limits::HELD_BYTES_MAX) {
                     self.end(stream, ApiError::TooManyRequests, cx);
                 }
             }
@@ -86,7 +86,7 @@ impl EarlyStreams {
     /// Passes all streams to the watch actor once the member serves. Returns true if there were
     /// any.
     pub(super) fn release(&mut self, cx: &mut Context<'_, Mail>) -> bool {
-        self.requests = 0;
+        self.bytes = 0;
         let streams = std::mem::take(&mut self.streams);
         let any = !streams.is_empty();
         for (stream, early) in streams {
@@ -118,6 +118,14 @@ impl EarlyStreams {
         }
     }
 
+    /// Asserts every invariant.
+    pub(super) fn check(&self) {
+        let requests = self.streams.values().flat_map(|early| &early.requests);
+        let bytes: usize = requests.map(StreamRequest::held_bytes).sum();
+        assert_eq!(bytes, self.bytes, "held requests are counted once");
+        assert!(bytes <= bound!(limits::HELD_BYTES_MAX));
+    }
+
     fn end(&mut self, stream: StreamId, error: ApiError, cx: &mut Context<'_, Mail>) {
         self.remove(stream);
         let item = StreamItem::End(error);
@@ -126,7 +134,11 @@ impl EarlyStreams {
 
     fn remove(&mut self, stream: StreamId) {
         if let Some(early) = self.streams.remove(&stream) {
-            self.requests -= early.requests.len();
+            self.bytes -= early
+                .requests
+                .iter()
+                .map(StreamRequest::held_bytes)
+                .sum::<usize>();
         }
     }
 }

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     bound,
-    kernel::{CallId, Event, Instant, StreamId},
+    kernel::{CallId, Event, Instant, StreamId, limits},
 };
 
 /// Client events that wait for the next leader.
@@ -21,6 +21,8 @@ pub(super) struct LeaderWait {
     /// End of the wait. Set only directly after the loss of a leader.
     until: Option<Instant>,
     events: Vec<Event>,
+    /// Size of the requests in `events`.
+    bytes: usize,
     calls: BTreeSet<CallId>,
     streams: BTreeSet<StreamId>,
 }
@@ -32,6 +34,7 @@ impl LeaderWait {
             has_leader: false,
             until: None,
             events: Vec::new(),
+            bytes: 0,
             calls: BTreeSet::new(),
             streams: BTreeSet::new(),
         }
@@ -41,6 +44,11 @@ impl LeaderWait {
     pub fn intercept(&mut self, event: Event) -> Option<Event> {
         if self.until.is_none() || !self.must_hold(&event) {
             return Some(event);
+        }
+        if let Event::Call { request, .. } = &event {
+            self.bytes += request.payload_bytes();
+        } else if let Event::StreamItem { item, .. } = &event {
+            self.bytes += item.held_bytes();
         }
         self.events.push(event);
         None
@@ -74,11 +82,15 @@ impl LeaderWait {
         if std::mem::replace(&mut self.has_leader, has_leader) && !has_leader {
             self.until = Some(now.after(self.duration));
         }
-        let is_full = || self.events.len() >= bound!(limits::LEADER_WAIT_EVENTS_MAX);
+        let is_full = || {
+            self.events.len() >= bound!(limits::LEADER_WAIT_EVENTS_MAX)
+                || self.bytes > limits::HELD_BYTES_MAX
+        };
         let has_ended = |until: &mut Instant| has_leader || *until <= now || is_full();
         if self.until.take_if(has_ended).is_none() {
             return Vec::new();
         }
+        self.bytes = 0;
         self.calls.clear();
         self.streams.clear();
         std::mem::take(&mut self.events)
@@ -91,5 +103,40 @@ impl LeaderWait {
 
     pub fn deadline(&self) -> Option<Instant> {
         self.until
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use fated_proto::etcdserverpb::PutRequest;
+
+    use super::*;
+    use crate::kernel::{Credentials, Request};
+
+    #[test]
+    fn large_requests_end_the_wait() {
+        let mut wait = LeaderWait::new(Duration::from_secs(1));
+        let put = PutRequest {
+            value: Bytes::from(vec![0; limits::HELD_BYTES_MAX / 64]),
+            ..PutRequest::default()
+        };
+        for _ in 0..2 {
+            wait.update(true, Instant::ZERO);
+            wait.update(false, Instant::ZERO);
+            for number in 1..=64 {
+                let call = Event::Call {
+                    call: CallId::new(number),
+                    credentials: Credentials {
+                        require_leader: true,
+                        ..Credentials::default()
+                    },
+                    request: Request::Put(put.clone()),
+                };
+                assert!(wait.intercept(call).is_none());
+                let released = wait.update(false, Instant::ZERO).len();
+                assert_eq!(released, if number == 64 { 64 } else { 0 });
+            }
+        }
     }
 }

@@ -320,7 +320,7 @@ impl<B: Backend> Node<B> {
             }
             Mail::Journal(input) => self.journal.on_input(input, cx),
             Mail::Applier(input) => {
-                self.applier.set_calls(self.frontend.inflight_load().calls);
+                self.applier.set_calls(self.frontend.calls());
                 self.applier.on_input(input, cx);
                 // A paused applier reports no load, because its batch is incomplete.
                 if self.applier.is_paused() {
@@ -461,6 +461,7 @@ impl<B: Backend> Node<B> {
         self.peers.check();
         self.snapshots.check();
         self.refusals.check();
+        self.early_streams.check();
         self.integrity.check();
         self.refill.check(self.consensus.raft());
         self.tokens.check();

@@ -6,14 +6,13 @@
 //! and requests without valid credentials never enter the log. A lease call with a signed token
 //! always waits, because the token is not checked for staleness when its entry is applied.
 //!
-//! Invariants: at most one barrier is in progress. Events of a held stream are queued behind it.
-//! The number and size of held requests are limited, and requests beyond the limits are decided on
-//! the local state.
+//! Invariants: at most one barrier is in progress. Requests of a held stream are queued behind it.
+//! The number and size of held requests are limited, and calls beyond the limits are decided on
+//! the local state. A request beyond them on a held stream ends that stream.
 
 use std::collections::BTreeMap;
 
 use fated_proto::etcdserverpb::AlarmType;
-use prost::Message;
 
 use super::mail::{FrontendInput, Mail};
 use crate::{
@@ -22,7 +21,7 @@ use crate::{
     bound,
     kernel::{
         ApiError, CallId, Context, Credentials, Effect, Event, Identity, Request, StreamId,
-        StreamItem,
+        StreamItem, StreamRequest, limits,
     },
     membership::parse_urls,
     requests,
@@ -30,21 +29,23 @@ use crate::{
 
 /// Maximum number of held requests.
 const HELD_REQUESTS_MAX: usize = 10_000;
-/// Maximum total size of held requests.
-const HELD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Holds requests until their rejection is confirmed. See the module documentation.
 #[derive(Default, Debug)]
 pub(super) struct Refusals {
-    /// Requests that wait for the next barrier.
-    next_round: Vec<DeferredRequest>,
-    /// Requests that wait for the barrier in progress.
-    current_round: Vec<DeferredRequest>,
-    /// Whether a barrier is in progress.
-    barrier_in_flight: bool,
-    /// Events that arrived on held streams.
-    stream_events: BTreeMap<StreamId, Vec<Event>>,
+    /// Held requests, numbered in the order of their arrival.
+    held: BTreeMap<u64, DeferredRequest>,
+    /// Number of each held call.
+    numbers: BTreeMap<CallId, u64>,
+    next_number: u64,
+    /// Lowest number that the barrier in progress does not cover. `None` without a barrier.
+    round_end: Option<u64>,
+    /// Requests that arrived on the held streams that are still open.
+    stream_requests: BTreeMap<StreamId, Vec<StreamRequest>>,
+    /// Size of the held calls.
     bytes: usize,
+    /// Sum of the `held_bytes` of `stream_requests`.
+    stream_bytes: usize,
 }
 
 /// A held request.
@@ -71,7 +72,7 @@ impl Refusals {
         cx: &mut Context<'_, Mail>,
     ) -> Option<Event> {
         let needs_current_state = is_signed_lease_write(&event);
-        if !machine.auth().is_enabled() && !self.barrier_in_flight && !needs_current_state {
+        if !machine.auth().is_enabled() && self.round_end.is_none() && !needs_current_state {
             return Some(event);
         }
         let deferred = match event {
@@ -81,7 +82,8 @@ impl Refusals {
                 request,
             } => match machine.admits(&credentials.identity, &request) {
                 verdict if self.should_defer(verdict, needs_current_state, &request) => {
-                    self.bytes += bytes(&request);
+                    self.bytes += request.payload_bytes();
+                    self.numbers.insert(call, self.next_number);
                     DeferredRequest::Call {
                         call,
                         credentials,
@@ -98,23 +100,31 @@ impl Refusals {
                 stream,
                 credentials,
             } if has_unknown_token(&credentials, machine) && self.has_space() => {
-                self.stream_events.insert(stream, Vec::new());
+                self.stream_requests.insert(stream, Vec::new());
                 DeferredRequest::Stream {
                     stream,
                     credentials,
                 }
             }
-            Event::StreamItem { stream, .. }
-            | Event::StreamCredit { stream, .. }
-            | Event::StreamClosed { stream } => {
-                let Some(stream_events) = self.stream_events.get_mut(&stream) else {
-                    return Some(event);
+            Event::StreamItem { stream, item } => {
+                let Some(requests) = self.stream_requests.get_mut(&stream) else {
+                    return Some(Event::StreamItem { stream, item });
                 };
-                stream_events.push(event);
+                self.stream_bytes += item.held_bytes();
+                requests.push(item);
+                if self.stream_bytes > bound!(limits::HELD_BYTES_MAX) {
+                    self.take_requests(stream);
+                    let item = StreamItem::End(ApiError::TooManyRequests);
+                    cx.emit(Effect::Stream { stream, item });
+                }
                 return None;
+            }
+            Event::StreamClosed { stream } => {
+                return self.take_requests(stream).is_none().then_some(event);
             }
             Event::Cancel { call } => return (!self.remove_call(call)).then_some(event),
             event @ (Event::StreamOpened { .. }
+            | Event::StreamCredit { .. }
             | Event::LeaderRequired { .. }
             | Event::LinkUp { .. }
             | Event::Frame { .. }
@@ -122,14 +132,17 @@ impl Refusals {
             | Event::DiskDone { .. }
             | Event::Signal(_)) => return Some(event),
         };
-        if self.barrier_in_flight {
-            self.next_round.push(deferred);
-        } else {
-            self.barrier_in_flight = true;
-            self.current_round.push(deferred);
+        self.held.insert(self.next_number, deferred);
+        self.next_number += 1;
+        self.maybe_start_barrier(cx);
+        None
+    }
+
+    fn maybe_start_barrier(&mut self, cx: &mut Context<'_, Mail>) {
+        if self.round_end.is_none() && !self.held.is_empty() {
+            self.round_end = Some(self.next_number);
             cx.send(Mail::Frontend(FrontendInput::CatchUp));
         }
-        None
     }
 
     /// Checks the held requests again after the read barrier has completed or failed. Returns the
@@ -140,25 +153,21 @@ impl Refusals {
         machine: &StateMachine<B>,
         cx: &mut Context<'_, Mail>,
     ) -> Vec<Event> {
-        let current_round = std::mem::replace(
-            &mut self.current_round,
-            std::mem::take(&mut self.next_round),
-        );
-        self.barrier_in_flight = !self.current_round.is_empty();
-        if self.barrier_in_flight {
-            cx.send(Mail::Frontend(FrontendInput::CatchUp));
-        }
+        let next_round = self.held.split_off(&self.round_end.take().unwrap_or(0));
+        let current_round = std::mem::replace(&mut self.held, next_round);
+        self.maybe_start_barrier(cx);
         // A CORRUPT alarm fails the request behind the barrier, but all entries are applied.
         let barrier_error = outcome.err().filter(|error| *error != ApiError::Corrupt);
         let mut released = Vec::new();
-        for deferred in current_round {
+        for deferred in current_round.into_values() {
             match deferred {
                 DeferredRequest::Call {
                     call,
                     credentials,
                     request,
                 } => {
-                    self.bytes -= bytes(&request);
+                    self.bytes -= request.payload_bytes();
+                    self.numbers.remove(&call);
                     let verdict = match barrier_error {
                         Some(error) => Err(error),
                         None => machine
@@ -171,7 +180,9 @@ impl Refusals {
                     stream,
                     credentials,
                 } => {
-                    let stream_events = self.stream_events.remove(&stream).unwrap_or_default();
+                    let Some(requests) = self.take_requests(stream) else {
+                        continue;
+                    };
                     if let Some(error) = barrier_error {
                         let item = StreamItem::End(error);
                         cx.emit(Effect::Stream { stream, item });
@@ -181,7 +192,8 @@ impl Refusals {
                         stream,
                         credentials,
                     });
-                    released.extend(stream_events);
+                    let event = |item| Event::StreamItem { stream, item };
+                    released.extend(requests.into_iter().map(event));
                 }
             }
         }
@@ -200,42 +212,59 @@ impl Refusals {
         let needs_barrier = needs_current_state
             || verdict
                 .is_err_and(|error| error == ApiError::InvalidAuthToken || !is_local(request));
-        needs_barrier && self.has_space() && self.bytes + bytes(request) <= HELD_BYTES_MAX
+        needs_barrier
+            && self.has_space()
+            && self.bytes + request.payload_bytes() <= limits::HELD_BYTES_MAX
     }
 
     fn has_space(&self) -> bool {
-        let deferred = self.current_round.len() + self.next_round.len();
-        deferred < bound!("requests that wait to be refused", HELD_REQUESTS_MAX)
+        self.held.len() < bound!("requests that wait to be refused", HELD_REQUESTS_MAX)
+    }
+
+    /// Stops holding a stream. Returns its requests, or `None` if it is not held.
+    fn take_requests(&mut self, stream: StreamId) -> Option<Vec<StreamRequest>> {
+        let requests = self.stream_requests.remove(&stream)?;
+        self.stream_bytes -= requests
+            .iter()
+            .map(StreamRequest::held_bytes)
+            .sum::<usize>();
+        Some(requests)
     }
 
     /// Removes a cancelled call. Returns true if the call was held.
     fn remove_call(&mut self, cancelled: CallId) -> bool {
-        let mut found = false;
-        for deferred in [&mut self.current_round, &mut self.next_round] {
-            deferred.retain(|deferred| match deferred {
-                DeferredRequest::Call { call, request, .. } if *call == cancelled => {
-                    self.bytes -= bytes(request);
-                    found = true;
-                    false
-                }
-                DeferredRequest::Call { .. } | DeferredRequest::Stream { .. } => true,
-            });
+        let number = self.numbers.remove(&cancelled);
+        let held = number.and_then(|number| self.held.remove(&number));
+        if let Some(DeferredRequest::Call { request, .. }) = &held {
+            self.bytes -= request.payload_bytes();
         }
-        found
+        held.is_some()
     }
 
     /// Returns the number of held calls.
     pub(super) fn calls(&self) -> usize {
-        let deferred = self.current_round.iter().chain(&self.next_round);
-        deferred
-            .filter(|deferred| matches!(deferred, DeferredRequest::Call { .. }))
-            .count()
+        self.numbers.len()
     }
 
     /// Asserts every invariant.
     pub(super) fn check(&self) {
         assert!(
-            self.barrier_in_flight || (self.next_round.is_empty() && self.stream_events.is_empty())
+            self.round_end.is_some() || (self.held.is_empty() && self.stream_requests.is_empty())
+        );
+        let requests = self.stream_requests.values().flatten();
+        let stream_bytes: usize = requests.map(StreamRequest::held_bytes).sum();
+        assert!(stream_bytes <= bound!(limits::HELD_BYTES_MAX));
+        let bytes = self
+            .numbers
+            .values()
+            .map(|number| match &self.held[number] {
+                DeferredRequest::Call { request, .. } => request.payload_bytes(),
+                DeferredRequest::Stream { .. } => unreachable!("only calls have a number"),
+            });
+        assert_eq!(
+            (bytes.sum::<usize>(), stream_bytes),
+            (self.bytes, self.stream_bytes),
+            "held requests are counted once"
         );
     }
 }
@@ -350,14 +379,5 @@ fn is_local(request: &Request) -> bool {
         | Request::Prefixes(_)
         | Request::Auth(_)
         | Request::Health => false,
-    }
-}
-
-/// Returns the approximate size of a request in bytes. Small requests count as zero or one.
-fn bytes(request: &Request) -> usize {
-    match request {
-        Request::Put(request) => request.encoded_len(),
-        Request::Txn(request) => request.encoded_len(),
-        request => usize::from(matches!(request, Request::DeleteRange(_))),
     }
 }

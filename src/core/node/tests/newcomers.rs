@@ -44,6 +44,48 @@ impl TestCluster {
         let item = StreamRequest::Watch(request);
         self.schedule(at, 2, Event::StreamItem { stream, item });
     }
+
+    /// Opens a stream, and sends this number of requests for a watch of the key.
+    pub(super) fn flood_stream(
+        &mut self,
+        at: usize,
+        (stream, credentials): (StreamId, Credentials),
+        key: &Bytes,
+        count: u64,
+    ) {
+        self.schedule(
+            at,
+            1,
+            Event::StreamOpened {
+                stream,
+                credentials,
+            },
+        );
+        let create = rpc::WatchCreateRequest {
+            key: key.clone(),
+            ..Default::default()
+        };
+        let item = StreamRequest::Watch(rpc::WatchRequest {
+            request_union: Some(rpc::watch_request::RequestUnion::CreateRequest(create)),
+        });
+        for number in 0..count {
+            let item = item.clone();
+            self.schedule(at, 2 + number / 500, Event::StreamItem { stream, item });
+        }
+        self.run_for(1_000);
+    }
+}
+
+#[test]
+fn a_member_without_data_holds_a_limited_size_of_watch_requests() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    (1..3).for_each(|other| world.kill(other));
+    let key = Bytes::from(vec![1; limits::HELD_BYTES_MAX / 64]);
+    let [first, second] = [1, 2].map(StreamId::new);
+    world.flood_stream(0, (first, Credentials::default()), &key, 60);
+    world.flood_stream(0, (second, Credentials::default()), &key, 4);
+    let end = StreamItem::End(ApiError::TooManyRequests);
+    assert_eq!(world.streams, [(second, end)]);
 }
 
 fn revision(answer: &Result<Response, ApiError>) -> Option<i64> {

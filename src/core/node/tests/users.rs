@@ -1,7 +1,7 @@
 //! Authorization at a member that is behind the others.
 
 use super::*;
-use crate::kernel::{AuthRequest, Identity};
+use crate::kernel::{AuthRequest, Identity, TokenDigest};
 
 impl TestCluster {
     /// Adds the user `root`, and enables authentication.
@@ -78,4 +78,47 @@ fn a_lagging_member_rejects_a_stale_token_for_leases() {
         assert_eq!(rejected, Err(ApiError::AuthOldRevision));
         world.call_signed(behind, old + 1, request).unwrap();
     }
+}
+
+/// Goal: a client without valid credentials cannot fill the memory of a member that has no quorum,
+/// with calls or on a watch stream, nor leave more requests than one step can release.
+#[test]
+fn requests_with_an_unknown_token_are_limited() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    world.enable_authentication(0);
+    (1..3).for_each(|other| world.kill(other));
+    let credentials = Credentials {
+        identity: Identity::Token(TokenDigest::new([7; TokenDigest::BYTES])),
+        ..Credentials::default()
+    };
+    let key = Bytes::from(vec![1; limits::HELD_BYTES_MAX / 64]);
+    for call in (1000..1100).map(CallId::new) {
+        let range = rpc::RangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        };
+        let (credentials, request) = (credentials.clone(), Request::Range(range));
+        world.schedule(
+            0,
+            1,
+            Event::Call {
+                call,
+                credentials,
+                request,
+            },
+        );
+    }
+    world.run_for(1_000);
+    assert_eq!(world.replies.len(), 100 - 63);
+
+    for (number, key, count) in [(1, key, 64), (2, Bytes::new(), 10_002)] {
+        let stream = StreamId::new(number);
+        world.flood_stream(0, (stream, credentials.clone()), &key, count);
+        let end = (stream, StreamItem::End(ApiError::TooManyRequests));
+        assert_eq!(std::mem::take(&mut world.streams), [end]);
+    }
+    world.run_for(20 * SECOND);
+    assert_eq!(world.streams, []);
 }
