@@ -120,23 +120,41 @@ impl EventBatch {
     }
 
     /// Returns the number of positions after which the previous values reach `bytes_max`. Counts
-    /// whole revisions, at least one.
+    /// whole revisions. Ends before a *heavy* one, whose own previous values reach
+    /// `revision_bytes_max` before its last event. Only then can the result be zero.
     pub fn count_within(
         &mut self,
         positions: &[usize],
-        bytes_max: usize,
+        (bytes_max, revision_bytes_max): (usize, usize),
         store: &dyn History,
     ) -> Result<usize, DiskError> {
         let (mut bytes, mut revision) = (0, 0);
+        let (mut count_before, mut bytes_before) = (0, 0);
         for (count, position) in positions.iter().enumerate() {
             let item = &mut self.items[*position];
-            if item.revision != revision && count > 0 && bytes >= bytes_max {
-                return Ok(count);
+            if item.revision != revision {
+                if count > 0 && bytes >= bytes_max {
+                    return Ok(count);
+                }
+                (revision, count_before, bytes_before) = (item.revision, count, bytes);
+            } else if bytes - bytes_before >= revision_bytes_max {
+                return Ok(count_before);
             }
-            revision = item.revision;
             bytes += item.keep_previous(store)? - item.bytes;
         }
         Ok(positions.len())
+    }
+
+    /// Returns true if the watch needs the previous values of these events of one revision, and
+    /// they are too large for one step.
+    pub fn is_heavy(
+        &mut self,
+        positions: &[usize],
+        (watcher, bytes_max): (&Watcher, usize),
+        store: &dyn History,
+    ) -> Result<bool, DiskError> {
+        let may_be = watcher.prev_kv && positions.len() > 1;
+        Ok(may_be && self.count_within(positions, (bytes_max, bytes_max), store)? == 0)
     }
 
     /// Returns a response with these events that all watches with the same options share, and its
@@ -329,6 +347,11 @@ impl Fragments {
         if self.limit == usize::MAX {
             self.last.events.reserve_exact(count);
         }
+    }
+
+    /// Returns the encoded size of the last response.
+    pub fn last_bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Appends an event with its encoded size.

@@ -31,6 +31,8 @@ pub(super) struct HistoryWindow {
     pub batch: EventBatch,
     /// Small shared responses that were built in this slice.
     pub built: BTreeMap<EventSelection, SharedFragments>,
+    /// Whether the window has one revision whose previous values were too large for one step.
+    pub is_heavy: bool,
     /// Positions in the batch, sorted by key and then by revision.
     by_key: Vec<usize>,
 }
@@ -71,7 +73,15 @@ impl Hub {
             if !(current.from..current.end).contains(&next) {
                 skipped.entry(watch.stream).or_insert(watch.id);
             } else if !self.large.is_large(current) {
-                examined += self.serve(*watch, next, current, store)?;
+                let (work, end) = self.serve(*watch, next, current, store)?;
+                examined += work;
+                if end == next && is_first {
+                    self.large.maybe_cache(current.heavy_start(), store);
+                    self.begin_next_slice_with(*watch);
+                    return Ok(true);
+                } else if end == next {
+                    skipped.entry(watch.stream).or_insert(watch.id);
+                }
             } else if let Some(work) = self.send_selection(*watch, current, small, store)? {
                 self.advance(*watch, current.end);
                 examined += work;
@@ -187,14 +197,15 @@ impl Hub {
     }
 
     /// Sends a watch its events of the window, or only the first revisions if their previous values
-    /// are large. Returns the number of events that were checked.
+    /// are large. Returns the number of events that were checked, and the next revision of the
+    /// watch. That is unchanged if it is heavy.
     fn serve(
         &mut self,
         watch: WatchKey,
         next: i64,
         window: &mut HistoryWindow,
         store: &dyn History,
-    ) -> Result<usize, DiskError> {
+    ) -> Result<(usize, i64), DiskError> {
         let watcher = &self.streams[&watch.stream].watches[&watch.id];
         let items = window.batch.items();
         let mut positions = window.positions(&watcher.span);
@@ -205,8 +216,9 @@ impl Hub {
         });
         let mut end = window.end;
         if watcher.prev_kv {
-            let (batch, bytes_max) = (&mut window.batch, self.settings.catchup_bytes);
-            let count = batch.count_within(&positions, bytes_max, store)?;
+            let limits = (self.settings.catchup_bytes, self.large.previous_bytes_max);
+            let batch = &mut window.batch;
+            let count = batch.count_within(&positions, limits, store)?;
             end = positions
                 .get(count)
                 .map_or(end, |rest| batch.items()[*rest].revision);
@@ -216,7 +228,7 @@ impl Hub {
             self.send_events(watch, &mut window.batch, &positions, store)?;
         }
         self.advance(watch, end);
-        Ok(examined)
+        Ok((examined, end))
     }
 
     /// Records that a watch has received its events before the revision `end`.
@@ -283,10 +295,22 @@ impl HistoryWindow {
             end,
             batch,
             built: BTreeMap::new(),
+            is_heavy: false,
             by_key: Vec::new(),
         };
         window.sort();
         window
+    }
+
+    /// Returns a window with only the first revision, which is heavy.
+    fn heavy_start(&self) -> Self {
+        let items = self.batch.items().iter();
+        let first = items.take_while(|item| item.revision == self.from);
+        let events = Vec::from_iter(first.map(|item| item.event.clone()));
+        Self {
+            is_heavy: true,
+            ..Self::new(self.from, self.from + 1, [(self.from, &events[..])])
+        }
     }
 
     /// Orders the events by key. Must be called after events were added to the batch.

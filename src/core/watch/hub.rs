@@ -553,8 +553,10 @@ impl Hub {
         if early || positions.is_empty() {
             return Ok(());
         }
-        if blocked {
+        let limit = (&*watcher, self.large.previous_bytes_max);
+        if blocked || batch.is_heavy(positions, limit, store)? {
             self.fall_behind(watch);
+            self.update_ready(watch.stream);
             return Ok(());
         }
         if many {

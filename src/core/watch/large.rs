@@ -5,6 +5,9 @@
 //! exceed the work of a step falls behind, and catch-up serves it from the same sorted events.
 //! Catch-up reads such a revision and builds its large responses in `slices`.
 //!
+//! A revision with fewer events takes the same path once a watch finds its previous values too
+//! large for one step. It is then called *heavy*.
+//!
 //! A response cannot be smaller than its revision, so the windows of streams do not limit the
 //! memory of large ones. They have a common budget. A stream that needs a new one waits while the
 //! budget is used up. Streams that hold large responses and consume nothing are then ended.
@@ -29,11 +32,14 @@ use super::{
     slices::LargeJob,
     watcher::{WatchKey, WatchPosition, Watcher},
 };
-use crate::kernel::{ApiError, DiskError, StreamId, WatchId};
+use crate::kernel::{ApiError, DiskError, StreamId, WatchId, limits};
 
 /// Number of events above which a revision or a response is large. Their memory then exceeds that
 /// of an ordinary catch-up batch.
 const SMALL_EVENTS_MAX: usize = 2048;
+/// Size of the previous values of one revision that a step reads for a watch, in a few
+/// milliseconds.
+const PREVIOUS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Memory of the large responses of a member, in bytes. At this size, no further one is built.
 const LARGE_RESPONSES_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// Interval between calls of `Hub::sweep`.
@@ -70,6 +76,10 @@ pub(super) struct LargeRevisions {
     pub small_events_max: usize,
     /// Memory of `responses` at which no further one is built.
     pub bytes_max: u64,
+    /// Size of its previous values from which on a revision is heavy.
+    pub previous_bytes_max: usize,
+    /// Size of a response at which its job is given up and its stream ends.
+    pub response_bytes_max: usize,
     /// Work of catch-up that takes several slices.
     pub job: Option<Box<LargeJob>>,
     cached: Option<CachedRevision>,
@@ -112,6 +122,8 @@ impl Default for LargeRevisions {
         Self {
             small_events_max: crate::bound!("watch small_events", SMALL_EVENTS_MAX),
             bytes_max: crate::bound!("watch large_bytes", LARGE_RESPONSES_BYTES_MAX),
+            previous_bytes_max: crate::bound!("watch previous_bytes", PREVIOUS_BYTES_MAX),
+            response_bytes_max: limits::RANGE_BYTES_MAX,
             job: None,
             cached: None,
             responses: BTreeMap::new(),
@@ -122,9 +134,10 @@ impl Default for LargeRevisions {
 }
 
 impl LargeRevisions {
-    /// Returns true if the window is a single large revision.
+    /// Returns true if the window is a single large or heavy revision.
     pub fn is_large(&self, window: &HistoryWindow) -> bool {
-        window.end == window.from + 1 && window.batch.items().len() > self.small_events_max
+        let has_many = window.batch.items().len() > self.small_events_max;
+        window.is_heavy || (window.end == window.from + 1 && has_many)
     }
 
     /// Keeps the window for later catch-up slices if it is large.
@@ -246,7 +259,7 @@ impl Hub {
 
     /// Sends a watch its events of a window with one revision. Returns the number of events that
     /// were copied, or `None` if nothing was sent because the responses may not be built now:
-    /// they have more than `events_max` events, or the budget is used up.
+    /// they have more than `events_max` events, are heavy, or the budget is used up.
     pub(super) fn send_selection(
         &mut self,
         watch: WatchKey,
@@ -257,18 +270,29 @@ impl Hub {
         let watcher = &self.streams[&watch.stream].watches[&watch.id];
         let selection = self.selection(watcher, window, store);
         let keys = selection.keys.0..selection.keys.1;
-        let is_large = keys.len() > self.large.small_events_max;
+        let mut is_large = keys.len() > self.large.small_events_max;
+        let is_heavy = window.is_heavy && watcher.prev_kv && keys.len() > 1;
         let built = window.built.get(&selection).cloned();
         let known = built
             .map(|fragments| (self.revision, fragments))
-            .or_else(|| self.large.find(selection, watcher.header_revision));
+            .or_else(|| {
+                let charged = self.large.find(selection, watcher.header_revision);
+                is_large |= charged.is_some();
+                charged
+            });
         let ((header, fragments), work) = match known {
             Some(known) => (known, 0),
-            None if keys.len() > events_max || (is_large && !self.large.make_space()) => {
+            None if is_heavy
+                || keys.len() > events_max
+                || (is_large && !self.large.make_space()) =>
+            {
                 return Ok(None);
             }
             None => {
-                let fragments = self.build_fragments(watcher, window, store)?;
+                let Some(fragments) = self.build_fragments(watcher, window, store)? else {
+                    window.is_heavy = true;
+                    return Ok(None);
+                };
                 if !is_large || fragments.is_empty() {
                     window.built.insert(selection, Arc::clone(&fragments));
                 }
@@ -321,20 +345,26 @@ impl Hub {
         self.large.charge(key, self.share(fragments));
     }
 
+    /// Returns `None` if the previous values are too large for one step.
     fn build_fragments(
         &self,
         watcher: &Watcher,
         window: &mut HistoryWindow,
         store: &dyn History,
-    ) -> Result<SharedFragments, DiskError> {
+    ) -> Result<Option<SharedFragments>, DiskError> {
         let mut positions = window.positions(&watcher.span);
         positions.retain(|position| watcher.matches(&window.batch.items()[*position].event));
         if positions.is_empty() {
-            return Ok(Arc::new([]));
+            return Ok(Some(Arc::new([])));
+        }
+        let limit = (watcher, self.large.previous_bytes_max);
+        if window.batch.is_heavy(&positions, limit, store)? {
+            return Ok(None);
         }
         let events = window.batch.take(&positions, watcher, store)?;
         let fragment_bytes = watcher.fragment.then_some(self.settings.fragment_bytes);
-        Ok(self.share(responses(LONGEST_ID, self.revision, events, fragment_bytes)))
+        let fragments = responses(LONGEST_ID, self.revision, events, fragment_bytes);
+        Ok(Some(self.share(fragments)))
     }
 
     /// Completes the headers of responses that were built for `LONGEST_ID`.

@@ -16,7 +16,10 @@ use super::{
     large::LONGEST_ID,
     watcher::{WatchKey, Watcher},
 };
-use crate::{kernel::DiskError, mvcc::RevisionCursor};
+use crate::{
+    kernel::{ApiError, DiskError},
+    mvcc::RevisionCursor,
+};
 
 /// Work on one large revision.
 #[derive(Debug)]
@@ -37,6 +40,7 @@ enum JobProgress {
 
 #[derive(Debug)]
 struct ResponseJob {
+    watch: WatchKey,
     watcher: Watcher,
     /// Events of the watched keys that are not added yet.
     positions: vec::IntoIter<usize>,
@@ -65,6 +69,7 @@ impl Hub {
         let mut fragments = Fragments::new(LONGEST_ID, i64::MAX, limit);
         fragments.reserve(positions.len());
         let job = ResponseJob {
+            watch,
             watcher,
             positions,
             fragments,
@@ -99,7 +104,13 @@ impl Hub {
                 cursor.left > 0
             }
             JobProgress::Building(response) => {
-                response.add(window, (events_max, self.settings.catchup_bytes), store)?
+                let limits = (events_max, self.settings.catchup_bytes);
+                let has_more = response.add(window, limits, store)?;
+                if response.fragments.last_bytes() > self.large.response_bytes_max {
+                    self.reject_response(response);
+                    return Ok(false);
+                }
+                has_more
             }
         };
         if has_more {
@@ -116,6 +127,18 @@ impl Hub {
         }
         self.large.maybe_cache(window, store);
         Ok(false)
+    }
+
+    /// Ends the stream of a watch whose response no client could receive, as in etcd.
+    fn reject_response(&mut self, job: &ResponseJob) {
+        let WatchKey { stream, id } = job.watch;
+        let watcher = self.streams.get(&stream).and_then(|it| it.watches.get(&id));
+        // The client may have given the id to another watch meanwhile.
+        let is_same =
+            |it: &Watcher| (&it.span, it.options()) == (&job.watcher.span, job.watcher.options());
+        if watcher.is_some_and(is_same) {
+            self.end(stream, ApiError::ResponseTooLarge);
+        }
     }
 }
 

@@ -290,9 +290,13 @@ impl HubStream {
         }
         if control.is_stream_progress() {
             // A newer progress response replaces an older one, so only the newest is kept.
-            self.control.retain(|waiting| {
-                !waiting.is_stream_progress() && !mutant!("progress-request-drops-answers")
-            });
+            // The search passes only the responses that were queued since the last request.
+            let older = self.control.iter().rposition(|it| it.is_stream_progress());
+            if mutant!("progress-request-drops-answers") {
+                self.control.clear();
+            } else if let Some(older) = older {
+                self.control.remove(older);
+            }
         }
         if self.control.len() >= settings.control_max {
             return Err(ApiError::TooManyRequests);

@@ -17,7 +17,7 @@ use std::{
 use bytes::{BufMut, BytesMut};
 use fated_core::{
     bound,
-    kernel::{StreamItem, WatchId},
+    kernel::{ApiError, StreamItem, WatchId, limits},
     mutant,
 };
 use fated_http2::framing;
@@ -219,6 +219,9 @@ impl StreamQueue {
     /// watches.
     pub fn send(&self, item: StreamItem, shared: &mut Option<Arc<SharedResponse>>) {
         let queued = match item {
+            _ if is_too_large(&item) => {
+                QueuedItem::End(status::from_error(ApiError::ResponseTooLarge))
+            }
             StreamItem::Shared {
                 watch,
                 response,
@@ -275,5 +278,50 @@ impl StreamQueue {
     /// Ends the stream with a status from the API layer.
     pub fn fail(&self, status: Status) {
         self.push(QueuedItem::End(status));
+    }
+}
+
+/// Returns true if no client could receive the response, and its length may not fit into the prefix
+/// of a message. The core gives up most such responses while it builds them.
+fn is_too_large(item: &StreamItem) -> bool {
+    let (response, bytes) = match item {
+        StreamItem::Watch { response, bytes } => (&**response, bytes),
+        StreamItem::Shared {
+            response, bytes, ..
+        } => (&**response, bytes),
+        StreamItem::End(_) => return false,
+    };
+    // `bytes` includes the memory of the events, and saves the pass over them.
+    *bytes > limits::RANGE_BYTES_MAX as u64 && response.encoded_len() > limits::RANGE_BYTES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_proto::mvccpb::{Event, KeyValue};
+
+    use super::*;
+
+    #[test]
+    fn a_response_without_a_valid_prefix_ends_its_stream() {
+        let kv = Some(KeyValue {
+            value: vec![0; 1 << 20].into(),
+            ..KeyValue::default()
+        });
+        let events = vec![
+            Event {
+                kv,
+                ..Event::default()
+            };
+            4096
+        ];
+        let response = Box::new(rpc::WatchResponse {
+            events,
+            ..Default::default()
+        });
+        let (queue, bytes) = (StreamQueue::new(), response.encoded_len() as u64);
+        queue.send(StreamItem::Watch { response, bytes }, &mut None);
+        let mut item = queue.lock().items.pop_front().unwrap();
+        item.put(0, &mut BytesMut::new());
+        assert!(matches!(item, QueuedItem::End(it) if it.code() == tonic::Code::ResourceExhausted));
     }
 }

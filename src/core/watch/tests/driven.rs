@@ -272,12 +272,14 @@ proptest! {
     fn watches_receive_exactly_the_matching_events(
         settings in settings(),
         large in prop::option::of((0..3_usize, 1..4000_u64)),
+        previous_bytes_max in prop::option::of(1..60_usize),
         steps in prop::collection::vec(steps(), 0..160),
     ) {
         let mut fixture = HubFixture::new(settings);
         if let Some(limits) = large {
             (fixture.hub.large.small_events_max, fixture.hub.large.bytes_max) = limits;
         }
+        fixture.hub.large.previous_bytes_max = previous_bytes_max.unwrap_or(usize::MAX);
         let mut driven = CheckedHub { fixture, clients: BTreeMap::new() };
         driven.step(WatchStep::Open(1));
         for step in steps {

@@ -19,6 +19,8 @@ struct CountingLog<'a> {
     /// Number of events that were read.
     replayed: Cell<usize>,
     lookups: Cell<usize>,
+    /// Whether the hub may read whole revisions.
+    may_replay: bool,
 }
 
 impl History for CountingLog<'_> {
@@ -35,8 +37,15 @@ impl History for CountingLog<'_> {
         self.log.at(key, revision)
     }
 
-    fn events(&self, _: i64, _: i64, _: usize, _: usize) -> Result<Replay, DiskError> {
-        panic!("a large revision is read in parts")
+    fn events(
+        &self,
+        from: i64,
+        to: i64,
+        revisions: usize,
+        bytes: usize,
+    ) -> Result<Replay, DiskError> {
+        assert!(self.may_replay, "a large revision is read in parts");
+        self.log.events(from, to, revisions, bytes)
     }
 
     fn first_large(&self, revisions: Range<i64>, events_max: usize) -> Option<RevisionCursor> {
@@ -118,6 +127,7 @@ fn watches_share_a_large_revision() {
             log: &fixture.log,
             replayed: Cell::new(0),
             lookups: Cell::new(0),
+            may_replay: false,
         };
         let mut sent = Vec::new();
         for _ in 0..100 {
@@ -253,4 +263,86 @@ fn previous_values_limit_a_catch_up_batch() {
         fixture.hub.credit(A, u64::MAX);
         received += events;
     }
+}
+
+/// Goal: no step reads all previous values of a revision with few, but large ones. Method: counts
+/// the lookups for a synced watch and for a late one.
+#[test]
+fn large_previous_values_are_read_in_slices() {
+    for (is_late, events_max) in [(false, KEYS), (true, KEYS), (false, 10), (true, 10)] {
+        let mut fixture = filled_hub(1);
+        let large = &mut fixture.hub.large;
+        (large.small_events_max, large.previous_bytes_max) = (events_max, 100);
+        fixture.hub.settings.catchup_bytes = 100;
+        fixture.write(&["other"], &[]);
+        if is_late {
+            delete_all(&mut fixture);
+        }
+        let base = rpc::WatchCreateRequest {
+            prev_kv: true,
+            start_revision: 3,
+            ..Default::default()
+        };
+        watch(&mut fixture, 1, 0, base);
+        if !is_late {
+            fixture.catch_up();
+            let keys = keys();
+            fixture
+                .log
+                .write(&[], &Vec::from_iter(keys.iter().map(String::as_str)));
+        }
+        let log = CountingLog {
+            log: &fixture.log,
+            replayed: Cell::new(0),
+            lookups: Cell::new(0),
+            may_replay: true,
+        };
+        if !is_late {
+            fixture
+                .hub
+                .on_revision(4, fixture.log.events_at(4), &log)
+                .unwrap();
+        }
+        for _ in 0..2 * KEYS {
+            assert!(log.lookups.take() <= 10);
+            fixture.hub.catch_up(&log).unwrap();
+        }
+        let [(_, response)] = &take_shared(&mut fixture.hub)[..] else {
+            panic!("one response");
+        };
+        assert_eq!(response.events.len(), KEYS);
+        assert!(response.events.iter().all(|it| it.prev_kv.is_some()));
+        assert_eq!(fixture.hub.counters().watchers_behind, 0);
+    }
+}
+
+/// Goal: a response that no client could receive ends its stream, and fragments do not.
+#[test]
+fn a_response_above_the_limit_ends_its_stream() {
+    let mut fixture = filled_hub(2);
+    (
+        fixture.hub.large.response_bytes_max,
+        fixture.hub.settings.fragment_bytes,
+    ) = (1000, 500);
+    delete_all(&mut fixture);
+    for (stream, fragment) in [(1, false), (2, true)] {
+        let base = rpc::WatchCreateRequest {
+            prev_kv: true,
+            start_revision: 3,
+            fragment,
+            ..Default::default()
+        };
+        watch(&mut fixture, stream, 0, base);
+    }
+    fixture.catch_up();
+    let (mut output, mut events) = (fixture.hub.take_output(), 0);
+    output.retain(|(stream, item)| match item {
+        StreamItem::Shared { response, .. } if *stream == B => {
+            events += response.events.len();
+            false
+        }
+        _ => true,
+    });
+    assert_eq!(output, [(A, StreamItem::End(ApiError::ResponseTooLarge))]);
+    assert_eq!(events, KEYS);
 }
