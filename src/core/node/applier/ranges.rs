@@ -57,6 +57,9 @@ const STEP_BYTES_MAX: usize = 384 * 1024;
 /// for a worker than it takes in the step.
 const PAGE_TASKS_MAX: usize = 64;
 const PAGE_TASKS_BYTES_MAX: usize = 8 * limits::RANGE_FIRST_BYTES;
+/// Size at which a chunk of a RangeStream ends, however many keys were requested. Chunks of equal
+/// records stay far below it.
+const CHUNK_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Ranges in progress.
 #[derive(Debug)]
@@ -221,6 +224,22 @@ impl RangeTask {
             RangeKind::Range(request) => request,
             RangeKind::Chunk(chunk) => &chunk.0.request,
             RangeKind::Txn(txn) => &txn.range,
+        }
+    }
+
+    /// Ends a chunk early whose records are much larger than those of the previous chunk, from
+    /// which its number of keys was derived.
+    fn cut_large_chunk(&mut self) {
+        let is_large = self.bytes() > bound!("range chunk_bytes", CHUNK_BYTES_MAX);
+        if let (RangeKind::Chunk(chunk), Some(part)) = (&mut self.kind, self.parts.front_mut())
+            && is_large
+            && self.decoded.len() + part.decoded.len() > 1
+        {
+            self.decoded.append(&mut part.decoded);
+            // The record beyond the limit shows that the stream continues.
+            chunk.1.request.limit = self.decoded.len() as i64 - 1;
+            self.has_more = false;
+            self.parts.clear();
         }
     }
 
@@ -488,6 +507,7 @@ impl<B: Backend> Applier<B> {
                     false => part.decoded.append(&mut decoded),
                 }
                 task.collect_parts();
+                task.cut_large_chunk();
                 if let RangeKind::Txn(txn) = &task.kind
                     && task.bytes() > txn_bytes_max()
                 {

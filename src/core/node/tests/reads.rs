@@ -10,7 +10,6 @@ use crate::{
 };
 
 const KEYS: usize = 20;
-const SECOND: u64 = 1_000_000_000;
 
 /// Returns a cluster with `KEYS` keys, in which a range of more than three keys is large.
 fn filled(members: usize, config: NodeConfig) -> TestCluster {
@@ -143,6 +142,31 @@ fn a_chunk_survives_a_compaction() {
     let kvs = &chunk.response.kvs;
     assert!(chunk.last && kvs.iter().all(|kv| kv.value == "old"));
     assert_eq!((kvs.len(), chunk.response.count), (15, 20));
+}
+
+/// Goal: large records behind small ones do not enlarge a chunk without a limit.
+#[test]
+fn a_chunk_of_large_records_ends_early() {
+    let mut world = filled(1, NodeConfig::default());
+    world.overwrite(0, &"v".repeat(1 << 20));
+    let (mut after, mut sizes) = (None, Vec::new());
+    loop {
+        let chunk = RangeChunk {
+            request: all_keys(),
+            after,
+            keys_max: 10_000,
+        };
+        let Ok(Response::RangeChunk(chunk)) = world.call(0, Request::RangeChunk(chunk)) else {
+            panic!("the chunk has failed");
+        };
+        sizes.push(chunk.response.kvs.len());
+        if chunk.last {
+            break;
+        }
+        after = Some(chunk.response.kvs.last().unwrap().key.clone());
+    }
+    assert!(sizes.len() == 2 && sizes[0] <= 16, "{sizes:?}");
+    assert_eq!(sizes[0] + sizes[1], KEYS);
 }
 
 /// Goal: a cancelled range does not delay a compaction, and its failed reads are ignored.
