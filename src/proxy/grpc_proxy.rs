@@ -478,7 +478,7 @@ impl Proxy {
         };
         let current = response.header.as_ref().map_or(0, |header| header.revision);
         let revision = match chunk.request.revision {
-            0 => current,
+            ..=0 => current,
             pinned => pinned,
         };
         let sent = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
@@ -645,7 +645,7 @@ fn chunk_range_request(chunk: &RangeChunk) -> RangeRequest {
     }
     let keys_max = i64::try_from(chunk.keys_max.max(1)).unwrap_or(i64::MAX);
     range.limit = match range.limit {
-        0 => keys_max,
+        ..=0 => keys_max,
         limit => limit.min(keys_max),
     };
     range

@@ -31,6 +31,8 @@ pub(super) struct ClientStream {
     /// responses, so later requests are deferred.
     pub creating: Option<WatchId>,
     pub waiting: VecDeque<WatchRequest>,
+    /// Encoded size of `waiting`.
+    pub waiting_bytes: usize,
     /// Pending progress request: the sources that have not responded, and the lowest revision so
     /// far.
     pub progress: Option<(BTreeSet<StreamId>, i64)>,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fated_core::kernel::{
-    ApiError, CallId, Credentials, Effect, Event, Identity, Instant, LinkId, Request, Response,
-    StreamId, StreamItem, StreamRequest, TokenDigest,
+    ApiError, CallId, Credentials, Effect, Event, Identity, Instant, LinkId, RangeChunk, Request,
+    Response, StreamId, StreamItem, StreamRequest, TokenDigest,
 };
 use fated_proto::{
     etcdserverpb::{
@@ -541,4 +541,34 @@ fn the_member_list_is_read_only_once_with_the_token_of_a_client() {
         assert_eq!(credentials.identity, expected);
         running = *ask;
     }
+}
+
+/// Goal: as at a member, a negative revision is the current one, which the first chunk fixes for
+/// the whole stream, and a negative limit is none.
+#[test]
+fn a_stream_with_negative_numbers_has_chunks_of_one_revision() {
+    let mut proxy = TestProxy::new(settings());
+    let request = RangeRequest {
+        revision: -1,
+        limit: -1,
+        ..RangeRequest::default()
+    };
+    let chunk = RangeChunk {
+        request,
+        after: None,
+        keys_max: 10,
+    };
+    let (_, effects) = proxy.call(Identity::Anonymous, Request::RangeChunk(chunk));
+    let (ask, _, request) = sent_request(&effects);
+    assert!(matches!(request, Request::Range(range) if range.limit == 10));
+    let first = RangeResponse {
+        header: header(7),
+        more: true,
+        ..RangeResponse::default()
+    };
+    let effects = proxy.step(response_event(ask, Response::Range(first)));
+    let [(_, Ok(Response::RangeChunk(chunk)))] = &replies(&effects)[..] else {
+        panic!("no chunk in {effects:?}");
+    };
+    assert_eq!((chunk.revision, chunk.last), (7, false));
 }

@@ -71,6 +71,7 @@ impl ProxyWatches {
             blocked: false,
             creating: None,
             waiting: VecDeque::new(),
+            waiting_bytes: 0,
             progress: None,
         };
         self.streams.insert(id, stream);
@@ -103,10 +104,12 @@ impl ProxyWatches {
         // The client keeps sending requests without reading responses.
         if stream.in_flight >= 4 * limits::STREAM_WINDOW_BYTES
             || stream.waiting.len() >= limits::PROXY_REQUESTS_MAX
+            || stream.waiting_bytes >= limits::HELD_BYTES_MAX
         {
             self.close(id, out);
             return out.stream(id, StreamItem::End(ApiError::TooManyRequests));
         }
+        stream.waiting_bytes += request.encoded_len();
         stream.waiting.push_back(request);
         self.released.insert(id);
         self.resume_deferred(endpoints, out);
@@ -119,6 +122,7 @@ impl ProxyWatches {
                 && stream.creating.is_none()
                 && let Some(request) = stream.waiting.pop_front()
             {
+                stream.waiting_bytes -= request.encoded_len();
                 self.begin(id, request, endpoints, out);
             }
         }

@@ -198,3 +198,24 @@ fn future_watches_do_not_serve_current_ones() {
     );
     assert_eq!(delivered(tried.watch_event(now, events(&[100]))).len(), 2);
 }
+
+#[test]
+fn requests_behind_an_unconfirmed_watch_have_a_limited_size() {
+    let mut tried = TestProxy::new(settings());
+    tried.watch(1, 0);
+    let large = RequestUnion::CreateRequest(WatchCreateRequest {
+        key: Bytes::from(vec![1; fated_core::kernel::limits::HELD_BYTES_MAX / 64]),
+        ..WatchCreateRequest::default()
+    });
+    let is_end = |effect: &ProxyEffect| {
+        matches!(
+            effect,
+            ProxyEffect::Client(Effect::Stream {
+                item: StreamItem::End(ApiError::TooManyRequests),
+                ..
+            })
+        )
+    };
+    let ended = (0..100).find(|_| tried.request(1, large.clone()).iter().any(is_end));
+    assert_eq!(ended, Some(64));
+}
