@@ -33,6 +33,9 @@ use crate::{
 
 /// Maximum number of tokens in one log entry.
 const TOKENS_PER_ENTRY_MAX: usize = 1000;
+/// Maximum number of entries that revoke tokens in one `REPROPOSE_INTERVAL`. After a restart, all
+/// unused tokens expire together.
+const REVOCATIONS_MAX: usize = 16;
 /// Time for which uses are collected before they are proposed.
 const USE_BATCH_DELAY: Duration = Duration::from_millis(500);
 /// Interval after which a proposal without effect is repeated.
@@ -152,17 +155,17 @@ impl Tokens {
 
     /// Proposes the collected uses. The leader also proposes to revoke expired tokens.
     pub(super) fn on_deadline(&mut self, auth: &AuthStore, cx: &mut Context<'_, Mail>) {
+        let per_entry = crate::bound!("tokens per_entry", TOKENS_PER_ENTRY_MAX);
         if self.report_at.take_if(|at| *at <= cx.now).is_some() {
             let unreported = std::mem::take(&mut self.unreported);
-            for tokens in unreported.chunks(crate::bound!("tokens per_entry", TOKENS_PER_ENTRY_MAX))
-            {
+            for tokens in unreported.chunks(per_entry) {
                 self.propose(Action::TokensUsed(token_list(tokens)), cx);
             }
         }
         let mut expired = Vec::new();
         while let Some((last_use, token)) = self.order.first().copied()
             && self.expiry(last_use) <= cx.now
-            && expired.len() < crate::bound!("tokens per_entry", TOKENS_PER_ENTRY_MAX)
+            && expired.len() < REVOCATIONS_MAX * per_entry
         {
             let is_revoked = auth.holder(&token).is_none();
             if is_revoked {
@@ -185,7 +188,9 @@ impl Tokens {
         let tokens: Vec<TokenDigest> = expired.iter().map(|(_, token)| *token).collect();
         self.order.extend(expired);
         self.next_revoke_at = cx.now.after(REPROPOSE_INTERVAL);
-        self.propose(Action::TokensEnded(token_list(&tokens)), cx);
+        for tokens in tokens.chunks(per_entry) {
+            self.propose(Action::TokensEnded(token_list(tokens)), cx);
+        }
     }
 
     /// Asserts every invariant.
