@@ -293,12 +293,13 @@ pub(super) fn put_in_txn<B: Backend>(
     // A transaction may delete a key before a put of the same key with `ignore_value` or
     // `ignore_lease`. The checks passed earlier, so the put proceeds with an empty value or no
     // lease.
-    lessor.detach(&request.key);
     if !lease.is_none() {
         // Copied because the bytes of the request are a slice of a whole log frame.
         lessor.attach(lease, Bytes::copy_from_slice(&request.key))?;
     }
-    txn.put(request.key, value, lease.get());
+    if let Some(key) = txn.replace(request.key, value, lease.get()) {
+        lessor.detach(key);
+    }
     Ok(PutResponse {
         header: header(txn.revision_seen()),
         prev_kv: if request.prev_kv { previous } else { None },

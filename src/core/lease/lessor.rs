@@ -7,7 +7,7 @@
 //! - `schedule` exists exactly while this member leads, and contains every lease.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     ops::ControlFlow,
     time::Duration,
 };
@@ -301,12 +301,19 @@ impl Lessor {
         if !self.exists(id) {
             return Err(ApiError::LeaseNotFound);
         }
-        if self.lease_of(&key) == id {
-            return Ok(());
+        match self.owner.entry(key) {
+            Entry::Occupied(owner) if *owner.get() == id => {}
+            Entry::Occupied(mut owner) => {
+                let (key, previous) = (owner.key().clone(), owner.insert(id));
+                let was_attached = self.attached.remove(&(previous, key.clone()));
+                assert!(was_attached, "a key had a lease that did not hold it");
+                self.attached.insert((id, key));
+            }
+            Entry::Vacant(owner) => {
+                self.attached.insert((id, owner.key().clone()));
+                owner.insert(id);
+            }
         }
-        self.detach(&key);
-        self.attached.insert((id, key.clone()));
-        self.owner.insert(key, id);
         Ok(())
     }
 

@@ -94,14 +94,18 @@ impl Index {
         }
     }
 
-    /// Adds a put and returns the new metadata of the key. Lease 0 means no lease.
-    pub fn put(&mut self, key: &[u8], at: Revision, lease: i64) -> KeyMeta {
-        let again = |entry: &mut KeyIndex| entry.put(at, lease);
+    /// Adds a put. Lease 0 means no lease. Returns the new metadata of the key, and whether it had
+    /// a lease before.
+    pub fn put(&mut self, key: &[u8], at: Revision, lease: i64) -> (KeyMeta, bool) {
+        let again = |entry: &mut KeyIndex| {
+            let had_lease = entry.latest().is_some_and(|meta| meta.has_lease);
+            (entry.put(at, lease), had_lease)
+        };
         let first = || KeyIndex::created(at, lease);
-        let meta = self.keys.upsert(key, at.main, again, first);
-        meta.unwrap_or_else(|| {
+        let changed = self.keys.upsert(key, at.main, again, first);
+        changed.unwrap_or_else(|| {
             let meta = first().latest();
-            meta.expect("a key that was just put exists")
+            (meta.expect("a key that was just put exists"), false)
         })
     }
 

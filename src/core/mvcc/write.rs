@@ -64,9 +64,14 @@ impl Store {
 impl<B: Backend> WriteTxn<'_, B> {
     /// Sets a key, which must not be empty.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) {
+        self.replace(key, value, lease);
+    }
+
+    /// Sets a key like `put`. Returns the key if it had a lease and now has none.
+    pub(crate) fn replace(&mut self, key: Bytes, value: Bytes, lease: i64) -> Option<&[u8]> {
         assert!(!key.is_empty(), "the key must not be empty");
         let at = self.next();
-        let meta = self.store.index.put(&key, at, lease);
+        let (meta, had_lease) = self.store.index.put(&key, at, lease);
         let kv = KeyValue {
             key,
             create_revision: meta.create,
@@ -79,6 +84,8 @@ impl<B: Backend> WriteTxn<'_, B> {
         let (stored, record) = store.buffer.record(RecordKey::put(at), &store.writer, &kv);
         self.view.put(Bucket::Key, stored, record);
         self.events.push(event(EventType::Put, kv));
+        let event = self.events.last().filter(|_| had_lease && lease == 0)?;
+        Some(&event.kv.as_ref()?.key)
     }
 
     /// Deletes the existing keys of a range and returns them in key order.
