@@ -141,7 +141,8 @@ impl Monitors {
         self.entries.scan(env, hosts, &clients.shared.clock_jumps);
         let settled_since = self.health.settled_since(env);
         if let Some(since) = settled_since.filter(|_| hosts[at].is_leader) {
-            self.leases.check_leader(env, since, at, node);
+            let leader = (at, hosts[at].config.lease_checkpoints);
+            self.leases.check_leader(env, since, leader, node);
         }
         self.member(hosts, at);
         let member = &mut self.members[at];

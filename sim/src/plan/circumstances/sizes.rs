@@ -45,7 +45,10 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("PROXY_WRITES_MAX", 1, 4),
     ("STREAM_WINDOW_BYTES", 512, 8 << 10),
     ("apply slice_keys", 1, 6),
+    ("range chunk_bytes", 64, 4 << 10),
+    ("watch previous_bytes", 16, 4 << 10),
     ("ended calls_spare", 1, 2),
+    ("LARGE_REQUEST_BYTES", 8, 64),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {

@@ -39,6 +39,7 @@ const BOUNDS: &[(&str, u64, u64)] = &[
     ("WATCHES_PER_STREAM_MAX", 1, 8),
     ("STREAM_WINDOW_BYTES_MIN", 1, 8 << 10),
     ("watch control_max", 16, 64),
+    ("HELD_BYTES_MAX", 8 << 10, 32 << 10),
     ("watch catchup_bytes", 1, 8 << 10),
     ("watch catchup_watches", 1, 8),
     ("watch catchup_events", 1, 64),
@@ -94,7 +95,7 @@ mod tests {
         COMPRESSION_SLICE_BYTES TLS_HANDSHAKES_MAX TLS_HANDSHAKE_SECONDS_MAX \
         TLS_REJECTIONS_LOGGED_MAX V2_EVENTS_MAX V2_PATH_PARTS_MAX V2_FORM_BYTES_MAX V2_WRITES_MAX \
         V2_WAITS_MAX PROXY_CACHE_RESPONSES_MAX PROXY_CACHE_BYTES_MAX PROXY_CACHE_MILLIS_MAX \
-        PROXY_WRITES_MAX PROXY_REQUESTS_MAX";
+        PROXY_WRITES_MAX PROXY_REQUESTS_MAX LARGE_REQUEST_BYTES";
 
     /// Goal: every new limit of the members is either drawn here or listed as an exception. Method:
     /// reads the names in `kernel::limits`.

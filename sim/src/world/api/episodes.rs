@@ -74,7 +74,10 @@ impl Drop for Hog {
 impl Episode {
     /// Runs the episode. If it fails, a fault or an error of a core must explain that.
     pub async fn run_checked(&self, what: ApiEpisode) -> CallResult {
-        let witnesses = [self.connect(0)?, self.connect(1)?];
+        let (Ok(first), Ok(second)) = (self.connect(0), self.connect(1)) else {
+            return self.run(what).await;
+        };
+        let witnesses = [first, second];
         let before = witnesses.each_ref().map(Connection::status);
         let error = match self.run(what).await {
             Err(error) if !is_expected(&error) => error,

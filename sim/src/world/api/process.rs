@@ -90,8 +90,12 @@ pub(super) struct ProcessStatus {
 impl ProcessStatus {
     /// Returns true if nothing since an earlier status explains a failed call.
     pub fn is_calm_since(self, before: Self) -> bool {
-        let is_same = (before.failures, before.excuses) == (self.failures, self.excuses);
-        is_same && !self.is_stopping && !self.is_cut
+        !self.has_faults_since(before) && !self.is_stopping && !self.is_cut
+    }
+
+    /// Returns true if the core has failed a call or had an excuse since an earlier status.
+    pub fn has_faults_since(self, before: Self) -> bool {
+        (before.failures, before.excuses) != (self.failures, self.excuses)
     }
 }
 

@@ -153,7 +153,7 @@ async fn expect(
         (Some(error), Some(expected)) => error.is(expected),
         (error, expected) => error.is_none() && expected.is_none(),
     };
-    if !is_right && connection.status().is_calm_since(before) {
+    if !is_right && !connection.status().has_faults_since(before) {
         return Err(connection.malformed(format!("{error:?}, not {expected:?}, for {request:?}")));
     }
     connection.count("api: validity of a request confirmed");

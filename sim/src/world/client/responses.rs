@@ -107,16 +107,16 @@ impl Clients {
             let done = (at, compact.revision);
             self.reports.physical.push(done);
         }
-        let own = match response {
-            Response::Auth(auth) => Some(auth.clone().header().unwrap_or_default()),
-            Response::Compact(compact) => Some(compact.header.unwrap_or_default()),
-            _ => None,
-        };
-        if own.is_some_and(|header| header.revision < 1) {
+        let header = header(response);
+        let has_revision = matches!(
+            response,
+            Response::Auth(_) | Response::Compact(_) | responses!(Lease)
+        );
+        if has_revision && header.is_none_or(|header| header.revision < 1) {
             let message = format!("m{at} returns {response:?} without a revision");
             env.fail(Violation::new(HEADER, message));
         }
-        if let Some(header) = own.as_ref().or(header(response)) {
+        if let Some(header) = &header {
             self.check_header(env, hosts, at, header);
         }
         if let Response::HashKv(hash) = response {
@@ -461,33 +461,33 @@ fn status_matches(status: &rpc::StatusResponse, before: RaftStatus, now: RaftSta
         && [before.is_learner, now.is_learner].contains(&status.is_learner)
 }
 
-fn header(response: &Response) -> Option<&rpc::ResponseHeader> {
+fn header(response: &Response) -> Option<rpc::ResponseHeader> {
     match response {
-        Response::Range(response) => response.header.as_ref(),
-        Response::RangeChunk(chunk) => chunk.response.header.as_ref(),
-        Response::Put(response) => response.header.as_ref(),
-        Response::DeleteRange(response) => response.header.as_ref(),
-        Response::Txn(response) => response.header.as_ref(),
-        Response::LeaseGrant(response) => response.header.as_ref(),
-        Response::LeaseRevoke(response) => response.header.as_ref(),
-        Response::LeaseKeepAlive(response) => response.header.as_ref(),
-        Response::LeaseTimeToLive(response) => response.header.as_ref(),
-        Response::LeaseLeases(response) => response.header.as_ref(),
-        Response::MemberList(response) => response.header.as_ref(),
-        Response::MemberAdd(response) => response.header.as_ref(),
-        Response::MemberRemove(response) => response.header.as_ref(),
-        Response::MemberUpdate(response) => response.header.as_ref(),
-        Response::MemberPromote(response) => response.header.as_ref(),
-        Response::Alarm(response) => response.header.as_ref(),
-        Response::Status(response) => response.header.as_ref(),
-        Response::Hash(response) => response.header.as_ref(),
-        Response::Revision(response) => response.header.as_ref(),
-        Response::Prefixes(response) => response.header.as_ref(),
-        Response::HashKv(response) => response.header.as_ref(),
-        Response::Downgrade(response) => response.header.as_ref(),
-        Response::Auth(_)
-        | Response::Compact(_)
-        | Response::EncodedRange(_)
+        Response::Range(response) => response.header,
+        Response::RangeChunk(chunk) => chunk.response.header,
+        Response::Put(response) => response.header,
+        Response::DeleteRange(response) => response.header,
+        Response::Txn(response) => response.header,
+        Response::LeaseGrant(response) => response.header,
+        Response::LeaseRevoke(response) => response.header,
+        Response::LeaseKeepAlive(response) => response.header,
+        Response::LeaseTimeToLive(response) => response.header,
+        Response::LeaseLeases(response) => response.header,
+        Response::MemberList(response) => response.header,
+        Response::MemberAdd(response) => response.header,
+        Response::MemberRemove(response) => response.header,
+        Response::MemberUpdate(response) => response.header,
+        Response::MemberPromote(response) => response.header,
+        Response::Alarm(response) => response.header,
+        Response::Status(response) => response.header,
+        Response::Hash(response) => response.header,
+        Response::Revision(response) => response.header,
+        Response::Prefixes(response) => response.header,
+        Response::HashKv(response) => response.header,
+        Response::Downgrade(response) => response.header,
+        Response::Compact(response) => response.header,
+        Response::Auth(response) => *response.clone().header(),
+        Response::EncodedRange(_)
         | Response::EncodedTxn(_)
         | Response::Defragment(_)
         | Response::MoveLeader(_)

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::{
     apply::is_counted,
-    kernel::{AuthRequest, CallId, Event, Identity, LogIndex, Request, Signal, Term},
+    kernel::{AuthRequest, CallId, Event, Identity, LogIndex, Request, Signal, Term, limits},
     node::{Node, frontend::InflightLoad},
     raft::{Raft, Role},
     requests,
@@ -58,6 +58,8 @@ enum CallClass {
 pub struct CallTracker {
     /// Calls that were received and not answered.
     open: BTreeMap<CallId, CallClass>,
+    /// Request sizes of the calls that were open at some time of the current turn.
+    sizes: BTreeMap<CallId, usize>,
     /// Calls that arrived in the current turn, in order.
     arrived: Vec<(CallId, CallClass)>,
     /// Those of `arrived` that authorization may hold.
@@ -82,6 +84,7 @@ pub struct CallTracker {
 impl CallTracker {
     /// Records the events of a turn.
     pub(super) fn on_turn(&mut self, events: &[Event]) {
+        self.sizes.retain(|call, _| self.open.contains_key(call));
         self.arrived.clear();
         self.unprivileged.clear();
         for event in events {
@@ -102,6 +105,7 @@ impl CallTracker {
                     self.costly.extend(is_counted(request).then_some(*call));
                     let kind = kind(request);
                     self.open.insert(*call, kind);
+                    self.sizes.insert(*call, request.payload_bytes());
                     self.arrived.push((*call, kind));
                 }
                 Event::Cancel { call } => {
@@ -131,6 +135,15 @@ impl CallTracker {
     /// Removes an answered call.
     pub fn on_reply(&mut self, call: CallId) {
         self.open.remove(&call);
+    }
+
+    /// Returns true if the request of a call is large, and the other large ones reach the limit.
+    fn has_too_many_bytes(&self, env: &Environment, call: CallId) -> bool {
+        let drawn = env.plan.overload.bounds.get("LARGE_REQUEST_BYTES");
+        let least = drawn.map_or(limits::LARGE_REQUEST_BYTES, |bytes| *bytes as usize);
+        let total: usize = self.sizes.values().filter(|bytes| **bytes >= least).sum();
+        let own = self.sizes.get(&call).filter(|bytes| **bytes >= least);
+        own.is_some_and(|own| total - own >= env.plan.overload.proposal_bytes_max)
     }
 
     /// Reports the unexplained rejections of a turn, unless raft had too many uncommitted bytes.
@@ -168,6 +181,8 @@ impl Hosts {
         }
         if calls.open.get(&call) == Some(&CallClass::Snapshot) {
             return;
+        } else if calls.has_too_many_bytes(env, call) {
+            return env.counters.hit("overload: a large request was refused");
         }
         let position = calls.arrived.iter().position(|(one, _)| *one == call);
         let Some((position, before)) = position.zip(calls.before) else {
@@ -231,6 +246,7 @@ impl Hosts {
         let position = calls.arrived.iter().position(|(one, _)| *one == call);
         let found = position.zip(calls.before);
         found.is_some_and(|(position, before)| before.calls + position >= limits.calls_max)
+            || calls.has_too_many_bytes(env, call)
     }
 
     /// Compares the member's own count of calls with the actual one after a turn.
@@ -347,11 +363,11 @@ fn kind(request: &Request) -> CallClass {
         | Request::Prefixes(_)
         | Request::SnapshotRead { .. } => CallClass::Read,
         Request::Defragment(_) | Request::SnapshotOpen => CallClass::Snapshot,
-        Request::Put(put) => write(put.encoded_len()),
-        Request::DeleteRange(delete) => write(delete.encoded_len()),
         // A read-only transaction is rejected for the same reasons as a read, which are a subset of
         // those for a write.
-        Request::Txn(txn) => write(txn.encoded_len()),
+        Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_) => {
+            write(request.payload_bytes())
+        }
         Request::Compact(compact) => write(compact.encoded_len()),
         Request::LeaseGrant(grant) => write(grant.encoded_len()),
         Request::LeaseRevoke(revoke) => write(revoke.encoded_len()),

@@ -87,9 +87,7 @@ impl AlarmMonitor {
         if quota == 0 {
             return;
         }
-        let view = node.machine().view();
-        let is_exact = view.in_flight() == 0 && view.overlay_bytes() == 0;
-        let live = is_exact.then_some(member.space.1);
+        let live = super::calls::is_stored(node).then_some(member.space.1);
         let before = std::mem::replace(&mut self.live_bytes, live);
         let is_raised = node
             .machine()

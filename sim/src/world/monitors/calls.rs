@@ -257,7 +257,7 @@ impl CallMonitor {
 }
 
 /// Returns true if the backend contains all that is applied.
-fn is_stored(node: &Node<Store>) -> bool {
+pub(super) fn is_stored(node: &Node<Store>) -> bool {
     let view = node.machine().view();
     view.in_flight() == 0 && view.overlay_bytes() == 0
 }
@@ -265,9 +265,11 @@ fn is_stored(node: &Node<Store>) -> bool {
 fn is_linearizable(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.serializable,
+        Request::RangeChunk(chunk) => !chunk.request.serializable && chunk.after.is_none(),
         Request::Txn(txn) => !is_serializable(txn),
         Request::MemberList(list) => list.linearizable,
-        _ => matches!(request, Request::Alarm(_) | Request::Revision(_)),
+        Request::Alarm(_) | Request::Revision(_) => true,
+        _ => matches!(request, Request::Auth(_) | Request::Health),
     }
 }
 

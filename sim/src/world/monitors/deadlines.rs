@@ -1,4 +1,5 @@
-//! Checks that the leader of a settled cluster revokes a lease soon after its TTL.
+//! Checks that the leader of a settled cluster revokes a lease soon after its TTL, and
+//! records the remaining time of an idle one.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +45,7 @@ impl LeaseMonitor {
         &mut self,
         env: &mut Environment,
         since: u64,
-        at: usize,
+        (at, records_leases): (usize, bool),
         node: &Node<Store>,
     ) {
         let now = env.now();
@@ -62,6 +63,7 @@ impl LeaseMonitor {
             let rate = env.plan.overload.bounds.get(EXPIRY_RATE);
             start += RETRY_NANOS + rate.map_or(0, |rate| lessor.len() as u64 / rate + 10) * SECOND;
         }
+        let has_low_rate = env.plan.overload.bounds.contains_key(EXPIRY_RATE);
         let slack = REVOKE_NANOS_MAX + 2 * env.plan.cluster.election_ms * 1_000_000;
         for id in lessor.list() {
             let (Some(lease), Some(ttl)) = (lessor.incarnation(id), lessor.granted_ttl(id)) else {
@@ -72,8 +74,11 @@ impl LeaseMonitor {
             let start = before.remove(&key).unwrap_or(start).max(renewed_at);
             self.seen.insert(key, start);
             // Clocks are slow by at most a twentieth.
-            if now > start + ttl.cast_unsigned() * SECOND / 18 * 19 + slack {
-                let message = format!("m{at} still has {id:?} of {ttl} seconds from {start}");
+            let has_passed = |nanos: u64| now > start + nanos / 18 * 19 + slack;
+            let (ttl, left) = (ttl.cast_unsigned() * SECOND, lessor.checkpointed_ms(id));
+            let is_unrecorded = records_leases && !has_low_rate && left.unwrap_or(0) == 0;
+            if has_passed(ttl) || (is_unrecorded && has_passed(SECOND.max(ttl * 3 / 8))) {
+                let message = format!("m{at} has {id:?} of {ttl} from {start} with {left:?} ms");
                 return env.fail(Violation::new(LEASES_END_IN_TIME, message));
             }
         }

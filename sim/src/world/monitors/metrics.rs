@@ -80,7 +80,8 @@ impl MetricMonitor {
             return;
         }
         self.poll_at = env.now() + POLL_NANOS;
-        let mut values = BTreeMap::new();
+        // These two have no series while there is no version and no alarm.
+        let mut values = BTreeMap::from([("cluster_version", 0), ("debugging_server_alarms", 0)]);
         for metric in node.metrics() {
             *values
                 .entry(metric.name.trim_start_matches("etcd_"))
@@ -129,6 +130,9 @@ impl MetricMonitor {
             ),
         ];
         exact.extend((node.inflight_load().calls == 0).then_some(("server_proposals_pending", 0)));
+        // An installation ends with a completed disk operation.
+        let is_idle = member.io_queues.values().all(|queue| !queue.is_busy());
+        exact.extend(is_idle.then_some(("server_snapshot_apply_in_progress_total", 0)));
         if let Some((before, last)) = &self.last {
             let (puts, bytes) = clients.expected_state(hosts).puts(*before, revision);
             let added = [
@@ -137,16 +141,18 @@ impl MetricMonitor {
             ];
             exact.extend(added.map(|(name, count)| (name, last.get(name).unwrap_or(&0) + count)));
         }
-        let value = |name: &str| values.get(name).copied().unwrap_or(0);
-        let wrong = exact.into_iter().find(|(name, it)| value(name) != *it);
+        let value = |name: &str| values.get(name).copied();
+        let wrong = exact
+            .into_iter()
+            .find(|(name, it)| value(name) != Some(*it));
         let low = || {
             self.minimums
                 .clone()
                 .into_iter()
-                .find(|(name, it)| value(name) < *it)
+                .find(|(name, it)| value(name) < Some(*it))
         };
         if let Some((name, expected)) = wrong.or_else(low) {
-            let message = format!("m{at} has {} for {name}, not {expected}", value(name));
+            let message = format!("m{at} has {:?} for {name}, not {expected}", value(name));
             env.fail(Violation::new(METRICS_ARE_TRUE, message));
         }
         self.last = Some((revision, values));

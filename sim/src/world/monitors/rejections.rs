@@ -12,7 +12,6 @@ use fated_core::{
     requests,
 };
 use fated_proto::etcdserverpb::alarm_request::AlarmAction;
-use prost::Message as _;
 
 use super::{
     calls::{CallMonitor, MemberCondition, ReceivedCall},
@@ -96,9 +95,12 @@ impl RejectionContext<'_> {
             }
             (ApiError::UserEmpty, _) => self.node.machine().auth().is_used(),
             (ApiError::Stopped, _) => held(MemberCondition::Stopping),
-            (ApiError::RequestTooLarge, request) => {
+            (
+                ApiError::RequestTooLarge,
+                Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_),
+            ) => {
                 let bytes_max = self.hosts[self.at].config.request_bytes_max;
-                request_bytes(request) + ENTRY_OVERHEAD_BYTES_MAX > bytes_max
+                call.request.payload_bytes() + ENTRY_OVERHEAD_BYTES_MAX > bytes_max
             }
             (ApiError::ResponseTooLarge | ApiError::ResponseDropped, request) => {
                 is_counted(request) && env.plan.overload.bounds.contains_key("TXN_READ_BYTES_MAX")
@@ -254,13 +256,4 @@ fn revision_of(request: &Request, call: &ReceivedCall) -> Option<i64> {
     } else {
         call.revision
     })
-}
-
-fn request_bytes(request: &Request) -> usize {
-    match request {
-        Request::Put(put) => put.encoded_len(),
-        Request::DeleteRange(delete) => delete.encoded_len(),
-        Request::Txn(txn) => txn.encoded_len(),
-        _ => 0,
-    }
 }

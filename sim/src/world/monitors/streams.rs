@@ -121,15 +121,17 @@ impl StreamMonitor {
     ) {
         for (stream, error) in self.ended.drain(..) {
             let held = |condition| calls.has_held(condition, stream.opened_at);
+            let has_bound = |name| env.plan.overload.bounds.contains_key(name);
             let has_reason = match error {
                 ApiError::NoLeader => stream.requires_leader && held(MemberCondition::Leaderless),
                 ApiError::Stopped => held(MemberCondition::Stopping),
                 ApiError::Timeout => {
-                    held(MemberCondition::Starting)
-                        || env.plan.overload.bounds.contains_key(LARGE_EVENTS_BYTES)
+                    held(MemberCondition::Starting) || has_bound(LARGE_EVENTS_BYTES)
                 }
                 ApiError::TooManyRequests => {
-                    env.plan.overload.bounds.contains_key("watch control_max")
+                    let is_held =
+                        held(MemberCondition::Starting) || node.machine().auth().is_used();
+                    has_bound("watch control_max") || (is_held && has_bound("HELD_BYTES_MAX"))
                 }
                 _ => false,
             };

@@ -47,7 +47,12 @@ impl Job for StreamedReadJob {
                 create_to: 0,
                 ..self.step.clone()
             };
-            streams::job(range_of(&step, context.revision))
+            let mut range = range_of(&step, context.revision);
+            // Negative numbers mean the same as zero.
+            for number in [&mut range.revision, &mut range.limit] {
+                *number -= i64::from(*number == 0 && context.revision % 2 == 1);
+            }
+            streams::job(range)
         });
         job.next(context)
     }
