@@ -128,12 +128,9 @@ impl AuditSubject {
     /// Approximate size in bytes of the keys in memory. Requests that are always small count as 0.
     fn bytes(&self) -> usize {
         match self {
-            Self::Call(Request::Put(put)) => put.key.len(),
-            Self::Call(Request::Range(range)) => range.key.len() + range.range_end.len(),
-            Self::Call(Request::DeleteRange(keys)) => keys.key.len() + keys.range_end.len(),
-            Self::Call(Request::Txn(txn)) => txn.encoded_len(),
-            Self::Watch(create) => create.key.len() + create.range_end.len(),
-            Self::Call(_) | Self::Login(_) => 0,
+            Self::Call(request) => request.payload_bytes(),
+            Self::Watch(create) => create.encoded_len(),
+            Self::Login(user) => user.len(),
         }
     }
 }
@@ -681,8 +678,9 @@ mod tests {
             let started = audit.begin(&client(), &large).unwrap();
             started.end(&Err(fated_core::kernel::ApiError::NoSpace));
         }
+        audit.on_login(&client(), "u".repeat(BYTES_MAX / 2), Some("no"));
         let collected = audit.collect(Duration::ZERO);
-        assert_eq!((collected.records.len(), collected.dropped), (1, 2));
+        assert_eq!((collected.records.len(), collected.dropped), (1, 3));
         assert_eq!(audit.queue().bytes, 0);
     }
 
