@@ -209,13 +209,13 @@ impl<P: CallPlan> ConnectionState<P> {
         {
             handled.failure = Some(handled.handler.fail(error));
             if !handled.is_sending {
-                self.on_response_queued(id);
+                self.continue_stream(id);
             }
         }
     }
 
     /// Continues after a response has been queued: with the next message, or with the failure.
-    fn on_response_queued(&mut self, id: u32) {
+    fn continue_stream(&mut self, id: u32) {
         if let Some(stream) = self.streams.get_mut(&id)
             && let RequestSink::Handler(handled) = &mut stream.inbound
         {
@@ -270,7 +270,7 @@ impl<P: CallPlan> ConnectionState<P> {
         stream.window -= bytes;
         self.sent_since_ping = true;
         self.wake_driver();
-        self.on_response_queued(id);
+        self.continue_stream(id);
         None
     }
 }
@@ -301,7 +301,7 @@ impl<P: CallPlan> ResponseSink<P::Response, P::Error> for HandlerSink<P> {
         tokio::spawn(async move {
             // Fails if the stream has ended meanwhile.
             if send(&shared, stream, overflow, false).await.is_ok() {
-                shared.lock().on_response_queued(stream);
+                shared.lock().continue_stream(stream);
             }
         });
     }
