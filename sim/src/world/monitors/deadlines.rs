@@ -77,7 +77,7 @@ impl LeaseMonitor {
             let has_passed = |nanos: u64| now > start + nanos / 18 * 19 + slack;
             let (ttl, left) = (ttl.cast_unsigned() * SECOND, lessor.checkpointed_ms(id));
             let is_unrecorded = records_leases && !has_low_rate && left.unwrap_or(0) == 0;
-            if has_passed(ttl) || (is_unrecorded && has_passed(SECOND.max(ttl * 3 / 8))) {
+            if has_passed(ttl) || (is_unrecorded && has_passed(SECOND.max(ttl / 8 * 3))) {
                 let message = format!("m{at} has {id:?} of {ttl} from {start} with {left:?} ms");
                 return env.fail(Violation::new(LEASES_END_IN_TIME, message));
             }
