@@ -1,8 +1,8 @@
 //! Applies committed entries, and passes their results to the other actors.
 //!
 //! A step deletes about `SLICE_KEYS` keys. If entries remain, the applier pauses: it holds them and
-//! most later inputs, and continues in the next step. The other actors keep working, so that a large
-//! deletion delays no heartbeat and no log write.
+//! most later inputs, and continues in the next step. The other actors keep working, so that a
+//! large deletion delays no heartbeat and no log write.
 //!
 //! Invariant: the applier is paused while the state machine has an unfinished entry. It then serves
 //! no read, cuts no batch and runs no compaction.
@@ -56,7 +56,7 @@ impl DeletionSlices {
     }
 
     /// Returns true if the input must wait. Two exceptions carry the present state of raft, and
-    /// read neither keys nor leases. Reads wait in `WaitingReads`, which drops those of ended calls.
+    /// read neither keys nor leases. Reads wait in `WaitingReads`, which drops ended ones.
     pub fn holds(&self, input: &ApplierInput) -> bool {
         use ApplierInput::{CallEnded, Read, Reconfigure, Status};
         !self.held.is_empty()
