@@ -13,12 +13,18 @@ use fated_core::kernel::TokenDigest;
 /// Maximum number of tokens in each of the two generations. Clients whose token is evicted must
 /// authenticate again.
 const GENERATION_MAX: usize = 50_000;
+/// Maximum size of the tokens in each generation. A client may send any header as its token.
+const GENERATION_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-type Tokens = BTreeMap<TokenDigest, Arc<str>>;
+#[derive(Default)]
+struct TokenGeneration {
+    tokens: BTreeMap<TokenDigest, Arc<str>>,
+    bytes: usize,
+}
 
 /// Tokens of the clients of a proxy, by digest.
 #[derive(Default)]
-pub struct TokenStore(Mutex<(Tokens, Tokens)>);
+pub struct TokenStore(Mutex<(TokenGeneration, TokenGeneration)>);
 
 impl fmt::Debug for TokenStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -31,19 +37,21 @@ impl TokenStore {
     pub(crate) fn add(&self, digest: TokenDigest, token: &str) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (young, old) = &mut *all;
-        if young.contains_key(&digest) {
+        if young.tokens.contains_key(&digest) {
             return;
         }
-        if young.len() >= GENERATION_MAX {
+        if young.tokens.len() >= GENERATION_MAX || young.bytes >= GENERATION_BYTES_MAX {
             *old = std::mem::take(young);
         }
-        young.insert(digest, token.into());
+        young.bytes += token.len();
+        young.tokens.insert(digest, token.into());
     }
 
     /// Returns the token with this digest, if it is still stored.
     pub fn token(&self, digest: &TokenDigest) -> Option<Arc<str>> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.0.get(digest).or_else(|| all.1.get(digest)).cloned()
+        let young = all.0.tokens.get(digest);
+        young.or_else(|| all.1.tokens.get(digest)).cloned()
     }
 }
 
@@ -70,5 +78,14 @@ mod tests {
         assert!(store.token(&digest(last - GENERATION_MAX)).is_some());
         assert_eq!(store.token(&digest(0)), None);
         assert!(!format!("{store:?}").contains(&last.to_string()));
+    }
+
+    #[test]
+    fn large_tokens_are_evicted_by_their_size() {
+        let (store, token) = (TokenStore::default(), "t".repeat(GENERATION_BYTES_MAX / 2));
+        let digests = [1, 2, 3, 4, 5].map(|byte| TokenDigest::new([byte; TokenDigest::BYTES]));
+        digests.iter().for_each(|digest| store.add(*digest, &token));
+        let kept = digests.map(|digest| store.token(&digest).is_some());
+        assert_eq!(kept, [false, false, true, true, true]);
     }
 }
