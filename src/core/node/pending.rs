@@ -327,15 +327,17 @@ impl PendingCalls {
         self.deadlines.front().map(|(deadline, _)| *deadline)
     }
 
-    /// Returns the next expired call.
+    /// Returns the next expired call. A physical compaction that is applied does not expire,
+    /// because its deletions may take longer than the timeout.
     pub fn next_expired(&mut self, now: Instant) -> Option<CallId> {
         while let Some((deadline, call)) = self.deadlines.front().copied() {
-            let has_ended = !self.calls.contains(call);
-            if deadline > now && !has_ended {
+            let state = self.calls.get(call);
+            let can_expire = state.is_some_and(|state| state.compaction.is_none());
+            if deadline > now && can_expire {
                 return None;
             }
             self.deadlines.pop_front();
-            if !has_ended {
+            if can_expire {
                 return Some(call);
             }
         }

@@ -87,6 +87,11 @@ impl<B: Backend> Applier<B> {
         self.restart_reads(cx)?;
         let revision = self.machine.store().revision();
         cx.send(Mail::Watches(WatchesInput::Installed { revision }));
+        // The snapshot may come from a member that has completed a compaction that a call awaits.
+        cx.send(Mail::Frontend(FrontendInput::CompactionDone {
+            revision: self.machine.store().compaction_finished(),
+            current: revision,
+        }));
         cx.send(Mail::Leases(LeasesInput::Installed));
         cx.send(Mail::Tokens(TokensInput::Installed));
         cx.send(Mail::Frontend(FrontendInput::Term(applied.term)));

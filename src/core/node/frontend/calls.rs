@@ -157,8 +157,7 @@ impl Frontend {
                     physical,
                     ..PendingCall::new(ResponseRecipient::Client, self.member.leader_changes())
                 };
-                self.pending
-                    .insert(call, waiting, cx.now, physical.is_none());
+                self.pending.insert(call, waiting, cx.now, true);
             }
             Err(error) => {
                 self.pending.remove(call);

@@ -158,6 +158,30 @@ fn large_requests_of_reads_are_limited() {
     }
 }
 
+/// Goal: a physical compaction times out if its entry is not applied, and only then.
+#[test]
+fn a_physical_compaction_has_a_deadline_until_it_is_applied() {
+    for is_applied in [true, false] {
+        let mut world = crowded(NodeConfig::default());
+        world.put(0, "a", "1").expect("written");
+        if is_applied {
+            let until = world.now + 20 * SECOND;
+            world.stalled_until.insert((0, IoQueue::Backend), until);
+        } else {
+            (1..3).for_each(|other| world.kill(other));
+        }
+        let compact = rpc::CompactionRequest {
+            revision: 2,
+            physical: true,
+        };
+        let call = world.send(0, Request::Compact(compact));
+        world.run_for(15 * SECOND);
+        assert_eq!(world.replies.contains_key(&call), !is_applied);
+        world.run_for(10 * SECOND);
+        assert_eq!(world.replies[&call].is_ok(), is_applied);
+    }
+}
+
 #[test]
 fn a_range_read_in_parts_is_complete() {
     let range_part = crate::mvcc::PartLimits {

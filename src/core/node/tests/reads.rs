@@ -288,6 +288,35 @@ fn a_range_restarts_after_an_installation() {
     assert!(response.kvs.iter().all(|kv| kv.value == "new"));
 }
 
+/// Goal: a physical compaction ends if a snapshot completes it. Method: a range delays its slices.
+#[test]
+fn an_installation_completes_a_physical_compaction() {
+    let config = NodeConfig {
+        snapshot_count: 5,
+        catchup_entries: 0,
+        ..NodeConfig::default()
+    };
+    let mut world = filled(3, config);
+    world.run_for(SECOND);
+    let leader = world.leader().unwrap();
+    let behind = (leader + 1) % 3;
+    world.send_and_hold(behind, Request::Range(all_keys()));
+    world.put(leader, "other", "v").unwrap();
+    let (revision, physical) = (world.state_machine(leader).store().revision(), true);
+    let call = world.send(
+        behind,
+        Request::Compact(rpc::CompactionRequest { revision, physical }),
+    );
+    world.run_for(SECOND);
+    world.cut_off.insert(behind);
+    world.reset_links(leader, behind);
+    world.overwrite(leader, "new");
+    world.run_for(SECOND / 2);
+    assert!(!world.replies.contains_key(&call));
+    world.cut_off.clear();
+    assert!(world.response(call).is_ok());
+}
+
 /// Goal: `Hash` covers uncommitted writes, and its header has the revision of the hashed state.
 #[test]
 fn a_hash_waits_for_the_commit() {
