@@ -103,6 +103,8 @@ impl ApiPlan {
 pub(super) fn extend(plan: &mut Plan) {
     let entropy = &mut Entropy::from_seed(plan.seed).fork("api");
     if entropy.one_in(3) && !plan.failover.is_drill {
+        // A call of a healthy cluster may first wait seven seconds for other connections.
+        plan.timeout_ms += 7_000 * u64::from(plan.overload.calm);
         add(plan, entropy);
     }
 }

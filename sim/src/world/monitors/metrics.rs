@@ -142,9 +142,7 @@ impl MetricMonitor {
             exact.extend(added.map(|(name, count)| (name, last.get(name).unwrap_or(&0) + count)));
         }
         let value = |name: &str| values.get(name).copied();
-        let wrong = exact
-            .into_iter()
-            .find(|(name, it)| value(name) != Some(*it));
+        let wrong = exact.into_iter().find(|it| value(it.0) != Some(it.1));
         let low = || {
             self.minimums
                 .clone()
