@@ -39,6 +39,7 @@ pub(super) const UNANSWERED: &str = "no answer in time";
 pub(super) struct ReportedStates {
     reported: Vec<(usize, u64)>,
     statuses: Vec<(usize, rpc::StatusResponse)>,
+    revisions: Vec<(usize, RevisionResponse)>,
     /// Physical compactions that were answered as complete, by member and revision.
     physical: Vec<(usize, i64)>,
     before: BTreeMap<usize, RaftStatus>,
@@ -123,7 +124,7 @@ impl Clients {
             self.check_hash(env, hosts, at, hash);
         }
         if let Response::Revision(reported) = response {
-            self.check_revision_writer(env, hosts, at, reported);
+            self.reports.revisions.push((at, reported.clone()));
         }
     }
 
@@ -241,6 +242,16 @@ impl Clients {
         let mut reported = drain_items_of_member(at, &mut reports.reported);
         let mut statuses = drain_items_of_member(at, &mut reports.statuses);
         let mut physical = drain_items_of_member(at, &mut reports.physical);
+        // The log shows a compaction of this turn only after the turn.
+        for reported in drain_items_of_member(at, &mut reports.revisions) {
+            self.replica.advance(&hosts.observer().log);
+            let has_writer = reported.writer.is_some().into();
+            env.counters.add("check: who wrote a revision", has_writer);
+            if let Some(fault) = self.replica.revision_mismatch(&reported) {
+                let message = format!("m{at} misreports revision {}: {fault}", reported.revision);
+                env.fail(Violation::new(REVISIONS_NAME_THEIR_WRITER, message));
+            }
+        }
         if let Some(status) = statuses.find(|it| !status_matches(it, before, now)) {
             let message = format!("m{at} went from {before:?} to {now:?} but reported {status:?}");
             env.fail(Violation::new("a status tells the truth", message));
@@ -348,23 +359,6 @@ impl Clients {
             let message = format!("m{at} leads in term {} without a transfer", now.term);
             let guarantee = "a healthy cluster is led by who is asked to lead";
             env.fail(Violation::new(guarantee, message));
-        }
-    }
-
-    fn check_revision_writer(
-        &mut self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        at: usize,
-        reported: &RevisionResponse,
-    ) {
-        self.replica.advance(&hosts.observer().log);
-        if reported.writer.is_some() {
-            env.counters.hit("check: who wrote a revision");
-        }
-        if let Some(fault) = self.replica.revision_mismatch(reported) {
-            let message = format!("m{at} misreports revision {}: {fault}", reported.revision);
-            env.fail(Violation::new(REVISIONS_NAME_THEIR_WRITER, message));
         }
     }
 

@@ -268,9 +268,12 @@ fn may_serve(
         others.all(|other| network.is_unblocked(one, *other))
     };
     let healthy = |one: &usize| network.is_unimpaired(env, hosts, *one) && reached(*one);
+    // A member that has lost its log elects no leader before all voters have reported.
+    let needs_reports = hosts.leader().is_none() && running.len() < hosts.voter_count();
+    let counts = |one: &&usize| !(needs_reports && hosts[**one].awaits_refill);
     !operator.voters_may_change(hosts)
         && running.contains(&at)
-        && running.len() >= operator.core_size(hosts)
+        && running.iter().filter(counts).count() >= operator.core_size(hosts)
         && running.iter().all(healthy)
 }
 
