@@ -33,6 +33,13 @@ pub fn compare(left: &[u8], right: &[u8]) -> Ordering {
     }
 }
 
+/// Returns the first eight bytes of a key as a number, which never decreases in key order.
+#[inline]
+pub(crate) fn head(key: &[u8]) -> u64 {
+    let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
+    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
+}
+
 /// Compares two slices of less than eight bytes.
 #[inline]
 fn compare_short(left: &[u8], right: &[u8]) -> Ordering {

@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::order::compare;
+use super::order::{compare, head};
 
 /// A key and its value. `None` removes the key.
 type WriteEntry = (Bytes, Option<Bytes>);
@@ -144,13 +144,6 @@ impl Writes {
             WritesRepr::Any(tree) => tree.pop_last(),
         }
     }
-}
-
-/// Returns the first eight bytes of a key as a number, which never decreases in key order.
-#[inline]
-fn head(key: &[u8]) -> u64 {
-    let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
-    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
 }
 
 impl<'a> Iterator for Iter<'a> {

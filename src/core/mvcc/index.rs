@@ -1,6 +1,6 @@
 //! In-memory index of all keys and their histories, in key order.
 //!
-//! A key with one put and at most 22 bytes takes 48 bytes, divided by the fill level of the tree's
+//! A key with one put and at most 22 bytes takes 50 bytes, divided by the fill level of the tree's
 //! nodes. Keys inserted in order fill the nodes.
 
 use std::ops::ControlFlow;
@@ -35,6 +35,12 @@ impl Index {
     /// Returns the metadata of a key at a main revision, or `None` if it did not exist.
     pub fn at(&self, key: &[u8], main: i64) -> Option<KeyMeta> {
         self.keys.get(key)?.1.at(main)
+    }
+
+    /// Returns the result of `at` for each key, and is faster for many keys.
+    pub fn all_at(&self, keys: &[&[u8]], main: i64) -> impl Iterator<Item = Option<KeyMeta>> {
+        let entries = self.keys.get_all(keys).into_iter();
+        entries.map(move |entry| entry?.at(main))
     }
 
     /// Returns the current metadata of a key, or `None` if it does not exist.

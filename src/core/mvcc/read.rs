@@ -109,9 +109,11 @@ impl Store {
     ) -> Result<Vec<Option<Vec<KeyValue>>>, DiskError> {
         let mut lookups = Vec::with_capacity(keys.len());
         let mut positions = Vec::with_capacity(keys.len());
+        let present: Vec<&[u8]> = keys.iter().flatten().copied().collect();
+        let mut metas = self.index.all_at(&present, self.revision);
         for (position, key) in keys.iter().enumerate() {
             if let Some(key) = key
-                && let Some(meta) = self.index.at(key, self.revision)
+                && let Some(meta) = metas.next().flatten()
             {
                 lookups.push(RecordLookup { key, meta });
                 positions.push(position);

@@ -10,20 +10,19 @@
 //! - Keys are sorted. The `first` of a child is greater than every key of the previous child and
 //!   not greater than any key of the child. All leaves have the same depth.
 //! - No node is empty, except the leaf of an empty tree.
-//! - A sum equals the content of its node.
+//! - A sum equals the content of its node, and so do its fingerprints or heads.
+
+mod search;
 
 use std::{hint::black_box, ops::ControlFlow};
 
+use self::search::{Fingerprints, KeyHeads, load};
 use super::{key::Key, key_index::KeyIndex};
 use crate::{bound, kernel::order::compare};
 
 /// Maximum number of entries of a leaf and of children of a branch. Small in tests, so that a few
 /// keys create a deep tree.
 const NODE_MAX: usize = if cfg!(test) { 4 } else { 64 };
-
-/// Number of items between two keys that the first round of a search compares. The square root of
-/// `NODE_MAX` gives both rounds the same size.
-const BLOCK_ITEMS: usize = NODE_MAX.isqrt();
 
 /// Number of entries that a visit loads together. It may stop before it has used them.
 const VISIT_ITEMS: usize = NODE_MAX / 4;
@@ -39,10 +38,12 @@ pub(super) struct Tree {
     len: usize,
 }
 
+type LeafEntry = (Key, KeyIndex);
+
 #[derive(Clone, Debug)]
 enum TreeNode {
-    Leaf(Vec<(Key, KeyIndex)>),
-    Branch(Vec<Child>),
+    Leaf(Vec<LeafEntry>, Fingerprints),
+    Branch(Vec<Child>, KeyHeads),
 }
 
 #[derive(Clone, Debug)]
@@ -94,7 +95,7 @@ pub(super) struct KeySpan<'a> {
 impl Default for Tree {
     fn default() -> Self {
         Self {
-            root: TreeNode::Leaf(Vec::new()),
+            root: TreeNode::leaf(Vec::new()),
             len: 0,
         }
     }
@@ -108,14 +109,38 @@ impl Tree {
 
     /// Returns the entry of a key.
     pub fn get(&self, key: &[u8]) -> Option<(&Key, &KeyIndex)> {
+        let (entries, prints) = self.leaf_of(key);
+        let (key, entry) = &entries[prints.find(entries, key)?];
+        Some((key, entry))
+    }
+
+    /// Returns the entries of several keys. Each loop lets the processor load the memory for
+    /// many of them in parallel.
+    pub fn get_all(&self, keys: &[&[u8]]) -> Vec<Option<&KeyIndex>> {
+        let candidate = |key: &&[u8]| {
+            let (entries, prints) = self.leaf_of(key);
+            prints.candidates(entries, key).next().map(|(_, it)| it)
+        };
+        let candidates: Vec<_> = keys.iter().map(candidate).collect();
+        for (key, entry) in candidates.iter().flatten() {
+            black_box((load(key.as_slice()), entry.load()));
+        }
+        let pairs = candidates.into_iter().zip(keys);
+        let entries = pairs.map(|(candidate, key)| match candidate? {
+            (found, entry) if found.as_slice() == *key => Some(entry),
+            _ => self.get(key).map(|(_, entry)| entry),
+        });
+        entries.collect()
+    }
+
+    fn leaf_of(&self, key: &[u8]) -> (&[LeafEntry], &Fingerprints) {
         let mut node = &self.root;
         loop {
             match node {
-                TreeNode::Leaf(entries) => {
-                    let (key, entry) = &entries[find_position(entries, key).ok()?];
-                    return Some((key, entry));
+                TreeNode::Leaf(entries, prints) => return (entries, prints),
+                TreeNode::Branch(children, heads) => {
+                    node = &children[heads.find(children, key)].node;
                 }
-                TreeNode::Branch(children) => node = &children[child_index(children, key)].node,
             }
         }
     }
@@ -142,9 +167,9 @@ impl Tree {
         let entered = self.root.upsert(key, at, true, change, make);
         self.len += usize::from(entered.output.is_none());
         if let Some(right) = entered.right {
-            let left = std::mem::replace(&mut self.root, TreeNode::Branch(Vec::new()));
+            let left = std::mem::replace(&mut self.root, TreeNode::leaf(Vec::new()));
             let left = Child::new(left, right.summary.changed);
-            self.root = TreeNode::Branch(vec![left, right]);
+            self.root = TreeNode::branch(vec![left, right]);
         }
         entered.output
     }
@@ -152,12 +177,12 @@ impl Tree {
     /// Removes the entry of a key that does not exist any more.
     pub fn remove(&mut self, key: &[u8]) {
         self.len -= usize::from(self.root.remove(key));
-        while let TreeNode::Branch(children) = &mut self.root
+        while let TreeNode::Branch(children, _) = &mut self.root
             && children.len() <= 1
         {
             self.root = children
                 .pop()
-                .map_or_else(|| TreeNode::Leaf(Vec::new()), |only| only.node);
+                .map_or_else(|| TreeNode::leaf(Vec::new()), |only| only.node);
         }
     }
 
@@ -209,15 +234,29 @@ impl Tree {
 }
 
 impl TreeNode {
+    fn leaf(entries: Vec<LeafEntry>) -> Self {
+        let prints = Fingerprints::new(&entries);
+        Self::Leaf(entries, prints)
+    }
+
+    fn branch(children: Vec<Child>) -> Self {
+        let heads = KeyHeads::new(&children);
+        Self::Branch(children, heads)
+    }
+
     /// Checks a node and adds its keys to `keys`. Returns its depth.
     fn check<'t>(&'t self, keys: &mut Vec<&'t [u8]>) -> usize {
         assert!(self.len() <= node_max(), "a node is too large");
         let children = match self {
-            Self::Leaf(entries) => {
+            Self::Leaf(entries, prints) => {
+                assert_eq!(*prints, Fingerprints::new(entries));
                 keys.extend(entries.iter().map(|(key, _)| key.as_slice()));
                 return 0;
             }
-            Self::Branch(children) => children,
+            Self::Branch(children, heads) => {
+                assert_eq!(*heads, KeyHeads::new(children));
+                children
+            }
         };
         let mut depths = Vec::new();
         for child in children {
@@ -239,16 +278,16 @@ impl TreeNode {
         change: impl FnOnce(&mut KeyIndex) -> R,
     ) -> Option<(R, i64)> {
         match self {
-            Self::Leaf(entries) => {
-                let find_position = find_position(entries, key).ok()?;
-                let entry = &mut entries[find_position].1;
+            Self::Leaf(entries, prints) => {
+                let position = prints.find(entries, key)?;
+                let entry = &mut entries[position].1;
                 let before = exists(entry);
                 let output = change(entry);
                 Some((output, exists(entry) - before))
             }
-            Self::Branch(children) => {
-                let find_position = child_index(children, key);
-                let child = &mut children[find_position];
+            Self::Branch(children, heads) => {
+                let position = heads.find(children, key);
+                let child = &mut children[position];
                 let (output, live_delta) = child.node.change(key, at, change)?;
                 child.summary.add(live_delta, at);
                 Some((output, live_delta))
@@ -267,9 +306,9 @@ impl TreeNode {
         make: impl FnOnce() -> KeyIndex,
     ) -> InsertResult<R> {
         match self {
-            Self::Leaf(entries) => match position_in_order(entries, key, last) {
-                Ok(find_position) => {
-                    let entry = &mut entries[find_position].1;
+            Self::Leaf(entries, prints) => match position_in_order(entries, prints, key, last) {
+                Ok(position) => {
+                    let entry = &mut entries[position].1;
                     let before = exists(entry);
                     let output = Some(change(entry));
                     let live_delta = exists(entry) - before;
@@ -279,22 +318,26 @@ impl TreeNode {
                         right: None,
                     }
                 }
-                Err(find_position) => {
+                Err(position) => {
                     let entry = make();
                     let live_delta = exists(&entry);
-                    let right = add(entries, find_position, (Key::from(key), entry), last);
+                    let right = add(entries, position, (Key::from(key), entry), last);
+                    match right {
+                        Some(_) => *prints = Fingerprints::new(entries),
+                        None => prints.insert(position, key),
+                    }
                     InsertResult {
                         output: None,
                         live_delta,
-                        right: right.map(|right| Child::new(Self::Leaf(right), at)),
+                        right: right.map(|right| Child::new(Self::leaf(right), at)),
                     }
                 }
             },
-            Self::Branch(children) => {
-                let find_position = child_in_order(children, key, last);
-                let is_last = last && find_position + 1 == children.len();
-                let child = &mut children[find_position];
-                if find_position == 0 && compare(key, child.first.as_slice()).is_lt() {
+            Self::Branch(children, heads) => {
+                let position = child_in_order(children, heads, key, last);
+                let is_last = last && position + 1 == children.len();
+                let child = &mut children[position];
+                if position == 0 && compare(key, child.first.as_slice()).is_lt() {
                     child.first = Key::from(key);
                 }
                 let mut entered = child.node.upsert(key, at, is_last, change, make);
@@ -303,8 +346,9 @@ impl TreeNode {
                     // The revision of the last change holds for both halves.
                     added.summary.changed = child.summary.changed;
                     child.summary.live_keys -= added.summary.live_keys;
-                    let right = add(children, find_position + 1, added, last);
-                    entered.right = right.map(|right| Child::new(Self::Branch(right), at));
+                    let right = add(children, position + 1, added, last);
+                    *heads = KeyHeads::new(children);
+                    entered.right = right.map(|right| Child::new(Self::branch(right), at));
                 }
                 entered
             }
@@ -314,20 +358,21 @@ impl TreeNode {
     /// Removes an entry. Returns true if it existed.
     fn remove(&mut self, key: &[u8]) -> bool {
         match self {
-            Self::Leaf(entries) => {
-                let Ok(find_position) = find_position(entries, key) else {
+            Self::Leaf(entries, prints) => {
+                let Some(position) = prints.find(entries, key) else {
                     return false;
                 };
-                let (_, entry) = entries.remove(find_position);
+                prints.remove(position);
+                let (_, entry) = entries.remove(position);
                 assert_eq!(exists(&entry), 0, "the entry of a live key was removed");
                 shrink_node(entries);
                 true
             }
-            Self::Branch(children) => {
-                let find_position = child_index(children, key);
-                let removed = children[find_position].node.remove(key);
-                if removed {
-                    rebalance(children, find_position);
+            Self::Branch(children, heads) => {
+                let position = heads.find(children, key);
+                let removed = children[position].node.remove(key);
+                if removed && rebalance(children, position) {
+                    *heads = KeyHeads::new(children);
                 }
                 removed
             }
@@ -336,17 +381,23 @@ impl TreeNode {
 
     fn len(&self) -> usize {
         match self {
-            Self::Leaf(entries) => entries.len(),
-            Self::Branch(children) => children.len(),
+            Self::Leaf(entries, _) => entries.len(),
+            Self::Branch(children, _) => children.len(),
         }
     }
 
     /// Appends the content of the next node, which has the same depth.
     fn join(&mut self, right: Self) {
         match (self, right) {
-            (Self::Leaf(left), Self::Leaf(right)) => left.extend(right),
-            (Self::Branch(left), Self::Branch(right)) => left.extend(right),
-            (Self::Leaf(_), Self::Branch(_)) | (Self::Branch(_), Self::Leaf(_)) => {
+            (Self::Leaf(left, prints), Self::Leaf(right, _)) => {
+                left.extend(right);
+                *prints = Fingerprints::new(left);
+            }
+            (Self::Branch(left, heads), Self::Branch(right, _)) => {
+                left.extend(right);
+                *heads = KeyHeads::new(left);
+            }
+            (Self::Leaf(..), Self::Branch(..)) | (Self::Branch(..), Self::Leaf(..)) => {
                 unreachable!("all leaves are equally deep")
             }
         }
@@ -359,8 +410,8 @@ impl TreeNode {
         visit: &mut impl FnMut(&'t Key, &'t KeyIndex) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         match self {
-            Self::Leaf(entries) => {
-                let (start, end) = span.bounds_in(entries);
+            Self::Leaf(entries, prints) => {
+                let (start, end) = span.bounds_in(entries, prints);
                 for group in entries[start..end].chunks(VISIT_ITEMS) {
                     // Loads the keys and the histories of the group in parallel.
                     for (key, entry) in group {
@@ -371,8 +422,8 @@ impl TreeNode {
                     }
                 }
             }
-            Self::Branch(children) => {
-                for (child, within) in span.divide(children) {
+            Self::Branch(children, heads) => {
+                for (child, within) in span.divide(children, heads) {
                     if child.summary.live_keys > 0 || child.summary.changed > main {
                         child.node.visit(within, main, visit)?;
                     }
@@ -388,15 +439,15 @@ impl TreeNode {
         visit: &mut impl FnMut(&Key, &mut KeyIndex) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         match self {
-            Self::Leaf(entries) => {
+            Self::Leaf(entries, _) => {
                 let before = |from| entries.partition_point(|(key, _)| key < from);
                 let start = from.map_or(0, before);
                 for (key, entry) in &mut entries[start..] {
                     visit(key, entry)?;
                 }
             }
-            Self::Branch(children) => {
-                let start = from.map_or(0, |from| child_index(children, from.as_slice()));
+            Self::Branch(children, heads) => {
+                let start = from.map_or(0, |from| heads.find(children, from.as_slice()));
                 for child in &mut children[start..] {
                     // Later children are visited from their first key on, without a search.
                     child.node.visit_mut(from.take(), visit)?;
@@ -408,17 +459,17 @@ impl TreeNode {
 
     fn count(&self, span: KeySpan<'_>, main: i64, examined: &mut usize) -> u64 {
         match self {
-            Self::Leaf(entries) => {
-                let (start, end) = span.bounds_in(entries);
+            Self::Leaf(entries, prints) => {
+                let (start, end) = span.bounds_in(entries, prints);
                 *examined += end - start;
                 let live_keys = entries[start..end]
                     .iter()
                     .filter(|(_, entry)| entry.at(main).is_some());
                 live_keys.count() as u64
             }
-            Self::Branch(children) => {
+            Self::Branch(children, heads) => {
                 let mut count = 0;
-                for (child, within) in span.divide(children) {
+                for (child, within) in span.divide(children, heads) {
                     let whole = within.from.is_none() && within.to.is_none();
                     let known = child.summary.changed <= main;
                     count += match whole && known {
@@ -433,11 +484,11 @@ impl TreeNode {
 
     fn live_keys(&self) -> u64 {
         match self {
-            Self::Leaf(entries) => {
+            Self::Leaf(entries, _) => {
                 let live_keys = entries.iter().map(|(_, entry)| exists(entry));
                 live_keys.sum::<i64>().unsigned_abs()
             }
-            Self::Branch(children) => children.iter().map(|child| child.summary.live_keys).sum(),
+            Self::Branch(children, _) => children.iter().map(|child| child.summary.live_keys).sum(),
         }
     }
 }
@@ -447,8 +498,8 @@ impl Child {
     /// change.
     fn new(node: TreeNode, changed: i64) -> Self {
         let first = match &node {
-            TreeNode::Leaf(entries) => entries[0].0.clone(),
-            TreeNode::Branch(children) => children[0].first.clone(),
+            TreeNode::Leaf(entries, _) => entries[0].0.clone(),
+            TreeNode::Branch(children, _) => children[0].first.clone(),
         };
         let live_keys = node.live_keys();
         Self {
@@ -461,20 +512,25 @@ impl Child {
 
 impl KeySpan<'_> {
     /// Returns the range of entries of a leaf that the span covers.
-    fn bounds_in(&self, entries: &[(Key, KeyIndex)]) -> (usize, usize) {
-        let before =
-            |bound| entries.partition_point(|(key, _)| compare(key.as_slice(), bound).is_lt());
+    fn bounds_in(&self, entries: &[LeafEntry], prints: &Fingerprints) -> (usize, usize) {
+        let before = |bound| {
+            prints
+                .search(entries, bound)
+                .unwrap_or_else(|position| position)
+        };
         let start = self.from.map_or(0, before);
         let end = self.to.map_or(entries.len(), before);
         (start, end.max(start))
     }
 
     /// Returns the children that the span covers, each with the bounds that can lie within it.
-    fn divide(self, children: &[Child]) -> impl Iterator<Item = (&Child, Self)> {
-        let first = self.from.map_or(0, |from| child_index(children, from));
-        let end = self.to.map_or(children.len(), |to| {
-            children.partition_point(|child| compare(child.first.as_slice(), to).is_lt())
-        });
+    fn divide<'c>(
+        self,
+        children: &'c [Child],
+        heads: &KeyHeads,
+    ) -> impl Iterator<Item = (&'c Child, Self)> {
+        let first = self.from.map_or(0, |from| heads.find(children, from));
+        let end = (self.to).map_or(children.len(), |to| heads.find(children, to) + 1);
         (first..end).map(move |position| {
             let from = self.from.filter(|_| position == first);
             let to = self.to.filter(|_| position + 1 == end);
@@ -487,79 +543,46 @@ fn exists(entry: &KeyIndex) -> i64 {
     i64::from(entry.latest().is_some())
 }
 
-fn find_position(entries: &[(Key, KeyIndex)], key: &[u8]) -> Result<usize, usize> {
-    let behind = count_up_to(entries, |(at, _)| at.as_slice(), key);
-    let last = behind.checked_sub(1);
-    last.filter(|last| compare(entries[*last].0.as_slice(), key).is_eq())
-        .ok_or(behind)
-}
-
-/// Returns the number of items whose keys are not above `key`.
-///
-/// A binary search of a large index waits for memory at each comparison, twice for a long key. This
-/// search has two rounds, and each first loads all of its keys, which the processor does in
-/// parallel.
-#[inline]
-fn count_up_to<T>(items: &[T], key_of: impl Fn(&T) -> &[u8], key: &[u8]) -> usize {
-    let load = |sum: u8, item: &T| sum ^ load(key_of(item));
-    let is_up_to = |item: &T| compare(key_of(item), key).is_le();
-    let (blocks, _) = items.as_chunks::<BLOCK_ITEMS>();
-    black_box(blocks.iter().map(|[.., last]| last).fold(0, load));
-    let start = BLOCK_ITEMS * blocks.partition_point(|[.., last]| is_up_to(last));
-    let block = &items[start..items.len().min(start + BLOCK_ITEMS - 1)];
-    black_box(block.iter().fold(0, load));
-    start + block.partition_point(is_up_to)
-}
-
-/// Reads both ends of a key, which brings it into the cache.
-#[inline]
-fn load(key: &[u8]) -> u8 {
-    match key {
-        [first, .., last] => first ^ last,
-        [] | [_] => 0,
-    }
-}
-
-/// Like `find_position`, but first compares with the last entry at the end of the tree, because new
-/// keys are likely to arrive in order.
-fn position_in_order(entries: &[(Key, KeyIndex)], key: &[u8], last: bool) -> Result<usize, usize> {
+/// Returns the position of a key in a leaf, or else the position for its insertion. First compares
+/// with the last entry at the end of the tree, because new keys are likely to arrive in order.
+fn position_in_order(
+    entries: &[LeafEntry],
+    prints: &Fingerprints,
+    key: &[u8],
+    last: bool,
+) -> Result<usize, usize> {
     match entries.last() {
         Some((end, _)) if last && compare(end.as_slice(), key).is_lt() => Err(entries.len()),
-        Some(_) | None => find_position(entries, key),
+        Some(_) | None => prints.search(entries, key),
     }
 }
 
-/// Returns the index of the child whose key range contains the key.
-fn child_index(children: &[Child], key: &[u8]) -> usize {
-    count_up_to(children, |child| child.first.as_slice(), key).saturating_sub(1)
-}
-
-/// Like `child_index`, but first compares with the last child at the end of the tree, because new
-/// keys are likely to arrive in order.
-fn child_in_order(children: &[Child], key: &[u8], last: bool) -> usize {
+/// Returns the position of the child whose key range contains the key. First compares with the last
+/// child at the end of the tree.
+fn child_in_order(children: &[Child], heads: &KeyHeads, key: &[u8], last: bool) -> usize {
     match children.last() {
         Some(end) if last && compare(end.first.as_slice(), key).is_le() => children.len() - 1,
-        Some(_) | None => child_index(children, key),
+        Some(_) | None => heads.find(children, key),
     }
 }
 
 /// Inserts an item. Returns the new right neighbour if the node was split.
-fn add<T>(items: &mut Vec<T>, find_position: usize, item: T, last: bool) -> Option<Vec<T>> {
-    let mut right = split(items, find_position, last);
-    match (&mut right, find_position.checked_sub(items.len())) {
+fn add<T>(items: &mut Vec<T>, position: usize, item: T, last: bool) -> Option<Vec<T>> {
+    let mut right = split(items, position, last);
+    match (&mut right, position.checked_sub(items.len())) {
         (Some(right), Some(behind)) => right.insert(behind, item),
-        (Some(_) | None, _) => items.insert(find_position, item),
+        (Some(_) | None, _) => items.insert(position, item),
     }
     right
 }
 
 /// Splits a full node before an insertion and returns the right half. Returns `None` if the node is
 /// not full.
-fn split<T>(items: &mut Vec<T>, find_position: usize, last: bool) -> Option<Vec<T>> {
+fn split<T>(items: &mut Vec<T>, position: usize, last: bool) -> Option<Vec<T>> {
     if items.len() < node_max() {
         return None;
     }
-    let at = match (find_position == items.len(), last) {
+    let at = match (position == items.len(), last) {
         (true, true) => items.len(),
         // More keys may arrive in order here, but others follow this node.
         (true, false) => items.len() * 3 / 4,
@@ -571,15 +594,16 @@ fn split<T>(items: &mut Vec<T>, find_position: usize, last: bool) -> Option<Vec<
 }
 
 /// Removes a child that became empty, or merges it with a neighbour if it is less than a quarter
-/// full and both together are at most half full.
-fn rebalance(children: &mut Vec<Child>, find_position: usize) {
-    let len = children[find_position].node.len();
+/// full and both together are at most half full. Returns true if the children have changed.
+fn rebalance(children: &mut Vec<Child>, position: usize) -> bool {
+    let count = children.len();
+    let len = children[position].node.len();
     if len == 0 {
-        children.remove(find_position);
+        children.remove(position);
     } else if len < node_max() / 4 {
-        let left = match find_position + 1 < children.len() {
-            true => find_position,
-            false => find_position.saturating_sub(1),
+        let left = match position + 1 < children.len() {
+            true => position,
+            false => position.saturating_sub(1),
         };
         let merged_len = children[left..]
             .iter()
@@ -594,6 +618,7 @@ fn rebalance(children: &mut Vec<Child>, find_position: usize) {
         }
     }
     shrink_node(children);
+    children.len() < count
 }
 
 /// Releases unused capacity of a node.

@@ -138,6 +138,34 @@ proptest! {
             prop_assert_eq!(found, model);
         }
     }
+
+    /// Goal: keys are found and ordered if they share prefixes and heads, end within either, or end
+    /// in zeros like the padding of a head. Method: keys of runs of two bytes.
+    #[test]
+    fn keys_with_equal_heads_are_found(
+        keys in prop::collection::vec(prop::collection::vec((0..2_u8, 1..10_usize), 1..5), 1..200),
+    ) {
+        let key = |runs: &Vec<(u8, usize)>| -> Vec<u8> {
+            runs.iter().flat_map(|(byte, length)| vec![*byte; *length]).collect()
+        };
+        let keys: Vec<Vec<u8>> = keys.iter().map(key).collect();
+        let (mut tree, mut model) = (Tree::default(), BTreeMap::new());
+        for (key, main) in keys.iter().step_by(2).zip(1..) {
+            let at = Revision::new(main, 0);
+            let changed = tree.upsert(key, main, |it| it.put(at, 0), || KeyIndex::created(at, 0));
+            prop_assert_eq!(changed.is_some(), model.insert(key, main).is_some());
+        }
+        tree.check();
+        let all = tree.get_all(&keys.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        for (key, together) in keys.iter().zip(all) {
+            let found = tree.get(key).and_then(|(_, entry)| entry.latest());
+            prop_assert_eq!(found, together.and_then(KeyIndex::latest));
+            prop_assert_eq!(found.map(|meta| meta.modified), model.get(key).copied());
+            let span = KeySpan { from: Some(key), to: None };
+            let later = model.keys().filter(|at| **at >= key).count();
+            prop_assert_eq!(tree.count(span, i64::MAX, &mut 0), later as u64);
+        }
+    }
 }
 
 /// Goal: keys inserted in order fill their nodes.
@@ -152,7 +180,7 @@ fn keys_in_order_fill_the_leaves() {
         tree.check();
     }
     let mut node = &tree.root;
-    while let TreeNode::Branch(children) = node {
+    while let TreeNode::Branch(children, _) = node {
         assert_eq!(children.len(), NODE_MAX);
         node = &children[0].node;
     }

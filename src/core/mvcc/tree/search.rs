@@ -1,0 +1,140 @@
+//! Searches within one node of the index.
+//!
+//! A search of a large index mostly waits for memory, and each long key is on another page. So each
+//! node has a compact summary of its keys, with which a search reads about one of them.
+//!
+//! Invariant: a summary only selects candidates. Equal fingerprints or heads cost comparisons, and
+//! never change a result.
+
+use std::{cmp::Ordering, hint::black_box};
+
+use super::{Child, LeafEntry, NODE_MAX};
+use crate::{
+    kernel::{
+        Digest,
+        order::{compare, head},
+    },
+    mvcc::key::Key,
+};
+
+/// Number of items between two keys that the first round of `count_up_to` compares. The square root
+/// of `NODE_MAX` gives both rounds the same size.
+const BLOCK_ITEMS: usize = NODE_MAX.isqrt();
+
+/// One byte of the hash of each key of a leaf, in the order of its entries. The rest is zero.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Fingerprints([u8; NODE_MAX]);
+
+/// Beginnings of the first keys of the children of a branch. The first child is omitted, because it
+/// has no lower bound.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct KeyHeads {
+    /// Common prefix of the keys.
+    prefix: Key,
+    /// Eight bytes of each key after the prefix.
+    heads: Box<[u64]>,
+}
+
+impl Fingerprints {
+    pub fn new(entries: &[LeafEntry]) -> Self {
+        let print = |(key, _): &LeafEntry| fingerprint(key.as_slice());
+        Self(std::array::from_fn(|at| entries.get(at).map_or(0, print)))
+    }
+
+    /// Returns the entries that have the fingerprint of a key, with their positions.
+    pub fn candidates<'e>(
+        &self,
+        entries: &'e [LeafEntry],
+        key: &[u8],
+    ) -> impl Iterator<Item = (usize, &'e LeafEntry)> {
+        let wanted = fingerprint(key);
+        let prints = self.0[..entries.len()].iter().enumerate();
+        let equal = prints.filter(move |(_, print)| **print == wanted);
+        equal.map(|(at, _)| (at, &entries[at]))
+    }
+
+    /// Returns the position of a key.
+    pub fn find(&self, entries: &[LeafEntry], key: &[u8]) -> Option<usize> {
+        let mut candidates = self.candidates(entries, key);
+        candidates.find_map(|(at, (found, _))| (found.as_slice() == key).then_some(at))
+    }
+
+    /// Returns the position of a key, or else the position for its insertion.
+    pub fn search(&self, entries: &[LeafEntry], key: &[u8]) -> Result<usize, usize> {
+        let behind = || count_up_to(entries, |(at, _)| at.as_slice(), key);
+        self.find(entries, key).ok_or_else(behind)
+    }
+
+    /// Adds a key to a leaf that was not full.
+    pub fn insert(&mut self, position: usize, key: &[u8]) {
+        self.0.copy_within(position..NODE_MAX - 1, position + 1);
+        self.0[position] = fingerprint(key);
+    }
+
+    pub fn remove(&mut self, position: usize) {
+        self.0.copy_within(position + 1.., position);
+        self.0[NODE_MAX - 1] = 0;
+    }
+}
+
+impl KeyHeads {
+    pub fn new(children: &[Child]) -> Self {
+        let keys = children.iter().skip(1).map(|child| child.first.as_slice());
+        let [first, last] =
+            [keys.clone().next(), keys.clone().next_back()].map(Option::unwrap_or_default);
+        let length = first.iter().zip(last).take_while(|(a, b)| a == b).count();
+        Self {
+            prefix: Key::from(&first[..length]),
+            heads: keys.map(|key| head(&key[length..])).collect(),
+        }
+    }
+
+    /// Returns the position of the child whose key range contains the key.
+    pub fn find(&self, children: &[Child], key: &[u8]) -> usize {
+        let prefix = self.prefix.as_slice();
+        let (start, rest) = key.split_at(prefix.len().min(key.len()));
+        match compare(start, prefix) {
+            Ordering::Less => 0,
+            Ordering::Greater => self.heads.len(),
+            Ordering::Equal => {
+                let wanted = head(rest);
+                // Unlike a binary search, this loads all cache lines in parallel.
+                let below = self.heads.iter().filter(|at| **at < wanted).count();
+                let equal = self.heads[below..].iter().take_while(|at| **at == wanted);
+                let candidates = &children[1 + below..][..equal.count()];
+                below + count_up_to(candidates, |child| child.first.as_slice(), key)
+            }
+        }
+    }
+}
+
+fn fingerprint(key: &[u8]) -> u8 {
+    let mut digest = Digest::EMPTY;
+    digest.bytes(key);
+    digest.value().to_be_bytes()[0]
+}
+
+/// Returns the number of items whose keys are not above `key`.
+///
+/// The search has two rounds. Each first loads all of its keys, which the processor does in
+/// parallel.
+#[inline]
+fn count_up_to<T>(items: &[T], key_of: impl Fn(&T) -> &[u8], key: &[u8]) -> usize {
+    let load = |sum: u8, item: &T| sum ^ load(key_of(item));
+    let is_up_to = |item: &T| compare(key_of(item), key).is_le();
+    let (blocks, _) = items.as_chunks::<BLOCK_ITEMS>();
+    black_box(blocks.iter().map(|[.., last]| last).fold(0, load));
+    let start = BLOCK_ITEMS * blocks.partition_point(|[.., last]| is_up_to(last));
+    let block = &items[start..items.len().min(start + BLOCK_ITEMS - 1)];
+    black_box(block.iter().fold(0, load));
+    start + block.partition_point(is_up_to)
+}
+
+/// Reads both ends of a key, which brings it into the cache.
+#[inline]
+pub(super) fn load(key: &[u8]) -> u8 {
+    match key {
+        [first, .., last] => first ^ last,
+        [] | [_] => 0,
+    }
+}
