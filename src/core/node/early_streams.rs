@@ -4,31 +4,27 @@
 //! until the member serves. If that takes longer than the call timeout, the stream ends with an
 //! error, so that the client tries another member.
 //!
-//! Invariant: at most `HELD_BYTES_MAX` of requests are held. A further one ends its stream.
+//! Invariant: `streams` and `requests` have the same streams.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::mail::{Mail, WatchesInput};
-use crate::{
-    bound,
-    kernel::{
-        ApiError, Context, Credentials, Effect, Event, Instant, StreamId, StreamItem, StreamRequest,
-    },
+use super::{
+    held_requests::HeldRequests,
+    mail::{Mail, WatchesInput},
 };
+use crate::kernel::{ApiError, Context, Credentials, Event, Instant, StreamId};
 
 /// Held streams, in the order of their ids.
 #[derive(Debug)]
 pub(super) struct EarlyStreams {
     streams: BTreeMap<StreamId, EarlyStream>,
-    /// Sum of the `held_bytes` of all requests.
-    bytes: usize,
+    requests: HeldRequests,
     timeout: Duration,
 }
 
 #[derive(Debug)]
 struct EarlyStream {
     credentials: Credentials,
-    requests: Vec<StreamRequest>,
     deadline: Instant,
 }
 
@@ -37,7 +33,7 @@ impl EarlyStreams {
     pub(super) fn new(timeout: Duration) -> Self {
         Self {
             streams: BTreeMap::new(),
-            bytes: 0,
+            requests: HeldRequests::default(),
             timeout,
         }
     }
@@ -51,23 +47,22 @@ impl EarlyStreams {
             } => {
                 let early = EarlyStream {
                     credentials,
-                    requests: Vec::new(),
                     deadline: cx.now.after(self.timeout),
                 };
                 self.streams.insert(stream, early);
+                self.requests.open(stream);
             }
             Event::StreamItem { stream, item } => {
                 // The stream is missing here if this member has already ended it.
-                if let Some(early) = self.streams.get_mut(&stream) {
-                    self.bytes += item.held_bytes();
-                    early.requests.push(item);
-                }
-                if self.bytes > bound!(limits::HELD_BYTES_MAX) {
-                    self.end(stream, ApiError::TooManyRequests, cx);
+                if self.requests.contains(stream)
+                    && let Some(ended) = self.requests.push(stream, item, cx)
+                {
+                    self.streams.remove(&ended);
                 }
             }
             Event::StreamClosed { stream } if self.streams.contains_key(&stream) => {
-                self.remove(stream);
+                self.streams.remove(&stream);
+                self.requests.take(stream);
             }
             Event::StreamCredit { .. } => {}
             event @ (Event::Call { .. }
@@ -86,7 +81,6 @@ impl EarlyStreams {
     /// Passes all streams to the watch actor once the member serves. Returns true if there were
     /// any.
     pub(super) fn release(&mut self, cx: &mut Context<'_, Mail>) -> bool {
-        self.bytes = 0;
         let streams = std::mem::take(&mut self.streams);
         let any = !streams.is_empty();
         for (stream, early) in streams {
@@ -95,7 +89,7 @@ impl EarlyStreams {
                 stream,
                 credentials,
             }));
-            for item in early.requests {
+            for item in self.requests.take(stream).expect("the stream is held") {
                 cx.send(Mail::Watches(WatchesInput::Item { stream, item }));
             }
         }
@@ -114,31 +108,14 @@ impl EarlyStreams {
         };
         let expired: Vec<StreamId> = self.streams.iter().filter_map(expired).collect();
         for stream in expired {
-            self.end(stream, ApiError::Timeout, cx);
+            self.streams.remove(&stream);
+            self.requests.end(stream, ApiError::Timeout, cx);
         }
     }
 
     /// Asserts every invariant.
     pub(super) fn check(&self) {
-        let requests = self.streams.values().flat_map(|early| &early.requests);
-        let bytes: usize = requests.map(StreamRequest::held_bytes).sum();
-        assert_eq!(bytes, self.bytes, "held requests are counted once");
-        assert!(bytes <= bound!(limits::HELD_BYTES_MAX));
-    }
-
-    fn end(&mut self, stream: StreamId, error: ApiError, cx: &mut Context<'_, Mail>) {
-        self.remove(stream);
-        let item = StreamItem::End(error);
-        cx.emit(Effect::Stream { stream, item });
-    }
-
-    fn remove(&mut self, stream: StreamId) {
-        if let Some(early) = self.streams.remove(&stream) {
-            self.bytes -= early
-                .requests
-                .iter()
-                .map(StreamRequest::held_bytes)
-                .sum::<usize>();
-        }
+        assert_eq!(self.streams.len(), self.requests.len());
+        self.requests.check();
     }
 }

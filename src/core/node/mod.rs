@@ -21,6 +21,7 @@ mod consistency;
 mod early_streams;
 pub(crate) mod force_new_cluster;
 pub mod frontend;
+mod held_requests;
 mod id_map;
 pub(crate) mod integrity;
 pub(crate) mod journal;

@@ -8,21 +8,21 @@
 //!
 //! Invariants: at most one barrier is in progress. Requests of a held stream are queued behind it.
 //! The number and size of held requests are limited, and calls beyond the limits are decided on
-//! the local state. A request beyond them on a held stream ends that stream.
+//! the local state.
 
 use std::collections::BTreeMap;
 
 use fated_proto::etcdserverpb::AlarmType;
 
-use super::mail::{FrontendInput, Mail};
+use super::{
+    held_requests::HeldRequests,
+    mail::{FrontendInput, Mail},
+};
 use crate::{
     apply::{StateMachine, cost, txn},
     backend::Backend,
     bound,
-    kernel::{
-        ApiError, CallId, Context, Credentials, Effect, Event, Identity, Request, StreamId,
-        StreamItem, StreamRequest, limits,
-    },
+    kernel::{ApiError, CallId, Context, Credentials, Event, Identity, Request, StreamId, limits},
     membership::parse_urls,
     requests,
 };
@@ -41,11 +41,9 @@ pub(super) struct Refusals {
     /// Lowest number that the barrier in progress does not cover. `None` without a barrier.
     round_end: Option<u64>,
     /// Requests that arrived on the held streams that are still open.
-    stream_requests: BTreeMap<StreamId, Vec<StreamRequest>>,
+    stream_requests: HeldRequests,
     /// Size of the held calls.
     bytes: usize,
-    /// Sum of the `held_bytes` of `stream_requests`.
-    stream_bytes: usize,
 }
 
 /// A held request.
@@ -100,30 +98,22 @@ impl Refusals {
                 stream,
                 credentials,
             } if has_unknown_token(&credentials, machine) && self.has_space() => {
-                self.stream_requests.insert(stream, Vec::new());
+                self.stream_requests.open(stream);
                 DeferredRequest::Stream {
                     stream,
                     credentials,
                 }
             }
-            Event::StreamItem { stream, item } => {
-                let Some(requests) = self.stream_requests.get_mut(&stream) else {
-                    return Some(Event::StreamItem { stream, item });
-                };
-                self.stream_bytes += item.held_bytes();
-                requests.push(item);
-                if self.stream_bytes > bound!(limits::HELD_BYTES_MAX) {
-                    self.take_requests(stream);
-                    let item = StreamItem::End(ApiError::TooManyRequests);
-                    cx.emit(Effect::Stream { stream, item });
-                }
+            Event::StreamItem { stream, item } if self.stream_requests.contains(stream) => {
+                self.stream_requests.push(stream, item, cx);
                 return None;
             }
             Event::StreamClosed { stream } => {
-                return self.take_requests(stream).is_none().then_some(event);
+                return self.stream_requests.take(stream).is_none().then_some(event);
             }
             Event::Cancel { call } => return (!self.remove_call(call)).then_some(event),
             event @ (Event::StreamOpened { .. }
+            | Event::StreamItem { .. }
             | Event::StreamCredit { .. }
             | Event::LeaderRequired { .. }
             | Event::LinkUp { .. }
@@ -180,14 +170,12 @@ impl Refusals {
                     stream,
                     credentials,
                 } => {
-                    let Some(requests) = self.take_requests(stream) else {
+                    if let Some(error) = barrier_error {
+                        self.stream_requests.end(stream, error, cx);
+                    }
+                    let Some(requests) = self.stream_requests.take(stream) else {
                         continue;
                     };
-                    if let Some(error) = barrier_error {
-                        let item = StreamItem::End(error);
-                        cx.emit(Effect::Stream { stream, item });
-                        continue;
-                    }
                     released.push(Event::StreamOpened {
                         stream,
                         credentials,
@@ -221,16 +209,6 @@ impl Refusals {
         self.held.len() < bound!("requests that wait to be refused", HELD_REQUESTS_MAX)
     }
 
-    /// Stops holding a stream. Returns its requests, or `None` if it is not held.
-    fn take_requests(&mut self, stream: StreamId) -> Option<Vec<StreamRequest>> {
-        let requests = self.stream_requests.remove(&stream)?;
-        self.stream_bytes -= requests
-            .iter()
-            .map(StreamRequest::held_bytes)
-            .sum::<usize>();
-        Some(requests)
-    }
-
     /// Removes a cancelled call. Returns true if the call was held.
     fn remove_call(&mut self, cancelled: CallId) -> bool {
         let number = self.numbers.remove(&cancelled);
@@ -248,12 +226,8 @@ impl Refusals {
 
     /// Asserts every invariant.
     pub(super) fn check(&self) {
-        assert!(
-            self.round_end.is_some() || (self.held.is_empty() && self.stream_requests.is_empty())
-        );
-        let requests = self.stream_requests.values().flatten();
-        let stream_bytes: usize = requests.map(StreamRequest::held_bytes).sum();
-        assert!(stream_bytes <= bound!(limits::HELD_BYTES_MAX));
+        assert!(self.round_end.is_some() || self.held.len() + self.stream_requests.len() == 0);
+        self.stream_requests.check();
         let bytes = self
             .numbers
             .values()
@@ -262,8 +236,8 @@ impl Refusals {
                 DeferredRequest::Stream { .. } => unreachable!("only calls have a number"),
             });
         assert_eq!(
-            (bytes.sum::<usize>(), stream_bytes),
-            (self.bytes, self.stream_bytes),
+            bytes.sum::<usize>(),
+            self.bytes,
             "held requests are counted once"
         );
     }

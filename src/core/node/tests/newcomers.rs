@@ -76,6 +76,7 @@ impl TestCluster {
     }
 }
 
+/// Goal: the stream with the most requests ends, and not the one that crosses the limit.
 #[test]
 fn a_member_without_data_holds_a_limited_size_of_watch_requests() {
     let mut world = TestCluster::new(3, NodeConfig::default());
@@ -85,7 +86,7 @@ fn a_member_without_data_holds_a_limited_size_of_watch_requests() {
     world.flood_stream(0, (first, Credentials::default()), &key, 60);
     world.flood_stream(0, (second, Credentials::default()), &key, 4);
     let end = StreamItem::End(ApiError::TooManyRequests);
-    assert_eq!(world.streams, [(second, end)]);
+    assert_eq!(world.streams, [(first, end)]);
 }
 
 fn revision(answer: &Result<Response, ApiError>) -> Option<i64> {
