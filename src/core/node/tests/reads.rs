@@ -260,9 +260,8 @@ fn a_range_is_authorized_again_at_its_end() {
     assert_eq!(world.response(call), Err(ApiError::UserEmpty));
 }
 
-/// Goal: a range whose records are replaced by a snapshot returns the new state as a whole.
-#[test]
-fn a_range_restarts_after_an_installation() {
+/// Returns a cluster in which a member that lags needs a snapshot, its leader and a follower.
+fn cluster_with_a_short_log() -> (TestCluster, usize, usize) {
     let config = NodeConfig {
         snapshot_count: 5,
         catchup_entries: 0,
@@ -271,7 +270,13 @@ fn a_range_restarts_after_an_installation() {
     let mut world = filled(3, config);
     world.run_for(SECOND);
     let leader = world.leader().unwrap();
-    let behind = (leader + 1) % 3;
+    (world, leader, (leader + 1) % 3)
+}
+
+/// Goal: a range whose records are replaced by a snapshot returns the new state as a whole.
+#[test]
+fn a_range_restarts_after_an_installation() {
+    let (mut world, leader, behind) = cluster_with_a_short_log();
     let call = world.send_and_hold(behind, Request::Range(all_keys()));
     world.cut_off.insert(behind);
     world.reset_links(leader, behind);
@@ -291,15 +296,7 @@ fn a_range_restarts_after_an_installation() {
 /// Goal: a physical compaction ends if a snapshot completes it. Method: a range delays its slices.
 #[test]
 fn an_installation_completes_a_physical_compaction() {
-    let config = NodeConfig {
-        snapshot_count: 5,
-        catchup_entries: 0,
-        ..NodeConfig::default()
-    };
-    let mut world = filled(3, config);
-    world.run_for(SECOND);
-    let leader = world.leader().unwrap();
-    let behind = (leader + 1) % 3;
+    let (mut world, leader, behind) = cluster_with_a_short_log();
     world.send_and_hold(behind, Request::Range(all_keys()));
     world.put(leader, "other", "v").unwrap();
     let (revision, physical) = (world.state_machine(leader).store().revision(), true);
