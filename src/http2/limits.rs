@@ -8,9 +8,12 @@ pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// received data is credited at once.
 pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Bytes of the requests of one client that the service has not read yet. Beyond it, a stream with
-/// more than one frame of unread data is reset with ENHANCE_YOUR_CALM, which gRPC clients report as
-/// RESOURCE_EXHAUSTED.
+/// more than `SMALL_REQUEST_BYTES` of unread data is reset with ENHANCE_YOUR_CALM, which gRPC
+/// clients report as RESOURCE_EXHAUSTED.
 pub const CLIENT_REQUEST_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// Bytes of a request that is accepted beyond that limit. The 50,000 calls that a connection may
+/// have need less memory than the limit allows.
+pub const SMALL_REQUEST_BYTES: usize = 4 * 1024;
 /// Bytes of responses buffered for writing to one client. Beyond it, responses are not copied to
 /// the buffer, and new calls are deferred.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 128 * 1024;

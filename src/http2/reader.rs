@@ -237,7 +237,7 @@ impl<V: CallService> FrameReader<V> {
         } else if !stream.count_body_bytes(data.len(), end_stream) {
             Some(ErrorCode::Protocol)
         } else if state.unread_bytes > limits::CLIENT_REQUEST_BYTES_MAX
-            && stream.unread_bytes > frame::FRAME_BYTES_MAX
+            && stream.unread_bytes > limits::SMALL_REQUEST_BYTES
         {
             Some(ErrorCode::EnhanceYourCalm)
         } else {

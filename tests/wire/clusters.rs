@@ -10,6 +10,8 @@ use fated::pb::{
     etcdserverpb::{MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest},
     v3electionpb::LeaderRequest,
 };
+use fated_core::kernel::limits;
+use tokio::{task::JoinSet, time::timeout};
 use tonic::{Code, Request, Status};
 
 use super::{
@@ -69,6 +71,43 @@ async fn leader_of(servers: &[Server]) -> (usize, Vec<u64>) {
         }
         assert!(started_at.elapsed() < TIMEOUT, "nobody leads");
     }
+}
+
+/// Goal: the large requests of one connection leave room for those of another. Method: without a
+/// quorum, a client sends reads that need no response permit, until one of them is refused.
+#[tokio::test]
+async fn one_connection_does_not_fill_the_budget_of_large_requests() {
+    const KEY_BYTES: usize = 60_000;
+    let mut servers = spawn_members(3, "--election-timeout=3000");
+    servers[0].wait_ready().await;
+    let (greedy, mut other) = (servers[0].connect().await, servers[0].connect().await);
+    // A new member may complete a put before it serves local reads.
+    other.kv.range(range(true)).await.expect("it serves");
+    servers[1..].iter_mut().for_each(Server::kill);
+    let count = RangeRequest {
+        key: vec![b'k'; KEY_BYTES].into(),
+        count_only: true,
+        ..Default::default()
+    };
+    let mut calls = JoinSet::new();
+    for _ in 0..limits::PROPOSAL_BYTES_MAX / KEY_BYTES * 5 / 4 {
+        let (mut kv, count) = (greedy.kv.clone(), count.clone());
+        calls.spawn(async move { kv.range(count).await });
+        // Otherwise the client would interleave the frames of all requests.
+        tokio::task::yield_now().await;
+    }
+    let first = timeout(TIMEOUT, calls.join_next()).await.expect("in time");
+    let ended = first.unwrap().unwrap().expect_err("there is no quorum");
+    // On a slow machine, the first calls end before the last ones arrive.
+    assert!(
+        ended.code() == Code::ResourceExhausted || timed_out(&ended),
+        "{ended}"
+    );
+    let local = RangeRequest {
+        serializable: true,
+        ..count
+    };
+    other.kv.range(local).await.expect("the budget has room");
 }
 
 /// Goal: followers, and a member without a quorum, return the exact errors. Method: sends leader

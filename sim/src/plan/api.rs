@@ -22,6 +22,7 @@ const BOUNDS: &[(&str, u64, u64)] = &[
     ("RANGE_FIRST_BYTES", 512, 1 << 10),
     ("RANGE_PIECE_BYTES", 64, 256),
     ("SMALL_READ_KEYS", 2, 8),
+    ("fast path bytes", 1, 4 << 10),
     ("long transfer", 64, 64),
     ("lock scans", 1, 3),
 ];

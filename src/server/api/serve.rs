@@ -504,9 +504,15 @@ impl http2::CallService for Connection {
         if !context.share.admits_call() {
             return Err(message); // The slow path rejects the call.
         }
+        let Ok(reserved) = context.share.reserve_fast_path(&message) else {
+            return Err(message);
+        };
         let call = (context.service.services).begin(plan, message, &context.permits)?;
         let call = Arc::clone(&context.share).during(call);
-        Ok(call.map(move |(reply, permit)| (context.hold_if_large(reply), permit)))
+        Ok(call.map(move |(reply, permit)| {
+            drop(reserved);
+            (context.hold_if_large(reply), permit)
+        }))
     }
 
     fn stream_handler(

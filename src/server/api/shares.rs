@@ -20,7 +20,7 @@ use fated_core::{
     kernel::{ApiError, limits},
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError},
     time::{sleep, timeout},
 };
 
@@ -37,6 +37,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(7);
 const STALL_CHECKS: u32 = 20;
 /// Running calls of one connection. Further unary calls are rejected with TooManyRequests.
 const CLIENT_CALLS_MAX: usize = limits::CALLS_MAX / 4;
+/// Bytes of the large requests of one connection that run on the fast path. Further ones take the
+/// slow path, where they wait for a permit before they are read.
+const CLIENT_FAST_PATH_BYTES_MAX: usize = limits::PROPOSAL_BYTES_MAX / 8;
 
 tokio::task_local! {
     /// Share of the connection whose call the current task serves.
@@ -69,6 +72,8 @@ fn shares() -> [usize; 5] {
 #[derive(Debug)]
 pub(super) struct ClientShare {
     permits: [Arc<Semaphore>; 5],
+    /// One permit for each byte of `CLIENT_FAST_PATH_BYTES_MAX`.
+    fast_path_bytes: Arc<Semaphore>,
     pub unsent: Arc<UnsentResponses>,
     pub activity: Arc<TransferActivity>,
 }
@@ -77,6 +82,10 @@ impl ClientShare {
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
             permits: shares().map(|count| Arc::new(Semaphore::new(count))),
+            fast_path_bytes: Arc::new(Semaphore::new(bound!(
+                "fast path bytes",
+                CLIENT_FAST_PATH_BYTES_MAX
+            ))),
             unsent: Arc::default(),
             activity: Arc::default(),
         })
@@ -101,6 +110,20 @@ impl ClientShare {
     /// to the share, so no other counter is needed.
     pub fn admits_call(self: &Arc<Self>) -> bool {
         Arc::strong_count(self) <= CLIENT_CALLS_MAX
+    }
+
+    /// Counts an encoded request of the fast path until the result is dropped. Small ones need no
+    /// permit. Fails if the call must take the slow path.
+    pub fn reserve_fast_path(
+        &self,
+        message: &[u8],
+    ) -> Result<Option<OwnedSemaphorePermit>, TryAcquireError> {
+        if message.len() < bound!(limits::LARGE_REQUEST_BYTES) {
+            return Ok(None);
+        }
+        let bytes = u32::try_from(message.len()).unwrap_or(u32::MAX);
+        let permits = Arc::clone(&self.fast_path_bytes);
+        permits.try_acquire_many_owned(bytes).map(Some)
     }
 
     /// Waits until the connection may hold one more of the resource.
