@@ -299,9 +299,6 @@ impl<V: CallService> FrameReader<V> {
             && let Ok(response) = self.service.begin(plan, body.slice(PREFIX_BYTES..))
         {
             let responder = StreamResponder::new(self.shared.clone(), id);
-            // Without the box, the task would have room for the future twice, and be copied several
-            // times. That costs a tenth of a small call.
-            let response = Box::pin(response);
             let task = tokio::spawn(async move {
                 let (reply, _permit) = response.await;
                 responder.reply(reply).await;
@@ -443,7 +440,7 @@ impl<V: CallService> FrameReader<V> {
             self.spawn_slow_path(&mut stream, id, &prepared);
             state.calls_started += 1;
         }
-        state.streams.insert(id, stream);
+        state.streams.insert(id, Box::new(stream));
         if defers {
             state.defer(id, &prepared);
         }

@@ -42,7 +42,8 @@ impl<P: CallPlan> StreamResponder<P> {
                 // Fails only if the stream has been reset.
                 let _ = self.message(message).await;
             }
-            Reply::Response(response) => self.response(*response, &Method::POST).await,
+            // Boxed, so that the task of every other call stays small.
+            Reply::Response(response) => Box::pin(self.response(*response, &Method::POST)).await,
         }
     }
 

@@ -27,7 +27,8 @@ pub trait CallService: Clone + Send + 'static {
     /// equal plans during a connection.
     fn plan(&self, header: &RequestHeader) -> Option<Self::Plan>;
 
-    /// Starts a unary call. Returns the message if the call must take the slow path.
+    /// Starts a unary call. Returns the message if the call must take the slow path. The future is
+    /// copied several times, so a large one should be boxed.
     fn begin(
         &self,
         plan: &Self::Plan,

@@ -60,7 +60,9 @@ impl GoAwayPhase {
                 *self = Self::Draining;
             }
         }
-        if matches!(self, Self::Draining) && !shared.lock().streams.values().any(delays_drain) {
+        if matches!(self, Self::Draining)
+            && !shared.lock().streams.values().any(|it| delays_drain(it))
+        {
             reader.service.on_drained();
             *self = Self::Drained;
         }

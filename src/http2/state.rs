@@ -63,7 +63,7 @@ impl<P: CallPlan> SharedConnection<P> {
 #[derive(Debug)]
 pub(super) struct ConnectionState<P: CallPlan> {
     pub out: SendBuffer,
-    pub streams: BTreeMap<u32, Http2Stream<P>>,
+    pub streams: BTreeMap<u32, Box<Http2Stream<P>>>,
     pub encoder: HeaderEncoder,
     /// Send window of the connection in bytes.
     pub window: i64,
@@ -458,7 +458,7 @@ impl<P: CallPlan> ConnectionState<P> {
         }
     }
 
-    fn release_stream(&mut self, mut stream: Http2Stream<P>) {
+    fn release_stream(&mut self, mut stream: Box<Http2Stream<P>>) {
         stream.wake_reader();
         stream.wake_sender();
         self.release_deferred(&mut stream);
@@ -525,7 +525,7 @@ mod tests {
             let inbound = RequestSink::Chunks(VecDeque::new(), None);
             state
                 .streams
-                .insert(id, Http2Stream::new(inbound, 100, None));
+                .insert(id, Box::new(Http2Stream::new(inbound, 100, None)));
             assert!(state.poll_send_capacity(id, 10, &mut cx).is_pending());
             state.reset(id, ErrorCode::Refused);
         }

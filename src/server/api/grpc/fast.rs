@@ -147,7 +147,8 @@ impl GrpcServices {
         let (api, credentials, timeout) =
             (self.api.clone(), plan.credentials.current(), plan.timeout);
         let permits = permits.clone();
-        Ok(async move {
+        // Boxed here, because each caller that wraps the future would copy its 3 KB.
+        Ok(Box::pin(async move {
             // Pinned in place, so that this future contains it only once.
             let future = pin!(async {
                 let class = call.permit_class();
@@ -168,7 +169,7 @@ impl GrpcServices {
                     }),
             };
             (reply(call_metrics, response), permit)
-        })
+        }))
     }
 }
 
