@@ -25,6 +25,17 @@ pub enum ReadOp {
     HashBuckets,
 }
 
+impl ReadOp {
+    /// Returns true if the read belongs to a range that is larger than a page, or to a hash.
+    pub fn is_bulk(&self) -> bool {
+        match self {
+            Self::Records(read) => read.is_bulk,
+            Self::Sort(_) => false,
+            Self::HashHistory(_) | Self::HashBuckets => true,
+        }
+    }
+}
+
 /// Result of a [`ReadOp`].
 #[derive(Clone, Debug)]
 pub enum ReadOutcome {
@@ -79,6 +90,8 @@ pub struct RecordsRead {
     pub(crate) keys_only: bool,
     /// Whether to return the records in decoded form too.
     pub(crate) decode: bool,
+    /// Whether earlier parts of the range have more than `RANGE_FIRST_BYTES`.
+    pub(crate) is_bulk: bool,
     /// Size of the encoded records in bytes after which the read ends.
     pub(crate) bytes_max: usize,
 }

@@ -1,21 +1,27 @@
 //! I/O queues. Each has its own thread, which runs the operations in order and reports each ticket
 //! exactly once. The read queue has several threads, of which any idle one runs the next operation.
 
+mod channel;
+
 use std::{
     fmt, io,
     num::NonZero,
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicUsize, Ordering},
-        mpsc::{Sender, channel},
     },
+    task::Waker,
     thread,
 };
 
 use fated_core::kernel::{DiskError, DiskOp, DiskOutcome, Event, IoQueue, Ticket};
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::metrics::{DiskMeasurement, Metrics};
+use self::channel::OperationChannel;
+use super::{
+    metrics::{DiskMeasurement, Metrics},
+    time_slice::TimeSlice,
+};
 
 /// Maximum number of read workers. The event loop copies the index entries for all of them.
 const READ_WORKERS_MAX: usize = 4;
@@ -59,7 +65,7 @@ pub(super) struct IoQueues {
 #[derive(Debug, Default)]
 struct ReadWorkers {
     /// Common queue of the threads. `None` if there are none.
-    operations: Option<Sender<(Ticket, DiskOp)>>,
+    operations: Option<OperationChannel>,
     threads: Vec<thread::JoinHandle<()>>,
 }
 
@@ -76,7 +82,7 @@ impl Drop for ReadWorkers {
 /// Handle to one running I/O queue.
 #[derive(Debug)]
 struct IoQueueHandle {
-    operations: Sender<(Ticket, DiskOp)>,
+    operations: OperationChannel,
     worker: Arc<Mutex<QueueWorker>>,
     /// Number of submitted operations whose completion has not been reported yet.
     in_flight: Arc<AtomicUsize>,
@@ -108,21 +114,20 @@ impl IoQueues {
         })
     }
 
-    pub(super) fn submit(&self, ticket: Ticket, op: DiskOp) {
+    /// Queues an operation. If a waker is returned, the operation may not start before its use.
+    #[must_use]
+    pub(super) fn submit(&self, ticket: Ticket, op: DiskOp) -> Option<Waker> {
         let queue = match op.queue() {
             IoQueue::Wal => &self.wal,
             IoQueue::Segments => &self.segments,
             IoQueue::Backend => &self.backend,
             IoQueue::Snapshot => &self.snapshot,
             IoQueue::Read => match &self.reads.operations {
-                Some(reads) => {
-                    let sent = reads.send((ticket, op));
-                    return sent.expect("the read workers run until the host is dropped");
-                }
+                Some(reads) => return reads.send(ticket, op),
                 None => &self.snapshot,
             },
         };
-        queue.submit(ticket, op);
+        queue.submit(ticket, op)
     }
 
     /// Returns true if the completion of all operations on the log's queue has been reported.
@@ -141,12 +146,9 @@ impl IoQueues {
 }
 
 impl IoQueueHandle {
-    fn submit(&self, ticket: Ticket, op: DiskOp) {
+    fn submit(&self, ticket: Ticket, op: DiskOp) -> Option<Waker> {
         self.in_flight.fetch_add(1, Ordering::AcqRel);
-        // The thread of an I/O queue ends only with the process or after a panic, which is a bug.
-        self.operations
-            .send((ticket, op))
-            .expect("the I/O thread runs until the host is dropped");
+        self.operations.send(ticket, op)
     }
 }
 
@@ -192,7 +194,7 @@ fn start(
     events: UnboundedSender<Event>,
     metrics: Metrics,
 ) -> io::Result<IoQueueHandle> {
-    let (operations, receiver) = channel::<(Ticket, DiskOp)>();
+    let receiver = OperationChannel::default();
     let failure = None;
     let worker = QueueWorker {
         inner,
@@ -200,7 +202,7 @@ fn start(
         metrics,
     };
     let queue = IoQueueHandle {
-        operations,
+        operations: receiver.clone(),
         worker: Arc::new(Mutex::new(worker)),
         in_flight: Arc::default(),
     };
@@ -208,7 +210,7 @@ fn start(
     thread::Builder::new()
         .name(format!("io-{name}"))
         .spawn(move || {
-            while let Ok((ticket, op)) = receiver.recv() {
+            while let Some((ticket, op)) = receiver.receive() {
                 let outcome = lock(&worker).run(op);
                 if events.send(Event::DiskDone { ticket, outcome }).is_err() {
                     return; // the event loop has ended
@@ -231,25 +233,21 @@ fn start_read_workers(
     workers: Vec<Box<dyn IoWorker>>,
     events: &UnboundedSender<Event>,
 ) -> io::Result<ReadWorkers> {
-    if workers.is_empty() {
-        return Ok(ReadWorkers::default());
-    }
-    let (operations, receiver) = channel::<(Ticket, DiskOp)>();
-    let receiver = Arc::new(Mutex::new(receiver));
-    let mut started = ReadWorkers {
-        operations: Some(operations),
-        threads: Vec::new(),
-    };
+    let mut started = ReadWorkers::default();
     for (number, mut worker) in workers.into_iter().enumerate() {
-        let (receiver, events) = (Arc::clone(&receiver), events.clone());
-        // The lock is released before the operation runs.
-        let next = move || lock(&receiver).recv();
+        let receiver = started.operations.get_or_insert_default().clone();
+        let events = events.clone();
         let thread = thread::Builder::new()
             .name(format!("io-read-{number}"))
             .spawn(move || {
                 // Writes and small reads go first if the cores are busy.
                 fated_platform::lower_thread_priority();
-                while let Ok((ticket, op)) = next() {
+                let mut time_slice = TimeSlice::start();
+                while let Some((ticket, op)) = receiver.receive() {
+                    // Before pages, this would raise the 99th percentile of Kubernetes' lists.
+                    if matches!(&op, DiskOp::Read { read } if read.is_bulk()) {
+                        time_slice.maybe_yield();
+                    }
                     let outcome = worker.run(op);
                     if events.send(Event::DiskDone { ticket, outcome }).is_err() {
                         return; // the event loop has ended
@@ -313,7 +311,8 @@ mod tests {
         let submitted: Vec<Ticket> = (1..=6).map(Ticket::new).collect();
         for ticket in &submitted {
             let read = Arc::new(fated_core::kernel::ReadOp::HashBuckets);
-            queue.send((*ticket, DiskOp::Read { read })).unwrap();
+            let waker = queue.send(*ticket, DiskOp::Read { read });
+            waker.into_iter().for_each(Waker::wake);
         }
         let mut reported = Vec::new();
         let collect = async {
@@ -347,7 +346,8 @@ mod tests {
         let queue = queue.unwrap();
         for number in 1..=4 {
             let before = SegmentId::new(number);
-            queue.submit(Ticket::new(number), DiskOp::WalRemove { before });
+            let waker = queue.submit(Ticket::new(number), DiskOp::WalRemove { before });
+            waker.into_iter().for_each(Waker::wake);
         }
         let outcomes: Vec<bool> = (0..4)
             .map(|_| match done.blocking_recv() {

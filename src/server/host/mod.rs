@@ -49,7 +49,8 @@ use std::{
 use fated_core::{
     host::port::Host,
     kernel::{
-        ApiError, CallId, Effect, Event, Instant, Response, StreamId, StreamItem, WallTime, limits,
+        ApiError, CallId, DiskOp, Effect, Event, Instant, Response, StreamId, StreamItem, Ticket,
+        WallTime, limits,
     },
 };
 use serde_json::json;
@@ -111,6 +112,8 @@ pub struct TokioHost {
     /// Output of the running step for each API thread. With one thread, this is empty, and
     /// `responder` receives the output at once.
     batches: Vec<Vec<ClientOutput>>,
+    /// I/O threads to wake when the core is released. Empty with one API thread.
+    io_wakers: Vec<Waker>,
     log: Log,
     metrics: Metrics,
     /// Duration above which a step is logged.
@@ -143,6 +146,7 @@ impl TokioHost {
             links,
             responder,
             batches: Vec::new(),
+            io_wakers: Vec::new(),
             log,
             metrics: metrics.clone(),
             slow_step: None,
@@ -251,12 +255,19 @@ impl TokioHost {
         }
     }
 
+    fn submit(&mut self, ticket: Ticket, op: DiskOp) {
+        match self.io_queues.submit(ticket, op) {
+            Some(waker) if self.batches.is_empty() => waker.wake(),
+            waker => self.io_wakers.extend(waker),
+        }
+    }
+
     /// Runs the deferred write on this thread if no events are waiting, or else submits it to its
     /// queue.
     fn run_deferred_write(&mut self) -> Option<Event> {
         let (ticket, op) = self.inline_writes.take()?;
         if !self.events.is_empty() {
-            self.io_queues.submit(ticket, op);
+            self.submit(ticket, op);
             return None;
         }
         let start_time = std::time::Instant::now();
@@ -311,13 +322,13 @@ impl Host for TokioHost {
 
     fn execute(&mut self, effect: Effect) {
         if let Some((ticket, op)) = self.inline_writes.on_effect(&effect) {
-            self.io_queues.submit(ticket, op);
+            self.submit(ticket, op);
         }
         match effect {
             Effect::Disk { ticket, op } => {
                 let idle = self.io_queues.wal_is_idle();
                 if let Some(op) = self.inline_writes.try_defer(ticket, op, idle) {
-                    self.io_queues.submit(ticket, op);
+                    self.submit(ticket, op);
                 }
             }
             Effect::Link(op) => self.links.execute(op),

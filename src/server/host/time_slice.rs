@@ -1,16 +1,15 @@
-//! Makes the event loop yield its CPU core to other processes regularly.
+//! Makes a busy thread yield its CPU core regularly.
 //!
-//! While large responses are sent, the event loop never waits. A client process that the scheduler
-//! has assigned to the same core would then receive its response only after the next scheduler
-//! tick, several milliseconds later.
+//! While large responses are read and sent, the read workers and the event loop never wait. A
+//! client process or the thread of the log that the scheduler has assigned to the same core would
+//! then run only after the next scheduler tick, several milliseconds later.
 
 use std::{
     thread,
     time::{Duration, Instant},
 };
 
-/// Time after which the event loop yields. Long enough to make the cost of the system call
-/// negligible.
+/// Time after which a thread yields. Long enough to make the cost of the system call negligible.
 const TIME_SLICE: Duration = Duration::from_micros(200);
 
 /// Time of the last yield of this thread.

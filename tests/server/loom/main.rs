@@ -67,6 +67,10 @@ impl SharedCore for EchoCore {
     fn responses(&mut self) -> &mut [Vec<Message>] {
         &mut self.responses
     }
+
+    fn take_wakers(&mut self) -> Vec<std::task::Waker> {
+        Vec::new()
+    }
 }
 
 #[derive(Clone, Copy)]

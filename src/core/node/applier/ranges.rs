@@ -471,6 +471,7 @@ impl<B: Backend> Applier<B> {
                 skip: part.read,
                 keys_only: task.walk.is_keys_only(),
                 decode: matches!(task.kind, RangeKind::Chunk(_)),
+                is_bulk: task.walk.bytes() > limits::RANGE_FIRST_BYTES,
                 bytes_max: self.ranges.part.bytes_max,
             };
             part.ticket = Some(self.submit_read(ReadOp::Records(read), cx));

@@ -87,6 +87,10 @@ impl<M: MemberMachine> SharedCore for HostedMachine<M> {
     fn responses(&mut self) -> &mut [Vec<ClientOutput>] {
         &mut self.host.batches
     }
+
+    fn take_wakers(&mut self) -> Vec<Waker> {
+        mem::take(&mut self.host.io_wakers)
+    }
 }
 
 /// The core as all threads see it.

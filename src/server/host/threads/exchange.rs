@@ -34,6 +34,9 @@ pub(super) trait SharedCore {
 
     /// Returns the responses of the last step, indexed by thread. The caller removes them.
     fn responses(&mut self) -> &mut [Vec<Self::Response>];
+
+    /// Removes and returns the wakers of the I/O threads that have work from the last step.
+    fn take_wakers(&mut self) -> Vec<Waker>;
 }
 
 /// Limits of an exchange, in events.
@@ -117,7 +120,8 @@ impl<C: SharedCore> Exchange<C> {
             stepped(&core);
             // The mailboxes are filled before the release, which keeps the order of two steps. The
             // threads are woken after it, so that the core does not wait for system calls.
-            let wakers = self.distribute(thread, core.responses());
+            let mut wakers = core.take_wakers();
+            wakers.extend(self.distribute(thread, core.responses()));
             let requester = self.release(core, is_running);
             wakers.into_iter().for_each(Waker::wake);
             steps += 1;
