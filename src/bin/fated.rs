@@ -10,9 +10,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Number of `mi_option_purge_delay` in mimalloc's list of options.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-/// Delay in milliseconds before mimalloc returns freed memory to the system. Arenas use ten times
-/// this delay. Large responses allocate and free the same memory repeatedly, and unmapping it each
-/// time would block the event loop for about 5 ms.
+/// Delay in milliseconds before mimalloc returns freed memory to the system. Large responses
+/// allocate and free the same memory repeatedly, and unmapping it each time would block the event
+/// loop for about 5 ms. The default of one second adds about 15 MiB to the peak.
 const PURGE_DELAY_MS: std::ffi::c_long = 100;
 
 fn main() -> std::process::ExitCode {
