@@ -30,6 +30,6 @@ pub use address_space::conserve_address_space;
 pub use system::{UNCACHED, detach_map, prefetch, release_pages, reserve};
 #[cfg(feature = "process")]
 pub use system::{
-    lock_memory, lower_thread_priority, platform_signals, process_metrics, set_tcp_timeout,
-    thread_times,
+    lock_memory, lower_thread_priority, memory_bytes, platform_signals, process_metrics,
+    set_tcp_timeout, thread_times,
 };

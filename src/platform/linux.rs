@@ -52,6 +52,37 @@ pub fn thread_times() -> Option<[std::time::Duration; 2]> {
     Some([nanos.next()??, nanos.next()??].map(std::time::Duration::from_nanos))
 }
 
+/// Returns the memory that this process may use: that of the machine, or the lowest limit of its
+/// control groups.
+#[cfg(feature = "process")]
+pub fn memory_bytes() -> Option<u64> {
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limits = memory_limit_files(&groups).filter_map(|path| {
+        // Version 2 writes `max` for a group without a limit.
+        std::fs::read_to_string(path).ok()?.trim().parse().ok()
+    });
+    let machine = rustix::system::sysinfo();
+    let machine = u128::from(machine.totalram) * u128::from(machine.mem_unit);
+    limits.chain(u64::try_from(machine)).min()
+}
+
+/// Returns the files with the memory limits of the listed control groups and of their parents.
+#[cfg(feature = "process")]
+fn memory_limit_files(groups: &str) -> impl Iterator<Item = String> {
+    let hierarchies =
+        groups
+            .lines()
+            .filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
+                ("", group) => Some(("", group, "memory.max")),
+                ("memory", group) => Some(("/memory", group, "memory.limit_in_bytes")),
+                _ => None,
+            });
+    hierarchies.flat_map(|(mount, group, file)| {
+        let groups = std::path::Path::new(group).ancestors();
+        groups.map(move |group| format!("/sys/fs/cgroup{mount}{}", group.join(file).display()))
+    })
+}
+
 /// Locks all current and future pages in memory once they have been accessed.
 #[cfg(feature = "process")]
 pub fn lock_memory() -> io::Result<()> {
@@ -90,6 +121,19 @@ mod tests {
     use rustix::net::sockopt;
 
     /// Goal: the system accepts the time limits of a connection.
+    #[test]
+    fn memory_limits_are_read_from_both_versions_of_control_groups() {
+        let files = Vec::from_iter(super::memory_limit_files("5:cpu:/a\n4:memory:/b\n0::/c\n"));
+        let expected = [
+            "/sys/fs/cgroup/memory/b/memory.limit_in_bytes",
+            "/sys/fs/cgroup/memory/memory.limit_in_bytes",
+            "/sys/fs/cgroup/c/memory.max",
+            "/sys/fs/cgroup/memory.max",
+        ];
+        assert_eq!(files, expected);
+        assert!((1 << 26..1 << 50).contains(&super::memory_bytes().unwrap()));
+    }
+
     #[test]
     fn tcp_time_limits_are_applied() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

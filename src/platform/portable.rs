@@ -47,6 +47,14 @@ pub fn thread_times() -> Option<[std::time::Duration; 2]> {
     None
 }
 
+/// Returns the memory of the machine.
+#[cfg(feature = "process")]
+pub fn memory_bytes() -> Option<u64> {
+    // SAFETY: `sysconf` only reads a setting of the system.
+    let setting = |name| u64::try_from(unsafe { libc::sysconf(name) }).ok();
+    setting(libc::_SC_PHYS_PAGES)?.checked_mul(setting(libc::_SC_PAGESIZE)?)
+}
+
 /// Fails: there is no portable function to lock all memory.
 #[cfg(feature = "process")]
 pub fn lock_memory() -> io::Result<()> {
