@@ -198,12 +198,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
                     Poll::Pending => self.poll_close(cx),
                 };
             }
-            let backpressure = {
-                let mut state = self.shared.lock();
-                let stall = state.deferred.check_stall(self.close_timeout, cx);
-                stall.map_or_else(Backpressure::Disconnect, |()| state.backpressure())
-            };
-            match backpressure {
+            match self.backpressure(cx) {
                 Backpressure::None => {}
                 Backpressure::Resume if self.reader.start_deferred() => cx.waker().wake_by_ref(),
                 Backpressure::Resume => {}
@@ -220,6 +215,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
                 return Poll::Pending;
             }
         }
+    }
+
+    /// Reports the memory of the connection, and returns the action that its limits require.
+    fn backpressure(&self, cx: &mut Context<'_>) -> Backpressure {
+        let mut state = self.shared.lock();
+        let bytes = state.memory_bytes() + self.reader.memory_bytes() + self.partial_frame.len();
+        if let Poll::Ready(reason) = self.reader.service.poll_memory(bytes, cx) {
+            let error = ConnectionError(ErrorCode::EnhanceYourCalm, reason.as_bytes());
+            return Backpressure::Disconnect(error);
+        }
+        let stall = state.deferred.check_stall(self.close_timeout, cx);
+        stall.map_or_else(Backpressure::Disconnect, |()| state.backpressure())
     }
 
     /// Waits until the remaining output is written. Discards received data meanwhile, because the
@@ -293,6 +300,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
         state.end_streams();
         frame::put_goaway(state.out.frame_buffer(), last, reason, message);
         drop(state);
+        self.reader.release_blocks();
         self.closing = true;
         self.closed_with_error = true;
         if !message.is_empty() {

@@ -117,6 +117,11 @@ impl<P: CallPlan> HandlerStream<P> {
         }
     }
 
+    /// Returns the number of received bytes that are not yet processed.
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
     /// Processes received data. `ended` is true for the last data of the stream.
     pub fn on_data(&mut self, mut data: &[u8], ended: bool) -> HandlerProgress {
         let mut credit = 0;

@@ -53,7 +53,7 @@ impl<P: CallPlan> HttpBody for RequestBody<P> {
         if let RequestSink::Chunks(pieces, reader) = &mut stream.inbound {
             if let Some(piece) = pieces.pop_front() {
                 state.credit_stream_window(self.stream, piece.len());
-                return Poll::Ready(Some(Ok(Frame::data(piece))));
+                return Poll::Ready(Some(Ok(Frame::data(piece.freeze()))));
             }
             if !ended {
                 *reader = Some(cx.waker().clone());

@@ -14,14 +14,15 @@
 //! `driver` reads frames and writes output. `reader` processes each frame. `state` is shared by the
 //! driver and the response tasks. `responder` sends responses. `inbound` is the body of a request.
 //! `handler` serves streams on the fast path. `deferred` stores calls of clients that do not read
-//! their responses. `shutdown` ends a connection without a failed call.
+//! their responses. `memory` estimates what a connection holds. `shutdown` ends a connection
+//! without a failed call.
 //!
 //! Invariants:
 //! - An invalid frame ends its stream or the connection with the error code of the RFC. No input
 //!   causes a panic.
-//! - Frames are always read. The memory used by one connection is bounded by its windows, by the
-//!   length of a header block, and by the limits `CLIENT_*` in `limits`. Beyond them, the stream is
-//!   reset or the connection is closed with the reason.
+//! - Frames are always read. Beyond the limits `CLIENT_*` in `limits`, the stream is reset or the
+//!   connection is closed with the reason. The service limits the remaining memory, which grows
+//!   with the number of streams, in [`CallService::poll_memory`].
 //! - Unread request data occupies only the window of its stream, so a call that waits never blocks
 //!   the data of another call (RFC 9113 section 5.2.2).
 //! - Small messages, such as lease renewals, are sent before large ones that wait.
@@ -36,6 +37,7 @@ mod hpack;
 mod huffman;
 mod inbound;
 pub mod limits;
+mod memory;
 mod outbox;
 mod ping_limit;
 mod rapid_reset;
@@ -43,6 +45,7 @@ mod reader;
 mod request_header;
 mod responder;
 mod service;
+mod settings;
 mod shutdown;
 mod state;
 

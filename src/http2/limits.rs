@@ -11,8 +11,7 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// more than `SMALL_REQUEST_BYTES` of unread data is reset with ENHANCE_YOUR_CALM, which gRPC
 /// clients report as RESOURCE_EXHAUSTED.
 pub const CLIENT_REQUEST_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Bytes of a request that is accepted beyond that limit. The 50,000 calls that a connection may
-/// have need less memory than the limit allows.
+/// Bytes of a request that is accepted beyond that limit, so that small calls are still served.
 pub const SMALL_REQUEST_BYTES: usize = 4 * 1024;
 /// Bytes of responses buffered for writing to one client. Beyond it, responses are not copied to
 /// the buffer, and new calls are deferred.
@@ -41,6 +40,8 @@ pub const DEFERRED_CALL_BYTES: usize = 512;
 pub const HEADER_FIELDS_BYTES_MAX: usize = 1024 * 1024;
 /// Number of header fields of one request. Requests with more receive status 431.
 pub const HEADER_FIELDS_MAX: usize = 16 * 1024;
+/// Estimated memory of one decoded header field, without its name and value.
+pub const HEADER_FIELD_BYTES: usize = 160;
 /// Encoded bytes of a header block. A longer one closes the connection, because later blocks cannot
 /// be decoded without it.
 pub const HEADER_BLOCK_BYTES_MAX: usize = 2 * 1024 * 1024;

@@ -2,12 +2,12 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BytesMut};
 use http::{HeaderMap, StatusCode};
 use tonic::body::Body;
 
 use super::{
-    CallPlan, CallService, ConnectionConfig,
+    CallService, ConnectionConfig,
     deferred::Backpressure,
     driver::ConnectionError,
     frame::{self, ErrorCode, FrameHeader, setting},
@@ -19,6 +19,7 @@ use super::{
     request_header,
     responder::StreamResponder,
     service::PreparedCall,
+    settings::{apply_setting, set_window},
     shutdown,
     state::{ConnectionState, Http2Stream, RequestSink, SharedConnection},
 };
@@ -31,6 +32,9 @@ use crate::{
 const UNARY_BYTES_MAX: usize = 64 * 1024;
 // A request that has used up its window has either left the fast path or causes a window update.
 const _: () = assert!(2 * UNARY_BYTES_MAX <= limits::STREAM_WINDOW_BYTES_MIN as usize);
+/// Size in bytes below which a piece of unread data is extended by the next frame. A piece for each
+/// small frame would take many times the memory of its data.
+const PIECE_BYTES_MIN: usize = 1024;
 const PRIORITY_BYTES: usize = 5;
 /// Maximum number of SETTINGS frames per read. Each may require an update of every stream.
 const SETTINGS_MAX: u32 = 100;
@@ -83,9 +87,9 @@ const fn connection_error(reason: ErrorCode) -> ConnectionError {
     ConnectionError(reason, b"")
 }
 
-const PROTOCOL: ConnectionError = connection_error(ErrorCode::Protocol);
+pub(super) const PROTOCOL: ConnectionError = connection_error(ErrorCode::Protocol);
 const FRAME_SIZE: ConnectionError = connection_error(ErrorCode::FrameSize);
-const FLOW_CONTROL: ConnectionError = connection_error(ErrorCode::FlowControl);
+pub(super) const FLOW_CONTROL: ConnectionError = connection_error(ErrorCode::FlowControl);
 
 impl<V: CallService> FrameReader<V> {
     pub fn new(service: V, config: ConnectionConfig, shared: SharedConnection<V::Plan>) -> Self {
@@ -133,12 +137,24 @@ impl<V: CallService> FrameReader<V> {
             match &stream.inbound {
                 RequestSink::Unary(..) => self.start_unary(&mut state, id, &prepared),
                 RequestSink::Chunks(..) | RequestSink::Handler(_) | RequestSink::Discard => {
-                    self.spawn_slow_path(stream, id, &prepared);
+                    self.spawn_slow_path(&mut state, id, &prepared);
                     state.calls_started += 1;
                 }
             }
         }
         state.backpressure() == Backpressure::Resume
+    }
+
+    /// Returns the estimated memory of the incomplete and of the cached header block in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        let cached = self.cached_block.as_ref();
+        self.block.as_ref().map_or(0, |it| it.bytes.capacity())
+            + cached.map_or(0, |(block, call)| block.len() + call.memory_bytes)
+    }
+
+    /// Frees these blocks, because no further frame is processed.
+    pub fn release_blocks(&mut self) {
+        (self.block, self.cached_block) = (None, None);
     }
 
     /// Returns true if the server is stopping and all streams have ended.
@@ -250,13 +266,16 @@ impl<V: CallService> FrameReader<V> {
         stream.ended = end_stream;
         match &mut stream.inbound {
             RequestSink::Chunks(pieces, _) => {
-                if !data.is_empty() {
-                    pieces.push_back(Bytes::copy_from_slice(data));
+                match pieces.back_mut() {
+                    Some(last) if last.len() < PIECE_BYTES_MIN => last.extend_from_slice(data),
+                    Some(_) | None => pieces.extend((!data.is_empty()).then(|| data.into())),
                 }
                 stream.wake_reader();
             }
             RequestSink::Discard => state.credit_stream_window(header.stream, data.len()),
             RequestSink::Handler(handled) => {
+                let buffered = handled.buffered_bytes() + data.len();
+                stream.memory.on_buffered(&mut state.stream_bytes, buffered);
                 let progress = handled.on_data(data, end_stream);
                 state.apply_progress(header.stream, progress);
             }
@@ -305,6 +324,7 @@ impl<V: CallService> FrameReader<V> {
             });
             stream.inbound = RequestSink::Discard;
             stream.is_fast_path = true;
+            (stream.memory).on_fast_path(&mut state.stream_bytes, prepared);
             stream.task = Some(task.abort_handle());
             stream.unread_bytes -= body.len();
             state.unread_bytes -= body.len();
@@ -312,19 +332,21 @@ impl<V: CallService> FrameReader<V> {
         }
         let pieces = match body.is_empty() {
             true => VecDeque::new(),
-            false => VecDeque::from([body]),
+            false => VecDeque::from([body.into()]),
         };
         stream.inbound = RequestSink::Chunks(pieces, None);
-        self.spawn_slow_path(stream, id, prepared);
+        self.spawn_slow_path(state, id, prepared);
     }
 
     /// Serves a request on the slow path.
     fn spawn_slow_path(
         &self,
-        stream: &mut Http2Stream<V::Plan>,
+        state: &mut ConnectionState<V::Plan>,
         id: u32,
         prepared: &PreparedCall<V::Plan>,
     ) {
+        let stream = state.streams.get_mut(&id).expect("the stream is open");
+        (stream.memory).on_slow_path(&mut state.stream_bytes, prepared);
         let body = Body::new(inbound::RequestBody::new(self.shared.clone(), id));
         let method = prepared.header.method.clone();
         let response = Box::pin(self.service.respond(prepared.header.request(body)));
@@ -434,14 +456,19 @@ impl<V: CallService> FrameReader<V> {
         let mut stream = Http2Stream::new(inbound, state.stream_window, length);
         stream.ended = end_stream;
         stream.header_bytes = header_bytes;
-        let begins = plan.is_none();
-        let defers = begins && !state.can_start_call() && !self.service.is_urgent(&prepared.header);
-        if begins && !defers {
-            self.spawn_slow_path(&mut stream, id, &prepared);
-            state.calls_started += 1;
+        let total = &mut state.stream_bytes;
+        match stream.inbound {
+            RequestSink::Handler(_) => stream.memory.on_fast_path(total, &prepared),
+            _ => stream.memory.on_open(total, &prepared),
         }
         state.streams.insert(id, Box::new(stream));
-        if defers {
+        if plan.is_some() {
+            return;
+        }
+        if state.can_start_call() || self.service.is_urgent(&prepared.header) {
+            self.spawn_slow_path(state, id, &prepared);
+            state.calls_started += 1;
+        } else {
             state.defer(id, &prepared);
         }
     }
@@ -457,11 +484,16 @@ impl<V: CallService> FrameReader<V> {
         if fields.truncated {
             return Ok(DecodedBlock::TooLarge);
         }
+        let memory_bytes = fields.bytes + fields.list.len() * limits::HEADER_FIELD_BYTES;
         let Ok(header) = request_header::RequestHeader::from_fields(fields.list) else {
             return Ok(DecodedBlock::Malformed);
         };
         let plan = self.service.plan(&header);
-        let prepared = Arc::new(PreparedCall { header, plan });
+        let prepared = Arc::new(PreparedCall {
+            header,
+            plan,
+            memory_bytes,
+        });
         if !fields.changed && block.len() <= CACHED_BLOCK_BYTES_MAX {
             self.cached_block = Some((block.to_vec(), Arc::clone(&prepared)));
         }
@@ -649,44 +681,4 @@ fn stream_dependency(priority: &[u8]) -> u32 {
         return 0;
     };
     u32::from_be_bytes([a, b, c, d]) & (u32::MAX >> 1)
-}
-
-fn apply_setting<P: CallPlan>(
-    state: &mut ConnectionState<P>,
-    name: u16,
-    value: u32,
-) -> Result<(), ConnectionError> {
-    match name {
-        setting::HEADER_TABLE_SIZE => state.encoder.on_table_size(value),
-        setting::ENABLE_PUSH if value > 1 => return Err(PROTOCOL),
-        setting::MAX_FRAME_SIZE => {
-            let allowed = frame::FRAME_BYTES_MAX..1 << 24;
-            if !allowed.contains(&(value as usize)) {
-                return Err(PROTOCOL);
-            }
-            // Longer frames would delay the data of other streams.
-            state.frame_max = (value as usize).min(4 * frame::FRAME_BYTES_MAX);
-        }
-        _ => {}
-    }
-    Ok(())
-}
-
-/// Sets the initial window of new streams and adjusts existing streams by the difference.
-fn set_window<P: CallPlan>(
-    state: &mut ConnectionState<P>,
-    window: i64,
-) -> Result<(), ConnectionError> {
-    if window > frame::WINDOW_MAX {
-        return Err(FLOW_CONTROL);
-    }
-    let increment = window - std::mem::replace(&mut state.stream_window, window);
-    for stream in state.streams.values_mut() {
-        stream.window += increment;
-        if stream.window > frame::WINDOW_MAX {
-            return Err(FLOW_CONTROL);
-        }
-        stream.wake_sender();
-    }
-    Ok(())
 }

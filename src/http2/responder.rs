@@ -54,15 +54,16 @@ impl<P: CallPlan> StreamResponder<P> {
                 state.finish(self.stream);
                 return Ok(());
             }
+            state.set_unsent_bytes(self.stream, message.len());
         }
-        self.reserve(0).await?;
+        self.wait_for_space().await?;
         {
             let mut state = self.shared.lock();
             state.put_ok_header(self.stream);
             state.wake_driver();
         }
         self.data(message, false).await?;
-        self.reserve(0).await?;
+        self.wait_for_space().await?;
         let mut state = self.shared.lock();
         state.put_ok_trailers(self.stream);
         state.finish(self.stream);
@@ -125,7 +126,7 @@ impl<P: CallPlan> StreamResponder<P> {
         headers: &HeaderMap,
         end_stream: bool,
     ) -> Result<(), StreamClosed> {
-        self.reserve(0).await?;
+        self.wait_for_space().await?;
         let mut state = self.shared.lock();
         state.put_header(self.stream, status, headers, end_stream);
         if end_stream {
@@ -140,25 +141,17 @@ impl<P: CallPlan> StreamResponder<P> {
     }
 
     async fn trailers(&self, trailers: &HeaderMap) -> Result<(), StreamClosed> {
-        self.reserve(0).await?;
+        self.wait_for_space().await?;
         let mut state = self.shared.lock();
         state.put_trailers(self.stream, trailers);
         state.finish_reply(self.stream);
         Ok(())
     }
 
-    /// Waits until at least one of `bytes` bytes may be sent. Returns how many may be sent.
-    async fn reserve(&self, bytes: usize) -> Result<usize, StreamClosed> {
-        reserve(&self.shared, self.stream, bytes).await
+    /// Waits until the output queue has space for headers or trailers.
+    async fn wait_for_space(&self) -> Result<usize, StreamClosed> {
+        poll_fn(|cx| self.shared.lock().poll_send_capacity(self.stream, 0, cx)).await
     }
-}
-
-async fn reserve<P: CallPlan>(
-    shared: &SharedConnection<P>,
-    stream: u32,
-    bytes: usize,
-) -> Result<usize, StreamClosed> {
-    poll_fn(|cx| shared.lock().poll_send_capacity(stream, bytes, cx)).await
 }
 
 /// Sends data as the flow-control windows permit.
@@ -168,8 +161,18 @@ pub(super) async fn send<P: CallPlan>(
     mut data: Bytes,
     end_stream: bool,
 ) -> Result<(), StreamClosed> {
+    // The whole buffer stays in memory until its last byte is sent.
+    let buffer_bytes = data.len();
     loop {
-        let count = reserve(shared, stream, data.len()).await?;
+        let count = poll_fn(|cx| {
+            let mut state = shared.lock();
+            let capacity = state.poll_send_capacity(stream, data.len(), cx);
+            if capacity.is_pending() {
+                state.set_unsent_bytes(stream, buffer_bytes);
+            }
+            capacity
+        });
+        let count = count.await?;
         let mut state = shared.lock();
         let piece = data.split_to(count);
         let last = data.is_empty();
@@ -179,6 +182,7 @@ pub(super) async fn send<P: CallPlan>(
         }
         state.wake_driver();
         if last {
+            state.set_unsent_bytes(stream, 0);
             return Ok(());
         }
     }

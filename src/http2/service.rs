@@ -1,6 +1,10 @@
 //! Interface between a connection and the application that serves its calls.
 
-use std::{fmt, time::Duration};
+use std::{
+    fmt,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -63,6 +67,12 @@ pub trait CallService: Clone + Send + 'static {
     /// Called when the client sends data during that time, such as a window update.
     fn on_delivery_progress(&self) {}
 
+    /// Receives the estimated memory of the connection in bytes, before each read from the client
+    /// and after responses have changed it. Returns a reason to close the connection.
+    fn poll_memory(&self, _bytes: usize, _cx: &mut Context<'_>) -> Poll<&'static str> {
+        Poll::Pending
+    }
+
     /// Called when a client is disconnected with this reason.
     fn on_disconnect(&self, reason: &str);
 
@@ -100,4 +110,6 @@ pub struct ConnectionConfig {
 pub(super) struct PreparedCall<P> {
     pub header: RequestHeader,
     pub plan: Option<P>,
+    /// Estimated memory of `header` in bytes.
+    pub memory_bytes: usize,
 }

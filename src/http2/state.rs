@@ -22,6 +22,7 @@ use super::{
     handler::HandlerStream,
     hpack::HeaderEncoder,
     limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES_MIN},
+    memory::StreamMemory,
     outbox::SendBuffer,
     service::PreparedCall,
 };
@@ -75,6 +76,8 @@ pub(super) struct ConnectionState<P: CallPlan> {
     pending_credit: u32,
     /// Sum of `Http2Stream::unread_bytes` over all streams.
     pub unread_bytes: usize,
+    /// Sum of `Http2Stream::memory` over all streams.
+    pub stream_bytes: usize,
     /// Streams that wait for space in `out` or in `window`, to send at most `PRIORITY_BYTES_MAX`.
     blocked_small: VecDeque<u32>,
     /// Streams that wait to send more.
@@ -112,6 +115,7 @@ pub(super) struct Http2Stream<P: CallPlan> {
     inbound_window_max: u32,
     /// Number of received bytes that are not yet processed.
     pub unread_bytes: usize,
+    pub memory: StreamMemory,
     /// Waker of the task that sends the response.
     sender: Option<Waker>,
     is_waiting: bool,
@@ -132,7 +136,7 @@ pub(super) enum RequestSink<P: CallPlan> {
     /// Buffer for a call that may take the fast path.
     Unary(Arc<PreparedCall<P>>, BytesMut),
     /// Data that waits for the reader of the body, and the reader's waker.
-    Chunks(VecDeque<Bytes>, Option<Waker>),
+    Chunks(VecDeque<BytesMut>, Option<Waker>),
     /// Handler of a stream on the fast path.
     Handler(HandlerStream<P>),
     /// The body is no longer read, and further data is discarded.
@@ -151,6 +155,7 @@ impl<P: CallPlan> Http2Stream<P> {
             pending_credit: 0,
             inbound_window_max: STREAM_WINDOW_BYTES_MIN,
             unread_bytes: 0,
+            memory: StreamMemory::default(),
             sender: None,
             is_waiting: false,
             task: None,
@@ -205,6 +210,7 @@ impl<P: CallPlan> ConnectionState<P> {
             frame_max: frame::FRAME_BYTES_MAX,
             pending_credit: 0,
             unread_bytes: 0,
+            stream_bytes: 0,
             blocked_small: VecDeque::new(),
             blocked_large: VecDeque::new(),
             deferred: DeferredCalls::new(deferred),
@@ -464,6 +470,7 @@ impl<P: CallPlan> ConnectionState<P> {
         self.release_deferred(&mut stream);
         self.stalled -= usize::from(stream.is_stalled);
         self.unread_bytes -= stream.unread_bytes;
+        self.stream_bytes -= stream.memory.bytes();
         self.wake_driver();
     }
 
