@@ -20,6 +20,7 @@ mod gateway;
 mod http1;
 mod junk;
 mod level;
+mod memory;
 mod model;
 mod odd;
 mod paths;

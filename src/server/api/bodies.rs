@@ -5,23 +5,25 @@
 //! however it was encoded. Both report their progress to an orderly stop.
 
 use std::{
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use fated_core::bound;
 use futures_util::{StreamExt, stream::unfold};
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::time::timeout;
 use tonic::{Status, body::Body};
+use tower::BoxError;
 
 use super::{
     Handle,
     drain::{DrainHold, Transfer, is_long_transfer},
+    memory::MemoryCharge,
     response_permits::{CallKind, PermitSlot},
     shares::{ClientShare, IDLE_TIMEOUT},
     unsent::UnsentResponse,
@@ -35,6 +37,21 @@ const PIECE_BYTES: usize = 64 * 1024;
 /// Returns true if a buffer of a unary response is large enough to count as unsent bytes.
 pub(super) fn is_held(buffer: &[u8]) -> bool {
     buffer.len() >= bound!(limits::RANGE_FIRST_BYTES)
+}
+
+/// Reads a whole request of at most `bytes_max` bytes, which count for its connection meanwhile.
+/// The frames are copied, because many small ones would take many times the memory of their data.
+pub(super) async fn collect<B>(body: B, bytes_max: usize) -> Result<Bytes, BoxError>
+where
+    B: HttpBody<Data = Bytes, Error: Into<BoxError>>,
+{
+    let mut body = pin!(Limited::new(body, bytes_max));
+    let (mut request, charge) = (BytesMut::new(), MemoryCharge::current());
+    while let Some(frame) = body.frame().await {
+        request.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        charge.set(request.capacity());
+    }
+    Ok(request.freeze())
 }
 
 /// Wraps the body of a request. While its sender stalls, `permit` is available to other calls.

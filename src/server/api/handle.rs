@@ -30,6 +30,7 @@ use super::{
     large::LargeReadPermits,
     limits::ApiLimits,
     login::Authenticator,
+    memory::ClientMemory,
     metrics::ApiMetrics,
     port::{ApiSystem, OperatingSystem},
     slow::{RequestTimer, SlowLog},
@@ -85,6 +86,7 @@ struct CommonState {
     v2: v2::V2State,
     internal: InternalRequests,
     drain: ClientDrain,
+    memory: Arc<ClientMemory>,
 }
 
 /// Callback that changes the log level.
@@ -198,6 +200,7 @@ impl Handle {
             v2: v2::V2State::default(),
             internal: InternalRequests::default(),
             drain: ClientDrain::default(),
+            memory: ClientMemory::new(instruments.memory_gauges()),
         };
         let shared = Arc::new(HandleInner {
             events,
@@ -259,6 +262,11 @@ impl Handle {
     /// Returns the state for requests that the API layer creates itself.
     pub(crate) fn internal(&self) -> &InternalRequests {
         &self.shared.common.internal
+    }
+
+    /// Returns the budget for the memory of client connections.
+    pub(super) fn client_memory(&self) -> &Arc<ClientMemory> {
+        &self.shared.common.memory
     }
 
     /// Returns the state of the v2 API.

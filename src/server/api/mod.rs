@@ -9,6 +9,7 @@ pub(crate) mod audit;
 mod bodies;
 mod client;
 mod compression;
+mod estimates;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 pub(crate) mod grpc;
@@ -18,6 +19,7 @@ mod internal;
 pub(crate) mod large;
 mod limits;
 mod lingering;
+mod memory;
 mod no_space;
 mod paced;
 mod pacer;

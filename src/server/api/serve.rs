@@ -1,16 +1,17 @@
 //! Accepts client connections and serves gRPC and plain HTTP on the same port.
 //!
-//! Invariants: a slow client delays neither other clients nor the accept loop. The memory used by
-//! one connection is bounded by its HTTP/2 windows and header limits.
+//! Invariants: a slow client delays neither other clients nor the accept loop. A connection
+//! holds its permit and its account of memory until its socket is closed, also as a WebSocket.
 
 use std::{
     convert::Infallible,
-    future::Future,
+    future::{Future, poll_fn},
     io,
     net::SocketAddr,
     path::PathBuf,
     pin::pin,
     sync::{Arc, Mutex},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -26,6 +27,7 @@ use fated_tls as tls;
 use fated_tls::Transport;
 use futures_util::FutureExt;
 use http::{HeaderValue, Request, Response, StatusCode, header::CONNECTION};
+use http_body_util::BodyExt;
 use hyper::{body::Incoming, server::conn::http1};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
@@ -33,6 +35,7 @@ use tokio::{
     net::UnixListener,
     sync::{OwnedSemaphorePermit, Semaphore, watch},
 };
+use tokio_util::io::InspectReader;
 use tonic::{Status, body::Body};
 
 use super::{
@@ -40,9 +43,11 @@ use super::{
     client::RemoteClient,
     compression,
     drain::DrainHold,
+    estimates::InputEstimate,
     grpc,
-    http::{TEXT, page, router},
+    http::{TEXT, page, router, websocket::UpgradeSlot},
     lingering::{LingeringSocket, UnreadBodyFlag},
+    memory::{MemoryAccount, MemoryCharge},
     placement::{ConnectionPlacement, RuntimeSocket},
     prefixed_socket::PrefixedSocket,
     read_ahead::{run_while_connected, split_socket},
@@ -270,7 +275,8 @@ impl ClientService {
         let Ok(Ok(initial_bytes)) = initial_bytes else {
             return; // The client has disconnected or has sent nothing in time.
         };
-        let share = ClientShare::new();
+        let account = self.services.handle().client_memory().open_account();
+        let share = ClientShare::with_account(Some(Arc::clone(&account)));
         let drain = self.services.handle().drain();
         drain.add_connection(&share.activity);
         if initial_bytes.starts_with(http2::PREFACE) {
@@ -291,6 +297,8 @@ impl ClientService {
                 address: client,
                 permits: ResponsePermits::default(),
                 share,
+                transport: account.charge(),
+                account,
                 hold: Mutex::new(Some(hold)),
                 service: self,
                 stop: stop.clone(),
@@ -299,19 +307,23 @@ impl ClientService {
             return;
         }
         let socket = PrefixedSocket::new(socket, initial_bytes);
-        let client = Arc::new(RemoteClient::new(
-            self.services.handle(),
-            client,
-            certificate,
-        ));
-        self.serve_http1(socket, (client, share), hold, stop).await;
+        let handle = self.services.handle().clone();
+        let remote = Arc::new(RemoteClient::new(&handle, client, certificate));
+        let input = Arc::new(InputEstimate::new(account.charge()));
+        tokio::select! {
+            biased;
+            reason = poll_fn(|cx| account.poll_eviction(cx)) => {
+                report_disconnect(&handle, client, reason);
+            }
+            () = self.serve_http1(socket, (remote, share, input), hold, stop) => {}
+        }
     }
 
     /// Serves an HTTP/1 connection until it is closed.
     async fn serve_http1<S>(
         self,
         socket: S,
-        (client, share): (Arc<RemoteClient>, Arc<ClientShare>),
+        (client, share, input): (Arc<RemoteClient>, Arc<ClientShare>, Arc<InputEstimate>),
         hold: DrainHold,
         mut stop: watch::Receiver<bool>,
     ) where
@@ -328,10 +340,18 @@ impl ClientService {
         let unread = UnreadBodyFlag::default();
         let complete = unread.clone();
         let socket = LingeringSocket::new(socket, unread.clone());
+        let (read, upgrade) = (Arc::clone(&input), UpgradeSlot::new(Arc::clone(&input)));
+        let slot = upgrade.clone();
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let (service, stop) = (self.clone(), stopping.clone());
-            let request = request.map(|body| Body::new(unread.observe(body)));
-            let request = with_client_extension(&client, request);
+            input.on_request(request.headers());
+            let input = Arc::clone(&input);
+            let request = request.map(|body| {
+                let body = unread.observe(body);
+                Body::new(body.inspect_frame(move |_| input.on_delivered(usize::MAX)))
+            });
+            let mut request = with_client_extension(&client, request);
+            request.extensions_mut().insert(slot.clone());
             let hold = service.services.handle().drain().hold();
             Arc::clone(&share).during(hold.during(async move {
                 let kind = call_kind(request.uri());
@@ -345,10 +365,11 @@ impl ClientService {
             }))
         });
         let (socket, disconnect_detector) = split_socket(socket);
+        let socket = InspectReader::new(socket, move |data: &[u8]| read.on_read(data.len()));
         let connection = builder.serve_connection(TokioIo::new(socket), service);
-        let mut connection = pin!(connection.with_upgrades());
         // Errors of the connection are ignored. Its calls are cancelled when they are dropped.
-        let serving = async {
+        let serving = async move {
+            let mut connection = pin!(connection.with_upgrades());
             tokio::select! {
                 _ = connection.as_mut() => return,
                 () = stop_notice_expired(&mut stop) => {
@@ -360,6 +381,7 @@ impl ClientService {
             let _ = connection.await;
         };
         run_while_connected(disconnect_detector, serving).await;
+        upgrade.serve().await;
     }
 
     /// Handles one request of the current connection, with deadlines for its client.
@@ -436,6 +458,9 @@ struct ConnectionContext {
     client: Arc<RemoteClient>,
     permits: ResponsePermits,
     share: Arc<ClientShare>,
+    account: Arc<MemoryAccount>,
+    /// Memory that the HTTP/2 server holds for the connection.
+    transport: MemoryCharge,
     /// Delays a stop until the connection is drained.
     hold: Mutex<Option<DrainHold>>,
     stop: watch::Receiver<bool>,
@@ -553,11 +578,21 @@ impl http2::CallService for Connection {
         *self.0.hold.lock().expect("lock is not poisoned") = None;
     }
 
-    fn on_disconnect(&self, reason: &str) {
-        let client = self.0.address.map(|client| client.to_string());
-        let instruments = self.0.service.services.handle().instruments();
-        instruments.on_disconnect(client.as_deref().unwrap_or("unix socket"), reason);
+    fn poll_memory(&self, bytes: usize, cx: &mut Context<'_>) -> Poll<&'static str> {
+        self.0.transport.set(bytes);
+        self.0.account.poll_eviction(cx)
     }
+
+    fn on_disconnect(&self, reason: &str) {
+        // The streams have ended, although the socket stays open until the reason is sent.
+        self.0.transport.set(0);
+        report_disconnect(self.0.service.services.handle(), self.0.address, reason);
+    }
+}
+
+fn report_disconnect(handle: &Handle, client: Option<SocketAddr>, reason: &str) {
+    let client = client.map(|client| client.to_string());
+    (handle.instruments()).on_disconnect(client.as_deref().unwrap_or("unix socket"), reason);
 }
 
 /// Reads until the bytes match the HTTP/2 preface or differ from it.

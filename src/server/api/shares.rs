@@ -24,7 +24,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{drain::TransferActivity, unsent::UnsentResponses};
+use super::{drain::TransferActivity, memory::MemoryAccount, unsent::UnsentResponses};
 
 /// Time without progress after which a client loses a resource for which others wait. Shorter than
 /// `WAIT_TIMEOUT`, so that their calls succeed.
@@ -59,41 +59,65 @@ pub(super) enum SharedResource {
     ForwardedCall,
     /// v2 request with `wait=true`.
     LongPoll,
+    /// Chunk of a `RangeStream` that is being read.
+    ChunkRead,
 }
 
 /// Returns the number that one connection may hold, in the order of [`SharedResource`].
-fn shares() -> [usize; 5] {
+fn shares() -> [usize; 6] {
     let large_reads = bound!(limits::LARGE_READS_MAX) * 3 / 4;
     let snapshots = limits::SNAPSHOTS_OPEN_MAX / 4;
-    [large_reads, snapshots, 1, 8, limits::V2_WAITS_MAX / 4]
+    let chunks = bound!(limits::CLIENT_RESPONSES_MAX);
+    [
+        large_reads,
+        snapshots,
+        1,
+        8,
+        limits::V2_WAITS_MAX / 4,
+        chunks,
+    ]
 }
 
 /// Resources that one connection holds.
 #[derive(Debug)]
 pub(super) struct ClientShare {
-    permits: [Arc<Semaphore>; 5],
+    permits: [Arc<Semaphore>; 6],
     /// One permit for each byte of `CLIENT_FAST_PATH_BYTES_MAX`.
     fast_path_bytes: Arc<Semaphore>,
     pub unsent: Arc<UnsentResponses>,
     pub activity: Arc<TransferActivity>,
+    /// `None` for a call without a connection.
+    account: Option<Arc<MemoryAccount>>,
 }
 
 impl ClientShare {
+    /// Creates the share of a call without a connection.
     pub fn new() -> Arc<Self> {
+        Self::with_account(None)
+    }
+
+    pub fn with_account(account: Option<Arc<MemoryAccount>>) -> Arc<Self> {
+        let charge = account.as_ref().map(MemoryAccount::charge);
         Arc::new(Self {
             permits: shares().map(|count| Arc::new(Semaphore::new(count))),
             fast_path_bytes: Arc::new(Semaphore::new(bound!(
                 "fast path bytes",
                 CLIENT_FAST_PATH_BYTES_MAX
             ))),
-            unsent: Arc::default(),
+            unsent: Arc::new(UnsentResponses::new(charge.unwrap_or_default())),
             activity: Arc::default(),
+            account,
         })
     }
 
     /// Returns the share of the current call. A call without a connection gets a share of its own.
     pub fn current() -> Arc<Self> {
         (CURRENT_SHARE.try_with(Arc::clone)).unwrap_or_else(|_| Self::new())
+    }
+
+    /// Returns the account for the memory of the current call.
+    pub fn current_account() -> Option<Arc<MemoryAccount>> {
+        CURRENT_SHARE.try_with(|share| share.account.clone()).ok()?
     }
 
     /// Returns the bytes of large responses that the client of the current call has not taken.

@@ -28,7 +28,7 @@ use prost::{
 };
 use tonic::Status;
 
-use super::{metrics::WatchMetrics, status};
+use super::{estimates::WatchEstimate, memory::MemoryCharge, metrics::WatchMetrics, status};
 
 /// Target size of one piece in bytes. The last response in a piece may exceed it.
 pub(super) const PIECE_BYTES: usize = 32 * 1024;
@@ -50,6 +50,9 @@ pub(super) struct StreamBacklog {
     /// Time at which the queue last became non-empty.
     pub since: Instant,
     pub reader: Option<Waker>,
+    /// Memory of the responses in `items` that no other stream shares.
+    pub unshared: MemoryCharge,
+    pub watches: WatchEstimate,
 }
 
 /// Item of a watch stream, sent by the core, or by the API layer if the client's request stream
@@ -123,6 +126,14 @@ impl QueuedItem {
             Self::Shared(_, shared, bytes) => Some((&shared.response, *bytes)),
             Self::Large(large) => Some((&large.response, large.bytes)),
             Self::End(_) => None,
+        }
+    }
+
+    /// Returns the estimated memory that no other stream shares.
+    pub fn unshared_bytes(&self) -> usize {
+        match self {
+            Self::Response(_, bytes) => size_of::<rpc::WatchResponse>() + *bytes as usize,
+            Self::Shared(..) | Self::Large(_) | Self::End(_) => 0,
         }
     }
 
@@ -208,6 +219,8 @@ impl StreamQueue {
             items: VecDeque::new(),
             since: Instant::now(),
             reader: None,
+            unshared: MemoryCharge::current(),
+            watches: WatchEstimate::new(MemoryCharge::current()),
         }))
     }
 
@@ -259,6 +272,10 @@ impl StreamQueue {
         if backlog.items.is_empty() {
             backlog.since = Instant::now();
         }
+        if let QueuedItem::Response(response, _) = &queued {
+            backlog.watches.on_response(response);
+        }
+        backlog.unshared.add(queued.unshared_bytes());
         let overtakes = !backlog.items.is_empty() && mutant!("stream-responses-swapped");
         let position = backlog.items.len() - usize::from(overtakes);
         backlog.items.insert(position, queued);
@@ -269,7 +286,11 @@ impl StreamQueue {
 
     /// Removes the waiting items, also one that was taken in part.
     pub fn discard(&self, metrics: &WatchMetrics) {
-        let items = std::mem::take(&mut self.lock().items);
+        let items = {
+            let mut backlog = self.lock();
+            backlog.unshared.set(0);
+            std::mem::take(&mut backlog.items)
+        };
         for (response, _) in items.iter().filter_map(QueuedItem::response) {
             metrics.on_dropped(response);
         }

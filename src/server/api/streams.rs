@@ -12,7 +12,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamRequest};
 use fated_http2::framing;
-use fated_proto::etcdserverpb as rpc;
+use fated_proto::etcdserverpb::{self as rpc, watch_request::RequestUnion};
 use hyper::body::{Body as HttpBody, Frame};
 use tokio_stream::Stream;
 use tonic::Status;
@@ -57,6 +57,9 @@ impl StreamRequests {
     /// Sends a request to the core.
     pub fn send(&self, request: rpc::WatchRequest) {
         self.shared.on_stream_request(self.stream, &request);
+        if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
+            self.queue.lock().watches.on_create(create);
+        }
         self.shared.send_event(Event::StreamItem {
             stream: self.stream,
             item: StreamRequest::Watch(request),
@@ -114,7 +117,7 @@ impl StreamItems {
         }
         let metrics = self.shared.instruments().watch();
         let mut taken = metrics.start_batch(backlog.since.elapsed());
-        let mut credit = 0;
+        let (mut credit, mut freed) = (0, 0);
         let mut has_capacity = true;
         while has_capacity && let Some(mut queued) = backlog.items.pop_front() {
             let progress = each(&mut queued, backlog.items.len());
@@ -122,6 +125,7 @@ impl StreamItems {
                 (ItemProgress::Complete(more), Some((response, bytes))) => {
                     taken.add(response);
                     credit += bytes;
+                    freed += queued.unshared_bytes();
                     has_capacity = more;
                 }
                 (ItemProgress::Partial(bytes), _) => {
@@ -136,6 +140,7 @@ impl StreamItems {
                 }
             }
         }
+        backlog.unshared.release(freed);
         drop(backlog);
         taken.end();
         self.shared.send_event(Event::StreamCredit {

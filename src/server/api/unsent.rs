@@ -22,6 +22,7 @@ use tonic::Status;
 
 use super::{
     drain::Transfer,
+    memory::MemoryCharge,
     shares::{BudgetQueue, ClientShare},
 };
 
@@ -31,6 +32,9 @@ const SHARES: usize = 4;
 /// Size from which pieces are copied out of a part. A piece that waits in the transport would
 /// otherwise keep the memory of the whole part.
 const COPIED_PART_BYTES_MIN: usize = 4 * 1024 * 1024;
+/// Bytes of each response that count for the memory of its connection. Smaller responses do not
+/// wait for the budget. A single larger one must not close a connection whose client reads it.
+const CHARGED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Number of bytes for which tasks can wait to fall below a `PARTS`th of the budget.
 #[derive(Default, Debug)]
@@ -153,10 +157,11 @@ impl UnsentBudget {
     }
 
     /// Sets the unsent bytes of a connection, whose table must be locked.
-    fn set_bytes(&self, owner: &UnsentResponses, _locked: &ResponseTable, new: usize) {
+    fn set_bytes(&self, owner: &UnsentResponses, table: &ResponseTable, new: usize) {
         let (old, share) = (owner.bytes(), ClientLevel::limit());
         self.total.replace(old.min(share), new.min(share));
         owner.level.replace(old, new);
+        (owner.charge).set(new.min(table.responses.len() * CHARGED_BYTES_MAX));
     }
 
     /// Drops the responses of a connection if it stalls. Ends when it has none.
@@ -182,6 +187,8 @@ pub(super) struct UnsentResponses {
     /// Bytes of all parts in `table`. Changed only while it is locked.
     level: ClientLevel,
     table: Mutex<ResponseTable>,
+    /// Changed only while `table` is locked.
+    charge: MemoryCharge,
 }
 
 #[derive(Default, Debug)]
@@ -198,6 +205,13 @@ struct ResponseTable {
 }
 
 impl UnsentResponses {
+    pub fn new(charge: MemoryCharge) -> Self {
+        Self {
+            charge,
+            ..Self::default()
+        }
+    }
+
     pub fn bytes(&self) -> usize {
         self.level.get()
     }

@@ -4,10 +4,14 @@ use std::fmt::Debug;
 
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use tonic::{Status, body::Body};
 
-use super::shares::{ClientShare, SharedResource};
+use super::{
+    bodies,
+    memory::MemoryCharge,
+    shares::{ClientShare, SharedResource},
+};
 
 /// Forwards requests to the members behind a proxy.
 pub trait UpstreamMembers: Debug + Send + Sync {
@@ -42,10 +46,13 @@ pub(super) async fn forward(
 ) -> Response<Body> {
     // The request is complete before it takes a permit, because its sender may stall.
     let (head, body) = request.into_parts();
-    let body = match Limited::new(body, FORWARDED_BYTES_MAX).collect().await {
-        Ok(body) => Body::new(Full::new(body.to_bytes())),
+    let body = match bodies::collect(body, FORWARDED_BYTES_MAX).await {
+        Ok(body) => body,
         Err(error) => return Status::resource_exhausted(error.to_string()).into_http(),
     };
+    let charge = MemoryCharge::current();
+    charge.set(body.len());
+    let body = Body::new(Full::new(body));
     let share = ClientShare::current();
     let _permit = share.acquire(SharedResource::ForwardedCall).await;
     members.forward(Request::from_parts(head, body)).await

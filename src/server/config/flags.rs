@@ -122,6 +122,7 @@ table! {
         Supported, Text, "quota-alarm-clear", "auto", "Clearing of the NOSPACE alarm: auto (when space is available again) or manual.";
         Supported, Unsigned, "max-txn-ops", "128", "Maximum number of operations in a transaction.";
         Supported, Unsigned, "max-request-bytes", "1572864", "Maximum size of a request in bytes.";
+        Supported, Unsigned, "client-memory-bytes", "0", "Memory of all client connections beyond which the largest one is closed; 0 means a quarter of the available memory, or up to half of less than 2 GiB.";
         Supported, Unsigned, "api-threads", "0", "Number of threads that serve clients; 0 means one on up to two cores, and otherwise one less than the cores, at most 8.";
         Supported, Unsigned32, "max-concurrent-streams", "4294967295", "Maximum number of concurrent streams per client connection.";
         Supported, Duration, "grpc-keepalive-min-time", "5s", "Minimum interval between pings of a client; 0 means 5m.";

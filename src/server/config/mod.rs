@@ -560,6 +560,16 @@ mod tests {
     }
 
     #[test]
+    fn client_memory_must_hold_a_large_request() {
+        let memory = "--client-memory-bytes=16777216";
+        let value = config(&[memory]).unwrap();
+        assert_eq!(value.settings.client_memory_bytes, 16 << 20);
+        let error = config(&[memory, "--max-request-bytes=10000000"]).unwrap_err();
+        assert!(error.contains("set at least 80000000"), "{error}");
+        assert!(config(&["--client-memory-bytes=512"]).is_err());
+    }
+
+    #[test]
     fn invalid_settings_are_rejected_with_a_reason() {
         let cases: [(&[&str], &str); 13] = [
             (

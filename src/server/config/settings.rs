@@ -17,6 +17,8 @@ use crate::{
     host::log::LogOutput,
 };
 
+/// Minimum of `--client-memory-bytes`. A lower value is probably meant in another unit.
+const CLIENT_MEMORY_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// Maximum of `--api-threads`. The core limits the throughput with far fewer threads.
 const API_THREADS_MAX: u64 = 64;
 const SAMPLES_PER_MILLION_MAX: i64 = 1_000_000;
@@ -130,6 +132,8 @@ pub struct ServerSettings {
     pub raft_write_timeout: Duration,
     /// `--api-threads`. `None` if the number of cores determines it.
     pub(crate) api_threads: Option<usize>,
+    /// `--client-memory-bytes`. 0 if the available memory determines it.
+    pub(crate) client_memory_bytes: u64,
     /// Whether `--data-dir` is unset, so that the directory is derived from the name.
     pub(crate) data_dir_is_default: bool,
     /// Log outputs and the configuration file, which may be inside the data directory.
@@ -156,6 +160,7 @@ impl ServerSettings {
             data_dir_is_default: args.text("data-dir").is_empty(),
             configured_files: files.map(PathBuf::from).collect(),
             api_threads: api_threads(args)?,
+            client_memory_bytes: client_memory_bytes(args)?,
             gates: gates(args)?,
             auto_compaction: auto_compaction(args)?.0,
             http: http(args)?,
@@ -186,6 +191,19 @@ fn api_threads(args: &Args) -> Result<Option<usize>, String> {
         threads => Err(format!(
             "--api-threads={threads} is too large; set at most {API_THREADS_MAX}, or 0 for the \
              default"
+        )),
+    }
+}
+
+fn client_memory_bytes(args: &Args) -> Result<u64, String> {
+    // A request is held in its encoded and in its decoded form, and as JSON it is twice as long.
+    let request_bytes = args.unsigned("max-request-bytes");
+    let least = request_bytes.saturating_mul(8).max(CLIENT_MEMORY_BYTES_MIN);
+    match args.unsigned("client-memory-bytes") {
+        bytes if bytes == 0 || bytes >= least => Ok(bytes),
+        bytes => Err(format!(
+            "--client-memory-bytes={bytes} is too small for one large request; set at least \
+             {least}, or 0 for the default"
         )),
     }
 }

@@ -182,6 +182,7 @@ async fn run_member(
     register_repairs(&registry, &config.data_dir, repairs.clone());
     let instruments = instruments(config, registry.clone(), &metrics);
     let handle = Handle::with_metrics(queue.0.clone(), config.api.clone(), instruments);
+    handle.limit_client_memory(config.settings.client_memory_bytes);
     let (audit, timeline) = reporting::start(&handle, &registry, &config.settings, log)?;
     let target = ScrubTarget {
         member: node_config.member,

@@ -56,6 +56,7 @@ impl RecordingProxy {
         };
         let (sender, events) = unbounded_channel();
         let handle = Handle::new(sender, limits);
+        handle.limit_client_memory(0);
         handle.enable_origins();
         let tokens = Arc::new(TokenStore::default());
         handle.logins().set_token_store(Arc::clone(&tokens));

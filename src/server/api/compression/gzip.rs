@@ -17,6 +17,8 @@ const MEMBERS_PER_SLICE: usize = 16;
 /// Number of idle compressors kept per thread. Each takes 300 KiB, which is expensive to allocate
 /// for a short message.
 const POOL_SIZE_MAX: usize = 2;
+/// Estimated memory of a decoder with its window.
+const DECODER_BYTES: usize = 48 * 1024;
 /// Header for deflate without file name, time and operating system.
 const GZIP_HEAD: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 /// Minimum buffer space in bytes for the output of a compressor.
@@ -46,6 +48,11 @@ impl Decompressor {
             out,
             bytes_max,
         }
+    }
+
+    /// Returns the estimated memory in bytes after the next slice.
+    pub fn memory_bytes(&self) -> usize {
+        DECODER_BYTES + self.out.capacity() + COMPRESSION_SLICE_BYTES
     }
 
     /// Decompresses the next slice. Returns the message with its prefix once it is complete.

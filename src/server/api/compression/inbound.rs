@@ -11,6 +11,7 @@ use hyper::body::{Body as HttpBody, Frame};
 use tonic::{Status, body::Body};
 
 use super::gzip::Decompressor;
+use crate::api::memory::MemoryCharge;
 
 /// Request body that returns each message uncompressed.
 pub(super) struct DecompressingBody {
@@ -20,6 +21,9 @@ pub(super) struct DecompressingBody {
     buffer: BytesMut,
     running: Option<Decompressor>,
     ended: bool,
+    /// Largest size of `buffer`, whose memory is reused.
+    peak_bytes: usize,
+    charge: MemoryCharge,
 }
 
 impl DecompressingBody {
@@ -31,6 +35,8 @@ impl DecompressingBody {
             buffer: BytesMut::new(),
             running: None,
             ended: false,
+            peak_bytes: 0,
+            charge: MemoryCharge::current(),
         }
     }
 
@@ -76,6 +82,9 @@ impl HttpBody for DecompressingBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
+            self.peak_bytes = self.peak_bytes.max(self.buffer.capacity());
+            let running_bytes = self.running.as_ref().map_or(0, Decompressor::memory_bytes);
+            self.charge.set(self.peak_bytes + running_bytes);
             if let Some(running) = &mut self.running {
                 let Some(message) = running.process_slice()? else {
                     // Yield to other tasks between two slices.

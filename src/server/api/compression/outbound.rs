@@ -12,6 +12,7 @@ use hyper::body::{Body as HttpBody, Frame};
 use tonic::{Status, body::Body};
 
 use super::gzip::Compressor;
+use crate::api::memory::MemoryCharge;
 
 /// Response body that compresses each message unless it is empty or longer than
 /// `COMPRESSED_ANSWER_BYTES_MAX`.
@@ -22,6 +23,8 @@ pub(super) struct CompressingBody {
     position: MessagePosition,
     /// Data ready to be sent.
     out: BytesMut,
+    /// Size of the buffer of `input`.
+    charge: MemoryCharge,
 }
 
 /// Position of the next byte in the stream of messages.
@@ -43,6 +46,7 @@ impl CompressingBody {
             input: Bytes::new(),
             position: MESSAGE_START,
             out: BytesMut::new(),
+            charge: MemoryCharge::current(),
         }
     }
 
@@ -122,7 +126,10 @@ impl HttpBody for CompressingBody {
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.input = data,
+                    Ok(data) => {
+                        self.charge.set(data.len());
+                        self.input = data;
+                    }
                     Err(frame) => return Poll::Ready(Some(Ok(frame))),
                 },
                 end => return Poll::Ready(end),

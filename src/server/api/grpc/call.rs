@@ -1,6 +1,6 @@
 //! Serves gRPC calls on the slow path, from clients and from the JSON gateway.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use fated_core::kernel::ApiError;
 use fated_http2::framing::grpc_timeout;
@@ -9,7 +9,7 @@ use tonic::body::Body;
 use tower::ServiceExt;
 
 use super::{GrpcServices, SERVICE_NAMES, unary::BodyOverride};
-use crate::api::{status, upstream};
+use crate::api::{estimates::charge_messages, memory::MemoryCharge, status, upstream};
 
 /// Calls that work on the whole store. An orderly stop waits for them.
 const LONG_CALLS: [&str; 4] = [
@@ -27,6 +27,9 @@ impl GrpcServices {
     }
 
     async fn respond(self, request: Request<Body>) -> Response<Body> {
+        // A unary call holds its request after its body is dropped, until this function returns.
+        let charge = Arc::new(MemoryCharge::current());
+        let request = request.map(|it| charge_messages(it, Arc::clone(&charge), self.bytes_max));
         let timeout = grpc_timeout(request.headers());
         let uri = request.uri().clone();
         let drain = self.api.handle.drain();

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::api::{
     large::{self, EncodedMessage, LargeReadPermit},
-    shares::ClientShare,
+    shares::{ClientShare, SharedResource},
     slow::{self, WaitTimer, waits::WaitKind},
     status,
 };
@@ -244,8 +244,8 @@ impl CoreService {
         }
     }
 
-    /// Requests chunks one after the other. Each is requested only when the client has taken the
-    /// previous one, so a slow client holds only one chunk in memory.
+    /// Requests chunks one after the other. Each is requested only when the previous one is queued,
+    /// so a slow client holds at most three chunks in memory.
     async fn send_chunks(
         &self,
         credentials: Credentials,
@@ -260,12 +260,15 @@ impl CoreService {
                 .await;
         }
         let mut chunks = RangeStreamCursor::new(request, target_bytes);
+        let share = ClientShare::current();
         loop {
+            let permit = share.acquire(SharedResource::ChunkRead).await;
             let chunk_request = Request::RangeChunk(chunks.next_request());
             let response = message!(
                 self.execute(credentials.clone(), chunk_request).await,
                 RangeChunk
             )?;
+            drop(permit);
             let (chunk, last) = match chunks
                 .take(response)
                 .ok_or_else(status::unexpected_response)?

@@ -32,8 +32,10 @@ use fated_proto::{
     v3electionpb::election_server::ElectionServer,
     v3lockpb::lock_server::LockServer,
 };
+use futures_util::TryStreamExt;
 use opentelemetry::{Context, trace::FutureExt};
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request as Incoming, Response as Outgoing, Status};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
@@ -63,7 +65,7 @@ const STREAM_QUEUE_MAX: usize = 1;
 
 type GrpcResult<T> = Result<Outgoing<T>, Status>;
 /// Response of a server-streaming call.
-type Stream<T> = tokio_stream::wrappers::ReceiverStream<Result<T, Status>>;
+type Stream<T> = futures_util::stream::BoxStream<'static, Result<T, Status>>;
 
 /// Implements all services by calls to the core.
 #[derive(Clone, Debug)]
@@ -222,7 +224,7 @@ fn wrap_if_invalid(checked: Result<(), ApiError>, request: Request) -> Request {
 /// the client disconnects. An error ends the stream.
 fn stream<T, F, W>(work: W) -> Outgoing<Stream<T>>
 where
-    T: Send + 'static,
+    T: prost::Message + 'static,
     F: Future<Output = Result<(), Status>> + Send,
     W: FnOnce(mpsc::Sender<Result<T, Status>>) -> F + Send + 'static,
 {
@@ -239,7 +241,12 @@ where
             () = sender.closed() => {}
         }
     }));
-    Outgoing::new(Stream::new(receiver))
+    // While the connection sends a message, the queue and the task hold further ones.
+    let charge = super::memory::MemoryCharge::current();
+    let messages = ReceiverStream::new(receiver).inspect_ok(move |message: &T| {
+        charge.raise_to((STREAM_QUEUE_MAX + 1) * message.encoded_len());
+    });
+    Outgoing::new(Box::pin(messages))
 }
 
 pub use self::fast::FastPathPlan;

@@ -22,7 +22,7 @@ use http::{
     header::{self, Entry},
     uri::PathAndQuery,
 };
-use http_body_util::{Full, StreamBody};
+use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use prost_reflect::MethodDescriptor;
 use serde_json::json;
@@ -37,13 +37,15 @@ use super::{
     json::{DynamicCodec, MessageReader},
     paths,
 };
-use crate::api::{client::RemoteClient, grpc::GrpcServices, status};
+use crate::api::{client::RemoteClient, grpc::GrpcServices, memory::MemoryCharge, status};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Prefix of headers that carry gRPC metadata, in requests and in responses.
 const METADATA: &str = "grpc-metadata-";
 /// Maximum size of a JSON body relative to its protobuf message. Base64 and field names need less.
 const JSON_FACTOR: usize = 2;
+/// Estimated memory of the inner call of a stream, with its first buffers.
+const STREAM_BYTES: usize = 16 * 1024;
 
 /// Serves a request whose path begins with `/v3/`.
 pub async fn respond(services: GrpcServices, request: Request<Body>) -> Response<Body> {
@@ -175,10 +177,15 @@ impl GatewayCall {
             Ok(first) => first.map(|message| line(&message)),
             Err(status) => return stream_error_response(&status),
         };
-        let lines = StreamBody::new(JsonLines {
+        let lines = JsonLines {
             first,
             messages: Some(messages),
             deadline,
+        };
+        // The decoder of the messages keeps its largest buffer.
+        let charge = MemoryCharge::current();
+        let lines = StreamBody::new(lines).inspect_frame(move |frame| {
+            charge.raise_to(STREAM_BYTES + frame.data_ref().map_or(0, Bytes::len));
         });
         let mut response = Response::new(Body::new(lines));
         response.headers_mut().insert(header::CONTENT_TYPE, JSON);

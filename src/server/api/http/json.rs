@@ -19,6 +19,7 @@ use tonic::{
 };
 
 use self::{charset::Transcoder, parser::JsonError};
+use crate::api::memory::MemoryCharge;
 
 /// Error text for an incomplete message.
 const UNEXPECTED_EOF: &str = "unexpected EOF";
@@ -83,6 +84,8 @@ pub struct MessageReader {
     descriptor: MessageDescriptor,
     bytes_max: usize,
     ended: bool,
+    /// Largest size of the buffer of `splitter`.
+    charge: MemoryCharge,
 }
 
 impl MessageReader {
@@ -95,6 +98,7 @@ impl MessageReader {
             descriptor,
             bytes_max,
             ended: false,
+            charge: MemoryCharge::current(),
         }
     }
 
@@ -128,6 +132,7 @@ impl MessageReader {
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         self.charset.push(&data, &mut self.splitter.buffer);
+                        self.charge.raise_to(self.splitter.buffer.capacity());
                     }
                 }
                 Some(Err(error)) => return Err(Status::invalid_argument(error.to_string())),

@@ -6,11 +6,11 @@
 use bytes::Bytes;
 use fated_core::kernel::effect::LogLevel;
 use http::{Method, Request, Response, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use serde_json::{Value, json};
 
 use super::{Page, page, reject_method};
-use crate::api::Handle;
+use crate::api::{Handle, bodies};
 
 /// Maximum size of a request in bytes. A request contains a single word.
 const BODY_BYTES_MAX: usize = 4096;
@@ -24,11 +24,10 @@ where
     if let Some(rejection) = reject_method(&[Method::PUT], incoming.method()) {
         return rejection;
     }
-    let body = Limited::new(incoming.into_body(), BODY_BYTES_MAX);
-    let Ok(body) = body.collect().await else {
+    let Ok(body) = bodies::collect(incoming.into_body(), BODY_BYTES_MAX).await else {
         return bad_request("Invalid json body");
     };
-    let Some(level_name) = level_name(&body.to_bytes()) else {
+    let Some(level_name) = level_name(&body) else {
         return bad_request("Invalid json body");
     };
     let Some(level) = level(&level_name) else {

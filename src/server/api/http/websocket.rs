@@ -6,10 +6,13 @@
 //! Invariants: at most one message is queued in each direction. The call ends when the connection
 //! is closed.
 
-use std::{pin::pin, sync::Arc};
+use std::{
+    pin::pin,
+    sync::{Arc, Mutex},
+};
 
 use bytes::Bytes;
-use futures_util::{SinkExt, StreamExt};
+use futures_util::{SinkExt, StreamExt, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::{
@@ -37,16 +40,41 @@ use tonic::body::Body;
 
 use super::{TEXT, gateway, page};
 use crate::api::{
-    bodies, client::RemoteClient, grpc::GrpcServices, response_permits::call_kind,
-    shares::ClientShare,
+    bodies, client::RemoteClient, estimates::InputEstimate, grpc::GrpcServices,
+    response_permits::call_kind, shares::ClientShare,
 };
 
 const BEARER: &str = "Bearer";
 const VERSION: &str = "13";
 /// Maximum size of a JSON message relative to its protobuf form.
 const JSON_FACTOR: usize = 2;
+/// Bytes of a client's control frame without its payload.
+const CONTROL_FRAME_BYTES: usize = 6;
 
 type WebSocket = WebSocketStream<TokioIo<Upgraded>>;
+
+/// Passes an upgraded connection back to its task, which holds its permit and its account of
+/// memory. Each HTTP/1 request has it as an extension.
+#[derive(Clone)]
+pub(in crate::api) struct UpgradeSlot {
+    input: Arc<InputEstimate>,
+    session: Arc<Mutex<Option<BoxFuture<'static, ()>>>>,
+}
+
+impl UpgradeSlot {
+    pub fn new(input: Arc<InputEstimate>) -> Self {
+        let session = Arc::default();
+        Self { input, session }
+    }
+
+    /// Serves the WebSocket, if the connection was upgraded.
+    pub async fn serve(self) {
+        let session = self.session.lock().expect("lock is not poisoned").take();
+        if let Some(session) = session {
+            session.await;
+        }
+    }
+}
 
 /// Returns true if the client requests an upgrade to WebSocket.
 pub fn is_upgrade(headers: &HeaderMap) -> bool {
@@ -71,7 +99,8 @@ pub fn upgrade<B>(
 where
     B: Send + 'static,
 {
-    let Some(accept) = accept_key(&request) else {
+    let slot = request.extensions_mut().remove::<UpgradeSlot>();
+    let Some((accept, UpgradeSlot { input, session })) = accept_key(&request).zip(slot) else {
         let rejection = page(StatusCode::BAD_REQUEST, TEXT, "Bad Request\n".to_owned());
         let mut rejection = rejection.map(Body::new);
         let version = HeaderValue::from_static(VERSION);
@@ -91,7 +120,7 @@ where
     }
     let upgraded = hyper::upgrade::on(&mut request);
     let head = call_head(&request);
-    tokio::spawn(ClientShare::current().during(async move {
+    let serving = ClientShare::current().during(async move {
         let Ok(upgraded) = upgraded.await else {
             return; // The client has disconnected before the upgrade.
         };
@@ -99,8 +128,9 @@ where
         let config = WebSocketConfig::default().max_message_size(Some(JSON_FACTOR * bytes_max));
         let socket = TokioIo::new(upgraded);
         let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
-        serve_socket(services, socket, head, stop).await;
-    }));
+        serve_socket(services, (socket, &input), head, stop).await;
+    });
+    *session.lock().expect("lock is not poisoned") = Some(Box::pin(serving));
     response
 }
 
@@ -151,7 +181,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 /// Serves one call of the gateway over a WebSocket connection.
 async fn serve_socket(
     services: GrpcServices,
-    mut socket: WebSocket,
+    (mut socket, input): (WebSocket, &InputEstimate),
     head: Request<()>,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -172,9 +202,14 @@ async fn serve_socket(
                 }
             }
             message = socket.next(), if piece.is_none() => match message {
-                Some(Ok(Message::Text(text))) => piece = Some(text.into()),
-                Some(Ok(Message::Binary(bytes))) => piece = Some(bytes),
-                Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => {}
+                Some(Ok(message @ (Message::Text(_) | Message::Binary(_)))) => {
+                    input.on_delivered(usize::MAX);
+                    piece = Some(message.into_data());
+                }
+                // These may arrive between the fragments of a message.
+                Some(Ok(control @ (Message::Ping(_) | Message::Pong(_) | Message::Frame(_)))) => {
+                    input.on_delivered(CONTROL_FRAME_BYTES + control.len());
+                }
                 Some(Ok(Message::Close(_)) | Err(_)) | None => return,
             },
             fragment = responses.recv() => match fragment {

@@ -25,6 +25,7 @@ pub(crate) use self::{
     rpc::{CallMetrics, FastPathMetrics, RpcMetrics},
     watch::WatchMetrics,
 };
+use super::memory::MemoryGauges;
 use fated_core::kernel::metric::Metric;
 
 /// Content type of the Prometheus text format.
@@ -63,6 +64,7 @@ struct MetricsInner {
     stalled: WriteStallProbe,
     health: HealthMetrics,
     build: IntGaugeVec,
+    memory: MemoryGauges,
     disconnect_callback: OnceLock<DisconnectCallback>,
 }
 
@@ -108,7 +110,22 @@ impl ApiMetrics {
         register(&registry, own_build.expect("valid metric and label names")).set(1);
         let rpcs = RpcMetrics::new(&registry, detail);
         let watch = WatchMetrics::new(&registry);
+        let gauge = |name: &str, help: &str| {
+            let gauge = prometheus::IntGauge::new(name, help);
+            register(&registry, gauge.expect("a valid metric name"))
+        };
+        let memory = MemoryGauges {
+            used: gauge(
+                "fated_client_memory_bytes",
+                "Estimated memory of the streams, watches and buffers of client connections.",
+            ),
+            limit: gauge(
+                "fated_client_memory_limit_bytes",
+                "Memory of client connections beyond which the largest one is closed.",
+            ),
+        };
         let shared = MetricsInner {
+            memory,
             thread_registries: Mutex::default(),
             detail,
             health: HealthMetrics::new(&registry),
@@ -149,6 +166,11 @@ impl ApiMetrics {
     /// Returns the metrics of watch streams.
     pub(crate) fn watch(&self) -> &WatchMetrics {
         &self.watch
+    }
+
+    /// Returns the metrics of the memory of client connections.
+    pub(super) fn memory_gauges(&self) -> MemoryGauges {
+        self.shared.memory.clone()
     }
 
     /// Returns the metrics of health checks.

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use fated_core::kernel::limits;
 use http::{HeaderMap, Method, header};
-use http_body_util::{BodyExt, Limited};
 use tonic::body::Body;
+
+use crate::api::bodies;
 
 const FORM: &str = "application/x-www-form-urlencoded";
 
@@ -27,11 +28,9 @@ impl Form {
             let kind = kind.map_or(&b""[..], |kind| kind.as_bytes());
             match media_type(&String::from_utf8_lossy(kind)) {
                 Ok(kind) if kind == FORM => {
-                    let body = Limited::new(body, limits::V2_FORM_BYTES_MAX)
-                        .collect()
-                        .await;
+                    let body = bodies::collect(body, limits::V2_FORM_BYTES_MAX).await;
                     let body = body.map_err(|_| "http: POST too large".to_owned())?;
-                    parse(&body.to_bytes(), &mut fields, &mut first_error);
+                    parse(&body, &mut fields, &mut first_error);
                 }
                 Ok(_) => {}
                 Err(reason) => first_error = Some(reason.to_owned()),

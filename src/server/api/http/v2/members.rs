@@ -6,7 +6,6 @@ use fated_proto::etcdserverpb::{
 };
 use fated_v2::Code;
 use http::{HeaderMap, Method, Request as Incoming, StatusCode, header, request::Parts};
-use http_body_util::{BodyExt, Limited};
 use serde_json::Value;
 use tonic::body::Body;
 
@@ -15,7 +14,7 @@ use super::{
     json::{self, Object},
     json_page, message, page, reject_method, to_v2_error, with_nosniff,
 };
-use crate::api::{Handle, grpc::GrpcServices, http::Page};
+use crate::api::{Handle, bodies, grpc::GrpcServices, http::Page};
 
 const METHODS: [Method; 4] = [Method::GET, Method::POST, Method::DELETE, Method::PUT];
 /// Maximum size of a request in bytes. A request contains a few URLs.
@@ -184,8 +183,8 @@ async fn urls(headers: &HeaderMap, body: Body) -> Result<Vec<String>, Page> {
         return Err(message(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text));
     }
     let bad = |text: &str| message(StatusCode::BAD_REQUEST, text);
-    let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| bad(&error.to_string()))?.to_bytes();
+    let body = bodies::collect(body, BODY_BYTES_MAX).await;
+    let body = body.map_err(|error| bad(&error.to_string()))?;
     let provided: Value = serde_json::from_slice(&body).map_err(|error| bad(&error.to_string()))?;
     let urls = provided.get("peerURLs").and_then(Value::as_array);
     let urls = urls.map(|urls| urls.iter().filter_map(Value::as_str).map(str::to_owned));
