@@ -11,6 +11,8 @@ use super::{
 
 /// Window from which the connections of the scripts never keep a response waiting for long.
 pub const WIDE_WINDOW_BYTES: u64 = 64 << 10;
+/// Lowered memory of all connections. Only [`ApiEpisode::Uploads`] and `Hoard` would need more.
+pub const CLIENT_MEMORY_BYTES: u64 = 8 << 20;
 
 /// Limits of the API layer by their names in `bound!`, with the range from which each is drawn.
 /// They fit the list of [`ApiEpisode::Fill`], which has about 2 KiB.
@@ -70,6 +72,8 @@ pub enum ApiEpisode {
     Download,
     /// Sends many large requests on one connection, and renewals between them.
     Uploads { calls: u64, bytes: u64 },
+    /// Leaves more data in incomplete requests than all connections may hold.
+    Hoard,
     /// Requests lists and reads nothing for a time, while another client probes.
     Frozen {
         connections: u64,
@@ -117,6 +121,9 @@ pub fn add(plan: &mut Plan, entropy: &mut Entropy) {
             let bound = draw::log_uniform(*least, *most, entropy);
             plan.overload.bounds.insert((*name).to_owned(), bound);
         }
+    }
+    if entropy.one_in(2) {
+        (plan.overload.bounds).insert("client memory".to_owned(), CLIENT_MEMORY_BYTES);
     }
     // The history of v2 events alone would fill a small quota.
     let v2 = plan.cluster.maintenance.quota_bytes == 0 && entropy.one_in(3);
@@ -175,7 +182,8 @@ fn draw_steps(plan: &Plan, api: &ApiPlan, entropy: &mut Entropy) -> Vec<ApiStep>
 
 fn draw_episode(plan: &Plan, api: &ApiPlan, entropy: &mut Entropy) -> ApiEpisode {
     match entropy.below(22) {
-        0 => ApiEpisode::Uploads {
+        0 | 20 if plan.overload.bounds.contains_key("client memory") => ApiEpisode::Hoard,
+        0 | 20 => ApiEpisode::Uploads {
             calls: entropy.between(50, 110),
             bytes: entropy.between(140 << 10, 200 << 10),
         },

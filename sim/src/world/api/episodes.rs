@@ -11,7 +11,7 @@ use fated_proto::etcdserverpb::{
     self as rpc, compare::TargetUnion, range_request::SortTarget, request_op,
 };
 use futures_util::{
-    StreamExt,
+    FutureExt, StreamExt,
     future::{join, join_all},
     stream::FuturesUnordered,
 };
@@ -28,8 +28,12 @@ use super::{
     services, validation,
 };
 use crate::{
-    observe::guarantees::CLIENTS_ARE_SERVED,
-    plan::{Plan, api::ApiEpisode, draw},
+    observe::guarantees::{BUDGETS_RETURN, CLIENTS_ARE_SERVED},
+    plan::{
+        Plan,
+        api::{ApiEpisode, CLIENT_MEMORY_BYTES},
+        draw,
+    },
     world::work::requests,
 };
 
@@ -98,6 +102,7 @@ impl Episode {
             }
             ApiEpisode::Download => self.download().await,
             ApiEpisode::Uploads { calls, bytes } => self.uploads(calls, bytes).await,
+            ApiEpisode::Hoard => self.hoard().await,
             ApiEpisode::Frozen {
                 connections,
                 calls,
@@ -178,6 +183,23 @@ impl Episode {
         let (uploads, renewal) = join(uploads, renew(connection)).await;
         connection.count("api: many large requests on one connection");
         renewal.and(uploads)
+    }
+
+    async fn hoard(&self) -> CallResult {
+        let (connection, other) = (self.connect(0)?, self.connect(0)?);
+        let method = [TXN, KEEP_ALIVE, "etcdserverpb.Watch/Watch"][self.number % 3];
+        let part = framed(&requests::range(vec![b'k'; 1 << 17], Vec::new())).slice(..1 << 17);
+        let calls = (0..CLIENT_MEMORY_BYTES / (1 << 17) + 2).map(|_| connection.begin(method, &[]));
+        let mut calls = calls.collect::<CallResult<Vec<_>>>()?;
+        (calls.iter_mut()).for_each(|call| call.send(part.clone(), false));
+        let (probed, ()) = join(probe(&other), connection.await_idle(Duration::from_secs(2))).await;
+        let is_running = |call: &mut Call| call.next::<()>().now_or_never().is_none();
+        if !connection.is_open() {
+            other.count("api: connection closed for its memory");
+        } else if calls.iter_mut().all(is_running) {
+            other.fail(BUDGETS_RETURN, format!("{method} exceeds the memory"));
+        }
+        probed
     }
 
     async fn frozen(
