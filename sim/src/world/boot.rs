@@ -72,10 +72,13 @@ impl BootFiles<'_> {
         }
     }
 
-    /// Requires the member to reject its log if a read returned the wrong sector.
-    fn require_log_rejection(&mut self) {
-        let member = &mut self.world.hosts[self.at];
-        member.must_reject_log |= std::mem::take(&mut member.io_misdirected);
+    /// Reads a segment. A wrong sector must have no effect if other reads can reveal it.
+    fn read_segment(&mut self, id: SegmentId, is_only_read: bool) -> Result<Vec<u8>, BootAbort> {
+        let (hosts, env) = (&mut self.world.hosts, &mut self.world.env);
+        Ok(match &mut self.copy {
+            Some(copy) => copy.read(&segment_name(id))?,
+            None => hosts.read_segment(env, self.at, id, is_only_read)?,
+        })
     }
 }
 
@@ -106,19 +109,11 @@ impl LogFiles for BootFiles<'_> {
     /// it may have run without fsync. The simulation has no such runs, so the order of the journal
     /// guarantees durability.
     fn read_durable(&mut self, segment: SegmentId) -> Result<Vec<u8>, BootAbort> {
-        let content = self.read(segment)?;
-        self.require_log_rejection();
-        Ok(content)
+        self.read_segment(segment, true)
     }
 
     fn read(&mut self, segment: SegmentId) -> Result<Vec<u8>, BootAbort> {
-        if let Some(copy) = &mut self.copy {
-            return Ok(copy.read(&segment_name(segment))?);
-        }
-        Ok(self
-            .world
-            .hosts
-            .read_segment(&mut self.world.env, self.at, segment)?)
+        self.read_segment(segment, false)
     }
 
     fn write(&mut self, segment: SegmentId, content: &[u8]) -> Result<(), BootAbort> {
@@ -128,7 +123,8 @@ impl LogFiles for BootFiles<'_> {
 
     fn sync(&mut self, segment: SegmentId) -> Result<(), BootAbort> {
         self.disk().sync(&segment_name(segment))?;
-        self.require_log_rejection();
+        let member = &mut self.world.hosts[self.at];
+        member.must_reject_log |= std::mem::take(&mut member.io_misdirected);
         self.crash_point(CrashPoint::BootLogSynced)
     }
 }

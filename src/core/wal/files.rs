@@ -5,9 +5,13 @@
 //! directory entry of a file may not be durable. A sync alone is not enough: after a failed sync,
 //! the operating system may mark the unwritten pages as clean. The last segments are therefore
 //! written again and then synced.
+//!
+//! Invariant: a segment is written only after two reads have agreed on its content, and after that
+//! has passed the checks. A wrong read would otherwise replace intact data, or cut off the last
+//! write as torn.
 
-use super::{LogFault, Recovery, parse_segment_name};
-use crate::kernel::{DiskError, SegmentId};
+use super::{LogFault, Recovery, parse_segment_name, segment_name};
+use crate::kernel::{DiskError, DiskErrorKind, SegmentId};
 
 /// File name suffix of an unfinished segment.
 const UNFINISHED_SUFFIX: &str = ".tmp";
@@ -60,7 +64,7 @@ pub fn remove_unfinished<F: LogFiles>(files: &mut F) -> Result<(), F::Stop> {
     files.sync_names()
 }
 
-/// Reads all segments, after making the last ones durable. Holds one segment in memory at a time.
+/// Reads all segments, after making the last ones durable. Reads one segment at a time.
 pub fn read_log<F: LogFiles>(files: &mut F) -> Result<Recovery, F::Stop> {
     let names = files.names()?;
     let mut ids: Vec<SegmentId> = names
@@ -75,17 +79,33 @@ pub fn read_log<F: LogFiles>(files: &mut F) -> Result<Recovery, F::Stop> {
     let unsettled = first_non_durable_segment(&segments);
     let mut recovery = Recovery::new();
     for (segment, _) in segments {
-        let content = if Some(segment) < unsettled {
-            files.read_durable(segment)?
+        if Some(segment) < unsettled {
+            recovery.feed(segment, &files.read_durable(segment)?)?;
         } else {
-            let content = files.read(segment)?;
+            let content = read_confirmed(files, segment)?;
+            recovery.feed(segment, &content)?;
             files.write(segment, &content)?;
             files.sync(segment)?;
-            content
-        };
-        recovery.feed(segment, &content)?;
+        }
     }
     Ok(recovery)
+}
+
+/// Returns the content of a segment on which two of three reads agree.
+fn read_confirmed<F: LogFiles>(files: &mut F, segment: SegmentId) -> Result<Vec<u8>, F::Stop> {
+    let (first, second) = (files.read(segment)?, files.read(segment)?);
+    if first == second {
+        return Ok(first);
+    }
+    let third = files.read(segment)?;
+    if third == first || third == second {
+        return Ok(third);
+    }
+    let detail = format!(
+        "three reads of {} have different results",
+        segment_name(segment)
+    );
+    Err(DiskError::new(DiskErrorKind::Io, detail).into())
 }
 
 /// Returns the first segment that may not be fully durable. `segments` holds all segments in order

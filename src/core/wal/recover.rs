@@ -168,6 +168,11 @@ impl Recovery {
         Ok(())
     }
 
+    /// Returns the cluster and the member that the log belongs to, unless it is empty.
+    pub fn owner(&self) -> Option<(ClusterId, MemberId)> {
+        self.identity
+    }
+
     /// Returns the position after the last complete write read so far.
     pub fn end(&self) -> Option<Position> {
         self.cursor.map(|cursor| Position {

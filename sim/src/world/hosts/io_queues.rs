@@ -370,6 +370,7 @@ impl Hosts {
         env: &mut Environment,
         at: usize,
         segment: SegmentId,
+        is_only_read: bool,
     ) -> Result<Vec<u8>, DiskError> {
         let name = &segment_name(segment);
         let member = &mut self.members[at];
@@ -391,9 +392,8 @@ impl Hosts {
                 crate::device::disk::misread(&mut content, known, &mut member.entropy)
         {
             member.misdirect_next_read = false;
-            member.disk_damaged = true;
-            // Recovery writes the last segments back to the disk before it verifies them.
-            member.io_misdirected = true;
+            member.disk_damaged |= is_only_read;
+            member.must_reject_log |= is_only_read;
             env.counters.hit("disk: misdirected read");
             env.note(&format!(
                 "member {at} reads sector {wrong} of {name} where {expected} was asked for"

@@ -1,5 +1,7 @@
 //! Tests of the preparation and removal of segments, and of their files at a start.
 
+use std::collections::VecDeque;
+
 use std::collections::BTreeMap;
 
 use super::disk::{CLUSTER, MEMBER, TestLog, entry, hard_state, id, snapshot};
@@ -128,9 +130,22 @@ fn a_restart_keeps_all_spares_in_whole_sectors() {
 struct RecordingFiles {
     files: BTreeMap<String, Vec<u8>>,
     operations: Vec<String>,
+    /// Offset of a wrong bit in each of the next results of `read`.
+    wrong_bits: VecDeque<Option<usize>>,
 }
 
 impl RecordingFiles {
+    fn of_four_segments() -> Self {
+        let segments = four_segments().disk.0.into_iter();
+        Self {
+            files: segments
+                .map(|(id, bytes)| (segment_name(id), bytes))
+                .collect(),
+            operations: Vec::new(),
+            wrong_bits: VecDeque::new(),
+        }
+    }
+
     fn record(&mut self, operation: &str, segment: SegmentId) -> Vec<u8> {
         self.operations.push(format!("{operation} {segment}"));
         self.files[&segment_name(segment)].clone()
@@ -162,11 +177,15 @@ impl LogFiles for RecordingFiles {
     }
 
     fn read(&mut self, segment: SegmentId) -> Result<Vec<u8>, Fault> {
-        Ok(self.record("read", segment))
+        let mut content = self.record("read", segment);
+        if let Some(offset) = self.wrong_bits.pop_front().flatten() {
+            content[offset] ^= 1;
+        }
+        Ok(content)
     }
 
-    fn write(&mut self, segment: SegmentId, _: &[u8]) -> Result<(), Fault> {
-        self.record("write", segment);
+    fn write(&mut self, segment: SegmentId, content: &[u8]) -> Result<(), Fault> {
+        assert!(self.record("write", segment) == content, "the file changes");
         Ok(())
     }
 
@@ -178,13 +197,7 @@ impl LogFiles for RecordingFiles {
 
 #[test]
 fn a_start_removes_unfinished_files_and_makes_the_end_of_the_log_durable() {
-    let segments = four_segments().disk.0.into_iter();
-    let mut files = RecordingFiles {
-        files: segments
-            .map(|(id, bytes)| (segment_name(id), bytes))
-            .collect(),
-        operations: Vec::new(),
-    };
+    let mut files = RecordingFiles::of_four_segments();
     for number in [6, 7] {
         let name = unfinished_name(&segment_name(segment(number)));
         files.files.insert(name, Vec::new());
@@ -195,8 +208,25 @@ fn a_start_removes_unfinished_files_and_makes_the_end_of_the_log_durable() {
     assert_eq!(recovered.unwrap().unwrap().entries.len(), 4);
     assert_eq!(
         files.operations.join(", "),
-        "trust 1, trust 2, trust 3, read 4, write 4, sync 4, read 5, write 5, sync 5"
+        "trust 1, trust 2, trust 3, read 4, read 4, write 4, sync 4, \
+         read 5, read 5, write 5, sync 5"
     );
+}
+
+/// Goal: a wrong read neither changes a segment nor cuts off its last write.
+#[test]
+fn a_start_writes_only_what_two_reads_have_returned() {
+    for (wrong_bits, entries) in [
+        (vec![Some(600)], Some(4)),
+        (vec![None, Some(600)], Some(4)),
+        (vec![Some(600), Some(601)], None),
+        (vec![Some(9), Some(9)], None),
+    ] {
+        let mut files = RecordingFiles::of_four_segments();
+        files.wrong_bits = wrong_bits.into();
+        let log = read_log(&mut files).map(|log| log.finish(EntryId::ZERO).unwrap().unwrap());
+        assert_eq!(log.ok().map(|log| log.entries.len()), entries);
+    }
 }
 
 #[test]
