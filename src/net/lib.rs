@@ -20,7 +20,7 @@ mod tunnel;
 
 pub use self::{
     dial::Dialer,
-    listen::{ListenOptions, TcpListener, listen_unix},
+    listen::{ListenOptions, TcpListener, accept_unix, listen_unix},
     socket::{Socket, prepare},
     tunnel::ProxyRules,
 };

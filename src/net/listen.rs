@@ -6,17 +6,40 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    os::unix::fs::FileTypeExt,
+    os::{fd::AsRawFd, unix::fs::FileTypeExt},
     path::Path,
 };
 
-use rustix::net::sockopt;
-use tokio::net::{TcpSocket, TcpStream, UnixListener, UnixSocket, lookup_host};
+use rustix::{
+    io::Errno,
+    net::sockopt,
+    process::{Resource, getrlimit},
+};
+use tokio::net::{TcpSocket, TcpStream, UnixListener, UnixSocket, UnixStream, lookup_host};
 
 use super::{address::split, prepare};
 
 /// Length of the accept queue. The system reduces it to its maximum (`net.core.somaxconn`).
 const BACKLOG: u32 = i32::MAX.cast_unsigned();
+/// Descriptors that no accepted connection may take, so that a member can open its next log segment
+/// and dial its peers. At most a quarter of the limit.
+const DESCRIPTORS_RESERVED: u64 = 64;
+
+/// Waits for the next connection on a unix socket.
+pub async fn accept_unix(listener: &UnixListener) -> io::Result<UnixStream> {
+    outside_reserve(listener.accept().await?.0)
+}
+
+/// Closes an accepted socket that has taken a reserved descriptor, and fails as at the limit. The
+/// system assigns the lowest free number, so this needs no count of the open connections.
+fn outside_reserve<S: AsRawFd>(socket: S) -> io::Result<S> {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let number = u64::from(socket.as_raw_fd().unsigned_abs());
+    match number < limit - DESCRIPTORS_RESERVED.min(limit / 4) {
+        true => Ok(socket),
+        false => Err(Errno::MFILE.into()),
+    }
+}
 
 /// Options of a TCP listener.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -46,6 +69,7 @@ impl TcpListener {
     /// Waits for the next connection and returns it with the client's address.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         let (socket, from) = self.0.accept().await?;
+        let socket = outside_reserve(socket)?;
         prepare(&socket);
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
         Ok((socket, from))

@@ -15,7 +15,7 @@ use std::{
 };
 
 use fated_core::kernel::limits;
-use fated_net::TcpListener;
+use fated_net::{TcpListener, accept_unix};
 use rustls::server::Acceptor;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -205,7 +205,7 @@ impl SocketListener {
                 let (socket, from) = listener.accept().await?;
                 (MovableSocket::Tcp(socket), Some(from))
             }
-            Self::Unix(listener) => (MovableSocket::Unix(listener.accept().await?.0), None),
+            Self::Unix(listener) => (MovableSocket::Unix(accept_unix(listener).await?), None),
         })
     }
 }

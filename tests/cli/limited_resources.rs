@@ -1,7 +1,7 @@
-//! A member that lacks address space, disk space or quota keeps running and names the
+//! A member that lacks address space, descriptors, disk space or quota keeps running and names the
 //! remedy.
 
-use std::{fs, process::Command};
+use std::{fs, net::TcpStream, os::unix::net::UnixStream, process::Command};
 
 use super::programs::WAIT_TIMEOUT;
 use crate::support::{Server, mounts::MountNamespace, permit::Permit, server::MemberPlan};
@@ -88,4 +88,34 @@ fn the_log_names_the_commands_for_a_full_quota() {
     server.client().put("k", vec![0; 1_100_000]).unwrap_err();
     let line = server.wait_log("raising alarm", WAIT_TIMEOUT);
     assert!(line.contains("fatedctl compaction"), "{line}");
+}
+
+/// Goal: idle connections to the other ports leave descriptors for the next segments of the log.
+#[test]
+fn connections_to_any_port_leave_descriptors_for_the_log() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let mut plan = MemberPlan::new("crowded", home.path(), &[]);
+    let metrics = home.path().join("metrics");
+    plan.flags = vec![
+        format!("--listen-metrics-urls=unix://{}", metrics.display()),
+        // A silent peer is disconnected after this time.
+        "--election-timeout=5000".to_owned(),
+    ];
+    plan.prefix = vec!["prlimit".to_owned(), "--nofile=128".to_owned()];
+    let mut server = Server::new(plan);
+    server.start();
+    let client = server.client().with_timeout(WAIT_TIMEOUT);
+    client.put("k", "v").unwrap();
+    let peer = ("127.0.0.1", server.plan().peer_port);
+    let connect = |_| {
+        (
+            UnixStream::connect(&metrics).unwrap(),
+            TcpStream::connect(peer).unwrap(),
+        )
+    };
+    let _idle: Vec<_> = (0..120).map(connect).collect();
+    for _ in 0..25 {
+        client.put("k", "v".repeat(1 << 20)).unwrap();
+    }
 }

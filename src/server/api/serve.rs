@@ -22,7 +22,7 @@ use fated_http2::{
     framing::is_grpc,
     limits::{HEADER_FIELDS_BYTES_MAX, HEADER_FIELDS_MAX, STOP_NOTICE_TIMEOUT},
 };
-use fated_net::TcpListener;
+use fated_net::{TcpListener, accept_unix};
 use fated_tls as tls;
 use fated_tls::Transport;
 use futures_util::FutureExt;
@@ -126,8 +126,14 @@ impl ClientService {
 
     /// Returns the same service restricted to other protocols.
     pub fn with_traffic(&self, traffic: Traffic) -> Self {
+        let connection_permits = match traffic {
+            Traffic::Both | Traffic::Grpc | Traffic::Http => Arc::clone(&self.connection_permits),
+            // Probes must pass while the clients are at their limit.
+            Traffic::Metrics => Arc::new(Semaphore::new(connections_max().div_ceil(4))),
+        };
         Self {
             traffic,
+            connection_permits,
             ..self.clone()
         }
     }
@@ -168,9 +174,7 @@ impl ClientService {
 
     /// Serves a TLS listener, which performs the handshakes and acquires the connection permits.
     async fn serve_tls(self, mut listener: tls::Listener, mut stop: watch::Receiver<bool>) {
-        if self.traffic != Traffic::Metrics {
-            listener = listener.with_connection_limit(Arc::clone(&self.connection_permits));
-        }
+        listener = listener.with_connection_limit(Arc::clone(&self.connection_permits));
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -207,19 +211,14 @@ impl ClientService {
         }
     }
 
-    /// Accepts a connection once a permit is free. Connections for metrics need no permit.
+    /// Accepts a connection once a permit is free.
     async fn accept(
         &self,
         listener: &ClientListener,
     ) -> (ConnectionPermit, io::Result<ClientSocket>) {
-        let permit = match self.traffic {
-            Traffic::Both | Traffic::Grpc | Traffic::Http => {
-                let permit = Arc::clone(&self.connection_permits).acquire_owned().await;
-                Some(permit.expect("the semaphore is never closed"))
-            }
-            Traffic::Metrics => None,
-        };
-        (ConnectionPermit(permit), accept(listener).await)
+        let permit = Arc::clone(&self.connection_permits).acquire_owned().await;
+        let permit = permit.expect("the semaphore is never closed");
+        (ConnectionPermit(Some(permit)), accept(listener).await)
     }
 
     /// Starts the task of a connection, on the API thread that the placement selects.
@@ -642,7 +641,7 @@ async fn accept(listener: &ClientListener) -> io::Result<ClientSocket> {
             let (socket, client) = listener.accept().await?;
             Ok(ClientSocket::Tcp(socket, client))
         }
-        ClientListener::Unix(listener, _) => Ok(ClientSocket::Unix(listener.accept().await?.0)),
+        ClientListener::Unix(listener, _) => Ok(ClientSocket::Unix(accept_unix(listener).await?)),
         ClientListener::Tls(_) => unreachable!("TLS listeners are served by serve_tls"),
     }
 }

@@ -127,7 +127,7 @@ impl PeerListener {
                 (PeerSocket::tcp(socket, timeouts), from.to_string())
             }
             Self::Unix(listener) => {
-                let (socket, _) = listener.accept().await?;
+                let socket = fated_net::accept_unix(listener).await?;
                 (PeerSocket::unix(socket), "unix".to_owned())
             }
             Self::Tls(listener) => {
