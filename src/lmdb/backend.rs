@@ -205,15 +205,24 @@ impl Lmdb {
         result
     }
 
-    /// Replaces the live store by a sealed directory.
+    /// Replaces the live store by a sealed directory. After a shortage up to the rename, the live
+    /// store is unchanged and stays usable.
     fn switch(&self, from: &Path) -> Result<BackendSize, DiskError> {
         let layout = &self.shared.layout;
-        let before = self.live();
-        let generation = before.generation + 1;
-        let path = layout.store(generation);
-        verify::check_file(from, CheckDepth::Outline)?;
-        self.crash_point("switch: before the rename")?;
-        layout.rename_unsynced(from, &path)?;
+        let generation = self.live().generation + 1;
+        let renamed = verify::check_file(from, CheckDepth::Outline)
+            .and_then(|_| self.crash_point("switch: before the rename"))
+            .and_then(|()| layout.rename_unsynced(from, &layout.store(generation)));
+        match renamed {
+            Err(error) if error.is_shortage() => Err(error),
+            renamed => self.fatal(renamed.and_then(|()| self.open_generation(generation))),
+        }
+    }
+
+    /// Makes a renamed store the live one.
+    fn open_generation(&self, generation: u64) -> Result<BackendSize, DiskError> {
+        let layout = &self.shared.layout;
+        let (before, path) = (self.live(), layout.store(generation));
         self.crash_point("switch: before the rename is durable")?;
         layout.sync()?;
         self.crash_point("switch: before the new store is open")?;
@@ -245,19 +254,19 @@ impl Lmdb {
         format: DataFormat,
     ) -> Result<Option<BackendSize>, DiskError> {
         self.check()?;
-        match self.copy_part(bytes_max, format) {
+        let outcome = match self.copy_part(bytes_max, format) {
             Ok(false) => Ok(None),
             Ok(true) => {
                 failpoint::hit("defragBeforeRename");
-                let fresh = self.shared.layout.fresh();
-                self.fatal(self.switch(&fresh)).map(Some)
+                self.switch(&self.shared.layout.fresh()).map(Some)
             }
-            Err(error) => {
-                self.crash_point("copy: before its remains are removed")?;
-                self.abort_copy()?;
-                Err(error)
-            }
+            Err(error) => Err(error),
+        };
+        if outcome.is_err() && self.check().is_ok() {
+            self.crash_point("copy: before its remains are removed")?;
+            self.abort_copy()?;
         }
+        outcome
     }
 
     /// Replaces the data file of a sealed snapshot by a copy in a data format.
