@@ -183,3 +183,31 @@ fn unrelated_files_do_not_prevent_a_start() {
     server.wait_log("ignoring etcd data next to", TIMEOUT);
     assert!(server.client().get("k").unwrap().is_some());
 }
+
+/// Goal: a member that is given the `--wal-dir` of another one leaves that log unchanged.
+#[test]
+fn the_log_of_another_member_is_rejected() {
+    use crate::support::{Server, TIMEOUT};
+
+    let logs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let flags = logs
+        .each_ref()
+        .map(|log| format!("--wal-dir={}", log.path().display()));
+    let [mut owner, mut other] = flags.each_ref().map(|flag| Server::single(&[flag]));
+    for server in [&owner, &other] {
+        let identity = server.plan().data_dir.join("member/identity.json");
+        crate::support::wait_for(TIMEOUT, || identity.exists().then_some(())).expect("written");
+    }
+    owner.client().put("key", "value").unwrap();
+    other.kill();
+    other.plan_mut().flags = vec![flags[0].clone()];
+    for reason in ["another process already uses the log", "belongs to member"] {
+        other.spawn();
+        assert_eq!(other.wait_exit(TIMEOUT).code(), Some(1));
+        other.wait_log(reason, TIMEOUT);
+        owner.kill();
+    }
+    assert!(!other.plan().data_dir.join("member/DAMAGED").exists());
+    owner.start();
+    assert!(owner.client().get("key").unwrap().is_some());
+}

@@ -54,6 +54,27 @@ fn unread_damage_is_found_in_the_log_and_in_the_store() {
     }
 }
 
+/// Goal: a restart does not hide a loss of acknowledged writes that only the scrub can see. Method:
+/// replaces the segment by an earlier copy, while the store has not committed the later write.
+#[test]
+fn a_single_member_starts_without_lost_writes_only_on_request() {
+    let mut server = Server::single(&[FAST[0], FAST[1], "--backend-batch-interval=1h"]);
+    server.client().put("kept", VALUE).unwrap();
+    let segment = member_file(&server, "wal/0000000000000001.wal");
+    let earlier = fs::read(&segment).unwrap();
+    server.client().put("lost", VALUE).unwrap();
+    let file = OpenOptions::new().write(true).open(segment).unwrap();
+    file.write_all_at(&earlier, 0).unwrap();
+    server.wait_log(FINDING, TIMEOUT);
+    assert_eq!(server.wait_exit(TIMEOUT).code(), Some(1));
+    server.spawn();
+    assert_eq!(server.wait_exit(TIMEOUT).code(), Some(1));
+    server.wait_log("to start without these writes", TIMEOUT);
+    fs::remove_file(member_file(&server, "DAMAGED")).unwrap();
+    server.start();
+    assert!(server.client().get("kept").unwrap().is_some());
+}
+
 /// Goal: `CompactHashCheck` reads the store after a compaction, also without a regular scrub.
 #[test]
 fn the_compact_hash_check_finds_damage() {

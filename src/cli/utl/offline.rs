@@ -149,7 +149,11 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
             None => format!("{} holds no member", directory.display()),
         });
     }
-    lock(directory, lock_timeout).map_err(text)
+    let mut lock = lock(directory, lock_timeout).map_err(text)?;
+    if dirs.log().is_dir() {
+        lock.lock_log(&dirs.log()).map_err(text)?;
+    }
+    Ok(lock)
 }
 
 /// Applies all entries that the log records as committed to a store. If the member is the only

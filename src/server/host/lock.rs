@@ -1,4 +1,4 @@
-//! Ensures that only one process uses a data directory.
+//! Ensures that only one process uses a data directory and the directory of its log.
 
 use std::{
     fs::{File, OpenOptions, TryLockError},
@@ -13,6 +13,7 @@ use fated_lmdb::disk_error;
 #[derive(Debug)]
 pub struct DirLock {
     _file: File,
+    log_dir: Option<File>,
 }
 
 impl DirLock {
@@ -26,7 +27,10 @@ impl DirLock {
             .open(&path)
             .map_err(|error| Fault::Disk(disk_error(&path, &error)))?;
         match file.try_lock() {
-            Ok(()) => Ok(Self { _file: file }),
+            Ok(()) => Ok(Self {
+                _file: file,
+                log_dir: None,
+            }),
             Err(TryLockError::WouldBlock) => Err(Fault::State(format!(
                 "another process already uses the data directory {}; \
                  stop it first, or choose another --data-dir",
@@ -34,6 +38,23 @@ impl DirLock {
             ))),
             Err(TryLockError::Error(error)) => Err(Fault::Disk(disk_error(&path, &error))),
         }
+    }
+
+    /// Also locks the directory of the log, which may be outside of the data directory.
+    #[doc(hidden)]
+    pub fn lock_log(&mut self, directory: &Path) -> Result<(), Fault> {
+        // The directory itself is locked, because it may be the data directory with its `LOCK`.
+        let file = File::open(directory).map_err(|error| disk_error(directory, &error))?;
+        // Other errors occur on network file systems, which cannot lock a directory.
+        if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+            return Err(Fault::State(format!(
+                "another process already uses the log in {}; give each member a --wal-dir of its \
+                 own",
+                directory.display()
+            )));
+        }
+        self.log_dir = Some(file);
+        Ok(())
     }
 }
 

@@ -7,6 +7,8 @@
 
 mod verify;
 
+pub(crate) use self::verify::LOST_WRITES;
+
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     fs::{self, DirBuilder, File},
@@ -29,6 +31,7 @@ use fated_core::{
 };
 use fated_lmdb::{disk_error, sync_path};
 use fated_platform::failpoint;
+use rustix::io::Errno;
 
 use super::{
     direct_io::{IoMode, OutputFile},
@@ -189,6 +192,19 @@ impl SegmentFiles<'_> {
         let path = self.dir.file(segment);
         operation(&path).map_err(|error| disk_error(&path, &error).into())
     }
+
+    /// Runs a read. A sector that the disk cannot read is damage, which a repair replaces.
+    fn read_with(
+        &self,
+        segment: SegmentId,
+        read: fn(IoMode, &Path) -> io::Result<Vec<u8>>,
+    ) -> Result<Vec<u8>, Fault> {
+        let path = self.dir.file(segment);
+        read(self.dir.io_mode, &path).map_err(|error| match Errno::from_io_error(&error) {
+            Some(Errno::IO) => Fault::Log(format!("cannot read {}: {error}", path.display())),
+            Some(_) | None => disk_error(&path, &error).into(),
+        })
+    }
 }
 
 impl LogFiles for SegmentFiles<'_> {
@@ -207,7 +223,7 @@ impl LogFiles for SegmentFiles<'_> {
     }
 
     fn is_begun(&mut self, segment: SegmentId) -> Result<bool, Fault> {
-        let start = self.with_path(segment, |path| self.dir.io_mode.read_start(path))?;
+        let start = self.read_with(segment, IoMode::read_start)?;
         Ok(start.iter().any(|byte| *byte != 0))
     }
 
@@ -219,7 +235,7 @@ impl LogFiles for SegmentFiles<'_> {
     }
 
     fn read(&mut self, segment: SegmentId) -> Result<Vec<u8>, Fault> {
-        self.with_path(segment, |path| self.dir.io_mode.read(path))
+        self.read_with(segment, IoMode::read)
     }
 
     fn write(&mut self, segment: SegmentId, content: &[u8]) -> Result<(), Fault> {

@@ -24,7 +24,7 @@ use super::{
     admission::{self, JoiningMember, Placement, RunningCluster, StartRefusal},
     api_layer, bootstrap,
     cluster_info::{self, PeerAccess},
-    identity::MemberIdentity,
+    identity::{MemberIdentity, check_log_owner},
     join, repair,
     resolve::PeerUrlResolver,
     start::thread_error,
@@ -87,7 +87,7 @@ pub(super) fn lock_data_dir(config: &ServerConfig) -> Result<DirLock, Fault> {
 
 /// Runs [`boot`] in a data directory that is already locked.
 pub(super) fn boot_locked(
-    lock: DirLock,
+    mut lock: DirLock,
     config: &ServerConfig,
     tls: &LoadedTls,
     source: Option<IpAddr>,
@@ -99,6 +99,8 @@ pub(super) fn boot_locked(
         source,
     };
     let member_dir = config.data_dir.join("member");
+    create_private(&config.wal_dir)?;
+    lock.lock_log(&config.wal_dir)?;
     let wal = WalDir::open(&config.wal_dir, config.fsync)?;
     if config.fsync {
         for directory in [config.data_dir.as_path(), &member_dir] {
@@ -108,7 +110,7 @@ pub(super) fn boot_locked(
     let mut identity = repair::repairable_identity(config);
     let mut remains = match &mut identity {
         Some(identity) => repair::discard_if_marked(config, identity, &wal, access, log)?,
-        None => None,
+        None => repair::reject_lost_writes(&config.data_dir).map(|()| None)?,
     };
     let (store, recovered, loaded) = read_data(config, &wal, log)?;
     let mut node_config = config.node.clone();
@@ -186,6 +188,7 @@ fn read_data(
         let loaded = store.sealed()?.is_none().then(load);
         // An error of the log comes first, because a repair then keeps less of it.
         let recovery = reader.join().expect("reading the log does not panic")?;
+        check_log_owner(config, &recovery)?;
         let recovered = finish_recovery::<Fault>(recovery, &store)?;
         let loaded = loaded.unwrap_or_else(load)?;
         Ok((store, recovered, loaded))

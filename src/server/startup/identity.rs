@@ -15,10 +15,11 @@ use std::{
 
 use fated_core::{
     kernel::{
-        Credentials, DiskError, Request, Response,
+        Credentials, DiskError, Fault, Request, Response,
         metric::{Metric, MetricValue},
     },
     node::{NodeConfig, PEER_APPLIED_METRIC},
+    wal::Recovery,
 };
 use fated_lmdb::{disk_error, sync_path};
 use fated_proto::etcdserverpb::MemberListRequest;
@@ -26,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::{api::Handle, host::log::Log};
+use crate::{api::Handle, config::ServerConfig, host::log::Log};
 
 /// Interval at which the file is compared with the member list.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -71,6 +72,26 @@ impl MemberIdentity {
     fn checksum(&self) -> u32 {
         let text = serde_json::to_vec(self).expect("numbers and strings have a JSON form");
         crc32fast::hash(&text)
+    }
+}
+
+/// Rejects the log of another member. This is no damage, because a repair would move that log away.
+pub(super) fn check_log_owner(config: &ServerConfig, log: &Recovery) -> Result<(), Fault> {
+    let owner = log
+        .owner()
+        .map(|(cluster, member)| (cluster.get(), member.get()));
+    match owner.zip(MemberIdentity::load(&config.data_dir)) {
+        Some(((cluster, member), own)) if (cluster, member) != (own.cluster, own.member) => {
+            Err(Fault::State(format!(
+                "the log in {} belongs to member {member:x} of cluster {cluster:x}, but {} names \
+                 member {:x} of cluster {:x}; correct --wal-dir or --data-dir",
+                config.wal_dir.display(),
+                path(&config.data_dir).display(),
+                own.member,
+                own.cluster
+            )))
+        }
+        Some(_) | None => Ok(()),
     }
 }
 

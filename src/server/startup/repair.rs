@@ -28,13 +28,13 @@ use serde_json::json;
 use super::{
     cluster_info::{self, PeerAccess},
     data_dir::names,
-    identity::{MemberIdentity, replace_file},
+    identity::{MemberIdentity, check_log_owner, replace_file},
 };
 use crate::{
     config::ServerConfig,
     host::{
         log::Log,
-        wal::{WalDir, create_private},
+        wal::{LOST_WRITES, WalDir, create_private},
     },
 };
 
@@ -44,7 +44,7 @@ pub(super) const LOG_PREFIX: &str = "log: ";
 const ASIDE_PREFIX: &str = "damaged-";
 /// Maximum number of those directories.
 const ASIDE_MAX: usize = 3;
-/// Maximum size of those directories together. The newest one is kept whatever its size.
+/// Maximum size of those directories together, apart from those that `remove_excess` keeps.
 const ASIDE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// Time limit of a request to another member, and the pause before the next one.
 const INQUIRY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -78,6 +78,19 @@ pub(super) fn unmark(data_dir: &Path) -> Result<(), DiskError> {
     }
 }
 
+/// Rejects the start of a member that cannot be repaired, if it was marked for the loss of its last
+/// writes. Its files would pass all checks of a start.
+pub(super) fn reject_lost_writes(data_dir: &Path) -> Result<(), Fault> {
+    match fs::read_to_string(marker(data_dir)) {
+        Ok(reason) if reason.contains(LOST_WRITES) => Err(Fault::State(format!(
+            "the last run found damage that may include acknowledged writes ({reason}); restore a \
+             backup, or remove {} to start without these writes",
+            marker(data_dir).display()
+        ))),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
 /// Returns the identity of a member that can be repaired from others.
 pub(super) fn repairable_identity(config: &ServerConfig) -> Option<MemberIdentity> {
     let is_allowed = config.settings.auto_repair && !config.node.force_new_cluster;
@@ -97,8 +110,10 @@ pub(super) fn save_findings(
     let _ = identity.map(|identity| identity.store(data_dir));
     let finding = fs::read_to_string(marker(data_dir)).ok();
     let cause = finding.clone().unwrap_or_else(|| fault.to_string());
-    if !cause.starts_with(LOG_PREFIX) && wal.verify(&mut |_| ControlFlow::Continue(())).is_err() {
-        let _ = replace_file(&marker(data_dir), &format!("{LOG_PREFIX}{cause}"));
+    if !cause.starts_with(LOG_PREFIX)
+        && let Err(error) = wal.verify(&mut |_| ControlFlow::Continue(()))
+    {
+        let _ = replace_file(&marker(data_dir), &format!("{LOG_PREFIX}{cause}; {error}"));
     }
     finding.map_or(fault, Fault::Log)
 }
@@ -168,15 +183,16 @@ pub(super) fn discard_if_marked(
         thread::sleep(delay);
     }
     wait_for_source(identity, access, &marker(&config.data_dir), log);
-    let mut remains =
-        read_log(&mut wal.files()).map_or_else(|_| Remains::default(), |log| log.remains());
+    let recovery = read_log(&mut wal.files()).unwrap_or_default();
+    check_log_owner(config, &recovery)?;
+    let mut remains = recovery.remains();
     remains.last.take_if(|_| reason.starts_with(LOG_PREFIX));
     let now = since_epoch();
     identity.repairs.push(now.as_secs());
     let excess = identity.repairs.len().saturating_sub(RECORDED_REPAIRS_MAX);
     identity.repairs.drain(..excess);
     identity.store(&config.data_dir)?;
-    let aside = move_aside(config, &format!("{ASIDE_PREFIX}{}", now.as_millis()))?;
+    let aside = move_aside(config, &aside_name(&config.data_dir.join("member"), now)?)?;
     unmark(&config.data_dir)?;
     let message = "moved the damaged files aside; copying the data from the other members";
     log.warn(message, &[fields[0].clone(), ("path", json!(aside))]);
@@ -252,18 +268,41 @@ fn move_files(from: &Path, to: &Path, is_moved: impl Fn(&str) -> bool) -> Result
     Ok(())
 }
 
-/// Removes the oldest directories with damaged files that exceed the limits.
+/// Returns the directories with damaged files by their times in milliseconds, the newest first.
+fn aside_dirs(dir: &Path) -> Result<Vec<(u128, PathBuf)>, Fault> {
+    let parse = |name: &String| {
+        Some((
+            name.strip_prefix(ASIDE_PREFIX)?.parse().ok()?,
+            dir.join(name),
+        ))
+    };
+    let mut dirs: Vec<_> = names(dir)?.iter().filter_map(parse).collect();
+    dirs.sort_unstable_by(|one, other| other.cmp(one));
+    Ok(dirs)
+}
+
+/// Returns the name of a new directory with damaged files. It is the newest one, also after the
+/// clock was set back.
+fn aside_name(dir: &Path, now: Duration) -> Result<String, Fault> {
+    let next = aside_dirs(dir)?
+        .first()
+        .map_or(0, |(at, _)| at.saturating_add(1));
+    Ok(format!("{ASIDE_PREFIX}{}", now.as_millis().max(next)))
+}
+
+/// Removes the oldest directories with damaged files that exceed the limits. Keeps the newest one,
+/// and the newest with at least half the size of the largest. These differ after a repair that was
+/// interrupted or repeated before the refill, whose directory is almost empty.
 fn remove_excess(dir: &Path) -> Result<(), Fault> {
-    let names = names(dir)?;
-    let newest_first = names
-        .iter()
-        .rev()
-        .filter(|name| name.starts_with(ASIDE_PREFIX));
+    let dirs = aside_dirs(dir)?;
+    let sizes: Vec<u64> = dirs.iter().map(|(_, path)| tree_bytes(path)).collect();
+    let largest = sizes.iter().max().unwrap_or(&0);
+    let whole = sizes.iter().position(|bytes| *bytes >= largest / 2);
     let mut bytes = 0;
-    for (newer, path) in newest_first.map(|name| dir.join(name)).enumerate() {
-        bytes += tree_bytes(&path);
-        if newer > 0 && (newer >= ASIDE_MAX || bytes > ASIDE_BYTES_MAX) {
-            fs::remove_dir_all(&path).map_err(|error| disk_error(&path, &error))?;
+    for (newer, (_, path)) in dirs.iter().enumerate() {
+        bytes += sizes[newer];
+        if newer > 0 && Some(newer) != whole && (newer >= ASIDE_MAX || bytes > ASIDE_BYTES_MAX) {
+            fs::remove_dir_all(path).map_err(|error| disk_error(path, &error))?;
         }
     }
     Ok(())
@@ -307,5 +346,17 @@ mod tests {
         }
         assert_eq!(add("damaged-4", 1), "damaged-2 damaged-3 damaged-4 store-1");
         assert_eq!(add("damaged-5", ASIDE_BYTES_MAX + 1), "damaged-5 store-1");
+        // Repairs before the refill must not remove the only real store.
+        assert_eq!(add("damaged-6", 0), "damaged-5 damaged-6 store-1");
+        assert_eq!(add("damaged-7", 9), "damaged-5 damaged-6 damaged-7 store-1");
+        assert_eq!(
+            add("damaged-8", 0),
+            "damaged-5 damaged-6 damaged-7 damaged-8 store-1"
+        );
+        assert_eq!(add("damaged-10", ASIDE_BYTES_MAX + 1), "damaged-10 store-1");
+        assert_eq!(
+            aside_name(home.path(), Duration::ZERO).unwrap(),
+            "damaged-11"
+        );
     }
 }

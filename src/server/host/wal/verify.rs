@@ -18,6 +18,9 @@ use fated_lmdb::disk_error;
 use super::{LogBounds, WalDir, segments};
 use crate::host::direct_io::InputFile;
 
+/// Finding that a start cannot repeat, because the rest of the log is intact.
+pub(crate) const LOST_WRITES: &str = "the last writes before this offset are missing or incomplete";
+
 impl WalDir {
     /// Records the present segments as those that a verification must find. Must be called before
     /// the workers start.
@@ -88,8 +91,7 @@ impl WalDir {
         }
         match (end, recovery.torn()) {
             (Some(end), _) if recovery.end() != Some(end) => {
-                let finding = "the last writes before this offset are missing or incomplete";
-                Err(self.damage(end.segment, end.offset, finding))
+                Err(self.damage(end.segment, end.offset, LOST_WRITES))
             }
             (Some(_), Some(torn)) => {
                 Err(self.damage(torn.segment, torn.offset, "data after the end of the log"))
