@@ -114,7 +114,7 @@ async fn assert_closed(cases: Vec<(&str, u32, StreamPlan)>) {
         });
         let begin = [
             &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
-            &frame(4, 0, 0, &[]),
+            &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]),
         ];
         writer.write_all(&begin.concat()).await.expect("space");
         let mut peak = before;
@@ -200,7 +200,18 @@ async fn unread_responses_are_limited() {
     let list = StreamPlan::call("/etcdserverpb.KV/RangeStream", &list.encode_to_vec());
     // The name of an election has the field number of a key.
     let observe = StreamPlan::call("/v3electionpb.Election/Observe", &range("large"));
+    // An unknown field of 120 kB, which the call keeps with the name.
+    let padded = [&range("none")[..], &[0x7a, 0xc0, 0xa9, 0x07], &[0; 120_000]].concat();
+    let padded = StreamPlan::call("/v3electionpb.Election/Observe", &padded);
+    // Each operation reads the key `k`.
+    let txn = [0x12, 0x05, 0x0a, 0x03, 0x0a, 0x01, b'k'].repeat(128);
     assert_closed(vec![
+        ("padded requests", 1000, padded),
+        (
+            "decoded transactions",
+            3000,
+            StreamPlan::call("/etcdserverpb.KV/Txn", &txn),
+        ),
         ("history", 600, StreamPlan::new(WATCH, &[GRPC], &history)),
         ("lists", 600, list),
         ("keys", 600, StreamPlan::call(RANGE, &range("large/2"))),
@@ -263,4 +274,26 @@ async fn websockets_leave_descriptors_for_the_member() {
     drop(sockets);
     let response = timeout(TIMEOUT, waiting.read_u8()).await;
     assert_eq!(response.expect("in time").expect("a response"), b'H');
+}
+
+/// Goal: the pongs for a client that does not read do not pile up.
+#[tokio::test]
+async fn unread_pongs_stop_the_reading_of_pings() {
+    let server = start(None).await;
+    let mut socket = TcpStream::connect(server.address()).await.expect("a place");
+    socket.write_all(UPGRADE.as_bytes()).await.expect("space");
+    socket.read_u8().await.expect("a response");
+    let pings = [&[0x89, 0x80 | 125][..], &[0; 4 + 125]]
+        .concat()
+        .repeat(8000);
+    let before = server.memory_bytes();
+    for _ in 0..200 {
+        if timeout(Duration::from_secs(1), socket.write_all(&pings))
+            .await
+            .is_err()
+        {
+            break;
+        }
+        assert!(server.memory_bytes().saturating_sub(before) < LIMIT);
+    }
 }

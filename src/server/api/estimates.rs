@@ -15,13 +15,18 @@ use fated_http2::{
     framing::{PREFIX_BYTES, read_prefix},
     limits::HEADER_FIELD_BYTES,
 };
-use fated_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use fated_proto::etcdserverpb::{
+    Compare, RequestOp, TxnRequest, WatchCreateRequest, WatchResponse,
+    request_op::Request as Operation,
+};
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use tonic::body::Body;
 
 use super::memory::MemoryCharge;
 
+/// Size up to which a request is not counted, so that most calls change no account.
+pub(super) const SMALL_REQUEST_BYTES: usize = 2048;
 /// Estimated bytes of a watch in the core, without its keys.
 const WATCH_BYTES: usize = 512;
 /// Estimated bytes of the id of a watch that a compaction has cancelled.
@@ -37,6 +42,25 @@ pub(super) fn charge_messages(body: Body, charge: Arc<MemoryCharge>, bytes_max: 
             charge.raise_to(longest.max(data.len()));
         }
     }))
+}
+
+/// Returns the size of the decoded compares and operations of a transaction, without their keys and
+/// values. An empty one has two bytes when it is encoded.
+pub(super) fn txn_parts_bytes(txn: &TxnRequest) -> usize {
+    let nested = |op: &RequestOp| match &op.request {
+        Some(Operation::RequestTxn(nested)) => txn_parts_bytes(nested),
+        Some(_) | None => 0,
+    };
+    let operations = txn.success.iter().chain(&txn.failure);
+    txn.compare.capacity() * size_of::<Compare>()
+        + (txn.success.capacity() + txn.failure.capacity()) * size_of::<RequestOp>()
+        + operations.map(nested).sum::<usize>()
+}
+
+/// Counts a decoded request of the current call, unless the estimate of its stream covers it.
+pub(super) fn charge_request(bytes: usize) -> Option<MemoryCharge> {
+    let charge = (bytes > SMALL_REQUEST_BYTES).then(MemoryCharge::current);
+    charge.inspect(|charge| charge.set(bytes))
 }
 
 /// Finds the prefixes of the gRPC messages in a body.

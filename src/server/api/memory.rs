@@ -216,7 +216,7 @@ impl MemoryCharge {
         self.set(self.bytes().max(bytes));
     }
 
-    fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 }

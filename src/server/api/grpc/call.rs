@@ -5,11 +5,16 @@ use std::{sync::Arc, time::Duration};
 use fated_core::kernel::ApiError;
 use fated_http2::framing::grpc_timeout;
 use http::{Request, Response};
+use http_body_util::BodyExt;
 use tonic::body::Body;
 use tower::ServiceExt;
 
 use super::{GrpcServices, SERVICE_NAMES, unary::BodyOverride};
-use crate::api::{estimates::charge_messages, memory::MemoryCharge, status, upstream};
+use crate::api::{
+    estimates::{SMALL_REQUEST_BYTES, charge_messages},
+    memory::MemoryCharge,
+    status, upstream,
+};
 
 /// Calls that work on the whole store. An orderly stop waits for them.
 const LONG_CALLS: [&str; 4] = [
@@ -27,7 +32,7 @@ impl GrpcServices {
     }
 
     async fn respond(self, request: Request<Body>) -> Response<Body> {
-        // A unary call holds its request after its body is dropped, until this function returns.
+        // A call holds its request after the body is dropped.
         let charge = Arc::new(MemoryCharge::current());
         let request = request.map(|it| charge_messages(it, Arc::clone(&charge), self.bytes_max));
         let timeout = grpc_timeout(request.headers());
@@ -50,7 +55,15 @@ impl GrpcServices {
         if let Some(body) = body_override.and_then(BodyOverride::into_body) {
             *response.body_mut() = body;
         }
-        response
+        if charge.bytes() <= SMALL_REQUEST_BYTES {
+            return response;
+        }
+        // The task of a streamed response keeps the request, so the body owns its charge.
+        response.map(|body| {
+            Body::new(body.inspect_frame(move |_| {
+                let _ = &charge;
+            }))
+        })
     }
 }
 

@@ -26,6 +26,7 @@ use super::{
 use crate::api::{
     Handle,
     client::RemoteClient,
+    estimates,
     large::EncodedMessage,
     login::CachedCredentials,
     metrics::{CallMetrics, FastPathMetrics},
@@ -147,8 +148,13 @@ impl GrpcServices {
         let (api, credentials, timeout) =
             (self.api.clone(), plan.credentials.current(), plan.timeout);
         let permits = permits.clone();
+        let memory_bytes = match &call {
+            UnaryRequest::Txn(txn) => message.len() + estimates::txn_parts_bytes(txn),
+            _ => message.len(),
+        };
         // Boxed here, because each caller that wraps the future would copy its 3 KB.
         Ok(Box::pin(async move {
+            let _charge = estimates::charge_request(memory_bytes);
             // Pinned in place, so that this future contains it only once.
             let future = pin!(async {
                 let class = call.permit_class();

@@ -25,6 +25,7 @@ use super::{
     wrap_if_invalid,
 };
 use crate::api::{
+    estimates,
     large::{self, EncodedMessage, LargeReadPermit},
     shares::{ClientShare, SharedResource},
     slow::{self, WaitTimer, waits::WaitKind},
@@ -80,6 +81,7 @@ impl Kv for CoreService {
 
     async fn txn(&self, incoming: Incoming<TxnRequest>) -> GrpcResult<TxnResponse> {
         let credentials = self.credentials(&incoming)?;
+        let _charge = estimates::charge_request(estimates::txn_parts_bytes(incoming.get_ref()));
         let response = self.execute_txn(credentials, incoming.into_inner()).await;
         response.map(ReadResponse::into_outgoing)
     }

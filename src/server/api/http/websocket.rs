@@ -48,6 +48,8 @@ const BEARER: &str = "Bearer";
 const VERSION: &str = "13";
 /// Maximum size of a JSON message relative to its protobuf form.
 const JSON_FACTOR: usize = 2;
+/// Initial size of the read buffer, which each idle connection keeps.
+const READ_BUFFER_BYTES: usize = 4096;
 /// Bytes of a client's control frame without its payload.
 const CONTROL_FRAME_BYTES: usize = 6;
 
@@ -125,7 +127,9 @@ where
             return; // The client has disconnected before the upgrade.
         };
         let bytes_max = services.bytes_max();
-        let config = WebSocketConfig::default().max_message_size(Some(JSON_FACTOR * bytes_max));
+        let config = WebSocketConfig::default()
+            .read_buffer_size(READ_BUFFER_BYTES)
+            .max_message_size(Some(JSON_FACTOR * bytes_max));
         let socket = TokioIo::new(upgraded);
         let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
         serve_socket(services, (socket, &input), head, stop).await;
@@ -209,6 +213,10 @@ async fn serve_socket(
                 // These may arrive between the fragments of a message.
                 Some(Ok(control @ (Message::Ping(_) | Message::Pong(_) | Message::Frame(_)))) => {
                     input.on_delivered(CONTROL_FRAME_BYTES + control.len());
+                    // The pongs for a client that does not read would otherwise pile up.
+                    if socket.flush().await.is_err() {
+                        return;
+                    }
                 }
                 Some(Ok(Message::Close(_)) | Err(_)) | None => return,
             },

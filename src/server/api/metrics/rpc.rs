@@ -31,6 +31,8 @@ use crate::api::trace::{Span, Tracer};
 
 /// Maximum number of client versions that are counted by name. Further ones count as `other`.
 const CLIENT_VERSIONS_MAX: usize = 64;
+/// Length of such a version, which stays on the page of the metrics. Longer ones count as `other`.
+const VERSION_BYTES_MAX: usize = 128;
 /// Label for clients that send no version.
 const CLIENT_UNKNOWN: &str = "unknown";
 const OK: usize = 0;
@@ -267,7 +269,8 @@ impl RpcCounters {
         });
         let declared = declared.ok()?;
         let mut versions = self.versions.lock().expect("lock is not poisoned");
-        let known = versions.contains_key(declared) || versions.len() < CLIENT_VERSIONS_MAX;
+        let has_space = versions.len() < CLIENT_VERSIONS_MAX && declared.len() <= VERSION_BYTES_MAX;
+        let known = has_space || versions.contains_key(declared);
         let version = if known { declared } else { "other" };
         if let Some(counters) = versions.get(version) {
             return Some(counters.clone());

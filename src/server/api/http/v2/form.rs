@@ -8,6 +8,8 @@ use tonic::body::Body;
 use crate::api::bodies;
 
 const FORM: &str = "application/x-www-form-urlencoded";
+/// Fields of one request, each of which takes 48 bytes however short it is. More are rejected.
+const FIELDS_MAX: usize = 10_000;
 
 /// Fields of a request in order. Those of the body precede those of the query.
 #[derive(Debug, Default)]
@@ -89,6 +91,10 @@ fn parse(query: &[u8], fields: &mut Vec<(Vec<u8>, Vec<u8>)>, first_error: &mut O
     for pair in query.split(|byte| *byte == b'&') {
         if pair.is_empty() {
             continue;
+        }
+        if fields.len() == FIELDS_MAX {
+            first_error.get_or_insert_with(|| "too many form fields".to_owned());
+            return;
         }
         if pair.contains(&b';') {
             first_error.get_or_insert_with(|| "invalid semicolon separator in query".to_owned());
