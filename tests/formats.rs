@@ -146,6 +146,7 @@ fn peer_bodies() -> Vec<peer_message::Body> {
     use peer_message::Body;
     let call = |request| {
         Body::Call(peer::PeerCall {
+            caller: None,
             id: 1,
             request: Some(request),
         })

@@ -89,10 +89,14 @@ pub struct StateHash {
     #[prost(uint64, tag = "2")]
     pub hash: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerCall {
     #[prost(uint64, tag = "1")]
     pub id: u64,
+    /// An encoded Command with only the identity of the client. Earlier versions neither send nor
+    /// check it.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub caller: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(oneof = "peer_call::Request", tags = "2, 3, 4")]
     pub request: ::core::option::Option<peer_call::Request>,
 }

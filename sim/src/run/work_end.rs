@@ -50,26 +50,17 @@ impl Runner {
         if !self.run_until(self.timeout(), is_done).await {
             return self.fail("a healed cluster serves", "a stop does not end".to_owned());
         }
-        let Some(()) = self
-            .shared
-            .world()
-            .workload
-            .api
-            .as_mut()
-            .map(|api| api.close())
-        else {
-            return;
-        };
+        match &mut self.shared.world().workload.api {
+            Some(api) => api.close(),
+            None => return,
+        }
         let used = |world: &World| world.workload.api.as_ref()?.used_budget();
         self.run_until(self.timeout(), |world| used(world).is_none())
             .await;
         let world = &mut *self.shared.world();
         match used(world) {
             Some(message) => world.env.fail(Violation::new(BUDGETS_RETURN, message)),
-            None => world
-                .env
-                .counters
-                .hit("api: budgets checked without clients"),
+            None => (world.env.counters).hit("api: budgets checked without clients"),
         }
         world.workload.api.iter_mut().for_each(|api| api.end());
     }

@@ -257,7 +257,7 @@ impl World {
 
     fn run_probes(&mut self, at: usize, node: &Node<Store>) {
         let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let clients = &self.workload.clients;
+        let clients = &mut self.workload.clients;
         self.probes
             .sessions
             .check_member(env, hosts, clients, at, node);

@@ -6,7 +6,7 @@
 
 use std::{
     cmp::Ordering,
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     ops::ControlFlow,
 };
 
@@ -44,6 +44,8 @@ pub(super) struct Compares<'a, B: Backend> {
     reader: StoreReader<'a, B>,
     /// Conditions over ranges that at least one key violates.
     violated: BTreeSet<Condition<'a>>,
+    /// Fields that compares of single keys have read from records, each of which may be large.
+    fields: BTreeMap<(&'a [u8], Option<CompareTarget>), Operand<'a>>,
 }
 
 impl<'a, B: Backend> Compares<'a, B> {
@@ -64,6 +66,7 @@ impl<'a, B: Backend> Compares<'a, B> {
         let mut compares = Self {
             reader,
             violated: BTreeSet::new(),
+            fields: BTreeMap::new(),
         };
         let mut open = OpenConditions::new();
         for (position, &(from, begins, condition)) in bounds.iter().enumerate() {
@@ -82,7 +85,7 @@ impl<'a, B: Backend> Compares<'a, B> {
 
     /// Returns true if every key in the range of the compare satisfies it. A missing key compares
     /// as zeros, except that a comparison with a missing value is always false.
-    pub fn holds(&self, compare: &'a Compare) -> Result<bool, DiskError> {
+    pub fn holds(&mut self, compare: &'a Compare) -> Result<bool, DiskError> {
         let condition = Condition::new(compare);
         let (target, _) = condition.relation;
         let range = KeyRange::new(&compare.key, &compare.range_end);
@@ -93,9 +96,15 @@ impl<'a, B: Backend> Compares<'a, B> {
         });
         Ok(match (first, range) {
             (None, _) => target != Some(CompareTarget::Value) && condition.accepts(ZERO),
-            (Some((key, meta)), KeyRange::One(_)) => {
-                condition.accepts(field(&self.reader, target, key, meta)?)
-            }
+            (Some((key, meta)), KeyRange::One(_)) => condition.accepts(match target {
+                Some(CompareTarget::Value | CompareTarget::Lease) => {
+                    match self.fields.entry((condition.key, target)) {
+                        Entry::Occupied(known) => *known.get(),
+                        Entry::Vacant(new) => *new.insert(field(&self.reader, target, key, meta)?),
+                    }
+                }
+                Some(_) | None => field(&self.reader, target, key, meta)?,
+            }),
             (Some(_), KeyRange::Span { .. }) => !self.violated.contains(&condition),
         })
     }

@@ -5,11 +5,11 @@
 //! so members of all versions agree on it. Only the member with the caller reads the results. If
 //! the state has grown since the estimate and the results exceed the limit, that member drops them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fated_proto::{
     etcdserverpb::{
-        DeleteRangeRequest, RequestOp, TxnRequest, compare::CompareTarget,
+        Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, compare::CompareTarget,
         request_op::Request as Operation,
     },
     fated::command::command::Body,
@@ -19,7 +19,7 @@ use super::{Origin, StateMachine, compare::for_each_compare, kv, ranked};
 use crate::{
     backend::Backend,
     bound,
-    kernel::{ApiError, Request},
+    kernel::{ApiError, Request, limits},
     mvcc::{KeyRange, RangeQuery, ReadBudget, ReadCost, StoreReader},
 };
 
@@ -28,6 +28,13 @@ use crate::{
 const UNCOUNTED_RECORDS_MAX: usize = 2;
 /// Number of index entries that take as long as the lookup of one record.
 const KEYS_PER_LOOKUP: usize = 16;
+/// Bytes of a compared record whose checksum takes as long as one index entry.
+const COMPARED_BYTES_PER_KEY: usize = 256;
+/// Highest number of keys as which the compared records of one request count. They delay further
+/// requests, but no request is rejected for its own.
+pub(crate) const COMPARED_KEYS_MAX: usize = 4 * 1024 * 1024;
+/// Size from which on a value that a put copies counts as if the request contained it.
+const COPIED_BYTES_MIN: usize = limits::LARGE_REQUEST_BYTES;
 /// Number of request ids that one run of a member can use. The first id of a run is random.
 const REQUESTS_PER_RUN: u64 = 1 << 44;
 
@@ -79,8 +86,19 @@ fn records_max(txn: &TxnRequest) -> usize {
         Some(Operation::RequestTxn(nested)) => records_max(nested),
         Some(Operation::RequestDeleteRange(_)) | None => 0,
     };
+    let compared = txn.compare.iter().filter(|it| reads_record(it)).count();
     let operations = txn.success.iter().chain(&txn.failure);
-    operations.map(records).fold(0, usize::saturating_add)
+    operations
+        .map(records)
+        .fold(compared, usize::saturating_add)
+}
+
+/// Returns true if the index alone cannot decide a compare.
+fn reads_record(compare: &Compare) -> bool {
+    matches!(
+        compare.target(),
+        CompareTarget::Value | CompareTarget::Lease
+    )
 }
 
 /// Selects the entries whose results a member reads, and limits their total size. One value serves
@@ -139,24 +157,88 @@ impl<B: Backend> StateMachine<B> {
             estimate.add_range(&kv::span_query(&delete.key, &delete.range_end));
         }
     }
+
+    /// Returns the size of the stored values that the puts with `ignore_value` of a request write
+    /// again, on the current state. A transaction counts with its larger branch.
+    pub(crate) fn copied_bytes(&self, request: &Request) -> usize {
+        if let Request::Txn(txn) = request {
+            self.copied_by_txn(txn)
+        } else if let Request::Put(put) = request {
+            self.copied_by_put(put)
+        } else {
+            0
+        }
+    }
+
+    fn copied_by_put(&self, put: &PutRequest) -> usize {
+        if !put.ignore_value {
+            return 0;
+        }
+        let query = kv::span_query(&put.key, b"");
+        let bytes = stored_bytes(&self.store.reader(&self.view), &query, usize::MAX);
+        // The number of calls already limits smaller ones.
+        if bytes < COPIED_BYTES_MIN { 0 } else { bytes }
+    }
+
+    fn copied_by_txn(&self, txn: &TxnRequest) -> usize {
+        let copied = |op: &RequestOp| match &op.request {
+            Some(Operation::RequestPut(put)) => self.copied_by_put(put),
+            Some(Operation::RequestTxn(nested)) => self.copied_by_txn(nested),
+            Some(Operation::RequestRange(_) | Operation::RequestDeleteRange(_)) | None => 0,
+        };
+        let branch = |operations: &[RequestOp]| operations.iter().map(copied).sum::<usize>();
+        branch(&txn.success).max(branch(&txn.failure))
+    }
 }
 
-/// Counts the keys of each compare over a range, in all branches.
+/// Counts the keys of each compare over a range in all branches, and the size of the compared
+/// records.
 pub(super) fn estimate_compares<B: Backend>(
     reader: &StoreReader<'_, B>,
     txn: &TxnRequest,
     budget: &mut ReadBudget,
 ) {
+    let mut compared = BTreeSet::new();
     for_each_compare(txn, &mut |compare| {
-        let times = match compare.target() {
-            _ if compare.range_end.is_empty() => return,
-            CompareTarget::Value | CompareTarget::Lease => KEYS_PER_LOOKUP,
-            CompareTarget::Version | CompareTarget::Create | CompareTarget::Mod => 1,
+        let times = match reads_record(compare) {
+            true => {
+                compared.insert((&compare.key, &compare.range_end));
+                KEYS_PER_LOOKUP
+            }
+            false => 1,
         };
-        let query = kv::span_query(&compare.key, &compare.range_end);
-        let counted = reader.add_keys(&query, times, budget);
-        counted.expect("the current revision is readable");
+        if !compare.range_end.is_empty() {
+            let query = kv::span_query(&compare.key, &compare.range_end);
+            let counted = reader.add_keys(&query, times, budget);
+            counted.expect("the current revision is readable");
+        }
     });
+    let keys_max = budget.compared_keys_max().min(COMPARED_KEYS_MAX);
+    let mut keys = 0;
+    for (key, range_end) in compared {
+        if keys >= keys_max {
+            break;
+        }
+        let bytes_max = (keys_max - keys) * COMPARED_BYTES_PER_KEY;
+        keys += stored_bytes(reader, &kv::span_query(key, range_end), bytes_max)
+            / COMPARED_BYTES_PER_KEY;
+    }
+    budget.add_compared(keys.min(COMPARED_KEYS_MAX));
+}
+
+/// Returns the estimated size of the records of a range. Stops counting beyond `bytes_max`.
+fn stored_bytes<B: Backend>(
+    reader: &StoreReader<'_, B>,
+    query: &RangeQuery<'_>,
+    bytes_max: usize,
+) -> usize {
+    let mut budget = ReadBudget::new(ReadCost {
+        keys: usize::MAX,
+        bytes: bytes_max,
+    });
+    // A record that cannot be read is reported when the request reads it.
+    let _ = reader.estimate(query, &mut budget);
+    budget.used.bytes
 }
 
 /// Cost of the operations of a write so far.

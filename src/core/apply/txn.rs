@@ -121,8 +121,8 @@ impl<B: Backend> StateMachine<B> {
     /// before anything is written.
     pub(super) fn checked_path(&self, request: &TxnRequest) -> Result<BranchPath, ApplyError> {
         let mut branches = Vec::new();
-        let compares = Compares::new(self.store.reader(&self.view), request)?;
-        choose_branches(&compares, request, &mut branches)?;
+        let mut compares = Compares::new(self.store.reader(&self.view), request)?;
+        choose_branches(&mut compares, request, &mut branches)?;
         let mut path = BranchPath { branches, next: 0 };
         self.check(request, &mut path)?;
         path.next = 0;
@@ -175,7 +175,7 @@ pub(crate) fn list_response(succeeded: bool, list: EncodedRange) -> Answer {
 }
 
 fn choose_branches<'a, B: Backend>(
-    compares: &Compares<'a, B>,
+    compares: &mut Compares<'a, B>,
     request: &'a TxnRequest,
     branches: &mut Vec<bool>,
 ) -> Result<(), DiskError> {

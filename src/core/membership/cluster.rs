@@ -488,6 +488,7 @@ impl Cluster {
     }
 
     fn check_urls_unused(&self, urls: &[String], except: Option<MemberId>) -> Result<(), ApiError> {
+        let urls: BTreeSet<&String> = urls.iter().collect();
         let taken = self
             .members()
             .filter(|member| Some(member.id) != except)

@@ -40,6 +40,8 @@ pub(crate) struct ReadBudget {
     /// Cost so far. Exceeds `max` by at most one pass over the index or one record.
     pub used: ReadCost,
     max: ReadCost,
+    /// Number of keys that `add_compared` may still count in addition to `max`.
+    pub compared_allowance: usize,
 }
 
 impl ReadBudget {
@@ -52,11 +54,16 @@ impl ReadBudget {
     pub const CLOSED: Self = Self {
         used: ReadCost { keys: 1, bytes: 1 },
         max: ReadCost { keys: 0, bytes: 0 },
+        compared_allowance: 0,
     };
 
     pub const fn new(max: ReadCost) -> Self {
         let used = ReadCost { keys: 0, bytes: 0 };
-        Self { used, max }
+        Self {
+            used,
+            max,
+            compared_allowance: 0,
+        }
     }
 
     /// Returns true if the reads have examined too many keys or returned too many bytes.
@@ -72,6 +79,22 @@ impl ReadBudget {
     /// Counts one record whose key and value have this size.
     pub fn add_record(&mut self, bytes: usize) {
         self.used.bytes += RECORD_OVERHEAD_BYTES + bytes;
+    }
+
+    /// Returns the number of keys from which on `add_compared` exceeds a budget with limits.
+    pub fn compared_keys_max(&self) -> usize {
+        match self.max.keys {
+            usize::MAX => 0,
+            max => (max + 1).saturating_sub(self.used.keys) + self.compared_allowance,
+        }
+    }
+
+    /// Counts compared records as the number of keys that take as long.
+    pub fn add_compared(&mut self, keys: usize) {
+        let allowed = keys.min(self.compared_allowance);
+        self.compared_allowance -= allowed;
+        self.max.keys += allowed;
+        self.used.keys += keys;
     }
 
     fn bytes_left(&self) -> usize {

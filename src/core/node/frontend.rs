@@ -131,7 +131,9 @@ impl Frontend {
                 call,
                 credentials,
                 request,
-            } => self.on_call(call, &credentials, request, cx),
+                copied_bytes,
+            } => self.on_call(call, &credentials, (request, copied_bytes), cx),
+            FrontendInput::EarlyCall(read) => self.run_local(read.call, read.request, cx),
             FrontendInput::Cancel { call } => self.on_cancel(call, cx),
             FrontendInput::Answer { call, result } => self.on_answer(call, result, cx),
             FrontendInput::Applied {
@@ -175,9 +177,12 @@ impl Frontend {
                     self.reply(call, Ok(response), cx);
                 }
             }
-            FrontendInput::PeerCall { from, id, request } => {
-                self.on_peer_call(from, id, request, cx);
-            }
+            FrontendInput::PeerCall {
+                from,
+                id,
+                caller,
+                request,
+            } => self.on_peer_call((from, id), &caller, request, cx),
             FrontendInput::PeerReply { id, result } => {
                 if let Some(forwarded) = self.forwarder.remove(id) {
                     self.on_peer_reply(forwarded, result, cx);
@@ -272,7 +277,8 @@ impl Frontend {
     pub(super) fn release_early_calls(&mut self, cx: &mut Context<'_, Mail>) {
         for (call, request) in self.early_calls.release() {
             if self.pending.contains(call) {
-                self.run_local(call, request, cx);
+                let read = self.pending.local_read(call, request);
+                cx.send(Mail::Frontend(FrontendInput::EarlyCall(read)));
             }
         }
     }

@@ -73,7 +73,11 @@ pub enum FrontendInput {
         call: CallId,
         credentials: Credentials,
         request: Request,
+        /// Size of the stored values that the request writes again. The node sets it.
+        copied_bytes: usize,
     },
+    /// A call has waited until this member has data. The node authorizes it again.
+    EarlyCall(LocalRead),
     Cancel {
         call: CallId,
     },
@@ -126,6 +130,7 @@ pub enum FrontendInput {
     PeerCall {
         from: MemberId,
         id: u64,
+        caller: Identity,
         request: PeerRequest,
     },
     /// A peer replies to a forwarded call.
@@ -426,6 +431,7 @@ pub enum PeersInput {
     Call {
         to: MemberId,
         id: u64,
+        caller: Identity,
         request: PeerRequest,
     },
     Reply {

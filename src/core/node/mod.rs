@@ -296,8 +296,19 @@ impl<B: Backend> Node<B> {
     fn deliver(&mut self, mail: Mail, cx: &mut Context<'_, Mail>) {
         match mail {
             Mail::Frontend(mut input) => {
-                if let FrontendInput::Call { request, .. } = &mut input {
-                    self.applier.admit_write(request, cx.now);
+                if let FrontendInput::Call {
+                    request,
+                    copied_bytes,
+                    ..
+                } = &mut input
+                {
+                    *copied_bytes = self.applier.admit_write(request, cx.now);
+                } else if let FrontendInput::EarlyCall(read) = &input
+                    // The empty store at its arrival had no users, and admitted every caller.
+                    && let Err(error) = self.applier.machine().admits(&read.identity, &read.request)
+                {
+                    let (call, result) = (read.call, Err(error));
+                    input = FrontendInput::Answer { call, result };
                 }
                 self.frontend.on_input(input, cx);
             }
@@ -591,6 +602,7 @@ fn deliver_event(event: Event, cx: &mut Context<'_, Mail>) {
             call,
             credentials,
             request,
+            copied_bytes: 0,
         }),
         Event::Cancel { call } => Mail::Frontend(FrontendInput::Cancel { call }),
         Event::StreamOpened {

@@ -26,6 +26,7 @@ pub use self::clocks::ClockDrift;
 use fated_proto::fated::peer::{
     PeerCall, PeerMessage, Removed, StateHash, peer_call, peer_message::Body,
 };
+use prost::Message as _;
 
 use self::{
     counters::ConnectionCounters, delivery::deliver, departure::DepartureProbe, liveness::Liveness,
@@ -36,6 +37,7 @@ use super::{
     wire::{self, Frame},
 };
 use crate::{
+    apply::identity,
     host::wire::absence_cause,
     kernel::{
         Context, Effect, Instant, LinkId, LinkOp, LogIndex, MemberId, Term,
@@ -195,7 +197,12 @@ impl Peers {
                 self.send_body(to, Body::SnapshotAck(ack), cx);
             }
             PeersInput::StateHash { index, hash } => self.broadcast_hash(index, hash, cx),
-            PeersInput::Call { to, id, request } => {
+            PeersInput::Call {
+                to,
+                id,
+                caller,
+                request,
+            } => {
                 let request = match request {
                     PeerRequest::KeepAlive(request) => peer_call::Request::KeepAlive(request),
                     PeerRequest::TimeToLive(request) => peer_call::Request::TimeToLive(request),
@@ -206,6 +213,7 @@ impl Peers {
                     Body::Call(PeerCall {
                         id,
                         request: Some(request),
+                        caller: Some(identity::command_of(&caller).encode_to_vec().into()),
                     }),
                     cx,
                 );

@@ -148,15 +148,14 @@ impl PendingCalls {
         }
     }
 
-    /// Returns the identity of a caller, or `None` if the call has ended. Calls of other members
-    /// were already authorized there.
+    /// Returns the identity of a caller, or `None` if the call has ended.
     pub fn caller(&self, call: CallId) -> Option<Identity> {
-        Some(
-            match self.calls.get(call)?.recipient == ResponseRecipient::Client {
-                true => self.identities.get(call).cloned().unwrap_or_default(),
-                false => Identity::Member,
-            },
-        )
+        Some(match self.calls.get(call)?.recipient {
+            ResponseRecipient::Client | ResponseRecipient::Peer(..) => {
+                self.identities.get(call).cloned().unwrap_or_default()
+            }
+            ResponseRecipient::Promotion | ResponseRecipient::Refusals => Identity::Member,
+        })
     }
 
     /// Returns the identity of a caller, also of one whose call is not inserted yet.

@@ -127,7 +127,8 @@ impl Clients {
         let is_ordered = match request {
             Request::Range(range) => !range.serializable,
             Request::Put(_) | Request::DeleteRange(_) | Request::Compact(_) => true,
-            Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::Auth(_) => true,
+            Request::LeaseLeases(_) => false,
+            fated_core::requests!(Lease) | Request::Auth(_) => true,
             _ => false,
         };
         let Some(caller) = self.identities.callers.get_mut(&call) else {

@@ -58,7 +58,10 @@ impl RejectionContext<'_> {
                 matches!(call.request, requests!(Kv | Lease))
             }
             _ if call.credentials.identity != Identity::Anonymous => is_auth_error(error),
-            _ => is_auth_error(error) && matches!(call.request, Request::Auth(_)),
+            _ => {
+                is_auth_error(error)
+                    && matches!(call.request, Request::Auth(_) | Request::Status(_))
+            }
         };
         if is_checked_elsewhere {
             return;

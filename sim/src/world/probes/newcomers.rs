@@ -10,12 +10,13 @@
 use std::collections::{BTreeMap, btree_map::Entry};
 
 use fated_core::{
-    kernel::{ApiError, CallId, Identity, Request, Response},
+    kernel::{ApiError, CallId, Credentials, Identity, LogIndex, Request, Response},
     node::Node,
 };
 use fated_proto::etcdserverpb as rpc;
 
 use crate::{
+    check::users::Demand,
     device::store::Store,
     observe::Violation,
     world::{client::Clients, env::Environment, hosts::Hosts},
@@ -23,9 +24,7 @@ use crate::{
 
 const NO_STATE_BEFORE_JOIN: &str = "no member answers from a state older than its joining";
 const REQUEST_INTERVAL_NANOS: u64 = 20_000_000;
-/// Number of request kinds. The first [`PROBES`] of them are health probes.
 const KINDS: u64 = 5;
-const PROBES: u64 = 2;
 
 /// Running members that have never served.
 #[derive(Default, Debug)]
@@ -38,6 +37,8 @@ struct Newcomer {
     boot: u64,
     /// Highest revision of any member when this run began.
     revision: i64,
+    /// Commit index at that time. No earlier users and roles may decide a call.
+    committed: LogIndex,
     send_at: u64,
     requests_sent: u64,
     open: Vec<CallId>,
@@ -49,7 +50,7 @@ impl Newcomers {
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
-        clients: &Clients,
+        clients: &mut Clients,
         at: usize,
         node: &Node<Store>,
     ) {
@@ -71,24 +72,24 @@ impl Newcomers {
                 position.insert(Newcomer {
                     boot,
                     revision: reported.max().unwrap_or(0),
+                    committed: hosts.observer().committed(),
                     send_at: env.now(),
                     requests_sent: 0,
                     open: Vec::new(),
                 })
             }
         };
-        let mut responses = Vec::new();
-        newcomer
+        let (revision, since) = (newcomer.revision, (at, newcomer.committed));
+        let answered = newcomer
             .open
-            .retain(|call| match hosts.take_response(*call) {
-                Some(response) => {
-                    responses.push(response);
-                    false
-                }
-                None => true,
-            });
-        let revision = newcomer.revision;
-        for response in responses {
+            .extract_if(.., |call| hosts.has_response(*call));
+        for call in Vec::from_iter(answered) {
+            let response = hosts.take_response(call).expect("it has arrived");
+            let is_denied = response == Err(ApiError::UserEmpty);
+            if clients.has_users() && (is_denied || matches!(response, Ok(Response::Status(_)))) {
+                let anonymous = Identity::Anonymous;
+                clients.check_watch_permission(since, anonymous, Demand::default(), is_denied);
+            }
             env.counters.hit(match response {
                 Ok(_) => "newcomer: asked before it served, answered when it did",
                 Err(_) => "newcomer: asked before it served, answered with an error",
@@ -108,12 +109,13 @@ impl Newcomers {
         } else if env.now() >= newcomer.send_at && newcomer.open.len() < 8 {
             newcomer.send_at = env.now() + REQUEST_INTERVAL_NANOS;
             newcomer.requests_sent += 1;
-            // With auth enabled, these calls carry the member's own identity, whose health probes
-            // are answered before the member serves.
-            let is_member = clients.direct_credentials().identity == Identity::Member;
-            let first = if is_member { PROBES } else { 0 };
-            let request = request(first + newcomer.requests_sent % (KINDS - first));
-            newcomer.open.push(hosts.call(env, at, request));
+            // With users, direct calls have the member's identity, whose probes do not wait.
+            newcomer.open.push(match newcomer.requests_sent % KINDS {
+                0 | 1 if clients.has_users() => {
+                    hosts.call_as(env, at, Credentials::default(), request(0))
+                }
+                kind => hosts.call(env, at, request(kind)),
+            });
         }
     }
 }

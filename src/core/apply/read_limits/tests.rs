@@ -90,6 +90,36 @@ fn txn(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
     }
 }
 
+/// Goal: compares of values count with the size of each distinct record, and other ones do not.
+#[test]
+fn compared_values_count_by_their_size() {
+    let mut machine = filled();
+    apply(
+        &mut machine,
+        Body::Put(put("large", 1 << 20)),
+        Callers::new(None),
+    );
+    let keys = |target: CompareTarget, key: &'static str, range_end: &'static str| {
+        let compare = Compare {
+            target: target as i32,
+            key: key.into(),
+            range_end: range_end.into(),
+            ..Compare::default()
+        };
+        let request = Request::Txn(TxnRequest {
+            compare: vec![compare; 3],
+            ..TxnRequest::default()
+        });
+        let mut budget = ReadBudget::new(cost_max());
+        machine.estimate_write(&request, &mut budget);
+        is_counted(&request).then_some(budget.used.keys / 1000)
+    };
+    assert_eq!(keys(CompareTarget::Value, "large", ""), Some(4));
+    assert_eq!(keys(CompareTarget::Value, "l", "m"), Some(4));
+    assert_eq!(keys(CompareTarget::Value, "k000", ""), Some(0));
+    assert_eq!(keys(CompareTarget::Mod, "large", ""), None);
+}
+
 /// Returns transactions that each read about 100 kB in another way.
 fn readers_of_all() -> Vec<TxnRequest> {
     let each = |op: fn(String) -> Operation| txn((0..100).map(|n| op(format!("k{n:03}"))));
@@ -297,7 +327,7 @@ proptest! {
             apply(&mut machine, body, Callers::new(None));
         }
         let request = TxnRequest { compare, ..TxnRequest::default() };
-        let compares = Compares::new(machine.store.reader(&machine.view), &request).unwrap();
+        let mut compares = Compares::new(machine.store.reader(&machine.view), &request).unwrap();
         for compare in &request.compare {
             let query = kv::span_query(&compare.key, &compare.range_end);
             let kvs = machine.store.range(&machine.view, &query).unwrap().kvs;

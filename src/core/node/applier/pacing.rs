@@ -57,6 +57,9 @@ impl ReadPacer {
             true => cheap_max,
             false => read_limits::cost_max(),
         });
+        if !is_busy {
+            budget.compared_allowance = read_limits::COMPARED_KEYS_MAX;
+        }
         let output = read(&mut budget);
         let ReadCost { keys, bytes } = budget.used;
         if !is_busy && (keys > cheap_max.keys || bytes > cheap_max.bytes) {
@@ -74,8 +77,9 @@ impl ReadPacer {
 
 impl<B: Backend> Applier<B> {
     /// Replaces a write by an invalid request if it reads too much, or would create a record that
-    /// is too large. Called before the frontend receives the request.
-    pub fn admit_write(&mut self, request: &mut Request, now: Instant) {
+    /// is too large. Called before the frontend receives the request. Returns the size of the
+    /// stored values that it writes again.
+    pub fn admit_write(&mut self, request: &mut Request, now: Instant) -> usize {
         let machine = &self.machine;
         let admitted = if let Request::Auth(auth) = request {
             machine.check_grant(auth)
@@ -91,6 +95,7 @@ impl<B: Backend> Applier<B> {
             let rejected = std::mem::replace(request, Request::Health);
             *request = Request::Invalid(error, Box::new(rejected));
         }
+        self.machine.copied_bytes(request)
     }
 
     /// Serves a transaction of ranges only.

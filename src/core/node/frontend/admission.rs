@@ -122,12 +122,13 @@ impl Admission {
     pub fn check_quota(
         &self,
         request: &Request,
+        copied_bytes: usize,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), ApiError> {
         let Ok(quota) = u64::try_from(self.quota_bytes) else {
             return Ok(());
         };
-        let cost = quota_cost(request);
+        let cost = quota_cost(request) + copied_bytes as u64;
         let fits = cost == 0 || quota == 0 || self.live_bytes.saturating_add(cost) < quota;
         if fits {
             return Ok(());

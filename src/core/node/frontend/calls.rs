@@ -31,7 +31,7 @@ impl Frontend {
         &mut self,
         call: CallId,
         credentials: &Credentials,
-        request: Request,
+        (request, copied_bytes): (Request, usize),
         cx: &mut Context<'_, Mail>,
     ) {
         self.shutdown.on_activity(cx.now);
@@ -43,7 +43,7 @@ impl Frontend {
             request => (Ok(()), request),
         };
         let admission = admission
-            .and_then(|()| self.admission.check_quota(inner, cx))
+            .and_then(|()| self.admission.check_quota(inner, copied_bytes, cx))
             .and(validity)
             .and_then(|()| self.admission.check_load_limits(&self.pending, inner));
         let read_bytes = match admission {
@@ -56,7 +56,7 @@ impl Frontend {
         self.pending.set_identity(call, &credentials.identity);
         let label = duration_label(&request);
         match route(request, &self.grants) {
-            Route::Propose(body) => self.propose(call, body, cx),
+            Route::Propose(body) => self.propose(call, body, copied_bytes, cx),
             Route::Grant(ttl) => self.grant_with_auto_id(call, ttl, cx),
             Route::Barrier(action) => {
                 self.register(call, ResponseRecipient::Client, true, cx.now);
@@ -142,7 +142,13 @@ impl Frontend {
 
     // ---- proposals ----
 
-    fn propose(&mut self, call: CallId, body: Body, cx: &mut Context<'_, Mail>) {
+    fn propose(
+        &mut self,
+        call: CallId,
+        body: Body,
+        copied_bytes: usize,
+        cx: &mut Context<'_, Mail>,
+    ) {
         let physical = if let Body::Compact(request) = &body {
             request.physical.then_some(request.revision)
         } else {
@@ -152,7 +158,7 @@ impl Frontend {
         match self.proposer.propose_write(&identity, body, cx) {
             Ok(receipt) => {
                 let waiting = PendingCall {
-                    bytes: receipt.bytes,
+                    bytes: receipt.bytes + copied_bytes,
                     kind: CallWait::Write(receipt.request),
                     physical,
                     ..PendingCall::new(ResponseRecipient::Client, self.member.leader_changes())
@@ -185,7 +191,7 @@ impl Frontend {
     /// Proposes a grant with an id chosen by this member.
     fn grant_with_auto_id(&mut self, call: CallId, ttl: i64, cx: &mut Context<'_, Mail>) {
         let body = self.grants.command(ttl, cx.wall);
-        self.propose(call, body, cx);
+        self.propose(call, body, 0, cx);
         if let Some(waiting) = self.pending.get_mut(call) {
             waiting.auto_id = Some(AutoIdGrant { ttl, collisions: 0 });
         }

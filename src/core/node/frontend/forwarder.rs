@@ -10,7 +10,7 @@ use std::{
 
 use super::RETRY_INTERVAL;
 use crate::{
-    kernel::{CallId, Context, Instant, MemberId},
+    kernel::{CallId, Context, Identity, Instant, MemberId},
     node::{
         mail::{Mail, PeerRequest, PeersInput},
         pending::PendingCalls,
@@ -55,7 +55,7 @@ impl Forwarder {
     /// Sends a call to a leader under a new number.
     pub fn send(
         &mut self,
-        call: CallId,
+        (call, caller): (CallId, Identity),
         request: PeerRequest,
         to: MemberId,
         cx: &mut Context<'_, Mail>,
@@ -64,7 +64,12 @@ impl Forwarder {
         self.next_id += 1;
         self.calls.insert(id, ForwardedCall { call, request, to });
         self.schedule_retry(id, cx.now);
-        cx.send(Mail::Peers(PeersInput::Call { to, id, request }));
+        cx.send(Mail::Peers(PeersInput::Call {
+            to,
+            id,
+            caller,
+            request,
+        }));
     }
 
     /// Holds a call until there is a leader.

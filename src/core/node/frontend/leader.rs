@@ -1,5 +1,8 @@
 //! Serves the calls that need the leader: at this member if it is the leader, and otherwise through
 //! the `Forwarder`.
+//!
+//! Invariant: the leader authorizes each such call behind its read barrier, because the users and
+//! roles of the member that has received it may be outdated.
 
 use fated_proto::etcdserverpb::MemberPromoteRequest;
 
@@ -10,7 +13,7 @@ use super::{
     metrics::PROMOTE_LABEL,
 };
 use crate::{
-    kernel::{ApiError, CallId, Context, MemberId, Request, Response},
+    kernel::{ApiError, CallId, Context, Identity, MemberId, Request, Response},
     node::{
         mail::{Mail, PeerRequest, PeersInput},
         pending::ResponseRecipient,
@@ -26,7 +29,10 @@ impl Frontend {
     ) {
         match self.member.leader() {
             Some(leader) if leader == self.member.id() => self.serve_as_leader(call, request),
-            Some(leader) => self.forwarder.send(call, request, leader, cx),
+            Some(leader) => {
+                let caller = self.pending.identity(call);
+                self.forwarder.send((call, caller), request, leader, cx);
+            }
             None => self.forwarder.wait_for_leader(call, request),
         }
     }
@@ -52,8 +58,8 @@ impl Frontend {
 
     pub(super) fn on_peer_call(
         &mut self,
-        from: MemberId,
-        id: u64,
+        (from, id): (MemberId, u64),
+        caller: &Identity,
         request: PeerRequest,
         cx: &mut Context<'_, Mail>,
     ) {
@@ -78,6 +84,7 @@ impl Frontend {
             return;
         }
         let call = self.pending.next_internal_id();
+        self.pending.set_identity(call, caller);
         self.register(call, ResponseRecipient::Peer(from, id), true, cx.now);
         if matches!(request, PeerRequest::Promote(_)) {
             self.pending
@@ -184,7 +191,13 @@ impl Frontend {
             return true;
         }
         if self.member.leader() == Some(to) {
-            cx.send(Mail::Peers(PeersInput::Call { to, id, request }));
+            let caller = self.pending.identity(call);
+            cx.send(Mail::Peers(PeersInput::Call {
+                to,
+                id,
+                caller,
+                request,
+            }));
             return true;
         }
         self.forwarder.remove(id);

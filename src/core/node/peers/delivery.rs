@@ -1,10 +1,15 @@
 //! Converts the messages of peers into mail.
 
-use fated_proto::fated::peer::{peer_call, peer_message::Body};
+use fated_proto::fated::{
+    command::Command,
+    peer::{peer_call, peer_message::Body},
+};
+use prost::Message as _;
 
 use super::replies::reply_from_wire;
 use crate::{
-    kernel::{Context, LogIndex, MemberId},
+    apply::identity_of,
+    kernel::{Context, Identity, LogIndex, MemberId},
     node::mail::{FrontendInput, IntegrityInput, Mail, PeerRequest, RefillInput, SnapshotsInput},
 };
 
@@ -31,7 +36,14 @@ pub(super) fn deliver(member: MemberId, from: MemberId, body: Body, cx: &mut Con
                 Some(peer_call::Request::Promote(request)) => PeerRequest::Promote(request),
                 None => return,
             };
+            let caller = match call.caller.map(Command::decode) {
+                Some(Ok(command)) => identity_of(&command),
+                Some(Err(_)) => Identity::Forged,
+                // An earlier version has authorized the call only on its own state.
+                None => Identity::Member,
+            };
             Mail::Frontend(FrontendInput::PeerCall {
+                caller,
                 from,
                 id: call.id,
                 request,

@@ -54,6 +54,44 @@ fn crowded(config: NodeConfig) -> TestCluster {
     world
 }
 
+/// Goal: a put with `ignore_value` counts against the limits with the value that it copies.
+#[test]
+fn copied_values_count_as_proposed_bytes() {
+    let admission = AdmissionLimits {
+        proposal_bytes_max: 1_000_000,
+        ..AdmissionLimits::default()
+    };
+    let copy = rpc::PutRequest {
+        ignore_value: true,
+        ..put("large", "")
+    };
+    let operation = rpc::RequestOp {
+        request: Some(rpc::request_op::Request::RequestPut(copy.clone())),
+    };
+    let txn = rpc::TxnRequest {
+        failure: vec![operation],
+        ..Default::default()
+    };
+    for (quota_bytes, error) in [
+        (-1, ApiError::TooManyRequests),
+        (150_000, ApiError::NoSpace),
+    ] {
+        for request in [Request::Put(copy.clone()), Request::Txn(txn.clone())] {
+            let mut world = crowded(NodeConfig {
+                admission,
+                quota_bytes,
+                ..NodeConfig::default()
+            });
+            world.put(0, "large", &"v".repeat(100_000)).unwrap();
+            world.run_for(SECOND);
+            (0..50).for_each(|_| _ = world.send(0, request.clone()));
+            world.run_until("replies", |world| world.replies.len() == 50);
+            let rejected = world.replies.values().filter(|it| **it == Err(error));
+            assert!(rejected.count() >= 40, "{error:?}");
+        }
+    }
+}
+
 #[test]
 fn an_overloaded_member_renews_leases() {
     let limits = AdmissionLimits {

@@ -41,7 +41,7 @@ impl TestCluster {
     }
 
     /// Replaces the data of a stopped member by the remains of its log, and starts it.
-    fn repair(&mut self, at: usize) {
+    pub(super) fn repair(&mut self, at: usize) {
         let mut recovery = Recovery::new();
         for (segment, bytes) in std::mem::take(&mut self.members[at].disk).segments {
             recovery.feed(segment, &bytes).expect("an undamaged log");

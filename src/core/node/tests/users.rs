@@ -80,6 +80,64 @@ fn a_lagging_member_rejects_a_stale_token_for_leases() {
     }
 }
 
+/// Returns the requests that a member forwards to the leader.
+fn leader_requests() -> [Request; 3] {
+    [
+        Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id: 7 }),
+        Request::LeaseTimeToLive(rpc::LeaseTimeToLiveRequest { id: 7, keys: true }),
+        Request::MemberPromote(rpc::MemberPromoteRequest { id: 9 }),
+    ]
+}
+
+/// Goal: the empty store of a member admits no anonymous client to the data of its cluster.
+#[test]
+fn a_member_without_data_serves_no_anonymous_client() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    let leader = world.leader().unwrap();
+    world.enable_authentication(leader);
+    let empty = (leader + 1) % 3;
+    world.kill(empty);
+    world.repair(empty);
+    let local = [
+        Request::SnapshotOpen,
+        Request::Status(rpc::StatusRequest {}),
+        Request::Defragment(rpc::DefragmentRequest {}),
+    ];
+    let requests = local.into_iter().chain(leader_requests());
+    let calls: Vec<_> = requests.map(|request| world.send(empty, request)).collect();
+    world.run_until("replies", |world| world.replies.len() == calls.len());
+    for call in calls {
+        assert_eq!(world.replies[&call], Err(ApiError::UserEmpty), "{call:?}");
+    }
+}
+
+/// Goal: the leader authorizes forwarded calls. Method: the follower has not applied the entry that
+/// enables authentication, because its log writes are delayed.
+#[test]
+fn a_lagging_member_forwards_the_identity_of_its_client() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    let leader = world.leader().unwrap();
+    let grant = rpc::LeaseGrantRequest { ttl: 60, id: 7 };
+    world.call(leader, Request::LeaseGrant(grant)).unwrap();
+    let behind = (leader + 1) % 3;
+    (world.stalled_until).insert((behind, IoQueue::Wal), world.now + SECOND);
+    world.enable_authentication(leader);
+    let revision = world.auth_revision(leader);
+    for request in leader_requests() {
+        assert_eq!(
+            world.call(behind, request.clone()),
+            Err(ApiError::UserEmpty)
+        );
+        let of_root = world.call_signed(behind, revision, request);
+        assert!(matches!(of_root, Ok(_) | Err(ApiError::MemberNotFound)));
+    }
+    assert!(world.auth_revision(behind) < revision);
+}
+
 /// Goal: a client without valid credentials cannot fill the memory of a member that has no quorum,
 /// with calls or on a watch stream, nor leave more requests than one step can release.
 #[test]
