@@ -84,12 +84,7 @@ impl Roster {
     /// Returns true if `holds` is true for a quorum of the configuration that the member used in
     /// its last turn. If the configuration changed in that turn, either one suffices.
     pub fn reached(&self, node: &Node<Store>, holds: impl Fn(MemberId) -> bool) -> bool {
-        let now = node.raft().conf_state();
-        let before = self
-            .effective_configurations
-            .get(&node.member())
-            .unwrap_or(now);
-        reached(before, &holds) || reached(now, &holds)
+        self.bases(node).iter().any(|base| reached(base, &holds))
     }
 
     /// Returns the configurations that a member may have used in its last turn.

@@ -220,24 +220,17 @@ impl Backups {
             };
             targets.push((Some(range.timeline()), target));
         }
+        let count = |name| shared.world().env.counters.hit(name);
         for (timeline, target) in targets {
             let Err(error) = self.restore(shared, timeline, target)? else {
                 continue;
             };
             if error.to_string().contains("were uploaded afterwards") {
-                shared
-                    .world()
-                    .env
-                    .counters
-                    .hit("backup: time of a change unknown");
+                count("backup: time of a change unknown");
             } else if is_intact && (keeps_all || target == RestoreTarget::Latest) {
                 return Err((BACKUP_IS_RESTORABLE, format!("{target:?}: {error}")));
             } else if !is_intact {
-                shared
-                    .world()
-                    .env
-                    .counters
-                    .hit("backup: restore rejected for damage");
+                count("backup: restore rejected for damage");
             }
         }
         if is_intact && keeps_all {

@@ -148,63 +148,46 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Removes parts of a list, from halves down to single elements.
+    /// Removes parts of a list.
     pub(super) fn cut_list<T: Clone>(&mut self, pass: &str, list: fn(&mut Plan) -> &mut Vec<T>) {
         let length = |plan: &Plan| list(&mut plan.clone()).len();
+        self.cut_parts(pass, length, |plan, part| drop(list(plan).drain(part)));
+    }
+
+    /// Removes parts of the steps of all clients together.
+    pub(super) fn cut_steps(&mut self) {
+        let length = |plan: &Plan| plan.clients.iter().map(Vec::len).sum();
+        self.cut_parts("steps", length, |plan, part| {
+            let part: BTreeSet<_> = by_time(&plan.clients).drain(part).collect();
+            for (client, steps) in plan.clients.iter_mut().enumerate() {
+                *steps = remove_steps(steps, |at, _| part.contains(&(client, at)));
+            }
+        });
+    }
+
+    /// Removes parts of a sequence, from halves down to single elements.
+    fn cut_parts(
+        &mut self,
+        pass: &str,
+        length: impl Fn(&Plan) -> usize,
+        remove: impl Fn(&mut Plan, std::ops::Range<usize>),
+    ) {
         let mut size = length(&self.plan).div_ceil(2);
         let least = length(&self.plan) / self.level.parts;
         while size > least && self.trial.may_go_on() {
             let mut from = 0;
             while from < length(&self.plan) {
-                let starts = (from..length(&self.plan))
-                    .step_by(size)
-                    .take(CONCURRENT_CANDIDATES);
+                let end = length(&self.plan);
+                let starts = (from..end).step_by(size).take(CONCURRENT_CANDIDATES);
                 let without = |start: usize| {
                     let mut plan = self.plan.clone();
-                    let whole = list(&mut plan);
-                    let end = (start + size).min(whole.len());
-                    whole.drain(start..end);
+                    remove(&mut plan, start..end.min(start + size));
                     plan
                 };
                 let candidates: Vec<Plan> = starts.map(without).collect();
                 let candidate_count = candidates.len();
-                match self.keep_first(pass, candidates) {
-                    // The rest of the list has moved to the position of the removed part.
-                    Some(kept) => from += kept * size,
-                    None => from += candidate_count * size,
-                }
-            }
-            size = if size == 1 { 0 } else { size.div_ceil(2) };
-        }
-    }
-
-    /// Removes parts of the steps of all clients together, from halves down to single steps.
-    pub(super) fn cut_steps(&mut self) {
-        let length = |plan: &Plan| plan.clients.iter().map(Vec::len).sum::<usize>();
-        let mut size = length(&self.plan).div_ceil(2);
-        let least = length(&self.plan) / self.level.parts;
-        while size > least && self.trial.may_go_on() {
-            let mut from = 0;
-            while from < length(&self.plan) {
-                let order = by_time(&self.plan.clients);
-                let starts = (from..order.len())
-                    .step_by(size)
-                    .take(CONCURRENT_CANDIDATES);
-                let cut = |start: usize| {
-                    let part = &order[start..(start + size).min(order.len())];
-                    let part: BTreeSet<(usize, usize)> = part.iter().copied().collect();
-                    let mut plan = self.plan.clone();
-                    for (client, steps) in plan.clients.iter_mut().enumerate() {
-                        *steps = remove_steps(steps, |at, _| part.contains(&(client, at)));
-                    }
-                    plan
-                };
-                let candidates: Vec<Plan> = starts.map(cut).collect();
-                let candidate_count = candidates.len();
-                match self.keep_first("steps", candidates) {
-                    Some(kept) => from += kept * size,
-                    None => from += candidate_count * size,
-                }
+                // The rest of the sequence has moved to the position of a removed part.
+                from += self.keep_first(pass, candidates).unwrap_or(candidate_count) * size;
             }
             size = if size == 1 { 0 } else { size.div_ceil(2) };
         }
