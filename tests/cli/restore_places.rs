@@ -62,6 +62,46 @@ fn a_restore_accepts_mounted_volumes() {
     restore(dir, "--data-dir e --wal-dir log").assert_failure("wal-dir \"log\" not empty");
 }
 
+/// Goal: the log that remains on its own volume does not undo a restore.
+#[test]
+fn the_log_from_before_a_restore_is_rejected() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    save_snapshot(dir);
+    let plan = |data_dir| plan_in(dir, data_dir, &["--wal-dir=log".to_owned()]);
+    {
+        let _permit = Permit::take(1);
+        let mut old = Server::new(plan("old"));
+        old.start();
+        old.client().put("unwanted", "value").unwrap();
+    }
+    restore(dir, "--data-dir new").assert_success("restored");
+    assert_no_start(plan("new"), "belongs to cluster");
+    for command in ["doctor", "snapshot export x.db"] {
+        let line = format!("{command} --data-dir new --wal-dir log");
+        run(dir, FATEDUTL, &line).assert_failure("belongs to cluster");
+    }
+    assert_restored(plan_in(dir, "new", &[]));
+}
+
+/// Goal: two commands never write into one snapshot. Method: holds the lock of the first one.
+#[test]
+fn a_snapshot_that_is_being_written_is_left_unchanged() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    save_snapshot(dir);
+    restore(dir, "--data-dir d").assert_success("restored");
+    fs::write(dir.join("x.db.part"), vec![1; 1 << 20]).unwrap();
+    let first = fs::File::open(dir.join("x.db.part")).unwrap();
+    first.lock().unwrap();
+    let export = || run(dir, FATEDUTL, "snapshot export x.db --data-dir d");
+    export().assert_failure("another process writes");
+    assert_eq!(first.metadata().unwrap().len(), 1 << 20);
+    first.unlock().unwrap();
+    export().assert_success("saved");
+    run(dir, FATEDUTL, "snapshot restore x.db --data-dir e").assert_success("restored");
+}
+
 /// Goal: no member starts from an interrupted restore, and the same command completes it. Method:
 /// recreates the files at its start, before its last rename, and of an earlier version.
 #[test]

@@ -101,6 +101,13 @@ fn a_single_member_is_taken_over() {
     member.kill();
     assert!(etcd_files(&dir) == files);
 
+    // The files of etcd are outdated, also if the record of the takeover is damaged.
+    let record = dir.join("fated/member/takeover.json");
+    let intact = fs::read(&record).unwrap();
+    fs::write(&record, "{").unwrap();
+    utl("snapshot export x.db", &dir).assert_success("revision 3");
+    fs::write(&record, intact).unwrap();
+
     let back = dir.with_extension("back");
     let to_etcd = format!("to-etcd {}", back.display());
     utl(&to_etcd, &dir).assert_success("at revision 3");

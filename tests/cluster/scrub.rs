@@ -70,6 +70,18 @@ fn a_single_member_starts_without_lost_writes_only_on_request() {
     server.spawn();
     assert_eq!(server.wait_exit(TIMEOUT).code(), Some(1));
     server.wait_log("to start without these writes", TIMEOUT);
+    let (dir, home) = (&server.plan().data_dir, tempfile::tempdir().unwrap());
+    for command in ["doctor", "snapshot export x", "salvage y", "to-etcd z"] {
+        let output = std::process::Command::new(env!("CARGO_BIN_EXE_fatedutl"))
+            .args(command.split(' '))
+            .args(["--data-dir".as_ref(), dir.as_os_str()])
+            .current_dir(home.path())
+            .output()
+            .unwrap();
+        assert_eq!(output.status.success(), command == "salvage y");
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(printed.contains("may include acknowledged"), "{printed}");
+    }
     fs::remove_file(member_file(&server, "DAMAGED")).unwrap();
     server.start();
     assert!(server.client().get("kept").unwrap().is_some());

@@ -2,9 +2,8 @@
 //! restore.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
 
@@ -14,7 +13,11 @@ use fated_proto::etcdserverpb::{MemberListRequest, SnapshotRequest};
 use futures_util::future::join_all;
 
 use super::{CommandContext, backup::Backup, global::Global, print::print_line};
-use crate::{failure::Failure, go, progress, utl::file::partial_path};
+use crate::{
+    failure::Failure,
+    go, progress,
+    utl::file::{PartialFile, partial_path},
+};
 
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
 const SECTOR_BYTES: u64 = 512;
@@ -30,15 +33,6 @@ pub enum Snapshot {
     },
     /// Stores a snapshot in a directory or at a URL, and deletes the oldest ones
     Backup(Backup),
-}
-
-/// Temporary file, which is removed on drop.
-struct PartialFile(PathBuf);
-
-impl Drop for PartialFile {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0); // fails if the file has been renamed
-    }
 }
 
 impl Snapshot {
@@ -132,19 +126,16 @@ pub(super) async fn connect_to_current_member(
 /// Saves a snapshot to a temporary file and renames that when it is complete. Returns the version
 /// of the server.
 pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
-    let part = PartialFile(partial_path(path).map_err(Failure::arguments)?);
+    let part = partial_path(path).map_err(Failure::arguments)?;
     let to_failure = |operation: &str, error: &io::Error| {
-        let reason = go::file_error(operation, &part.0, error);
+        let reason = go::file_error(operation, &part, error);
         Failure::interrupted(format!(
             "could not {operation} {} ({reason})",
-            part.0.display()
+            part.display()
         ))
     };
-    let mut options = OpenOptions::new();
-    let options = options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = options
-        .open(&part.0)
-        .map_err(|error| to_failure("open", &error))?;
+    let partial = PartialFile::create(&part).map_err(|error| to_failure("open", &error))?;
+    let mut file = &partial.file;
     let mut parts = client.server_streaming(SnapshotRequest {}).await?;
     let mut version = String::new();
     let mut bytes = 0;
@@ -170,7 +161,7 @@ pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
     }
     file.sync_all()
         .map_err(|error| to_failure("fsync", &error))?;
-    fs::rename(&part.0, path).map_err(|error| to_failure("rename", &error))?;
+    fs::rename(&part, path).map_err(|error| to_failure("rename", &error))?;
     let parent = path
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty());

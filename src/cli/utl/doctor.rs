@@ -14,7 +14,9 @@ use fated_proto::etcdserverpb::{AlarmType, RangeRequest};
 use fated_server::{
     etcd::EtcdPaths,
     size_text,
-    startup::data_dir::{etcd_data_error, find_etcd_data, has_incomplete_restore, has_member},
+    startup::data_dir::{
+        etcd_data_error, find_etcd_data, has_incomplete_restore, has_member, reject_lost_writes,
+    },
 };
 
 use super::{
@@ -84,6 +86,9 @@ impl Doctor {
         }
         let lock = lock_member(&self.dirs, lock_timeout)?;
         self.check_store()?;
+        reject_lost_writes(directory).map_err(|fault| {
+            format!("{fault}. If the cluster has a healthy member, this one repairs itself instead")
+        })?;
         let member = OfflineMember::open_locked(&self.dirs, lock)?;
         let mut findings = Findings::default();
         log(&mut findings, member.log.as_ref());

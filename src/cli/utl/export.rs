@@ -1,7 +1,7 @@
 //! `snapshot export`: saves the store of a stopped member in a format that etcd can restore.
 
 use std::{
-    fs::{self, OpenOptions},
+    fs::{self, File, OpenOptions},
     io::{self, BufWriter, Write},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
@@ -17,7 +17,7 @@ use fated_lmdb::sync_path;
 use sha2::{Digest, Sha256};
 
 use super::{
-    file::partial_path,
+    file::{PartialFile, partial_path},
     offline::{MemberDirs, OfflineMember},
 };
 use crate::progress;
@@ -62,13 +62,9 @@ impl Export {
 /// Saves a snapshot that has this revision. On failure, an existing file remains unchanged.
 pub fn save<S: ReadSnapshot>(snapshot: &S, filename: &Path, revision: i64) -> Result<(), String> {
     let part = partial_path(filename)?;
-    let result = write(snapshot, &part, None)
-        .and_then(|()| fs::rename(&part, filename).map_err(|error| path_error(filename, &error)));
-    if result.is_err() {
-        // An incomplete file is useless.
-        let _ = fs::remove_file(&part);
-    }
-    result?;
+    let partial = PartialFile::create(&part).map_err(|error| path_error(&part, &error))?;
+    write_to(snapshot, (&partial.file, &part), None)?;
+    fs::rename(&part, filename).map_err(|error| path_error(filename, &error))?;
     sync_path(directory_of(filename)).map_err(|error| error.to_string())?;
     println!("Snapshot saved at {}", filename.display());
     eprintln!("it holds revision {revision}");
@@ -94,6 +90,20 @@ pub(super) fn write<S: ReadSnapshot>(
     path: &Path,
     cluster: Option<&ClusterRecords>,
 ) -> Result<(), String> {
+    let mut options = OpenOptions::new();
+    // The file contains all values, and the hashes of passwords.
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let file = options
+        .open(path)
+        .map_err(|error| path_error(path, &error))?;
+    write_to(snapshot, (&file, path), cluster)
+}
+
+fn write_to<S: ReadSnapshot>(
+    snapshot: &S,
+    (file, path): (&File, &Path),
+    cluster: Option<&ClusterRecords>,
+) -> Result<(), String> {
     let finish = |export: export::Export| export.finish_with(cluster.cloned().unwrap_or_default());
     let marks = read_chunk(snapshot, Some(&export::raised_cursor()), CHUNK_BYTES);
     let (marks, _) = marks.map_err(|error| error.to_string())?;
@@ -103,10 +113,7 @@ pub(super) fn write<S: ReadSnapshot>(
     let measuring = export::Export::measuring(raised);
     let (layout, _) = finish(export_records(snapshot, measuring, &mut |_| Ok(()))?);
     let error_text = |error: io::Error| path_error(path, &error);
-    let mut options = OpenOptions::new();
-    // The file contains all values, and the hashes of passwords.
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = BufWriter::new(options.open(path).map_err(error_text)?);
+    let mut file = BufWriter::new(file);
     let mut digest = Sha256::new();
     let bar = progress::bytes("writing", Some(layout.bytes()));
     let mut sink = |ready: &[u8]| {

@@ -1,9 +1,9 @@
 //! Snapshot files: detects their format and verifies their integrity.
 
 use std::{
-    fs::File,
+    fs::{self, File, OpenOptions, TryLockError},
     io::{self, Read},
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -102,6 +102,42 @@ pub fn partial_path(path: &Path) -> Result<PathBuf, String> {
     let mut partial = path.as_os_str().to_owned();
     partial.push(".part");
     Ok(partial.into())
+}
+
+/// A locked temporary file, which is removed on drop unless it was renamed. The lock keeps two
+/// commands from writing into one snapshot.
+pub(crate) struct PartialFile {
+    path: PathBuf,
+    pub file: File,
+}
+
+impl PartialFile {
+    /// Creates or empties the file, unless another process writes it.
+    pub fn create(path: &Path) -> io::Result<Self> {
+        // A snapshot contains all values, and the hashes of passwords.
+        let mut options = OpenOptions::new();
+        let file = options.write(true).create(true).mode(0o600).open(path)?;
+        // The other process may have renamed its complete file before it released the lock.
+        if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) || !has_path(&file, path) {
+            return Err(io::Error::other("another process writes this file"));
+        }
+        file.set_len(0)?;
+        let path = path.to_owned();
+        Ok(Self { path, file })
+    }
+}
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        if has_path(&self.file, &self.path) {
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+fn has_path(file: &File, path: &Path) -> bool {
+    let id = |found: fs::Metadata| (found.dev(), found.ino());
+    (file.metadata().map(id)).is_ok_and(|own| path.metadata().map(id).ok() == Some(own))
 }
 
 /// Rejects a damaged file with etcd's error text.

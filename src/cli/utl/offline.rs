@@ -14,15 +14,18 @@ use fated_core::{
     apply::StateMachine,
     backend::{Backend, ReadSnapshot},
     kernel::{self, EntryId, Fault},
-    node::boot::recover,
-    wal::{RecoveredLog, read_log},
+    node::boot::finish_recovery,
+    wal::{RecoveredLog, Recovery, read_log},
 };
 use fated_lmdb::Lmdb;
 use fated_server::{
     config::files::reject_url,
     host::{lock::DirLock, wal::WalDir},
     startup::{
-        data_dir::{etcd_data_error, find_etcd_data, has_incomplete_restore, has_member},
+        data_dir::{
+            check_log_owner, etcd_data_error, find_etcd_data, has_incomplete_restore, has_member,
+            lost_writes,
+        },
         takeover::{TAKEOVER_FOLDER, etcd_version, member_dir},
     },
 };
@@ -77,8 +80,14 @@ impl MemberDirs {
 
     /// Reads the log without opening the store, which contains the entries up to `applied`.
     pub fn read_log(&self, applied: EntryId) -> Result<Option<RecoveredLog>, Fault> {
-        let wal = WalDir::open(&self.log(), true)?;
-        Ok(read_log(&mut wal.files())?.finish(applied)?)
+        Ok(self.read_own_log(None)?.finish(applied)?)
+    }
+
+    /// Reads the log, and rejects it unless it belongs to this data directory and its store.
+    pub(super) fn read_own_log(&self, store: Option<&Lmdb>) -> Result<Recovery, Fault> {
+        let recovery = read_log(&mut WalDir::open(&self.log(), true)?.files())?;
+        check_log_owner((&self.data_dir, store), (&self.log(), &recovery))?;
+        Ok(recovery)
     }
 }
 
@@ -88,6 +97,8 @@ pub struct OfflineMember {
     pub store: Lmdb,
     /// The log. `None` if the directory has none.
     pub log: Option<RecoveredLog>,
+    /// Loss that the last run has found.
+    lost_writes: Option<String>,
     _lock: DirLock,
 }
 
@@ -101,12 +112,13 @@ impl OfflineMember {
     /// Recovers a directory that [`lock_member`] has locked.
     pub fn open_locked(dirs: &MemberDirs, lock: DirLock) -> Result<Self, String> {
         let text = |fault: Fault| fault.to_string();
-        let wal = WalDir::open(&dirs.log(), true).map_err(text)?;
         let store = Lmdb::open(&dirs.store()).map_err(|error| text(error.into()))?;
-        let log = recover(&mut wal.files(), &store).map_err(text)?;
+        let recovery = dirs.read_own_log(Some(&store)).map_err(text)?;
+        let log = finish_recovery(recovery, &store).map_err(text)?;
         Ok(Self {
             store,
             log,
+            lost_writes: lost_writes(&dirs.data_dir),
             _lock: lock,
         })
     }
@@ -120,7 +132,8 @@ impl OfflineMember {
     pub fn missing_writes(&self) -> Result<Option<String>, String> {
         let applied = self.store.snapshot().and_then(|store| store.consistent());
         let applied = applied.map_err(|error| error.to_string())?;
-        Ok(missing_writes(self.log.as_ref(), applied))
+        let missing = || missing_writes(self.log.as_ref(), applied);
+        Ok(self.lost_writes.clone().or_else(missing))
     }
 
     /// Prints a warning if the store may lack acknowledged writes.

@@ -19,6 +19,7 @@ use fated_core::{
     mvcc,
 };
 use fated_lmdb::{DataFormat, Lmdb, StoreItem, StoreReport};
+use fated_server::startup::data_dir::lost_writes;
 
 use super::{
     damage::{DamagedRecord, StoreDamage, key_of},
@@ -105,10 +106,9 @@ impl Salvage {
             .position
             .filter(|_| report.incomplete.iter().all(is_data));
         let (applied, _) = position.ok_or("the log cannot be applied without the lost records")?;
-        let log = self
-            .dirs
-            .read_log(applied)
-            .map_err(|fault| fault.to_string())?;
+        let log = self.dirs.read_own_log(Some(store));
+        let log = log.and_then(|log| Ok(log.finish(applied)?));
+        let log = log.map_err(|fault| fault.to_string())?;
         let machine = offline::replay(store, log.as_ref()).map_err(|fault| fault.to_string())?;
         if machine.applied() != applied && !report.incomplete.is_empty() {
             println!(
@@ -117,7 +117,9 @@ impl Salvage {
                 applied.index
             );
         }
-        offline::missing_writes(log.as_ref(), machine.applied()).map_or(Ok(()), Err)
+        lost_writes(&self.dirs.data_dir)
+            .or_else(|| offline::missing_writes(log.as_ref(), machine.applied()))
+            .map_or(Ok(()), Err)
     }
 }
 

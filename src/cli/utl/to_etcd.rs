@@ -17,7 +17,10 @@ use fated_lmdb::sync_path;
 use fated_server::{
     etcd::{EtcdOutput, EtcdPaths},
     host::wal::create_private,
-    startup::{data_dir::is_unrelated_name, takeover::etcd_version},
+    startup::{
+        data_dir::{is_unrelated_name, reject_lost_writes},
+        takeover::etcd_version,
+    },
 };
 
 use super::{
@@ -64,6 +67,7 @@ impl ToEtcd {
             .flatten()
             .try_for_each(|dir| require_empty(dir))?;
         let mut member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        reject_lost_writes(&self.dirs.data_dir).map_err(|fault| fault.to_string())?;
         let recorded = || version(&etcd_version(&self.dirs.data_dir)?).ok();
         let version = self.etcd_version.or_else(recorded);
         let version = version.ok_or("the version of etcd is not known; give --etcd-version")?;

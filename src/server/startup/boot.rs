@@ -188,7 +188,10 @@ fn read_data(
         let loaded = store.sealed()?.is_none().then(load);
         // An error of the log comes first, because a repair then keeps less of it.
         let recovery = reader.join().expect("reading the log does not panic")?;
-        check_log_owner(config, &recovery)?;
+        check_log_owner(
+            (&config.data_dir, Some(&store)),
+            (&config.wal_dir, &recovery),
+        )?;
         let recovered = finish_recovery::<Fault>(recovery, &store)?;
         let loaded = loaded.unwrap_or_else(load)?;
         Ok((store, recovered, loaded))

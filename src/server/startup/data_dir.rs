@@ -13,6 +13,10 @@ use fated_core::{kernel::Fault, wal::parse_segment_name};
 use fated_lmdb::disk_error;
 use serde_json::json;
 
+pub use super::{
+    identity::check_log_owner,
+    repair::{lost_writes, reject_lost_writes},
+};
 use crate::{config::ServerConfig, host::log::Log};
 
 /// Folder of the data directory in which `fatedutl snapshot restore` builds the store.

@@ -14,20 +14,22 @@ use std::{
 };
 
 use fated_core::{
+    backend::View,
     kernel::{
         Credentials, DiskError, Fault, Request, Response,
         metric::{Metric, MetricValue},
     },
+    membership::Cluster,
     node::{NodeConfig, PEER_APPLIED_METRIC},
     wal::Recovery,
 };
-use fated_lmdb::{disk_error, sync_path};
+use fated_lmdb::{Lmdb, disk_error, sync_path};
 use fated_proto::etcdserverpb::MemberListRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::{api::Handle, config::ServerConfig, host::log::Log};
+use crate::{api::Handle, host::log::Log};
 
 /// Interval at which the file is compared with the member list.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,24 +77,31 @@ impl MemberIdentity {
     }
 }
 
-/// Rejects the log of another member. This is no damage, because a repair would move that log away.
-pub(super) fn check_log_owner(config: &ServerConfig, log: &Recovery) -> Result<(), Fault> {
-    let owner = log
-        .owner()
-        .map(|(cluster, member)| (cluster.get(), member.get()));
-    match owner.zip(MemberIdentity::load(&config.data_dir)) {
-        Some(((cluster, member), own)) if (cluster, member) != (own.cluster, own.member) => {
-            Err(Fault::State(format!(
-                "the log in {} belongs to member {member:x} of cluster {cluster:x}, but {} names \
-                 member {:x} of cluster {:x}; correct --wal-dir or --data-dir",
-                config.wal_dir.display(),
-                path(&config.data_dir).display(),
-                own.member,
-                own.cluster
-            )))
+/// Rejects the log of another member, or of the cluster before a restore. Its entries would be
+/// applied to the store. This is no damage, because a repair would move that log away.
+pub fn check_log_owner(
+    (data_dir, store): (&Path, Option<&Lmdb>),
+    (wal_dir, log): (&Path, &Recovery),
+) -> Result<(), Fault> {
+    let Some((cluster, member)) = log.owner().map(|ids| (ids.0.get(), ids.1.get())) else {
+        return Ok(());
+    };
+    // An empty store has no cluster id, and other checks report a damaged one.
+    let stored = store.and_then(|store| Cluster::load(&View::new(store.clone()).ok()?).ok());
+    let stored = stored.map_or(0, |stored| stored.id().get());
+    let own = match MemberIdentity::load(data_dir) {
+        Some(own) if (cluster, member) != (own.cluster, own.member) => {
+            format!("member {:x} of cluster {:x}", own.member, own.cluster)
         }
-        Some(_) | None => Ok(()),
-    }
+        Some(_) | None if stored != 0 && stored != cluster => format!("cluster {stored:x}"),
+        Some(_) | None => return Ok(()),
+    };
+    Err(Fault::State(format!(
+        "the log in {} belongs to member {member:x} of cluster {cluster:x}, but {} belongs to \
+         {own}; correct --wal-dir or --data-dir",
+        wal_dir.display(),
+        data_dir.display()
+    )))
 }
 
 fn path(data_dir: &Path) -> PathBuf {

@@ -78,17 +78,22 @@ pub(super) fn unmark(data_dir: &Path) -> Result<(), DiskError> {
     }
 }
 
-/// Rejects the start of a member that cannot be repaired, if it was marked for the loss of its last
-/// writes. Its files would pass all checks of a start.
-pub(super) fn reject_lost_writes(data_dir: &Path) -> Result<(), Fault> {
-    match fs::read_to_string(marker(data_dir)) {
-        Ok(reason) if reason.contains(LOST_WRITES) => Err(Fault::State(format!(
-            "the last run found damage that may include acknowledged writes ({reason}); restore a \
-             backup, or remove {} to start without these writes",
+/// Returns a description if the member was marked for the loss of its last writes. Its files pass
+/// all other checks.
+pub fn lost_writes(data_dir: &Path) -> Option<String> {
+    let reason = fs::read_to_string(marker(data_dir)).ok()?;
+    let text = format!("the last run found damage that may include acknowledged writes ({reason})");
+    reason.contains(LOST_WRITES).then_some(text)
+}
+
+/// Rejects a member that has lost its last writes and cannot be repaired.
+pub fn reject_lost_writes(data_dir: &Path) -> Result<(), Fault> {
+    lost_writes(data_dir).map_or(Ok(()), |loss| {
+        Err(Fault::State(format!(
+            "{loss}; restore a backup, or remove {} to start without these writes",
             marker(data_dir).display()
-        ))),
-        Ok(_) | Err(_) => Ok(()),
-    }
+        )))
+    })
 }
 
 /// Returns the identity of a member that can be repaired from others.
@@ -184,7 +189,7 @@ pub(super) fn discard_if_marked(
     }
     wait_for_source(identity, access, &marker(&config.data_dir), log);
     let recovery = read_log(&mut wal.files()).unwrap_or_default();
-    check_log_owner(config, &recovery)?;
+    check_log_owner((&config.data_dir, None), (&config.wal_dir, &recovery))?;
     let mut remains = recovery.remains();
     remains.last.take_if(|_| reason.starts_with(LOG_PREFIX));
     let now = since_epoch();

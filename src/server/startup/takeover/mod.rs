@@ -191,10 +191,15 @@ fn origin(folder: &Path) -> Option<ClusterOrigin> {
     TakeoverRecord::load(folder).ok()??.origin
 }
 
-/// Returns the folder of a finished takeover within a directory, or else that directory.
+/// Returns the folder of a finished takeover within a directory, or else that directory. A
+/// folder with a damaged record counts as finished, because the files of etcd may be outdated.
 pub fn member_dir(data_dir: &Path) -> PathBuf {
     let folder = data_dir.join(TAKEOVER_FOLDER);
-    origin(&folder).map_or_else(|| data_dir.to_owned(), |_| folder)
+    let is_damaged = folder.is_dir() && TakeoverRecord::load(&folder).is_err();
+    match is_damaged || origin(&folder).is_some() {
+        true => folder,
+        false => data_dir.to_owned(),
+    }
 }
 
 /// Returns the cluster version of the etcd from which the member in a folder has taken over.
