@@ -161,6 +161,12 @@ impl ProxyWatches {
                     self.request_progress(id, out);
                 }
             }
+            // Each request goes to all sources. Those of a burst are merged by their rounded time.
+            Some(RequestUnion::ProgressRequest(_)) if self.streams[&id].progress.is_some() => {
+                let at = out.now.as_nanos() + 1;
+                let at = at.next_multiple_of(PROGRESS_RETRY_DELAY.as_nanos() as u64);
+                self.progress_retries.insert((Instant::from_nanos(at), id));
+            }
             Some(RequestUnion::ProgressRequest(_)) => self.request_progress(id, out),
             None => {}
         }
@@ -202,8 +208,9 @@ impl ProxyWatches {
         let found = ProxyWatch {
             topic: WatchTopic {
                 token: token_digest(&stream.credentials.identity),
-                key: create.key.clone(),
-                range_end: create.range_end.clone(),
+                // Copies, because a slice would keep the whole request in memory.
+                key: create.key.to_vec().into(),
+                range_end: create.range_end.to_vec().into(),
                 prev_kv: create.prev_kv,
                 fragment: create.fragment,
             },

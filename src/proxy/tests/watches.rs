@@ -26,6 +26,20 @@ fn equal_watches_share_one_source() {
     assert_eq!(tried.proxy.sources(), 1);
 }
 
+/// Goal: a burst of progress requests reaches each source twice, and its last one is answered.
+#[test]
+fn a_burst_of_progress_requests_is_merged() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 0))[0];
+    tried.watch_event(source, created(9));
+    let request = || RequestUnion::ProgressRequest(WatchProgressRequest {});
+    let sent: usize = (0..100).map(|_| tried.request(1, request()).len()).sum();
+    assert_eq!(sent, 1);
+    assert_eq!(delivered(tried.watch_event(source, progress(9))).len(), 1);
+    assert_eq!(tried.wait(20).len(), 1);
+    assert_eq!(delivered(tried.watch_event(source, progress(9))).len(), 1);
+}
+
 /// Goal: a stream reports a revision only if all its watches have reached it, including those
 /// created while the progress was requested.
 #[test]
