@@ -298,6 +298,7 @@ impl Hosts {
         member.up = true;
         member.powered = true;
         member.boot += 1;
+        member.committed_at_boot = self.observer.committed();
         member.terminating = false;
         // Applied membership changes that were not durable must be observed again in the next run.
         member.known_peers.clear();

@@ -331,6 +331,7 @@ impl Watchers {
     ) -> rpc::watch_request::RequestUnion {
         let listed = clients.shared.listed();
         let watcher = &mut self.watchers[number];
+        let member = &hosts[watcher.member];
         let next = match watcher.plan.resumes {
             true => watcher.next[plan].max(compacted),
             false => compacted,
@@ -352,7 +353,7 @@ impl Watchers {
             },
             next: 0,
             seen: 0,
-            applied: hosts[watcher.member].view.applied,
+            applied: member.view.applied.max(member.committed_at_boot),
         };
         (watcher.requested, watcher.sent_at) = (watcher.requested + 1, env.now());
         let mut create = create_request(&watch.request);

@@ -2,7 +2,7 @@
 //! batches to the backend, runs compaction in slices, and installs snapshots.
 //!
 //! Inputs: `ApplierInput`. Timers: the batch interval, the next slice of a compaction, the next
-//! part of a defragmentation, the next slice of a large deletion.
+//! part of a defragmentation, the next slice of a large deletion, the next long read.
 //! Invariants:
 //! - Entries are applied in order, each once. An entry and its effects share a batch.
 //! - `batch.consistent <= applied`: the backend is never ahead of the log.
@@ -12,6 +12,7 @@ pub mod compaction;
 mod defragmentation;
 mod entries;
 mod hashes;
+mod long_reads;
 mod maintenance;
 mod metrics;
 mod pacing;
@@ -29,8 +30,8 @@ use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeRequest};
 
 use self::{
     compaction::BatchRemovals, defragmentation::Defragmentation, entries::DeletionSlices,
-    hashes::HashQueue, metrics::ApplierMetrics, pacing::ReadPacer, ranges::RangeScheduler,
-    reads::ReadsInFlight, waiting_reads::WaitingReads,
+    hashes::HashQueue, long_reads::LongReads, metrics::ApplierMetrics, pacing::ReadPacer,
+    ranges::RangeScheduler, reads::ReadsInFlight, waiting_reads::WaitingReads,
 };
 use super::{
     NodeConfig,
@@ -81,6 +82,7 @@ pub struct Applier<B: Backend> {
     /// Latest time at which the open batch is committed.
     commit_at: Option<Instant>,
     waiting_reads: WaitingReads,
+    long_reads: LongReads,
     /// The snapshot that is being installed.
     install: Option<SnapshotInstall>,
     /// Entries committed during the installation.
@@ -178,6 +180,7 @@ impl<B: Backend> Applier<B> {
             removals: BatchRemovals::default(),
             commit_at: None,
             waiting_reads: WaitingReads::default(),
+            long_reads: LongReads::default(),
             install: None,
             deferred_entries: VecDeque::new(),
             slices: DeletionSlices::new(),
@@ -551,7 +554,7 @@ impl<B: Backend> Applier<B> {
         if self.is_paused() {
             return Some(self.slices.resume_at);
         }
-        let busy = self.can_continue_hash().then_some(Instant::ZERO);
+        let busy = (self.can_continue_hash() || self.has_long_read()).then_some(Instant::ZERO);
         let commit_at = self
             .commit_at
             .filter(|_| self.commits.len() < COMMITS_INFLIGHT_MAX);
@@ -564,7 +567,8 @@ impl<B: Backend> Applier<B> {
             .min()
     }
 
-    /// Commits the open batch if it is due, and continues hashing, compaction and defragmentation.
+    /// Commits the open batch if it is due, serves a long read, and continues hashing, compaction
+    /// and defragmentation.
     pub fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
         self.resume(cx);
         if self.is_paused() || self.has_failed {
@@ -573,6 +577,7 @@ impl<B: Backend> Applier<B> {
         self.continue_defragmentation(cx);
         let outcome = self
             .continue_hash(cx)
+            .and_then(|()| self.serve_long_read(cx))
             .and_then(|()| self.compaction_slice(cx));
         if let Err(fault) = outcome {
             self.has_failed = true;

@@ -1,8 +1,9 @@
-//! Holds watch streams that are opened before the member has data to serve.
+//! Holds watch streams that are opened before the member has caught up after its start.
 //!
-//! Without this, a watch would start at an outdated revision. The requests on such streams are held
-//! until the member serves. If that takes longer than the call timeout, the stream ends with an
-//! error, so that the client tries another member.
+//! Without this, a watch would start at an outdated revision, and outdated users would authorize
+//! it for all later events. The requests on such streams are held until the member serves. If that
+//! takes longer than the call timeout, the stream ends with an error, so that the client tries
+//! another member.
 //!
 //! Invariant: `streams` and `requests` have the same streams.
 
@@ -11,6 +12,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{
     held_requests::HeldRequests,
     mail::{Mail, WatchesInput},
+    watches::end_without_leader,
 };
 use crate::kernel::{ApiError, Context, Credentials, Event, Instant, StreamId};
 
@@ -39,8 +41,17 @@ impl EarlyStreams {
     }
 
     /// Holds the events of watch streams. Returns any other event.
-    pub(super) fn intercept(&mut self, event: Event, cx: &mut Context<'_, Mail>) -> Option<Event> {
+    pub(super) fn intercept(
+        &mut self,
+        event: Event,
+        has_leader: bool,
+        cx: &mut Context<'_, Mail>,
+    ) -> Option<Event> {
         match event {
+            Event::StreamOpened {
+                stream,
+                credentials,
+            } if credentials.require_leader && !has_leader => end_without_leader(stream, cx),
             Event::StreamOpened {
                 stream,
                 credentials,

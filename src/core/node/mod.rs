@@ -186,7 +186,7 @@ impl<B: Backend> Node<B> {
             let busy = self.frontend.flush(&mut cx)
                 | self.consensus.flush(&mut cx)
                 | self.journal.flush(&mut cx)
-                | (self.frontend.has_data() && self.early_streams.release(&mut cx));
+                | (self.frontend.is_published() && self.early_streams.release(&mut cx));
             if !busy && !cx.has_mail() && !self.update_leader_wait(&mut cx) {
                 self.halt_if_done(&mut cx);
                 if !cx.has_mail() {
@@ -214,11 +214,14 @@ impl<B: Backend> Node<B> {
         released
     }
 
-    /// Delivers an event, unless it belongs to a stream that waits until this member has data.
+    /// Delivers an event, unless it belongs to a stream that waits until this member serves.
     fn accept_event(&mut self, event: Event, cx: &mut Context<'_, Mail>) {
-        let event = match self.frontend.has_data() {
+        let event = match self.frontend.is_published() {
             true => Some(event),
-            false => self.early_streams.intercept(event, cx),
+            false => {
+                let has_leader = self.consensus.raft().leader().is_some();
+                self.early_streams.intercept(event, has_leader, cx)
+            }
         };
         if let Some(event) = event {
             self.authorize_event(event, cx);

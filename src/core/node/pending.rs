@@ -82,6 +82,8 @@ pub struct PendingCall {
     /// Request that only a leader can serve. It is sent to the next leader if this one cannot
     /// reply.
     pub leader_request: Option<PeerRequest>,
+    /// Whether it is a member change that is being validated without the read barrier.
+    pub has_skipped_barrier: bool,
 }
 
 impl PendingCall {
@@ -98,6 +100,7 @@ impl PendingCall {
             auto_id: None,
             timing: None,
             leader_request: None,
+            has_skipped_barrier: false,
         }
     }
 }

@@ -10,14 +10,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::Bytes;
 use fated_proto::{
     etcdserverpb::{
         MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
     },
     fated::command::{ConfChangeCommand, conf_change_command::Kind},
 };
-use prost::Message;
 
 use super::NodeConfig;
 use crate::{
@@ -51,8 +49,7 @@ impl MembershipChange {
     }
 
     /// Returns the request for a proposed change, or `None` if only the leader can validate it.
-    pub fn decode_request(data: &Bytes) -> Option<Request> {
-        let command = ConfChangeCommand::decode(data.clone()).ok()?;
+    pub fn request_of(command: ConfChangeCommand) -> Option<Request> {
         let (id, peer_ur_ls) = (command.member_id, command.peer_urls);
         match Kind::try_from(command.kind).ok()? {
             kind @ (Kind::AddVoter | Kind::AddLearner) => {

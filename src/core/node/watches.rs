@@ -294,7 +294,8 @@ impl Watches {
     }
 }
 
-fn end_without_leader(stream: StreamId, cx: &mut Context<'_, Mail>) {
+/// Ends a stream that requires a leader.
+pub(super) fn end_without_leader(stream: StreamId, cx: &mut Context<'_, Mail>) {
     let item = StreamItem::End(ApiError::NoLeader);
     cx.emit(Effect::Stream { stream, item });
 }

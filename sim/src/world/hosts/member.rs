@@ -88,6 +88,8 @@ pub struct SimMember {
     pub powered: bool,
     /// Number of times the member was started.
     pub boot: u64,
+    /// Commit index at its last start. Earlier users must not admit a watch or a new member's call.
+    pub committed_at_boot: LogIndex,
     /// Whether the operator has stopped restarting it.
     pub retired: bool,
     /// Number of active faults that keep it from starting.
@@ -300,6 +302,7 @@ pub(super) fn new_member(
         serving: false,
         powered: true,
         boot: 0,
+        committed_at_boot: LogIndex::ZERO,
         retired: false,
         start_blocks: 0,
         paused: 0,

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, btree_map::Entry};
 
 use fated_core::{
-    kernel::{ApiError, CallId, Credentials, Identity, LogIndex, Request, Response},
+    kernel::{ApiError, CallId, Credentials, Identity, Request, Response},
     node::Node,
 };
 use fated_proto::etcdserverpb as rpc;
@@ -37,8 +37,6 @@ struct Newcomer {
     boot: u64,
     /// Highest revision of any member when this run began.
     revision: i64,
-    /// Commit index at that time. No earlier users and roles may decide a call.
-    committed: LogIndex,
     send_at: u64,
     requests_sent: u64,
     open: Vec<CallId>,
@@ -72,14 +70,13 @@ impl Newcomers {
                 position.insert(Newcomer {
                     boot,
                     revision: reported.max().unwrap_or(0),
-                    committed: hosts.observer().committed(),
                     send_at: env.now(),
                     requests_sent: 0,
                     open: Vec::new(),
                 })
             }
         };
-        let (revision, since) = (newcomer.revision, (at, newcomer.committed));
+        let (revision, since) = (newcomer.revision, (at, hosts[at].committed_at_boot));
         let answered = newcomer
             .open
             .extract_if(.., |call| hosts.has_response(*call));

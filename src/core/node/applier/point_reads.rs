@@ -27,7 +27,9 @@ impl<B: Backend> Applier<B> {
         if reads.len() >= READS_MIN {
             self.serve_point_reads(&mut reads, cx)?;
         }
-        reads.into_iter().try_for_each(|read| self.read(read, cx))
+        reads
+            .into_iter()
+            .try_for_each(|read| self.read_or_queue(read, cx))
     }
 
     /// Serves and removes the permitted reads of one key at the current revision.

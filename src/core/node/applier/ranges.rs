@@ -15,7 +15,11 @@
 //! not remove records that a range in progress still reads. If the collected records exceed
 //! `RANGES_BYTES_MAX`, only one range continues until it is complete.
 
-use std::{collections::VecDeque, mem, sync::Arc};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    mem,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use fated_proto::{
@@ -74,6 +78,8 @@ pub(super) struct RangeScheduler {
     parallel_calls_min: usize,
     /// Tasks in the order in which they get their next part.
     tasks: VecDeque<RangeTask>,
+    /// Calls that have ended since `tasks` was last searched for them.
+    ended: BTreeSet<CallId>,
     counts: PageCounts,
 }
 
@@ -129,6 +135,7 @@ impl RangeScheduler {
             calls: 0,
             parallel_calls_min: usize::MAX,
             tasks: VecDeque::new(),
+            ended: BTreeSet::new(),
             counts: PageCounts::default(),
         }
     }
@@ -151,8 +158,17 @@ impl RangeScheduler {
         self.tasks.iter().any(below)
     }
 
+    /// Removes the task of an ended call. Many tasks are searched only once for several calls,
+    /// because a client can cancel thousands in one step.
     pub fn remove(&mut self, call: CallId) {
-        self.tasks.retain(|task| task.call != call);
+        if self.tasks.is_empty() {
+            return;
+        }
+        self.ended.insert(call);
+        if self.ended.len() * PAGE_TASKS_MAX >= self.tasks.len() {
+            let ended = mem::take(&mut self.ended);
+            self.tasks.retain(|task| !ended.contains(&task.call));
+        }
     }
 
     /// Returns the tickets of all operations that ranges wait for.

@@ -80,8 +80,9 @@ impl<B: Backend> Applier<B> {
     pub(super) fn on_call_ended(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
         self.ranges.remove(call);
         self.hashes.remove(call);
-        self.waiting_reads
-            .on_call_ended(call, self.machine.lessor());
+        for reads in [&mut self.waiting_reads, &mut self.long_reads.waiting] {
+            reads.on_call_ended(call, self.machine.lessor());
+        }
         // The budget may have been exceeded because of this range.
         if !self.is_paused() {
             self.continue_ranges(cx);

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use fated_proto::fated::command::{ConfChangeCommand, command::Body};
+use prost::Message;
 
 use super::{
     Frontend,
@@ -63,7 +64,8 @@ impl Frontend {
                 self.barrier.push(call, action);
             }
             Route::Local(request, _)
-                if self.early_calls.must_wait(&request) && !is_probe(credentials, &request) =>
+                if self.early_calls.must_wait(&credentials.identity, &request)
+                    && !is_probe(credentials, &request) =>
             {
                 self.register(call, ResponseRecipient::Client, false, cx.now);
                 let deadline = cx.now.after(self.pending.call_timeout());
@@ -321,12 +323,14 @@ impl Frontend {
     // ---- member changes ----
 
     /// Validates a member change. Behind the read barrier, this uses the member set at the time of
-    /// the call, even if this member lags behind. Without a leader, the change is validated on
-    /// local state, so that the client still gets a specific error.
+    /// the call, even if this member lags behind. Without a leader, the change is first
+    /// validated on local state, so that the client still gets a specific error.
     fn validate_change(&mut self, call: CallId, request: Request, cx: &mut Context<'_, Mail>) {
-        match self.member.leader().is_some() {
-            true => self.barrier.push(call, BarrierAction::Read(request)),
-            false => reconfigure(call, MembershipChange::from_request(request), cx),
+        if self.member.leader().is_some() {
+            self.barrier.push(call, BarrierAction::Read(request));
+        } else if let Some(waiting) = self.pending.get_mut(call) {
+            waiting.has_skipped_barrier = true;
+            reconfigure(call, MembershipChange::from_request(request), cx);
         }
     }
 
@@ -355,7 +359,8 @@ impl Frontend {
         data: &Bytes,
         cx: &mut Context<'_, Mail>,
     ) -> bool {
-        let Some(member_change) = MembershipChange::decode_request(data) else {
+        let command = ConfChangeCommand::decode(data.clone()).ok();
+        let Some(member_change) = command.and_then(MembershipChange::request_of) else {
             return false;
         };
         if let Some(call) = self.pending.release(request) {
@@ -371,8 +376,15 @@ impl Frontend {
         outcome: Result<ConfChangeCommand, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
-        if !self.pending.contains(call) {
+        let Some(waiting) = self.pending.get_mut(call) else {
             return;
+        };
+        // The entry is not authorized when it is applied, so outdated users must not decide it.
+        if std::mem::take(&mut waiting.has_skipped_barrier)
+            && let Ok(change) = outcome
+        {
+            let request = MembershipChange::request_of(change).expect("it is no promotion");
+            return self.barrier.push(call, BarrierAction::Read(request));
         }
         match outcome.and_then(|change| self.proposer.propose_change(change, cx)) {
             Ok(receipt) => self.pending.assign(call, receipt.request),

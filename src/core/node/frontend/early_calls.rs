@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 
 use crate::{
-    kernel::{CallId, Instant, Request},
+    kernel::{CallId, Identity, Instant, Request},
     mutant,
     node::pending::PendingCalls,
 };
@@ -43,15 +43,15 @@ impl EarlyCalls {
     }
 
     /// Returns true if the state of this member may be shown to clients.
-    pub fn has_data(&self) -> bool {
+    fn has_data(&self) -> bool {
         self.startup_state == StartupState::Data || mutant!("newcomer-shows-its-empty-store")
     }
 
     /// Returns true if a call that reads local state must wait until there is some.
-    pub fn must_wait(&self, request: &Request) -> bool {
-        // Joining members need the member list to start, and initial members already have it.
+    pub fn must_wait(&self, identity: &Identity, request: &Request) -> bool {
+        // Other members need the member list to start, and initial members already have it.
         let shows_state = match matches!(request, Request::MemberList(_)) {
-            true => self.startup_state == StartupState::Nothing,
+            true => *identity != Identity::Member || self.startup_state == StartupState::Nothing,
             false => request.kind().shows_state,
         };
         shows_state && !self.has_data()

@@ -189,9 +189,7 @@ fn an_update_needs_a_member_and_free_urls() {
 
 #[test]
 fn a_proposed_change_yields_its_request_again() {
-    let request = |command: ConfChangeCommand| {
-        MembershipChange::decode_request(&command.encode_to_vec().into()).unwrap()
-    };
+    let request = |command: ConfChangeCommand| MembershipChange::request_of(command).unwrap();
     let (id, peer_ur_ls) = (2, vec![url(9)]);
     let update = ChangeFixture::new("vv").update(id, url(9)).unwrap();
     assert_eq!(

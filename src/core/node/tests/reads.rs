@@ -184,6 +184,62 @@ fn a_cancelled_range_releases_its_revision() {
     assert_eq!(world.get(0, "k00"), Some("new".into()));
 }
 
+/// Goal: a burst of reads that each visit all keys or leases does not make one step long, and does
+/// not delay other reads.
+#[test]
+fn each_step_serves_one_long_read() {
+    let mut world = filled(1, NodeConfig::default());
+    for id in 1..1100 {
+        let grant = rpc::LeaseGrantRequest { ttl: 600, id };
+        world.send(0, Request::LeaseGrant(grant));
+        let put = rpc::PutRequest {
+            key: format!("k{id}").into(),
+            lease: 1,
+            ..Default::default()
+        };
+        world.call(0, Request::Put(put)).unwrap();
+    }
+    let count = |revision| {
+        Request::Range(rpc::RangeRequest {
+            revision,
+            count_only: true,
+            ..all_keys()
+        })
+    };
+    let newest = rpc::RangeRequest {
+        limit: 1,
+        sort_order: SortOrder::Descend.into(),
+        sort_target: SortTarget::Mod.into(),
+        ..all_keys()
+    };
+    for request in [
+        count(2),
+        Request::Range(newest),
+        Request::LeaseLeases(rpc::LeaseLeasesRequest {}),
+        Request::LeaseTimeToLive(rpc::LeaseTimeToLiveRequest { id: 1, keys: true }),
+    ] {
+        world.run_for(SECOND);
+        world.replies.clear();
+        let requests = std::iter::repeat_n(request, 10).chain([count(0)]);
+        let calls = (1 << 40..).zip(requests).map(|(id, request)| Event::Call {
+            call: CallId::new(id),
+            credentials: Credentials::default(),
+            request,
+        });
+        world.step(0, calls.collect());
+        let call = CallId::new((1 << 40) + 9);
+        world.step(0, vec![Event::Cancel { call }]);
+        assert!(world.replies.contains_key(&call.next()) && world.replies.len() <= 3);
+        while world.replies.len() < 10 {
+            let before = world.replies.len();
+            world.advance();
+            assert!(world.replies.len() <= before + 1);
+        }
+        world.run_for(SECOND);
+        assert!(world.replies.values().all(Result::is_ok) && !world.replies.contains_key(&call));
+    }
+}
+
 /// Goal: a member that catches up does not serve the ranges whose clients have given up.
 #[test]
 fn a_cancelled_range_stops_waiting_for_its_index() {

@@ -104,6 +104,7 @@ fn a_member_without_data_serves_no_anonymous_client() {
         Request::SnapshotOpen,
         Request::Status(rpc::StatusRequest {}),
         Request::Defragment(rpc::DefragmentRequest {}),
+        Request::MemberList(rpc::MemberListRequest::default()),
     ];
     let requests = local.into_iter().chain(leader_requests());
     let calls: Vec<_> = requests.map(|request| world.send(empty, request)).collect();
@@ -136,6 +137,73 @@ fn a_lagging_member_forwards_the_identity_of_its_client() {
         assert!(matches!(of_root, Ok(_) | Err(ApiError::MemberNotFound)));
     }
     assert!(world.auth_revision(behind) < revision);
+}
+
+/// Returns a cluster with a stopped member that has missed the start of authentication.
+fn cluster_with_a_stale_member() -> (TestCluster, usize) {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    let leader = world.leader().unwrap();
+    let stale = (leader + 1) % 3;
+    world.kill(stale);
+    world.enable_authentication(leader);
+    (world, stale)
+}
+
+/// Goal: a watch, which is authorized only once, is not decided by the users before a restart.
+#[test]
+fn a_restarted_member_catches_up_before_it_authorizes_a_watch() {
+    let (mut world, stale) = cluster_with_a_stale_member();
+    world.boot(stale);
+    let with_leader = Credentials {
+        require_leader: true,
+        ..Credentials::default()
+    };
+    let (first, key) = (StreamId::new(1), Bytes::from("key"));
+    world.flood_stream(stale, (first, with_leader), &key, 1);
+    let end = (first, StreamItem::End(ApiError::NoLeader));
+    assert_eq!(std::mem::take(&mut world.streams), [end]);
+    world.flood_stream(stale, (StreamId::new(2), Credentials::default()), &key, 1);
+    world.run_until("a response", |world| !world.streams.is_empty());
+    let [(_, StreamItem::Watch { response, .. })] = &world.streams[..] else {
+        panic!("{:?}", world.streams);
+    };
+    assert!(response.cancel_reason.contains("user name is empty"));
+}
+
+/// Goal: a member without a leader proposes no member change that only its outdated users permit.
+/// Method: a call arrives with each event, so also with the first message of the leader.
+#[test]
+fn a_member_change_without_a_leader_is_authorized_behind_the_barrier() {
+    let (mut world, stale) = cluster_with_a_stale_member();
+    world.boot(stale);
+    let request = Request::MemberUpdate(rpc::MemberUpdateRequest {
+        id: id_of(stale).get(),
+        peer_ur_ls: vec!["http://elsewhere:2380".into()],
+    });
+    let mut calls = Vec::new();
+    while !world.members[stale].ready {
+        let next = world.queue.first_entry();
+        let Some(next) = next.filter(|next| next.get().0 == stale) else {
+            world.advance();
+            continue;
+        };
+        let ((time, _), (_, boot, event)) = next.remove_entry();
+        calls.push(CallId::new(1000 + calls.len() as u64));
+        let mut events = vec![Event::Call {
+            call: calls[calls.len() - 1],
+            credentials: Credentials::default(),
+            request: request.clone(),
+        }];
+        events.extend((boot == world.members[stale].boots).then_some(event));
+        world.now = world.now.max(time);
+        world.step(stale, events);
+    }
+    world.run_until("replies", |world| world.replies.len() == calls.len());
+    for call in calls {
+        assert_eq!(world.replies[&call], Err(ApiError::UserEmpty), "{call:?}");
+    }
 }
 
 /// Goal: a client without valid credentials cannot fill the memory of a member that has no quorum,
