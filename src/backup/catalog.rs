@@ -67,6 +67,13 @@ impl RestorableRange {
         self.last.lineage == earlier.last.lineage
     }
 
+    /// Returns true if a later file is from the same cluster, but has another history. The cluster
+    /// has then lost its data or was set back, or another one has the same id.
+    pub(crate) fn is_abandoned_by(&self, later: &FileHeader) -> bool {
+        (self.last.cluster, self.last.is_external) == (later.cluster, later.is_external)
+            && self.last.lineage != later.lineage
+    }
+
     /// Returns the distance of a target from the range, and the moment at which it is measured.
     fn distance(&self, target: RestoreTarget) -> (u64, Moment) {
         let position = |at: Moment| match target {
@@ -139,6 +146,31 @@ impl Timeline {
         let names = store.list(TIMELINES, "").await?;
         let numbers = names.iter().filter_map(|name| layout::numbers(name));
         Ok(numbers.map(|[number]| number).collect())
+    }
+
+    /// Returns the number after `newest` if that timeline has only lost its first file. Segments
+    /// that are older than the end of `newest` are left from an emptied target, and do not count.
+    async fn find_unlisted(
+        store: &impl ObjectStore,
+        newest: Option<u64>,
+    ) -> Result<Option<u64>, BackupError> {
+        let next = newest.map_or(1, |newest| newest.saturating_add(1));
+        let names = store.list(&layout::folder(next, SEGMENTS), "").await?;
+        let Some([sequence]) = names.iter().rev().find_map(|name| layout::numbers(name)) else {
+            return Ok(None);
+        };
+        let listed_ms = match newest {
+            Some(newest) => {
+                let timeline = Self::load(store, newest, ListScope::Recent).await?;
+                timeline.ranges.last().map(|range| range.end().time_ms)
+            }
+            None => None,
+        };
+        match BackupFile::read(store, layout::segment(next, sequence)).await {
+            Ok(last) => Ok((Some(last.header.end.time_ms) > listed_ms).then_some(next)),
+            Err(error @ BackupError::Storage(_)) => Err(error),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Lists a timeline and determines its ranges.
@@ -312,6 +344,7 @@ impl Catalog {
     /// Lists a backup, or only one timeline of it.
     pub async fn load(store: &impl ObjectStore, only: Option<u64>) -> Result<Self, BackupError> {
         let mut numbers = Timeline::numbers(store).await?;
+        numbers.extend(Timeline::find_unlisted(store, numbers.last().copied()).await?);
         numbers.retain(|number| only.is_none_or(|only| only == *number));
         let Some(&newest) = numbers.last() else {
             let reason = only.map_or("there is no backup at this URL".to_owned(), |number| {
@@ -405,6 +438,22 @@ impl Catalog {
             return Err(unrestorable(damage.to_string()));
         }
         let latest = latest.ok_or_else(|| unrestorable("the backup is empty".to_owned()))?;
+        let has_more = |range: &&RestorableRange| {
+            range.is_abandoned_by(&latest.last) && range.end().revision > latest.end().revision
+        };
+        if let Some(fuller) = self.ranges().rfind(has_more) {
+            return Err(BackupError::Unrestorable {
+                reason: format!(
+                    "timeline {} ends with {}, but timeline {} of the same cluster with {}, so the \
+                     cluster has lost data or was set back; choose one with --timeline",
+                    latest.timeline(),
+                    latest.end(),
+                    fuller.timeline(),
+                    fuller.end()
+                ),
+                nearest: None,
+            });
+        }
         let is_rival = |range: &&RestorableRange| {
             let writer = |range: &RestorableRange| (range.cluster(), range.last.is_external);
             writer(range) != writer(latest) && range.end().time_ms > latest.end().time_ms

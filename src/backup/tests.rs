@@ -188,6 +188,59 @@ fn retention_keeps_its_period_and_the_last_state() {
     );
 }
 
+/// Goal: the backup of a cluster that has lost its data stays, and is not hidden by the empty one.
+#[test]
+fn an_emptied_cluster_does_not_replace_its_backup() {
+    let mut old = TestCluster::new(1);
+    old.work(20);
+    let mut new = old.emptied(|settings| settings.retention = Duration::from_secs(20));
+    new.work(2);
+    new.wait(100_000);
+    let error = restored(&old.objects, Latest).unwrap_err().to_string();
+    assert!(error.contains("has lost data"), "{error}");
+    let last = old.current().revision;
+    let found = restored(&old.objects, Revision(last)).unwrap().0;
+    assert_eq!(found, old.at_revision(last));
+}
+
+#[test]
+fn retention_keeps_the_files_before_a_damaged_snapshot() {
+    let mut cluster = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(20));
+    cluster.work(20);
+    let names = cluster.objects.names();
+    let snapshot = names.iter().find(|name| name.contains("snapshots"));
+    cluster.objects.damage(snapshot.unwrap());
+    for _ in 0..15 {
+        cluster.work(1);
+        let start = catalog(&cluster.objects).ranges().next().unwrap().start;
+        let limit = Time(start.time_ms.max(cluster.now_ms() - 20_000));
+        restored(&cluster.objects, limit).unwrap();
+    }
+}
+
+/// Goal: a cleanup by age, which removes the first file of a timeline, causes no older restore.
+#[test]
+fn a_timeline_without_its_first_file_is_found() {
+    let mut cluster = TestCluster::new(1);
+    cluster.work(5);
+    cluster.objects.set_down(true);
+    (0..30).for_each(|_| cluster.put(1000));
+    cluster.compact();
+    cluster.objects.set_down(false);
+    cluster.work(40);
+    let objects = (cluster.objects).filtered(|name| name != "timelines/00000002");
+    assert_eq!(restored(&objects, Latest).unwrap().0, cluster.current());
+    assert_eq!(catalog(&objects).damage().count(), 1);
+
+    // The segments that follow the emptying of the target are no timeline.
+    cluster.objects.clear();
+    cluster.work(5);
+    cluster.wait(70_000);
+    cluster.work(5);
+    let found = restored(&cluster.objects, Latest).unwrap().0;
+    assert_eq!(found, cluster.current());
+}
+
 #[test]
 fn an_idle_cluster_sends_few_requests_and_an_unfit_member_none() {
     let mut cluster =

@@ -99,6 +99,11 @@ pub struct Uploader<H, S> {
     next_timeline: Cell<u64>,
     /// Number of sessions that have failed since a segment was created.
     failures: Cell<u32>,
+    /// Whether the history of the cluster is known to continue the backup. The journal of a client
+    /// has no hashes that would show this.
+    is_history_checked: Cell<bool>,
+    /// Timeline and sequence number of the last snapshot that the retention has read back.
+    oldest_verified: Cell<(u64, u64)>,
 }
 
 /// End of a timeline that cannot be continued.
@@ -134,6 +139,8 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             host,
             store,
             journal,
+            is_history_checked: Cell::new(!settings.is_external),
+            oldest_verified: Cell::new((0, 0)),
             settings,
             tail: Cell::new(None),
             awaited_index: Cell::new(0),
@@ -207,6 +214,9 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     /// Uploads changes until the role ends.
     async fn run_session(&self) -> Result<(), BackupError> {
         let mut tail = self.open().await?;
+        if !self.is_history_checked.get() {
+            tail = self.bridge(tail).await?;
+        }
         let mut uploaded_at: Option<Instant> = None;
         while self.next_timeline.get() != 0 {
             let (role, now_ms) = (self.host.role().await, self.host.wall().as_millis());
@@ -359,7 +369,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     async fn bridge(&self, tail: FileHeader) -> Result<FileHeader, BackupError> {
         let is_ahead = tail.end.time_ms > self.host.wall().as_millis() + CLOCK_LEAD_MS_MAX;
         let miss = self.journal.backlog(&tail.end).err();
-        if miss.is_none() && !is_ahead {
+        if miss.is_none() && !is_ahead && self.is_history_checked.get() {
             return Ok(tail);
         }
         let pinned = self.pin().await?;
@@ -377,8 +387,12 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         {
             TimelineEnd::different(tail)
         } else {
+            self.is_history_checked.set(true);
             self.tail.set(Some(tail));
-            return self.catch_up(tail, pinned).await;
+            return match miss {
+                Some(_) => self.catch_up(tail, pinned).await,
+                None => Ok(tail),
+            };
         };
         self.begin_timeline(pinned, ended).await
     }
@@ -435,6 +449,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         self.publish(&layout::first_snapshot(timeline), &header, &[])
             .await?;
         self.next_timeline.set(timeline + 1);
+        self.is_history_checked.set(true);
         self.host.report(UploadEvent::Began {
             timeline,
             start: header.end,

@@ -170,6 +170,37 @@ fn a_client_keeps_a_continuous_backup() {
     );
 }
 
+/// Goal: a client does not join two histories with the same cluster id, also if the second one has
+/// reached or passed the revision of the first when the client reconnects.
+#[test]
+fn a_client_notices_another_history() {
+    for count in [2, 4] {
+        let home = tempfile::tempdir().unwrap();
+        let url = format!("file://{}", home.path().display());
+        let mut server = Server::single(&[]);
+        let endpoints = format!("--endpoints={}", server.endpoint());
+        let tool = Tool::start(&[&endpoints, "snapshot", "backup", &url, "--continuous"]);
+        tool.wait_line("Began timeline 1", TIMEOUT);
+        put(&server.client(), "lost", "1");
+        await_revision(&[&url], put(&server.client(), "lost", "2"));
+        tool.signal("STOP");
+        server.kill();
+        fs::remove_dir_all(&server.plan().data_dir).unwrap();
+        server.start();
+        for value in 0..count {
+            put(&server.client(), "new", &value.to_string());
+        }
+        tool.signal("CONT");
+        tool.wait_line("Began timeline 2", TIMEOUT);
+        await_revision(&[&url], count + 1);
+        let restored = restored_member(&url, &[]);
+        assert_eq!(
+            hash(restored.client().hash_kv(0).unwrap()),
+            hash(server.client().hash_kv(0).unwrap())
+        );
+    }
+}
+
 /// Goal: `revert` uses the history or the backup, and keeps changes made after its preview.
 #[test]
 fn keys_are_reverted() {

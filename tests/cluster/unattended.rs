@@ -89,6 +89,8 @@ fn backups_keep_the_newest_snapshots() {
     for name in names {
         fs::write(home.path().join(name), "").unwrap();
     }
+    // A snapshot from a wrong clock takes no place.
+    fs::write(home.path().join("snapshot-29990101T000000Z.db"), "").unwrap();
     let existing = || names.map(|name| home.path().join(name).exists());
     let backup = ["snapshot", "backup", path_text(home.path()), "--keep=2"];
     succeed(&endpoint, &backup);

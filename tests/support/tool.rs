@@ -48,6 +48,11 @@ impl Tool {
         self.0.is_running()
     }
 
+    /// Sends the signal with this name.
+    pub fn signal(&self, name: &str) {
+        self.0.signal(name);
+    }
+
     /// Sends SIGTERM and waits until it exits.
     pub fn terminate(&mut self) -> ExitStatus {
         self.0.terminate(TIMEOUT)

@@ -276,6 +276,12 @@ impl TestCluster {
         Self::create(cluster, objects, Memory::default(), START_MS, adjust)
     }
 
+    /// Returns this cluster after the loss of its data.
+    pub fn emptied(&self, adjust: fn(&mut UploadSettings)) -> Self {
+        let (id, objects) = (self.host.cluster.get(), self.objects.clone());
+        Self::create(id, objects, Memory::default(), self.now_ms(), adjust)
+    }
+
     /// Starts a cluster with an existing target, empty or restored from its first timeline.
     pub fn start(
         cluster: u64,

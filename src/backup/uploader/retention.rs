@@ -9,6 +9,7 @@ use crate::{
     catalog::{ListScope, Timeline},
     file::FileHeader,
     layout::{self, PARTS, SEGMENTS, SNAPSHOTS, SnapshotName},
+    reader::BackupFile,
 };
 
 impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
@@ -25,11 +26,12 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let oldest_needed = (names.iter())
             .filter_map(|name| SnapshotName::parse(own, name))
             .filter(|at| at.moment.time_ms <= limit_ms && at.sequence <= verified.sequence)
-            .map(|snapshot| snapshot.sequence)
-            .max();
+            .max_by_key(|snapshot| snapshot.sequence);
         let mut deleted = 0;
-        if let Some(sequence) = oldest_needed {
-            deleted += self.delete_before(own, sequence).await?;
+        if let Some(oldest) = oldest_needed
+            && (oldest.sequence == verified.sequence || self.is_intact(own, &oldest).await?)
+        {
+            deleted += self.delete_before(own, oldest.sequence).await?;
         }
         for number in Timeline::numbers(&self.store).await? {
             if number < own && self.is_expired(number, verified, limit_ms).await? {
@@ -43,8 +45,25 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         Ok(())
     }
 
+    /// Reads back the snapshot that is about to become the oldest one. If it is damaged, the
+    /// moments after it still need the files before it.
+    async fn is_intact(&self, timeline: u64, snapshot: &SnapshotName) -> Result<bool, BackupError> {
+        if self.oldest_verified.get() != (timeline, snapshot.sequence) {
+            let file = BackupFile::read(&self.store, snapshot.name.clone());
+            match async { file.await?.verify(&self.store).await }.await {
+                Err(BackupError::Damaged { .. }) => return Ok(false),
+                // Its key was removed, so nothing can tell.
+                Ok(()) | Err(BackupError::Key(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.oldest_verified.set((timeline, snapshot.sequence));
+        Ok(true)
+    }
+
     /// Returns true if a timeline ends before the limit, and has no later state than `verified`.
-    /// One that cannot be read is kept.
+    /// One that cannot be read is kept. So is an earlier history of the same cluster, because it
+    /// may be the only copy of the data that this cluster has lost.
     async fn is_expired(
         &self,
         number: u64,
@@ -58,7 +77,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         Ok(timeline.ranges.last().is_some_and(|range| {
             let is_ahead =
                 range.last.lineage == verified.lineage && range.end().index > verified.end.index;
-            range.end().time_ms < limit_ms && !is_ahead
+            range.end().time_ms < limit_ms && !is_ahead && !range.is_abandoned_by(verified)
         }))
     }
 

@@ -98,6 +98,11 @@ impl Backup {
         }
         let mut older = file_names(directory).map_err(to_failure)?;
         older.retain(|other| is_snapshot_name(other) && *other != name);
+        // A later name is that of a concurrent job, or from a wrong clock. It must not take the
+        // place of an older snapshot.
+        for later in older.split_off(older.partition_point(|other| *other < name)) {
+            eprintln!("Warning: {later} is later than the new snapshot, and is not counted");
+        }
         for (position, other) in (1..).zip(older.iter().rev()) {
             if position < self.keep.unwrap_or(KEEP) {
                 print_line(&format!("Kept {other}"))?;
@@ -128,14 +133,16 @@ impl Backup {
             ..UploadSettings::new(interval, self.backup_retention.unwrap_or(RETENTION))
         };
         let login = context.global.login()?;
+        let open_store = || self.key.open(url).map_err(Failure::arguments);
         let attempt = async || {
-            let store = self.key.open(url).map_err(Failure::arguments)?;
+            // An invalid URL is reported before an unreachable cluster.
+            let store = open_store()?;
             let current = connect_to_current_member(context, &login).await?;
             match self.continuous {
                 // This client moves to another endpoint when its member fails.
                 true => {
                     let client = context.global.connect(&login).await?;
-                    upload::upload_continuously(&client, store, settings).await
+                    upload::upload_continuously(&client, open_store, settings).await
                 }
                 false => upload::upload_once(&current, store, settings).await,
             }

@@ -145,6 +145,7 @@ impl MakeMirror {
     async fn copy(&self, from: &Client, to: &Client, total: &AtomicU64) -> Result<(), Failure> {
         let mut revision = (self.rev - 1).max(0);
         let (first, end) = with_prefix(Bytes::copy_from_slice(self.prefix.as_bytes()));
+        let mut cluster = None;
         let mut next = (revision == 0).then(|| first.clone());
         while let Some(key) = next.take() {
             let request = RangeRequest {
@@ -155,6 +156,10 @@ impl MakeMirror {
                 ..Default::default()
             };
             let page = from.call(request).await?;
+            cluster = page
+                .header
+                .map(|header| header.cluster_id)
+                .filter(|id| *id != 0);
             if revision == 0 {
                 revision = page.header.map_or(0, |header| header.revision);
             }
@@ -177,19 +182,25 @@ impl MakeMirror {
             start_revision: revision + 1,
             ..Default::default()
         };
-        self.follow(&mut ResumableWatch::new(from, create, false), to, total)
-            .await
+        let mut events = ResumableWatch::new(from, create, false);
+        self.follow((&mut events, cluster), to, total).await
     }
 
     async fn follow(
         &self,
-        events: &mut ResumableWatch,
+        (events, mut cluster): (&mut ResumableWatch, Option<u64>),
         to: &Client,
         total: &AtomicU64,
     ) -> Result<(), Failure> {
         let ops_max = usize::try_from(self.max_txn_ops).unwrap_or_default().max(1);
         loop {
             let response = events.next().await?;
+            let id = response.header.map_or(0, |header| header.cluster_id);
+            if id != 0 && *cluster.get_or_insert(id) != id {
+                return Err(Failure::error(
+                    "the source is now another cluster, as after a restore; start a new mirror",
+                ));
+            }
             if response.canceled {
                 return Err(Failure::error(super::resumable_watch::cancel_reason(
                     &response,

@@ -21,6 +21,8 @@ pub struct ResumableWatch {
     client: Client,
     create: WatchCreateRequest,
     needs_leader: bool,
+    /// Whether a resumed watch begins with the last revision that was returned.
+    repeats_last: bool,
     stream: Option<(
         mpsc::UnboundedSender<WatchRequest>,
         Streaming<WatchResponse>,
@@ -39,11 +41,19 @@ impl ResumableWatch {
             client: client.clone(),
             create,
             needs_leader,
+            repeats_last: false,
             stream: None,
             token: 0,
             failures: 0,
             outage: client.outage_report(),
         }
+    }
+
+    /// Returns the last revision again after each new connection, so that the caller can detect a
+    /// cluster with another history.
+    pub(super) fn with_repetition(mut self) -> Self {
+        self.repeats_last = true;
+        self
     }
 
     /// Requests a progress notification.
@@ -88,7 +98,8 @@ impl ResumableWatch {
                     if let (false, Some(header)) = (response.canceled, response.header) {
                         let last = response.events.last().and_then(|event| event.kv.as_ref());
                         let last = last.map_or(header.revision, |kv| kv.mod_revision);
-                        self.create.start_revision = self.create.start_revision.max(last + 1);
+                        let next = last + i64::from(!self.repeats_last);
+                        self.create.start_revision = self.create.start_revision.max(next);
                     }
                     return Ok(response);
                 }

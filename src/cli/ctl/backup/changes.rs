@@ -54,6 +54,8 @@ pub(super) struct ChangeFeed {
     cluster: u64,
     /// Last revision in the journal.
     revision: i64,
+    /// Last event of that revision, once the watch has returned it.
+    last_event: Option<Event>,
     /// Leases that were read for a key.
     saved_leases: BTreeSet<i64>,
     /// Leases that the backup may have, from this journal or from a snapshot.
@@ -69,6 +71,7 @@ impl ChangeFeed {
             writer: journal.writer(Clock::wall),
             cluster: header.cluster_id,
             revision: 0,
+            last_event: None,
             saved_leases: BTreeSet::new(),
             known_leases: BTreeSet::new(),
         };
@@ -76,11 +79,13 @@ impl ChangeFeed {
         Ok(feed)
     }
 
-    /// Fills the journal until an error occurs that no repetition resolves.
-    pub async fn run(&mut self) -> Failure {
+    /// Fills the journal until it starts anew, because the cluster may have another history, or
+    /// until an error occurs that no repetition resolves.
+    pub async fn run(&mut self) -> Result<(), Failure> {
         loop {
-            if let Err(failure) = self.watch().await {
-                return failure;
+            if let Some(revision) = self.watch().await? {
+                self.restart_at(revision);
+                return Ok(());
             }
             tokio::time::sleep(CALL_TIME_MAX / 4).await;
         }
@@ -88,40 +93,39 @@ impl ChangeFeed {
 
     /// Empties the journal. The uploader bridges the distance with a snapshot.
     fn restart_at(&mut self, revision: i64) {
-        self.revision = revision;
+        (self.revision, self.last_event) = (revision, None);
         self.saved_leases.clear();
         (self.writer).on_state(LogIndex::new(revision.cast_unsigned()), 0, revision);
     }
 
-    /// Runs one watch. Returns when another one is needed.
-    async fn watch(&mut self) -> Result<(), Failure> {
+    /// Runs one watch. Returns when another one is needed, with a revision if the journal must
+    /// start anew there.
+    async fn watch(&mut self) -> Result<Option<i64>, Failure> {
         let create = WatchCreateRequest {
             key: b"\0"[..].into(),
             range_end: b"\0"[..].into(),
-            start_revision: self.revision + 1,
+            start_revision: self.revision,
             ..Default::default()
         };
-        let mut watch = ResumableWatch::new(&self.client, create, true);
+        let mut watch = ResumableWatch::new(&self.client, create, true).with_repetition();
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let response = tokio::select! {
                 response = watch.next() => response,
                 _ = checks.tick() => match self.check().await? {
-                    true => continue,
-                    false => return Ok(()),
+                    None => continue,
+                    set_back => return Ok(set_back),
                 },
             };
             let response = match response {
-                Err(status) if status.message() == "etcdserver: no leader" => return Ok(()),
+                Err(status) if status.message() == "etcdserver: no leader" => return Ok(None),
                 response => response?,
             };
             self.check_cluster(response.header.unwrap_or_default())?;
             if response.compact_revision != 0 {
-                if let Some(header) = limited(current_header(&self.client)).await {
-                    self.restart_at(header.revision);
-                }
-                return Ok(());
+                let header = limited(current_header(&self.client)).await;
+                return Ok(header.map(|header| header.revision));
             }
             if response.canceled {
                 let reason = cancel_reason(&response);
@@ -133,7 +137,13 @@ impl ChangeFeed {
             for events in
                 (response.events).chunk_by(|left, right| revision(left) == revision(right))
             {
-                self.add(revision(&events[0]), events).await?;
+                let last = events.last().cloned();
+                if revision(&events[0]) != self.revision {
+                    self.add(revision(&events[0]), events).await?;
+                } else if self.last_event.is_some() && self.last_event != last {
+                    return Ok(Some(self.revision));
+                }
+                self.last_event = last;
             }
         }
     }
@@ -148,15 +158,14 @@ impl ChangeFeed {
         }
     }
 
-    /// Notes the leases that have ended. Returns false if the cluster was set back by a restore.
-    async fn check(&mut self) -> Result<bool, Failure> {
+    /// Notes the leases that have ended. Returns the revision of the cluster if it was set back.
+    async fn check(&mut self) -> Result<Option<i64>, Failure> {
         let Some(header) = limited(current_header(&self.client)).await else {
-            return Ok(true);
+            return Ok(None);
         };
         self.check_cluster(header)?;
         if header.revision < self.revision {
-            self.restart_at(header.revision);
-            return Ok(false);
+            return Ok(Some(header.revision));
         }
         if let Some(list) = limited(self.client.call(LeaseLeasesRequest {})).await {
             let current = list.leases.iter().map(|lease| lease.id).collect();
@@ -166,7 +175,7 @@ impl ChangeFeed {
                 self.writer.on_write(Bucket::Lease, &id.to_be_bytes(), None);
             }
         }
-        Ok(true)
+        Ok(None)
     }
 
     /// Adds the events of one revision.

@@ -6,6 +6,7 @@
 use std::{
     cell::{Cell, RefCell},
     path::Path,
+    pin::pin,
     time::Duration,
 };
 
@@ -62,33 +63,36 @@ pub(super) async fn upload_once(
 /// Uploads every change until a signal arrives, or an error that only an operator resolves.
 pub(super) async fn upload_continuously(
     client: &Client,
-    store: BackupStore,
+    open_store: impl Fn() -> Result<BackupStore, Failure>,
     settings: UploadSettings,
 ) -> Result<(), Failure> {
     let host = ClientHost::new(client).await?;
     let mut feed = ChangeFeed::start(client, &host.journal).await?;
-    let uploader = Uploader::new(&host, store, host.journal.clone(), settings);
     let (mut interrupt, mut terminate) = (
         signal(SignalKind::interrupt())?,
         signal(SignalKind::terminate())?,
     );
-    let stop = async {
+    let mut stop = pin!(async {
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
         }
         host.is_stopping.set(true);
         tokio::time::sleep(FLUSH_TIME_MAX).await;
-    };
-    tokio::select! {
-        () = uploader.run() => host.last_error.take().map(Failure::error).map_or(Ok(()), Err),
-        failure = feed.run() => Err(failure),
-        () = stop => Err(Failure::interrupted("the last changes could not be uploaded")),
-        () = host.failed.notified() => {
-            let error = host.last_error.take().expect("an error precedes the notification");
-            Err(Failure::error(error))
+    });
+    loop {
+        // A new uploader compares the history of the cluster with the backup.
+        let uploader = Uploader::new(&host, open_store()?, host.journal.clone(), settings);
+        tokio::select! {
+            () = uploader.run() => break,
+            restarted = feed.run() => restarted?,
+            () = &mut stop => {
+                return Err(Failure::interrupted("the last changes could not be uploaded"));
+            }
+            () = host.failed.notified() => break,
         }
     }
+    (host.last_error.take().map(Failure::error)).map_or(Ok(()), Err)
 }
 
 /// Downloads a snapshot into a store whose files are already deleted. Returns it with its revision.
@@ -119,6 +123,8 @@ struct ClientHost {
     journal: Journal,
     /// The state of a single run, with its revision.
     only_state: Option<(Lmdb, i64)>,
+    /// Last revision of the backup when this command began to continue it.
+    continued_at: Cell<i64>,
     clock: Clock,
     is_stopping: Cell<bool>,
     /// Whether a file was uploaded. An error before that is one of the settings.
@@ -137,6 +143,7 @@ impl ClientHost {
             cluster: ClusterId::new(current_header(client).await?.cluster_id),
             journal: Journal::new(Journal::BYTES_MAX),
             only_state: None,
+            continued_at: Cell::new(0),
             clock: Clock::start(),
             is_stopping: Cell::new(false),
             has_uploaded: Cell::new(false),
@@ -154,6 +161,23 @@ impl ClientHost {
             }
         };
         tokio::time::timeout(limit, reached).await.is_ok()
+    }
+
+    /// Fails if another job has uploaded later changes since the state of a single run was
+    /// downloaded. The state would otherwise count as the newest one of another history.
+    async fn reject_overtaken(&self, revision: i64) -> Result<(), BackupError> {
+        let uploaded = self.continued_at.get();
+        if uploaded <= revision {
+            return Ok(());
+        }
+        match current_header(&self.client).await {
+            Ok(header) if header.revision < uploaded => Ok(()),
+            Ok(_) => Err(BackupError::Local(format!(
+                "another job has uploaded revision {uploaded} to this URL while the snapshot of \
+                 revision {revision} was downloaded; nothing was written"
+            ))),
+            Err(status) => Err(BackupError::Local(status.message().to_owned())),
+        }
     }
 
     fn on_failure(&self, error: BackupError) {
@@ -199,7 +223,7 @@ impl BackupHost for &ClientHost {
 
     async fn pin(&self) -> Result<PinnedState<LmdbSnapshot>, BackupError> {
         let (store, revision) = match self.only_state.clone() {
-            Some(state) => state,
+            Some(state) => self.reject_overtaken(state.1).await.map(|()| state)?,
             None => (download(&self.client).await)
                 .map_err(|failure| BackupError::Local(failure.reason()))?,
         };
@@ -233,6 +257,7 @@ impl BackupHost for &ClientHost {
     fn report(&self, event: UploadEvent) {
         let line = match event {
             UploadEvent::Continued { timeline, end } if !self.has_uploaded.get() => {
+                self.continued_at.set(end.revision);
                 format!("Continuing timeline {timeline} after {end}")
             }
             UploadEvent::Began {
