@@ -64,9 +64,10 @@ impl EarlyStreams {
                 self.requests.open(stream);
             }
             Event::StreamItem { stream, item } => {
-                // The stream is missing here if this member has already ended it.
+                // The stream is missing here if this member has already ended it. Go clients give
+                // up a stream after `TooManyRequests`, but reopen it after a timeout.
                 if self.requests.contains(stream)
-                    && let Some(ended) = self.requests.push(stream, item, cx)
+                    && let Some(ended) = self.requests.push(stream, item, ApiError::Timeout, cx)
                 {
                     self.streams.remove(&ended);
                 }

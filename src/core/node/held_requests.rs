@@ -36,11 +36,13 @@ impl HeldRequests {
         self.streams.len()
     }
 
-    /// Adds a request of a held stream. Returns the stream that was ended to make room, if any.
+    /// Adds a request of a held stream. Returns the stream that was ended with `error` to make
+    /// room, if any.
     pub fn push(
         &mut self,
         stream: StreamId,
         request: StreamRequest,
+        error: ApiError,
         cx: &mut Context<'_, Mail>,
     ) -> Option<StreamId> {
         let (requests, bytes) = self.streams.get_mut(&stream).expect("the stream is held");
@@ -53,7 +55,7 @@ impl HeldRequests {
         let is_full = self.bytes > bound!(limits::HELD_BYTES_MAX);
         // The largest stream has at least as many bytes as were added.
         let &(_, largest) = self.by_size.last().filter(|_| is_full)?;
-        self.end(largest, ApiError::TooManyRequests, cx);
+        self.end(largest, error, cx);
         Some(largest)
     }
 

@@ -105,7 +105,8 @@ impl Refusals {
                 }
             }
             Event::StreamItem { stream, item } if self.stream_requests.contains(stream) => {
-                self.stream_requests.push(stream, item, cx);
+                self.stream_requests
+                    .push(stream, item, ApiError::TooManyRequests, cx);
                 return None;
             }
             Event::StreamClosed { stream } => {

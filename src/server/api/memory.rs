@@ -27,6 +27,8 @@ use super::{Handle, shares::ClientShare};
 const STEP_BYTES: usize = 16 * 1024;
 /// Default of the limit on a machine with 1 to 2 GiB, or with an unknown amount of memory.
 const LIMIT_BYTES: u64 = 512 * 1024 * 1024;
+/// Number of streams with large responses that fill the limit.
+const LARGE_STREAMS_MAX: usize = 16;
 /// Reason sent to the client of a closed connection, and written to the log.
 const EVICTION_REASON: &str =
     "client connections exceed --client-memory-bytes, and this one holds the most";
@@ -214,6 +216,14 @@ impl MemoryCharge {
     /// Counts a buffer that keeps its largest size.
     pub fn raise_to(&self, bytes: usize) {
         self.set(self.bytes().max(bytes));
+    }
+
+    /// Like `raise_to`, for the responses of a stream. Their size depends on the stored data, so a
+    /// few streams must not close the connection of a client that reads them.
+    pub fn raise_to_response(&self, bytes: usize) {
+        let limit = |account: &Arc<MemoryAccount>| account.memory.gauges.limit.get();
+        let limit = usize::try_from(self.account.as_ref().map_or(0, limit));
+        self.raise_to(bytes.min(limit.unwrap_or(usize::MAX) / LARGE_STREAMS_MAX));
     }
 
     pub fn bytes(&self) -> usize {

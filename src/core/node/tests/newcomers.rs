@@ -85,7 +85,7 @@ fn a_member_without_data_holds_a_limited_size_of_watch_requests() {
     let [first, second] = [1, 2].map(StreamId::new);
     world.flood_stream(0, (first, Credentials::default()), &key, 60);
     world.flood_stream(0, (second, Credentials::default()), &key, 4);
-    let end = StreamItem::End(ApiError::TooManyRequests);
+    let end = StreamItem::End(ApiError::Timeout);
     assert_eq!(world.streams, [(first, end)]);
 }
 

@@ -244,7 +244,7 @@ where
     // While the connection sends a message, the queue and the task hold further ones.
     let charge = super::memory::MemoryCharge::current();
     let messages = ReceiverStream::new(receiver).inspect_ok(move |message: &T| {
-        charge.raise_to((STREAM_QUEUE_MAX + 1) * message.encoded_len());
+        charge.raise_to_response((STREAM_QUEUE_MAX + 1) * message.encoded_len());
     });
     Outgoing::new(Box::pin(messages))
 }

@@ -185,7 +185,7 @@ impl GatewayCall {
         // The decoder of the messages keeps its largest buffer.
         let charge = MemoryCharge::current();
         let lines = StreamBody::new(lines).inspect_frame(move |frame| {
-            charge.raise_to(STREAM_BYTES + frame.data_ref().map_or(0, Bytes::len));
+            charge.raise_to_response(STREAM_BYTES + frame.data_ref().map_or(0, Bytes::len));
         });
         let mut response = Response::new(Body::new(lines));
         response.headers_mut().insert(header::CONTENT_TYPE, JSON);
