@@ -426,6 +426,11 @@ impl Frontend {
         self.shutdown.is_terminating()
     }
 
+    /// Returns true if the state of this member may be shown to clients.
+    pub fn has_data(&self) -> bool {
+        self.early_calls.has_data()
+    }
+
     /// Returns true if this member has applied everything that was committed at its start.
     pub fn is_published(&self) -> bool {
         self.publication.is_complete()

@@ -235,8 +235,8 @@ impl<B: Backend> Node<B> {
         if let Event::Call { credentials, .. } | Event::StreamOpened { credentials, .. } = &event {
             self.tokens.on_use(&credentials.identity, cx.now);
         }
-        let machine = self.applier.machine();
-        if let Some(event) = self.refusals.intercept(event, machine, cx) {
+        let state = (self.applier.machine(), self.frontend.has_data());
+        if let Some(event) = self.refusals.intercept(event, state, cx) {
             deliver_event(event, cx);
         }
     }

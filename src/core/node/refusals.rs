@@ -66,7 +66,7 @@ impl Refusals {
     pub(super) fn intercept<B: Backend>(
         &mut self,
         event: Event,
-        machine: &StateMachine<B>,
+        (machine, has_data): (&StateMachine<B>, bool),
         cx: &mut Context<'_, Mail>,
     ) -> Option<Event> {
         let needs_current_state = is_signed_lease_write(&event);
@@ -78,22 +78,23 @@ impl Refusals {
                 call,
                 credentials,
                 request,
-            } => match machine.admits(&credentials.identity, &request) {
-                verdict if self.should_defer(verdict, needs_current_state, &request) => {
-                    self.bytes += request.payload_bytes();
-                    self.numbers.insert(call, self.next_number);
-                    DeferredRequest::Call {
-                        call,
-                        credentials,
-                        request,
-                    }
-                }
-                verdict => {
+            } => {
+                let verdict = machine.admits(&credentials.identity, &request);
+                // A member that has never served has users of any age while it catches up.
+                let is_outdated = verdict.is_err() && !has_data;
+                if !self.should_defer(verdict, needs_current_state || is_outdated, &request) {
                     let verdict =
                         verdict.map_err(|error| error_by_precedence(&request, error, machine));
                     return Some(call_event(call, credentials, request, verdict));
                 }
-            },
+                self.bytes += request.payload_bytes();
+                self.numbers.insert(call, self.next_number);
+                DeferredRequest::Call {
+                    call,
+                    credentials,
+                    request,
+                }
+            }
             Event::StreamOpened {
                 stream,
                 credentials,

@@ -43,7 +43,7 @@ impl EarlyCalls {
     }
 
     /// Returns true if the state of this member may be shown to clients.
-    fn has_data(&self) -> bool {
+    pub fn has_data(&self) -> bool {
         self.startup_state == StartupState::Data || mutant!("newcomer-shows-its-empty-store")
     }
 

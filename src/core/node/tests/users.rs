@@ -114,6 +114,21 @@ fn a_member_without_data_serves_no_anonymous_client() {
     }
 }
 
+/// Goal: the users that a new member has received so far reject no client that the cluster admits.
+#[test]
+fn a_member_without_data_confirms_a_rejection() {
+    let (mut world, empty) = cluster_with_a_stale_member();
+    world.repair(empty);
+    world.run_until("users", |world| world.auth_revision(empty) > 1);
+    let (leader, until) = (world.leader().unwrap(), world.now + SECOND / 2);
+    world.stalled_until.insert((empty, IoQueue::Wal), until);
+    let disable = Request::Auth(AuthRequest::Disable(rpc::AuthDisableRequest {}));
+    (world.call_signed(leader, world.auth_revision(leader), disable)).unwrap();
+    let node = world.members[empty].node.as_ref().unwrap();
+    assert!(node.machine().auth().is_enabled() && !world.members[empty].ready);
+    (world.call(empty, Request::Status(rpc::StatusRequest {}))).unwrap();
+}
+
 /// Goal: the leader authorizes forwarded calls. Method: the follower has not applied the entry that
 /// enables authentication, because its log writes are delayed.
 #[test]
