@@ -130,6 +130,47 @@ fn a_move_replaces_an_expired_token() {
     assert!(moving.printed().contains("cut over at revision"));
 }
 
+/// Goal: `fatedctl move` with wrong clusters fails, changes neither, and advises no deletion of the
+/// only copy.
+#[test]
+fn a_move_between_the_wrong_clusters_changes_nothing() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("move.db");
+    let (old, other) = (Server::single(&[]), Server::single(&[]));
+    let mut new = Server::prepare_single(&[]);
+    let ctl = |server: &Server, arguments: &[&str]| {
+        Tool::run(&[&["--endpoints", &server.endpoint()], arguments].concat())
+    };
+    let run = |from: &Server, to: &Server| {
+        let (from, to) = (from.endpoint(), to.endpoint());
+        Tool::run(&["move", "--yes", "--from", &from, "--to", &to])
+    };
+    let assert_fails = |(code, text): (i32, String), reason: &str| {
+        assert!(code == 1 && text.contains(reason), "{text}");
+        assert!(!text.contains("remove its data"), "{text}");
+    };
+    for value in ["1", "2", "3"] {
+        old.client().put("old", value).unwrap();
+        other.client().put("other", value).unwrap();
+    }
+    assert_eq!(ctl(&old, &["compaction", "3"]).0, 0);
+    assert_fails(run(&old, &old), "the same cluster");
+    assert_fails(run(&old, &other), "the clusters differ");
+    assert_eq!(ctl(&other, &["get", "other", "--rev=2"]).0, 0);
+
+    assert_eq!(
+        ctl(&old, &["snapshot", "save", file.to_str().unwrap()]).0,
+        0
+    );
+    assert!(restore(&file, new.plan(), &[]).status.success());
+    new.start();
+    assert_eq!(run(&old, &new).0, 0);
+    assert_fails(run(&new, &old), "has an alarm");
+    new.client().put("new", "1").unwrap();
+    assert_fails(run(&old, &new), "complete already");
+    assert!(old.client().put("old", "4").is_err());
+}
+
 /// Commands that retry report it, and a lease that may still exist is not reported as expired.
 #[test]
 fn an_unreachable_cluster_is_reported_while_a_command_waits() {

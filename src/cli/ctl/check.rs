@@ -132,6 +132,11 @@ async fn clients(
     Err(Failure::input(text))
 }
 
+/// Returns a prefix below the given one, so that the cleanup deletes no key of another client.
+fn run_prefix(prefix: &str) -> String {
+    format!("{prefix}{:08x}/", getrandom::u32().unwrap_or_default())
+}
+
 /// Returns a random key with this prefix.
 fn key(prefix: &str, bytes: usize) -> Bytes {
     let mut random = [0; 16];
@@ -186,6 +191,7 @@ async fn send(
 async fn perf(context: &CommandContext, load: &LoadFlags, prefix: &str) -> Result<(), Failure> {
     let (rate, number) = load.select_model([(150, 50), (1000, 200), (8000, 500), (15000, 1000)])?;
     let clients = clients(context, number, prefix).await?;
+    let prefix = &run_prefix(prefix);
     let (sender, requests) = mpsc::channel(number);
     let key_prefix = prefix.to_owned();
     let source = tokio::spawn(async move {
@@ -340,6 +346,7 @@ async fn datascale(
     ];
     let (limit, number) = load.select_model(models)?;
     let clients = clients(context, number, prefix).await?;
+    let prefix = &run_prefix(prefix);
     let measure = async |when: &str| match memory(&clients[0]).await {
         Ok(bytes) => Ok(bytes),
         Err(reason) => {

@@ -40,18 +40,17 @@ async fn time_to_live(client: &Client, id: i64) -> Result<LeaseTimeToLiveRespons
 }
 
 impl LeaseMirror {
-    /// Reads the leases of the new cluster.
+    /// Renews the leases of the new cluster, which nobody has done since its start.
     pub async fn load(from: &Client, to: &Client) -> Result<Self, Failure> {
-        let mut mirrored = BTreeMap::new();
-        for id in list(to).await? {
-            let granted = time_to_live(to, id).await?.granted_ttl;
-            mirrored.insert(id, (granted, Instant::now()));
-        }
-        Ok(Self {
+        let mut leases = Self {
             from: from.clone(),
             to: to.clone(),
-            mirrored,
-        })
+            mirrored: BTreeMap::new(),
+        };
+        leases
+            .renew_leases(&Vec::from_iter(list(to).await?))
+            .await?;
+        Ok(leases)
     }
 
     /// Creates the lease of a key in the new cluster if it does not exist there.

@@ -10,6 +10,7 @@
 //! Invariant: after a failure before that point, the old cluster continues to serve clients.
 
 mod leases;
+mod pair;
 mod replay;
 
 use std::{
@@ -21,14 +22,15 @@ use std::{
 use clap::Args;
 use fated_client::Client;
 use fated_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, AuthStatusRequest, CompactionRequest, HashKvRequest, HashKvResponse,
-    RangeRequest, StatusRequest, alarm_request::AlarmAction,
+    AlarmRequest, AlarmType, AuthStatusRequest, RangeRequest, StatusRequest,
+    alarm_request::AlarmAction,
 };
 use indicatif::ProgressBar;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use self::{
     leases::LeaseMirror,
+    pair::{ClusterPair, has_alarm},
     replay::{Replay, ReplayProgress},
 };
 use super::{
@@ -49,8 +51,8 @@ const CUTOVER_COMMAND: &str = "cut";
 ///
 /// Saves a snapshot of the old cluster, waits until a new one has begun with it, and keeps the new
 /// one equal while clients keep writing to the old one. Type `cut` to cut over: from then on, the
-/// old cluster rejects writes, and the new one has all data. To go back, use the same command with
-/// the clusters exchanged.
+/// old cluster rejects writes, and the new one has all data. To go back, stop the old cluster,
+/// and move the new one to another new cluster.
 #[derive(Args, Clone, Debug)]
 pub struct Move {
     /// An endpoint of the old cluster
@@ -69,12 +71,6 @@ pub struct Move {
     destination_flags: DestinationFlags,
 }
 
-/// Clients of the old and the new cluster.
-struct ClusterPair {
-    from: Client,
-    to: Client,
-}
-
 async fn revision(client: &Client) -> Result<i64, Failure> {
     let request = RangeRequest {
         key: "\0".into(),
@@ -85,35 +81,33 @@ async fn revision(client: &Client) -> Result<i64, Failure> {
     Ok(response.header.map_or(0, |header| header.revision))
 }
 
-async fn hash(client: &Client, revision: i64) -> Result<HashKvResponse, Failure> {
-    Ok(client.call(HashKvRequest { revision }).await?)
-}
-
-async fn auth_revision(client: &Client) -> Result<u64, Failure> {
+/// Returns whether authentication is enabled, and the revision of the users and roles.
+async fn auth_state(client: &Client) -> Result<(bool, u64), Failure> {
     let status = client.call(AuthStatusRequest {}).await?;
-    Ok(status.auth_revision)
+    Ok((status.enabled, status.auth_revision))
 }
 
 impl Move {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
         let from = context.global.connect_endpoint(&self.from, &login).await?;
-        let clusters = match self.try_connect(context).await {
+        let clusters = match self.try_connect(context).await? {
             Some(to) => ClusterPair { from, to },
             None => {
                 let version = snapshot::save(&from, &self.snapshot).await?;
                 let file = self.snapshot.display();
                 print_line(&format!(
-                    "saved the old cluster ({version}) in {file}. Restore the new members \
+                    "saved the old cluster ({version}) in {file}. Restore all new members \
                      from it, and start them:\n  fatedutl snapshot restore {file} --data-dir DIR \
                      (or etcdutl, for etcd; with --name, --initial-cluster and \
                      --initial-advertise-peer-urls for several)\nwaiting for {}",
                     self.to
                 ))?;
                 loop {
-                    if let Some(to) = self.try_connect(context).await {
+                    if let Some(to) = self.try_connect(context).await? {
                         break ClusterPair { from, to };
                     }
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
         };
@@ -125,21 +119,20 @@ impl Move {
     }
 
     /// Returns a client of the new cluster, or `None` if that does not respond.
-    async fn try_connect(&self, context: &CommandContext) -> Option<Client> {
+    async fn try_connect(&self, context: &CommandContext) -> Result<Option<Client>, Failure> {
         let flags = Global {
             command_timeout: POLL_INTERVAL,
             ..context.global.clone()
         };
-        self.destination_flags
-            .clone()
-            .open(&self.to, &flags)
-            .await
-            .ok()
+        match self.destination_flags.clone().open(&self.to, &flags).await {
+            Err(failure) if failure.reason().contains("authentication failed") => Err(failure),
+            connected => Ok(connected.ok()),
+        }
     }
 
     async fn follow(&self, clusters: &ClusterPair, start_revision: i64) -> Result<(), Failure> {
-        let initial_auth_revision = auth_revision(&clusters.from).await?;
-        if auth_revision(&clusters.to).await? != initial_auth_revision {
+        let initial_auth = auth_state(&clusters.from).await?;
+        if auth_state(&clusters.to).await? != initial_auth {
             return Err(Failure::error(AUTH_CHANGED_TEXT));
         }
         let leases = LeaseMirror::load(&clusters.from, &clusters.to).await?;
@@ -152,9 +145,11 @@ impl Move {
             confirmation = confirmation => confirmation?,
         }
         bar.finish_and_clear();
-        if auth_revision(&clusters.from).await? != initial_auth_revision {
+        if auth_state(&clusters.from).await? != initial_auth {
             return Err(Failure::error(AUTH_CHANGED_TEXT));
         }
+        // The alarm of a completed move must stay, because clients may use the new cluster.
+        let was_fenced = has_alarm(&clusters.from).await?;
         let member = fence(&clusters.from, AlarmAction::Activate, None).await?;
         let cutover = async {
             tokio::select! {
@@ -166,22 +161,23 @@ impl Move {
         let cutover = tokio::time::timeout(CUTOVER_TIMEOUT, cutover).await;
         let cutover =
             cutover.unwrap_or_else(|_| Err(Failure::error("the last writes did not arrive")));
-        let result = match cutover {
-            Ok(revision) => match replay.into_leases().reconcile().await {
-                Ok(()) if auth_revision(&clusters.from).await? == initial_auth_revision => {
-                    Ok(revision)
-                }
-                Ok(()) => Err(Failure::error(AUTH_CHANGED_TEXT)),
-                Err(failure) => Err(failure),
-            },
-            Err(failure) => Err(failure),
+        let completion = async {
+            let last = cutover?;
+            replay.into_leases().reconcile().await?;
+            if auth_state(&clusters.from).await? != initial_auth {
+                return Err(Failure::error(AUTH_CHANGED_TEXT));
+            }
+            clusters.check_end(last).await.map(|()| last)
         };
-        match result {
+        match completion.await {
             Ok(revision) => print_line(&format!(
                 "cut over at revision {revision}, with equal hashes. Send all clients to {}. The \
                  old cluster refuses writes: stop it, or take it back with fatedctl --endpoints {} \
                  alarm disarm",
                 self.to, self.from
+            )),
+            Err(failure) if was_fenced => Err(failure.with_advice(
+                "the old cluster keeps the alarm that it had before, and rejects puts",
             )),
             Err(failure) => {
                 fence(&clusters.from, AlarmAction::Deactivate, Some(member)).await?;
@@ -234,8 +230,9 @@ impl Move {
     }
 }
 
-const AUTH_CHANGED_TEXT: &str = "users or roles were changed since the snapshot was taken, and the \
-     new cluster lacks these changes; start again with a new snapshot";
+const AUTH_CHANGED_TEXT: &str = "users or roles were changed since the snapshot was taken, or \
+     authentication was enabled or disabled, and the new cluster lacks these changes; start again \
+     with a new snapshot";
 
 /// Raises or clears the alarm that makes all members reject puts. Returns the id of the member for
 /// which it is raised.
@@ -273,45 +270,5 @@ async fn wait_until_equal(
             return clusters.compare(last).await.map(|()| last);
         }
         last = now;
-    }
-}
-
-impl ClusterPair {
-    /// Verifies that the new cluster has the history of the old one. Returns its revision.
-    async fn check_start(&self) -> Result<i64, Failure> {
-        let start_revision = revision(&self.to).await?;
-        let newest = revision(&self.from).await?;
-        if start_revision > newest || (start_revision <= 1 && newest > 1) {
-            let text = format!(
-                "the new cluster is at revision {start_revision} and the old one at {newest}: it \
-                 did not begin with a snapshot of the old one"
-            );
-            return Err(Failure::error(text).with_advice(
-                "stop it, remove its data, and run this command again for instructions",
-            ));
-        }
-        self.compare(start_revision).await?;
-        Ok(start_revision)
-    }
-
-    /// Compares the hashes of both histories up to a revision.
-    async fn compare(&self, revision: i64) -> Result<(), Failure> {
-        let old = hash(&self.from, revision).await?;
-        let mut new = hash(&self.to, revision).await?;
-        if new.compact_revision < old.compact_revision {
-            let request = CompactionRequest {
-                revision: old.compact_revision,
-                physical: true,
-            };
-            self.to.call(request).await?;
-            new = hash(&self.to, revision).await?;
-        }
-        if old.hash == new.hash {
-            return Ok(());
-        }
-        Err(Failure::error(format!(
-            "the clusters differ at revision {revision}: hash {} of the old one, {} of the new one",
-            old.hash, new.hash
-        )))
     }
 }

@@ -1,0 +1,134 @@
+//! Verifies that the new cluster of a move is a copy of the old one.
+//!
+//! Invariant: the keys and the history of an unrelated cluster are not changed.
+
+use fated_client::Client;
+use fated_proto::{
+    etcdserverpb::{
+        AlarmRequest, CompactionRequest, HashKvRequest, HashKvResponse, LeaseGrantRequest,
+        LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeRequest, StatusRequest,
+    },
+    mvccpb::KeyValue,
+};
+
+use super::revision;
+use crate::failure::Failure;
+
+/// Number of keys that are compared before the new cluster is compacted.
+const SAMPLE_KEYS: i64 = 500;
+
+/// Clients of the old and the new cluster.
+pub(super) struct ClusterPair {
+    pub from: Client,
+    pub to: Client,
+}
+
+/// Returns true if the cluster has an alarm, and so rejects puts.
+pub(super) async fn has_alarm(client: &Client) -> Result<bool, Failure> {
+    let response = client.call(AlarmRequest::default()).await?;
+    Ok(!response.alarms.is_empty())
+}
+
+async fn hash(client: &Client, revision: i64) -> Result<HashKvResponse, Failure> {
+    Ok(client.call(HashKvRequest { revision }).await?)
+}
+
+async fn cluster_id(client: &Client) -> Result<Option<u64>, Failure> {
+    let status = client.call(StatusRequest {}).await?;
+    Ok(status.header.map(|header| header.cluster_id))
+}
+
+/// Returns the first keys at a revision, with their revisions and versions.
+async fn first_keys(client: &Client, revision: i64) -> Result<Vec<KeyValue>, Failure> {
+    let request = RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        limit: SAMPLE_KEYS,
+        revision,
+        keys_only: true,
+        ..Default::default()
+    };
+    let mut keys = client.call(request).await?.kvs;
+    // Versions of etcd differ in whether they return the lease without the value.
+    keys.iter_mut().for_each(|key| key.lease = 0);
+    Ok(keys)
+}
+
+impl ClusterPair {
+    /// Verifies that the new cluster has the history of the old one. Returns its revision.
+    pub async fn check_start(&self) -> Result<i64, Failure> {
+        let start_revision = revision(&self.to).await?;
+        let newest = revision(&self.from).await?;
+        let revisions =
+            format!("the new cluster is at revision {start_revision} and the old one at {newest}");
+        if start_revision > newest {
+            return Err(Failure::error(format!(
+                "{revisions}: it has writes that the old one lacks. The move is complete already, \
+                 or --from and --to are exchanged, or it is another cluster"
+            )));
+        }
+        if start_revision <= 1 && newest > 1 {
+            let text = format!("{revisions}: it did not begin with a snapshot of the old one");
+            return Err(Failure::error(text).with_advice(
+                "stop it, remove its data, and run this command again for instructions",
+            ));
+        }
+        if has_alarm(&self.to).await? {
+            return Err(Failure::error(
+                "the new cluster has an alarm and rejects puts, as the old cluster of an earlier \
+                 move does; check --from and --to, or clear it with fatedctl alarm disarm",
+            ));
+        }
+        if self.is_one_cluster().await? {
+            return Err(Failure::error("--from and --to are the same cluster"));
+        }
+        self.compare(start_revision).await?;
+        Ok(start_revision)
+    }
+
+    /// Verifies that the new cluster has not changed since the comparison at this revision.
+    pub async fn check_end(&self, last: i64) -> Result<(), Failure> {
+        match revision(&self.to).await? {
+            found if found == last => Ok(()),
+            found => Err(Failure::error(format!(
+                "the new cluster is at revision {found} instead of {last}: a lease has expired \
+                 there, or another client writes to it"
+            ))),
+        }
+    }
+
+    /// Two clusters with equal flags have equal ids, so a new lease tells them apart.
+    async fn is_one_cluster(&self) -> Result<bool, Failure> {
+        if cluster_id(&self.from).await? != cluster_id(&self.to).await? {
+            return Ok(false);
+        }
+        let id = self.to.call(LeaseGrantRequest { ttl: 60, id: 0 }).await?.id;
+        let found = self.from.call(LeaseTimeToLiveRequest { id, keys: false });
+        let is_shared = found.await?.granted_ttl > 0;
+        self.to.call(LeaseRevokeRequest { id }).await?;
+        Ok(is_shared)
+    }
+
+    /// Compares the hashes of both histories up to a revision.
+    pub async fn compare(&self, revision: i64) -> Result<(), Failure> {
+        let old = hash(&self.from, revision).await?;
+        let mut new = hash(&self.to, revision).await?;
+        if new.compact_revision < old.compact_revision
+            && first_keys(&self.from, revision).await? == first_keys(&self.to, revision).await?
+        {
+            let request = CompactionRequest {
+                revision: old.compact_revision,
+                physical: true,
+            };
+            self.to.call(request).await?;
+            new = hash(&self.to, revision).await?;
+        }
+        if old.hash == new.hash {
+            return Ok(());
+        }
+        Err(Failure::error(format!(
+            "the clusters differ at revision {revision}: hash {} of the old one, {} of the new one",
+            old.hash, new.hash
+        )))
+    }
+}
