@@ -148,28 +148,33 @@ impl Timeline {
         Ok(numbers.map(|[number]| number).collect())
     }
 
-    /// Returns the number after `newest` if that timeline has only lost its first file. Segments
-    /// that are older than the end of `newest` are left from an emptied target, and do not count.
-    async fn find_unlisted(
+    /// Returns the timelines after `newest` that have only lost their first file. Segments that are
+    /// older than the end of `newest` are left from an emptied target, and do not count.
+    async fn find_unlisted(store: &impl ObjectStore, newest: u64) -> Result<Vec<u64>, BackupError> {
+        let (mut found, mut next) = (Vec::new(), newest);
+        while let Some(number) = next.checked_add(1)
+            && let Some(time_ms) = Self::last_segment_time(store, number).await?
+        {
+            let listed = Self::load(store, newest, ListScope::Recent).await?;
+            let is_older = |range: &RestorableRange| range.end().time_ms < time_ms;
+            found.extend(listed.ranges.last().is_none_or(is_older).then_some(number));
+            next = number;
+        }
+        Ok(found)
+    }
+
+    /// Returns the time of the last segment of a timeline, or `None` if that cannot be read.
+    async fn last_segment_time(
         store: &impl ObjectStore,
-        newest: Option<u64>,
+        number: u64,
     ) -> Result<Option<u64>, BackupError> {
-        let next = newest.map_or(1, |newest| newest.saturating_add(1));
-        let names = store.list(&layout::folder(next, SEGMENTS), "").await?;
+        let names = store.list(&layout::folder(number, SEGMENTS), "").await?;
         let Some([sequence]) = names.iter().rev().find_map(|name| layout::numbers(name)) else {
             return Ok(None);
         };
-        let listed_ms = match newest {
-            Some(newest) => {
-                let timeline = Self::load(store, newest, ListScope::Recent).await?;
-                timeline.ranges.last().map(|range| range.end().time_ms)
-            }
-            None => None,
-        };
-        match BackupFile::read(store, layout::segment(next, sequence)).await {
-            Ok(last) => Ok((Some(last.header.end.time_ms) > listed_ms).then_some(next)),
+        match BackupFile::read(store, layout::segment(number, sequence)).await {
             Err(error @ BackupError::Storage(_)) => Err(error),
-            Err(_) => Ok(None),
+            read => Ok(read.ok().map(|file| file.header.end.time_ms)),
         }
     }
 
@@ -344,8 +349,13 @@ impl Catalog {
     /// Lists a backup, or only one timeline of it.
     pub async fn load(store: &impl ObjectStore, only: Option<u64>) -> Result<Self, BackupError> {
         let mut numbers = Timeline::numbers(store).await?;
-        numbers.extend(Timeline::find_unlisted(store, numbers.last().copied()).await?);
-        numbers.retain(|number| only.is_none_or(|only| only == *number));
+        if let Some(only) = only {
+            let exists = numbers.contains(&only)
+                || Timeline::last_segment_time(store, only).await?.is_some();
+            numbers = Vec::from_iter(exists.then_some(only));
+        } else if let Some(&newest) = numbers.last() {
+            numbers.extend(Timeline::find_unlisted(store, newest).await?);
+        }
         let Some(&newest) = numbers.last() else {
             let reason = only.map_or("there is no backup at this URL".to_owned(), |number| {
                 format!("the backup has no timeline {number}")
@@ -445,7 +455,8 @@ impl Catalog {
             return Err(BackupError::Unrestorable {
                 reason: format!(
                     "timeline {} ends with {}, but timeline {} of the same cluster with {}, so the \
-                     cluster has lost data or was set back; choose one with --timeline",
+                     cluster has lost data or was set back; choose one with --timeline, or give \
+                     --to-revision",
                     latest.timeline(),
                     latest.end(),
                     fuller.timeline(),
@@ -456,7 +467,8 @@ impl Catalog {
         }
         let is_rival = |range: &&RestorableRange| {
             let writer = |range: &RestorableRange| (range.cluster(), range.last.is_external);
-            writer(range) != writer(latest) && range.end().time_ms > latest.end().time_ms
+            (writer(range) != writer(latest) || !range.continues(latest))
+                && range.end().time_ms > latest.end().time_ms
         };
         match self.ranges().rfind(is_rival) {
             None => Ok(latest),

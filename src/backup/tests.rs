@@ -204,6 +204,23 @@ fn an_emptied_cluster_does_not_replace_its_backup() {
 }
 
 #[test]
+fn two_clusters_with_one_id_keep_their_own_timelines() {
+    let mut first = TestCluster::new(1);
+    first.work(5);
+    let mut second = first.emptied(|_| {});
+    for _ in 0..5 {
+        second.work(30);
+        first.work(3);
+        first.wait(70_000);
+        second.wait(50_000);
+    }
+    assert_eq!(catalog(&first.objects).ranges().count(), 2);
+    first.work(1);
+    let error = restored(&first.objects, Latest).unwrap_err().to_string();
+    assert!(error.contains("at the same time"), "{error}");
+}
+
+#[test]
 fn retention_keeps_the_files_before_a_damaged_snapshot() {
     let mut cluster = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(20));
     cluster.work(20);
@@ -231,6 +248,10 @@ fn a_timeline_without_its_first_file_is_found() {
     let objects = (cluster.objects).filtered(|name| name != "timelines/00000002");
     assert_eq!(restored(&objects, Latest).unwrap().0, cluster.current());
     assert_eq!(catalog(&objects).damage().count(), 1);
+    let objects = objects.filtered(|name| !name.starts_with("timelines"));
+    assert!(complete(Catalog::load(&objects, None)).is_err());
+    let named = complete(Catalog::load(&objects, Some(2))).unwrap();
+    assert_eq!(named.ranges().count(), 1);
 
     // The segments that follow the emptying of the target are no timeline.
     cluster.objects.clear();

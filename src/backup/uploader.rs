@@ -299,6 +299,14 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             if (last.cluster, last.is_external) != (own, self.settings.is_external) {
                 continue;
             }
+            // Two running clusters with one id would otherwise replace each other's timelines.
+            if let Some(tail) = self.tail.get().filter(|at| numbers.contains(&at.timeline))
+                && last.timeline > tail.timeline
+                && last.lineage != tail.lineage
+                && self.journal.backlog(&tail.end).is_ok()
+            {
+                continue;
+            }
             // A restore rejects a damaged timeline after the one with the newest state.
             if let Some(damage) = timeline.damage_at_end().or(unreadable.as_ref()) {
                 ended = TimelineEnd::gap(last, damage.to_string());

@@ -93,7 +93,10 @@ impl Backup {
         let name = self.retry.run(attempt).await?;
         let path = directory.join(&name);
         print_line(&format!("Snapshot saved at {}", path.display()))?;
-        if let Err(error) = link_latest(directory, &name) {
+        // A concurrent job may have replaced the snapshot by a later one.
+        if path.exists()
+            && let Err(error) = link_latest(directory, &name)
+        {
             eprintln!("Warning: cannot create the link {LATEST_NAME}: {error}");
         }
         let mut older = file_names(directory).map_err(to_failure)?;

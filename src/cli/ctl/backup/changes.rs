@@ -56,6 +56,8 @@ pub(super) struct ChangeFeed {
     revision: i64,
     /// Last event of that revision, once the watch has returned it.
     last_event: Option<Event>,
+    /// Compact revision that has kept a watch from repeating the last revision.
+    compacted: i64,
     /// Leases that were read for a key.
     saved_leases: BTreeSet<i64>,
     /// Leases that the backup may have, from this journal or from a snapshot.
@@ -72,6 +74,7 @@ impl ChangeFeed {
             cluster: header.cluster_id,
             revision: 0,
             last_event: None,
+            compacted: 0,
             saved_leases: BTreeSet::new(),
             known_leases: BTreeSet::new(),
         };
@@ -93,7 +96,7 @@ impl ChangeFeed {
 
     /// Empties the journal. The uploader bridges the distance with a snapshot.
     fn restart_at(&mut self, revision: i64) {
-        (self.revision, self.last_event) = (revision, None);
+        (self.revision, self.last_event, self.compacted) = (revision, None, 0);
         self.saved_leases.clear();
         (self.writer).on_state(LogIndex::new(revision.cast_unsigned()), 0, revision);
     }
@@ -104,7 +107,7 @@ impl ChangeFeed {
         let create = WatchCreateRequest {
             key: b"\0"[..].into(),
             range_end: b"\0"[..].into(),
-            start_revision: self.revision,
+            start_revision: self.revision.max(self.compacted),
             ..Default::default()
         };
         let mut watch = ResumableWatch::new(&self.client, create, true).with_repetition();
@@ -123,6 +126,10 @@ impl ChangeFeed {
                 response => response?,
             };
             self.check_cluster(response.header.unwrap_or_default())?;
+            if response.compact_revision == self.revision + 1 {
+                self.compacted = response.compact_revision;
+                return Ok(None);
+            }
             if response.compact_revision != 0 {
                 let header = limited(current_header(&self.client)).await;
                 return Ok(header.map(|header| header.revision));
