@@ -213,14 +213,24 @@ pub(super) fn estimate_compares<B: Backend>(
             counted.expect("the current revision is readable");
         }
     });
+    if budget.is_exceeded() {
+        return;
+    }
     let keys_max = budget.compared_keys_max().min(COMPARED_KEYS_MAX);
-    let mut keys = 0;
+    // The compares read each record once, so the keys before `counted_to` are left out.
+    let (mut keys, mut counted_to) = (0, Some(&b""[..]));
     for (key, range_end) in compared {
-        if keys >= keys_max {
+        let Some(from) = counted_to.filter(|_| keys < keys_max) else {
             break;
+        };
+        let from = from.max(&key[..]);
+        match KeyRange::new(key, range_end) {
+            KeyRange::One(key) if key == from => {}
+            KeyRange::Span { to, .. } if to.is_none_or(|to| from < to) => counted_to = to,
+            KeyRange::One(_) | KeyRange::Span { .. } => continue,
         }
         let bytes_max = (keys_max - keys) * COMPARED_BYTES_PER_KEY;
-        keys += stored_bytes(reader, &kv::span_query(key, range_end), bytes_max)
+        keys += stored_bytes(reader, &kv::span_query(from, range_end), bytes_max)
             / COMPARED_BYTES_PER_KEY;
     }
     budget.add_compared(keys.min(COMPARED_KEYS_MAX));

@@ -100,14 +100,15 @@ fn compared_values_count_by_their_size() {
         Callers::new(None),
     );
     let keys = |target: CompareTarget, key: &'static str, range_end: &'static str| {
-        let compare = Compare {
+        // The ranges differ, but have the same records.
+        let compare = |times| Compare {
             target: target as i32,
             key: key.into(),
-            range_end: range_end.into(),
+            range_end: range_end.repeat(times).into(),
             ..Compare::default()
         };
         let request = Request::Txn(TxnRequest {
-            compare: vec![compare; 3],
+            compare: (1..4).map(compare).collect(),
             ..TxnRequest::default()
         });
         let mut budget = ReadBudget::new(cost_max());
