@@ -52,7 +52,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             let file = BackupFile::read(&self.store, snapshot.name.clone());
             match async { file.await?.verify(&self.store).await }.await {
                 Err(BackupError::Damaged { .. }) => return Ok(false),
-                // Its key was removed, so nothing can tell.
+                // A file whose key was removed cannot be verified.
                 Ok(()) | Err(BackupError::Key(_)) => {}
                 Err(error) => return Err(error),
             }

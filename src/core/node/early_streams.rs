@@ -64,8 +64,8 @@ impl EarlyStreams {
                 self.requests.open(stream);
             }
             Event::StreamItem { stream, item } => {
-                // The stream is missing here if this member has already ended it. Go clients give
-                // up a stream after `TooManyRequests`, but reopen it after a timeout.
+                // The stream is missing here if this member has already ended it. Go clients
+                // reopen a stream after a timeout, but not after `TooManyRequests`.
                 if self.requests.contains(stream)
                     && let Some(ended) = self.requests.push(stream, item, ApiError::Timeout, cx)
                 {

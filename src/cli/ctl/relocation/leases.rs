@@ -40,7 +40,7 @@ async fn time_to_live(client: &Client, id: i64) -> Result<LeaseTimeToLiveRespons
 }
 
 impl LeaseMirror {
-    /// Renews the leases of the new cluster, which nobody has done since its start.
+    /// Renews the leases of the new cluster, which may be about to expire.
     pub async fn load(from: &Client, to: &Client) -> Result<Self, Failure> {
         let mut leases = Self {
             from: from.clone(),

@@ -97,7 +97,7 @@ impl ClusterPair {
         }
     }
 
-    /// Two clusters with equal flags have equal ids, so a new lease tells them apart.
+    /// Two clusters with equal flags have equal ids, so a new lease distinguishes them.
     async fn is_one_cluster(&self) -> Result<bool, Failure> {
         if cluster_id(&self.from).await? != cluster_id(&self.to).await? {
             return Ok(false);
