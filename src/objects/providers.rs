@@ -12,7 +12,7 @@ use object_store::{
     local::LocalFileSystem,
 };
 
-use crate::url::{BackupUrl, Provider};
+use crate::url::{BackupUrl, Provider, is_endpoint, is_name};
 
 /// Limits of the repetitions of one request after a lost connection, throttling or a server error.
 /// The pauses between them grow and are random.
@@ -47,15 +47,43 @@ impl ProviderClient {
                 (s3(url, &mut secrets)?.with_retry(retry).build()).map(|store| Arc::new(store) as _)
             }
             Provider::Google => {
-                (google(url).with_retry(retry).build()).map(|store| Arc::new(store) as _)
+                (google(url)?.with_retry(retry).build()).map(|store| Arc::new(store) as _)
             }
             Provider::Azure => {
-                (azure(url).with_retry(retry).build()).map(|store| Arc::new(store) as _)
+                (azure(url)?.with_retry(retry).build()).map(|store| Arc::new(store) as _)
             }
         };
         let store = store.map_err(|error| secrets.describe(&error))?;
         Ok(Self { store, secrets })
     }
+}
+
+/// Returns true if a value has the form that its setting requires.
+type Validator = fn(&str) -> bool;
+
+/// Returns true for a key or a token that a header can carry.
+fn is_credential(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+/// Returns the settings that have a value, without the white space around it, which a file often
+/// leaves. Rejects invalid values, because the library panics on them at its first request.
+fn checked<K: AsRef<str> + Copy>(
+    settings: &[(K, Validator)],
+    value_of: impl Fn(&K) -> Option<String>,
+) -> Result<Vec<(K, String)>, String> {
+    let check = |(key, is_valid): &(K, Validator)| {
+        let value = value_of(key)?.trim().to_owned();
+        Some(match is_valid(&value) {
+            true => Ok((*key, value)),
+            false => Err(format!(
+                "the value of {} is invalid; check its characters, and that an endpoint begins \
+                 with http:// or https://",
+                key.as_ref().to_uppercase()
+            )),
+        })
+    };
+    settings.iter().filter_map(check).collect()
 }
 
 /// Returns true if an endpoint was given without TLS, which is consent to such connections.
@@ -64,7 +92,9 @@ fn is_plain(endpoint: Option<String>) -> bool {
 }
 
 fn s3(url: &BackupUrl, secrets: &mut Secrets) -> Result<AmazonS3Builder, String> {
-    use AmazonS3ConfigKey::{Client, Endpoint, Region, S3Endpoint};
+    use AmazonS3ConfigKey::{
+        AccessKeyId, Client, Endpoint, Region, S3Endpoint, SecretAccessKey, Token,
+    };
     let mut builder = AmazonS3Builder::from_env().with_bucket_name(&url.bucket);
     if AWS_CREDENTIAL_VARIABLES
         .iter()
@@ -84,8 +114,23 @@ fn s3(url: &BackupUrl, secrets: &mut Secrets) -> Result<AmazonS3Builder, String>
             builder = builder.with_config(key, value);
         }
     }
-    let endpoint = builder.get_config_value(&S3Endpoint);
-    if is_plain(endpoint.or_else(|| builder.get_config_value(&Endpoint))) {
+    let has_own_endpoint = builder.get_config_value(&S3Endpoint).is_some();
+    let endpoint = if has_own_endpoint {
+        S3Endpoint
+    } else {
+        Endpoint
+    };
+    let settings: [(_, Validator); _] = [
+        (AccessKeyId, is_credential),
+        (SecretAccessKey, |_| true),
+        (Token, is_credential),
+        (Region, |text| text.is_empty() || is_name(text)),
+        (endpoint, is_endpoint),
+    ];
+    for (key, value) in checked(&settings, |key| builder.get_config_value(key))? {
+        builder = builder.with_config(key, value);
+    }
+    if is_plain(builder.get_config_value(&endpoint)) {
         builder = builder.with_config(Client(ClientConfigKey::AllowHttp), "true");
     }
     Ok(builder)
@@ -126,20 +171,24 @@ fn section(text: &str, name: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-fn google(url: &BackupUrl) -> GoogleCloudStorageBuilder {
-    use GoogleConfigKey::{BaseUrl, Client};
+fn google(url: &BackupUrl) -> Result<GoogleCloudStorageBuilder, String> {
+    use GoogleConfigKey::{BaseUrl, BearerToken, Client};
     let mut builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(&url.bucket);
     if let Some(endpoint) = url.option("endpoint") {
         builder = builder.with_config(BaseUrl, endpoint);
     }
+    let settings: [(_, Validator); _] = [(BearerToken, is_credential), (BaseUrl, is_endpoint)];
+    for (key, value) in checked(&settings, |key| builder.get_config_value(key))? {
+        builder = builder.with_config(key, value);
+    }
     if is_plain(builder.get_config_value(&BaseUrl)) {
         builder = builder.with_config(Client(ClientConfigKey::AllowHttp), "true");
     }
-    builder
+    Ok(builder)
 }
 
-fn azure(url: &BackupUrl) -> MicrosoftAzureBuilder {
-    use AzureConfigKey::{AccessKey, AccountName, Client, Endpoint};
+fn azure(url: &BackupUrl) -> Result<MicrosoftAzureBuilder, String> {
+    use AzureConfigKey::{AccessKey, AccountName, Client, ClientSecret, Endpoint, SasKey, Token};
     let mut builder = MicrosoftAzureBuilder::from_env().with_container_name(&url.bucket);
     // Azure's own tools use these names.
     for (name, key) in [
@@ -155,10 +204,21 @@ fn azure(url: &BackupUrl) -> MicrosoftAzureBuilder {
             builder = builder.with_config(key, value);
         }
     }
+    let settings: [(_, Validator); _] = [
+        (AccessKey, is_credential),
+        (ClientSecret, |_| true),
+        (SasKey, |_| true),
+        (Token, is_credential),
+        (AccountName, is_name),
+        (Endpoint, is_endpoint),
+    ];
+    for (key, value) in checked(&settings, |key| builder.get_config_value(key))? {
+        builder = builder.with_config(key, value);
+    }
     if is_plain(builder.get_config_value(&Endpoint)) {
         builder = builder.with_config(Client(ClientConfigKey::AllowHttp), "true");
     }
-    builder
+    Ok(builder)
 }
 
 /// Values that must not appear in an error.
@@ -181,7 +241,7 @@ impl Secrets {
     }
 
     fn add(&mut self, name: &str, value: &str) {
-        let name = name.to_uppercase();
+        let (name, value) = (name.to_uppercase(), value.trim());
         let is_secret = ["KEY", "SECRET", "TOKEN"]
             .iter()
             .any(|word| name.contains(word));

@@ -69,12 +69,11 @@ impl FromStr for BackupUrl {
                     .to_owned(),
             );
         }
-        let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
         let path =
             Path::from_url_path(path).map_err(|_| "the path has an empty or invalid part")?;
         let is_valid = match provider {
             Provider::Directory => bucket.is_empty() && !path.as_ref().is_empty(),
-            _ => !bucket.is_empty() && bucket.bytes().all(is_name),
+            _ => is_name(bucket),
         };
         if !is_valid {
             return Err(FORMS.to_owned());
@@ -89,8 +88,8 @@ impl FromStr for BackupUrl {
                 });
             };
             let is_valid = match key {
-                "endpoint" => value.starts_with("http://") || value.starts_with("https://"),
-                _ => !value.is_empty() && value.bytes().all(is_name),
+                "endpoint" => is_endpoint(value),
+                _ => is_name(value),
             };
             if !is_valid {
                 return Err(format!("the {key} is invalid"));
@@ -105,6 +104,20 @@ impl FromStr for BackupUrl {
             options,
         })
     }
+}
+
+/// Returns true for the name of a bucket, a region or an account.
+pub(crate) fn is_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    !text.is_empty() && text.bytes().all(is_allowed)
+}
+
+/// Returns true for the URL of a server. It has no query, which could hold a token.
+pub(crate) fn is_endpoint(text: &str) -> bool {
+    (text.starts_with("http://") || text.starts_with("https://"))
+        && !text.contains(['?', '#'])
+        && text.parse::<http::Uri>().is_ok()
+        && ::url::Url::parse(text).is_ok()
 }
 
 impl fmt::Display for BackupUrl {
@@ -138,6 +151,9 @@ mod tests {
             "s3://b?secret=1",
             "s3://b?endpoint=secret",
             "s3://b?endpoint=http://id:secret@h",
+            "s3://b?endpoint=http://secret h",
+            "s3://b?endpoint=http://secret:65536",
+            "az://c?endpoint=http://h/?sig=secret",
             "az://c?sig=secret",
         ] {
             let error = text.parse::<BackupUrl>().unwrap_err();

@@ -201,6 +201,44 @@ fn a_client_notices_another_history() {
     }
 }
 
+/// Goal: no value of a provider's variable ends the process with a panic, or appears in the error.
+#[test]
+fn invalid_variables_of_a_provider_are_named() {
+    let server = Server::single(&[]);
+    let list = |url: &str, variable: (&str, &str)| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
+        command.args(["backup", "list", url]).env_clear().envs([
+            ("AWS_ACCESS_KEY_ID", "id"),
+            ("AWS_SECRET_ACCESS_KEY", "key"),
+            ("AWS_ENDPOINT", &server.endpoint()),
+            ("AZURE_STORAGE_ACCOUNT", "account"),
+            ("AZURE_STORAGE_TOKEN", "token"),
+            ("AZURE_STORAGE_ENDPOINT", &server.endpoint()),
+            variable,
+        ]);
+        let output = command.output().unwrap();
+        let text = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            !text.contains("panic") && !text.contains("hidden"),
+            "{text}"
+        );
+        text
+    };
+    for (url, name, value) in [
+        ("s3://b", "AWS_ACCESS_KEY_ID", "hidden\nid"),
+        ("s3://b", "AWS_SESSION_TOKEN", "hidden\u{7f}"),
+        ("s3://b", "AWS_REGION", "hidden region"),
+        ("s3://b", "AWS_ENDPOINT", "hidden:9000"),
+        ("az://c", "AZURE_STORAGE_TOKEN", "hidden\ntoken"),
+    ] {
+        let text = list(url, (name, value));
+        assert!(text.contains(&format!("{name} is invalid")), "{text}");
+    }
+    // The member is no object store, so a request that is sent fails with this status.
+    let text = list("s3://b", ("AWS_ACCESS_KEY_ID", "hidden\n"));
+    assert!(text.contains("404"), "{text}");
+}
+
 /// Goal: `revert` uses the history or the backup, and keeps changes made after its preview.
 #[test]
 fn keys_are_reverted() {
