@@ -153,6 +153,24 @@ fn an_export_needs_the_log() {
 
 /// Goal: after a crash of all members, an export contains the last write or fails.
 #[test]
+fn a_member_without_data_is_not_exported() {
+    let home = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::builder(3).start();
+    let [empty, others @ ..] = &mut cluster.members[..] else {
+        unreachable!("the cluster has three members");
+    };
+    empty.kill();
+    others[0].kill();
+    std::fs::remove_dir_all(&empty.plan().data_dir).unwrap();
+    empty.spawn();
+    empty.wait_log("does not vote until these members report", WAIT_TIMEOUT);
+    empty.kill();
+    let data_dir = empty.plan().data_dir.display();
+    let export = format!("snapshot export out.db --allow-missing-writes --data-dir {data_dir}");
+    run(home.path(), FATEDUTL, &export).assert_failure("has not received the data");
+}
+
+#[test]
 fn an_export_does_not_omit_entries_that_may_be_committed() {
     let home = tempfile::tempdir().unwrap();
     let builder = Cluster::builder(2).flag("--backend-batch-interval=1h");

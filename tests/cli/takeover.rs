@@ -106,7 +106,13 @@ fn a_single_member_is_taken_over() {
     let intact = fs::read(&record).unwrap();
     fs::write(&record, "{").unwrap();
     utl("snapshot export x.db", &dir).assert_success("revision 3");
+    fs::remove_file(&record).unwrap();
+    set_variables(&mut member, &[FROM_ETCD]);
+    assert_no_start(member.plan().clone(), "etcd's files lack its writes");
     fs::write(&record, intact).unwrap();
+    let outdated = format!("snapshot restore {}/member/snap/db", dir.display());
+    let target = dir.with_extension("outdated");
+    utl(&format!("{outdated} --skip-hash-check"), &target).assert_failure("has taken over");
 
     let back = dir.with_extension("back");
     let to_etcd = format!("to-etcd {}", back.display());
@@ -115,6 +121,15 @@ fn a_single_member_is_taken_over() {
     fs::remove_dir_all(dir.join("member")).unwrap();
     fs::rename(back.join("member"), dir.join("member")).unwrap();
     assert_no_start(member.plan().clone(), "etcd has used this directory again");
+    utl("to-etcd again", &dir).assert_failure("etcd has used this directory again");
+    fs::remove_dir_all(dir.join("member")).unwrap();
+    fs::rename(
+        dir.with_extension("restored").join("member"),
+        dir.join("member"),
+    )
+    .unwrap();
+    assert_no_start(member.plan().clone(), "holds two members");
+    utl("doctor", &dir).assert_failure("holds two members");
     fs::remove_dir_all(dir.join("member")).unwrap();
     member.start();
     ctl(&dir, &member, "get later").assert_success("later");

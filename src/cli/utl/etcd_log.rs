@@ -12,7 +12,10 @@ use std::{
 };
 
 use clap::Args;
-use fated_server::etcd::{EtcdLog, consistent_index, segments};
+use fated_server::{
+    etcd::{EtcdLog, consistent_index, segments},
+    startup::takeover::member_dir,
+};
 
 use super::file::{self, SnapshotFile};
 
@@ -44,6 +47,8 @@ enum Incompleteness {
     LogElsewhere,
     /// The log or a lock shows the given cause.
     Detected(String),
+    /// fated has continued the member, as the given cause states.
+    TakenOver(String),
 }
 
 impl EtcdLogFlags {
@@ -58,13 +63,17 @@ impl EtcdLogFlags {
             Incompleteness::Copied => (no_log, false),
             Incompleteness::LogElsewhere => (no_log, purpose == FileUse::Restore),
             Incompleteness::Detected(cause) => (cause.as_str(), true),
+            Incompleteness::TakenOver(cause) => (cause.as_str(), purpose == FileUse::Restore),
+        };
+        let offline = match found {
+            Incompleteness::TakenOver(_) => "use `fatedutl snapshot export`",
+            _ => "restore from the whole data directory of the stopped etcd",
         };
         let text = format!("{} may lack acknowledged writes: {cause}", path.display());
         if is_error && !self.allow_missing_writes {
             return Err(format!(
-                "{text}; save a snapshot from the running etcd with `fatedctl snapshot save`, or \
-                 restore from the whole data directory of the stopped etcd, or give \
-                 --allow-missing-writes to lose them"
+                "{text}; save a snapshot from the running member with `fatedctl snapshot save`, or \
+                 {offline}, or give --allow-missing-writes to lose them"
             ));
         }
         eprintln!("Warning: {text}");
@@ -80,13 +89,22 @@ impl EtcdLogFlags {
         if file::has_checksum(store.metadata().map_err(error_text)?.len()) {
             return Ok(None);
         }
+        let resolved = path.canonicalize().map_err(error_text)?;
+        let folder = resolved.parent().unwrap_or(&resolved);
+        if let Some(dir) = folder.ancestors().nth(2)
+            && folder.ends_with("member/snap")
+            && member_dir(dir) != dir
+        {
+            let dir = dir.display();
+            return Ok(Some(Incompleteness::TakenOver(format!(
+                "fated has taken over from this etcd, and its writes are in {dir}/fated"
+            ))));
+        }
         // etcd locks its store while it runs.
         if matches!(store.try_lock_shared(), Err(TryLockError::WouldBlock)) {
             let cause = "etcd still runs, and the latest writes are only in its log";
             return Ok(Some(Incompleteness::Detected(cause.to_owned())));
         }
-        let resolved = path.canonicalize().map_err(error_text)?;
-        let folder = resolved.parent().unwrap_or(&resolved);
         let Some(log_dir) = self.etcd_wal_dir.clone().or_else(|| find_log(folder)) else {
             return Ok(Some(match folder.ends_with("member/snap") {
                 true => Incompleteness::LogElsewhere,

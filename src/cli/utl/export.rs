@@ -43,6 +43,13 @@ impl Export {
         let member = OfflineMember::open(&self.dirs, lock_timeout)?;
         let machine = member.state().map_err(|fault| fault.to_string())?;
         let revision = machine.store().revision();
+        // A restored member has data before its first entry.
+        if machine.applied_index().is_zero() && machine.members().next().is_none() {
+            return Err(
+                "this member has not received the data of its cluster; export another member"
+                    .to_owned(),
+            );
+        }
         drop(machine);
         if !self.allow_missing_writes
             && let Some(reason) = member.missing_writes()?

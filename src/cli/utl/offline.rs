@@ -26,7 +26,7 @@ use fated_server::{
             check_log_owner, etcd_data_error, find_etcd_data, has_incomplete_restore, has_member,
             lost_writes,
         },
-        takeover::{TAKEOVER_FOLDER, etcd_version, member_dir},
+        takeover::{TAKEOVER_FOLDER, etcd_version, member_dir, reject_second_member},
     },
 };
 
@@ -50,7 +50,11 @@ impl MemberDirs {
     /// Makes the `--data-dir` of these flags select the folder of a takeover within a directory of
     /// etcd, in a command and all its subcommands.
     pub fn with_takeovers(command: Command) -> Command {
-        let resolve = |dir: PathBuf| reject_url(&dir).map(|()| member_dir(&dir));
+        let resolve = |dir: PathBuf| -> Result<PathBuf, String> {
+            reject_url(&dir)?;
+            reject_second_member(&dir).map_err(|fault| fault.to_string())?;
+            Ok(member_dir(&dir))
+        };
         command
             .mut_args(
                 |arg| match arg.get_id() == "data_dir" && arg.is_required_set() {

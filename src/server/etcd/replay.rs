@@ -13,12 +13,14 @@ use fated_core::{
     backend::{Backend, Bucket, View, WriteBatch},
     bolt::Source,
     check,
-    kernel::{ApiError, EntryId, Instant, LeaseId, Term},
-    membership::Cluster,
+    kernel::{ApiError, EntryId, Identity, Instant, LeaseId, Request, Term},
+    membership::{Cluster, Version},
     raft::{Entry, EntryKind},
 };
 use fated_proto::{
-    etcdserverpb::{AlarmMember, AlarmRequest, alarm_request::AlarmAction},
+    etcdserverpb::{
+        AlarmMember, AlarmRequest, alarm_request::AlarmAction, request_op::Request as Operation,
+    },
     fated::{
         auth::{AuthCommand, auth_command::Action},
         command::{Command, LeaseCheckpoint, LeaseRemaining, LeaseRevoke, command::Body},
@@ -37,6 +39,8 @@ use super::{
 const ENTRIES_PER_COMMIT: usize = 1000;
 /// Limit of the operations of a transaction. etcd has checked its own limit before the proposal.
 const TXN_OPS_MAX: usize = 1 << 24;
+/// First cluster version in which every release of etcd authorizes all parts of a transaction.
+const STRICT_VERSION: Version = Version::new(3, 7, 0);
 
 /// Settings of etcd that affect the result of an entry.
 #[derive(Clone, Copy, Debug)]
@@ -73,8 +77,17 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
                 let cause = format!("entry {} is invalid ({error})", entry.index);
                 EtcdError::unreadable(&self.wal_dir, cause)
             })?;
-            if let Some(command) = command {
-                apply(&mut machine, &command)?;
+            if let Some(command) = command
+                && apply(&mut machine, &command)? == Some(ApiError::PermissionDenied)
+                && !Version::parse_target(self.version()).is_ok_and(|it| it >= STRICT_VERSION)
+                && was_once_permitted(command, &machine)
+            {
+                return Err(EtcdError::conversion(format!(
+                    "entry {} of etcd's log is a transaction that etcd permits or denies depending \
+                     on its patch version; start etcd on all members, stop each with SIGTERM, and \
+                     try again",
+                    entry.index
+                )));
             }
             if (at + 1) % ENTRIES_PER_COMMIT == 0 {
                 machine.commit_now().map_err(EtcdError::conversion)?;
@@ -166,14 +179,35 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
     }
 }
 
-fn apply<B: Backend>(machine: &mut StateMachine<B>, command: &Command) -> Result<(), EtcdError> {
+/// Applies a command, and returns the error that its client would receive.
+fn apply<B: Backend>(
+    machine: &mut StateMachine<B>,
+    command: &Command,
+) -> Result<Option<ApiError>, EtcdError> {
     let entry = Entry {
         id: EntryId::new(Term::new(1), machine.applied_index().next()),
         kind: EntryKind::Normal,
         data: command.encode_to_vec().into(),
     };
     let applied = machine.apply(&entry, Instant::ZERO);
-    applied.map(drop).map_err(EtcdError::conversion)
+    Ok(applied.map_err(EtcdError::conversion)?.result.err())
+}
+
+/// Returns true if the command is a transaction that early releases of etcd permit. They do not
+/// check nested transactions, nor the lease and the previous value of a put.
+fn was_once_permitted<B: Backend>(command: Command, machine: &StateMachine<B>) -> bool {
+    let Some(Body::Txn(mut txn)) = command.body else {
+        return false;
+    };
+    for operation in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut operation.request {
+            Some(Operation::RequestPut(put)) => (put.lease, put.prev_kv) = (0, false),
+            Some(Operation::RequestTxn(nested)) => *nested = Default::default(),
+            Some(Operation::RequestRange(_) | Operation::RequestDeleteRange(_)) | None => {}
+        }
+    }
+    let caller = Identity::Certificate(command.user.into());
+    machine.admits(&caller, &Request::Txn(txn)).is_ok()
 }
 
 /// Returns a command of a client. Without a caller, it has all permissions.

@@ -214,42 +214,71 @@ fn the_members_follow_the_v2_store_and_the_log() {
     assert_eq!(found.collect::<Vec<_>>(), expected);
 }
 
+fn by(user: &str, auth_revision: u64, action: EtcdAction) -> (i32, Vec<u8>) {
+    let caller = Some(EtcdCaller {
+        request_id: 1,
+        user: user.to_owned(),
+        auth_revision,
+    });
+    let action = Some(action);
+    (
+        REQUEST_ENTRY,
+        EtcdRequest { caller, action }.encode_to_vec(),
+    )
+}
+
+fn add(name: &str) -> EtcdAction {
+    EtcdAction::UserAdd(rpc::AuthUserAddRequest {
+        name: name.to_owned(),
+        password: "secret".to_owned(),
+        ..Default::default()
+    })
+}
+
+/// Returns a directory whose entries 6 to 9 enable authentication and add `guest` without roles.
+fn with_guest() -> TestDirectory {
+    let (user, role) = ("root".to_owned(), "root".to_owned());
+    let grant = rpc::AuthUserGrantRoleRequest { user, role };
+    let mut dir = TestDirectory::new();
+    let all = [
+        request(add("root")),
+        request(EtcdAction::UserGrantRole(grant)),
+        request(EtcdAction::AuthEnable(rpc::AuthEnableRequest {})),
+        by("root", 1, add("guest")),
+    ];
+    dir.append(2, 6, &all);
+    dir
+}
+
+/// Goal: a transaction that etcd may have acknowledged is not dropped.
+#[test]
+fn a_transaction_whose_permission_depends_on_the_release_is_refused() {
+    let txn = |request| rpc::TxnRequest {
+        success: vec![rpc::RequestOp {
+            request: Some(request),
+        }],
+        ..Default::default()
+    };
+    let plain = txn(rpc::request_op::Request::RequestPut(put("k", 0)));
+    let nested = txn(rpc::request_op::Request::RequestTxn(plain.clone()));
+    let mut dir = with_guest();
+    dir.append(2, 10, &[by("guest", 4, EtcdAction::Txn(plain))]);
+    assert_eq!(keys(&dir.convert()), "");
+    dir.append(2, 11, &[by("guest", 4, EtcdAction::Txn(nested))]);
+    let converted = dir.open().unwrap().convert(&Memory::default(), SETTINGS);
+    let error = converted.unwrap_err().to_string();
+    assert!(error.contains("entry 11 of etcd's log is a"), "{error}");
+}
+
 #[test]
 fn requests_that_etcd_rejects_have_no_effect() {
-    let by = |user: &str, auth_revision, action| {
-        let caller = Some(EtcdCaller {
-            request_id: 1,
-            user: user.to_owned(),
-            auth_revision,
-        });
-        let action = Some(action);
-        (
-            REQUEST_ENTRY,
-            EtcdRequest { caller, action }.encode_to_vec(),
-        )
-    };
-    let add = |name: &str| {
-        EtcdAction::UserAdd(rpc::AuthUserAddRequest {
-            name: name.to_owned(),
-            password: "secret".to_owned(),
-            ..Default::default()
-        })
-    };
-    let (user, role) = ("root".to_owned(), "root".to_owned());
     let alarm = rpc::AlarmRequest {
         action: 1,
         member_id: 1,
         alarm: AlarmType::Nospace as i32,
     };
-    let mut dir = TestDirectory::new();
+    let mut dir = with_guest();
     let all = [
-        request(add("root")),
-        request(EtcdAction::UserGrantRole(rpc::AuthUserGrantRoleRequest {
-            user,
-            role,
-        })),
-        request(EtcdAction::AuthEnable(rpc::AuthEnableRequest {})),
-        by("root", 1, add("guest")),
         by("guest", 4, add("intruder")),
         by("guest", 4, EtcdAction::Put(put("denied", 0))),
         by("root", 3, EtcdAction::Put(put("stale", 0))),
@@ -267,7 +296,7 @@ fn requests_that_etcd_rejects_have_no_effect() {
         request(EtcdAction::Alarm(alarm)),
         by("root", 4, EtcdAction::Put(put("full", 0))),
     ];
-    dir.append(2, 6, &all);
+    dir.append(2, 10, &all);
     let machine = dir.convert();
     assert_eq!(keys(&machine), "kept2");
     assert_eq!(machine.lessor().granted_ttl(LeaseId::new(8)), Some(2));

@@ -64,6 +64,7 @@ impl<'a> Takeover<'a> {
                 _lock: None,
             });
         }
+        reject_second_member(&data_dir)?;
         let lock = EtcdLock::acquire(&paths)?;
         let mut own = config.clone();
         own.wal_dir = match has_own_wal_dir(config) {
@@ -72,7 +73,14 @@ impl<'a> Takeover<'a> {
         };
         (own.data_dir, own.settings.data_dir_is_default) = (folder, false);
         let pending = match finished {
-            Some(record) => reject_reuse(record, &paths, &own, log).map(|()| None)?,
+            Some(record) => {
+                if let Some(error) = check_reuse(record, &paths, &own_dirs(&own))? {
+                    let message =
+                        "cannot check whether etcd has used the directory since the takeover";
+                    log.warn(message, &[("error", json!(error.to_string()))]);
+                }
+                None
+            }
             None => {
                 let directory = EtcdDirectory::open(&paths, config.node.learners_max)?;
                 if let Some(reason) = v2_conflict(config, &directory) {
@@ -148,34 +156,55 @@ pub fn check_certificates(config: &ServerConfig) -> Result<(), Fault> {
     security.open(&log).map(drop)
 }
 
-/// Rejects a directory in which etcd has logged entries since the takeover.
-fn reject_reuse(
-    record: &TakeoverRecord,
-    paths: &EtcdPaths,
-    own: &ServerConfig,
-    log: &Log,
-) -> Result<(), Fault> {
-    if !has_log(paths) {
+/// Rejects a directory that holds a member of fated beside the folder of a finished takeover, as
+/// after a restore that has replaced only the folder `member`.
+pub fn reject_second_member(data_dir: &Path) -> Result<(), Fault> {
+    let folder = member_dir(data_dir);
+    if folder == data_dir || !has_member(data_dir)? {
         return Ok(());
     }
+    Err(Fault::State(format!(
+        "the data directory holds two members of fated: one in {}, and the one that took over from \
+         etcd in {}; move away the one that is not to be used",
+        data_dir.join("member").display(),
+        folder.display()
+    )))
+}
+
+/// Rejects the folder of a finished takeover if etcd has logged entries beside it since. `wal_dir`
+/// is etcd's `--wal-dir`.
+pub fn reject_reuse(folder: &Path, wal_dir: Option<&Path>) -> Result<(), Fault> {
+    let record = TakeoverRecord::load(folder).ok().flatten();
+    let (Some(record), Some(data_dir)) = (record, folder.parent()) else {
+        return Ok(());
+    };
+    let paths = EtcdPaths::new(data_dir, wal_dir);
+    check_reuse(&record, &paths, &folder.display().to_string()).map(drop)
+}
+
+/// Rejects a directory in which etcd has logged entries since the takeover. Returns the error if
+/// its log cannot be read. `own_dirs` names the directories of fated.
+fn check_reuse(
+    record: &TakeoverRecord,
+    paths: &EtcdPaths,
+    own_dirs: &str,
+) -> Result<Option<std::io::Error>, Fault> {
+    if !has_log(paths) {
+        return Ok(None);
+    }
     match EtcdLog::read(&paths.wal_dir, record.last.index).map(|log| log.last()) {
-        Ok(last) if last == record.last => Ok(()),
+        Ok(last) if last == record.last => Ok(None),
         Ok(last) => Err(Fault::State(format!(
             "etcd has used this directory again after the takeover: its log ended at index {}, and \
              now ends at {}. Each system may have writes that the other lacks. To keep those of \
-             fated, move away {} and the segments in {}. To keep those of etcd, move away {} on \
-             all members, and take over again",
+             fated, move away {} and the segments in {}. To keep those of etcd, move away \
+             {own_dirs} on all members, and take over again",
             record.last.index,
             last.index,
             paths.snap_dir.display(),
             paths.wal_dir.display(),
-            own_dirs(own)
         ))),
-        Err(error) => {
-            let message = "cannot check whether etcd has used the directory since the takeover";
-            log.warn(message, &[("error", json!(error.to_string()))]);
-            Ok(())
-        }
+        Err(error) => Ok(Some(error)),
     }
 }
 

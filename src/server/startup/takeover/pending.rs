@@ -101,8 +101,11 @@ impl PendingTakeover {
         let has_files = has_member(&config.data_dir)? || !names(&config.wal_dir)?.is_empty();
         if has_files && TakeoverRecord::load(&config.data_dir)?.is_none() {
             return Err(Fault::State(format!(
-                "a takeover needs {} for its files, and found others there; move them away",
-                own_dirs(config)
+                "a takeover needs {}, which has files but no member/takeover.json; if this member \
+                 has served from them, etcd's files lack its writes: give --data-dir={}, and \
+                 append /fated to a --wal-dir; otherwise move them away",
+                own_dirs(config),
+                config.data_dir.display()
             )));
         }
         let members = directory.members();

@@ -75,7 +75,8 @@ impl TakeoverRecord {
             }
             Ok(_) | Err(_) => Err(Fault::State(format!(
                 "{} is damaged, or from a newer version; if this member has served since it took \
-                 over from etcd, delete the file and give --data-dir={}",
+                 over from etcd, delete the file, give --data-dir={}, and append /fated to a \
+                 --wal-dir",
                 path.display(),
                 folder.display()
             ))),
