@@ -532,6 +532,18 @@ async fn http_can_have_a_port_of_its_own() {
     }
 }
 
+#[tokio::test]
+async fn the_deepest_transaction_is_accepted() {
+    let server = support::Server::single(&[]);
+    let put = json!({"success": [{"request_put": {"key": "YQ=="}}]});
+    let wrap = |inner, _| json!({"success": [{"request_txn": inner}]});
+    let txn = (0..fated_core::kernel::limits::TXN_DEPTH_MAX).fold(put, wrap);
+    let query = request(Method::POST, "/v3/kv/txn", &txn.to_string());
+    let (status, _, text) = fetch(address_of(&server.endpoint()), query).await;
+    assert_eq!(status, StatusCode::OK, "{text}");
+    assert!(text.contains("response_put"), "{text}");
+}
+
 /// Goal: without the gateway, its paths return 404 like any unknown path.
 #[tokio::test]
 async fn the_gateway_can_be_off() {

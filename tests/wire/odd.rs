@@ -290,6 +290,13 @@ async fn unknown_alarm_actions_are_answered() {
             Err(status) => assert_eq!(status.message(), "etcdserver: unknown method"),
         }
     }
+    let undefined = AlarmRequest {
+        action: 1,
+        member_id: 1,
+        alarm: 9,
+    };
+    let status = client.maintenance.alarm(undefined).await.unwrap_err();
+    assert_eq!(status.message(), "etcdserver: unknown alarm type");
     let list = client.maintenance.alarm(AlarmRequest::default()).await;
     assert!(list.expect("a list").into_inner().alarms.is_empty());
     server.assert_healthy("unknown alarms").await;

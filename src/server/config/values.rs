@@ -84,6 +84,11 @@ pub fn is_path(value: &str) -> bool {
 /// Parses URLs separated by commas. Sorts them and removes duplicates. An empty part is an error.
 pub(crate) fn urls(value: &str) -> Result<Vec<Url>, String> {
     let parts: Vec<&str> = value.split(',').collect();
+    // A comma in a password leaves its first part without the `@` by which errors recognize it.
+    let has_cut_user = |part: &&str| part.contains('@') && !part.contains("://");
+    if parts.iter().skip(1).any(has_cut_user) && Url::parse_all(&parts).is_err() {
+        return Err("a URL is invalid; remove its user and password".to_owned());
+    }
     let mut urls = Url::parse_all(&parts)?;
     urls.sort_by_key(ToString::to_string);
     urls.dedup();
@@ -206,6 +211,16 @@ fn scale_decimal(number: &str, scale: i128) -> Option<i128> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_password_with_a_comma_is_not_shown() {
+        for value in [
+            "http://u:secret,x@a:1",
+            "http://b:1,http://u:a,secret,c@a:1",
+        ] {
+            assert!(!urls(value).unwrap_err().contains("secret"));
+        }
+    }
 
     #[test]
     fn durations_are_gos() {

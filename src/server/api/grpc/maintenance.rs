@@ -8,10 +8,10 @@ use fated_core::{
     kernel::{ApiError, Credentials, Request, Response, SnapshotId, StoreCursor},
 };
 use fated_proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeRequest,
-    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
-    MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
-    alarm_request::AlarmAction, downgrade_request::DowngradeAction,
+    AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+    DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
+    MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
+    StatusResponse, alarm_request::AlarmAction, downgrade_request::DowngradeAction,
     maintenance_server::Maintenance,
 };
 use sha2::{Digest, Sha256};
@@ -32,8 +32,13 @@ impl Maintenance for CoreService {
     type SnapshotStream = Stream<SnapshotResponse>;
 
     async fn alarm(&self, incoming: Incoming<AlarmRequest>) -> GrpcResult<AlarmResponse> {
-        if AlarmAction::try_from(incoming.get_ref().action).is_err() {
-            return Err(status::unknown_method());
+        let AlarmRequest { action, alarm, .. } = *incoming.get_ref();
+        let action = AlarmAction::try_from(action).map_err(|_| status::unknown_method())?;
+        // Such an alarm would fail the health checks, and clients could not show its name.
+        if action == AlarmAction::Activate && AlarmType::try_from(alarm).is_err() {
+            return Err(tonic::Status::invalid_argument(
+                "etcdserver: unknown alarm type",
+            ));
         }
         grpc_response!(self.call(incoming, Request::Alarm).await, Alarm)
     }

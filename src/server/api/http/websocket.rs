@@ -170,7 +170,8 @@ fn protocol(headers: &HeaderMap) -> &str {
 }
 
 /// Returns the token of the client. Browsers cannot set an `Authorization` header for WebSocket, so
-/// the token is sent as a subprotocol or in a cookie.
+/// the token is sent as a subprotocol or in a cookie. The cookie comes second, because every
+/// application on the same host can set it.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let cookies = headers.get_all(header::COOKIE).iter();
     let cookie = cookies
@@ -178,7 +179,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
         .flat_map(|value| value.split(';'))
         .find_map(|pair| pair.trim().strip_prefix("token="));
     let named = protocol(headers).split_once("Bearer,");
-    let token = cookie.or(named.map(|(_, token)| token.trim_matches(' ')))?;
+    let token = named.map(|(_, token)| token.trim_matches(' ')).or(cookie)?;
     HeaderValue::from_str(&format!("{BEARER} {token}")).ok()
 }
 
@@ -292,5 +293,13 @@ mod tests {
         assert_eq!(found("cookie", "a=b; token=abc"), bearer);
         assert_eq!(found("sec-websocket-protocol", "chat"), None);
         assert_eq!(found("cookie", "a=b"), None);
+        let both = HeaderMap::from_iter([
+            (header::COOKIE, "token=other".parse().unwrap()),
+            (
+                header::SEC_WEBSOCKET_PROTOCOL,
+                "Bearer, abc".parse().unwrap(),
+            ),
+        ]);
+        assert_eq!(token(&both).unwrap(), "Bearer abc");
     }
 }

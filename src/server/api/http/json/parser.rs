@@ -20,8 +20,9 @@ pub(super) struct JsonError {
     pub is_syntax: bool,
 }
 
-/// Maximum nesting depth. Exceeds that of any valid message.
-const DEPTH_MAX: usize = 128;
+/// Maximum nesting depth. Exceeds that of any valid message. A nested transaction takes three
+/// levels.
+const DEPTH_MAX: usize = 3 * fated_core::kernel::limits::TXN_DEPTH_MAX + 16;
 /// Maximum number of characters of a value that an error text shows.
 const EXCERPT_CHARS_MAX: usize = 60;
 
