@@ -58,6 +58,12 @@ pub(super) struct CacheSpan {
 }
 
 impl CacheSpan {
+    /// Span of all keys.
+    pub const ALL: Self = Self {
+        key: Bytes::new(),
+        end: Bytes::from_static(b"\0"),
+    };
+
     /// Creates a span from the fields of a request.
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
         Self {
@@ -106,6 +112,15 @@ impl Cache {
             None => self.misses += 1,
         }
         found.map(|entry| entry.response.clone())
+    }
+
+    /// Removes all responses and writes, because their revisions belong to another history.
+    pub fn clear(&mut self) {
+        *self = Self {
+            hits: self.hits,
+            misses: self.misses,
+            ..Self::default()
+        };
     }
 
     /// Removes expired entries.

@@ -1,17 +1,15 @@
 //! State machine of the gRPC proxy. Passes client requests to its components and responses back to
 //! the clients.
 
+mod headers;
+
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use fated_core::{
-    kernel::{
-        ApiError, CallId, Credentials, Effect, Entropy, Event, Fault, Identity, Instant,
-        RangeChunk, RangeChunkResponse, Request, Response, Signal, StreamId, StreamItem,
-        StreamRequest,
-        effect::{Caller, LogLevel, LogLine},
-        metric::MetricReport,
-    },
-    responses,
+use fated_core::kernel::{
+    ApiError, CallId, Credentials, Effect, Entropy, Event, Fault, Identity, Instant, RangeChunk,
+    RangeChunkResponse, Request, Response, Signal, StreamId, StreamItem, StreamRequest,
+    effect::{Caller, LogLevel, LogLine},
+    metric::MetricReport,
 };
 use fated_proto::etcdserverpb::{
     LeaseKeepAliveRequest, MemberListRequest, RangeRequest, ResponseHeader,
@@ -19,6 +17,7 @@ use fated_proto::etcdserverpb::{
     watch_request::RequestUnion,
 };
 
+use self::headers::{is_linearizable, response_header};
 use super::{
     ProxyEffect, ProxyEvent, ProxySettings,
     cache::{self, Cache, CacheSpan},
@@ -145,7 +144,7 @@ impl Proxy {
                     }
                 }
                 ProxyEvent::Watched { source, response } if source == LEADER_SOURCE => {
-                    self.observe_header(response.header.as_ref(), &mut out);
+                    self.observe_header(response.header.as_ref(), 0, &mut out);
                     self.leader.on_response();
                 }
                 ProxyEvent::Unwatched { source, failure } if source == LEADER_SOURCE => {
@@ -154,7 +153,8 @@ impl Proxy {
                 }
                 ProxyEvent::Watched { source, response } => {
                     let mut response = *response;
-                    self.observe_header(response.header.as_ref(), &mut out);
+                    self.observe_header(response.header.as_ref(), 0, &mut out);
+                    self.verify_revision(source, &response, &mut out);
                     self.namespace.strip_watch_prefix(&mut response);
                     let (watches, endpoints) = (&mut self.watches, &self.endpoints);
                     watches.on_response(source, response, endpoints, &mut out);
@@ -230,18 +230,6 @@ impl Proxy {
         let (purpose, anonymous) = (RequestPurpose::Registration, Credentials::default());
         self.requests
             .send(purpose, anonymous, request, &self.endpoints, out);
-    }
-
-    /// Stores the header if its revision is the highest so far.
-    fn observe_header(&mut self, header: Option<&ResponseHeader>, out: &mut StepOutput<'_>) {
-        // A cluster restored from a snapshot has another ID and may have a lower revision.
-        if let Some(header) = header
-            && (header.revision >= self.header.revision
-                || header.cluster_id != self.header.cluster_id)
-        {
-            self.header = *header;
-            out.header = *header;
-        }
     }
 
     fn on_client(&mut self, event: Event, out: &mut StepOutput<'_>) {
@@ -358,6 +346,7 @@ impl Proxy {
             credentials,
             mut request,
             mut result,
+            revision,
         } = answer;
         if self.is_outdated_read(&request, &result) {
             if let Request::Range(range) = &mut request {
@@ -367,7 +356,12 @@ impl Proxy {
             return (self.requests).send(purpose, credentials, request, endpoints, out);
         }
         if let Ok(response) = &mut result {
-            self.observe_header(response_header(response), out);
+            let floor = if is_linearizable(&request) {
+                revision
+            } else {
+                0
+            };
+            self.observe_header(response_header(response), floor, out);
             self.invalidate_cache(&request, response);
             self.namespace.strip_prefix(response);
         }
@@ -450,6 +444,7 @@ impl Proxy {
                 self.cache.on_written(span, revision);
             }
             (Request::Txn(txn), Response::Txn(answer)) => self.cache.on_txn(txn, answer, revision),
+            (Request::LeaseRevoke(_), _) => self.cache.on_written(CacheSpan::ALL, revision),
             (_, _) => {}
         }
     }
@@ -649,24 +644,4 @@ fn chunk_range_request(chunk: &RangeChunk) -> RangeRequest {
         limit => limit.min(keys_max),
     };
     range
-}
-
-fn response_header(response: &Response) -> Option<&ResponseHeader> {
-    match response {
-        Response::Range(item) => item.header.as_ref(),
-        Response::Put(item) => item.header.as_ref(),
-        Response::DeleteRange(item) => item.header.as_ref(),
-        Response::Txn(item) => item.header.as_ref(),
-        Response::Compact(item) => item.header.as_ref(),
-        Response::LeaseGrant(item) => item.header.as_ref(),
-        Response::LeaseRevoke(item) => item.header.as_ref(),
-        Response::LeaseKeepAlive(item) => item.header.as_ref(),
-        Response::LeaseTimeToLive(item) => item.header.as_ref(),
-        // These responses are rare and their headers are not needed.
-        Response::EncodedRange(_)
-        | Response::RangeChunk(_)
-        | Response::EncodedTxn(_)
-        | Response::LeaseLeases(_)
-        | responses!(Cluster | Maintenance | Snapshot | Auth | Internal) => None,
-    }
 }

@@ -46,7 +46,7 @@ pub(super) enum RequestPurpose {
     Registration,
     /// Request for the addresses of the members.
     Sync,
-    /// Test whether a member responds after a client has cancelled its call.
+    /// Test whether a member responds after a client has cancelled its call, or of its revision.
     Probe,
 }
 
@@ -69,6 +69,7 @@ struct PendingRequest {
     endpoint: usize,
     since: Instant,
     attempts: usize,
+    revision: i64,
 }
 
 /// Completed request and its result.
@@ -78,6 +79,8 @@ pub(super) struct CompletedRequest {
     pub credentials: Credentials,
     pub request: Request,
     pub result: Result<Response, ApiError>,
+    /// Highest revision that the proxy had received when it sent the request.
+    pub revision: i64,
 }
 
 impl RequestPurpose {
@@ -126,6 +129,7 @@ impl PendingRequests {
             endpoint: endpoints.current(),
             since: out.now,
             attempts: 1,
+            revision: out.header.revision,
         };
         out.effects.push(pending.effect(self.last));
         self.open.insert(self.last, pending);
@@ -194,6 +198,7 @@ impl PendingRequests {
             credentials: pending.credentials,
             request: pending.request,
             result: outcome.map_err(UpstreamError::error),
+            revision: pending.revision,
         })
     }
 

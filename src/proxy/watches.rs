@@ -6,6 +6,8 @@
 //! Invariants: `next` is the first revision that a watch has not received. A watch receives no
 //! event below it. Only watches of clients that do not read have no source.
 
+mod endings;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
@@ -22,7 +24,7 @@ use fated_proto::etcdserverpb::{
 use prost::Message;
 
 use super::{
-    ProxyEffect, UpstreamError,
+    ProxyEffect,
     endpoints::Endpoints,
     grpc_proxy::StepOutput,
     sources::{WatchKey, WatchSource, WatchSources, WatchTopic},
@@ -377,6 +379,12 @@ impl ProxyWatches {
         self.resume_deferred(endpoints, out);
     }
 
+    /// Returns the credentials of a source, and a key that they may read.
+    pub fn readable_key(&mut self, id: StreamId) -> Option<(Credentials, bytes::Bytes)> {
+        let source = self.sources.get_mut(id)?;
+        Some((source.credentials.clone(), source.topic.key.clone()))
+    }
+
     fn on_merged(&mut self, stays: StreamId, ended: &WatchSource, out: &mut StepOutput<'_>) {
         let mut progress_streams = BTreeSet::new();
         for (stream, watch) in &ended.watches {
@@ -461,104 +469,6 @@ impl ProxyWatches {
                 };
                 out.stream(key.0, item);
             }
-        }
-    }
-
-    /// Processes the cancellation of a watch by a member.
-    fn on_canceled(
-        &mut self,
-        id: StreamId,
-        response: &WatchResponse,
-        endpoints: &Endpoints,
-        out: &mut StepOutput<'_>,
-    ) {
-        let Some(source) = self.sources.close(id, out) else {
-            return;
-        };
-        for (id, watch) in source.watches {
-            let stream = self
-                .streams
-                .get_mut(&id)
-                .expect("sources refer to open streams");
-            let found = stream
-                .watches
-                .get_mut(&watch)
-                .expect("sources refer to open watches");
-            if found.created_sent {
-                found.next = found.next.max(source.next);
-            }
-            // The compacted revision itself can still be read.
-            if response.compact_revision > 0 && found.next >= response.compact_revision {
-                // This watch needs none of the removed history, unlike others of its source.
-                found.source = None;
-                self.attach((id, watch), endpoints, out);
-                continue;
-            }
-            let found = stream
-                .watches
-                .remove(&watch)
-                .expect("the entry was found above");
-            if !found.created_sent {
-                stream.creating = None;
-                self.released.insert(id);
-            }
-            if !found.created_sent && response.compact_revision == 0 {
-                self.send(
-                    id,
-                    rejection(response.cancel_reason.clone(), &out.header),
-                    out,
-                );
-                continue;
-            }
-            if response.compact_revision > 0 {
-                stream.ended.insert(watch);
-            }
-            if !found.created_sent {
-                let created = WatchResponse {
-                    watch_id: watch.get(),
-                    created: true,
-                    ..empty_watch_response(&out.header)
-                };
-                self.send(id, created, out);
-            }
-            let canceled = WatchResponse {
-                watch_id: watch.get(),
-                created: false,
-                ..response.clone()
-            };
-            self.send(id, canceled, out);
-        }
-    }
-
-    /// Processes the end of a source's stream. If every member would return the same error, the
-    /// streams of the clients end.
-    pub fn on_end(
-        &mut self,
-        id: StreamId,
-        failure: UpstreamError,
-        endpoints: &mut Endpoints,
-        out: &mut StepOutput<'_>,
-    ) {
-        let Some(source) = self.sources.get_mut(id) else {
-            return;
-        };
-        let streams: BTreeSet<StreamId> = source.watches.iter().map(|key| key.0).collect();
-        let is_permanent = match failure {
-            UpstreamError::Said(error) if failure.is_credential_error() => Some(error),
-            UpstreamError::Unreachable | UpstreamError::Lost | UpstreamError::Said(_) => None,
-        };
-        self.sources.on_end(id, endpoints, out);
-        let all_failed = self.sources.failures(id) > endpoints.count()
-            && failure == UpstreamError::Said(ApiError::NoLeader);
-        for stream in streams {
-            let requires_leader = self.streams[&stream].credentials.require_leader;
-            let error = match is_permanent {
-                None if all_failed && requires_leader => ApiError::NoLeader,
-                None => continue,
-                Some(error) => error,
-            };
-            self.close(stream, out);
-            out.stream(stream, StreamItem::End(error));
         }
     }
 

@@ -132,6 +132,25 @@ fn a_namespace_limits_clients_to_its_prefix() {
     assert_eq!(inside.prefix("a", false).unwrap().kvs.len(), 1);
     inside.delete("other").unwrap();
     assert!(outside.get("other").unwrap().is_some());
+
+    let lease = inside.put_with_new_lease("leased", 600).id;
+    let cached = || inside.prefix("leased", true).unwrap().kvs.len();
+    assert_eq!(cached(), 1);
+    inside.revoke(lease).unwrap();
+    assert_eq!(cached(), 0);
+
+    // These commands would mix names with and without the prefix.
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", home.path().display());
+    outside.compact(3).unwrap();
+    for command in [
+        format!("snapshot backup --continuous {url}"),
+        format!("revert --prefix a --to-revision 2 --yes --backup-url {url}"),
+    ] {
+        let line = format!("--endpoints=127.0.0.1:{} {command}", proxy.port);
+        let (code, text) = crate::support::Tool::run(&Vec::from_iter(line.split(' ')));
+        assert!(code != 0 && text.contains("with --namespace"), "{text}");
+    }
 }
 
 /// Goal: clients that list the members get the proxies, and a proxy that has ended is removed.

@@ -197,6 +197,19 @@ pub(super) async fn status_and_build(
     Ok((response.into_inner(), build))
 }
 
+/// Rejects a proxy with a namespace, whose keys have other names than those in a backup.
+pub(super) async fn reject_namespace(client: &Client) -> Result<(), Failure> {
+    let response = client.call_with_metadata(StatusRequest {}).await?;
+    match response
+        .metadata()
+        .contains_key(crate::proxy::upstream::NAMESPACE_HEADER)
+    {
+        true => Err(Failure::error("the endpoint is a proxy with --namespace")
+            .with_advice("a backup has the full names of all keys, so connect to the members")),
+        false => Ok(()),
+    }
+}
+
 async fn status(
     context: &CommandContext,
     login: &Login,

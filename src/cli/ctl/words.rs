@@ -11,7 +11,7 @@ use crate::{failure::Failure, go};
 /// Splits a line into words. Quotes keep spaces, and Go's escapes apply within double quotes.
 pub fn split(line: &str) -> Result<Vec<Vec<u8>>, Failure> {
     let mut words = Vec::new();
-    let mut rest = line.trim_start();
+    let mut rest = line.trim_ascii_start();
     while let Some(first) = rest.chars().next() {
         let (word, remainder) = match first {
             '"' if has_closing_quote(rest) => unquote(rest).map_err(Failure::input)?,
@@ -21,16 +21,17 @@ pub fn split(line: &str) -> Result<Vec<Vec<u8>>, Failure> {
             }
             '"' | '\'' => {
                 // A quote without an end is ignored.
-                rest = rest[1..].trim_start();
+                rest = rest[1..].trim_ascii_start();
                 continue;
             }
             _ => {
-                let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
+                let end = rest.find(|it: char| it.is_ascii_whitespace());
+                let end = end.unwrap_or(rest.len());
                 (rest.as_bytes()[..end].to_vec(), &rest[end..])
             }
         };
         words.push(word);
-        rest = remainder.trim_start();
+        rest = remainder.trim_ascii_start();
     }
     Ok(words)
 }
@@ -156,6 +157,13 @@ pub fn comparison(line: &str) -> Result<Compare, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Goal: a key with such a space does not become a range.
+    #[test]
+    fn spaces_outside_of_ascii_belong_to_a_word() {
+        let words = split("del \u{3000}a\u{a0}z").unwrap();
+        assert_eq!(words, ["del", "\u{3000}a\u{a0}z"].map(str::as_bytes));
+    }
 
     #[test]
     fn lines_are_cut_at_spaces_outside_of_quotes() {

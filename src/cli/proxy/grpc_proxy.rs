@@ -248,7 +248,7 @@ impl GrpcProxyFlags {
         handle.logins().set_token_store(Arc::clone(&tokens));
         let (response_sender, responses) = unbounded_channel();
         let members = MemberPool::new(dialer, options, tokens, response_sender.clone());
-        let members = Arc::new(members);
+        let members = Arc::new(members.with_namespace(!self.namespace.is_empty()));
         for endpoint in &found {
             members.add(endpoint)?;
         }

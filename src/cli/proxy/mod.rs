@@ -6,7 +6,7 @@ mod host;
 mod listener_tls;
 pub(crate) mod recording;
 mod registration;
-mod upstream;
+pub(crate) mod upstream;
 
 use std::{env, ffi::OsStr, process::ExitCode};
 

@@ -39,6 +39,9 @@ use tonic::{
 use tonic_prost::ProstCodec;
 use tower::ServiceExt;
 
+/// Header of the forwarded responses of a proxy with a namespace.
+pub(crate) const NAMESPACE_HEADER: &str = "fated-namespace";
+
 /// Connections to all members, shared by all requests.
 pub(super) struct MemberPool {
     dialer: Dialer,
@@ -49,6 +52,7 @@ pub(super) struct MemberPool {
     current: AtomicUsize,
     /// Whether requests require a leader if their clients do. Otherwise only watches require one.
     has_client_leader_requirement: bool,
+    has_namespace: bool,
     events: UnboundedSender<ProxyEvent>,
 }
 
@@ -79,8 +83,15 @@ impl MemberPool {
             connections: Mutex::default(),
             current: AtomicUsize::new(0),
             has_client_leader_requirement: false,
+            has_namespace: false,
             events,
         }
+    }
+
+    /// Sets whether the proxy adds a prefix to keys. Forwarded calls cannot do that.
+    pub fn with_namespace(mut self, has_namespace: bool) -> Self {
+        self.has_namespace = has_namespace;
+        self
     }
 
     /// Makes calls and watches require a leader exactly if their clients do.
@@ -150,6 +161,11 @@ impl MemberPool {
 
 impl UpstreamMembers for MemberPool {
     fn forward(&self, request: HttpRequest<Body>) -> BoxFuture<'static, HttpResponse<Body>> {
+        let has_namespace = self.has_namespace;
+        if has_namespace && request.uri().path().starts_with("/fated.inspect.") {
+            let status = Status::unimplemented("a proxy with --namespace does not count prefixes");
+            return Box::pin(std::future::ready(status.into_http()));
+        }
         let mut members = self.in_failover_order();
         // A download has a connection of its own. If its client stalls, it would otherwise use up
         // the flow-control window that the calls of all clients share.
@@ -176,7 +192,13 @@ impl UpstreamMembers for MemberPool {
                         last_status = status::from_error(ApiError::NotLeader);
                         continue;
                     }
-                    Ok(response) => return response,
+                    Ok(mut response) => {
+                        if has_namespace {
+                            let value = http::HeaderValue::from_static("true");
+                            response.headers_mut().insert(NAMESPACE_HEADER, value);
+                        }
+                        return response;
+                    }
                     Err(error) => last_status = Status::from_error(error.into()),
                 }
                 // Only a request that the member has not received may go to the next member.

@@ -26,6 +26,50 @@ fn equal_watches_share_one_source() {
     assert_eq!(tried.proxy.sources(), 1);
 }
 
+/// Goal: after a restore with the same cluster id, no watch waits for the former revision.
+#[test]
+fn watches_ahead_of_a_restored_cluster_are_cancelled() {
+    for (current, sources) in [(23, 1), (2, 0)] {
+        let mut tried = TestProxy::new(settings());
+        let (first, _) = opened(&tried.watch(1, 0))[0];
+        tried.watch_event(first, created(23));
+        let stream = StreamId::new(1);
+        tried.step(vec![ProxyEvent::Client(Event::StreamClosed { stream })]);
+        let (source, _) = opened(&tried.watch(2, 0))[0];
+        let (ask, _, _) = sent_request(&tried.watch_event(source, created(2)));
+        let response = Response::Range(RangeResponse {
+            header: header(current),
+            ..RangeResponse::default()
+        });
+        let effects = format!("{:?}", tried.step(response_event(ask, response)));
+        assert_eq!(effects.contains("was set back"), sources == 0, "{effects}");
+        assert_eq!(tried.proxy.sources(), sources);
+        let effects = tried.watch(3, 0);
+        if let [(source, _)] = opened(&effects)[..] {
+            tried.watch_event(source, created(current));
+            let delivered = delivered(tried.watch_event(source, events(&[3])));
+            assert_eq!(delivered, [(3, vec![3])]);
+        }
+    }
+}
+
+#[test]
+fn a_token_that_has_expired_at_a_resumption_ends_the_stream() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 0))[0];
+    tried.watch_event(source, created(5));
+    let failure = UpstreamError::Lost;
+    tried.step(vec![ProxyEvent::Unwatched { source, failure }]);
+    let rejected = WatchResponse {
+        canceled: true,
+        cancel_reason: format!("desc = {}", ApiError::InvalidAuthToken.text()),
+        ..created(5)
+    };
+    let effects = format!("{:?}", tried.watch_event(source, rejected));
+    assert!(effects.contains("End(Stopped)") && !effects.contains("canceled: true"));
+    assert_eq!(tried.proxy.sources(), 0);
+}
+
 /// Goal: a burst of progress requests reaches each source twice, and its last one is answered.
 #[test]
 fn a_burst_of_progress_requests_is_merged() {

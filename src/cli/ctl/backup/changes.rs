@@ -26,7 +26,10 @@ use prost::Message;
 use tonic::Status;
 
 use crate::{
-    ctl::resumable_watch::{ResumableWatch, cancel_reason},
+    ctl::{
+        endpoint::reject_namespace,
+        resumable_watch::{ResumableWatch, cancel_reason},
+    },
     failure::Failure,
 };
 
@@ -68,6 +71,7 @@ impl ChangeFeed {
     /// Starts the journal at the current revision.
     pub async fn start(client: &Client, journal: &Journal) -> Result<Self, Failure> {
         let header = current_header(client).await?;
+        reject_namespace(client).await?;
         let mut feed = Self {
             client: client.clone(),
             writer: journal.writer(Clock::wall),

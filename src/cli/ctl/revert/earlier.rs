@@ -134,6 +134,7 @@ impl RangeReader<'_> {
         key: &KeyFlag,
         moment: &MomentFlags,
     ) -> Result<(Pairs, i64), Failure> {
+        crate::ctl::endpoint::reject_namespace(self.client).await?;
         let backup = key.open(url).map_err(Failure::error)?;
         let catalog = Catalog::load(&backup, moment.timeline).await;
         let mut catalog = catalog.map_err(Failure::error)?;

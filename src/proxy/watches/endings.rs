@@ -1,0 +1,159 @@
+//! Handles sources that a member has cancelled, whose stream has ended, or whose history is gone.
+
+use std::collections::BTreeSet;
+
+use fated_core::kernel::{ApiError, StreamId, StreamItem};
+use fated_proto::etcdserverpb::WatchResponse;
+
+use super::{ProxyWatches, empty_watch_response, rejection};
+use crate::{UpstreamError, endpoints::Endpoints, grpc_proxy::StepOutput, sources::WatchKey};
+
+/// Reason for the cancellation of a watch after the revision of the cluster has decreased.
+const SETBACK_REASON: &str = "the cluster was set back to an earlier revision; read the keys again";
+
+impl ProxyWatches {
+    /// Processes the cancellation of a watch by a member.
+    pub(super) fn on_canceled(
+        &mut self,
+        id: StreamId,
+        response: &WatchResponse,
+        endpoints: &Endpoints,
+        out: &mut StepOutput<'_>,
+    ) {
+        self.end_streams_with_expired_token(id, response, out);
+        let Some(source) = self.sources.close(id, out) else {
+            return;
+        };
+        for (id, watch) in source.watches {
+            let stream = self
+                .streams
+                .get_mut(&id)
+                .expect("sources refer to open streams");
+            let found = stream
+                .watches
+                .get_mut(&watch)
+                .expect("sources refer to open watches");
+            if found.created_sent {
+                found.next = found.next.max(source.next);
+            }
+            // The compacted revision itself can still be read.
+            if response.compact_revision > 0 && found.next >= response.compact_revision {
+                // This watch needs none of the removed history, unlike others of its source.
+                found.source = None;
+                self.attach((id, watch), endpoints, out);
+                continue;
+            }
+            let found = stream
+                .watches
+                .remove(&watch)
+                .expect("the entry was found above");
+            if !found.created_sent {
+                stream.creating = None;
+                self.released.insert(id);
+            }
+            if !found.created_sent && response.compact_revision == 0 {
+                self.send(
+                    id,
+                    rejection(response.cancel_reason.clone(), &out.header),
+                    out,
+                );
+                continue;
+            }
+            if response.compact_revision > 0 {
+                stream.ended.insert(watch);
+            }
+            if !found.created_sent {
+                let created = WatchResponse {
+                    watch_id: watch.get(),
+                    created: true,
+                    ..empty_watch_response(&out.header)
+                };
+                self.send(id, created, out);
+            }
+            let canceled = WatchResponse {
+                watch_id: watch.get(),
+                created: false,
+                ..response.clone()
+            };
+            self.send(id, canceled, out);
+        }
+    }
+
+    /// Processes the end of a source's stream. If every member would return the same error, the
+    /// streams of the clients end.
+    pub fn on_end(
+        &mut self,
+        id: StreamId,
+        failure: UpstreamError,
+        endpoints: &mut Endpoints,
+        out: &mut StepOutput<'_>,
+    ) {
+        let Some(source) = self.sources.get_mut(id) else {
+            return;
+        };
+        let streams: BTreeSet<StreamId> = source.watches.iter().map(|key| key.0).collect();
+        let is_permanent = match failure {
+            UpstreamError::Said(error) if failure.is_credential_error() => Some(error),
+            UpstreamError::Unreachable | UpstreamError::Lost | UpstreamError::Said(_) => None,
+        };
+        self.sources.on_end(id, endpoints, out);
+        let all_failed = self.sources.failures(id) > endpoints.count()
+            && failure == UpstreamError::Said(ApiError::NoLeader);
+        for stream in streams {
+            let requires_leader = self.streams[&stream].credentials.require_leader;
+            let error = match is_permanent {
+                None if all_failed && requires_leader => ApiError::NoLeader,
+                None => continue,
+                Some(error) => error,
+            };
+            self.close(stream, out);
+            out.stream(stream, StreamItem::End(error));
+        }
+    }
+
+    /// Ends the streams of running watches if a member has rejected their token at a resumption.
+    /// Their clients then log in and resume, as they do after the loss of a member.
+    fn end_streams_with_expired_token(
+        &mut self,
+        id: StreamId,
+        response: &WatchResponse,
+        out: &mut StepOutput<'_>,
+    ) {
+        let errors = [ApiError::InvalidAuthToken, ApiError::AuthOldRevision];
+        let is_expired = errors
+            .iter()
+            .any(|it| response.cancel_reason.ends_with(it.text()));
+        let Some(source) = self.sources.get_mut(id).filter(|_| is_expired) else {
+            return;
+        };
+        let is_running = |key: &&WatchKey| self.streams[&key.0].watches[&key.1].created_sent;
+        let running = source.watches.iter().filter(is_running);
+        for stream in BTreeSet::from_iter(running.map(|key| key.0)) {
+            self.close(stream, out);
+            out.stream(stream, StreamItem::End(ApiError::Stopped));
+        }
+    }
+
+    /// Cancels the sources whose watches would skip events, because the cluster was set back to the
+    /// revision of `out.header`.
+    pub fn on_setback(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
+        let is_ahead = |next: i64| next > out.header.revision + 1;
+        let watches = self.streams.values().flat_map(|it| it.watches.values());
+        let mut ahead = BTreeSet::new();
+        for watch in watches {
+            let source = watch
+                .source
+                .map(|id| (id, self.sources.at(id).next.max(watch.next)));
+            ahead.extend(source.filter(|(_, next)| is_ahead(*next)).map(|(id, _)| id));
+        }
+        let response = WatchResponse {
+            canceled: true,
+            cancel_reason: SETBACK_REASON.to_owned(),
+            ..empty_watch_response(&out.header)
+        };
+        for id in ahead {
+            self.on_canceled(id, &response, endpoints, out);
+        }
+        self.resume_deferred(endpoints, out);
+    }
+}
