@@ -22,6 +22,7 @@ mod limits;
 mod load;
 mod machines;
 mod members;
+mod mistakes;
 mod pause;
 mod probes;
 mod proxied;

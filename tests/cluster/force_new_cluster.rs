@@ -67,4 +67,8 @@ fn the_last_member_can_start_a_new_cluster() {
     let line = "the member has been permanently removed from the cluster";
     beside.wait_log(line, TIMEOUT);
     assert_voters(&cluster, 3);
+    // It could otherwise form a quorum with the third member while the new cluster is away.
+    cluster.kill_all();
+    beside.spawn();
+    assert!(beside.wait_exit(TIMEOUT).success());
 }

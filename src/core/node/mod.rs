@@ -49,6 +49,8 @@ use std::{collections::BTreeSet, mem};
 
 pub use crate::apply::InitialMember;
 pub use config::{DefragmentRules, NodeConfig};
+#[doc(hidden)]
+pub use peers::OUTDATED_PREFIX;
 
 use self::{
     advisories::Advisories,
@@ -194,6 +196,8 @@ impl<B: Backend> Node<B> {
                 }
             }
         }
+        let cluster = self.applier.machine().cluster();
+        (self.peers).halt_if_outdated(cluster, self.frontend.is_published(), &mut cx);
         self.check_advisories(&mut cx);
         match effects.is_empty() {
             true => mem::swap(effects, &mut outbox.effects),

@@ -22,7 +22,7 @@ use std::{
 
 use bytes::Bytes;
 
-pub use self::clocks::ClockDrift;
+pub use self::{clocks::ClockDrift, histories::OUTDATED_PREFIX};
 use fated_proto::fated::peer::{
     PeerCall, PeerMessage, Removed, StateHash, peer_call, peer_message::Body,
 };

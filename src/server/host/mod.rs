@@ -26,7 +26,7 @@ pub(crate) mod threads;
 mod time_slice;
 pub(crate) mod timed_node;
 mod timer;
-mod wire;
+pub(crate) mod wire;
 
 // Only for the other packages of this workspace.
 #[doc(hidden)]

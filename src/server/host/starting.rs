@@ -2,7 +2,9 @@
 //!
 //! A supervisor can restart a crashed leader before the followers have dialed it. Their dials are
 //! not refused then, so the reply "starting" is their evidence that the earlier process has ended.
-//! All other connections, such as inquiries, are held and served once the member runs.
+//! All other connections, such as inquiries, are held and served once the member runs. Only a
+//! process with `--force-new-cluster` also replies to inquiries, so that two of them detect each
+//! other.
 //!
 //! Invariant: only the holder of the data directory's lock sends this reply.
 
@@ -10,10 +12,9 @@ use std::{
     future::pending,
     io::{self, Cursor},
     thread,
-    time::Duration,
 };
 
-use fated_core::host::wire::HANDSHAKE_BYTES;
+use fated_core::{host::wire::HANDSHAKE_BYTES, node::NodeConfig};
 use futures_util::future::join_all;
 use tokio::{
     io::AsyncReadExt,
@@ -48,7 +49,7 @@ impl HeldConnections {
 pub(crate) fn reply_during<T>(
     runtime: &Runtime,
     listeners: &mut Vec<PeerListener>,
-    election: Duration,
+    node: &NodeConfig,
     lock: DirLock,
     boot: impl FnOnce(DirLock) -> T,
 ) -> io::Result<T> {
@@ -58,7 +59,7 @@ pub(crate) fn reply_during<T>(
         let (_sender, mut booting) = watch::channel(());
         let loops = listeners
             .iter_mut()
-            .map(|listener| accept(listener, election, &held, booting.clone()));
+            .map(|listener| accept(listener, node, &held, booting.clone()));
         let loops = join_all(loops);
         let replies = async move {
             tokio::select! {
@@ -77,10 +78,11 @@ pub(crate) fn reply_during<T>(
 /// Accepts connections while there is room to hold them.
 async fn accept(
     listener: &mut PeerListener,
-    election: Duration,
+    node: &NodeConfig,
     held: &mpsc::Sender<(PeerSocket, String)>,
     booting: watch::Receiver<()>,
 ) {
+    let (election, is_forced) = (node.election, node.force_new_cluster);
     let timeouts = LinkTimeouts::from_election(election);
     while let Ok(slot) = held.clone().reserve_owned().await {
         let Ok((mut socket, from)) = listener.accept(timeouts).await else {
@@ -93,7 +95,7 @@ async fn accept(
             let mut handshake = (&mut socket.reader).take(HANDSHAKE_BYTES as u64);
             // The running member reports an incomplete handshake.
             let _ = timeout(election, handshake.read_to_end(&mut bytes)).await;
-            if booting.has_changed().is_ok() && is_from_member(&bytes) {
+            if booting.has_changed().is_ok() && needs_reply(&bytes, is_forced) {
                 // The member may have closed the connection.
                 let _ = wire::write_starting(&mut socket.writer).await;
             } else if !bytes.is_empty() {
@@ -104,7 +106,9 @@ async fn accept(
     }
 }
 
-fn is_from_member(bytes: &[u8]) -> bool {
-    let decoded = bytes.first_chunk().map(Handshake::decode);
-    matches!(decoded, Some(Ok(DecodedHandshake::Handshake(remote))) if remote != Handshake::INQUIRY)
+fn needs_reply(bytes: &[u8], is_forced: bool) -> bool {
+    match bytes.first_chunk().map(Handshake::decode) {
+        Some(Ok(DecodedHandshake::Handshake(remote))) => is_forced || remote != Handshake::INQUIRY,
+        Some(Ok(DecodedHandshake::OtherVersion) | Err(_)) | None => false,
+    }
 }

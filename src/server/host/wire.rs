@@ -51,7 +51,7 @@ async fn read_handshake_bytes<R: AsyncRead + Unpin>(
 }
 
 /// Encodes the reply of a booting process. Its ids are zero, because it has not read them yet.
-fn starting_reply() -> [u8; HANDSHAKE_BYTES] {
+pub(crate) fn starting_reply() -> [u8; HANDSHAKE_BYTES] {
     let mut bytes = Handshake::INQUIRY.encode();
     bytes[12..16].copy_from_slice(&VERDICT_STARTING.to_le_bytes());
     let crc = crc32fast::hash(&bytes[..40]);

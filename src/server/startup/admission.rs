@@ -78,27 +78,29 @@ pub fn place_initial(
     (cluster, member): (ClusterId, MemberId),
     may_return: bool,
 ) -> Result<Option<Placement<'_>>, StartRefusal> {
-    for running in reports {
-        let is_expected = running.expects(member);
-        if running.cluster != cluster {
-            // Member ids do not depend on the cluster id. A member that has run in the other
-            // cluster may start, because the new cluster replaces that one.
-            if is_expected {
-                return Err(StartRefusal::OtherCluster {
-                    running: running.cluster,
-                    configured: cluster,
-                });
-            }
-        } else if running.has_run(member) {
-            let placement = may_return.then_some(Placement { running, member });
-            return placement
-                .map(Some)
-                .ok_or(StartRefusal::Bootstrapped(member));
-        } else if !is_expected {
+    let place = |running| {
+        let placement = may_return.then_some(Some(Placement { running, member }));
+        placement.ok_or(StartRefusal::Bootstrapped(member))
+    };
+    let (own, others): (Vec<_>, Vec<_>) = reports.iter().partition(|it| it.cluster == cluster);
+    for running in own {
+        if running.has_run(member) {
+            return place(running);
+        } else if !running.expects(member) {
             return Err(StartRefusal::Removed(member));
         }
     }
-    Ok(None)
+    // A restored or grown cluster has another id than the flags define, but the same member ids.
+    if let Some(running) = others.iter().find(|running| running.has_run(member)) {
+        return place(running);
+    }
+    match others.iter().find(|running| running.expects(member)) {
+        Some(running) => Err(StartRefusal::OtherCluster {
+            running: running.cluster,
+            configured: cluster,
+        }),
+        None => Ok(None),
+    }
 }
 
 /// Decides the start of the member `name`, which was added to a running cluster.

@@ -24,6 +24,7 @@ use super::{
     admission::{self, JoiningMember, Placement, RunningCluster, StartRefusal},
     api_layer, bootstrap,
     cluster_info::{self, PeerAccess},
+    duplicates,
     identity::{MemberIdentity, check_log_owner},
     join, repair,
     resolve::PeerUrlResolver,
@@ -44,11 +45,11 @@ use crate::{
 };
 
 /// Timeout for requests to the members of a running cluster, which may be busy.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of an initial member for requests to members that may have founded the cluster before.
 /// Initial members that start together do not respond to each other, so each of them waits this
 /// long.
-const INITIAL_TIMEOUT: Duration = Duration::from_millis(200);
+pub(super) const INITIAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A node with the resources that it needs.
 pub struct NodeResources {
@@ -107,6 +108,7 @@ pub(super) fn boot_locked(
             sync_path(directory)?;
         }
     }
+    duplicates::reject_recorded(&config.data_dir, log)?;
     let mut identity = repair::repairable_identity(config);
     let mut remains = match &mut identity {
         Some(identity) => repair::discard_if_marked(config, identity, &wal, access, log)?,
@@ -119,7 +121,9 @@ pub(super) fn boot_locked(
     }
     let is_empty =
         |stored: &RecoveredLog| stored.first == EntryId::ZERO && stored.entries.is_empty();
-    let has_data = !recovered.as_ref().is_none_or(is_empty) || has_members(&store)?;
+    // A restored store has members. That of a member that awaits its first snapshot has none.
+    let cluster = Cluster::load(&View::new(store.clone())?)?;
+    let has_data = !recovered.as_ref().is_none_or(is_empty) || cluster.members().next().is_some();
     match (&recovered, &identity) {
         (None, _) if has_data && MemberIdentity::load(&config.data_dir).is_some() => {
             let text = "the data directory holds a store but no log";
@@ -136,9 +140,12 @@ pub(super) fn boot_locked(
             remains = has_run.then(Default::default);
         }
     }
-    if config.node.force_new_cluster && recovered.is_some() {
-        reject_running_peers(&store, access, &node_config)?;
-        log.warn("forcing restart member", &ids(&node_config));
+    if recovered.is_some() {
+        duplicates::reject_copy(config, &cluster, &node_config, access)?;
+        duplicates::check_force(&config.data_dir, &cluster, &node_config, access)?;
+        if config.node.force_new_cluster {
+            log.warn("forcing restart member", &ids(&node_config));
+        }
     }
     let io_queues = storage::io_queues(&wal, &store, metrics);
     let io_queues = match failpoint::ENABLED {
@@ -221,7 +228,7 @@ fn start_without_data(
         }
     };
     if has_run {
-        reject_duplicate(node, access)?;
+        duplicates::reject_duplicate(node, access)?;
     }
     Ok(has_run)
 }
@@ -275,13 +282,6 @@ fn resume_identity(identity: &MemberIdentity, takes_ids: bool, node: &mut NodeCo
         peer_urls: urls.clone(),
     });
     node.initial_members = voters.collect();
-}
-
-/// Returns true if the store contains members. After a restore from a backup, it does. If the
-/// member joined and was stopped before its first snapshot arrived, it does not.
-fn has_members(store: &Store) -> Result<bool, Fault> {
-    let cluster = Cluster::load(&View::new(store.clone())?)?;
-    Ok(cluster.members().next().is_some())
 }
 
 /// Defragments the store if that frees at least `--bootstrap-defrag-threshold-megabytes`.
@@ -485,48 +485,6 @@ fn ids(node: &NodeConfig) -> [(&'static str, Value); 2] {
         ("cluster-id", json!(format!("{:x}", node.cluster.get()))),
         ("local-member-id", json!(format!("{:x}", node.member.get()))),
     ]
-}
-
-/// Rejects the id of a member that still runs. Two processes with one id could both vote.
-fn reject_duplicate(node: &NodeConfig, access: PeerAccess<'_>) -> Result<(), Fault> {
-    let own = node
-        .initial_members
-        .iter()
-        .filter(|own| own.id == node.member);
-    let urls: Vec<String> = own.flat_map(|own| own.peer_urls.clone()).collect();
-    match cluster_info::fetch(&urls, access, INITIAL_TIMEOUT) {
-        Ok(_) => Err(Fault::State(format!(
-            "member {:x} has already been bootstrapped, and runs at {}; give this process its own \
-             --name and --initial-advertise-peer-urls",
-            node.member.get(),
-            urls.join(",")
-        ))),
-        Err(_) => Ok(()),
-    }
-}
-
-/// Rejects `--force-new-cluster` while another member runs. Both would continue as separate
-/// clusters with diverging data.
-fn reject_running_peers(
-    store: &Store,
-    access: PeerAccess<'_>,
-    node: &NodeConfig,
-) -> Result<(), Fault> {
-    let view = View::new(store.clone())?;
-    let cluster = Cluster::load(&view)?;
-    for other in cluster.members().filter(|other| other.id != node.member) {
-        if let Ok(reports) = cluster_info::fetch(&other.peer_urls, access, JOIN_TIMEOUT)
-            && reports[0].cluster == node.cluster
-        {
-            return Err(Fault::State(format!(
-                "--force-new-cluster: member {:x} at {} still runs; if the cluster can be saved, \
-                 remove the flag, otherwise stop that member permanently first",
-                other.id.get(),
-                other.peer_urls.join(",")
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Requests the addresses of the other members, for a member that has an id but no state yet.

@@ -18,6 +18,7 @@ use fated_core::{
     host::wire::{
         DecodedHandshake, FrameHeader, HANDSHAKE_BYTES, HEADER_BYTES, Handshake, HandshakeVerdict,
     },
+    kernel::MemberId,
     membership::Member,
 };
 use fated_net::Dialer;
@@ -26,11 +27,17 @@ use fated_tls::Tls;
 use prost::Message;
 
 use super::admission::RunningCluster;
-use crate::host::socket::{NO_TLS_ERROR, PeerAddress, SocketTarget};
+use crate::host::{
+    socket::{NO_TLS_ERROR, PeerAddress, SocketTarget},
+    wire::starting_reply,
+};
 
 /// Minimum timeout for members with TLS. They perform a handshake first, and may look up the name
 /// of the client.
 const SECURE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// Reason for the missing report of a process that rejects inquiries during its boot.
+pub(super) const IS_FORCED: &str = "the member is starting with --force-new-cluster";
 
 /// Settings for connections to other members before this one runs.
 #[derive(Clone, Copy, Default, Debug)]
@@ -50,12 +57,12 @@ pub(crate) fn fetch(
 ) -> Result<Vec<RunningCluster>, String> {
     let responses: Vec<Result<RunningCluster, String>> = thread::scope(|scope| {
         let threads = urls.iter();
-        let threads =
-            threads.map(|url| scope.spawn(move || fetch_cluster_info(url, access, timeout)));
+        let threads = threads.map(|url| scope.spawn(move || inquire(url, access, timeout)));
         let threads: Vec<_> = threads.collect();
         let responses = threads.into_iter().zip(urls);
         let responses = responses.map(|(thread, url)| {
             let response = thread.join().expect("the request thread does not panic");
+            let response = response.map(|(running, _)| running);
             response.map_err(|reason| format!("{url}: {reason}"))
         });
         responses.collect()
@@ -73,11 +80,11 @@ pub(crate) fn fetch(
     }
 }
 
-fn fetch_cluster_info(
-    url: &str,
-    access: PeerAccess<'_>,
-    timeout: Duration,
-) -> Result<RunningCluster, String> {
+/// The report of a member with its id, or the reason why there is none.
+type InquiryResult = Result<(RunningCluster, MemberId), String>;
+
+/// Sends a request to one URL.
+pub(super) fn inquire(url: &str, access: PeerAccess<'_>, timeout: Duration) -> InquiryResult {
     let address = PeerAddress::parse(url);
     let address = address.ok_or("only http(s)://host:port and unix(s)://path are supported")?;
     let (tls, timeout) = match address.is_secure {
@@ -112,19 +119,20 @@ fn exchange_with_optional_tls<S: Read + Write>(
     stream: S,
     host: &str,
     tls: Option<&Tls>,
-) -> Result<Result<RunningCluster, String>, std::io::Error> {
+) -> Result<InquiryResult, std::io::Error> {
     match tls {
         Some(tls) => exchange(tls.connect_blocking(stream, host)?),
         None => exchange(stream),
     }
 }
 
-fn exchange<S: Read + Write>(
-    mut stream: S,
-) -> Result<Result<RunningCluster, String>, std::io::Error> {
+fn exchange<S: Read + Write>(mut stream: S) -> Result<InquiryResult, std::io::Error> {
     stream.write_all(&Handshake::INQUIRY.encode())?;
     let mut handshake = [0; HANDSHAKE_BYTES];
     stream.read_exact(&mut handshake)?;
+    if handshake == starting_reply() {
+        return Ok(Err(IS_FORCED.to_owned()));
+    }
     let response = match Handshake::decode(&handshake) {
         Ok(DecodedHandshake::Handshake(response))
             if response.verdict == HandshakeVerdict::Accepted =>
@@ -156,9 +164,7 @@ fn exchange<S: Read + Write>(
         if members.is_empty() {
             return Err("the member is still joining and has no member list".to_owned());
         }
-        Ok(RunningCluster {
-            cluster: response.cluster,
-            members,
-        })
+        let cluster = response.cluster;
+        Ok((RunningCluster { cluster, members }, response.sender))
     }))
 }

@@ -25,7 +25,7 @@ use super::{
     backup::MemberBackup,
     boot::{self, NodeResources},
     custom_loop::MemberParts,
-    data_dir,
+    data_dir, duplicates,
     identity::{self, MemberIdentity},
     listen, repair, reporting,
     scrub::{Scrub, ScrubTarget, register_repairs},
@@ -68,7 +68,11 @@ pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Res
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start the runtime: {error}"))?;
-    match serve(config, pending, log, lifecycle, &runtime).unwrap_or_else(|fault| fault) {
+    let halted = serve(config, pending, log, lifecycle, &runtime);
+    if let Ok(fault) = &halted {
+        duplicates::record_fault(&config.data_dir, fault, log);
+    }
+    match halted.unwrap_or_else(|fault| fault) {
         fault if fault.is_damage() => Err(repair::quarantine(config, &fault, true, log)),
         Fault::Stopped => {
             log.info("closed the server", &[]);
@@ -143,8 +147,7 @@ fn serve(
     let lock = boot::lock_data_dir(config)?;
     // Runs outside of the runtime because it blocks on disks and other members.
     let boot = |lock| boot::boot_locked(lock, config, &secured, source, log, &metrics);
-    let election = config.node.election;
-    let booted = starting::reply_during(runtime, &mut listeners.peers, election, lock, boot);
+    let booted = starting::reply_during(runtime, &mut listeners.peers, &config.node, lock, boot);
     let booted = booted.map_err(|error| thread_error("the thread for peers", &error))??;
     let measured = (registry, metrics);
     runtime.block_on(run_member(

@@ -71,18 +71,18 @@ fn a_booting_process_counts_as_absent() {
 #[test]
 fn an_inquiry_waits_for_the_end_of_the_boot() {
     let mut cluster = Cluster::builder(2).flag(SLOW_ELECTIONS).start();
+    let header = cluster.members[0].client().status().unwrap().header;
     for member in &mut cluster.members {
         assert!(member.terminate(TIMEOUT).success());
     }
-    // With this flag, the boot waits briefly for a reply of the other member.
-    let member = &mut cluster.members[0];
-    member.plan_mut().flags.push("--force-new-cluster".into());
-    let _silent = TcpListener::bind(("127.0.0.1", cluster.members[1].plan().peer_port)).unwrap();
+    // Without data, the boot waits briefly for a reply of the other member.
+    std::fs::remove_dir_all(&cluster.members[0].plan().data_dir).unwrap();
+    let silent = TcpListener::bind(("127.0.0.1", cluster.members[1].plan().peer_port)).unwrap();
     cluster.members[0].spawn();
+    let _held = silent.accept().unwrap();
     let inquiry = send_handshake(&cluster.members[0], Handshake::INQUIRY);
     let Ok(DecodedHandshake::Handshake(reply)) = Handshake::decode(&read_reply(inquiry)) else {
         panic!("the inquiry was rejected");
     };
-    let header = cluster.members[0].client().status().unwrap().header;
     assert_eq!(reply.cluster.get(), header.unwrap().cluster_id);
 }

@@ -7,6 +7,9 @@
 //! A cluster that an earlier version has founded has no id. Its member is foreign to a history with
 //! an id if that lacks the publication of the member.
 //!
+//! The only voter of a cluster needs no reports of others before it serves. If it has started from
+//! an empty or old directory after the cluster had grown, only a ping of a later member shows that.
+//!
 //! Invariant: apart from pings and pongs, no message is sent to or accepted from a foreign member.
 
 use std::collections::BTreeSet;
@@ -17,10 +20,13 @@ use super::{Peers, log};
 use crate::{
     apply::StateMachine,
     backend::Backend,
-    kernel::{Context, MemberId, effect::LogLevel},
+    kernel::{Context, Effect, Fault, MemberId, effect::LogLevel},
+    membership::Cluster,
     node::mail::Mail,
 };
 
+/// Start of the text of the fault of a single voter whose cluster has continued without it.
+pub const OUTDATED_PREFIX: &str = "the data of this member are outdated";
 /// Value of `Ping::history` while the state of the sender lacks its own publication.
 const NOT_PUBLISHED: u64 = 0;
 /// Value of `Ping::history` for a history without an id. All ids are greater.
@@ -34,6 +40,8 @@ pub(super) struct Histories {
     /// Members whose publication is in the state of this member.
     pub published: BTreeSet<MemberId>,
     pub foreign: BTreeSet<MemberId>,
+    /// Sender of a ping of this step that is no peer, and has the publication of this member.
+    unlisted: Option<MemberId>,
 }
 
 impl Histories {
@@ -59,6 +67,32 @@ impl Peers {
         };
     }
 
+    /// Halts the only voter if a member that it has never added belongs to its cluster.
+    /// `is_published` shows that the state has all entries of its log.
+    pub(crate) fn halt_if_outdated(
+        &mut self,
+        cluster: &Cluster,
+        is_published: bool,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let Some(other) = self.histories.unlisted.take().filter(|_| is_published) else {
+            return;
+        };
+        let mut voters = cluster.members().filter(|member| !member.learner);
+        // `--force-new-cluster` removes only the members in the state, so others may remain.
+        if voters.all(|voter| voter.id == self.member)
+            && cluster.removed().next().is_none()
+            && cluster.get(other).is_none()
+        {
+            cx.emit(Effect::Halt(Fault::State(format!(
+                "{OUTDATED_PREFIX}: it is their only voter, but member {:x} has joined its cluster \
+                 since. It has started from an empty or old directory, and the cluster lacks its \
+                 writes since then. Empty the directory, and start this member with --join",
+                other.get()
+            ))));
+        }
+    }
+
     /// Compares the history in a ping with that of this member. Returns true if they differ.
     pub(super) fn check_history(
         &mut self,
@@ -66,6 +100,9 @@ impl Peers {
         ping: &Ping,
         cx: &mut Context<'_, Mail>,
     ) -> bool {
+        if ping.has_seen_receiver && !self.peers.contains_key(&from) {
+            self.histories.unlisted = Some(from);
+        }
         if !self.histories.is_foreign(from, ping) {
             self.histories.foreign.remove(&from);
             return false;

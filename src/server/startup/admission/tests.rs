@@ -61,7 +61,10 @@ fn an_initial_member_founds_only_if_no_report_objects() {
     };
     let refusal = start(&[restored(expected())], true).unwrap_err();
     assert!(refusal.to_string().starts_with("cluster ID mismatch"));
-    assert_eq!(start(&[restored(report(Some((2, "b"))))], true), Ok(None));
+    for reports in orders(expected(), restored(report(Some((2, "b"))))) {
+        assert_eq!(start(&reports, true), Ok(Some((2, true))));
+    }
+    assert_eq!(start(&[restored(report(None))], true), Ok(None));
 }
 
 #[test]

@@ -1,0 +1,153 @@
+//! Rejects a start that would give two processes one member id, or two clusters one cluster id.
+//!
+//! Other processes show this in their replies to inquiries. Earlier runs leave files in `member`:
+//!
+//! | file | content |
+//! | --- | --- |
+//! | `FORCED` | ids of the members at the last start, which had `--force-new-cluster` |
+//! | `REMOVED` | nothing; the cluster has removed this member |
+//! | `OUTDATED` | the reason why the cluster has continued without these data |
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use fated_core::{
+    kernel::Fault,
+    membership::Cluster,
+    node::{NodeConfig, OUTDATED_PREFIX},
+};
+use fated_lmdb::disk_error;
+use serde_json::json;
+
+use super::{
+    boot::{INITIAL_TIMEOUT, JOIN_TIMEOUT},
+    cluster_info::{self, IS_FORCED, PeerAccess},
+    identity::replace_file,
+};
+use crate::{config::ServerConfig, host::log::Log};
+
+const FORCED: &str = "FORCED";
+const REMOVED: &str = "REMOVED";
+const OUTDATED: &str = "OUTDATED";
+
+fn marker(data_dir: &Path, name: &str) -> PathBuf {
+    data_dir.join("member").join(name)
+}
+
+/// Records a fault after which this member must not serve again. Its data do not show the fault,
+/// so it would accept writes while the rest of its cluster is unreachable.
+pub(super) fn record_fault(data_dir: &Path, fault: &Fault, log: &Log) {
+    let (name, text) = match fault {
+        Fault::Removed => (REMOVED, ""),
+        Fault::State(text) if text.starts_with(OUTDATED_PREFIX) => (OUTDATED, text.as_str()),
+        Fault::Disk(_) | Fault::Log(_) | Fault::State(_) | Fault::Stopped => return,
+    };
+    if let Err(error) = replace_file(&marker(data_dir, name), text) {
+        let message = "cannot record that this member must not start again";
+        log.warn(message, &[("error", json!(error.to_string()))]);
+    }
+}
+
+/// Returns the fault that [`record_fault`] has recorded.
+pub(super) fn reject_recorded(data_dir: &Path, log: &Log) -> Result<(), Fault> {
+    let removed = marker(data_dir, REMOVED);
+    if removed.exists() {
+        let message = "an earlier run was notified of its removal; to undo a mistaken \
+                       --force-new-cluster, stop the forced member and delete this file";
+        log.warn(message, &[("path", json!(removed))]);
+        return Err(Fault::Removed);
+    }
+    let outdated = marker(data_dir, OUTDATED);
+    match fs::read_to_string(&outdated) {
+        Ok(text) => Err(Fault::State(format!(
+            "an earlier run found that {text}. If its data are the ones to keep, stop the other \
+             members permanently and delete {}",
+            outdated.display()
+        ))),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Rejects a member without data whose id belongs to a process that still runs. Both could vote.
+pub(super) fn reject_duplicate(node: &NodeConfig, access: PeerAccess<'_>) -> Result<(), Fault> {
+    let own = node
+        .initial_members
+        .iter()
+        .filter(|own| own.id == node.member);
+    let urls: Vec<String> = own.flat_map(|own| own.peer_urls.clone()).collect();
+    match cluster_info::fetch(&urls, access, INITIAL_TIMEOUT) {
+        Ok(_) => Err(Fault::State(format!(
+            "member {:x} has already been bootstrapped, and runs at {}; give this process its own \
+             --name and --initial-advertise-peer-urls",
+            node.member.get(),
+            urls.join(",")
+        ))),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Rejects a copy of the directory of a member that still runs at its own peer URLs.
+pub(super) fn reject_copy(
+    config: &ServerConfig,
+    cluster: &Cluster,
+    node: &NodeConfig,
+    access: PeerAccess<'_>,
+) -> Result<(), Fault> {
+    let advertised = Vec::from_iter(config.advertise_peer.iter().map(ToString::to_string));
+    let stored = cluster.get(node.member).map(|own| &own.peer_urls);
+    let mut former = stored.into_iter().flatten();
+    let runs_there = |url: &&String| {
+        !advertised.contains(url)
+            && cluster_info::inquire(url, access, INITIAL_TIMEOUT)
+                .is_ok_and(|(running, id)| (running.cluster, id) == (node.cluster, node.member))
+    };
+    former.find(runs_there).map_or(Ok(()), |url| {
+        Err(Fault::State(format!(
+            "{} is a copy of the directory of member {:x}, which runs at {url}; to add a member, \
+             start it with an empty directory",
+            config.data_dir.display(),
+            node.member.get()
+        )))
+    })
+}
+
+/// Rejects `--force-new-cluster` if it would remove members that are not lost. Both sides would
+/// continue as separate clusters. Without the flag, permits its next use.
+pub(super) fn check_force(
+    data_dir: &Path,
+    cluster: &Cluster,
+    node: &NodeConfig,
+    access: PeerAccess<'_>,
+) -> Result<(), Fault> {
+    let path = marker(data_dir, FORCED);
+    let earlier = fs::read_to_string(&path).ok();
+    if !node.force_new_cluster {
+        let removed = earlier.map_or(Ok(()), |_| fs::remove_file(&path));
+        return Ok(removed.map_err(|error| disk_error(&path, &error))?);
+    }
+    let ids = Vec::from_iter(cluster.members().map(|it| format!("{:x}", it.id.get())));
+    if earlier.is_some_and(|earlier| ids.iter().any(|id| earlier.lines().all(|it| it != id))) {
+        return Err(Fault::State(format!(
+            "--force-new-cluster is still set, and would remove the members that were added since \
+             its last use; remove the flag, or delete {} if they are lost as well",
+            path.display()
+        )));
+    }
+    for other in cluster.members().filter(|other| other.id != node.member) {
+        let runs = match cluster_info::fetch(&other.peer_urls, access, JOIN_TIMEOUT) {
+            Ok(reports) => reports[0].cluster == node.cluster,
+            Err(reasons) => reasons.contains(IS_FORCED),
+        };
+        if runs {
+            return Err(Fault::State(format!(
+                "--force-new-cluster: member {:x} at {} still runs; if the cluster can be saved, \
+                 remove the flag, otherwise stop that member permanently first",
+                other.id.get(),
+                other.peer_urls.join(",")
+            )));
+        }
+    }
+    Ok(replace_file(&path, &ids.join("\n"))?)
+}

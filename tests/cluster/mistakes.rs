@@ -1,0 +1,103 @@
+//! Starts with a directory or a flag that would split a cluster.
+
+use std::{fs, path::Path, process::Command};
+
+use super::members::assert_voters;
+use crate::support::{Cluster, Server, TIMEOUT};
+
+const FORCE: &str = "--force-new-cluster";
+
+fn copy(from: &Path, to: &Path) {
+    let copied = Command::new("cp").arg("-R").args([from, to]).status();
+    assert!(copied.unwrap().success());
+}
+
+fn grow(cluster: &mut Cluster) {
+    let mut member = cluster.joining_member();
+    member.start();
+    member.wait_log("this member was promoted to a voter", TIMEOUT);
+    cluster.members.push(member);
+    assert_voters(cluster, cluster.members.len());
+}
+
+fn assert_exits(member: &mut Server, reason: &str) {
+    member.spawn();
+    assert!(!member.wait_exit(TIMEOUT).success());
+    member.wait_log(reason, TIMEOUT);
+}
+
+/// Goal: the first member of a grown cluster does not go on alone with its old data or with none.
+#[test]
+fn an_outdated_first_member_stops_until_it_joins() {
+    let mut cluster = Cluster::builder(1).start();
+    let dir = cluster.members[0].plan().data_dir.clone();
+    let old = dir.with_extension("old");
+    cluster.members[0].kill();
+    copy(&dir, &old);
+    cluster.members[0].start();
+    grow(&mut cluster);
+    grow(&mut cluster);
+    cluster.members[0].client().put("key", "value").unwrap();
+    cluster.settle();
+    let others = cluster.endpoints()[1..].join(",");
+    let first = &mut cluster.members[0];
+    first.kill();
+    for has_old_data in [true, false] {
+        fs::remove_dir_all(&dir).unwrap();
+        if has_old_data {
+            fs::rename(&old, &dir).unwrap();
+        }
+        // A ping that precedes the first election would start a refill instead.
+        cluster.members[1..].iter().for_each(|other| other.pause());
+        cluster.members[0].start();
+        cluster.members[1..].iter().for_each(|other| other.resume());
+        let first = &mut cluster.members[0];
+        assert!(!first.wait_exit(TIMEOUT).success());
+        first.wait_log("the data of this member are outdated", TIMEOUT);
+        assert_exits(first, "an earlier run found");
+    }
+    fs::remove_dir_all(&dir).unwrap();
+    let first = &mut cluster.members[0];
+    first.plan_mut().join = Some(others);
+    first.start();
+    assert_eq!(first.client().get("key").unwrap(), Some("value".into()));
+}
+
+#[test]
+fn a_copy_of_a_running_member_does_not_start() {
+    let mut cluster = Cluster::builder(2).start();
+    let mut second = cluster.joining_member();
+    let original = &mut cluster.members[1];
+    assert!(original.terminate(TIMEOUT).success());
+    copy(&original.plan().data_dir, &second.plan().data_dir);
+    original.start();
+    assert_exits(&mut second, "is a copy of the directory");
+}
+
+/// Goal: the flag neither splits the members that have it together, nor removes later members.
+#[test]
+fn a_forgotten_force_removes_no_member() {
+    let mut cluster = Cluster::builder(2).start();
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+        member.plan_mut().flags.push(FORCE.to_owned());
+    }
+    cluster.members.iter_mut().for_each(Server::spawn);
+    let has_refused = |member: &Server| member.log().find(0, "still runs").is_some();
+    let refused =
+        crate::support::wait_for(TIMEOUT, || cluster.members.iter().position(has_refused));
+    cluster.members.remove(refused.expect("one member refuses"));
+
+    cluster.members[0].restart();
+    grow(&mut cluster);
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+    }
+    assert_exits(&mut cluster.members[0], "is still set");
+    cluster.members[0].plan_mut().flags.pop();
+    cluster.start_all();
+    assert_voters(&cluster, 2);
+    cluster.kill_all();
+    cluster.members[0].plan_mut().flags.push(FORCE.to_owned());
+    cluster.members[0].start();
+}
