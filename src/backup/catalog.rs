@@ -213,7 +213,14 @@ impl Timeline {
         if timeline.snapshots.is_empty()
             || (scope == ListScope::All && (oldest == 0 || timeline.segments.contains(&1)))
         {
-            let read = BackupFile::read(store, layout::first_snapshot(number)).await;
+            let name = layout::first_snapshot(number);
+            let read = match BackupFile::read(store, name.clone()).await {
+                // The later snapshots may have a new key. If they lack it too, `find_ranges` fails.
+                Err(BackupError::Key(_)) if !timeline.snapshots.is_empty() => {
+                    Err(BackupError::damaged(&name, "the key file lacks its key"))
+                }
+                read => read,
+            };
             if let Some(BackupFile { name, header, .. }) = timeline.note_damage(read)? {
                 let (sequence, moment) = (0, header.end);
                 let first = SnapshotName {

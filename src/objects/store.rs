@@ -148,7 +148,8 @@ impl StoreAccess {
         match age::decrypt(&keys.identities, &content) {
             Ok(content) => Ok(Some(content.into())),
             Err(age::DecryptError::NoKey) => Err(key_error(
-                " with a key that the key file does not have; add that key to the file",
+                " with a key that the key file does not have; add that key to the file. If the \
+                 files before it have the same key, its header is damaged: move it away",
             )),
             Err(age::DecryptError::Invalid(reason)) => {
                 let reason = reason.to_owned();

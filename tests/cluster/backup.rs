@@ -201,6 +201,29 @@ fn a_client_notices_another_history() {
     }
 }
 
+#[test]
+fn the_newest_state_needs_only_the_newest_key() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}/backup", home.path().display());
+    let [old, new, both] = ["old", "new", "both"].map(|name| home.path().join(name));
+    let flag = |file: &Path| format!("--backup-key-file={}", file.display());
+    let keys = [&old, &new].map(|file| {
+        assert!(utl(&["backup", "key", file.to_str().unwrap()]).0);
+        fs::read(file).unwrap()
+    });
+    fs::write(&both, keys.concat()).unwrap();
+    let server = Server::single(&[]);
+    let endpoints = format!("--endpoints={}", server.endpoint());
+    for (key, value) in [(&old, "1"), (&both, "2")] {
+        put(&server.client(), "a", value);
+        let (code, text) = Tool::run(&[&endpoints, "snapshot", "backup", &url, &flag(key)]);
+        assert_eq!(code, 0, "{text}");
+    }
+    let restored = restored_member(&url, &[&flag(&new)]);
+    assert_eq!(restored.client().get("a").unwrap(), Some("2".into()));
+    assert!(!utl(&["backup", "verify", &url, &flag(&new)]).0);
+}
+
 /// Goal: no value of a provider's variable ends the process with a panic, or appears in the error.
 #[test]
 fn invalid_variables_of_a_provider_are_named() {

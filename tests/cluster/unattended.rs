@@ -73,6 +73,21 @@ fn users_and_roles_follow_their_file() {
     assert!(!succeed(&endpoint, &["--user=root:two", "user", "list"]).contains("bob"));
 }
 
+#[test]
+fn the_last_snapshot_before_a_loss_of_data_is_kept() {
+    let home = tempfile::tempdir().unwrap();
+    let backup = ["snapshot", "backup", path_text(home.path()), "--keep=1"];
+    let server = Server::single(&[]);
+    server.client().put("key", "saved").unwrap();
+    succeed(&server.endpoint(), &backup);
+    let name = "snapshot-20200101T000000Z.db";
+    let saved = fs::canonicalize(home.path().join("latest.db")).unwrap();
+    fs::rename(saved, home.path().join(name)).unwrap();
+    drop(server);
+    succeed(&Server::single(&[]).endpoint(), &backup);
+    assert!(home.path().join(format!("kept-{name}")).exists());
+}
+
 /// Goal: a backup deletes only the oldest snapshots, and only if it succeeds. Its link can be
 /// restored, and `--skip-existing` leaves a restored member alone.
 #[test]

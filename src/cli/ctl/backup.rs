@@ -21,7 +21,11 @@ use super::{
     retry::RetryFlag,
     snapshot::{connect_to_current_member, save},
 };
-use crate::{failure::Failure, flags::duration, utl::backup::KeyFlag};
+use crate::{
+    failure::Failure,
+    flags::duration,
+    utl::{backup::KeyFlag, status},
+};
 
 /// Name of a snapshot, with the time in UTC. Names sort by age.
 const NAME_FORMAT: &str = "snapshot-%Y%m%dT%H%M%SZ.db";
@@ -93,6 +97,7 @@ impl Backup {
         let name = self.retry.run(attempt).await?;
         let path = directory.join(&name);
         print_line(&format!("Snapshot saved at {}", path.display()))?;
+        keep_before_setback(directory, &name).map_err(to_failure)?;
         // A concurrent job may have replaced the snapshot by a later one.
         if path.exists()
             && let Err(error) = link_latest(directory, &name)
@@ -152,6 +157,28 @@ impl Backup {
         };
         self.retry.run(attempt).await
     }
+}
+
+/// Renames the previous snapshot if the new one has a lower revision, so that it is never deleted.
+/// The cluster may have lost its data.
+fn keep_before_setback(directory: &Path, name: &str) -> io::Result<()> {
+    let mut names = file_names(directory)?.into_iter();
+    let Some(previous) = names.rfind(|other| is_snapshot_name(other) && other.as_str() < name)
+    else {
+        return Ok(());
+    };
+    let revision = |name: &str| status::revision(&directory.join(name));
+    if let (Some(before), Some(now)) = (revision(&previous), revision(name))
+        && now < before
+    {
+        let kept = format!("kept-{previous}");
+        fs::rename(directory.join(previous), directory.join(&kept))?;
+        eprintln!(
+            "Warning: the revision has fallen from {before} to {now}, as after a loss of data or a \
+             restore; the previous snapshot remains as {kept} until you delete it"
+        );
+    }
+    Ok(())
 }
 
 fn is_snapshot_name(name: &str) -> bool {

@@ -17,7 +17,7 @@ pub(crate) mod restore;
 mod restore_backup;
 mod restore_target;
 mod salvage;
-mod status;
+pub(crate) mod status;
 mod to_etcd;
 
 use std::{

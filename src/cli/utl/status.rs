@@ -81,9 +81,22 @@ pub fn read(path: &Path) -> Result<SnapshotStatus, String> {
     Ok(status)
 }
 
+/// Returns the revision of a snapshot without verifying it, or `None` if it cannot be read.
+pub fn revision(path: &Path) -> Option<i64> {
+    let SnapshotFile::Etcd(mut reader) = file::open_unchecked(path).ok()? else {
+        return None;
+    };
+    let mut last = 0;
+    let visited = reader.visit(b"key", &mut |key, value| {
+        last = mvcc::outline(key, value).map_or(last, |outline| outline.revision);
+        ControlFlow::Continue(())
+    });
+    visited.ok().map(|_| last)
+}
+
 impl SnapshotStatus {
     /// Returns the text to print.
-    pub fn text(&self, format: ReportFormat) -> String {
+    pub(super) fn text(&self, format: ReportFormat) -> String {
         let hash = format!("{:x}", self.hash);
         let (revision, keys) = (self.revision.to_string(), self.keys.to_string());
         let (size, version) = (size_text(self.bytes), &self.version);
