@@ -28,6 +28,19 @@ fn assert_exit(tool: &mut Tool, code: i32, needle: &str) {
 }
 
 #[test]
+fn a_command_receives_the_signal_that_would_end_its_holder() {
+    let server = Server::single(&[]);
+    let job = JOB.replace("TERM", "TERM HUP");
+    for signal in ["TERM", "HUP"] {
+        let mut holder = start(&server, &["lock", "--ttl=600", "a", "--", "sh", "-c", &job]);
+        holder.wait_line("started", WAIT_TIMEOUT);
+        holder.signal(signal);
+        assert_exit(&mut holder, 0, "terminated");
+        assert_eq!(server.client().prefix("a/", false).unwrap().count, 0);
+    }
+}
+
+#[test]
 fn a_command_is_terminated_when_its_lock_is_lost() {
     let mut server = Server::single(&[]);
     let client = server.client();

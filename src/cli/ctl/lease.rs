@@ -198,14 +198,16 @@ pub async fn renew_until_expired(
     let mut outage = client.outage_report();
     loop {
         let rest = lifetime.saturating_sub(last_renewal.elapsed());
+        // The lease is renewed before the response arrives, so its TTL counts from the request.
+        let sent_at = tokio::time::Instant::now();
         let failure = match tokio::time::timeout(rest, renew(client, id)).await {
             Ok(Ok(response)) if response.ttl <= 0 => return Ok(()),
             Ok(Ok(response)) => {
                 lifetime = Duration::from_secs(response.ttl.unsigned_abs());
-                last_renewal = tokio::time::Instant::now();
+                last_renewal = sent_at;
                 outage.on_success();
                 renewed(response)?;
-                tokio::time::sleep(lifetime / 3).await;
+                tokio::time::sleep((lifetime / 3).saturating_sub(sent_at.elapsed())).await;
                 continue;
             }
             Ok(Err(status)) if is_permanent(&status) => return Err(connection_failure(status)),

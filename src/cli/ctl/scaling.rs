@@ -26,6 +26,8 @@ use crate::{
 
 /// Time to wait for the lock of a data directory, which a stopping member may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time within which a process that waits to join is added, once the cluster has a place for it.
+const JOIN_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Args, Clone, Debug)]
 pub struct DropMembers {
@@ -44,7 +46,12 @@ impl DropMembers {
         let login = context.global.login()?;
         let attempt = async || {
             let client = context.global.connect_with_deadline(&login).await?;
-            self.remove_all(context, &client).await
+            // A process on one of the hosts may be waiting for the place of a learner.
+            if self.remove_all(context, &client).await? {
+                tokio::time::sleep(JOIN_DELAY).await;
+                self.remove_all(context, &client).await?;
+            }
+            Ok::<(), Failure>(())
         };
         if self.if_resolvable && !self.is_any_host_resolvable().await {
             if let Err(failure) = attempt().await {
@@ -65,7 +72,8 @@ impl DropMembers {
         false
     }
 
-    async fn remove_all(&self, context: &CommandContext, client: &Client) -> Result<(), Failure> {
+    /// Returns true if one of the removed members was a learner.
+    async fn remove_all(&self, context: &CommandContext, client: &Client) -> Result<bool, Failure> {
         let members = list_members(context, client).await?.members;
         let is_dropped = |member: &Member| self.hosts.iter().any(|host| has_host(member, host));
         let mut voters = members.iter().filter(|member| !member.is_learner);
@@ -81,7 +89,7 @@ impl DropMembers {
                 print_line(&format!("Member {id:x} at {host} removed"))?;
             }
         }
-        Ok(())
+        Ok(members.iter().any(|it| it.is_learner && is_dropped(it)))
     }
 }
 

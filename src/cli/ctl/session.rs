@@ -5,6 +5,7 @@
 //! Invariant: a participant exits with 0 only if its key existed until it deleted the key itself.
 
 use std::{
+    convert::Infallible,
     ffi::OsString,
     io::{self, ErrorKind},
     os::unix::process::ExitStatusExt,
@@ -176,18 +177,23 @@ impl Session {
         };
         let status = match spawned {
             Err(error) => Err(error),
-            Ok(mut child) => tokio::select! {
-                status = child.wait() => status,
-                cause = wait_for_loss(&self.client, &mut self.renewal, participant) => {
-                    eprintln!("Warning: lost the lock {key}; sending SIGTERM to the command");
-                    let pid = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
-                    if let Some(pid) = pid {
-                        let _ = kill_process(pid, Signal::TERM); // the command may have exited
+            Ok(mut child) => {
+                let pid = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+                // The command may have exited.
+                let send = |signal| {
+                    let _ = pid.map(|pid| kill_process(pid, signal));
+                };
+                tokio::select! {
+                    status = child.wait() => status,
+                    never = forward_signals(send) => match never {},
+                    cause = wait_for_loss(&self.client, &mut self.renewal, participant) => {
+                        eprintln!("Warning: lost the lock {key}; sending SIGTERM to the command");
+                        send(Signal::TERM);
+                        child.wait().await?;
+                        return Err(lost(&cause));
                     }
-                    child.wait().await?;
-                    return Err(lost(&cause));
                 }
-            },
+            }
         };
         match self.delete_key(participant).await? {
             true => Ok(status),
@@ -205,6 +211,23 @@ impl Session {
         // the lease expires.
         Ok(self.context.call(&self.client, request).await?.deleted > 0)
     }
+}
+
+/// Passes SIGTERM and SIGHUP to a command, which would otherwise outlast its lock. A terminal sends
+/// SIGINT to the command itself.
+async fn forward_signals(send: impl Fn(Signal)) -> Infallible {
+    let forward = async |kind: SignalKind, forwarded: Signal| {
+        if let Ok(mut received) = signal(kind) {
+            while received.recv().await.is_some() {
+                send(forwarded);
+            }
+        }
+    };
+    tokio::join!(
+        forward(SignalKind::terminate(), Signal::TERM),
+        forward(SignalKind::hangup(), Signal::HUP)
+    );
+    std::future::pending().await
 }
 
 impl ParticipantKey {
