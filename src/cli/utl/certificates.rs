@@ -49,8 +49,10 @@ const MEMBER_KEY_USAGES: &[ExtendedKeyUsagePurpose] = &[ServerAuth, ClientAuth];
 /// The folder gets ca.crt, and server, peer and client, each with a .crt and a .key. Members and
 /// clients need all files except ca.key: anybody who has that one can issue valid certificates.
 ///
-/// Called again, it keeps the CA and all keys, and reissues the certificates: for more time, and
-/// for further hosts if some are given. Running members notice within ten seconds.
+/// Called again, it keeps the CA, all keys and all subjects, and reissues the certificates: for
+/// more time, and for further hosts if some are given. Running members notice within ten seconds.
+/// The certificate of a user is reissued only with its --user. If a key has leaked, delete it
+/// first, because its new certificate would not be revoked.
 #[derive(Args, Debug)]
 pub struct Certificates {
     /// Names and addresses by which members are reached, such as m1.example or 10.0.0.1.
@@ -119,8 +121,10 @@ impl Certificates {
             (client, &[ClientAuth]),
         ] {
             let path = self.dir.join(format!("{name}.crt"));
-            let mut hosts = ca.hosts_of(&path)?;
+            let (mut hosts, subject) = ca.names_of(&path)?;
             let mut params = params(expiry.min(ca.expiry));
+            // Members may accept only this common name, or take it as the name of a user.
+            params.distinguished_name = subject.unwrap_or(params.distinguished_name);
             params.extended_key_usages = purposes.to_vec();
             params.use_authority_key_identifier_extension = true;
             if purposes == MEMBER_KEY_USAGES {
@@ -230,10 +234,10 @@ impl Ca {
         })
     }
 
-    /// Returns the hosts of a certificate that was issued before. Empty if it does not exist.
-    fn hosts_of(&self, path: &Path) -> Result<Vec<String>, String> {
+    /// Returns the hosts and the subject of a certificate that was issued before, if it exists.
+    fn names_of(&self, path: &Path) -> Result<(Vec<String>, Option<DistinguishedName>), String> {
         if !path.exists() {
-            return Ok(Vec::new());
+            return Ok((Vec::new(), None));
         }
         let der = certificate(path)?;
         let parsed = parse(path, &der)?;
@@ -246,7 +250,9 @@ impl Ca {
         }
         let names = parsed.subject_alternative_name().ok().flatten();
         let names = names.iter().flat_map(|names| &names.value.general_names);
-        Ok(names.filter_map(host_text).collect())
+        let subject = to_distinguished_name(parsed.subject());
+        let subject = subject.map_err(|reason| unusable_file_error(path, &reason))?;
+        Ok((names.filter_map(host_text).collect(), Some(subject)))
     }
 
     /// Rejects an issued certificate if the encoding of its issuer differs from the CA's subject.
@@ -275,7 +281,7 @@ fn host_text(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// Converts the subject of a CA. Each attribute keeps its string type.
+/// Converts the subject of a certificate. Each attribute keeps its string type.
 fn to_distinguished_name(name: &X509Name<'_>) -> Result<DistinguishedName, String> {
     let mut found = DistinguishedName::new();
     for part in name.iter_attributes() {

@@ -142,6 +142,8 @@ impl Security {
                 PEER_FLAG_NAMES.client_cert_auth,
                 PEER_FLAG_NAMES.trusted_ca,
                 PEER_FLAG_NAMES.revoked,
+                PEER_FLAG_NAMES.allowed_names,
+                PEER_FLAG_NAMES.allowed_hostnames,
             ];
             for name in verification_flags
                 .into_iter()
@@ -276,6 +278,14 @@ impl Security {
         if auto_tls && server.is_some() {
             let reason = "ignoring auto TLS since certs given";
             self.ignored.push((reason, format!("--{}", names.auto)));
+        }
+        if !args.bool(names.client_cert_auth) && path(names.trusted_ca).is_none() {
+            let checks = [names.allowed_names, names.allowed_hostnames, names.revoked];
+            for name in checks.into_iter().filter(|name| args.is_set(name)) {
+                let reason = "without a trusted CA, incoming connections need no certificate; the \
+                              flag does not restrict them";
+                self.ignored.push((reason, format!("--{name}")));
+            }
         }
         Ok(TlsSettings {
             own_made: match auto_tls && server.is_none() {

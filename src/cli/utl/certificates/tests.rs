@@ -135,6 +135,18 @@ fn a_ca_of_others_is_used_as_it_is() {
     assert!(days.whole_days() < 3, "nothing outlasts its CA");
 }
 
+#[test]
+fn a_reissued_certificate_keeps_its_common_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    make(dir, &[], Some("ann")).unwrap();
+    fs::rename(dir.join("ann.crt"), dir.join("client.crt")).unwrap();
+    make(dir, &[], None).unwrap();
+    let der = certificate(&dir.join("client.crt")).unwrap();
+    let subject = parse(dir, &der).unwrap().subject().to_string();
+    assert!(subject.contains("CN=ann"), "{subject}");
+}
+
 /// Goal: files from other sources are not overwritten, and each error names a remedy.
 #[test]
 fn existing_files_are_not_overwritten() {
