@@ -146,7 +146,7 @@ impl Server {
     /// Waits until the member serves clients. Returns an error if it does not within `limit`, for
     /// example because the cluster has no quorum, or if it has failed.
     pub fn wait_ready(&mut self, limit: Duration) -> Result<(), ServerError> {
-        if self.is_ready {
+        if self.is_ready && self.thread.as_ref().is_some_and(|it| !it.is_finished()) {
             return Ok(());
         }
         match self.ready.recv_timeout(limit) {

@@ -12,7 +12,7 @@ use fated_proto::{
 };
 
 use super::{
-    Exchange, ExchangeError, ExchangeStep, Path,
+    Exchange, ExchangeError, ExchangeStep, PATH_PARTS_MAX, Path,
     exchange::{decoded, lookup_ops, range_at, range_op, reads, txn_response},
     layout,
     tree::{Lookup, TreeView, client_node},
@@ -130,8 +130,9 @@ impl ReadExchange {
         page: &RangeResponse,
     ) -> Result<ExchangeStep<ReadResult>, ExchangeError> {
         for kv in &page.kvs {
-            let path =
-                layout::path_of(&kv.key).ok_or_else(|| ExchangeError::Damaged(kv.key.clone()))?;
+            // A v3 client can write deeper paths, and the listing is recursive.
+            let path = layout::path_of(&kv.key).filter(|path| path.parts() <= PATH_PARTS_MAX);
+            let path = path.ok_or_else(|| ExchangeError::Damaged(kv.key.clone()))?;
             self.below.insert(path, decoded(kv)?);
         }
         if let Some(last) = page.kvs.last().filter(|_| page.more) {

@@ -166,13 +166,14 @@ impl WaitExchange {
                 return Ok(self.ended(Some(event)));
             }
         }
-        let last = page.kvs.last().filter(|_| page.more);
-        let Some(event) = last.map(decoded::<Event>).transpose()? else {
+        let Some(last) = page.kvs.last().filter(|_| page.more) else {
             return Ok(self.ended(None));
         };
-        Ok(ExchangeStep::Ask(Request::Range(
-            self.page(index_of(&event) + 1),
-        )))
+        // The index in a record that a v3 client has written may not match its key.
+        Ok(ExchangeStep::Ask(Request::Range(RangeRequest {
+            key: [&last.key[..], &[0]].concat().into(),
+            ..self.page(0)
+        })))
     }
 
     fn ended(&self, event: Option<Event>) -> ExchangeStep<WaitResult> {

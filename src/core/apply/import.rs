@@ -136,7 +136,9 @@ impl<'b, B: Backend> Import<'b, B> {
     pub fn finish(mut self, bump: i64) -> Result<Backup, DiskError> {
         let revision = self.revision.max(self.scheduled).max(self.finished);
         let raised = revision.saturating_add(bump);
-        if raised > REVISION_MAX {
+        // A cluster that was raised to the limit has written further revisions.
+        let margin = if bump > 0 { 0 } else { REVISION_MAX / 2 };
+        if raised > REVISION_MAX + margin {
             let message = format!("revision {raised} is too high; use a smaller revision bump");
             return Err(DiskError::new(DiskErrorKind::Corrupt, message));
         }

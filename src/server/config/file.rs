@@ -228,6 +228,8 @@ fn to_flag_value(flag: &Flag, value: &YamlValue) -> Option<String> {
     }
     match flag.kind {
         FlagKind::Duration => match parse_integer(text) {
+            // Less than 10 ms was meant as seconds or hours. Without a unit, only 0 is accepted.
+            Some(number) if flag.name.ends_with("retention") && number.len() < 8 => Some(number),
             Some(nanos) => Some(format!("{nanos}ns")),
             None => Some(text.to_owned()),
         },
@@ -384,6 +386,10 @@ mod tests {
             (
                 "name: \u{201C}a\u{201D}",
                 "line 1: name: the value \"\u{201C}a\u{201D}\" contains",
+            ),
+            (
+                "auto-compaction-min-retention: 3600",
+                "invalid value \"3600\": parse error",
             ),
             (
                 "snapshot-count: -7",

@@ -71,6 +71,16 @@ fn no_record_stops_the_expiry_of_others() {
     assert_eq!(expire_all(&mut store), (1, Err(failure)));
 }
 
+/// Goal: records that a v3 client has written cause no deep recursion.
+#[test]
+fn a_path_that_is_too_deep_is_damage() {
+    let mut store = TestStore::default();
+    let deep = layout::node(&Path::clean("/a".repeat(PATH_PARTS_MAX + 1).as_bytes()));
+    store.pairs.insert(deep.clone(), (Bytes::new(), 1));
+    let read = store.run(ReadExchange::new(Path::clean(b"/"), true, false, NOW));
+    assert_eq!(read.err(), Some(ExchangeError::Damaged(deep)));
+}
+
 #[test]
 fn a_stored_node_can_be_refreshed_and_removed() {
     let mut store = TestStore {

@@ -17,7 +17,7 @@ impl Object {
     }
 
     fn name(&mut self, name: &str) {
-        if self.0.len() > 1 {
+        if self.0.last() != Some(&b'{') {
             self.0.push(b',');
         }
         self.0.push(b'"');
@@ -105,7 +105,8 @@ pub fn error(error: &Error) -> Bytes {
 pub fn found(listed: &NodeListing) -> Bytes {
     let mut object = Object::new();
     object.text("action", b"get");
-    object.raw("node", &node(&listed.shown, &listed.nodes));
+    object.name("node");
+    write_node(&listed.shown, &listed.nodes, &mut object.0);
     object.line()
 }
 
@@ -116,7 +117,8 @@ pub fn event(event: &Event, with_nodes: bool) -> Bytes {
     let nodes = [("node", &event.node), ("prevNode", &event.prev_node)];
     for (name, shown) in nodes.into_iter().filter(|_| with_nodes) {
         if let Some(shown) = shown {
-            object.raw(name, &node(shown, &[]));
+            object.name(name);
+            write_node(shown, &[], &mut object.0);
         }
     }
     object.line()
@@ -136,8 +138,10 @@ fn action(action: Action) -> &'static str {
     }
 }
 
-fn node(shown: &Shown, nodes: &[NodeListing]) -> Vec<u8> {
-    let mut object = Object::new();
+/// Appends a node. All levels write to one buffer, so the cost does not depend on the depth.
+fn write_node(shown: &Shown, nodes: &[NodeListing], out: &mut Vec<u8>) {
+    out.push(b'{');
+    let mut object = Object(std::mem::take(out));
     let node = shown.node.clone().unwrap_or_default();
     if !shown.path.is_empty() {
         object.text("key", &shown.path);
@@ -155,10 +159,12 @@ fn node(shown: &Shown, nodes: &[NodeListing]) -> Vec<u8> {
         object.number("ttl", shown.ttl);
     }
     if !nodes.is_empty() {
-        let nodes = nodes
-            .iter()
-            .map(|listed| self::node(&listed.shown, &listed.nodes));
-        object.raw("nodes", &list(nodes));
+        object.name("nodes");
+        for (position, listed) in nodes.iter().enumerate() {
+            object.0.push(if position == 0 { b'[' } else { b',' });
+            write_node(&listed.shown, &listed.nodes, &mut object.0);
+        }
+        object.0.push(b']');
     }
     for (name, index) in [
         ("modifiedIndex", node.modified_index),
@@ -168,7 +174,7 @@ fn node(shown: &Shown, nodes: &[NodeListing]) -> Vec<u8> {
             object.number(name, index);
         }
     }
-    object.end()
+    *out = object.end();
 }
 
 /// Formats a time in nanoseconds since 1970, without trailing zeros.
