@@ -111,6 +111,26 @@ fn initial_members_join_a_cluster_that_runs_without_them() {
         cluster.members.push(server);
     }
     assert_voters(&cluster, 3);
+
+    // Two empty members have begun to found a cluster when the member with the data starts.
+    cluster.settle();
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+    }
+    let flag = format!("--join-fallback={}", cluster.members[2].endpoint());
+    let plan = cluster.members[0].plan_mut();
+    plan.flags.push(flag);
+    plan.initial_cluster = all;
+    for member in &mut cluster.members[..2] {
+        std::fs::remove_dir_all(&member.plan().data_dir).unwrap();
+        member.spawn();
+    }
+    cluster.members[1].wait_log("waiting for the other initial members", TIMEOUT);
+    cluster.members[2].start();
+    for member in &cluster.members {
+        member.wait_ready();
+        assert_eq!(member.client().get("before").unwrap(), Some("1".into()));
+    }
 }
 
 /// Goal: a conflicting name or URL is rejected with the remedy, and no member is added. A member

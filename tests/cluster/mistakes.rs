@@ -2,7 +2,10 @@
 
 use std::{fs, path::Path, process::Command};
 
-use super::members::assert_voters;
+use super::{
+    members::assert_voters,
+    restoring::{restore, save},
+};
 use crate::support::{Cluster, Server, TIMEOUT};
 
 const FORCE: &str = "--force-new-cluster";
@@ -61,6 +64,38 @@ fn an_outdated_first_member_stops_until_it_joins() {
     first.plan_mut().join = Some(others);
     first.start();
     assert_eq!(first.client().get("key").unwrap(), Some("value".into()));
+}
+
+/// Goal: empty members return to a restored cluster, whose id their flags do not define. The first
+/// one starts before the member with the data.
+#[test]
+fn empty_members_of_a_restored_cluster_are_refilled() {
+    let mut cluster = Cluster::builder(3).start();
+    let file = cluster.members[0].plan().data_dir.with_extension("db");
+    cluster.members[0].client().put("key", "value").unwrap();
+    save(&cluster.members[0].client(), &file);
+    cluster.kill_all();
+    for member in &cluster.members {
+        fs::remove_dir_all(&member.plan().data_dir).unwrap();
+        assert!(restore(&file, member.plan(), &[]).status.success());
+    }
+    cluster.start_all();
+    cluster.settle();
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+    }
+    for member in &cluster.members[..2] {
+        fs::remove_dir_all(&member.plan().data_dir).unwrap();
+    }
+    cluster.members[0].spawn();
+    cluster.members[0].wait_log("lost TCP streaming connection", TIMEOUT);
+    cluster.members[2].spawn();
+    cluster.members[0].wait_log("had begun to found", TIMEOUT);
+    cluster.members[1].spawn();
+    for member in &cluster.members {
+        member.wait_ready();
+        assert_eq!(member.client().get("key").unwrap(), Some("value".into()));
+    }
 }
 
 #[test]

@@ -13,7 +13,8 @@ use crate::support::{Client, Cluster, Server, TIMEOUT, server::MemberPlan, wait_
 /// Log message of members of different clusters.
 const MISMATCH: &str = "cluster ID mismatch";
 
-fn save(client: &Client, file: &Path) {
+/// Saves a snapshot.
+pub fn save(client: &Client, file: &Path) {
     let saved = client.block_on(async {
         let mut messages = client.maintenance().snapshot(SnapshotRequest {}).await?;
         let mut whole = Vec::new();

@@ -137,6 +137,27 @@ pub fn place_added<'a>(
     newer.filter(|_| !best.has_run()).map_or(Ok(best), place)
 }
 
+/// Returns the place of the member with this name and these URLs, if it has run in each reported
+/// cluster that has run at all.
+pub fn find_former<'a>(
+    reports: &'a [RunningCluster],
+    local: &InitialMember,
+) -> Option<Placement<'a>> {
+    let has_run = |member: &Member| !member.client_urls.is_empty();
+    let place = |running: &'a RunningCluster| {
+        let is_own = |it: &&Member| it.name == local.name && it.peer_urls == local.peer_urls;
+        let own = running.members.iter().find(is_own).filter(|it| has_run(it));
+        own.map(|own| Placement {
+            running,
+            member: own.id,
+        })
+    };
+    let served = reports.iter().filter(|it| it.members.iter().any(has_run));
+    let places: Vec<Placement<'a>> = served.map(place).collect::<Option<_>>()?;
+    let first = places.first().copied();
+    first.filter(|first| places.iter().all(|it| it.member == first.member))
+}
+
 /// Returns the report whose members a process with ids but no state contacts. A report that lacks
 /// the process itself is older than its addition, so it may also lack the leader.
 pub fn find_contacts(

@@ -1,10 +1,10 @@
 //! Creates a node from a validated configuration: locks the data directory, recovers the log and
 //! determines the ids.
 
-use std::{net::IpAddr, thread, time::Duration};
+use std::{net::IpAddr, ops::ControlFlow, thread, time::Duration};
 
 use fated_core::{
-    backend::{Backend, View},
+    backend::{Backend, Bucket, View},
     kernel::{ClusterId, Entropy, EntryId, Fault, MemberId},
     membership::{
         BootstrapError, Cluster, InitialCluster, Member, cluster_id, initial_members,
@@ -14,7 +14,7 @@ use fated_core::{
         InitialMember, Node, NodeConfig,
         boot::{LoadedStore, finish_recovery},
     },
-    wal::{RecoveredLog, read_log},
+    wal::{RecoveredLog, Remains, read_log},
 };
 use fated_lmdb::sync_path;
 use fated_platform::failpoint;
@@ -25,6 +25,7 @@ use super::{
     api_layer, bootstrap,
     cluster_info::{self, PeerAccess},
     duplicates,
+    fallback::{InitialPeers, StartPath},
     identity::{MemberIdentity, check_log_owner},
     join, repair,
     resolve::PeerUrlResolver,
@@ -109,44 +110,21 @@ pub(super) fn boot_locked(
         }
     }
     duplicates::reject_recorded(&config.data_dir, log)?;
-    let mut identity = repair::repairable_identity(config);
-    let mut remains = match &mut identity {
-        Some(identity) => repair::discard_if_marked(config, identity, &wal, access, log)?,
-        None => repair::reject_lost_writes(&config.data_dir).map(|()| None)?,
+    let identify = || identify_member(config, tls, access, &wal, log);
+    let identified = match identify()? {
+        Some(identified) => identified,
+        None => {
+            repair::set_aside_unfounded(config, log)?;
+            identify()?.expect("an empty directory belongs to no cluster")
+        }
     };
-    let (store, recovered, loaded) = read_data(config, &wal, log)?;
-    let mut node_config = config.node.clone();
-    if let Some(stored) = &recovered {
-        restart_member(config, stored, &mut node_config, log);
-    }
-    let is_empty =
-        |stored: &RecoveredLog| stored.first == EntryId::ZERO && stored.entries.is_empty();
-    // A restored store has members. That of a member that awaits its first snapshot has none.
-    let cluster = Cluster::load(&View::new(store.clone())?)?;
-    let has_data = !recovered.as_ref().is_none_or(is_empty) || cluster.members().next().is_some();
-    match (&recovered, &identity) {
-        (None, _) if has_data && MemberIdentity::load(&config.data_dir).is_some() => {
-            let text = "the data directory holds a store but no log";
-            return Err(Fault::Log(text.to_owned()));
-        }
-        (_, Some(identity)) if !has_data => {
-            resume_identity(identity, recovered.is_none(), &mut node_config);
-            remains = recovered.is_none().then(|| remains.unwrap_or_default());
-        }
-        (Some(_), _) if has_data => {}
-        (Some(_), _) => find_peers(config, tls, access, &mut node_config, log)?,
-        (None, _) => {
-            let has_run = start_without_data(config, tls, access, &mut node_config, log)?;
-            remains = has_run.then(Default::default);
-        }
-    }
-    if recovered.is_some() {
-        duplicates::reject_copy(config, &cluster, &node_config, access)?;
-        duplicates::check_force(&config.data_dir, &cluster, &node_config, access)?;
-        if config.node.force_new_cluster {
-            log.warn("forcing restart member", &ids(&node_config));
-        }
-    }
+    let IdentifiedMember {
+        store,
+        recovered,
+        loaded,
+        node_config,
+        remains,
+    } = identified;
     let io_queues = storage::io_queues(&wal, &store, metrics);
     let io_queues = match failpoint::ENABLED {
         true => super::failpoints::io_queues(io_queues),
@@ -175,6 +153,97 @@ pub(super) fn boot_locked(
         wal,
         repairs: identity.repairs,
     })
+}
+
+/// Data of a member, with the ids under which it starts.
+struct IdentifiedMember {
+    store: Store,
+    recovered: Option<RecoveredLog>,
+    loaded: LoadedStore<Store>,
+    node_config: NodeConfig,
+    /// Set if the member has run before and has no data.
+    remains: Option<Remains>,
+}
+
+/// Reads the data and determines the ids. Returns `None` if the files have only the initial members
+/// of a cluster that was never founded, and this member belongs to another one.
+fn identify_member(
+    config: &ServerConfig,
+    tls: &LoadedTls,
+    access: PeerAccess<'_>,
+    wal: &WalDir,
+    log: &Log,
+) -> Result<Option<IdentifiedMember>, Fault> {
+    let mut identity = repair::repairable_identity(config);
+    let mut remains = match &mut identity {
+        Some(identity) => repair::discard_if_marked(config, identity, wal, access, log)?,
+        None => repair::reject_lost_writes(&config.data_dir).map(|()| None)?,
+    };
+    let (store, recovered, loaded) = read_data(config, wal, log)?;
+    let mut node_config = config.node.clone();
+    if let Some(stored) = &recovered {
+        restart_member(config, stored, &mut node_config, log);
+    }
+    let is_empty =
+        |stored: &RecoveredLog| stored.first == EntryId::ZERO && stored.entries.is_empty();
+    let has_entries = !recovered.as_ref().is_none_or(is_empty);
+    // A restored store has members. That of a member that awaits its first snapshot has none.
+    let view = View::new(store.clone())?;
+    let cluster = Cluster::load(&view)?;
+    let has_members = cluster.members().next().is_some();
+    let has_data = has_entries || has_members;
+    let has_served = MemberIdentity::load(&config.data_dir).is_some();
+    match (&recovered, &identity) {
+        (None, _) if has_data && has_served => {
+            let text = "the data directory holds a store but no log";
+            return Err(Fault::Log(text.to_owned()));
+        }
+        (_, Some(identity)) if !has_data => {
+            resume_identity(identity, recovered.is_none(), &mut node_config);
+            remains = recovered.is_none().then(|| remains.unwrap_or_default());
+        }
+        (Some(_), _) if has_data => {}
+        (Some(_), _) => find_peers(config, tls, access, &mut node_config, log)?,
+        (None, _) => {
+            let has_run = start_without_data(config, tls, access, &mut node_config, log)?;
+            remains = has_run.then(Default::default);
+        }
+    }
+    if has_members && !has_entries && !has_served && is_unwritten(&view)? {
+        let belongs_elsewhere = match &recovered {
+            Some(_) => InitialPeers::new(config)
+                .is_ok_and(|peers| peers.belongs_elsewhere(cluster.id(), access)),
+            None => node_config.joining && node_config.cluster != cluster.id(),
+        };
+        if belongs_elsewhere {
+            return Ok(None);
+        }
+    }
+    if recovered.is_some() {
+        duplicates::reject_copy(config, &cluster, &node_config, access)?;
+        duplicates::check_force(&config.data_dir, &cluster, &node_config, access)?;
+        if config.node.force_new_cluster {
+            log.warn("forcing restart member", &ids(&node_config));
+        }
+    }
+    Ok(Some(IdentifiedMember {
+        store,
+        recovered,
+        loaded,
+        node_config,
+        remains,
+    }))
+}
+
+/// Returns true if neither an entry nor a restore has written to the store.
+fn is_unwritten(view: &View<Store>) -> Result<bool, Fault> {
+    let is_restored = view.get(Bucket::Meta, Bucket::RESTORED_KEY)?.is_some();
+    let mut has_keys = false;
+    view.range(Bucket::Key, &[], None, &mut |_, _| {
+        has_keys = true;
+        ControlFlow::Break(())
+    })?;
+    Ok(view.consistent_durable()? == EntryId::ZERO && !is_restored && !has_keys)
 }
 
 /// Opens and loads the store, while another thread reads the log.
@@ -220,9 +289,18 @@ fn start_without_data(
             config.data_dir.display()
         )));
     }
-    let has_run = match must_join(config, access, log)? {
-        true => add_self_to_cluster(config, tls, node, log)?,
-        false => {
+    let path = match (config.join_options.is_fallback, has_join_urls(config)) {
+        (true, _) => InitialPeers::new(config)?.choose_path(access, log),
+        (false, true) => StartPath::Join,
+        (false, false) => StartPath::Flags,
+    };
+    let has_run = match path {
+        StartPath::Join => add_self_to_cluster(config, tls, node, log)?,
+        StartPath::Return(slot) => {
+            let (running, member) = (&slot.running, slot.member);
+            enter_cluster(Placement { running, member }, node)
+        }
+        StartPath::Flags => {
             let resolved = bootstrap::resolve(config, log)?;
             bootstrap_member(&resolved, access, node, &mut PeerUrlResolver::new(log))?
         }
@@ -433,19 +511,6 @@ fn has_join_urls(config: &ServerConfig) -> bool {
     !config.join.is_empty()
 }
 
-/// Returns true if a member without data must add itself to a running cluster.
-fn must_join(config: &ServerConfig, access: PeerAccess<'_>, log: &Log) -> Result<bool, Fault> {
-    if !config.join_options.is_fallback {
-        return Ok(has_join_urls(config));
-    }
-    let (cluster, initial) = configured_members(config, None).map_err(Fault::State)?;
-    let name = &config.node.name;
-    let local = initial.iter().find(|member| member.name == *name);
-    let local = local.expect("the local name was verified");
-    let cluster = (cluster, initial.as_slice());
-    Ok(join::is_founded_without(local, cluster, access, log))
-}
-
 /// Returns access to the members that `--join` names.
 fn members<'a>(config: &'a ServerConfig, tls: &'a LoadedTls) -> join::JoinEndpoints<'a> {
     join::JoinEndpoints {
@@ -533,7 +598,7 @@ fn fetch_running_cluster(
 /// Returns the id and the members of the initial cluster, validated by etcd's rules: this member is
 /// among them at the URLs that it advertises, and no URL occurs twice. A member that has data
 /// passes no `resolver`, because its URLs may have changed since.
-fn configured_members(
+pub(super) fn configured_members(
     config: &ServerConfig,
     resolver: Option<&mut PeerUrlResolver<'_>>,
 ) -> Result<(ClusterId, Vec<InitialMember>), String> {
@@ -568,80 +633,4 @@ pub fn derive_ids(
 }
 
 #[cfg(test)]
-mod tests {
-    use fated_core::kernel::effect::LogLevel;
-
-    use super::*;
-    use crate::{
-        config::args::Args,
-        host::log::{LogFormat, LogOutput},
-    };
-
-    fn bootstrap_config(arguments: &[&str]) -> Result<NodeConfig, String> {
-        let arguments = arguments.iter().map(|text| (*text).to_owned());
-        let config = ServerConfig::from_args(&Args::parse(arguments, []).unwrap()).unwrap();
-        let mut node = config.node.clone();
-        let log = Log::open(LogLevel::Error, LogFormat::Json, &[LogOutput::Stderr]).unwrap();
-        let founded = bootstrap_member(
-            &config,
-            PeerAccess::default(),
-            &mut node,
-            &mut PeerUrlResolver::new(&log),
-        );
-        founded.map_err(|fault| fault.to_string())?;
-        Ok(node)
-    }
-
-    #[test]
-    fn all_initial_members_compute_equal_ids() {
-        let cluster = "--initial-cluster=a=http://h:1,b=http://h:2,c=http://h:3";
-        let member = |name: &str, port: u16| {
-            let name = format!("--name={name}");
-            let url = format!("--initial-advertise-peer-urls=http://h:{port}");
-            bootstrap_config(&[&name, &url, cluster]).unwrap()
-        };
-        let (a, b) = (member("a", 1), member("b", 2));
-        assert_eq!(a.cluster, b.cluster);
-        assert_eq!(a.initial_members, b.initial_members);
-        assert_ne!(a.member, b.member);
-        let other = bootstrap_config(&["--initial-cluster-token=t"]).unwrap();
-        assert_ne!(other.cluster, bootstrap_config(&[]).unwrap().cluster);
-    }
-
-    #[test]
-    fn sizes_are_shown_as_in_etcds_log() {
-        for (bytes, text) in [
-            (0, "0 B"),
-            (512, "512 B"),
-            (25_000, "25 kB"),
-            (1_500_000, "1.5 MB"),
-            (104_857_600, "105 MB"),
-            (2_147_483_648, "2.1 GB"),
-        ] {
-            assert_eq!(size_text(bytes), text);
-        }
-    }
-
-    #[test]
-    fn a_member_must_be_named_at_its_own_urls() {
-        for (arguments, reason) in [
-            (
-                &["--name=x", "--initial-cluster=a=http://h:1"][..],
-                "couldn't find local name",
-            ),
-            (&["--initial-cluster=default=http://h:1"], "missing from"),
-            (
-                &["--initial-cluster=default=http://h:1,b=http://h:1"],
-                "duplicate url",
-            ),
-            (&["--initial-cluster=default"], "name=url"),
-            (
-                &["--initial-cluster-state=existing"],
-                "cannot fetch cluster info from peer urls",
-            ),
-        ] {
-            let refused = bootstrap_config(arguments).unwrap_err();
-            assert!(refused.contains(reason), "{arguments:?}: {refused}");
-        }
-    }
-}
+mod tests;

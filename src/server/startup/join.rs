@@ -6,16 +6,12 @@
 //!
 //! Nothing else runs in this process yet, so these functions may block.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use fated_client::Connector;
 use fated_core::{
     kernel::{ApiError, ClusterId, Fault, MemberId},
     membership::Member,
-    node::InitialMember,
 };
 use fated_proto::etcdserverpb::{
     AuthenticateRequest, Member as WireMember, MemberAddRequest, MemberListRequest, ResponseHeader,
@@ -29,10 +25,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::{
-    admission::{JoiningMember, RunningCluster, find_slot},
-    cluster_info::{self, PeerAccess},
-};
+use super::admission::{JoiningMember, RunningCluster, find_slot};
 use crate::{
     config::{
         files::{SETTINGS_BYTES_MAX, read_text},
@@ -48,9 +41,6 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a call, after which the next member is tried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of a request to the other initial members. The first member waits this long if they are
-/// starting too.
-const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two rounds over all members.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval at which the same reason for waiting is logged again.
@@ -130,36 +120,6 @@ fn login_error(reason: &str) -> String {
     )
 }
 
-/// Returns true if the cluster runs without this initial member, which must then join it.
-///
-/// Waits until another initial member responds, unless the name of this one sorts first. New
-/// members that cannot reach a running first member therefore never found a second cluster.
-pub(crate) fn is_founded_without(
-    local: &InitialMember,
-    (cluster, initial): (ClusterId, &[InitialMember]),
-    access: PeerAccess<'_>,
-    log: &Log,
-) -> bool {
-    let others = initial.iter().filter(|member| member.id != local.id);
-    let urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
-    let is_first = initial.iter().all(|member| member.name >= local.name);
-    let mut retry_log = JoinRetryLog::new(log);
-    loop {
-        match cluster_info::fetch(&urls, access, INQUIRY_TIMEOUT) {
-            Ok(reports) => {
-                let is_expected =
-                    |it: &RunningCluster| it.cluster == cluster && it.expects(local.id);
-                return !reports.iter().all(is_expected);
-            }
-            Err(_) if is_first => return false,
-            Err(reasons) => {
-                retry_log.log_reason(&format!("no initial member responds ({reasons})"))
-            }
-        }
-        thread::sleep(RETRY_DELAY);
-    }
-}
-
 /// Has this process added to the cluster. Repeats the attempt until it succeeds or cannot succeed.
 pub(crate) fn join_cluster(
     members: JoinEndpoints<'_>,
@@ -213,7 +173,7 @@ pub(crate) fn run<T>(work: impl Future<Output = Result<T, Fault>>) -> Result<T, 
 }
 
 /// Logs why the process waits, and limits the time without a response.
-struct JoinRetryLog<'a> {
+pub(super) struct JoinRetryLog<'a> {
     log: &'a Log,
     /// Time of the last response, even if it was a rejection.
     last_response: Instant,
@@ -221,7 +181,7 @@ struct JoinRetryLog<'a> {
 }
 
 impl<'a> JoinRetryLog<'a> {
-    fn new(log: &'a Log) -> Self {
+    pub fn new(log: &'a Log) -> Self {
         Self {
             log,
             last_response: Instant::now(),
@@ -245,7 +205,7 @@ impl<'a> JoinRetryLog<'a> {
         Ok(())
     }
 
-    fn log_reason(&mut self, reason: &str) {
+    pub fn log_reason(&mut self, reason: &str) {
         let recent = |last_warning: &(String, Instant)| {
             last_warning.0 == reason && last_warning.1.elapsed() < WARN_INTERVAL
         };

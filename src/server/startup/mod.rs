@@ -9,6 +9,7 @@ mod cluster_info;
 mod discovery;
 mod duplicates;
 mod failpoints;
+mod fallback;
 mod identity;
 mod join;
 mod listen;

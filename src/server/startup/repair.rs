@@ -207,6 +207,14 @@ pub(super) fn discard_if_marked(
     Ok(Some(remains))
 }
 
+/// Moves aside the files of a cluster that was never founded.
+pub(super) fn set_aside_unfounded(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
+    let name = aside_name(&config.data_dir.join("member"), since_epoch())?;
+    let message = "moved aside the empty store of a cluster that this member had begun to found";
+    log.warn(message, &[("path", json!(move_aside(config, &name)?))]);
+    Ok(())
+}
+
 fn since_epoch() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }

@@ -26,6 +26,7 @@ use super::{
     boot::{self, NodeResources},
     custom_loop::MemberParts,
     data_dir, duplicates,
+    fallback::InitialPeers,
     identity::{self, MemberIdentity},
     listen, repair, reporting,
     scrub::{Scrub, ScrubTarget, register_repairs},
@@ -198,6 +199,7 @@ async fn run_member(
     let mut backup =
         MemberBackup::start((&mut node, &node_config), config, &handle, &registry, log)?;
     let identity = identity::maintain(&handle, &config.data_dir, &node_config, repairs, log);
+    InitialPeers::watch(config, &node, (peer_tls.clone(), source), (&handle, log));
     let links = Links::open(
         link_identity(&node_config, source),
         peer_tls,

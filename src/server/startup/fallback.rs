@@ -1,0 +1,161 @@
+//! Lets an initial member without data enter the cluster that runs at the initial URLs, instead of
+//! founding a second one.
+//!
+//! The flags define other ids than those of a cluster that has grown or was restored. A member that
+//! starts with these ids, because no other one has responded, repeats its inquiries until it
+//! serves.
+
+use std::{net::IpAddr, sync::Arc, thread, time::Duration};
+
+use fated_core::{
+    kernel::{ClusterId, Fault},
+    node::{InitialMember, Node},
+};
+use fated_platform::restart;
+use fated_tls::Tls;
+use serde_json::json;
+
+use super::{
+    admission::{RunningCluster, find_former},
+    boot::configured_members,
+    cluster_info::{self, PeerAccess},
+    join::{AssignedMembership, JoinRetryLog},
+    storage::Store,
+};
+use crate::{api::Handle, config::ServerConfig, host::log::Log};
+
+/// Timeout of a request to the other initial members. The first member waits this long if they are
+/// starting too.
+const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause between two rounds of inquiries.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Way in which a member without data gets its id.
+pub(super) enum StartPath {
+    /// From its flags, as an initial member or as one that was added.
+    Flags,
+    /// From a request to be added.
+    Join,
+    /// From the report of a cluster in which it has run.
+    Return(AssignedMembership),
+}
+
+/// The cluster that the flags define.
+pub(super) struct InitialPeers {
+    cluster: ClusterId,
+    local: InitialMember,
+    others: Vec<InitialMember>,
+    may_return: bool,
+    is_fallback: bool,
+}
+
+impl InitialPeers {
+    /// Reads `--initial-cluster`.
+    pub fn new(config: &ServerConfig) -> Result<Self, Fault> {
+        let (cluster, mut others) = configured_members(config, None).map_err(Fault::State)?;
+        let at = others.iter().position(|it| it.name == config.node.name);
+        Ok(Self {
+            cluster,
+            local: others.remove(at.expect("the local name was verified")),
+            others,
+            may_return: config.settings.auto_repair,
+            is_fallback: config.join_options.is_fallback,
+        })
+    }
+
+    fn inquire(&self, access: PeerAccess<'_>) -> Result<Vec<RunningCluster>, String> {
+        let urls = Vec::from_iter(self.others.iter().flat_map(|it| it.peer_urls.clone()));
+        cluster_info::fetch(&urls, access, INQUIRY_TIMEOUT)
+    }
+
+    /// Decides the start with `--join-fallback`.
+    ///
+    /// Waits until another initial member responds, unless the name of this one sorts first. New
+    /// members that cannot reach a running first member therefore never found a second cluster.
+    pub fn choose_path(&self, access: PeerAccess<'_>, log: &Log) -> StartPath {
+        let is_first = self.others.iter().all(|it| it.name >= self.local.name);
+        let mut retry_log = JoinRetryLog::new(log);
+        let reports = loop {
+            match self.inquire(access) {
+                Ok(reports) => break reports,
+                Err(_) if is_first => return StartPath::Flags,
+                Err(reasons) => {
+                    retry_log.log_reason(&format!("no initial member responds ({reasons})"));
+                }
+            }
+            thread::sleep(RETRY_DELAY);
+        };
+        let expects = |it: &RunningCluster| it.cluster == self.cluster && it.expects(self.local.id);
+        // A request to be added needs a quorum, which may depend on this member.
+        match find_former(&reports, &self.local).filter(|_| self.may_return) {
+            Some(place) => StartPath::Return(AssignedMembership {
+                member: place.member,
+                running: place.running.clone(),
+            }),
+            None if reports.iter().all(expects) => StartPath::Flags,
+            None => StartPath::Join,
+        }
+    }
+
+    /// Returns true if this member has the ids of its flags, and has run in another cluster.
+    pub fn belongs_elsewhere(&self, own: ClusterId, access: PeerAccess<'_>) -> bool {
+        let is_other = |reports: Vec<RunningCluster>| {
+            // Another id may come from another token, which is the way to replace a cluster.
+            find_former(&reports, &self.local).is_some_and(|place| {
+                place.running.cluster != own && (self.is_fallback || place.member == self.local.id)
+            })
+        };
+        self.may_return && own == self.cluster && self.inquire(access).is_ok_and(is_other)
+    }
+
+    /// Starts a task that restarts the process if a new member turns out to belong to another
+    /// cluster before it serves.
+    pub fn watch(
+        config: &ServerConfig,
+        node: &Node<Store>,
+        access: (Option<Tls>, Option<IpAddr>),
+        (handle, log): (&Handle, &Log),
+    ) {
+        let machine = node.machine();
+        if let Ok(peers) = Self::new(config)
+            && machine.applied_index().is_zero()
+            && machine.cluster().id() == peers.cluster
+        {
+            tokio::spawn(peers.restart_if_misplaced(access, handle.clone(), log.clone()));
+        }
+    }
+
+    async fn restart_if_misplaced(
+        self,
+        (tls, source): (Option<Tls>, Option<IpAddr>),
+        handle: Handle,
+        log: Log,
+    ) {
+        let shared = Arc::new((self, tls));
+        let is_ready = || *handle.readiness().borrow();
+        loop {
+            tokio::time::sleep(INQUIRY_TIMEOUT).await;
+            if is_ready() {
+                return;
+            }
+            let shared = shared.clone();
+            let check = tokio::task::spawn_blocking(move || {
+                let tls = shared.1.as_ref();
+                shared
+                    .0
+                    .belongs_elsewhere(shared.0.cluster, PeerAccess { tls, source })
+            });
+            if check.await.is_ok_and(|is_elsewhere| is_elsewhere) && !is_ready() {
+                break;
+            }
+        }
+        let message = "this member has run in the cluster at the initial URLs; restarting";
+        log.warn(message, &[]);
+        log.flush();
+        let error = json!(restart::exec().to_string());
+        log.error(
+            "cannot restart; stop and start this member",
+            &[("error", error)],
+        );
+    }
+}
