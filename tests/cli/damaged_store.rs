@@ -153,6 +153,28 @@ fn a_start_converts_data_format_1() {
     utl(dir, "hashkv m").assert_success(&hash);
 }
 
+#[test]
+fn a_read_only_disk_is_salvaged() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("key", "value").unwrap();
+    stop(server);
+    let script = "mount --bind \"$0\" \"$0\" && mount -o remount,bind,ro \"$0\"";
+    let (test, member) = ("a_read_only_disk_is_salvaged", dir.join("m"));
+    let Some(namespace) = MountNamespace::new(test, script, &[member.to_str().unwrap()]) else {
+        return;
+    };
+    let inside = namespace.path(&member);
+    assert!(fs::write(inside.join("file"), "").is_err());
+    let salvage = utl(
+        dir,
+        &format!("salvage s.db --data-dir {}", inside.display()),
+    );
+    salvage.assert_success("revision 2");
+    assert!(!salvage.printed.contains("warning"), "{}", salvage.printed);
+}
+
 /// Goal: a member whose disk has no space for the conversion serves in data format 1.
 #[test]
 fn a_member_without_space_keeps_data_format_1() {

@@ -84,12 +84,17 @@ impl MemberDirs {
 
     /// Reads the log without opening the store, which contains the entries up to `applied`.
     pub fn read_log(&self, applied: EntryId) -> Result<Option<RecoveredLog>, Fault> {
-        Ok(self.read_own_log(None)?.finish(applied)?)
+        Ok(self.read_own_log(None, false)?.finish(applied)?)
     }
 
-    /// Reads the log, and rejects it unless it belongs to this data directory and its store.
-    pub(super) fn read_own_log(&self, store: Option<&Lmdb>) -> Result<Recovery, Fault> {
-        let recovery = read_log(&mut WalDir::open(&self.log(), true)?.files())?;
+    /// Reads the log, and rejects it unless it belongs to this data directory and its store. With
+    /// `syncs`, writes its end back, as is needed before its entries are applied to that store.
+    pub(super) fn read_own_log(
+        &self,
+        store: Option<&Lmdb>,
+        syncs: bool,
+    ) -> Result<Recovery, Fault> {
+        let recovery = read_log(&mut WalDir::open(&self.log(), syncs)?.files())?;
         check_log_owner((&self.data_dir, store), (&self.log(), &recovery))?;
         Ok(recovery)
     }
@@ -117,7 +122,7 @@ impl OfflineMember {
     pub fn open_locked(dirs: &MemberDirs, lock: DirLock) -> Result<Self, String> {
         let text = |fault: Fault| fault.to_string();
         let store = Lmdb::open(&dirs.store()).map_err(|error| text(error.into()))?;
-        let recovery = dirs.read_own_log(Some(&store)).map_err(text)?;
+        let recovery = dirs.read_own_log(Some(&store), true).map_err(text)?;
         let log = finish_recovery(recovery, &store).map_err(text)?;
         Ok(Self {
             store,

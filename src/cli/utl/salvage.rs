@@ -106,7 +106,7 @@ impl Salvage {
             .position
             .filter(|_| report.incomplete.iter().all(is_data));
         let (applied, _) = position.ok_or("the log cannot be applied without the lost records")?;
-        let log = self.dirs.read_own_log(Some(store));
+        let log = self.dirs.read_own_log(Some(store), false);
         let log = log.and_then(|log| Ok(log.finish(applied)?));
         let log = log.map_err(|fault| fault.to_string())?;
         let machine = offline::replay(store, log.as_ref()).map_err(|fault| fault.to_string())?;

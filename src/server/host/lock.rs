@@ -2,6 +2,7 @@
 
 use std::{
     fs::{File, OpenOptions, TryLockError},
+    io::ErrorKind,
     path::Path,
 };
 
@@ -20,12 +21,14 @@ impl DirLock {
     /// Acquires the lock. Fails if another process holds it.
     pub fn acquire(directory: &Path) -> Result<Self, Fault> {
         let path = directory.join("LOCK");
-        let file = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&path)
-            .map_err(|error| Fault::Disk(disk_error(&path, &error)))?;
+        let mut options = OpenOptions::new();
+        let file = options.create(true).truncate(false).write(true).open(&path);
+        let file = file.or_else(|error| match error.kind() {
+            // The kernel makes a failing disk read-only, and the tools must still read it.
+            ErrorKind::ReadOnlyFilesystem => File::open(&path).or_else(|_| File::open(directory)),
+            _ => Err(error),
+        });
+        let file = file.map_err(|error| Fault::Disk(disk_error(&path, &error)))?;
         match file.try_lock() {
             Ok(()) => Ok(Self {
                 _file: file,
