@@ -126,10 +126,13 @@ fn listen(address: SocketAddr, options: ListenOptions) -> io::Result<tokio::net:
     socket.listen(BACKLOG)
 }
 
-/// Listens on a unix socket. Replaces an existing socket file, but no other kind of file.
+/// Listens on a unix socket. Replaces the file of a socket that no process listens on, but no
+/// other file.
 pub fn listen_unix(path: &Path) -> io::Result<UnixListener> {
     let is_socket = |found: std::fs::Metadata| found.file_type().is_socket();
-    if std::fs::symlink_metadata(path).is_ok_and(is_socket) {
+    if std::fs::symlink_metadata(path).is_ok_and(is_socket)
+        && std::os::unix::net::UnixStream::connect(path).is_err()
+    {
         // If the removal fails, `bind` reports the reason.
         let _ = std::fs::remove_file(path);
     }
@@ -146,6 +149,18 @@ mod tests {
 
     const EXCLUSIVE: ListenOptions = ListenOptions { reuse_port: false };
     const SHARED: ListenOptions = ListenOptions { reuse_port: true };
+
+    #[tokio::test]
+    async fn a_unix_socket_in_use_is_not_replaced() {
+        let path = std::env::temp_dir().join(format!("fated-listen-{}", std::process::id()));
+        let first = listen_unix(&path).unwrap();
+        let second = listen_unix(&path).map(drop).map_err(|error| error.kind());
+        drop(first);
+        let third = listen_unix(&path);
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(second, Err(io::ErrorKind::AddrInUse));
+        assert!(third.is_ok());
+    }
 
     /// Goal: every notation for all addresses accepts both families, and clients are reported with
     /// their own addresses.

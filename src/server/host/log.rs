@@ -297,13 +297,17 @@ fn open_error(path: &str, error: &io::Error) -> io::Error {
 }
 
 fn write_lines(commands: &Receiver<WriterCommand>, mut sinks: Vec<LogSink>) {
+    // A write that has failed may have left part of a line.
+    let mut has_failed = vec![false; sinks.len()];
     while let Ok(command) = commands.recv() {
         // Write errors are ignored, because a failing log output must not stop the member.
         match command {
             WriterCommand::Line(text) => {
                 let mut is_written = false;
-                for sink in &mut sinks {
-                    is_written |= sink.writer.write_all(text.as_bytes()).is_ok();
+                for (sink, has_failed) in sinks.iter_mut().zip(&mut has_failed) {
+                    let begun = !*has_failed || sink.writer.write_all(b"\n").is_ok();
+                    *has_failed = !begun || sink.writer.write_all(text.as_bytes()).is_err();
+                    is_written |= !*has_failed;
                 }
                 // Falls back to standard error, so that the reason of a shutdown is visible even if
                 // the disk of the log is full.

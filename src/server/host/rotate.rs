@@ -92,7 +92,11 @@ impl RotatingFile {
     fn rotate_file(&mut self) -> io::Result<()> {
         let backup_path = self.unused_backup_path();
         let mode = self.file.metadata()?.permissions().mode();
-        fs::rename(&self.path, backup_path)?;
+        // A file that was deleted is created again.
+        match fs::rename(&self.path, backup_path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
         self.file = open_append(&self.path, mode)?;
         self.bytes = 0;
         self.clean_up();

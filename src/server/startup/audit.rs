@@ -5,9 +5,9 @@ use std::{
     io,
     sync::{
         Arc,
-        mpsc::{SyncSender, sync_channel},
+        mpsc::{Receiver, RecvTimeoutError, SyncSender, channel, sync_channel},
     },
-    thread::{self, JoinHandle},
+    thread,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -34,6 +34,8 @@ use crate::{
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for requesting the user of a token from the core.
 const USER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a stop, and with it a repair, waits for the output.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of tokens whose users are cached.
 const CACHED_USERS_MAX: usize = 10_000;
 /// Size in bytes from which collected lines are written.
@@ -42,7 +44,9 @@ const WRITE_BYTES: usize = 64 * 1024;
 /// Thread that formats the lines.
 pub(crate) struct AuditWriter {
     audit: Arc<AuditLog>,
-    thread: JoinHandle<()>,
+    /// Disconnected when the thread has ended.
+    ended: Receiver<()>,
+    log: Log,
 }
 
 impl AuditWriter {
@@ -56,18 +60,25 @@ impl AuditWriter {
             handle: handle.clone(),
             by_token: BTreeMap::new(),
         };
-        let (collected, log) = (Arc::clone(&audit), log.clone());
-        let thread = thread::Builder::new()
+        let (collected, own_log) = (Arc::clone(&audit), log.clone());
+        let (running, ended) = channel();
+        thread::Builder::new()
             .name("audit".to_owned())
-            .spawn(move || write(&collected, users, &records, &log))?;
-        Ok(Self { audit, thread })
+            .spawn(move || {
+                write(&collected, users, &records, &own_log);
+                drop(running);
+            })?;
+        let log = log.clone();
+        Ok(Self { audit, ended, log })
     }
 
-    /// Writes the remaining calls and ends the thread.
+    /// Writes the remaining calls and ends the thread, unless the output blocks.
     pub fn stop(self) {
         self.audit.close();
-        // The thread panics only because of a bug, and the process exits anyway.
-        let _ = self.thread.join();
+        if self.ended.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            let message = "the audit log does not accept its last records; stopping without them";
+            self.log.warn(message, &[]);
+        }
     }
 }
 
