@@ -135,7 +135,9 @@ impl ReconfigureRules {
             MembershipChange::Add(request) => self.add(&request, cluster, &connected, now, wall),
             MembershipChange::Remove(request) => self.remove(&request, cluster, &connected, now),
             MembershipChange::Update(request) => update(&request, cluster),
-            MembershipChange::Promote(request) => self.promote(&request, cluster, matched.as_ref()),
+            MembershipChange::Promote(request) => {
+                self.promote(&request, cluster, &connected, matched.as_ref())
+            }
         }
     }
 
@@ -206,6 +208,7 @@ impl ReconfigureRules {
         &self,
         request: &MemberPromoteRequest,
         cluster: &Cluster,
+        connected: &BTreeMap<MemberId, Instant>,
         matched: Option<&BTreeMap<MemberId, LogIndex>>,
     ) -> Result<ConfChangeCommand, ApiError> {
         let id = MemberId::new(request.id);
@@ -220,6 +223,16 @@ impl ReconfigureRules {
             cluster.strict_promote()?;
         }
         cluster.validate_promote(id)?;
+        // A learner that has stopped keeps its index, and its promotion may raise the quorum.
+        let voters = self.voters(cluster);
+        let up = 1 + voters
+            .iter()
+            .chain([&id])
+            .filter(|id| connected.contains_key(id))
+            .count();
+        if self.strict && up < voters.len().div_ceil(2) + 1 {
+            return Err(ApiError::LearnerNotReady);
+        }
         Ok(ConfChangeCommand {
             joint: self.joint,
             ..command(Kind::Promote, id)

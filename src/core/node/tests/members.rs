@@ -24,6 +24,21 @@ fn promote(id: MemberId) -> Request {
     Request::MemberPromote(rpc::MemberPromoteRequest { id: id.get() })
 }
 
+#[test]
+fn a_learner_that_has_stopped_is_not_promoted() {
+    let mut world = TestCluster::new(1, quick());
+    world.run_until("ready", TestCluster::all_ready);
+    let learner = world.join(0, true);
+    world.run_for(3 * SECOND);
+    world.kill(learner);
+    world.run_for(3 * SECOND);
+    let request = promote(world.members[learner].id);
+    assert_eq!(
+        world.call(0, request).err(),
+        Some(ApiError::LearnerNotReady)
+    );
+}
+
 pub(super) fn quick() -> NodeConfig {
     NodeConfig {
         health_interval: Duration::from_millis(100),
