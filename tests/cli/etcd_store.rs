@@ -168,6 +168,8 @@ fn a_member_without_data_is_not_exported() {
     let data_dir = empty.plan().data_dir.display();
     let export = format!("snapshot export out.db --allow-missing-writes --data-dir {data_dir}");
     run(home.path(), FATEDUTL, &export).assert_failure("has not received the data");
+    let rewrite = format!("rewrite --data-format 1 --data-dir {data_dir}");
+    run(home.path(), FATEDUTL, &rewrite).assert_failure("may have lost writes");
 }
 
 #[test]

@@ -199,11 +199,13 @@ pub(super) async fn status_and_build(
 
 /// Rejects a proxy with a namespace, whose keys have other names than those in a backup.
 pub(super) async fn reject_namespace(client: &Client) -> Result<(), Failure> {
-    let response = client.call_with_metadata(StatusRequest {}).await?;
-    match response
-        .metadata()
-        .contains_key(crate::proxy::upstream::NAMESPACE_HEADER)
-    {
+    let metadata = match client.call_with_metadata(StatusRequest {}).await {
+        Ok(response) => response.into_parts().0,
+        // Some releases of etcd permit this call only to root.
+        Err(status) if status.code() == tonic::Code::PermissionDenied => status.metadata().clone(),
+        Err(status) => return Err(status.into()),
+    };
+    match metadata.contains_key(crate::proxy::upstream::NAMESPACE_HEADER) {
         true => Err(Failure::error("the endpoint is a proxy with --namespace")
             .with_advice("a backup has the full names of all keys, so connect to the members")),
         false => Ok(()),

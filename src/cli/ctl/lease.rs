@@ -195,7 +195,7 @@ pub async fn renew_until_expired(
 ) -> Result<(), Failure> {
     let mut lifetime = FIRST_RENEWAL_TIMEOUT;
     let mut last_renewal = tokio::time::Instant::now();
-    let mut outage = client.outage_report();
+    let (mut outage, mut is_first) = (client.outage_report(), true);
     loop {
         let rest = lifetime.saturating_sub(last_renewal.elapsed());
         // The lease is renewed before the response arrives, so its TTL counts from the request.
@@ -203,6 +203,11 @@ pub async fn renew_until_expired(
         let failure = match tokio::time::timeout(rest, renew(client, id)).await {
             Ok(Ok(response)) if response.ttl <= 0 => return Ok(()),
             Ok(Ok(response)) => {
+                // The first call may have waited for a leader for longer than the TTL.
+                let sent_at = match std::mem::take(&mut is_first) {
+                    true => tokio::time::Instant::now(),
+                    false => sent_at,
+                };
                 lifetime = Duration::from_secs(response.ttl.unsigned_abs());
                 last_renewal = sent_at;
                 outage.on_success();

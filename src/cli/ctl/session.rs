@@ -189,7 +189,10 @@ impl Session {
                     cause = wait_for_loss(&self.client, &mut self.renewal, participant) => {
                         eprintln!("Warning: lost the lock {key}; sending SIGTERM to the command");
                         send(Signal::TERM);
-                        child.wait().await?;
+                        tokio::select! {
+                            status = child.wait() => status?,
+                            never = forward_signals(send) => match never {},
+                        };
                         return Err(lost(&cause));
                     }
                 }

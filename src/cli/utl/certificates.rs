@@ -49,7 +49,7 @@ const MEMBER_KEY_USAGES: &[ExtendedKeyUsagePurpose] = &[ServerAuth, ClientAuth];
 /// The folder gets ca.crt, and server, peer and client, each with a .crt and a .key. Members and
 /// clients need all files except ca.key: anybody who has that one can issue valid certificates.
 ///
-/// Called again, it keeps the CA, all keys and all subjects, and reissues the certificates: for
+/// Called again, it keeps the CA, all keys and common names, and reissues the certificates: for
 /// more time, and for further hosts if some are given. Running members notice within ten seconds.
 /// The certificate of a user is reissued only with its --user. If a key has leaked, delete it
 /// first, because its new certificate would not be revoked.

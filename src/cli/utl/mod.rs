@@ -189,6 +189,14 @@ fn data_format(text: &str) -> Result<DataFormat, String> {
 impl Rewrite {
     fn run(&self, lock_timeout: Duration) -> Result<(), String> {
         let member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        let amnesia = member.log.as_ref().and_then(|log| log.recorded_amnesia());
+        if self.data_format == DataFormat::Plain && amnesia.is_some() {
+            return Err(
+                "this member may have lost writes, and an earlier version would let it vote; \
+                        start it until it is refilled, or remove it and add it again"
+                    .to_owned(),
+            );
+        }
         let converted = member.store.convert(self.data_format);
         converted.map_err(|error| error.to_string())?;
         let (directory, format) = (self.dirs.data_dir.display(), self.data_format as u8);

@@ -123,12 +123,21 @@ impl Accounts {
     }
 }
 
+/// Length of the longest password that bcrypt accepts.
+const PASSWORD_BYTES_MAX: usize = 72;
+
 /// Reads a password. A line break is rejected, because some clients would remove it and others
 /// would send it.
 pub fn read_password(path: &Path) -> Result<String, String> {
     let shown = path.display();
     let password = read_text(path, SETTINGS_BYTES_MAX);
     let password = password.map_err(|error| format!("{shown}: {error}"))?;
+    // The server would reject it after other changes are made.
+    if password.len() > PASSWORD_BYTES_MAX {
+        return Err(format!(
+            "{shown}: the password is longer than {PASSWORD_BYTES_MAX} bytes"
+        ));
+    }
     match password.is_empty() || password.contains('\n') {
         true => Err(format!(
             "{shown}: the password is empty or contains a line break; write it with printf"
