@@ -59,6 +59,15 @@ fn an_outdated_first_member_stops_until_it_joins() {
         first.wait_log("the data of this member are outdated", TIMEOUT);
         assert_exits(first, "an earlier run found");
     }
+    // A forced member keeps its data, although the others return.
+    let first = &mut cluster.members[0];
+    first.plan_mut().flags.push(FORCE.to_owned());
+    first.start();
+    first.plan_mut().flags.pop();
+    first.restart();
+    first.wait_log("ignoring a member with another history", TIMEOUT);
+    first.client().put("own", "value").unwrap();
+    first.kill();
     fs::remove_dir_all(&dir).unwrap();
     let first = &mut cluster.members[0];
     first.plan_mut().join = Some(others);
@@ -96,6 +105,48 @@ fn empty_members_of_a_restored_cluster_are_refilled() {
         member.wait_ready();
         assert_eq!(member.client().get("key").unwrap(), Some("value".into()));
     }
+}
+
+/// Goal: empty members found no cluster beside a running member, whatever ids their flags define.
+#[test]
+fn no_cluster_is_founded_beside_a_member_of_another() {
+    let mut cluster = Cluster::builder(3).flag("--founding-timeout=1s").start();
+    for member in &mut cluster.members[..2] {
+        member.kill();
+        fs::remove_dir_all(&member.plan().data_dir).unwrap();
+        member
+            .plan_mut()
+            .flags
+            .push("--initial-cluster-token=other".to_owned());
+        member.spawn();
+    }
+    cluster.members[0].wait_log("not founding a cluster while", TIMEOUT);
+    cluster.members[2].kill();
+    cluster.members[0].wait_ready();
+}
+
+/// Goal: a member leaves the files alone that have taken the place of its own, and keeps serving
+/// from deleted ones.
+#[test]
+fn a_member_stops_when_its_directory_is_replaced() {
+    let mut member = Server::single(&[]);
+    member.client().put("key", "value").unwrap();
+    let dir = member.plan().data_dir.clone();
+    let moved = dir.with_extension("moved");
+    fs::rename(&dir, &moved).unwrap();
+    fs::create_dir_all(dir.join("member")).unwrap();
+    assert!(!member.wait_exit(TIMEOUT).success());
+    member.wait_log("was moved, or a volume was mounted", TIMEOUT);
+    fs::remove_dir(dir.join("member")).expect("the directory is still empty");
+    fs::rename(&moved, &dir).unwrap();
+    member.start();
+    crate::support::wait_for(TIMEOUT, || fs::remove_dir_all(&dir).ok()).unwrap();
+    member.wait_log("the files of this member were deleted", TIMEOUT);
+    save(&member.client(), &moved);
+    member.kill();
+    assert!(restore(&moved, member.plan(), &[]).status.success());
+    member.start();
+    assert_eq!(member.client().get("key").unwrap(), Some("value".into()));
 }
 
 #[test]

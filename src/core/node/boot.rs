@@ -160,6 +160,15 @@ impl<B: Backend> Node<B> {
         self
     }
 
+    /// Marks a member that was once started with `--force-new-cluster`. Members that its state does
+    /// not list then do not show that its data are outdated.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_lost_members(mut self) -> Self {
+        self.peers.ignore_lost_members();
+        self
+    }
+
     /// Marks a member that was booted without data as one that has run before. It keeps the term
     /// and the vote of its earlier log, and helps no candidate that may lack its writes.
     #[must_use]

@@ -398,6 +398,7 @@ impl<B: Backend> Node<B> {
             self.consensus.on_deadline(disk, cx);
         }
         if due(self.refill.deadline(), cx.now) {
+            self.refill.has_foreign_peer = self.peers.reaches_other_cluster();
             self.refill.on_deadline(self.consensus.raft_mut(), cx);
         }
         if due(self.frontend.deadline(), cx.now) {

@@ -12,8 +12,9 @@
 //! at its start, if that report does not list it, or lists it as a learner that may be promoted.
 //!
 //! An empty directory may also belong to a new cluster. Its member therefore accepts the reports of
-//! a quorum after the founding timeout, unless one of them shows that it has run before. A
-//! member with a torn write does the same only if the operator has set a timeout for that.
+//! a quorum after the founding timeout, unless one of them shows that it has run before, or a
+//! member of another cluster runs in place of an initial one. A member with a torn write does the
+//! same only if the operator has set a timeout for that.
 //!
 //! Inputs: `RefillInput`. Timers: the repetition of the requests.
 //! Invariants: only reports that were made after the loss count. Each change of the amnesia reaches
@@ -52,6 +53,8 @@ pub struct Refill {
     /// Time for which this member waits for all initial members. `None` unless its directory was
     /// empty and no report shows that it has run before.
     founding_timeout: Option<Duration>,
+    /// Whether a member of another cluster runs at the URL of a peer. It may have the data.
+    pub(super) has_foreign_peer: bool,
     torn_write_timeout: Option<Duration>,
     /// Number of the current requests. It is random for each boot and grows with each loss.
     round: u64,
@@ -80,6 +83,7 @@ impl Refill {
             request_interval: config.heartbeat,
             known: Vec::new(),
             founding_timeout: is_new.then_some(config.founding_timeout),
+            has_foreign_peer: false,
             torn_write_timeout: config.torn_write_timeout,
             round,
             inquiry: None,
@@ -202,7 +206,7 @@ impl Refill {
         let leads = |report: &Position| report.has_led_term && report.term == term.get();
         let has_reported = |id| Some(id == own || reports.contains_key(&id));
         let timeout = match amnesia {
-            Amnesia::Total => self.founding_timeout,
+            Amnesia::Total => self.founding_timeout.filter(|_| !self.has_foreign_peer),
             Amnesia::LastWrite => self.torn_write_timeout,
             Amnesia::UpTo(_) if covers_quorums => None,
             Amnesia::UpTo(_) => return,
@@ -316,6 +320,11 @@ impl Refill {
         }
         if let Some(reports) = inquiry.reports.as_ref().filter(|_| !raft.has_bounds()) {
             let message = match self.founding_timeout {
+                Some(_) if self.has_foreign_peer => {
+                    "not founding a cluster while a member of another one runs at an initial URL; \
+                     to enter that cluster, empty the data directory and start with \
+                     --initial-cluster-state=existing; to replace it, stop that member"
+                }
                 Some(_) => {
                     "waiting for the other initial members, which may have data; after \
                      --founding-timeout, a majority is enough"

@@ -201,6 +201,12 @@ impl RunningCluster {
         self.members.iter().any(|member| member.id == id) && !self.has_run(id)
     }
 
+    /// Returns true if each URL is a peer URL of a member.
+    pub fn has_urls(&self, urls: &[String]) -> bool {
+        let is_listed = |url: &String| self.members.iter().any(|it| it.peer_urls.contains(url));
+        urls.iter().all(is_listed)
+    }
+
     /// Returns the members that a process contacts until it has data.
     pub fn initial_members(&self) -> Vec<InitialMember> {
         let initial = self.members.iter().map(|member| InitialMember {

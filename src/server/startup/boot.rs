@@ -109,7 +109,7 @@ pub(super) fn boot_locked(
             sync_path(directory)?;
         }
     }
-    duplicates::reject_recorded(&config.data_dir, log)?;
+    duplicates::reject_recorded(config, log)?;
     let identify = || identify_member(config, tls, access, &wal, log);
     let identified = match identify()? {
         Some(identified) => identified,
@@ -133,6 +133,9 @@ pub(super) fn boot_locked(
     let entropy = Entropy::from_seed(random_seed());
     let mut node = Node::boot_loaded(&node_config, recovered, loaded, entropy)?;
     node.read_pages_in_parallel(api_layer::parallel_calls_min(&config.settings));
+    if duplicates::was_forced(&config.data_dir) {
+        node = node.with_lost_members();
+    }
     if let Some(remains) = remains {
         let message = "this member has run before and has no data; the leader will refill it";
         log.warn(message, &ids(&node_config));
@@ -221,7 +224,7 @@ fn identify_member(
     }
     if recovered.is_some() {
         duplicates::reject_copy(config, &cluster, &node_config, access)?;
-        duplicates::check_force(&config.data_dir, &cluster, &node_config, access)?;
+        duplicates::check_force(config, &cluster, &node_config, access)?;
         if config.node.force_new_cluster {
             log.warn("forcing restart member", &ids(&node_config));
         }
@@ -326,6 +329,9 @@ fn find_peers(
         (node.joining, node.initial_members) = (true, taken_over);
     } else if config.cluster_state == ClusterState::Existing || has_joined {
         refresh_peer_addresses(config, tls, access, node, log)?;
+    } else if !matches!(config.bootstrap, Bootstrap::Static) {
+        let resolved = bootstrap::resolve(config, log)?;
+        (_, node.initial_members) = configured_members(&resolved, None).map_err(Fault::State)?;
     }
     Ok(())
 }
@@ -412,17 +418,33 @@ fn bootstrap_member(
     let local = members
         .iter()
         .find(|member| member.name == config.node.name);
-    node.member = local.expect("the local name was verified").id;
+    let local = local.expect("the local name was verified");
+    node.member = local.id;
     node.cluster = cluster;
     let others = members.iter().filter(|member| member.id != node.member);
     let urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
-    let reports = cluster_info::fetch(&urls, access, INITIAL_TIMEOUT).unwrap_or_default();
+    let mut reports = cluster_info::fetch(&urls, access, INITIAL_TIMEOUT).unwrap_or_default();
+    // A cluster that lacks one of the initial members is being replaced.
+    reports.retain(|it| it.cluster == cluster || it.expects(node.member) || it.has_urls(&urls));
     match admission::place_initial(
         &reports,
         (cluster, node.member),
         config.settings.auto_repair,
     ) {
-        Ok(Some(placement)) => return Ok(enter_cluster(placement, node)),
+        Ok(Some(placement)) => {
+            // After two members have exchanged their URLs, the flags define the id of the other.
+            let is_other = |it: &Member| {
+                it.id == local.id && it.name != local.name && it.peer_urls != local.peer_urls
+            };
+            if placement.running.members.iter().any(is_other) {
+                return Err(Fault::State(format!(
+                    "these flags define the id of member {:x}, which now has another name and \
+                     other peer URLs; start with --initial-cluster-state=existing or --join",
+                    local.id.get()
+                )));
+            }
+            return Ok(enter_cluster(placement, node));
+        }
         Ok(None) => {}
         Err(refusal) => return Err(Fault::State(refusal.to_string())),
     }

@@ -5,6 +5,7 @@
 //! | file | content |
 //! | --- | --- |
 //! | `FORCED` | ids of the members at the last start, which had `--force-new-cluster` |
+//! | `FORCED.earlier` | the same, after a start without that flag |
 //! | `REMOVED` | nothing; the cluster has removed this member |
 //! | `OUTDATED` | the reason why the cluster has continued without these data |
 
@@ -29,6 +30,7 @@ use super::{
 use crate::{config::ServerConfig, host::log::Log};
 
 const FORCED: &str = "FORCED";
+const FORCED_EARLIER: &str = "FORCED.earlier";
 const REMOVED: &str = "REMOVED";
 const OUTDATED: &str = "OUTDATED";
 
@@ -50,24 +52,30 @@ pub(super) fn record_fault(data_dir: &Path, fault: &Fault, log: &Log) {
     }
 }
 
-/// Returns the fault that [`record_fault`] has recorded.
-pub(super) fn reject_recorded(data_dir: &Path, log: &Log) -> Result<(), Fault> {
+/// Returns the fault that [`record_fault`] has recorded. An outdated member may be forced.
+pub(super) fn reject_recorded(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
+    let (data_dir, is_forced) = (&config.data_dir, config.node.force_new_cluster);
     let removed = marker(data_dir, REMOVED);
     if removed.exists() {
         let message = "an earlier run was notified of its removal; to undo a mistaken \
                        --force-new-cluster, stop the forced member and delete this file";
         log.warn(message, &[("path", json!(removed))]);
-        return Err(Fault::Removed);
+        return Err(match is_forced {
+            true => Fault::State(format!("{message}: {}", removed.display())),
+            false => Fault::Removed,
+        });
     }
-    let outdated = marker(data_dir, OUTDATED);
-    match fs::read_to_string(&outdated) {
-        Ok(text) => Err(Fault::State(format!(
-            "an earlier run found that {text}. If its data are the ones to keep, stop the other \
-             members permanently and delete {}",
-            outdated.display()
-        ))),
-        Err(_) => Ok(()),
+    match fs::read_to_string(marker(data_dir, OUTDATED)) {
+        Ok(text) if !is_forced => Err(Fault::State(format!("an earlier run found that {text}"))),
+        Ok(_) | Err(_) => Ok(()),
     }
+}
+
+/// Returns true if an operator has ever declared the other members of these data lost.
+pub(super) fn was_forced(data_dir: &Path) -> bool {
+    [FORCED, FORCED_EARLIER]
+        .iter()
+        .any(|name| marker(data_dir, name).exists())
 }
 
 /// Rejects a member without data whose id belongs to a process that still runs. Both could vote.
@@ -106,7 +114,8 @@ pub(super) fn reject_copy(
     former.find(runs_there).map_or(Ok(()), |url| {
         Err(Fault::State(format!(
             "{} is a copy of the directory of member {:x}, which runs at {url}; to add a member, \
-             start it with an empty directory",
+             start it with an empty directory; for a separate cluster with these data, use \
+             `fatedutl snapshot export` and `snapshot restore`",
             config.data_dir.display(),
             node.member.get()
         )))
@@ -116,16 +125,17 @@ pub(super) fn reject_copy(
 /// Rejects `--force-new-cluster` if it would remove members that are not lost. Both sides would
 /// continue as separate clusters. Without the flag, permits its next use.
 pub(super) fn check_force(
-    data_dir: &Path,
+    config: &ServerConfig,
     cluster: &Cluster,
     node: &NodeConfig,
     access: PeerAccess<'_>,
 ) -> Result<(), Fault> {
-    let path = marker(data_dir, FORCED);
+    let path = marker(&config.data_dir, FORCED);
     let earlier = fs::read_to_string(&path).ok();
     if !node.force_new_cluster {
-        let removed = earlier.map_or(Ok(()), |_| fs::remove_file(&path));
-        return Ok(removed.map_err(|error| disk_error(&path, &error))?);
+        let target = marker(&config.data_dir, FORCED_EARLIER);
+        let renamed = earlier.map_or(Ok(()), |_| fs::rename(&path, target));
+        return Ok(renamed.map_err(|error| disk_error(&path, &error))?);
     }
     let ids = Vec::from_iter(cluster.members().map(|it| format!("{:x}", it.id.get())));
     if earlier.is_some_and(|earlier| ids.iter().any(|id| earlier.lines().all(|it| it != id))) {
@@ -136,7 +146,15 @@ pub(super) fn check_force(
         )));
     }
     for other in cluster.members().filter(|other| other.id != node.member) {
-        let runs = match cluster_info::fetch(&other.peer_urls, access, JOIN_TIMEOUT) {
+        // The disk of this member may have been moved to the machine of a lost one.
+        let mut urls = other.peer_urls.clone();
+        urls.retain(|url| {
+            config
+                .advertise_peer
+                .iter()
+                .all(|own| own.to_string() != *url)
+        });
+        let runs = match cluster_info::fetch(&urls, access, JOIN_TIMEOUT) {
             Ok(reports) => reports[0].cluster == node.cluster,
             Err(reasons) => reasons.contains(IS_FORCED),
         };
@@ -149,5 +167,10 @@ pub(super) fn check_force(
             )));
         }
     }
-    Ok(replace_file(&path, &ids.join("\n"))?)
+    replace_file(&path, &ids.join("\n"))?;
+    let outdated = marker(&config.data_dir, OUTDATED);
+    match fs::remove_file(&outdated) {
+        Err(error) if outdated.exists() => Err(disk_error(&outdated, &error).into()),
+        Ok(()) | Err(_) => Ok(()),
+    }
 }

@@ -63,9 +63,12 @@ impl InitialPeers {
         })
     }
 
+    fn urls(&self) -> Vec<String> {
+        Vec::from_iter(self.others.iter().flat_map(|it| it.peer_urls.clone()))
+    }
+
     fn inquire(&self, access: PeerAccess<'_>) -> Result<Vec<RunningCluster>, String> {
-        let urls = Vec::from_iter(self.others.iter().flat_map(|it| it.peer_urls.clone()));
-        cluster_info::fetch(&urls, access, INQUIRY_TIMEOUT)
+        cluster_info::fetch(&self.urls(), access, INQUIRY_TIMEOUT)
     }
 
     /// Decides the start with `--join-fallback`.
@@ -100,9 +103,10 @@ impl InitialPeers {
     /// Returns true if this member has the ids of its flags, and has run in another cluster.
     pub fn belongs_elsewhere(&self, own: ClusterId, access: PeerAccess<'_>) -> bool {
         let is_other = |reports: Vec<RunningCluster>| {
-            // Another id may come from another token, which is the way to replace a cluster.
+            // Another token or another member is the way to replace a cluster.
             find_former(&reports, &self.local).is_some_and(|place| {
-                place.running.cluster != own && (self.is_fallback || place.member == self.local.id)
+                let is_same = place.member == self.local.id && place.running.has_urls(&self.urls());
+                place.running.cluster != own && (self.is_fallback || is_same)
             })
         };
         self.may_return && own == self.cluster && self.inquire(access).is_ok_and(is_other)

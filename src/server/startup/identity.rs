@@ -29,7 +29,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::{api::Handle, host::log::Log};
+use super::displacement::OpenDirectories;
+use crate::{api::Handle, config::ServerConfig, host::log::Log};
 
 /// Interval at which the file is compared with the member list.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -135,7 +136,7 @@ pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), DiskError> {
 /// Returns the latest content, which is `None` until the member serves.
 pub(super) fn maintain(
     handle: &Handle,
-    data_dir: &Path,
+    (config, dirs): (&ServerConfig, &OpenDirectories),
     node: &NodeConfig,
     repairs: Vec<u64>,
     log: &Log,
@@ -147,14 +148,14 @@ pub(super) fn maintain(
         repairs,
         ..MemberIdentity::default()
     };
-    let (handle, data_dir, log) = (handle.clone(), data_dir.to_owned(), log.clone());
-    tokio::spawn(update(handle, data_dir, identity, latest, log));
+    let place = (config.data_dir.clone(), dirs.clone());
+    tokio::spawn(update(handle.clone(), place, identity, latest, log.clone()));
     receiver
 }
 
 async fn update(
     handle: Handle,
-    data_dir: PathBuf,
+    (data_dir, dirs): (PathBuf, OpenDirectories),
     mut identity: MemberIdentity,
     latest: watch::Sender<Option<MemberIdentity>>,
     log: Log,
@@ -176,9 +177,10 @@ async fn update(
             let others = others.filter(|other| other.id != identity.member && !other.is_learner);
             identity.voters = others.map(|other| (other.id, other.peer_ur_ls)).collect();
             latest.send_replace(Some(identity.clone()));
-            let (identity, data_dir) = (identity.clone(), data_dir.clone());
+            let (identity, data_dir, dirs) = (identity.clone(), data_dir.clone(), dirs.clone());
             let write = move || match MemberIdentity::load(&data_dir) {
                 Some(stored) if stored == identity => Ok(()),
+                Some(_) | None if dirs.check().is_err() => Ok(()),
                 Some(_) | None => identity.store(&data_dir),
             };
             if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await

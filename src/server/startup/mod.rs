@@ -7,6 +7,7 @@ pub mod boot;
 mod bootstrap;
 mod cluster_info;
 mod discovery;
+mod displacement;
 mod duplicates;
 mod failpoints;
 mod fallback;

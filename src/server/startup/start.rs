@@ -25,7 +25,9 @@ use super::{
     backup::MemberBackup,
     boot::{self, NodeResources},
     custom_loop::MemberParts,
-    data_dir, duplicates,
+    data_dir,
+    displacement::OpenDirectories,
+    duplicates,
     fallback::InitialPeers,
     identity::{self, MemberIdentity},
     listen, repair, reporting,
@@ -184,9 +186,7 @@ async fn run_member(
         .on_started(&signals.0, log)
         .map_err(signal_handler_error)?;
     register_repairs(&registry, &config.data_dir, repairs.clone());
-    let instruments = instruments(config, registry.clone(), &metrics);
-    let handle = Handle::with_metrics(queue.0.clone(), config.api.clone(), instruments);
-    handle.limit_client_memory(config.settings.client_memory_bytes);
+    let handle = create_handle(config, queue.0.clone(), (&registry, &metrics));
     let (audit, timeline) = reporting::start(&handle, &registry, &config.settings, log)?;
     let target = ScrubTarget {
         member: node_config.member,
@@ -198,7 +198,9 @@ async fn run_member(
     handle.start_tasks(&node_config);
     let mut backup =
         MemberBackup::start((&mut node, &node_config), config, &handle, &registry, log)?;
-    let identity = identity::maintain(&handle, &config.data_dir, &node_config, repairs, log);
+    let dirs = OpenDirectories::open(config)?;
+    tokio::spawn(dirs.clone().watch(queue.0.clone(), log.clone()));
+    let identity = identity::maintain(&handle, (config, &dirs), &node_config, repairs, log);
     InitialPeers::watch(config, &node, (peer_tls.clone(), source), (&handle, log));
     let links = Links::open(
         link_identity(&node_config, source),
@@ -210,12 +212,7 @@ async fn run_member(
         metrics.clone(),
     );
     serve_peer_pages(&links, handle.clone(), takeover::page(&config.data_dir));
-    let responder = Box::new(ApiResponder {
-        handle: handle.clone(),
-        log: log.clone(),
-        lifecycle,
-        addresses: client_endpoints(config),
-    });
+    let responder = ApiResponder::new(&handle, lifecycle, config, log);
     let stop = watch::Sender::new(false);
     tokio::spawn(relay_signal(signals.1, handle.clone(), stop.clone()));
     let threads = (custom_loop.as_ref()).map_or(api_layer::thread_count(&config.settings), |_| 1);
@@ -235,6 +232,7 @@ async fn run_member(
     let (_node, mut host, fault) = api.run(TimedNode::new(node, timeline), host).await;
     monitor.stop();
     backup.on_halt(&fault);
+    let fault = dirs.check().err().unwrap_or(fault);
     let restarts = fault.is_damage() && !*stop.borrow();
     notify_halt(&supervisor, restarts);
     api.close();
@@ -250,6 +248,17 @@ async fn run_member(
     let fault = on_end(fault, restarts, identity, &wal, config, log);
     drop(lock);
     Ok(fault)
+}
+
+fn create_handle(
+    config: &ServerConfig,
+    events: tokio::sync::mpsc::UnboundedSender<fated_core::kernel::Event>,
+    (registry, metrics): (&Registry, &Metrics),
+) -> Handle {
+    let instruments = instruments(config, registry.clone(), metrics);
+    let handle = Handle::with_metrics(events, config.api.clone(), instruments);
+    handle.limit_client_memory(config.settings.client_memory_bytes);
+    handle
 }
 
 /// Reports the halt. After `STOPPING`, systemd would not let the process continue with a repair.
@@ -483,6 +492,17 @@ struct ApiResponder {
     log: Log,
     lifecycle: Lifecycle,
     addresses: Vec<ClientEndpoint>,
+}
+
+impl ApiResponder {
+    fn new(handle: &Handle, lifecycle: Lifecycle, config: &ServerConfig, log: &Log) -> Box<Self> {
+        Box::new(Self {
+            handle: handle.clone(),
+            log: log.clone(),
+            lifecycle,
+            addresses: client_endpoints(config),
+        })
+    }
 }
 
 impl ClientResponder for ApiResponder {

@@ -42,6 +42,8 @@ pub(super) struct Histories {
     pub foreign: BTreeSet<MemberId>,
     /// Sender of a ping of this step that is no peer, and has the publication of this member.
     unlisted: Option<MemberId>,
+    /// Whether `--force-new-cluster` was used, which leaves members that the state does not list.
+    has_lost_members: bool,
 }
 
 impl Histories {
@@ -67,6 +69,17 @@ impl Peers {
         };
     }
 
+    /// Disables [`Self::halt_if_outdated`].
+    pub(crate) fn ignore_lost_members(&mut self) {
+        self.histories.has_lost_members = true;
+    }
+
+    /// Returns true if the last dial of a peer has reached a member of another cluster.
+    pub(crate) fn reaches_other_cluster(&self) -> bool {
+        let mut peers = self.peers.values();
+        peers.any(|peer| !peer.is_up() && peer.last_error.contains("cluster ID mismatch"))
+    }
+
     /// Halts the only voter if a member that it has never added belongs to its cluster.
     /// `is_published` shows that the state has all entries of its log.
     pub(crate) fn halt_if_outdated(
@@ -79,15 +92,18 @@ impl Peers {
             return;
         };
         let mut voters = cluster.members().filter(|member| !member.learner);
-        // `--force-new-cluster` removes only the members in the state, so others may remain.
+        // Removed members may also come from a force that an earlier version has not recorded.
         if voters.all(|voter| voter.id == self.member)
+            && !self.histories.has_lost_members
             && cluster.removed().next().is_none()
             && cluster.get(other).is_none()
         {
             cx.emit(Effect::Halt(Fault::State(format!(
                 "{OUTDATED_PREFIX}: it is their only voter, but member {:x} has joined its cluster \
                  since. It has started from an empty or old directory, and the cluster lacks its \
-                 writes since then. Empty the directory, and start this member with --join",
+                 writes since then. To keep the data of the others, empty the directory and start \
+                 this member with --join. To keep its own data, stop the others permanently and \
+                 start it once with --force-new-cluster",
                 other.get()
             ))));
         }

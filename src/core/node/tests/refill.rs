@@ -192,6 +192,27 @@ fn a_member_with_an_older_directory_is_noticed_and_refilled() {
     assert_eq!(world.leader(), Some(a));
 }
 
+/// Goal: a copy from before the growth of a cluster does not go on as a cluster of its own.
+#[test]
+fn a_single_voter_halts_when_a_later_member_appears() {
+    let mut world = TestCluster::new(1, members::quick());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(3 * SECOND);
+    let older = world.copy_disk(0);
+    let later = world.join(0, false);
+    world.run_for(3 * SECOND);
+    world.kill(0);
+    world.kill(later);
+    world.members[0].disk = older;
+    world.boot(0);
+    world.run_for(3 * SECOND);
+    world.put(0, "lost", "y").expect("written");
+    world.boot(later);
+    world.run_until("halted", |world| world.members[0].stopped.is_some());
+    let fault = world.members[0].stopped.as_ref().map(ToString::to_string);
+    assert!(fault.is_some_and(|text| text.starts_with(crate::node::OUTDATED_PREFIX)));
+}
+
 /// Goal: the reports of a member that was rolled back do not erase the evidence of its loss.
 /// Method: a second rollback removes its own record of the loss, before it can be refilled.
 #[test]
