@@ -135,6 +135,12 @@ impl Lmdb {
         self.shared.layout.dir()
     }
 
+    /// Returns that directory as it was opened.
+    #[doc(hidden)]
+    pub fn held_dir(&self) -> &crate::HeldDirectory {
+        &self.shared.layout.held
+    }
+
     /// Returns the size in bytes to which the file of the live store can grow.
     pub fn capacity_bytes(&self) -> u64 {
         self.live().store.map_bytes()
@@ -381,6 +387,7 @@ impl Backend for Lmdb {
             let dir = layout.store(generation);
             let store = Arc::into_inner(store).expect("the store has no other reference");
             if store.close() {
+                layout.held.check()?;
                 layout::truncate_gradually(&dir.join(layout::DATA_FILE))?;
             }
             self.crash_point("replaced: before its directory is removed")?;

@@ -13,7 +13,7 @@ use std::{
 use super::call_recorder::{FileCall, record_call};
 use fated_core::kernel::{DiskError, SnapshotId};
 
-use super::os_error::disk_error;
+use super::{held::HeldDirectory, os_error::disk_error};
 
 /// Name of LMDB's data file.
 pub const DATA_FILE: &str = "data.mdb";
@@ -24,6 +24,8 @@ const TRUNCATE_STEP_BYTES: u64 = 8 * 1024 * 1024;
 #[derive(Debug)]
 pub struct DirectoryLayout {
     dir: PathBuf,
+    /// Is checked before each removal and rename.
+    pub held: HeldDirectory,
 }
 
 /// The content of the directory.
@@ -56,6 +58,7 @@ impl DirectoryLayout {
         }
         Ok(Self {
             dir: dir.to_owned(),
+            held: HeldDirectory::open(dir)?,
         })
     }
 
@@ -121,6 +124,7 @@ impl DirectoryLayout {
             path.starts_with(&self.dir),
             "a removal outside the store directory"
         );
+        self.held.check()?;
         #[cfg(test)]
         record_call(FileCall::Remove(path.to_owned()));
         match fs::remove_dir_all(path) {
@@ -143,6 +147,7 @@ impl DirectoryLayout {
 
     /// Renames a directory. The rename becomes durable with the next `sync`.
     pub fn rename_unsynced(&self, from: &Path, to: &Path) -> Result<(), DiskError> {
+        self.held.check()?;
         #[cfg(test)]
         record_call(FileCall::Rename(from.to_owned(), to.to_owned()));
         fs::rename(from, to).map_err(|error| disk_error(from, &error))

@@ -37,6 +37,7 @@ mod damage_tests;
 mod defragmentation;
 mod deprecated;
 mod environment;
+mod held;
 mod layout;
 mod longkey;
 mod lookup;
@@ -55,6 +56,7 @@ mod verify;
 
 pub use backend::Lmdb;
 pub use checksum::DataFormat;
+pub use held::HeldDirectory;
 pub use layout::sync_path;
 pub use os_error::disk_error;
 pub use snapshot::LmdbSnapshot;

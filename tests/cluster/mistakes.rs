@@ -2,6 +2,8 @@
 
 use std::{fs, path::Path, process::Command};
 
+use fated::pb::etcdserverpb::DefragmentRequest;
+
 use super::{
     members::assert_voters,
     restoring::{restore, save},
@@ -132,16 +134,28 @@ fn a_member_stops_when_its_directory_is_replaced() {
     let mut member = Server::single(&[]);
     member.client().put("key", "value").unwrap();
     let dir = member.plan().data_dir.clone();
-    let moved = dir.with_extension("moved");
+    let (moved, other) = (dir.with_extension("moved"), dir.with_extension("other"));
+    let store = Path::new("member/store-0000000000000001/data.mdb");
+    fs::create_dir_all(other.join(store).parent().unwrap()).unwrap();
+    fs::write(other.join(store), "other data").unwrap();
+    let client = member.client();
     fs::rename(&dir, &moved).unwrap();
-    fs::create_dir_all(dir.join("member")).unwrap();
+    fs::rename(&other, &dir).unwrap();
+    let request = DefragmentRequest {};
+    assert!(
+        client
+            .block_on(client.maintenance().defragment(request))
+            .is_err()
+    );
     assert!(!member.wait_exit(TIMEOUT).success());
-    member.wait_log("was moved, or a volume was mounted", TIMEOUT);
-    fs::remove_dir(dir.join("member")).expect("the directory is still empty");
+    member.wait_log("was replaced while this member ran", TIMEOUT);
+    assert_eq!(fs::read(dir.join(store)).unwrap(), b"other data");
+    assert!(!dir.join("member/DAMAGED").exists());
+    fs::rename(&dir, &other).unwrap();
     fs::rename(&moved, &dir).unwrap();
     member.start();
     crate::support::wait_for(TIMEOUT, || fs::remove_dir_all(&dir).ok()).unwrap();
-    member.wait_log("the files of this member were deleted", TIMEOUT);
+    member.wait_log("the directory of this member was deleted", TIMEOUT);
     save(&member.client(), &moved);
     member.kill();
     assert!(restore(&moved, member.plan(), &[]).status.success());

@@ -29,7 +29,7 @@ use fated_core::{
         segment_name, unfinished_name,
     },
 };
-use fated_lmdb::{disk_error, sync_path};
+use fated_lmdb::{HeldDirectory, disk_error, sync_path};
 use fated_platform::failpoint;
 use rustix::io::Errno;
 
@@ -49,6 +49,8 @@ const PROBE_FILE: &str = "trial.tmp";
 #[derive(Clone, Debug)]
 pub struct WalDir {
     path: PathBuf,
+    /// Is checked before a segment is created or removed.
+    held: HeldDirectory,
     fsync: bool,
     io_mode: IoMode,
     bounds: Arc<Mutex<LogBounds>>,
@@ -70,6 +72,7 @@ impl WalDir {
         create_private(path)?;
         let mut dir = Self {
             path: path.to_owned(),
+            held: HeldDirectory::open(path)?,
             fsync,
             io_mode: IoMode::Cached,
             bounds: Arc::default(),
@@ -113,11 +116,17 @@ impl WalDir {
         self.path.join(segment_name(segment))
     }
 
+    /// Returns the directory as it was opened.
+    pub(crate) fn held_dir(&self) -> &HeldDirectory {
+        &self.held
+    }
+
     fn bounds(&self) -> MutexGuard<'_, LogBounds> {
         self.bounds.lock().expect("the lock is not poisoned")
     }
 
     fn prepare(&self, segment: SegmentId, bytes: u64) -> Result<(), DiskError> {
+        self.held.check()?;
         let target = self.file(segment);
         let temporary = self.path.join(unfinished_name(&segment_name(segment)));
         let write = || -> io::Result<()> {
@@ -139,6 +148,7 @@ impl WalDir {
     }
 
     fn remove(&self, before: SegmentId) -> Result<(), DiskError> {
+        self.held.check()?;
         self.bounds().on_removal(before);
         // Removes the oldest first, so that a crash in between leaves no gap.
         let all = segments(&self.path)?.into_iter();

@@ -188,6 +188,7 @@ async fn run_member(
     register_repairs(&registry, &config.data_dir, repairs.clone());
     let handle = create_handle(config, queue.0.clone(), (&registry, &metrics));
     let (audit, timeline) = reporting::start(&handle, &registry, &config.settings, log)?;
+    let dirs = OpenDirectories::new(&store, &wal);
     let target = ScrubTarget {
         member: node_config.member,
         store,
@@ -198,7 +199,6 @@ async fn run_member(
     handle.start_tasks(&node_config);
     let mut backup =
         MemberBackup::start((&mut node, &node_config), config, &handle, &registry, log)?;
-    let dirs = OpenDirectories::open(config)?;
     tokio::spawn(dirs.clone().watch(queue.0.clone(), log.clone()));
     let identity = identity::maintain(&handle, (config, &dirs), &node_config, repairs, log);
     InitialPeers::watch(config, &node, (peer_tls.clone(), source), (&handle, log));
