@@ -160,7 +160,8 @@ impl<B: Backend> StateMachine<B> {
 
     /// Returns the size of the stored values that the puts with `ignore_value` of a request write
     /// again, on the current state. A transaction counts with its larger branch.
-    pub(crate) fn copied_bytes(&self, request: &Request) -> usize {
+    #[doc(hidden)]
+    pub fn copied_bytes(&self, request: &Request) -> usize {
         if let Request::Txn(txn) = request {
             self.copied_by_txn(txn)
         } else if let Request::Put(put) = request {

@@ -28,12 +28,9 @@ use crate::{
 /// Margin for changes that no entry causes and admission does not account for yet.
 const UNREPORTED_BYTES_MAX: u64 = 2048;
 
-/// NOSPACE error returned in the current turn.
+/// NOSPACE error returned in the current turn: the member, the cost and the operation.
 #[derive(Clone, Copy, Debug)]
-pub struct NoSpaceError {
-    at: usize,
-    cost: u64,
-}
+pub struct NoSpaceError(usize, u64, usize);
 
 /// Live data of the members after their last turns, and the requests received since.
 #[derive(Default, Debug)]
@@ -121,10 +118,10 @@ impl QuotaTracker {
 impl Clients {
     /// Records a NOSPACE error of a member.
     pub(super) fn on_no_space(&mut self, env: &mut Environment, at: usize, call: CallId) {
-        let Some(operation) = self.open.get(&call) else {
+        let Some(&operation) = self.open.get(&call) else {
             return;
         };
-        let request = &self.history[*operation].request;
+        let request = &self.history[operation].request;
         // The disk has no space for the copy that defragmentation makes.
         if matches!(request, Request::Defragment(_)) {
             return;
@@ -135,7 +132,7 @@ impl Clients {
         };
         env.counters.hit("space: a write was refused");
         self.was_full = true;
-        self.refused.push(NoSpaceError { at, cost });
+        self.refused.push(NoSpaceError(at, cost, operation));
     }
 
     /// Runs the client checks after a turn. A NOSPACE error requires an alarm before or after the
@@ -167,13 +164,14 @@ impl Clients {
         };
         member.space = (alarmed, known);
         let quota = env.plan.cluster.maintenance.quota_bytes.cast_unsigned();
-        for refused in std::mem::take(&mut self.refused) {
-            let fits = known.max(before.1) + refused.cost < quota;
-            if refused.at == at && !alarmed && !before.0 && (fits || quota == 0) {
-                let message = format!(
-                    "m{at} with {live} live bytes of {quota} refused {} more",
-                    refused.cost
-                );
+        for NoSpaceError(by, cost, operation) in std::mem::take(&mut self.refused) {
+            // A put with `ignore_value` writes the stored value again.
+            let request = &self.history[operation].request;
+            let cost = cost + node.machine().copied_bytes(request) as u64;
+            let fits = known.max(before.1) + cost < quota;
+            if by == at && !alarmed && !before.0 && (fits || quota == 0) {
+                let message =
+                    format!("m{at} with {live} live bytes of {quota} refused {cost} more");
                 env.fail(Violation::new(
                     "a write is refused only where space is short",
                     message,
