@@ -138,6 +138,7 @@ impl<B: Backend> Node<B> {
             snapshots: Snapshots::default(),
             integrity,
             refill,
+            divergence: Default::default(),
             maintenance: Maintenance::new(config),
             refusals: Refusals::default(),
             tokens,

@@ -18,6 +18,7 @@ pub mod boot;
 pub(crate) mod config;
 pub(crate) mod consensus;
 mod consistency;
+mod divergence;
 mod early_streams;
 pub(crate) mod force_new_cluster;
 pub mod frontend;
@@ -116,6 +117,7 @@ pub struct Node<B: Backend> {
     snapshots: Snapshots,
     integrity: Integrity,
     refill: Refill,
+    divergence: divergence::Divergence,
     maintenance: Maintenance,
     /// Requests rejected by authorization on possibly stale state.
     refusals: Refusals,
@@ -328,6 +330,9 @@ impl<B: Backend> Node<B> {
             }
             Mail::Consensus(mut input) => {
                 if let ConsensusInput::Step(message) = &mut input {
+                    if !self.divergence.admits(message, self.consensus.raft(), cx) {
+                        return;
+                    }
                     self.refill
                         .check_heartbeat(message, self.consensus.raft_mut());
                 }
@@ -398,7 +403,10 @@ impl<B: Backend> Node<B> {
             self.consensus.on_deadline(disk, cx);
         }
         if due(self.refill.deadline(), cx.now) {
-            self.refill.has_foreign_peer = self.peers.reaches_other_cluster();
+            // Restored members have data, and replace a cluster whose members may still run.
+            let is_empty =
+                self.applier.machine().state_hash() == crate::kernel::Digest::EMPTY.value();
+            self.refill.has_foreign_peer = is_empty && self.peers.reaches_other_cluster();
             self.refill.on_deadline(self.consensus.raft_mut(), cx);
         }
         if due(self.frontend.deadline(), cx.now) {

@@ -192,6 +192,40 @@ fn a_member_with_an_older_directory_is_noticed_and_refilled() {
     assert_eq!(world.leader(), Some(a));
 }
 
+/// Goal: the member with the lost writes serves no reads beside the other history, and can refill
+/// the others.
+#[test]
+fn a_majority_that_was_rolled_back_is_not_followed() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(3 * SECOND);
+    let older = [0, 1].map(|at| world.copy_disk(at));
+    for _ in 0..20 {
+        world.put(2, "paid", "y").expect("written");
+    }
+    world.run_for(SECOND);
+    (0..3).for_each(|at| world.kill(at));
+    for (at, disk) in older.into_iter().enumerate() {
+        world.members[at].disk = disk;
+        world.boot(at);
+    }
+    world.run_for(5 * SECOND);
+    world.put(0, "other", "y").expect("written");
+    world.boot(2);
+    world.run_for(5 * SECOND);
+    let read = Request::Range(rpc::RangeRequest {
+        key: "paid".into(),
+        ..Default::default()
+    });
+    assert!(world.call(2, read).is_err());
+    (0..2).for_each(|at| world.kill(at));
+    for at in 0..2 {
+        world.members[at].disk = Disk::default();
+        world.boot(at);
+    }
+    world.assert_heals();
+}
+
 /// Goal: a copy from before the growth of a cluster does not go on as a cluster of its own.
 #[test]
 fn a_single_voter_halts_when_a_later_member_appears() {
