@@ -8,7 +8,7 @@ use super::{
     members::assert_voters,
     restoring::{restore, save},
 };
-use crate::support::{Cluster, Server, TIMEOUT};
+use crate::support::{Cluster, Server, TIMEOUT, wait_for};
 
 const FORCE: &str = "--force-new-cluster";
 
@@ -154,13 +154,46 @@ fn a_member_stops_when_its_directory_is_replaced() {
     fs::rename(&dir, &other).unwrap();
     fs::rename(&moved, &dir).unwrap();
     member.start();
-    crate::support::wait_for(TIMEOUT, || fs::remove_dir_all(&dir).ok()).unwrap();
+    // The member would stop if its directory were deleted while it creates these files.
+    for name in ["wal/0000000000000002.wal", "identity.json"] {
+        let file = dir.join("member").join(name);
+        wait_for(TIMEOUT, || file.exists().then_some(())).unwrap();
+    }
+    member.client().put("key", "value").unwrap();
+    wait_for(TIMEOUT, || fs::remove_dir_all(&dir).ok()).unwrap();
     member.wait_log("the directory of this member was deleted", TIMEOUT);
     save(&member.client(), &moved);
     member.kill();
     assert!(restore(&moved, member.plan(), &[]).status.success());
     member.start();
     assert_eq!(member.client().get("key").unwrap(), Some("value".into()));
+}
+
+/// Goal: the mark of a start without the log does not outlast its cause.
+#[test]
+fn a_log_that_appears_late_is_used() {
+    let mut cluster = Cluster::builder(2).start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    for member in &mut cluster.members {
+        let identity = member.plan().data_dir.join("member/identity.json");
+        wait_for(TIMEOUT, || identity.exists().then_some(())).unwrap();
+    }
+    cluster.settle();
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+    }
+    for member in &mut cluster.members {
+        let log = member.plan().data_dir.join("member/wal");
+        fs::rename(&log, log.with_extension("late")).unwrap();
+        member.spawn();
+        member.wait_log("waits for another voter", TIMEOUT);
+        member.kill();
+        fs::remove_dir_all(&log).unwrap();
+        fs::rename(log.with_extension("late"), &log).unwrap();
+    }
+    cluster.start_all();
+    let value = cluster.members[1].client().get("key").unwrap();
+    assert_eq!(value, Some("value".into()));
 }
 
 #[test]
@@ -184,8 +217,7 @@ fn a_forgotten_force_removes_no_member() {
     }
     cluster.members.iter_mut().for_each(Server::spawn);
     let has_refused = |member: &Server| member.log().find(0, "still runs").is_some();
-    let refused =
-        crate::support::wait_for(TIMEOUT, || cluster.members.iter().position(has_refused));
+    let refused = wait_for(TIMEOUT, || cluster.members.iter().position(has_refused));
     cluster.members.remove(refused.expect("one member refuses"));
 
     cluster.members[0].restart();

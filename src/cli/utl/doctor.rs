@@ -187,6 +187,11 @@ fn log(findings: &mut Findings, log: Option<&RecoveredLog>) {
             log.hard_state.commit
         ),
     );
+    if super::offline::missing_writes(Some(log), last).is_some() {
+        let reason = super::offline::REFILL_PENDING;
+        let advice = format!("Writes may be missing: {reason}. Start it with the other members.");
+        findings.advice.push(advice);
+    }
     if let Some(torn) = &log.torn {
         findings.add_fact("torn end", torn);
         findings.advice.push(

@@ -15,6 +15,7 @@ use fated_core::{
     backend::{Backend, ReadSnapshot},
     kernel::{self, EntryId, Fault},
     node::boot::finish_recovery,
+    raft::Amnesia,
     wal::{RecoveredLog, Recovery, read_log},
 };
 use fated_lmdb::Lmdb;
@@ -23,8 +24,8 @@ use fated_server::{
     host::{lock::DirLock, wal::WalDir},
     startup::{
         data_dir::{
-            check_log_owner, etcd_data_error, find_etcd_data, has_incomplete_restore, has_member,
-            lost_writes,
+            check_log_owner, etcd_data_error, explain_missing_log, find_etcd_data,
+            has_incomplete_restore, has_member, lost_writes,
         },
         takeover::{TAKEOVER_FOLDER, etcd_version, member_dir, reject_second_member},
     },
@@ -32,6 +33,8 @@ use fated_server::{
 
 /// Interval between attempts to lock a directory that another process uses.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Reason for missing writes that the log records.
+pub(super) const REFILL_PENDING: &str = "the member has lost entries, and is not refilled yet";
 /// Number of entries that are applied before a commit.
 const ENTRIES_PER_COMMIT: usize = 1000;
 
@@ -123,7 +126,8 @@ impl OfflineMember {
         let text = |fault: Fault| fault.to_string();
         let store = Lmdb::open(&dirs.store()).map_err(|error| text(error.into()))?;
         let recovery = dirs.read_own_log(Some(&store), true).map_err(text)?;
-        let log = finish_recovery(recovery, &store).map_err(text)?;
+        let log = finish_recovery(recovery, &store);
+        let log = log.map_err(|fault| text(explain_missing_log(&dirs.log(), fault)))?;
         Ok(Self {
             store,
             log,
@@ -212,6 +216,12 @@ pub fn missing_writes(log: Option<&RecoveredLog>, applied: EntryId) -> Option<St
         let reason = "the directory has no log (--wal-dir names a log that is elsewhere)";
         return Some(reason.to_owned());
     };
+    if matches!(
+        log.recorded_amnesia(),
+        Some(Amnesia::Total | Amnesia::UpTo(_))
+    ) {
+        return Some(REFILL_PENDING.to_owned());
+    }
     let later = log
         .entries
         .iter()

@@ -19,7 +19,7 @@ use fated_core::{
     mvcc,
 };
 use fated_lmdb::{DataFormat, Lmdb, StoreItem, StoreReport};
-use fated_server::startup::data_dir::lost_writes;
+use fated_server::startup::data_dir::{explain_missing_log, lost_writes};
 
 use super::{
     damage::{DamagedRecord, StoreDamage, key_of},
@@ -108,7 +108,7 @@ impl Salvage {
         let (applied, _) = position.ok_or("the log cannot be applied without the lost records")?;
         let log = self.dirs.read_own_log(Some(store), false);
         let log = log.and_then(|log| Ok(log.finish(applied)?));
-        let log = log.map_err(|fault| fault.to_string())?;
+        let log = log.map_err(|fault| explain_missing_log(&self.dirs.log(), fault).to_string())?;
         let machine = offline::replay(store, log.as_ref()).map_err(|fault| fault.to_string())?;
         if machine.applied() != applied && !report.incomplete.is_empty() {
             println!(

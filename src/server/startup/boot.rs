@@ -271,7 +271,8 @@ fn read_data(
             (&config.data_dir, Some(&store)),
             (&config.wal_dir, &recovery),
         )?;
-        let recovered = finish_recovery::<Fault>(recovery, &store)?;
+        let recovered = finish_recovery::<Fault>(recovery, &store);
+        let recovered = recovered.map_err(|it| repair::explain_missing_log(&config.wal_dir, it))?;
         let loaded = loaded.unwrap_or_else(load)?;
         Ok((store, recovered, loaded))
     })

@@ -15,7 +15,7 @@ use serde_json::json;
 
 pub use super::{
     identity::check_log_owner,
-    repair::{lost_writes, reject_lost_writes},
+    repair::{explain_missing_log, lost_writes, reject_lost_writes},
 };
 use crate::{config::ServerConfig, host::log::Log};
 

@@ -40,6 +40,8 @@ use crate::{
 
 /// Start of a marker that was written for the log. Such a log may lack its end.
 pub(super) const LOG_PREFIX: &str = "log: ";
+/// Part of the reason of a member that has a store, and no segment in the directory of its log.
+const NO_LOG: &str = "the data directory holds a store but no log";
 /// Start of the names of the directories with damaged files.
 const ASIDE_PREFIX: &str = "damaged-";
 /// Maximum number of those directories.
@@ -96,6 +98,32 @@ pub fn reject_lost_writes(data_dir: &Path) -> Result<(), Fault> {
     })
 }
 
+fn has_segments(wal_dir: &Path) -> bool {
+    names(wal_dir).is_ok_and(|names| names.iter().any(|it| parse_segment_name(it).is_some()))
+}
+
+/// Replaces a fault of a log that has no segments by one that names this cause.
+pub fn explain_missing_log(wal_dir: &Path, fault: Fault) -> Fault {
+    match fault {
+        Fault::Log(_) if !has_segments(wal_dir) => Fault::Log(format!(
+            "{NO_LOG} in {}; correct --wal-dir, or mount its volume",
+            wal_dir.display()
+        )),
+        other => other,
+    }
+}
+
+/// Returns the remedy for a full disk on which earlier repairs have left files, or an empty text.
+pub(super) fn space_advice(data_dir: &Path) -> String {
+    let dirs = aside_dirs(&data_dir.join("member")).unwrap_or_default();
+    dirs.first().map_or_else(String::new, |(_, newest)| {
+        format!(
+            ". A repair has left its files in {}; delete them if the other members are healthy",
+            newest.display()
+        )
+    })
+}
+
 /// Returns the identity of a member that can be repaired from others.
 pub(super) fn repairable_identity(config: &ServerConfig) -> Option<MemberIdentity> {
     let is_allowed = config.settings.auto_repair && !config.node.force_new_cluster;
@@ -140,11 +168,15 @@ pub(super) fn quarantine(
         return format!("{fault}; cannot mark the member for a repair ({error})");
     }
     if repairable_identity(config).is_none() {
+        let log_dir = match config.wal_dir.starts_with(&config.data_dir) {
+            true => String::new(),
+            false => format!(" and an empty {}", config.wal_dir.display()),
+        };
         return format!(
             "{fault}; the files are unchanged, and `fatedutl doctor --data-dir {dir}` lists the \
              damage. If the cluster has other voters, start with --auto-repair and an empty data \
-             directory to copy their data. Otherwise restore a backup, or save the intact records \
-             with `fatedutl salvage`"
+             directory{log_dir} to copy their data. Otherwise restore a backup, or save the intact \
+             records with `fatedutl salvage`"
         );
     }
     if restarts && restart::is_prepared() {
@@ -174,6 +206,11 @@ pub(super) fn discard_if_marked(
         return Ok(None);
     };
     let reason = String::from_utf8_lossy(&reason);
+    // The volume of the log may have been mounted late. The start then checks the files again.
+    let has_log_again = || reason.contains(NO_LOG) && has_segments(&config.wal_dir);
+    if has_log_again() {
+        return Ok(unmark(&config.data_dir).map(|()| None)?);
+    }
     let fields = [
         ("reason", json!(reason)),
         ("data-dir", json!(config.data_dir)),
@@ -188,6 +225,10 @@ pub(super) fn discard_if_marked(
         thread::sleep(delay);
     }
     wait_for_source(identity, access, &marker(&config.data_dir), log);
+    if has_log_again() {
+        let text = "the log has appeared in its directory; start the member again";
+        return Err(Fault::State(text.to_owned()));
+    }
     let recovery = read_log(&mut wal.files()).unwrap_or_default();
     check_log_owner((&config.data_dir, None), (&config.wal_dir, &recovery))?;
     let mut remains = recovery.remains();

@@ -86,6 +86,10 @@ pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Res
             log.warn(&Fault::Removed.to_string(), &[]);
             Ok(())
         }
+        Fault::Disk(error) if error.kind == fated_core::kernel::DiskErrorKind::Full => {
+            let advice = repair::space_advice(&config.data_dir);
+            Err(format!("{}{advice}", Fault::Disk(error)))
+        }
         fault @ (Fault::Disk(_) | Fault::Log(_) | Fault::State(_)) => Err(fault.to_string()),
     }
 }
