@@ -4,11 +4,12 @@
 //! its disks. Raft would acknowledge the appends of such a leader without comparing them, and this
 //! member would serve linearizable reads from another history.
 //!
-//! Invariant: this member keeps its data, which may be the only copy of the lost entries.
+//! This member also ignores the state hashes of the others, which would have it discard the only
+//! copy of the lost entries. Entries of equal terms and snapshots show no contradiction.
 
 use crate::{
     kernel::{
-        Context, Effect, EntryId, Term,
+        Context, Effect, EntryId, LogIndex, Term,
         effect::{Caller, LogLevel, LogLine},
     },
     node::mail::Mail,
@@ -18,15 +19,25 @@ use crate::{
 /// Filters the messages of Raft.
 #[derive(Default, Debug)]
 pub(super) struct Divergence {
-    /// Term of the last leader that has contradicted this member.
-    term: Option<Term>,
+    /// Term of the last leader that has contradicted this member, and the commit index then.
+    found: Option<(Term, LogIndex)>,
 }
 
 impl Divergence {
+    /// Returns true until this member commits an entry after a contradiction.
+    pub fn persists(&self, raft: &Raft) -> bool {
+        self.found
+            .is_some_and(|(_, commit)| commit == raft.committed())
+    }
+
     /// Returns true if Raft may receive the message.
     pub fn admits(&mut self, message: &Message, raft: &Raft, cx: &mut Context<'_, Mail>) -> bool {
-        if self.term == Some(message.term) {
-            return false;
+        if self.found.is_some_and(|(term, _)| term == message.term) {
+            // A pre-vote carries a term that has not begun.
+            return matches!(
+                message.body,
+                Body::PreVote { .. } | Body::PreVoteReply { .. }
+            );
         }
         let Body::Append { prev, entries, .. } = &message.body else {
             return true;
@@ -44,7 +55,7 @@ impl Divergence {
         if message.term < raft.term() || !ids.any(contradicts) {
             return true;
         }
-        self.term = Some(message.term);
+        self.found = Some((message.term, raft.committed()));
         cx.emit(Effect::Log(LogLine {
             level: LogLevel::Error,
             caller: Caller::here(),

@@ -361,6 +361,8 @@ impl<B: Backend> Node<B> {
                 self.peers.on_input(input, cx);
             }
             Mail::Snapshots(input) => self.snapshots.on_input(input, cx),
+            Mail::Integrity(mail::IntegrityInput::Report { .. })
+                if self.divergence.persists(self.consensus.raft()) => {}
             Mail::Integrity(input) => self.integrity.on_input(input, cx),
             Mail::Maintenance(input) => self.maintenance.on_input(input, &self.applier, cx),
             Mail::Refusals(RefusalsInput::CaughtUp(outcome)) => {

@@ -218,6 +218,11 @@ fn a_majority_that_was_rolled_back_is_not_followed() {
         ..Default::default()
     });
     assert!(world.call(2, read).is_err());
+    for _ in 0..30 {
+        world.put(0, "other", "y").expect("written");
+        world.run_for(SECOND);
+    }
+    assert_eq!(world.members[2].stopped, None);
     (0..2).for_each(|at| world.kill(at));
     for at in 0..2 {
         world.members[at].disk = Disk::default();
