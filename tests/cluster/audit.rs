@@ -177,3 +177,27 @@ fn the_author_of_a_revision_is_stored() {
         Code::OutOfRange
     );
 }
+
+#[test]
+fn a_blocked_audit_log_does_not_prevent_a_stop() {
+    let home = tempfile::tempdir().unwrap();
+    let pipe = home.path().join("audit");
+    assert!(
+        std::process::Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let _unread = fs::File::options()
+        .read(true)
+        .write(true)
+        .open(&pipe)
+        .unwrap();
+    let mut member = Server::single(&[&format!("--audit-log={}", pipe.display())]);
+    let (client, key) = (member.client(), "k".repeat(1000));
+    for _ in 0..1500 {
+        client.put(key.clone(), "v").unwrap();
+    }
+    assert!(member.terminate(TIMEOUT).success());
+}

@@ -518,6 +518,22 @@ mod tests {
     }
 
     #[test]
+    fn allowed_names_without_a_ca_are_reported() {
+        let flags = [
+            "--cert-file=c",
+            "--key-file=k",
+            "--client-cert-allowed-cn=a",
+        ];
+        let open = [&[SECURE, ADVERTISED_URL_FLAG], &flags[..]].concat();
+        assert_eq!(
+            security(&open).unwrap().ignored[0].1,
+            "--client-cert-allowed-cn"
+        );
+        let closed = [&open[..], &["--trusted-ca-file=ca"]].concat();
+        assert_eq!(security(&closed).unwrap().ignored, []);
+    }
+
+    #[test]
     fn flags_reach_the_settings() {
         let is_configured = security(&[
             SECURE,

@@ -301,6 +301,15 @@ mod tests {
         file
     }
 
+    #[test]
+    fn a_deleted_file_is_created_at_the_next_rotation() {
+        let home = tempfile::tempdir().unwrap();
+        let mut file = written(home.path(), KEEP_ALL, 5);
+        fs::remove_file(home.path().join("x.log")).unwrap();
+        file.write_all(b"next\n").unwrap();
+        assert_eq!(fs::read(home.path().join("x.log")).unwrap(), b"next\n");
+    }
+
     /// Five lines of twenty bytes fill a file. Every line must be in exactly one file, in order.
     #[test]
     fn rotation_loses_and_splits_no_line() {

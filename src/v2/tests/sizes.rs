@@ -82,6 +82,17 @@ fn a_path_that_is_too_deep_is_damage() {
 }
 
 #[test]
+fn a_wait_passes_pages_of_empty_events() {
+    let mut store = TestStore::default();
+    for index in 1..=120 {
+        store.write("/a", SET).unwrap();
+        store.pairs.insert(layout::event(index), (Bytes::new(), 1));
+    }
+    let waited = store.run(WaitExchange::new(Path::clean(b"/b"), false, 1));
+    assert_eq!(waited.unwrap().event, None);
+}
+
+#[test]
 fn a_stored_node_can_be_refreshed_and_removed() {
     let mut store = TestStore {
         request_bytes_max: Some(10_000),

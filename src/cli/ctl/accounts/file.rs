@@ -192,6 +192,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         fs::write(home.path().join("good"), "secret").unwrap();
         fs::write(home.path().join("echoed"), "secret\n").unwrap();
+        fs::write(home.path().join("long"), [b'a'; 73]).unwrap();
         let root = |entry| json!({"users": {"root": entry}});
         let users = json!({"root": {"passwordFile": "good"}});
         let role = |entries| json!({"users": users, "roles": {"app": entries}});
@@ -200,6 +201,7 @@ mod tests {
             (json!({"users": {}}), "requires a user root"),
             (root(json!({"password": "a"})), "unknown field"),
             (root(json!({"passwordFile": "echoed"})), "line break"),
+            (root(json!({"passwordFile": "long"})), "longer than 72"),
             (root(json!({"passwordFile": "missing"})), "missing: "),
             (
                 root(json!({"passwordFile": "good", "roles": ["app"]})),
