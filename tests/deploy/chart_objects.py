@@ -236,7 +236,7 @@ def upgrades_change_no_immutable_field(bench, folder):
         assert list(map(yaml.safe_load, files.values())) == list(map(yaml.safe_load, released.values()))
         assert "initContainers" not in pod_templates(objects)["StatefulSet", "fated"]["spec"]
         assert ("Job", "fated-scale-down") not in objects
-    new_defaults = ("scaling.automatic=true", r"config.auto-compaction-mode=periodic\,size")
+    new_defaults = ("scaling.automatic=true", "tls.restrictPeers=true", r"config.auto-compaction-mode=periodic\,size")
     assert render(bench, *EVERYTHING, *new_defaults, options=reuse) == everything
     defaults, added = (
         yaml.safe_load((CHART / name).read_text()) for name in ("values.yaml", "added-values.yaml")

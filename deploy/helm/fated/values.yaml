@@ -114,6 +114,9 @@ tls:
   #   kubectl create secret generic NAME --from-file=certificates
   source: job
   secretName: ""
+  # Accepts only the certificates of members on the peer port, and not those of clients, which have the same CA.
+  # It has no effect with the source `secret`.
+  restrictPeers: true
   certManager:
     # Issuer of the certificates, for example {name: ca, kind: ClusterIssuer}. It must be a CA. If empty, the
     # release creates its own CA.

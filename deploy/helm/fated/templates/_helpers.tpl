@@ -71,6 +71,7 @@ seccompProfile:
 {{- /* The image of the first release lacks the commands for automatic scaling, and rejects compaction by size. */}}
 {{- if and (eq .Values.image.tag "0.1.0") (ne .Chart.AppVersion "0.1.0") (not .Values.image.digest) }}
 {{- $_ := set $values.scaling "automatic" false }}
+{{- $_ := set $values.tls "restrictPeers" false }}
 {{- if eq (get ($values.config | default dict) "auto-compaction-mode") "periodic,size" }}
 {{- $_ := set $values.config "auto-compaction-mode" "periodic" }}
 {{- end }}

@@ -56,7 +56,7 @@ data:
       trusted-ca-file: /certificates/ca.crt
       cert-file: /certificates/peer.crt
       key-file: /certificates/peer.key
-      {{- if ne $.Values.tls.source "secret" }}
+      {{- if and $values.tls.restrictPeers (ne $.Values.tls.source "secret") }}
       # Only the certificates of members have this name. The same CA signs those of clients.
       allowed-hostname: [localhost]
       {{- end }}
