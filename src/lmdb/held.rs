@@ -44,8 +44,7 @@ impl HeldDirectory {
             return Ok(());
         }
         let text = format!(
-            "{} was replaced while this member ran, for example by a mount, and lacks its writes; \
-             start the member again once the right directory is in place",
+            "{} was replaced while this member ran, for example by a mount, and lacks its writes",
             self.path().display()
         );
         Err(DiskError::new(DiskErrorKind::Refused, text))

@@ -138,7 +138,8 @@ fn a_member_stops_when_its_directory_is_replaced() {
     let store = Path::new("member/store-0000000000000001/data.mdb");
     fs::create_dir_all(other.join(store).parent().unwrap()).unwrap();
     fs::write(other.join(store), "other data").unwrap();
-    let client = member.client();
+    let (client, identity) = (member.client(), dir.join("member/identity.json"));
+    wait_for(TIMEOUT, || identity.exists().then_some(())).unwrap();
     fs::rename(&dir, &moved).unwrap();
     fs::rename(&other, &dir).unwrap();
     let request = DefragmentRequest {};
@@ -150,7 +151,7 @@ fn a_member_stops_when_its_directory_is_replaced() {
     assert!(!member.wait_exit(TIMEOUT).success());
     member.wait_log("was replaced while this member ran", TIMEOUT);
     assert_eq!(fs::read(dir.join(store)).unwrap(), b"other data");
-    assert!(!dir.join("member/DAMAGED").exists());
+    assert_exits(&mut member, "may include acknowledged writes");
     fs::rename(&dir, &other).unwrap();
     fs::rename(&moved, &dir).unwrap();
     member.start();

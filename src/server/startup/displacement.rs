@@ -3,7 +3,7 @@
 //! A member writes to its open files. If other data have taken their place, as after the late mount
 //! of a volume, it stops. If nothing has, it continues, because its files may be the only copy.
 //!
-//! Invariant: no marker and no identity is written beside other data.
+//! Invariant: the other data are not repaired, because they may be the right ones.
 
 use std::time::Duration;
 
@@ -12,11 +12,20 @@ use fated_core::{
     wal::parse_segment_name,
 };
 use fated_lmdb::HeldDirectory;
+use fated_platform::restart;
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::{data_dir::names, storage::Store};
-use crate::host::{log::Log, wal::WalDir};
+use super::{
+    data_dir::names,
+    identity::MemberIdentity,
+    repair::{self, LOG_PREFIX, REPLACED},
+    storage::Store,
+};
+use crate::{
+    config::ServerConfig,
+    host::{log::Log, wal::WalDir},
+};
 
 /// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,6 +55,17 @@ impl OpenDirectories {
         Ok(())
     }
 
+    /// Returns the reason for the end of a member that has halted with `fault`. A directory that
+    /// was emptied is damage, and a repair replaces it.
+    pub fn explain(&self, fault: Fault) -> Fault {
+        let emptied = self.0.iter().find_map(|dir| dir.check().err());
+        match (self.check(), fault, emptied) {
+            (Err(replaced), _, _) => replaced,
+            (Ok(()), Fault::Disk(_), Some(error)) => Fault::Log(error.detail),
+            (Ok(()), fault, _) => fault,
+        }
+    }
+
     /// Stops the member once `check` fails, and logs the loss of a directory.
     pub async fn watch(self, events: UnboundedSender<Event>, log: Log) {
         let mut checks_since_loss = 0_u64;
@@ -70,10 +90,36 @@ impl OpenDirectories {
                     }
                     checks_since_loss += 1;
                 }
-                // This signal halts the member at once. `check` then replaces its fault.
+                // This signal halts the member at once. `explain` then replaces its fault.
                 Ok(Err(_)) => return drop(events.send(Event::Signal(Signal::Damage))),
                 Ok(Ok(None)) | Err(_) => {}
             }
         }
     }
+}
+
+/// Ends a member whose directory was replaced. In a cluster, it restarts with the present data,
+/// and the others refill what these lack. A single member marks them as incomplete.
+pub(super) fn on_replaced(
+    config: &ServerConfig,
+    (fault, restarts): (Fault, bool),
+    identity: Option<&MemberIdentity>,
+    log: &Log,
+) -> Fault {
+    if restarts && restart::is_prepared() {
+        let message = "the data directory was replaced; restarting with the present one";
+        log.error(message, &[("error", json!(fault.to_string()))]);
+        log.flush();
+        return Fault::State(format!("{fault}; cannot restart ({})", restart::exec()));
+    }
+    if identity.is_none_or(|identity| !identity.voters.is_empty()) {
+        return fault;
+    }
+    let reason = format!("{LOG_PREFIX}{fault} ({REPLACED})");
+    // The volume may be read-only, and the error below has the same content.
+    let _ = repair::mark(&config.data_dir, &reason);
+    Fault::State(format!(
+        "{fault}. If it is the right one, remove member/DAMAGED there and start again. Otherwise \
+         put the former one back, restore a backup, or save its records with `fatedutl salvage`"
+    ))
 }

@@ -40,6 +40,8 @@ use crate::{
 
 /// Start of a marker that was written for the log. Such a log may lack its end.
 pub(super) const LOG_PREFIX: &str = "log: ";
+/// Part of a marker in a directory that has taken the place of the one with the last writes.
+pub(super) const REPLACED: &str = "a replaced directory";
 /// Part of the reason of a member that has a store, and no segment in the directory of its log.
 const NO_LOG: &str = "the data directory holds a store but no log";
 /// Start of the names of the directories with damaged files.
@@ -85,7 +87,7 @@ pub(super) fn unmark(data_dir: &Path) -> Result<(), DiskError> {
 pub fn lost_writes(data_dir: &Path) -> Option<String> {
     let reason = fs::read_to_string(marker(data_dir)).ok()?;
     let text = format!("the last run found damage that may include acknowledged writes ({reason})");
-    reason.contains(LOST_WRITES).then_some(text)
+    (reason.contains(LOST_WRITES) || reason.contains(REPLACED)).then_some(text)
 }
 
 /// Rejects a member that has lost its last writes and cannot be repaired.

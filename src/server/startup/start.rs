@@ -26,7 +26,7 @@ use super::{
     boot::{self, NodeResources},
     custom_loop::MemberParts,
     data_dir,
-    displacement::OpenDirectories,
+    displacement::{OpenDirectories, on_replaced},
     duplicates,
     fallback::InitialPeers,
     identity::{self, MemberIdentity},
@@ -236,8 +236,10 @@ async fn run_member(
     let (_node, mut host, fault) = api.run(TimedNode::new(node, timeline), host).await;
     monitor.stop();
     backup.on_halt(&fault);
-    let fault = dirs.check().err().unwrap_or(fault);
-    let restarts = fault.is_damage() && !*stop.borrow();
+    let (fault, identity) = (dirs.explain(fault), identity.borrow().clone());
+    let is_replaced = dirs.check().is_err();
+    let has_peers = identity.as_ref().is_some_and(|it| !it.voters.is_empty());
+    let restarts = (fault.is_damage() || (is_replaced && has_peers)) && !*stop.borrow();
     notify_halt(&supervisor, restarts);
     api.close();
     stop.send_replace(true);
@@ -248,8 +250,10 @@ async fn run_member(
     drop((api, scrub));
     reporting::stop(handle, audit).await;
     remove_peer_sockets(config);
-    let identity = identity.borrow().clone();
-    let fault = on_end(fault, restarts, identity, &wal, config, log);
+    let fault = match is_replaced {
+        true => on_replaced(config, (fault, restarts), identity.as_ref(), log),
+        false => on_end(fault, restarts, identity, &wal, config, log),
+    };
     drop(lock);
     Ok(fault)
 }
