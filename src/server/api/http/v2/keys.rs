@@ -274,10 +274,9 @@ fn parse_operation(
     })
 }
 
-/// Returns the expiration time for a TTL in seconds. A time after the year 2262 becomes the last
-/// one that can be stored. 0 means no expiration.
+/// Returns the expiration time for a TTL in seconds. As in Go, overflow wraps around and 0 means no
+/// expiration.
 fn expiration_time(ttl: u64, now: i64) -> Option<i64> {
-    let seconds = i64::try_from(ttl).unwrap_or(i64::MAX);
-    let time = now.saturating_add(seconds.saturating_mul(NANOS_PER_SECOND));
+    let time = now.wrapping_add(ttl.cast_signed().wrapping_mul(NANOS_PER_SECOND));
     (time != 0).then_some(time)
 }
