@@ -198,8 +198,7 @@ fn identify_member(
     let has_served = MemberIdentity::load(&config.data_dir).is_some();
     match (&recovered, &identity) {
         (None, _) if has_data && has_served => {
-            let text = "the data directory holds a store but no log";
-            return Err(Fault::Log(text.to_owned()));
+            return Err(Fault::Log(repair::NO_LOG.to_owned()));
         }
         (_, Some(identity)) if !has_data => {
             resume_identity(identity, recovered.is_none(), &mut node_config);

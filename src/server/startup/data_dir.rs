@@ -274,12 +274,12 @@ pub fn has_member(dir: &Path) -> Result<bool, Fault> {
     Ok(has_store(&member)? || has_segments(&member.join("wal"))?)
 }
 
-fn has_store(dir: &Path) -> Result<bool, Fault> {
+pub(super) fn has_store(dir: &Path) -> Result<bool, Fault> {
     let is_store = |name: &String| name.strip_prefix("store-").is_some_and(is_hex);
     Ok(names(dir)?.iter().any(is_store))
 }
 
-fn has_segments(dir: &Path) -> Result<bool, Fault> {
+pub(super) fn has_segments(dir: &Path) -> Result<bool, Fault> {
     Ok(names(dir)?
         .iter()
         .any(|name| parse_segment_name(name).is_some()))

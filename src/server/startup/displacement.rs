@@ -3,21 +3,18 @@
 //! A member writes to its open files. If other data have taken their place, as after the late mount
 //! of a volume, it stops. If nothing has, it continues, because its files may be the only copy.
 //!
-//! Invariant: the other data are not repaired, because they may be the right ones.
+//! Invariant: this process changes neither the store nor the log of the other data.
 
 use std::time::Duration;
 
-use fated_core::{
-    kernel::{Event, Fault, Signal},
-    wal::parse_segment_name,
-};
+use fated_core::kernel::{Event, Fault, Signal};
 use fated_lmdb::HeldDirectory;
 use fated_platform::restart;
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
-    data_dir::names,
+    data_dir::{has_segments, has_store},
     identity::MemberIdentity,
     repair::{self, LOG_PREFIX, REPLACED},
     storage::Store,
@@ -43,11 +40,11 @@ impl OpenDirectories {
 
     /// Returns a fault if another store or log has taken the place of this member's.
     pub fn check(&self) -> Result<(), Fault> {
-        let is_data =
-            |name: &String| name.starts_with("store-") || parse_segment_name(name).is_some();
+        let checks = [has_store, has_segments];
+        let has_data = |dir| checks.iter().any(|has| has(dir).unwrap_or(false));
         for dir in &self.0 {
             if let Err(error) = dir.check()
-                && names(dir.path()).is_ok_and(|names| names.iter().any(is_data))
+                && has_data(dir.path())
             {
                 return Err(Fault::State(error.detail));
             }

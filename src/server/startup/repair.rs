@@ -27,7 +27,7 @@ use serde_json::json;
 
 use super::{
     cluster_info::{self, PeerAccess},
-    data_dir::names,
+    data_dir::{has_segments, names},
     identity::{MemberIdentity, check_log_owner, replace_file},
 };
 use crate::{
@@ -43,7 +43,7 @@ pub(super) const LOG_PREFIX: &str = "log: ";
 /// Part of a marker in a directory that has taken the place of the one with the last writes.
 pub(super) const REPLACED: &str = "a replaced directory";
 /// Part of the reason of a member that has a store, and no segment in the directory of its log.
-const NO_LOG: &str = "the data directory holds a store but no log";
+pub(super) const NO_LOG: &str = "the data directory holds a store but no log";
 /// Start of the names of the directories with damaged files.
 const ASIDE_PREFIX: &str = "damaged-";
 /// Maximum number of those directories.
@@ -100,14 +100,10 @@ pub fn reject_lost_writes(data_dir: &Path) -> Result<(), Fault> {
     })
 }
 
-fn has_segments(wal_dir: &Path) -> bool {
-    names(wal_dir).is_ok_and(|names| names.iter().any(|it| parse_segment_name(it).is_some()))
-}
-
 /// Replaces a fault of a log that has no segments by one that names this cause.
 pub fn explain_missing_log(wal_dir: &Path, fault: Fault) -> Fault {
     match fault {
-        Fault::Log(_) if !has_segments(wal_dir) => Fault::Log(format!(
+        Fault::Log(_) if matches!(has_segments(wal_dir), Ok(false)) => Fault::Log(format!(
             "{NO_LOG} in {}; correct --wal-dir, or mount its volume",
             wal_dir.display()
         )),
@@ -209,7 +205,8 @@ pub(super) fn discard_if_marked(
     };
     let reason = String::from_utf8_lossy(&reason);
     // The volume of the log may have been mounted late. The start then checks the files again.
-    let has_log_again = || reason.contains(NO_LOG) && has_segments(&config.wal_dir);
+    let has_log_again =
+        || reason.contains(NO_LOG) && has_segments(&config.wal_dir).unwrap_or(false);
     if has_log_again() {
         return Ok(unmark(&config.data_dir).map(|()| None)?);
     }
