@@ -170,6 +170,39 @@ fn a_member_stops_when_its_directory_is_replaced() {
     assert_eq!(member.client().get("key").unwrap(), Some("value".into()));
 }
 
+/// Goal: a member that has started alone on an empty mount point does not mark the volume of its
+/// cluster for a repair.
+#[test]
+fn the_late_volume_of_a_cluster_is_not_marked() {
+    let mut cluster = Cluster::builder(1).start();
+    grow(&mut cluster);
+    cluster.members[0].client().put("key", "value").unwrap();
+    let dir = cluster.members[0].plan().data_dir.clone();
+    let (volume, identity) = (
+        dir.with_extension("volume"),
+        dir.join("member/identity.json"),
+    );
+    let voter = cluster.members[1].plan().peer_url();
+    let has_voter = || fs::read_to_string(&identity).is_ok_and(|text| text.contains(&voter));
+    wait_for(TIMEOUT, || has_voter().then_some(())).unwrap();
+    cluster.kill_all();
+    fs::rename(&dir, &volume).unwrap();
+    let first = &mut cluster.members[0];
+    first.start();
+    wait_for(TIMEOUT, || identity.exists().then_some(())).unwrap();
+    // The member would stop for another cause if its directory were moved while it creates this.
+    let segment = dir.join("member/wal/0000000000000002.wal");
+    wait_for(TIMEOUT, || segment.exists().then_some(())).unwrap();
+    fs::rename(&dir, dir.with_extension("covered")).unwrap();
+    fs::rename(&volume, &dir).unwrap();
+    assert!(!first.wait_exit(TIMEOUT).success());
+    assert!(!dir.join("member/DAMAGED").exists());
+    first.wait_log("belongs to a cluster with other voters", TIMEOUT);
+    cluster.start_all();
+    let value = cluster.members[0].client().get("key").unwrap();
+    assert_eq!(value, Some("value".into()));
+}
+
 /// Goal: the mark of a start without the log does not outlast its cause.
 #[test]
 fn a_log_that_appears_late_is_used() {

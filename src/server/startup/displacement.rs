@@ -96,7 +96,8 @@ impl OpenDirectories {
 }
 
 /// Ends a member whose directory was replaced. In a cluster, it restarts with the present data,
-/// and the others refill what these lack. A single member marks them as incomplete.
+/// and the others refill what these lack. A single member marks them as incomplete, unless
+/// they belong to a cluster: the next start would discard them for a repair.
 pub(super) fn on_replaced(
     config: &ServerConfig,
     (fault, restarts): (Fault, bool),
@@ -111,6 +112,12 @@ pub(super) fn on_replaced(
     }
     if identity.is_none_or(|identity| !identity.voters.is_empty()) {
         return fault;
+    }
+    if repair::repairable_identity(config).is_some() {
+        return Fault::State(format!(
+            "{fault}. It belongs to a cluster with other voters, in which the next start \
+             continues. The writes that this member has accepted alone are only in the former one"
+        ));
     }
     let reason = format!("{LOG_PREFIX}{fault} ({REPLACED})");
     // The volume may be read-only, and the error below has the same content.
