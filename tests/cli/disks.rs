@@ -8,6 +8,7 @@ use std::{
     path::Path,
 };
 
+use super::programs::names;
 use crate::support::{
     Server, TIMEOUT, mounts::MountNamespace, permit::Permit, server::MemberPlan, wait_for,
 };
@@ -188,6 +189,9 @@ fn lack_of_space_for_a_copy_is_reported() {
     assert_eq!(second.wait_exit(TIMEOUT).code(), Some(1));
     let line = second.wait_log("no space is left", TIMEOUT);
     assert!(!line.contains("replace the disk"), "{line}");
+    let left = names(&mounts.path(&second.plan().data_dir.join("member")));
+    let is_staged = |name: &String| name.starts_with("stage-");
+    assert!(!left.iter().any(is_staged), "{left:?}");
     fs::remove_file(&ballast).unwrap();
     second.start();
     let kept = || second.client().get("k39").ok().flatten();

@@ -77,9 +77,9 @@ impl<B: Backend> Executor<B> {
                 // This may have been the last reader of a replaced file.
                 self.remove_replaced()
             }
-            DiskOp::StageOpen { id } => self.stage_open(*id),
-            DiskOp::StageWrite { id, data } => self.stage_write(*id, data),
-            DiskOp::StageSeal { id } => self.stage_seal(*id),
+            DiskOp::StageOpen { id } => self.drop_if_full(*id, self.stage_open(*id)),
+            DiskOp::StageWrite { id, data } => self.drop_if_full(*id, self.stage_write(*id, data)),
+            DiskOp::StageSeal { id } => self.drop_if_full(*id, self.stage_seal(*id)),
             DiskOp::StageInstall { id } => {
                 self.backend.stage_install(*id).map(DiskOutcome::Backend)
             }
@@ -116,6 +116,20 @@ impl<B: Backend> Executor<B> {
         let pinned = pinned.ok_or_else(|| missing("pinned", id))?;
         let (data, next) = stream::read_chunk(&*lock(&pinned), cursor, bytes_max)?;
         Ok(DiskOutcome::SnapshotChunk { data, next })
+    }
+
+    /// Discards a staged snapshot that has filled the disk. The error halts the member, so no
+    /// `StageDrop` follows.
+    fn drop_if_full(
+        &self,
+        id: SnapshotId,
+        result: Result<DiskOutcome, DiskError>,
+    ) -> Result<DiskOutcome, DiskError> {
+        if matches!(&result, Err(error) if error.kind == DiskErrorKind::Full) {
+            // After a failure, the next start removes it.
+            let _ = self.backend.stage_drop(id);
+        }
+        result
     }
 
     fn stage_open(&self, id: SnapshotId) -> Result<DiskOutcome, DiskError> {
