@@ -73,6 +73,37 @@ fn users_and_roles_follow_their_file() {
     assert!(!succeed(&endpoint, &["--user=root:two", "user", "list"]).contains("bob"));
 }
 
+/// Goal: a run that is interrupted after any change leaves no user with a permission that neither
+/// file gives it.
+#[test]
+fn a_role_changes_between_its_old_and_its_new_users() {
+    let server = Server::single(&["--bcrypt-cost=4"]);
+    let home = tempfile::tempdir().unwrap();
+    fs::write(home.path().join("root"), "secret").unwrap();
+    let file = home.path().join("users.json");
+    let apply = |mut users: Value, prefix: &str| {
+        users["root"] = json!({"passwordFile": "root"});
+        let roles = json!({"app": [{"access": "read", "prefix": prefix}]});
+        fs::write(&file, json!({"users": users, "roles": roles}).to_string()).unwrap();
+        succeed(
+            &server.endpoint(),
+            &["auth", "apply", path_text(&file), "--prune"],
+        )
+    };
+    let holder = json!({"roles": ["app"]});
+    apply(json!({"ann": holder, "bob": {}, "eve": holder}), "a/");
+    let output = apply(json!({"ann": {}, "bob": holder}), "b/");
+    let changes = [
+        "User eve deleted",
+        "is revoked from user ann",
+        "is granted to role app",
+        "is revoked from role app",
+        "is granted to user bob",
+    ];
+    let positions = changes.map(|change| output.find(change).expect(change));
+    assert!(positions.is_sorted(), "{output}");
+}
+
 #[test]
 fn the_last_snapshot_before_a_loss_of_data_is_kept() {
     let home = tempfile::tempdir().unwrap();

@@ -1,8 +1,13 @@
 //! `auth apply`: makes the users and roles of a cluster equal to those of a file, and enables
 //! authentication.
 //!
-//! The command sends only the differences, so a second run leaves all tokens valid. It grants
-//! before it revokes, so clients keep the access that both the old and the new file allow.
+//! The command sends only the differences, so a second run leaves all tokens valid.
+//!
+//! Invariants, which also hold after an interrupted run:
+//! - No user has a permission that neither the old nor the new file gives it. Users lose their old
+//!   roles before any permission changes, and receive their new roles afterwards.
+//! - A user that loses no role keeps the access that both files allow. Permissions are granted
+//!   before any is revoked.
 
 mod file;
 
@@ -61,16 +66,12 @@ impl ApplyAccounts {
         let mut editor = self.log_in(context, accounts).await?;
         // Passwords can be compared only while authentication is enabled, so a second pass follows.
         if !editor.call(AuthStatusRequest {}).await?.enabled {
-            editor.apply(accounts).await?;
+            editor.apply(accounts, self.prune).await?;
             editor.call(AuthEnableRequest {}).await?;
             print_line("Authentication Enabled")?;
             editor = self.log_in(context, accounts).await?;
         }
-        editor.apply(accounts).await?;
-        match self.prune {
-            true => editor.prune(accounts).await,
-            false => Ok(()),
-        }
+        editor.apply(accounts, self.prune).await
     }
 
     /// Logs in as root. Replaces its previous password if the cluster still has that one.
@@ -117,7 +118,7 @@ impl<'a> AccountEditor<'a> {
         self.context.call(&self.client, request).await
     }
 
-    async fn apply(&self, accounts: &Accounts) -> Result<(), Failure> {
+    async fn apply(&self, accounts: &Accounts, prunes: bool) -> Result<(), Failure> {
         let roles = self.call(AuthRoleListRequest {}).await?.roles;
         for name in accounts.roles.keys().map(String::as_str).chain([ROOT]) {
             if !roles.iter().any(|role| role == name) {
@@ -125,19 +126,27 @@ impl<'a> AccountEditor<'a> {
                 print_line(&format!("Role {name} created"))?;
             }
         }
-        for (name, permissions) in &accounts.roles {
-            self.grant_permissions(name, permissions).await?;
-        }
         let users = self.call(AuthUserListRequest {}).await?.users;
         for (name, account) in &accounts.users {
             match users.contains(name) {
                 true => self.apply_password(name, account).await?,
                 false => self.add_user(name, account).await?,
             }
-            self.apply_user_roles(name, account).await?;
+        }
+        if prunes {
+            self.prune(accounts).await?;
+        }
+        for (name, account) in &accounts.users {
+            self.revoke_roles(name, account).await?;
+        }
+        for (name, permissions) in &accounts.roles {
+            self.grant_permissions(name, permissions).await?;
         }
         for (name, permissions) in &accounts.roles {
             self.revoke_permissions(name, permissions).await?;
+        }
+        for (name, account) in &accounts.users {
+            self.grant_roles(name, account).await?;
         }
         Ok(())
     }
@@ -235,9 +244,13 @@ impl<'a> AccountEditor<'a> {
         print_line(&format!("Password of user {name} updated"))
     }
 
-    async fn apply_user_roles(&self, name: &str, account: &UserAccount) -> Result<(), Failure> {
-        let request = AuthUserGetRequest { name: name.into() };
-        let stored = self.call(request).await?.roles;
+    async fn roles(&self, user: &str) -> Result<Vec<String>, Failure> {
+        let request = AuthUserGetRequest { name: user.into() };
+        Ok(self.call(request).await?.roles)
+    }
+
+    async fn grant_roles(&self, name: &str, account: &UserAccount) -> Result<(), Failure> {
+        let stored = self.roles(name).await?;
         for role in account.roles.iter().filter(|role| !stored.contains(role)) {
             let request = AuthUserGrantRoleRequest {
                 user: name.to_owned(),
@@ -246,6 +259,11 @@ impl<'a> AccountEditor<'a> {
             self.call(request).await?;
             print_line(&format!("Role {role} is granted to user {name}"))?;
         }
+        Ok(())
+    }
+
+    async fn revoke_roles(&self, name: &str, account: &UserAccount) -> Result<(), Failure> {
+        let stored = self.roles(name).await?;
         for role in stored.iter().filter(|role| !account.roles.contains(*role)) {
             let request = AuthUserRevokeRoleRequest {
                 name: name.to_owned(),
