@@ -135,6 +135,25 @@ fn a_single_member_is_taken_over() {
     ctl(&dir, &member, "get later").assert_success("later");
 }
 
+/// Goal: etcd receives no name that is longer than a key of its store. Backups are still written.
+#[test]
+fn a_name_that_etcd_cannot_store_is_rejected() {
+    let mut member = Server::single(&[]);
+    let dir = member.plan().data_dir.clone();
+    let longest = "n".repeat(32 * 1024);
+    ctl(&dir, &member, &format!("role add {longest}")).assert_success("created");
+    for (kind, flag) in [("user", "--no-password"), ("role", "")] {
+        ctl(&dir, &member, &format!("{kind} add {longest}n {flag}")).assert_success("created");
+        member.terminate(WAIT_TIMEOUT);
+        utl("to-etcd back --etcd-version 3.5", &dir).assert_failure(&format!("name of {kind}"));
+        utl(&format!("snapshot export {kind}.db"), &dir).assert_success("revision");
+        member.start();
+        ctl(&dir, &member, &format!("{kind} delete {longest}n")).assert_success("deleted");
+    }
+    member.terminate(WAIT_TIMEOUT);
+    convert(&mut member, "etcd");
+}
+
 /// Goal: a damaged store gives an error and leaves no file, also with a configuration file.
 #[test]
 fn a_damaged_store_changes_nothing() {

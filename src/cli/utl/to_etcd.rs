@@ -12,7 +12,7 @@ use std::{
 };
 
 use clap::Args;
-use fated_core::{backend::Backend, membership::Version, raft::Amnesia};
+use fated_core::{auth::AuthStore, backend::Backend, membership::Version, raft::Amnesia};
 use fated_lmdb::sync_path;
 use fated_server::{
     etcd::{EtcdOutput, EtcdPaths},
@@ -30,6 +30,8 @@ use super::{
 
 /// Versions of etcd whose directories can be written.
 const VERSIONS: RangeInclusive<Version> = Version::new(3, 4, 0)..=Version::new(3, 7, 0);
+/// Maximum length of the name of a user or role in etcd. Equals the longest key of bbolt.
+const NAME_BYTES_MAX: usize = 32 * 1024;
 
 /// Writes a data directory for etcd from a member that does not run
 ///
@@ -91,6 +93,7 @@ impl ToEtcd {
                     .to_owned(),
             );
         }
+        reject_long_names(machine.auth())?;
         let revision = machine.store().revision();
         let output = EtcdOutput::new(machine, log, version).map_err(|error| error.to_string())?;
         let paths = EtcdPaths::new(&self.output, self.output_wal_dir.as_deref());
@@ -112,6 +115,20 @@ impl ToEtcd {
             output.open_entries
         );
         Ok(())
+    }
+}
+
+/// Rejects a user or role that etcd cannot store. etcd would exit when it writes the record.
+fn reject_long_names(auth: &AuthStore) -> Result<(), String> {
+    let users = auth.users().map(|name| ("user", name));
+    let mut names = users.chain(auth.roles().map(|name| ("role", name)));
+    match names.find(|(_, name)| name.len() > NAME_BYTES_MAX) {
+        None => Ok(()),
+        Some((kind, name)) => Err(format!(
+            "the name of {kind} {name:.40}... has {} bytes, and etcd stores at most \
+             {NAME_BYTES_MAX}; start the member, run `fatedctl {kind} delete` and try again",
+            name.len()
+        )),
     }
 }
 
