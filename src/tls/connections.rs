@@ -6,7 +6,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use tokio::sync::oneshot;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::verifier::PeerCertificate;
 
@@ -50,6 +50,19 @@ impl RevocationSignal {
                 Poll::Pending => return false,
                 Poll::Ready(Ok(())) => *self = Self::Revoked,
                 Poll::Ready(Err(_)) => *self = Self::Disabled,
+            }
+        }
+        matches!(self, Self::Revoked)
+    }
+
+    /// Returns true if the connection must be closed. Keeps the waker of `poll_must_close`, because
+    /// another task may wait in a read.
+    pub(super) fn must_close(&mut self) -> bool {
+        if let Self::Pending(signal) = self {
+            match signal.try_recv() {
+                Err(TryRecvError::Empty) => return false,
+                Ok(()) => *self = Self::Revoked,
+                Err(TryRecvError::Closed) => *self = Self::Disabled,
             }
         }
         matches!(self, Self::Revoked)

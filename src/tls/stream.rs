@@ -14,7 +14,7 @@ use tokio_rustls::TlsStream;
 
 use super::{connections::RevocationSignal, socket::MovableSocket};
 
-/// A TLS connection. Reading fails after the certificate of the other side has been revoked.
+/// A TLS connection. Reads and writes fail after the certificate of the other side is revoked.
 #[derive(Debug)]
 pub struct Stream {
     tls: Box<TlsStream<MovableSocket>>,
@@ -52,6 +52,21 @@ impl Stream {
             | MovableSocket::Closed => None,
         }
     }
+
+    /// Fails if the certificate of the other side is no longer valid. Writes need this check,
+    /// because HTTP/1 does not read during a response if a further request is in its buffer.
+    fn check_certificate(&mut self) -> io::Result<()> {
+        let revocation = self.revocation.as_mut();
+        match revocation.is_some_and(RevocationSignal::must_close) {
+            true => Err(revoked_error()),
+            false => Ok(()),
+        }
+    }
+}
+
+fn revoked_error() -> io::Error {
+    let reason = "the certificate of the other side was revoked or has expired";
+    io::Error::new(io::ErrorKind::ConnectionAborted, reason)
 }
 
 impl AsyncRead for Stream {
@@ -64,11 +79,7 @@ impl AsyncRead for Stream {
         if let Some(revocation) = &mut this.revocation
             && revocation.poll_must_close(cx)
         {
-            let reason = "the certificate of the other side was revoked or has expired";
-            return Poll::Ready(Err(io::Error::new(
-                io::ErrorKind::ConnectionAborted,
-                reason,
-            )));
+            return Poll::Ready(Err(revoked_error()));
         }
         // A write completes when all data are encrypted, but the socket may not have accepted all
         // of them. The rest is flushed here, because all users of the stream read while they write.
@@ -94,6 +105,7 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_certificate()?;
         Pin::new(&mut *self.tls).poll_write(cx, bytes)
     }
 
@@ -102,6 +114,7 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_certificate()?;
         Pin::new(&mut *self.tls).poll_write_vectored(cx, parts)
     }
 
@@ -110,6 +123,7 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_certificate()?;
         Pin::new(&mut *self.tls).poll_flush(cx)
     }
 

@@ -1,6 +1,9 @@
 //! Reloading of certificate files while a member runs.
 
-use std::fs;
+use std::{
+    fs,
+    io::{ErrorKind, Read, Write},
+};
 
 use super::{
     TlsMember,
@@ -99,6 +102,17 @@ fn revoked_clients_are_out_at_once() {
     let mut open_watch = good.watch_prefix("a", 0).unwrap();
     let mut ends = bad.watch_prefix("a", 0).unwrap();
     let mut idle = bad_again.connect().unwrap();
+    // The member does not read from an HTTP/1 connection while bytes follow the running request.
+    let mut pipelined = bad_again.connect().unwrap();
+    let body = r#"{"create_request":{"key":"YQ=="}}"#;
+    let request = format!(
+        "POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}\r\n",
+        body.len()
+    );
+    pipelined.write_all(request.as_bytes()).unwrap();
+    let mut status_line = [0; 12];
+    pipelined.read_exact(&mut status_line).unwrap();
+    assert_eq!(&status_line, b"HTTP/1.1 200");
 
     fs::write(
         tls_member.path("revoked.crl"),
@@ -108,12 +122,15 @@ fn revoked_clients_are_out_at_once() {
 
     let ended = ends.next(TIMEOUT).expect("the watch ends");
     assert!(ended.is_err(), "{ended:?}");
-    let read = std::io::Read::read(&mut idle, &mut [0; 8]);
+    let read = idle.read(&mut [0; 8]);
     let is_closed = read.map_or_else(
-        |error| error.kind() != std::io::ErrorKind::WouldBlock,
+        |error| error.kind() != ErrorKind::WouldBlock,
         |length| length == 0,
     );
     assert!(is_closed, "the idle connection is still open");
+    let rest = pipelined.read_to_end(&mut Vec::new());
+    let is_open = rest.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+    assert!(!is_open, "the watch over HTTP/1 is still open");
 
     assert!(!bad_again.is_served());
     let line = tls_member
