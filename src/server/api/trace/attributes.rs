@@ -6,6 +6,10 @@ use fated_proto::etcdserverpb::{
 };
 use opentelemetry::KeyValue;
 
+/// Maximum number of bytes of a key in an attribute. The queue of the exporter limits only the
+/// number of spans, and any client can have its calls sampled, even if they are rejected.
+const KEY_BYTES_MAX: usize = 1024;
+
 /// Returns the span name and the attributes of a request, or `None` if etcd creates no span for it.
 pub(super) fn for_request(request: &Request) -> Option<(&'static str, Vec<KeyValue>)> {
     Some(match request {
@@ -135,7 +139,20 @@ fn only_reads(ops: &[RequestOp]) -> bool {
     ops.iter().all(reads)
 }
 
-/// Converts bytes to a text attribute. Invalid UTF-8 is replaced.
+/// Converts bytes to a text attribute. Long keys are truncated, and invalid UTF-8 is replaced.
 fn text(name: &'static str, bytes: &[u8]) -> KeyValue {
+    let bytes = &bytes[..bytes.len().min(KEY_BYTES_MAX)];
     KeyValue::new(name, String::from_utf8_lossy(bytes).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_keys_are_truncated() {
+        assert_eq!(text("key", b"short").value.as_str(), "short");
+        let long = text("key", &[b'k'; 2 * KEY_BYTES_MAX]);
+        assert_eq!(long.value.as_str().len(), KEY_BYTES_MAX);
+    }
 }
