@@ -97,7 +97,8 @@ impl<T> Reloadable<T> {
         }
         let contents = contents(&self.paths);
         let found = hash(&contents);
-        self.stamps = filter_stable(stamps);
+        // A failed read is repeated, because its cause can end without a change of the file.
+        self.stamps = filter_stable(stamps).filter(|_| contents.is_ok());
         if found == self.hash {
             self.invalid = None;
             return ReloadOutcome::Unchanged;
@@ -220,6 +221,21 @@ mod tests {
         assert_eq!(watched.value, "a, damage");
         fs::write(&path, "b").unwrap();
         assert_eq!(watched.reload(), ReloadOutcome::Reloaded);
+    }
+
+    /// Goal: a file that could not be read is read again, although its metadata are unchanged.
+    /// Method: an old directory has stable metadata, and reading it fails.
+    #[test]
+    fn a_failed_read_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        fs::write(&path, "a").unwrap();
+        let mut watched = Reloadable::open(vec![path], text).unwrap();
+        watched.paths = vec![PathBuf::from("/usr")];
+        assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
+        assert!(matches!(watched.reload(), ReloadOutcome::Invalid(_)));
+        assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
+        assert_eq!(watched.stamps, None, "the next check would skip the read");
     }
 
     /// Goal: every change is detected, even if two follow immediately. Invalid content is reported
