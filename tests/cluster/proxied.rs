@@ -1,5 +1,7 @@
 //! Tests of `grpc-proxy` and `gateway` with a cluster.
 
+use std::{net::TcpStream, process::Command};
+
 use fated::pb::etcdserverpb::{LeaseKeepAliveRequest, lease_client::LeaseClient};
 
 use crate::support::{
@@ -72,6 +74,25 @@ fn proxies_survive_a_crash_of_the_leader() {
         let found = client.prefix("w/", false).unwrap();
         assert_eq!(found.kvs.len(), 4);
     }
+}
+
+/// Goal: a gateway without a free descriptor does not deactivate a healthy member. Method: more
+/// clients than its limit connect while it is suspended.
+#[test]
+fn a_gateway_recovers_from_a_lack_of_descriptors() {
+    let cluster = Cluster::builder(1).start();
+    let gateway = ProxyProcess::start("gateway", &cluster, &["--retry-delay=1h"]);
+    let pid = format!("--pid={}", gateway.process.pid());
+    let limited = Command::new("prlimit").arg(pid).arg("--nofile=64").status();
+    assert!(limited.unwrap().success());
+    gateway.process.pause();
+    for _ in 0..64 {
+        TcpStream::connect(("127.0.0.1", gateway.port)).unwrap();
+    }
+    gateway.process.resume();
+    let client = gateway.client();
+    let written = wait_for(TIMEOUT, || client.put("a", "1").ok());
+    assert!(written.is_some(), "the gateway has deactivated the member");
 }
 
 /// Goal: equal watches of many clients cause only one watch in the cluster. Method: opens each

@@ -22,7 +22,7 @@ use fated_server::{
 use serde_json::json;
 use tokio::{
     io::copy_bidirectional,
-    net::TcpStream,
+    net::{TcpSocket, TcpStream},
     sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
 };
 
@@ -268,6 +268,9 @@ impl Host<GatewayEvent, GatewayEffect> for GatewayHost {
                             // Either side may close the connection at any time.
                             let _ = copy_bidirectional(&mut client, &mut member).await;
                         }
+                        // The gateway has no free descriptor, so the member stays active and only
+                        // this client is closed. The error of a lookup does not show that cause.
+                        Err(_) if TcpSocket::new_v4().is_err() => {}
                         Err(error) => {
                             let _ =
                                 input.send(GatewayInput::Failed(connection, client, target, error));
