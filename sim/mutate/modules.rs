@@ -37,7 +37,7 @@ pub const MODULES: &[Module] = &[
     },
     Module {
         name: "snapshots",
-        paths: "node/snapshots.rs node/applier/snapshots.rs",
+        paths: "node/snapshots.rs node/snapshots/incoming.rs node/applier/snapshots.rs",
     },
     Module {
         name: "membership",

@@ -15,7 +15,8 @@
 //! is installed if the snapshot record in the log names it, and dropped otherwise. Backups for
 //! clients consist of pinning a state, reading it and releasing it.
 //!
-//! Inputs: `SnapshotsInput`. Timers: retransmission of unacknowledged chunks.
+//! Inputs: `SnapshotsInput`. Timers: retransmission of unacknowledged chunks, and the end of
+//! transfers without progress.
 //! Invariants:
 //! - Chunks of a snapshot are staged in order, each once. The receiver acknowledges the next
 //!   sequence number it needs, so a transfer continues after a lost link.
@@ -24,6 +25,7 @@
 //!   between the last chunk and the installation, its response to the repeated chunk reveals that.
 
 mod chunks;
+mod incoming;
 mod metrics;
 #[cfg(test)]
 mod tests;
@@ -37,7 +39,7 @@ use std::{
 use bytes::Bytes;
 use fated_proto::fated::peer::{SnapshotAck, SnapshotChunk};
 
-use self::{metrics::SnapshotMetrics, wire::meta_from_wire};
+use self::{incoming::IncomingTransfer, metrics::SnapshotMetrics};
 use super::{
     mail::{ApplierInput, ConsensusInput, FrontendInput, Mail, PeersInput, SnapshotsInput},
     ticket::{TicketOwner, Tickets},
@@ -48,12 +50,11 @@ use crate::{
         ApiError, CallId, Context, DiskError, DiskErrorKind, DiskOp, DiskOutcome, Effect, Fault,
         Instant, MemberId, Response, SnapshotId, StoreCursor, Term, Ticket,
         effect::{Caller, LogLevel, LogLine},
-        limits,
     },
     raft::{RoleChange, SnapshotMeta},
 };
 
-/// Interval after which unacknowledged chunks are sent again.
+/// Interval after which unacknowledged chunks are first sent again.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without an acknowledgment after which a transfer is aborted. Raft requests a new one if the
 /// peer still needs it.
@@ -111,25 +112,11 @@ struct OutgoingTransfer {
     unsent: Option<Bytes>,
     /// Unacknowledged chunks, in order. The last chunk of the snapshot stays until it is installed.
     window: VecDeque<SnapshotChunk>,
+    /// Doubles with each retransmission. At a fixed interval, the duplicates could fill a slow link
+    /// and delay the next acknowledgment, which would cause further duplicates.
+    resend_interval: Duration,
     resend_at: Instant,
     abort_at: Instant,
-}
-
-/// An incoming transfer.
-#[derive(Debug)]
-struct IncomingTransfer {
-    from: MemberId,
-    /// The sender's id of the snapshot, and the sender's term.
-    remote: (u64, u64),
-    local: SnapshotId,
-    meta: SnapshotMeta,
-    /// Sequence number of the next chunk to accept.
-    next_sequence: u64,
-    /// Data of the chunks that have arrived before that one, and whether each is the last.
-    early: BTreeMap<u64, (Bytes, bool)>,
-    /// Number of chunks written to the staged snapshot.
-    staged: u64,
-    sealed: bool,
 }
 
 impl Default for Snapshots {
@@ -196,6 +183,7 @@ impl Snapshots {
             next_sequence: 0,
             unsent: None,
             window: VecDeque::new(),
+            resend_interval: RESEND_INTERVAL,
             resend_at: cx.now.after(RESEND_INTERVAL),
             abort_at: cx.now.after(transfer_timeout()),
         };
@@ -299,7 +287,6 @@ impl Snapshots {
             self.finish_outgoing(from, ack.installed, cx);
             return;
         }
-        let before = outgoing.window.len();
         // The last chunk is kept: resending it reveals a receiver that crashed before installing.
         while outgoing
             .window
@@ -308,9 +295,8 @@ impl Snapshots {
         {
             outgoing.window.pop_front();
         }
-        if outgoing.window.len() < before {
-            outgoing.resend_at = cx.now.after(RESEND_INTERVAL);
-        }
+        // Acknowledgments of duplicates count too: the missing chunks may be queued behind them.
+        outgoing.resend_at = cx.now.after(outgoing.resend_interval);
         // The receiver is alive and has the transfer. Installing a large snapshot can take long.
         outgoing.abort_at = cx.now.after(transfer_timeout());
         self.read_next_chunk(from, cx);
@@ -347,144 +333,6 @@ impl Snapshots {
             for peer in peers {
                 self.finish_outgoing(peer, false, cx);
             }
-        }
-    }
-
-    // ---- transfers from the leader ----
-
-    fn on_chunk(&mut self, from: MemberId, chunk: SnapshotChunk, cx: &mut Context<'_, Mail>) {
-        let Some(meta) = chunk.meta.as_ref().and_then(meta_from_wire) else {
-            return;
-        };
-        let remote = (chunk.snapshot_id, chunk.term);
-        let known = self
-            .incoming
-            .as_ref()
-            .is_some_and(|incoming| incoming.from == from && incoming.remote == remote);
-        if !known {
-            let busy = self
-                .incoming
-                .as_ref()
-                .is_some_and(|incoming| incoming.sealed);
-            // The sealed snapshot is being installed. The next transfer has to wait for that.
-            if busy {
-                return;
-            }
-            // This member restarted and lost the beginning, so the sender has to start over.
-            if chunk.sequence != 0 {
-                let (snapshot_id, term) = remote;
-                let ack = SnapshotAck {
-                    snapshot_id,
-                    term,
-                    failed: true,
-                    ..Default::default()
-                };
-                cx.send(Mail::Peers(PeersInput::SnapshotAck { to: from, ack }));
-                return;
-            }
-            self.start_incoming(from, remote, meta, cx);
-        }
-        let Some(incoming) = &mut self.incoming else {
-            return;
-        };
-        // An early chunk is kept, because the sender would repeat it only after `RESEND_INTERVAL`.
-        let (next, window) = (incoming.next_sequence, limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX);
-        let is_next = !incoming.sealed && chunk.sequence == next;
-        if !incoming.sealed && (next..next + window).contains(&chunk.sequence) {
-            (incoming.early).insert(chunk.sequence, (chunk.data, chunk.last));
-        }
-        if !is_next {
-            // The acknowledgment contains the sequence number to continue with.
-            return self.ack(cx);
-        }
-        while let Some(incoming) = self.incoming.as_mut().filter(|it| !it.sealed)
-            && let Some((data, is_last)) = incoming.early.remove(&incoming.next_sequence)
-        {
-            incoming.next_sequence += 1;
-            incoming.sealed = is_last;
-            let id = incoming.local;
-            self.submit(SnapshotJob::Staged(id), DiskOp::StageWrite { id, data }, cx);
-            if is_last {
-                self.submit(SnapshotJob::Sealed(id), DiskOp::StageSeal { id }, cx);
-            }
-        }
-    }
-
-    fn start_incoming(
-        &mut self,
-        from: MemberId,
-        remote: (u64, u64),
-        meta: SnapshotMeta,
-        cx: &mut Context<'_, Mail>,
-    ) {
-        if let Some(old) = self.incoming.take() {
-            self.metrics.on_received(old.from, false, cx.now);
-            self.submit(
-                SnapshotJob::Ignored,
-                DiskOp::StageDrop { id: old.local },
-                cx,
-            );
-        }
-        let local = self.allocate_id();
-        log_transfer(cx, "receiving database snapshot", from, &meta);
-        self.metrics.on_receive(from, cx.now);
-        self.incoming = Some(IncomingTransfer {
-            from,
-            remote,
-            local,
-            meta,
-            next_sequence: 0,
-            early: BTreeMap::new(),
-            staged: 0,
-            sealed: false,
-        });
-        self.submit(SnapshotJob::Ignored, DiskOp::StageOpen { id: local }, cx);
-    }
-
-    fn ack(&mut self, cx: &mut Context<'_, Mail>) {
-        if let Some(incoming) = &self.incoming {
-            send_ack(incoming, TransferStatus::InProgress, cx);
-        }
-    }
-
-    fn on_staged(&mut self, id: SnapshotId, cx: &mut Context<'_, Mail>) {
-        if let Some(incoming) = self
-            .incoming
-            .as_mut()
-            .filter(|transfer| transfer.local == id)
-        {
-            incoming.staged += 1;
-            self.ack(cx);
-        }
-    }
-
-    fn on_sealed(&mut self, id: SnapshotId, cx: &mut Context<'_, Mail>) {
-        if let Some(incoming) = self
-            .incoming
-            .as_ref()
-            .filter(|transfer| transfer.local == id)
-        {
-            self.metrics.on_received(incoming.from, true, cx.now);
-            cx.send(Mail::Consensus(ConsensusInput::Restore {
-                snapshot: id,
-                meta: incoming.meta.clone(),
-                from: incoming.from,
-                term: Term::new(incoming.remote.1),
-            }));
-        }
-    }
-
-    /// Drops a staged snapshot that is no longer needed, because the log is ahead of it.
-    fn on_stale(&mut self, id: SnapshotId, cx: &mut Context<'_, Mail>) {
-        if let Some(incoming) = self.incoming.take_if(|transfer| transfer.local == id) {
-            self.submit(SnapshotJob::Ignored, DiskOp::StageDrop { id }, cx);
-            send_ack(&incoming, TransferStatus::Installed, cx);
-        }
-    }
-
-    fn on_installed(&mut self, id: SnapshotId, cx: &mut Context<'_, Mail>) {
-        if let Some(incoming) = self.incoming.take_if(|transfer| transfer.local == id) {
-            send_ack(&incoming, TransferStatus::Installed, cx);
         }
     }
 
@@ -574,17 +422,7 @@ impl Snapshots {
                 SnapshotJob::Staged(id) | SnapshotJob::Sealed(id),
                 DiskErrorKind::Corrupt | DiskErrorKind::Missing,
             ) => {
-                if let Some(incoming) = self.incoming.take_if(|transfer| transfer.local == *id) {
-                    self.metrics.on_received(incoming.from, false, cx.now);
-                    log_transfer(
-                        cx,
-                        "refused a damaged snapshot",
-                        incoming.from,
-                        &incoming.meta,
-                    );
-                    send_ack(&incoming, TransferStatus::Failed, cx);
-                    self.submit(SnapshotJob::Ignored, DiskOp::StageDrop { id: *id }, cx);
-                }
+                self.on_damaged(*id, cx);
             }
             (SnapshotJob::ReadForClient(call), DiskErrorKind::Missing) => {
                 let result = Err(ApiError::Canceled);
@@ -612,17 +450,25 @@ impl Snapshots {
         self.outgoing
             .values()
             .map(|outgoing| outgoing.resend_at.min(outgoing.abort_at))
+            .chain(self.incoming_deadline())
             .min()
     }
 
-    /// Resends unacknowledged chunks, and aborts transfers without any acknowledgment.
+    /// Resends unacknowledged chunks, and aborts transfers without any acknowledgment or chunk.
     pub fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
+        if self.incoming_deadline().is_some_and(|at| at <= cx.now) {
+            self.abort_incoming(cx);
+        }
         let mut timed_out = Vec::new();
         for (peer, outgoing) in &mut self.outgoing {
             if outgoing.abort_at <= cx.now {
                 timed_out.push(*peer);
             } else if outgoing.resend_at <= cx.now {
-                outgoing.resend_at = cx.now.after(RESEND_INTERVAL);
+                if !outgoing.window.is_empty() {
+                    let interval_max = RESEND_INTERVAL.max(transfer_timeout() / 4);
+                    outgoing.resend_interval = (2 * outgoing.resend_interval).min(interval_max);
+                }
+                outgoing.resend_at = cx.now.after(outgoing.resend_interval);
                 for chunk in &outgoing.window {
                     let chunk = chunk.clone();
                     cx.send(Mail::Peers(PeersInput::SnapshotChunk { to: *peer, chunk }));
@@ -643,34 +489,6 @@ impl Snapshots {
             );
         }
     }
-}
-
-/// State of an incoming transfer, as reported to the sender.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum TransferStatus {
-    InProgress,
-    Installed,
-    Failed,
-}
-
-fn send_ack(incoming: &IncomingTransfer, status: TransferStatus, cx: &mut Context<'_, Mail>) {
-    let next_sequence = match status {
-        TransferStatus::InProgress => incoming.staged,
-        TransferStatus::Installed => incoming.next_sequence,
-        TransferStatus::Failed => 0,
-    };
-    let (snapshot_id, term) = incoming.remote;
-    let ack = SnapshotAck {
-        snapshot_id,
-        term,
-        next_sequence,
-        installed: status == TransferStatus::Installed,
-        failed: status == TransferStatus::Failed,
-    };
-    cx.send(Mail::Peers(PeersInput::SnapshotAck {
-        to: incoming.from,
-        ack,
-    }));
 }
 
 #[track_caller]

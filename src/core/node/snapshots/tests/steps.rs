@@ -216,7 +216,7 @@ impl SnapshotsFixture {
 }
 
 #[test]
-fn only_unacknowledged_chunks_are_resent_and_progress_delays_that() {
+fn only_unacknowledged_chunks_are_resent_and_any_acknowledgment_delays_that() {
     let mut fixture = SnapshotsFixture::sent();
     assert_eq!(
         (fixture.deadline_ms(), fixture.at(499)),
@@ -225,10 +225,24 @@ fn only_unacknowledged_chunks_are_resent_and_progress_delays_that() {
     assert_eq!(fixture.at(500), "chunk 0 to 2, chunk 1 to 2, chunk 2 to 2");
     fixture.now_ms = 600;
     fixture.ack(|ack| ack.next_sequence = 0);
-    assert_eq!(fixture.deadline_ms(), 1000);
+    assert_eq!(fixture.deadline_ms(), 1600);
     fixture.ack(|ack| ack.next_sequence = 2);
-    assert_eq!(fixture.deadline_ms(), 1100);
-    assert_eq!(fixture.at(1100), "chunk 2 to 2");
+    for due in [1600, 3600, 7600, 15_100, 22_600] {
+        assert_eq!(fixture.deadline_ms(), due);
+        assert_eq!(fixture.at(due), "chunk 2 to 2");
+    }
+}
+
+#[test]
+fn an_abandoned_snapshot_is_dropped_unless_it_is_complete() {
+    let mut fixture = SnapshotsFixture::receiving();
+    fixture.now_ms = 50_000;
+    fixture.chunk(SENDER, 7, 0, false);
+    assert_eq!(fixture.deadline_ms(), 110_000);
+    assert_eq!(fixture.at(109_999), "");
+    assert_eq!(fixture.at(110_000), "StageDrop 1");
+    assert_eq!(fixture.actor.deadline(), None);
+    assert_eq!(SnapshotsFixture::sealed().actor.deadline(), None);
 }
 
 #[test]
