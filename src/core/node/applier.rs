@@ -76,6 +76,8 @@ pub struct Applier<B: Backend> {
     commits: VecDeque<BatchCommit>,
     /// Number of batches committed since boot.
     batch_count: u64,
+    /// Position of the backend once its queue has run all operations so far.
+    queued_meta: SnapshotMeta,
     /// Revision up to which the backend is known to contain all records.
     committed_revision: i64,
     removals: BatchRemovals,
@@ -159,6 +161,7 @@ impl<B: Backend> Applier<B> {
         };
         Self {
             metrics: ApplierMetrics::new(&machine, config.slow_apply),
+            queued_meta: machine.snapshot_meta(),
             machine,
             member: config.member,
             first_request: RequestId::ZERO,
@@ -456,6 +459,7 @@ impl<B: Backend> Applier<B> {
         if let Some(batch) = self.machine.cut() {
             let ticket = self.tickets.issue();
             self.batch_count += 1;
+            self.queued_meta.clone_from(&meta);
             self.commits.push_back(BatchCommit {
                 ticket,
                 meta,

@@ -360,7 +360,13 @@ impl<B: Backend> Node<B> {
                 self.peers.has_amnesia = self.consensus.raft().amnesia().is_some();
                 self.peers.on_input(input, cx);
             }
-            Mail::Snapshots(input) => self.snapshots.on_input(input, cx),
+            Mail::Snapshots(mut input) => {
+                // The applier may have handled further inputs since it has sent this one.
+                if let SnapshotsInput::Cut { meta, .. } = &mut input {
+                    *meta = self.applier.queued_meta();
+                }
+                self.snapshots.on_input(input, cx);
+            }
             Mail::Integrity(mail::IntegrityInput::Report { .. })
                 if self.divergence.persists(self.consensus.raft()) => {}
             Mail::Integrity(input) => self.integrity.on_input(input, cx),

@@ -19,7 +19,7 @@ use crate::{
             TokensInput, WatchesInput,
         },
     },
-    raft::Entry,
+    raft::{Entry, SnapshotMeta},
 };
 
 impl<B: Backend> Applier<B> {
@@ -29,9 +29,14 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         self.cut(cx);
-        let meta = self.machine.snapshot_meta();
+        let meta = self.queued_meta();
         cx.send(Mail::Snapshots(SnapshotsInput::Cut { id, meta }));
         Ok(())
+    }
+
+    /// Returns the position of the state that a `DiskOp::SnapshotOpen` would pin now.
+    pub(in crate::node) fn queued_meta(&self) -> SnapshotMeta {
+        self.queued_meta.clone()
     }
 
     /// Installs a waiting snapshot, unless a commit or a part of a defragmentation is in progress.
@@ -46,6 +51,7 @@ impl<B: Backend> Applier<B> {
         if let Some(install) = &mut self.install {
             let ticket = self.tickets.issue();
             install.ticket = Some(ticket);
+            self.queued_meta.clone_from(&install.meta);
             let op = DiskOp::StageInstall { id: install.id };
             cx.emit(Effect::Disk { ticket, op });
         }

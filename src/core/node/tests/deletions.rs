@@ -138,3 +138,36 @@ fn a_received_snapshot_waits_for_the_deletion() {
         Some(Mail::Consensus(ConsensusInput::Restore { .. }))
     ));
 }
+
+/// Goal: a snapshot for a member has the position that its chunks name, although a further batch is
+/// committed before it is pinned. The receiver would abort otherwise.
+#[test]
+fn a_snapshot_behind_a_deletion_has_its_own_position() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.begin_deletion(0, delete_all());
+    let node = world.members[0].node.as_mut().unwrap();
+    let (peer, term) = (id_of(1), node.raft().term());
+    let wanted = Mail::Snapshots(SnapshotsInput::Wanted { peer, term });
+    node.outbox.mail.push_back(wanted);
+    world.send(0, Request::Put(put("later", "v")));
+    let load = |world: &TestCluster| world.members[0].node.as_ref().unwrap().inflight_load();
+    world.run_until("the commit", |world| load(world).apply_gap == 2);
+    let backup = world.send(0, Request::SnapshotOpen);
+    world.run_until("the backup", |world| world.replies.contains_key(&backup));
+
+    let read = DiskOp::SnapshotRead {
+        id: crate::kernel::SnapshotId::new(1),
+        cursor: None,
+        bytes_max: usize::MAX,
+    };
+    let Ok(DiskOutcome::SnapshotChunk { data, next: None }) = world.disk(0, &read) else {
+        panic!("the snapshot is not pinned");
+    };
+    let mut decoder = crate::backend::stream::Decoder::new();
+    decoder.push(&data).unwrap();
+    decoder.take();
+    let pinned = decoder.finish().unwrap().consistent.index.to_string();
+    let mut lines = world.logs.iter().map(|(_, line)| line);
+    let line = lines.find(|line| line.message == "sending database snapshot");
+    assert_eq!(line.unwrap().fields[1], ("snapshot-index", pinned));
+}
