@@ -188,8 +188,25 @@ impl LmdbSnapshot {
         Ok(())
     }
 
+    /// Returns the value that `MappedTable` has found for a key if it is intact, and else the
+    /// result of LMDB's own search.
+    #[inline]
+    fn check_or_search<'s>(
+        &'s self,
+        bucket: Bucket,
+        key: &[u8],
+        stored: Option<&'s [u8]>,
+    ) -> Result<Option<&'s [u8]>, DiskError> {
+        // The entry of a long key holds several records.
+        let stored = stored.filter(|_| key.len() < PREFIX_BYTES);
+        match stored.and_then(|stored| self.state.format().decode(bucket, key, stored)) {
+            Some(checked) => Ok(Some(checked.value)),
+            None => (self.entry(bucket, key)).map_err(|failure| self.health.report(failure)),
+        }
+    }
+
     /// Returns the value of a key as a slice of the memory map.
-    fn entry(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, TxnError> {
+    pub(crate) fn entry(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, TxnError> {
         let _access = StoreAccess::begin();
         let table = self.tables.bucket(bucket);
         let stored = match key.split_at_checked(PREFIX_BYTES) {
@@ -222,28 +239,25 @@ impl ReadSnapshot for LmdbSnapshot {
             })?;
             return Ok(found);
         }
-        let found = self.entry(bucket, key);
-        found.map_err(|failure| self.health.report(failure))
+        let _access = StoreAccess::begin();
+        let mapped = self.keys.as_ref().filter(|_| bucket == Bucket::Key);
+        let stored = mapped.and_then(|table| table.find(key));
+        self.check_or_search(bucket, key, stored.inspect(|value| prefetch_value(value)))
     }
 
     fn find_all(&self, bucket: Bucket, keys: &[&[u8]]) -> Result<Vec<Option<&[u8]>>, DiskError> {
+        let Some(mapped) = self.keys.as_ref().filter(|_| bucket == Bucket::Key) else {
+            return keys.iter().map(|key| self.find(bucket, key)).collect();
+        };
         let _access = StoreAccess::begin();
-        let mapped = self.keys.as_ref().filter(|_| bucket == Bucket::Key);
-        let mut values = mapped.map_or_else(|| vec![None; keys.len()], |it| it.find_all(keys));
-        let prefetch = |value: &[u8]| prefetch_all(&value[..value.len().min(PREFETCH_BYTES_MAX)]);
+        let mut values = mapped.find_all(keys);
         let first = values.iter().take(VALUES_AHEAD);
-        first.flatten().copied().for_each(prefetch);
-        let format = self.state.format();
+        first.flatten().copied().for_each(prefetch_value);
         for (at, key) in keys.iter().enumerate() {
             if let Some(Some(later)) = values.get(at + VALUES_AHEAD) {
-                prefetch(later);
+                prefetch_value(later);
             }
-            // The entry of a long key holds several records.
-            let stored = values[at].filter(|_| key.len() < PREFIX_BYTES);
-            values[at] = match stored.and_then(|stored| format.decode(bucket, key, stored)) {
-                Some(checked) => Some(checked.value),
-                None => self.find(bucket, key)?,
-            };
+            values[at] = self.check_or_search(bucket, key, values[at])?;
         }
         Ok(values)
     }
@@ -275,6 +289,11 @@ impl ReadSnapshot for LmdbSnapshot {
         let bytes = size.used_bytes;
         Ok(Extent { records, bytes })
     }
+}
+
+#[inline]
+fn prefetch_value(value: &[u8]) {
+    prefetch_all(&value[..value.len().min(PREFETCH_BYTES_MAX)]);
 }
 
 impl fmt::Debug for LmdbSnapshot {

@@ -11,7 +11,13 @@ const KEYS: u64 = 6000;
 
 /// Returns a key that is long enough for a tree of three levels.
 fn key(number: u64) -> Vec<u8> {
-    [&number.to_be_bytes()[..], &[b'k'; 100]].concat()
+    // Revisions are spaced unevenly in the second third, and shared by many records in the last.
+    let head = match number * 3 / KEYS {
+        0 => number,
+        1 => number.pow(3),
+        _ => u64::MAX - KEYS + number / 300,
+    };
+    [&head.to_be_bytes()[..], &number.to_be_bytes(), &[b'k'; 92]].concat()
 }
 
 /// Checks keys at random distances, and returns the depth of the tree.
@@ -22,7 +28,7 @@ fn check(snapshot: &LmdbSnapshot, random: &mut Entropy) -> u16 {
             std::iter::successors(Some(0), |at| Some(at + 1 + random.below(distance_max)));
         let keys: Vec<_> = numbers.take_while(|at| *at < KEYS + 9).map(key).collect();
         let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-        let find = |key: &&[u8]| snapshot.find(Bucket::Key, key).unwrap();
+        let find = |key: &&[u8]| snapshot.entry(Bucket::Key, key).ok().unwrap();
         let expected: Vec<_> = keys.iter().map(find).collect();
         assert_eq!(snapshot.find_all(Bucket::Key, &keys).unwrap(), expected);
         // LMDB must not be needed for keys that exist.
@@ -32,6 +38,8 @@ fn check(snapshot: &LmdbSnapshot, random: &mut Entropy) -> u16 {
             .filter(|key| find(key).is_some())
             .collect();
         let stored = table.find_all(&existing);
+        let singles = existing.iter().map(|key| table.find(key));
+        assert!(singles.eq(stored.iter().copied()));
         let addresses = stored.iter().map(|value| value.map(<[u8]>::as_ptr));
         assert!(addresses.eq(expected.iter().flatten().map(|value| Some(value.as_ptr()))));
     }
