@@ -47,7 +47,16 @@ pub fn lower_thread_priority() {
 /// Returns the time for which this thread has run, and for which it has waited for a processor.
 #[cfg(feature = "process")]
 pub fn thread_times() -> Option<[std::time::Duration; 2]> {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    use std::{cell::Cell, fs::File, os::unix::fs::FileExt};
+    thread_local! {
+        // Opening the file takes longer than a step of the core.
+        static FILE: Cell<Option<File>> = const { Cell::new(None) };
+    }
+    let file = (FILE.take()).or_else(|| File::open("/proc/thread-self/schedstat").ok())?;
+    let mut buffer = [0; 64];
+    let length = file.read_at(&mut buffer, 0).ok()?;
+    FILE.set(Some(file));
+    let text = std::str::from_utf8(&buffer[..length]).ok()?;
     let mut nanos = text.split(' ').map(|number| number.parse().ok());
     Some([nanos.next()??, nanos.next()??].map(std::time::Duration::from_nanos))
 }

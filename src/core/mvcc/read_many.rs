@@ -7,7 +7,6 @@
 
 use bytes::Bytes;
 use fated_proto::mvccpb::KeyValue;
-use prost::encoding::{self, WireType};
 
 use super::{
     key_index::KeyMeta,
@@ -33,9 +32,7 @@ pub(super) struct RecordLookup<'i> {
 impl RecordLookup<'_> {
     /// Appends the encoded `KeyValue` without its value.
     fn encode_without_value(&self, lease: i64, out: &mut Vec<u8>) {
-        encoding::encode_key(1, WireType::LengthDelimited, out);
-        encoding::encode_varint(self.key.len() as u64, out);
-        out.extend_from_slice(self.key);
+        record::append_bytes(1, self.key, out);
         let KeyMeta {
             create,
             modified,
@@ -43,9 +40,7 @@ impl RecordLookup<'_> {
             ..
         } = self.meta;
         for (tag, number) in [(2, create), (3, modified), (4, version), (6, lease)] {
-            if number != 0 {
-                encoding::int64::encode(tag, &number, out);
-            }
+            record::append_number(tag, number, out);
         }
     }
 

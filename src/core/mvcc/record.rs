@@ -1,11 +1,11 @@
 //! Encoding of the records in bucket `Key`: protobuf `KeyValue` as in etcd, optionally preceded by
 //! the writer of the revision. A tombstone contains only its key.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use fated_proto::mvccpb::KeyValue;
 use prost::{
     DecodeError, Message,
-    encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},
+    encoding::{self, DecodeContext, WireType, decode_key, decode_varint, skip_field},
 };
 
 use super::{
@@ -72,7 +72,7 @@ impl RecordBuffer {
         }
         self.rest.extend_from_slice(at);
         self.rest.extend_from_slice(writer);
-        kv.encode_raw(&mut self.rest);
+        append(kv, &mut self.rest);
         let mut both = self.rest.split().freeze();
         (both.split_to(at.len()), both)
     }
@@ -82,8 +82,39 @@ impl RecordBuffer {
 pub(super) fn encode(writer: &[u8], kv: &KeyValue) -> Bytes {
     let mut record = Vec::with_capacity(writer.len() + kv.encoded_len());
     record.extend_from_slice(writer);
-    kv.encode_raw(&mut record);
+    append(kv, &mut record);
     record.into()
+}
+
+/// Appends the same bytes as the generated encoder. That one clones key and value, and the atomic
+/// operation of each drop waits until the copy has reached the cache.
+fn append(kv: &KeyValue, out: &mut impl BufMut) {
+    append_bytes(1, &kv.key, out);
+    for (tag, number) in [
+        (2, kv.create_revision),
+        (3, kv.mod_revision),
+        (4, kv.version),
+    ] {
+        append_number(tag, number, out);
+    }
+    append_bytes(5, &kv.value, out);
+    append_number(6, kv.lease, out);
+}
+
+/// Appends a field of a record, unless it is empty.
+pub(super) fn append_bytes(tag: u32, bytes: &[u8], out: &mut impl BufMut) {
+    if !bytes.is_empty() {
+        encoding::encode_key(tag, WireType::LengthDelimited, out);
+        encoding::encode_varint(bytes.len() as u64, out);
+        out.put_slice(bytes);
+    }
+}
+
+/// Appends a field of a record, unless it is zero.
+pub(super) fn append_number(tag: u32, number: i64, out: &mut impl BufMut) {
+    if number != 0 {
+        encoding::int64::encode(tag, &number, out);
+    }
 }
 
 /// Decodes a whole record. Key and value share the memory of `record`.
@@ -204,6 +235,7 @@ mod tests {
                 key: key.into(), create_revision, mod_revision, version, value: value.into(), lease,
             };
             let mut bytes = encode(&[], &kv).to_vec();
+            prop_assert_eq!(&bytes, &kv.encode_to_vec());
             if let Some((at, byte)) = flip && !bytes.is_empty() {
                 let at = at.index(bytes.len());
                 bytes[at] = byte;

@@ -83,6 +83,10 @@ impl<B: Backend> WriteTxn<'_, B> {
         let store = &mut *self.store;
         let (stored, record) = store.buffer.record(RecordKey::put(at), &store.writer, &kv);
         self.view.put(Bucket::Key, stored, record);
+        if self.events.is_empty() {
+            // Most transactions have one change, and a first push would allocate four.
+            self.events.reserve_exact(1);
+        }
         self.events.push(event(EventType::Put, kv));
         let event = self.events.last().filter(|_| had_lease && lease == 0)?;
         Some(&event.kv.as_ref()?.key)

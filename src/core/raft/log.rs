@@ -143,11 +143,9 @@ impl RaftLog {
             entry.id.index <= to && (before == 0 || bytes <= bytes_max)
         };
         let start = self.slot(from).min(self.entries.len());
-        self.entries
-            .range(start..)
-            .take_while(fits)
-            .cloned()
-            .collect()
+        let rest = self.entries.range(start..);
+        let count = rest.clone().take_while(fits).count();
+        rest.take(count).cloned().collect()
     }
 
     /// Appends an entry.

@@ -29,6 +29,9 @@ use crate::{
 
 /// Space reserved for the records that a new segment repeats, except the snapshot record.
 const CARRY_BYTES: u64 = 256;
+/// Size up to which the memory of a write is used again. Writes differ in size, so new memory for
+/// each would often need page faults.
+const REUSED_BYTES_MAX: usize = 1024 * 1024;
 
 /// Encoder at the end of the log.
 ///
@@ -42,6 +45,8 @@ pub struct Encoder {
     cursor: FramePosition,
     /// Unfinished write: space for its header, then records.
     buffer: Vec<u8>,
+    /// Latest write of up to `REUSED_BYTES_MAX`, whose memory the next one takes if it is free.
+    previous: Bytes,
     /// Complete writes that the caller has not taken yet.
     sealed: Vec<SegmentWrite>,
     /// Prepared or requested segments after the current one.
@@ -105,6 +110,7 @@ impl Encoder {
             outline: Outline::default(),
             cursor,
             buffer: Vec::new(),
+            previous: Bytes::new(),
             sealed: Vec::new(),
             spares: BTreeMap::new(),
             table: BTreeMap::new(),
@@ -148,6 +154,7 @@ impl Encoder {
             outline: resume.outline.clone(),
             cursor: resume.cursor,
             buffer: Vec::new(),
+            previous: Bytes::new(),
             sealed: Vec::new(),
             spares,
             table: resume.table.clone(),
@@ -249,6 +256,10 @@ impl Encoder {
         let bytes = usize::try_from(upcoming.min(limits::WAL_WRITE_BYTES_MAX as u64));
         let bytes = bytes.expect("the write limit fits in usize");
         if self.buffer.is_empty() && bytes > 0 {
+            if self.previous.is_unique() {
+                self.buffer = mem::take(&mut self.previous).into();
+                self.buffer.clear();
+            }
             self.buffer
                 .reserve(frame::write_bytes(bytes as u64) as usize);
         }
@@ -435,10 +446,15 @@ impl Encoder {
         }
         let mut bytes = mem::take(&mut self.buffer);
         let next = frame::seal(&mut bytes, self.cursor);
+        let is_reused = bytes.capacity() <= REUSED_BYTES_MAX;
+        let bytes = Bytes::from(bytes);
+        if is_reused {
+            self.previous = bytes.clone();
+        }
         self.sealed.push(SegmentWrite {
             segment: self.cursor.segment,
             offset: self.cursor.offset,
-            bytes: Bytes::from(bytes),
+            bytes,
         });
         self.cursor = next;
     }

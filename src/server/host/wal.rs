@@ -292,11 +292,13 @@ impl WalWriter {
         bytes: &[u8],
         sync: bool,
     ) -> Result<(), DiskError> {
-        let path = self.dir.file(segment);
-        let to_error = |error: io::Error| disk_error(&path, &error);
+        let path = || self.dir.file(segment);
+        let to_error = |error: io::Error| disk_error(&path(), &error);
         let output = match self.open.entry(segment) {
             Entry::Occupied(open) => open.into_mut(),
-            Entry::Vacant(vacant) => vacant.insert(self.dir.io_mode.open(&path).map_err(to_error)?),
+            Entry::Vacant(vacant) => {
+                vacant.insert(self.dir.io_mode.open(&path()).map_err(to_error)?)
+            }
         };
         let start_time = Instant::now();
         let mut bounds = self.dir.bounds();
