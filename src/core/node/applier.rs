@@ -430,8 +430,8 @@ impl<B: Backend> Applier<B> {
         cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
     }
 
-    /// Responds to waiting keep-alives whose lease has been revoked.
-    fn reply_for_revoked_leases(&mut self, cx: &mut Context<'_, Mail>) {
+    /// Responds to waiting keep-alives whose lease has been revoked, or extended after a stall.
+    pub(super) fn retry_expired_keep_alives(&mut self, cx: &mut Context<'_, Mail>) {
         for (call, id) in std::mem::take(&mut self.expired_keep_alives) {
             self.on_keep_alive(call, id, cx);
         }

@@ -439,6 +439,8 @@ impl<B: Backend> Node<B> {
             };
             self.leases
                 .on_deadline(&pending_renewals, self.applier.machine_mut(), cx);
+            // A stall extends the deadlines only now, after the renewals that it has delayed.
+            self.applier.retry_expired_keep_alives(cx);
         }
         if due(self.snapshots.deadline(), cx.now) {
             self.snapshots.on_deadline(cx);

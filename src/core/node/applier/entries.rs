@@ -231,7 +231,7 @@ impl<B: Backend> Applier<B> {
                     self.compaction_at = Some(cx.now);
                     cx.send(Mail::Watches(WatchesInput::Compacted));
                 }
-                Notice::Leases => self.reply_for_revoked_leases(cx),
+                Notice::Leases => self.retry_expired_keep_alives(cx),
                 Notice::Members => self.send_member_set(cx),
                 Notice::RemovalsAcknowledged { up_to } => {
                     self.send_member_set(cx);

@@ -117,6 +117,26 @@ fn no_lease_expires_during_a_long_deletion() {
     world.run_until("the expiry", |world| expired(world) == 1);
 }
 
+/// Goal: a renewal that arrives in time succeeds, although a deletion delays it past the deadline.
+#[test]
+fn a_renewal_behind_a_long_deletion_succeeds() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let grant = rpc::LeaseGrantRequest { id: 9, ttl: 2 };
+    world.call(0, Request::LeaseGrant(grant)).unwrap();
+    world.begin_deletion(0, delete_all());
+    let renewal = rpc::LeaseKeepAliveRequest { id: 9 };
+    let call = world.send(0, Request::LeaseKeepAlive(renewal));
+    world.run_for(1_000);
+    assert!(world.is_deleting(0));
+    world.now += 3 * SECOND;
+    world.run_until("the renewal", |world| world.replies.contains_key(&call));
+    match world.replies.remove(&call) {
+        Some(Ok(Response::LeaseKeepAlive(response))) => assert_eq!(response.ttl, 2),
+        other => panic!("a renewal answers {other:?}"),
+    }
+}
+
 /// Goal: raft sees a snapshot only after the entries that it has released are applied.
 #[test]
 fn a_received_snapshot_waits_for_the_deletion() {
