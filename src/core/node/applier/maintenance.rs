@@ -24,7 +24,8 @@ impl<B: Backend> Applier<B> {
     /// Makes the open batch due. Returns true if the store already contains all applied entries.
     pub(in crate::node) fn commit_before_stop(&mut self, now: Instant) -> bool {
         self.commit_at = self.commit_at.map(|at| at.min(now));
-        self.commit_at.is_none() && self.commits.is_empty()
+        // Entries that are applied together with an unfinished one have not started the timer.
+        self.commit_at.is_none() && self.commits.is_empty() && !self.is_paused()
     }
 
     /// Returns the start time of the oldest commit in progress.

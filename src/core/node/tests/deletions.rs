@@ -74,6 +74,39 @@ fn a_deletion_is_atomic_for_reads_and_restarts() {
     }
 }
 
+/// Goal: a single member that stops during a deletion without a caller first commits the write that
+/// it has applied together with the first slice.
+#[test]
+fn a_stop_during_a_deletion_commits_the_store() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    let first_keys = rpc::DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "k2".into(),
+        prev_kv: false,
+    };
+    world.begin_deletion(0, Request::DeleteRange(first_keys));
+    world.run_for(SECOND);
+    let (write, call) = (CallId::new(1 << 20), CallId::new(1 << 21));
+    let requests = [(write, Request::Put(put("a", "v"))), (call, delete_all())];
+    let events = requests.map(|(call, request)| Event::Call {
+        call,
+        credentials: Credentials::default(),
+        request,
+    });
+    world.step(0, Vec::from(events));
+    world.run_until("the first slice", |world| world.is_deleting(0));
+    assert!(world.replies[&write].is_ok());
+    let node = world.members[0].node.as_ref().unwrap();
+    let applied = node.machine().applied_index();
+    let terminate = Event::Signal(Signal::Terminate);
+    world.step(0, vec![Event::Cancel { call }, terminate]);
+    world.now += SECOND / 50;
+    world.run_until("the stop", |world| world.members[0].stopped.is_some());
+    let backend = world.members[0].disk.backend.clone();
+    let stored = crate::apply::StateMachine::load(backend, 1).unwrap();
+    assert!(stored.applied_index() >= applied);
+}
+
 /// Goal: the requests of cancelled reads do not pile up behind a deletion.
 #[test]
 fn a_cancelled_read_leaves_during_a_deletion() {
