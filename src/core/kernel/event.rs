@@ -48,7 +48,8 @@ pub enum Event {
         peer: MemberId,
         outgoing: bool,
     },
-    /// One frame from a peer. Its checksum has been verified.
+    /// One frame from a peer. Its checksum has been verified. An empty one only reports that a long
+    /// frame is still arriving.
     Frame { link: LinkId, bytes: Bytes },
     /// A link was closed, or a dial failed.
     LinkDown { link: LinkId, reason: String },

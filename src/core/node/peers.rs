@@ -462,6 +462,10 @@ impl Peers {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.liveness.on_peer_message();
         }
+        // The host reports a long frame that is still arriving as an empty one.
+        if bytes.is_empty() {
+            return;
+        }
         let is_foreign = self.histories.foreign.contains(&from);
         match wire::decode(bytes) {
             Some(Frame::Raft(_)) if is_foreign => {}

@@ -53,6 +53,9 @@ const SEND_QUEUE_BYTES_MAX: usize = limits::FRAME_BYTES_MAX;
 /// Bytes received on one link and not yet processed by the event loop. Further bytes stay in the
 /// socket.
 const RECEIVED_BYTES_MAX: usize = limits::FRAME_BYTES_MAX;
+/// Interval at which an incomplete frame that makes progress is reported as an empty one, which
+/// the protocol does not allow. Half the shortest interval of the core's liveness checks.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(125);
 /// Maximum number of frames combined in one write.
 const FRAMES_PER_WRITE_MAX: usize = 256;
 /// Maximum size of payloads that are copied to a common buffer. Larger ones are written without a
@@ -502,7 +505,16 @@ async fn receive<R: AsyncRead + Unpin>(
 ) -> String {
     let mut reader = BufReader::with_capacity(64 * 1024, reader);
     loop {
-        match wire::read_frame(&mut reader).await {
+        let mut reported_at: Option<Instant> = None;
+        let on_part = move || {
+            let now = Instant::now();
+            if now.duration_since(*reported_at.get_or_insert(now)) >= PROGRESS_INTERVAL {
+                reported_at = Some(now);
+                let bytes = Bytes::new();
+                registry.emit(Event::Frame { link, bytes });
+            }
+        };
+        match wire::read_frame(&mut reader, on_part).await {
             Ok(Some(bytes)) => {
                 let length = u32::try_from(bytes.len()).expect("bounded by FRAME_BYTES_MAX");
                 let permits = flow.credit.acquire_many(length).await;

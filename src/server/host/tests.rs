@@ -166,6 +166,7 @@ async fn links_deliver_frames_in_order() {
         while got.len() < sizes.len() {
             for event in side.next().await {
                 match event {
+                    Event::Frame { bytes, .. } if bytes.is_empty() => {}
                     Event::Frame { bytes, .. } => got.push((usize::from(bytes[0]), bytes.len())),
                     other => panic!("{other:?}"),
                 }

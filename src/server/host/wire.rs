@@ -84,9 +84,11 @@ pub(super) async fn write_frame<W: AsyncWrite + Unpin>(
     writer.flush().await.map_err(text)
 }
 
-/// Reads one frame. Returns `None` if the other side closed the link between two frames.
+/// Reads one frame. Returns `None` if the other side closed the link between two frames. Calls
+/// `on_part` after each read that leaves the payload incomplete.
 pub(super) async fn read_frame<R: AsyncRead + Unpin>(
     reader: &mut R,
+    mut on_part: impl FnMut(),
 ) -> Result<Option<Bytes>, String> {
     let mut header = [0; HEADER_BYTES];
     if reader.read(&mut header[..1]).await.map_err(text)? == 0 {
@@ -104,6 +106,9 @@ pub(super) async fn read_frame<R: AsyncRead + Unpin>(
         if part.read_buf(&mut payload).await.map_err(text)? == 0 {
             break; // The link ended within the frame, which `Header::check` reports.
         }
+        if payload.len() < length {
+            on_part();
+        }
     }
     header.check(&payload)?;
     Ok(Some(payload.freeze()))
@@ -119,7 +124,7 @@ mod tests {
 
     async fn read_all(mut bytes: &[u8]) -> Result<Vec<Bytes>, String> {
         let mut frames = Vec::new();
-        while let Some(frame) = read_frame(&mut bytes).await? {
+        while let Some(frame) = read_frame(&mut bytes, || {}).await? {
             frames.push(frame);
         }
         Ok(frames)
@@ -143,6 +148,15 @@ mod tests {
         for cut in [3, 8, 9 + 4, 9 + 10, stream.len() - 1] {
             assert!(read_all(&stream[..cut]).await.is_err(), "cut at {cut}");
         }
+    }
+
+    #[tokio::test]
+    async fn each_part_of_a_frame_but_the_last_is_reported() {
+        let start = [&header(b"abc")[..], &b"a"[..]].concat();
+        let mut stream = start.as_slice().chain(&b"b"[..]).chain(&b"c"[..]);
+        let mut parts = 0;
+        let frame = read_frame(&mut stream, || parts += 1).await;
+        assert_eq!((frame, parts), (Ok(Some(Bytes::from_static(b"abc"))), 2));
     }
 
     #[tokio::test]

@@ -4,7 +4,8 @@
 //! not prove that the peer is running. Four times per election timeout, this member checks whether
 //! each peer has sent anything on any link, and sends a `Ping` to silent ones. After
 //! [`SILENT_CHECKS_MAX`] checks without a message, the link is closed, counted as lost, reported to
-//! raft and dialed again.
+//! raft and dialed again. Parts of a frame count as messages, because a slow link can need longer
+//! than that for one large entry.
 //!
 //! A peer that restarts can open a new link to this member while the outgoing link still leads to
 //! its earlier process. An incoming dial therefore marks the outgoing link as doubted until a later
@@ -321,7 +322,25 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
+    use crate::kernel::{LinkId, Outbox};
+
+    #[test]
+    fn a_frame_that_is_still_arriving_keeps_the_link() {
+        let (peer, link) = (MemberId::new(2), LinkId::new(2));
+        let mut peers = Peers::new(MemberId::new(1));
+        Outbox::of(Instant::ZERO, |cx| {
+            peers.on_members(vec![(peer, vec!["http://peer:2380".to_owned()])], cx);
+            peers.on_link_up(link, peer, true, cx);
+            for _ in 0..2 * SILENT_CHECKS_MAX {
+                peers.on_frame(link, Bytes::new(), cx);
+                peers.check_liveness(cx);
+            }
+        });
+        assert!(peers.peers[&peer].is_up());
+    }
 
     /// Returns the number of checks until a doubted link to an active peer is closed.
     fn checks_until_lost(bytes_before: u64, bytes_per_check: u64) -> Option<u32> {
