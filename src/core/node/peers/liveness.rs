@@ -128,6 +128,15 @@ impl Liveness {
         });
     }
 
+    /// Records a `Pong` that confirms the link. One for an earlier `Ping` than the last does not
+    /// acknowledge the bytes between the two.
+    fn confirm(&mut self, is_last_ping: bool) {
+        self.suspicion = None;
+        if is_last_ping {
+            self.unacknowledged_bytes = self.bytes_since_ping;
+        }
+    }
+
     fn check(&mut self, measure_rtt: bool) -> LivenessVerdict {
         self.silent_checks = match std::mem::take(&mut self.recently_active) {
             true => 0,
@@ -309,8 +318,7 @@ impl Peers {
                 None => liveness.first_ping,
             };
             if (first_ping..=self.pings).contains(number) {
-                liveness.suspicion = None;
-                liveness.unacknowledged_bytes = liveness.bytes_since_ping;
+                liveness.confirm(last_ping.is_some());
             }
             if let Some((_, sent_at)) = last_ping {
                 peer.counters.round_trips.took(cx.now.since(sent_at));
@@ -359,5 +367,16 @@ mod tests {
         assert_eq!(checks_until_lost(0, 0), Some(3));
         assert_eq!(checks_until_lost(5 * BYTES_PER_CHECK, 0), Some(8));
         assert_eq!(checks_until_lost(0, 2 * BYTES_PER_CHECK), Some(3));
+    }
+
+    #[test]
+    fn only_the_pong_for_the_last_ping_acknowledges_the_bytes_before_it() {
+        let mut liveness = Liveness::new(1);
+        liveness.on_send(1000);
+        liveness.bytes_since_ping = 0;
+        liveness.confirm(false);
+        assert_eq!(liveness.unacknowledged_bytes, 1000);
+        liveness.confirm(true);
+        assert_eq!(liveness.unacknowledged_bytes, 0);
     }
 }
