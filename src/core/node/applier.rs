@@ -92,8 +92,8 @@ pub struct Applier<B: Backend> {
     slices: DeletionSlices,
     defragmentation: Defragmentation,
     compaction_at: Option<Instant>,
-    /// Revision of a finished compaction, and number of the batch with its last deletions.
-    compaction_done: Option<(i64, u64)>,
+    /// Revision of the latest compaction whose last removals are in the open batch.
+    compaction_done: Option<i64>,
     hashes: HashQueue,
     ranges: RangeScheduler,
     reads: ReadsInFlight,
@@ -118,8 +118,8 @@ struct BatchCommit {
     ticket: Ticket,
     /// Position of the log that the backend contains after this commit.
     meta: SnapshotMeta,
-    /// Sequence number of the batch.
-    cut: u64,
+    /// Revision of the latest compaction whose last removals are in the batch.
+    compaction_done: Option<i64>,
     /// Revision of the store after the batch.
     revision: i64,
     /// Number of bytes written by the batch.
@@ -463,7 +463,7 @@ impl<B: Backend> Applier<B> {
             self.commits.push_back(BatchCommit {
                 ticket,
                 meta,
-                cut: self.batch_count,
+                compaction_done: self.compaction_done.take(),
                 revision: self.machine.store().revision(),
                 bytes: batch.bytes,
                 started_at: cx.now,
@@ -519,15 +519,14 @@ impl<B: Backend> Applier<B> {
     }
 
     fn after_commit(&mut self, commit: BatchCommit, cx: &mut Context<'_, Mail>) {
-        let BatchCommit { meta, cut, .. } = commit;
-        if let Some((revision, _)) = self.compaction_done.take_if(|(_, needed)| *needed <= cut) {
+        if let Some(revision) = commit.compaction_done {
             let current = self.machine.store().revision();
             cx.send(Mail::Frontend(FrontendInput::CompactionDone {
                 revision,
                 current,
             }));
         }
-        self.request_log_compaction(meta, cx);
+        self.request_log_compaction(commit.meta, cx);
         self.report_load(cx);
     }
 

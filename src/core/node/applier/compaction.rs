@@ -58,7 +58,9 @@ impl BatchRemovals {
 impl<B: Backend> Applier<B> {
     /// Returns true if a compaction has removals that are not committed to the backend.
     pub(crate) fn is_compacting(&self) -> bool {
-        self.machine.store().compaction_running() || self.compaction_done.is_some()
+        self.machine.store().compaction_running()
+            || self.compaction_done.is_some()
+            || self.commits.iter().any(|it| it.compaction_done.is_some())
     }
 
     /// Returns the time of the next slice. Returns `None` if the slice has to wait for a commit,
@@ -90,6 +92,7 @@ impl<B: Backend> Applier<B> {
             self.cut(cx);
         }
         let removed = self.machine.store().records_removed();
+        let finished = self.machine.store().compaction_finished();
         let slice = self.machine.compact_slice(SliceLimits {
             records: self.settings.compaction_slice,
             quarters: quarters_max - self.removals.quarters,
@@ -99,9 +102,12 @@ impl<B: Backend> Applier<B> {
         let removed = self.machine.store().records_removed() - removed;
         self.metrics.on_slice(removed, more, cx.now, cx.wall);
         self.compaction_at = more.then(|| cx.now.after(self.settings.compaction_pause));
+        let revision = self.machine.store().compaction_finished();
+        // `more` is also true if a pass has ended and a later compaction has started the next one.
+        if revision > finished {
+            self.compaction_done = Some(revision);
+        }
         if !more {
-            let revision = self.machine.store().compaction_finished();
-            self.compaction_done = Some((revision, self.batch_count + 1));
             cx.emit(Effect::Log(LogLine {
                 level: LogLevel::Info,
                 caller: Caller::here(),

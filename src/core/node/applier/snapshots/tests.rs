@@ -200,6 +200,38 @@ fn a_compaction_in_the_snapshot_is_continued() {
     assert_eq!(fixture.applier.compaction_at, Some(NOW));
 }
 
+/// Goal: the end of a compaction is reported with its batch, whether the next one is still running
+/// or has ended in the following batch.
+#[test]
+fn a_later_compaction_does_not_delay_the_end_of_an_earlier_one() {
+    let compact = |index: u64, revision: i64| {
+        let physical = true;
+        let request = CompactionRequest { revision, physical };
+        entry(index, Body::Compact(request))
+    };
+    let finish = |applier: &mut Applier<Memory>, revision: i64| {
+        while applier.machine.store().compaction_finished() < revision {
+            let now = applier.slice_at().unwrap();
+            Outbox::of(now, |cx| applier.compaction_slice(cx).unwrap());
+        }
+    };
+    for finished in [2, 3] {
+        let mut fixture = ApplierFixture::new();
+        let entries = vec![put(1), put(2), compact(3, 2), compact(4, 3)];
+        fixture.input(ApplierInput::Apply(entries));
+        let applier = &mut fixture.applier;
+        finish(applier, 2);
+        Outbox::of(NOW, |cx| applier.cut(cx));
+        finish(applier, finished);
+        let commit = applier.commits.pop_front().unwrap();
+        let outbox = Outbox::of(NOW, |cx| applier.after_commit(commit, cx));
+        assert!(outbox.mail.iter().any(|mail| matches!(
+            mail,
+            Mail::Frontend(FrontendInput::CompactionDone { revision: 2, .. })
+        )));
+    }
+}
+
 #[test]
 fn a_wasteful_snapshot_is_defragmented() {
     let mut fixture = ApplierFixture::new();
