@@ -14,7 +14,7 @@ use super::{
     catchup::HistoryWindow,
     hub::Hub,
     large::LONGEST_ID,
-    watcher::{WatchKey, Watcher},
+    watcher::{WatchKey, WatchPosition, Watcher},
 };
 use crate::{
     kernel::{ApiError, DiskError},
@@ -107,7 +107,7 @@ impl Hub {
                 let limits = (events_max, self.settings.catchup_bytes);
                 let has_more = response.add(window, limits, store)?;
                 if response.fragments.last_bytes() > self.large.response_bytes_max {
-                    self.reject_response(response);
+                    self.reject_response(response, window.from);
                     return Ok(false);
                 }
                 has_more
@@ -130,12 +130,13 @@ impl Hub {
     }
 
     /// Ends the stream of a watch whose response no client could receive, as in etcd.
-    fn reject_response(&mut self, job: &ResponseJob) {
+    fn reject_response(&mut self, job: &ResponseJob, next: i64) {
         let WatchKey { stream, id } = job.watch;
         let watcher = self.streams.get(&stream).and_then(|it| it.watches.get(&id));
         // The client may have given the id to another watch meanwhile.
         let is_same =
             |it: &Watcher| (&it.span, it.options()) == (&job.watcher.span, job.watcher.options());
+        let watcher = watcher.filter(|it| it.position == WatchPosition::Behind { next });
         if watcher.is_some_and(is_same) {
             self.end(stream, ApiError::ResponseTooLarge);
         }

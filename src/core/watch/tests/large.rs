@@ -346,3 +346,28 @@ fn a_response_above_the_limit_ends_its_stream() {
     assert_eq!(output, [(A, StreamItem::End(ApiError::ResponseTooLarge))]);
     assert_eq!(events, KEYS);
 }
+
+/// Goal: the oversized response of a cancelled watch does not end the stream of a later watch with
+/// the same id, keys and options.
+#[test]
+fn a_reused_id_does_not_inherit_an_oversized_response() {
+    for slices in 0..40 {
+        let mut fixture = filled_hub(1);
+        fixture.hub.large.response_bytes_max = 1000;
+        delete_all(&mut fixture);
+        let request = |start_revision| rpc::WatchCreateRequest {
+            watch_id: 7,
+            prev_kv: true,
+            start_revision,
+            ..Default::default()
+        };
+        watch(&mut fixture, 1, 0, request(3));
+        if (0..slices).any(|_| !fixture.slice()) {
+            break; // the first watch has ended the stream
+        }
+        fixture.cancel(A, 7);
+        watch(&mut fixture, 1, 0, request(0));
+        fixture.catch_up();
+        assert_eq!(fixture.hub.counters().watchers, 1, "{slices}");
+    }
+}
