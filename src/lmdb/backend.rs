@@ -183,10 +183,20 @@ impl Lmdb {
         &self,
         pace: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<Verified, DiskError> {
-        let verified = verify::verify_live(&self.live().store, pace)?;
-        // This may have been the last reader of a replaced store.
-        self.remove_replaced()?;
-        Ok(verified)
+        loop {
+            let LiveStore { generation, store } = self.live();
+            let verified = verify::verify_live(&store, pace);
+            // The successor of a replaced store has passed a digest, so it inherits no damage.
+            let is_obsolete =
+                generation != self.live().generation && store.format() == DataFormat::Checksummed;
+            drop(store);
+            let is_repeated = is_obsolete && matches!(&verified, Err(it) if !it.is_shortage());
+            // This may have been the last reader of a replaced store.
+            let removed = self.remove_replaced();
+            if !is_repeated {
+                return verified.and_then(|verified| removed.map(|()| verified));
+            }
+        }
     }
 
     /// Releases the resident pages of the store's memory map. Called after reading the whole store.

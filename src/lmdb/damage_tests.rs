@@ -374,6 +374,33 @@ fn a_verification_runs_beside_commits() {
     assert!(part.records < whole.records);
 }
 
+/// Goal: damage in a replaced file is not reported for the intact store that has replaced it.
+/// Method: defragment during a verification, and then change the values in the old file.
+#[test]
+fn damage_of_a_replaced_store_is_not_reported() {
+    let sample = Sample::new();
+    let (lmdb, size) = (sample.open(), sample.page_bytes);
+    let mut batch = WriteBatch::default();
+    for number in 0..400 {
+        batch.put(Bucket::Key, key(number), vec![1; 2 * size].into());
+    }
+    lmdb.commit(&batch).unwrap();
+    let mut is_replaced = false;
+    let verified = lmdb.verify(&mut |_| {
+        if !std::mem::replace(&mut is_replaced, true) {
+            lmdb.defragment().unwrap();
+            for (number, page) in fs::read(&sample.path).unwrap().chunks(size).enumerate() {
+                if page.iter().all(|byte| *byte == 1) {
+                    sample.write(number * size, &[2]);
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    });
+    assert_eq!(verified.unwrap().records, verify(&lmdb).unwrap());
+    assert_eq!(fs::read_dir(sample.dir.path()).unwrap().count(), 1);
+}
+
 /// Goal: the threads that share the check of a large table find damage in each of its parts.
 /// Method: long keys give a deep tree with few pages.
 #[test]
