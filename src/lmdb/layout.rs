@@ -169,12 +169,15 @@ pub fn create_dir(path: &Path) -> Result<(), DiskError> {
 /// Truncates a file in steps before its removal. Freeing the whole file in one journal transaction
 /// of the file system would delay other writes.
 ///
-/// Does nothing if the file has other hard links.
+/// Does nothing if the file is missing, or has other hard links.
 pub fn truncate_gradually(path: &Path) -> Result<(), DiskError> {
     #[cfg(test)]
     record_call(FileCall::Remove(path.parent().unwrap_or(path).to_owned()));
     let in_slices = || {
-        let file = File::options().write(true).open(path)?;
+        let file = match File::options().write(true).open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            opened => opened?,
+        };
         let file_metadata = file.metadata()?;
         if file_metadata.nlink() > 1 {
             return Ok(());

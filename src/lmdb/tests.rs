@@ -227,6 +227,21 @@ fn replaced_stores_are_removed_when_unused() {
     assert_eq!(state(&lmdb), 2);
 }
 
+/// Goal: a replaced store that an operator has deleted causes no error, which the scrub would
+/// report as damage.
+#[test]
+fn a_replaced_store_may_be_missing() {
+    let dir = tempfile::tempdir().unwrap();
+    let lmdb = Lmdb::open(dir.path()).unwrap();
+    lmdb.commit(&batch(1)).unwrap();
+    let reader = lmdb.snapshot().unwrap();
+    lmdb.defragment().unwrap();
+    fs::remove_dir_all(dir.path().join("store-0000000000000001")).unwrap();
+    drop(reader);
+    lmdb.verify(&mut |_| ControlFlow::Continue(())).unwrap();
+    assert_eq!(state(&lmdb), 1);
+}
+
 /// Goal: the stored number of bytes in leaf pages and the digest are exact, also during
 /// defragmentations. Method: compare them with the entries after random writes.
 #[test]
