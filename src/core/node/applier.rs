@@ -131,6 +131,7 @@ struct BatchCommit {
 struct ApplierSettings {
     batch_interval: Duration,
     batch_operations_max: usize,
+    overlay_bytes_max: usize,
     compaction_slice: usize,
     compaction_pause: Duration,
     snapshot_count: u64,
@@ -145,6 +146,8 @@ struct SnapshotInstall {
     id: SnapshotId,
     meta: SnapshotMeta,
     ticket: Option<Ticket>,
+    /// Bytes of the entries that were committed during the installation.
+    deferred_bytes: usize,
 }
 
 impl<B: Backend> Applier<B> {
@@ -169,6 +172,7 @@ impl<B: Backend> Applier<B> {
             settings: ApplierSettings {
                 batch_interval: config.batch_interval,
                 batch_operations_max: config.batch_operations_max,
+                overlay_bytes_max: config.admission.overlay_bytes_max,
                 compaction_slice: config.compaction_slice,
                 compaction_pause: config.compaction_pause,
                 snapshot_count: config.snapshot_count,
@@ -244,6 +248,7 @@ impl<B: Backend> Applier<B> {
                     id,
                     meta,
                     ticket: None,
+                    deferred_bytes: 0,
                 });
                 self.cut(cx);
                 self.maybe_install(cx);

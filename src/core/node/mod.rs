@@ -86,7 +86,7 @@ use crate::{
         trace::TraceLine,
     },
     mutant,
-    raft::Role,
+    raft::{Body, Role},
     wal::Format,
 };
 
@@ -330,6 +330,11 @@ impl<B: Backend> Node<B> {
             }
             Mail::Consensus(mut input) => {
                 if let ConsensusInput::Step(message) = &mut input {
+                    // Admission does not limit writes through other members. The leader's window
+                    // fills, and it probes this log again after a heartbeat.
+                    if matches!(message.body, Body::Append { .. }) && self.applier.is_backlogged() {
+                        return;
+                    }
                     if !self.divergence.admits(message, self.consensus.raft(), cx) {
                         return;
                     }

@@ -89,7 +89,8 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         self.record_committed(&entries);
-        if self.install.is_some() {
+        if let Some(install) = &mut self.install {
+            install.deferred_bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
             self.deferred_entries.extend(entries);
             return Ok(());
         }

@@ -5,7 +5,7 @@ use fated_proto::{
     fated::command::{DowngradeSet, command::Body},
 };
 
-use super::Applier;
+use super::{Applier, COMMITS_INFLIGHT_MAX};
 use crate::{
     backend::Backend,
     kernel::{
@@ -33,6 +33,18 @@ impl<B: Backend> Applier<B> {
         // A pause holds the completions, so the commits may have ended.
         let oldest = self.commits.front().filter(|_| !self.is_paused());
         oldest.map(|commit| commit.started_at)
+    }
+
+    /// Returns true if more bytes wait for the backend than admission allows. Only completions of
+    /// the backend are needed to end this state, no further entries.
+    pub(in crate::node) fn is_backlogged(&self) -> bool {
+        let waiting_bytes = match &self.install {
+            Some(install) => install.deferred_bytes,
+            // The open batch waits for its timer, not for the disk.
+            None if self.commits.len() < COMMITS_INFLIGHT_MAX => 0,
+            None => self.machine.view().overlay_bytes(),
+        };
+        waiting_bytes > self.settings.overlay_bytes_max
     }
 
     /// Sends the backlog and the space usage of this member to admission.

@@ -269,6 +269,29 @@ fn a_leader_with_a_stalled_store_steps_down() {
     world.put(other, "e", &value).expect("written");
 }
 
+/// Goal: writes through the leader do not pile up on a follower whose backend is stalled. The
+/// follower causes no election, and catches up after the stall.
+#[test]
+fn a_follower_with_a_stalled_store_limits_its_backlog() {
+    let mut config = NodeConfig::default();
+    config.admission.overlay_bytes_max = 20_000;
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
+    let leader = world.leader().expect("a leader");
+    let (slow, term) = ((leader + 1) % 3, world.raft(leader).term());
+    world.stall(slow, &[IoQueue::Backend], 20 * SECOND);
+    let value = "x".repeat(1000);
+    for _ in 0..100 {
+        world.put(leader, "a", &value).expect("two stores work");
+        world.run_for(SECOND / 20);
+    }
+    let node = world.members[slow].node.as_ref().expect("running");
+    let backlog = node.machine().view().overlay_bytes();
+    assert!(backlog < 30_000, "{backlog} bytes wait for the store");
+    world.run_until("the catch-up", |world| world.state_hashes().len() == 1);
+    assert_eq!(world.raft(slow).term(), term);
+}
+
 /// Goal: a leader that rejects writes only until its batch timer expires stays, because its disk is
 /// not stalled.
 #[test]
