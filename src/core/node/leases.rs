@@ -130,6 +130,20 @@ impl Leases {
         Some(self.pause.map_or(next, |pause| pause.until.max(next)))
     }
 
+    /// Extends the leases that are about to expire if a step is late by half an election timeout,
+    /// as after a suspension of the process. Renewals that arrived in time may still be unread.
+    pub(super) fn on_step_delay<B: Backend>(
+        &self,
+        delay: Duration,
+        machine: &mut StateMachine<B>,
+        now: Instant,
+    ) {
+        if delay >= self.election / 2 && self.pause.is_none() {
+            let horizon = now.after(self.election);
+            machine.lessor_mut().lengthen(now, horizon, delay);
+        }
+    }
+
     /// Proposes the revocations and checkpoints that are due.
     pub fn on_deadline<B: Backend>(
         &mut self,

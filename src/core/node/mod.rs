@@ -405,6 +405,11 @@ impl<B: Backend> Node<B> {
     /// Fires expired deadlines, in a fixed order of actors.
     fn fire_deadlines(&mut self, cx: &mut Context<'_, Mail>) {
         let due = |deadline: Option<Instant>, now| deadline.is_some_and(|at| at <= now);
+        // A long deletion has its own pause, which includes this delay.
+        if let (Some(tick), None) = (self.consensus.deadline(), self.applier.unfinished_since()) {
+            let (delay, machine) = (cx.now.since(tick), self.applier.machine_mut());
+            self.leases.on_step_delay(delay, machine, cx.now);
+        }
         if due(self.consensus.deadline(), cx.now) {
             let disk = DiskStalls {
                 log_since: self.journal.pending_since(),

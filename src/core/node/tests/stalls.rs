@@ -338,6 +338,25 @@ fn a_stalled_single_member_keeps_its_leases() {
     assert!(!world.has_lease(1) && !world.has_lease(2), "nobody renews");
 }
 
+/// Goal: a member that resumes after a suspension revokes no lease before it has read the renewals
+/// that have arrived meanwhile. Other leases expire after their remaining time.
+#[test]
+fn a_suspended_member_keeps_its_leases() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.grant_each();
+    world.now += 5 * SECOND;
+    world.step(0, Vec::new());
+    match world.call(0, renewal(1)) {
+        Ok(Response::LeaseKeepAlive(answer)) => assert_eq!(answer.ttl, 2),
+        other => panic!("a renewal answers {other:?}"),
+    }
+    world.now += 5 * SECOND;
+    world.step(0, Vec::new());
+    world.run_for(3 * SECOND);
+    assert!(!world.has_lease(1), "nobody renews");
+}
+
 /// Goal: a leader whose disk completes every write quickly, but too few of them for the load,
 /// transfers leadership once. A renewal that waits for its log is answered by the next leader.
 #[test]
