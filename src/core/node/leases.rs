@@ -210,10 +210,11 @@ impl Leases {
     /// Returns true if the log write is overdue, so that renewals may be blocked. Starts or extends
     /// the period that does not count.
     fn pause_if_stalled(&mut self, pending_renewals: &PendingRenewals, now: Instant) -> bool {
-        let is_overdue = |since| now.since(since) >= self.election / 2;
-        let is_stalled = pending_renewals.log_pending_since.is_some_and(is_overdue);
-        if is_stalled {
-            let since = self.pause.map_or(now, |pause| pause.since);
+        let is_overdue = |since: &Instant| now.since(*since) >= self.election / 2;
+        if let Some(start) = pending_renewals.log_pending_since.filter(is_overdue) {
+            // Counts from the start of the stall, so that a lease keeps the time that it had then.
+            // Its renewal may wait on a stream behind that of another lease.
+            let since = self.pause.map_or(start, |pause| pause.since);
             let until = now.after(self.election / 8);
             self.pause = Some(ExpiryPause { since, until });
             return true;

@@ -131,10 +131,12 @@ fn the_time_of_a_stall_does_not_count_for_leases_that_are_about_to_expire() {
     assert_eq!(fixture.fire(2_000, Some(1_500), &[]), NOTHING);
     assert_eq!(fixture.deadline(), Some(at(2_125)));
     assert_eq!(fixture.fire(2_125, Some(1_500), &[]), NOTHING);
-    // The stall has lasted a second. Leases that end before 4,000 ms get that second.
-    assert_eq!(fixture.fire(3_000, None, &[]), [[1]]);
-    assert_eq!(fixture.deadline(), Some(at(4_000)));
-    assert_eq!(fixture.fire(4_000, None, &[]), [[2, 3]]);
+    // The stall has lasted 1,500 ms. Leases that end before 4,000 ms get that time.
+    assert_eq!(fixture.fire(3_000, None, &[]), NOTHING);
+    assert_eq!(fixture.deadline(), Some(at(3_500)));
+    assert_eq!(fixture.fire(3_500, None, &[]), [[1]]);
+    assert_eq!(fixture.fire(4_000, None, &[]), [[3]]);
+    assert_eq!(fixture.fire(4_500, None, &[]), [[2]]);
 }
 
 #[test]

@@ -146,6 +146,8 @@ fn no_lease_expires_during_a_long_deletion() {
     let expired = |world: &TestCluster| world.members[0].node.as_ref().unwrap().leases.expired();
     world.now += 61_000_000_000;
     world.run_until("the last slice", |world| !world.is_deleting(0));
+    // The lease keeps the time that it had when the deletion began.
+    world.run_for(40 * SECOND);
     assert_eq!(expired(&world), 0);
     world.run_until("the expiry", |world| expired(world) == 1);
 }
