@@ -212,11 +212,9 @@ impl BackupHost for MemberHost {
     }
 
     fn report(&self, event: UploadEvent) {
-        if let UploadEvent::Snapshot(_) | UploadEvent::CaughtUp { .. } = event {
-            // The upload may have been the last reader of a store that a defragmentation has
-            // replaced. The next start removes one that remains.
-            let _ = self.store.remove_replaced();
-        }
+        // An upload, also a failed one, may have been the last reader of a store that a
+        // defragmentation has replaced. The next start removes one that remains.
+        let _ = self.store.remove_replaced();
         self.reports.on_event(event, self.clock.now());
     }
 }
