@@ -122,12 +122,16 @@ impl Leases {
         }
     }
 
-    /// Returns the time of the next expiry or checkpoint.
+    /// Returns the time of the next expiry or checkpoint, or of the next check during a pause.
     pub fn deadline<B: Backend>(&self, machine: &StateMachine<B>) -> Option<Instant> {
+        // A pause must end with its stall even if no lease is due, because leases are extended by
+        // its length.
+        if let Some(pause) = self.pause {
+            return Some(pause.until);
+        }
         let lessor = machine.lessor();
         let next = [lessor.next_expiry(), lessor.next_checkpoint()];
-        let next = next.into_iter().flatten().min()?;
-        Some(self.pause.map_or(next, |pause| pause.until.max(next)))
+        next.into_iter().flatten().min()
     }
 
     /// Extends the leases that are about to expire if a step is late by half an election timeout,

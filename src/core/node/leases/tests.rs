@@ -148,11 +148,14 @@ fn a_stall_of_an_earlier_leadership_is_forgotten() {
 }
 
 #[test]
-fn a_stall_sets_no_timer_before_a_lease_is_due() {
-    let mut fixture = LeasesFixture::new(&[2]);
+fn a_pause_ends_with_its_stall_although_no_lease_is_due() {
+    let mut fixture = LeasesFixture::new(&[2, 9]);
     fixture.fire(2_000, Some(0), &[]);
     let lessor = fixture.machine.lessor_mut();
     lessor.take_expired(at(2_000), 1);
     let retry = lessor.next_expiry();
+    assert_eq!(fixture.deadline(), Some(at(2_125)));
+    assert_eq!(fixture.fire(2_125, None, &[]), NOTHING);
     assert_eq!(fixture.deadline(), retry);
+    assert_eq!(fixture.fire(9_000, None, &[]), [[1, 2]]);
 }
