@@ -41,6 +41,8 @@ pub struct Leases {
     checkpoints: Checkpoints,
     /// Set while the log write is overdue.
     pause: Option<ExpiryPause>,
+    /// Time of the latest extension of leases, after a pause or a late step.
+    extended_at: Instant,
     pub(super) writers: WriterTracking,
 }
 
@@ -75,6 +77,7 @@ impl Leases {
                 false => Checkpoints::Off,
             },
             pause: None,
+            extended_at: Instant::ZERO,
             writers: WriterTracking::default(),
         }
     }
@@ -137,7 +140,7 @@ impl Leases {
     /// Extends the leases that are about to expire if a step is late by half an election timeout,
     /// as after a suspension of the process. Renewals that arrived in time may still be unread.
     pub(super) fn on_step_delay<B: Backend>(
-        &self,
+        &mut self,
         delay: Duration,
         machine: &mut StateMachine<B>,
         now: Instant,
@@ -145,6 +148,7 @@ impl Leases {
         if delay >= self.election / 2 && self.pause.is_none() {
             let horizon = now.after(self.election);
             machine.lessor_mut().lengthen(now, horizon, delay);
+            self.extended_at = now;
         }
     }
 
@@ -163,6 +167,7 @@ impl Leases {
         let lessor = machine.lessor_mut();
         if let Some(pause) = self.pause.take() {
             lessor.lengthen(cx.now, horizon, cx.now.since(pause.since));
+            self.extended_at = cx.now;
         }
         lessor.postpone(cx.now, horizon, &pending_renewals.leases);
         let expired = machine
@@ -218,6 +223,9 @@ impl Leases {
         if let Some(start) = pending_renewals.log_pending_since.filter(is_overdue) {
             // Counts from the start of the stall, so that a lease keeps the time that it had then.
             // Its renewal may wait on a stream behind that of another lease.
+            // A stall that began before the latest extension counts from now. Otherwise that period
+            // would count twice, and consecutive slow writes would extend a lease again and again.
+            let start = if start < self.extended_at { now } else { start };
             let since = self.pause.map_or(start, |pause| pause.since);
             let until = now.after(self.election / 8);
             self.pause = Some(ExpiryPause { since, until });

@@ -159,3 +159,23 @@ fn a_pause_ends_with_its_stall_although_no_lease_is_due() {
     assert_eq!(fixture.deadline(), retry);
     assert_eq!(fixture.fire(9_000, None, &[]), [[1, 2]]);
 }
+
+#[test]
+fn consecutive_slow_writes_do_not_restore_the_time_of_a_lease_again() {
+    let mut fixture = LeasesFixture::new(&[2]);
+    // Each write takes a second, and the next one starts at once.
+    assert_eq!(fixture.fire(2_000, Some(1_400), &[]), NOTHING);
+    assert_eq!(fixture.fire(2_500, Some(2_400), &[]), NOTHING);
+    assert_eq!(fixture.deadline(), Some(at(3_100)));
+    assert_eq!(fixture.fire(3_100, Some(2_400), &[]), NOTHING);
+    assert_eq!(fixture.fire(3_475, Some(3_400), &[]), [[1]]);
+}
+
+#[test]
+fn a_suspension_during_a_log_write_extends_a_lease_once() {
+    let mut fixture = LeasesFixture::new(&[2]);
+    let (delay, machine) = (Duration::from_secs(60), &mut fixture.machine);
+    fixture.leases.on_step_delay(delay, machine, at(61_900));
+    assert_eq!(fixture.fire(62_000, Some(1_800), &[]), NOTHING);
+    assert_eq!(fixture.fire(62_125, None, &[]), [[1]]);
+}
