@@ -478,12 +478,15 @@ impl Lessor {
     }
 
     /// Extends the leases that expire before `before` by a period in which this member could not
-    /// receive renewals.
+    /// receive renewals. No lease gains more than a renewal at `now` would give it, because it may
+    /// have been granted or renewed late in that period.
     pub fn lengthen(&mut self, now: Instant, before: Instant, by: Duration) {
         let schedule = self.schedule.as_ref();
         let due = schedule.map_or_else(Vec::new, |schedule| schedule.due_before(before));
         for (deadline, id) in due {
-            self.postpone_expiry(id, (now, deadline.after(by)));
+            let ttl = self.granted_ttl(id).expect("scheduled leases exist");
+            let until = deadline.after(by).min(now.after(ttl_duration(ttl)));
+            self.postpone_expiry(id, (now, until));
         }
     }
 

@@ -140,6 +140,18 @@ fn the_time_of_a_stall_does_not_count_for_leases_that_are_about_to_expire() {
 }
 
 #[test]
+fn a_lease_that_is_renewed_during_a_stall_keeps_at_most_its_ttl() {
+    let mut fixture = LeasesFixture::new(&[2]);
+    for second in 1..=600 {
+        let lessor = fixture.machine.lessor_mut();
+        lessor.renew(LeaseId::new(1), at(second * 1_000)).unwrap();
+    }
+    assert_eq!(fixture.fire(602_000, Some(0), &[]), NOTHING);
+    assert_eq!(fixture.fire(602_125, None, &[]), NOTHING);
+    assert_eq!(fixture.fire(604_125, None, &[]), [[1]]);
+}
+
+#[test]
 fn a_stall_of_an_earlier_leadership_is_forgotten() {
     let mut fixture = LeasesFixture::new(&[2]);
     fixture.fire(2_000, Some(0), &[]);
