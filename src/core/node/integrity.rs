@@ -78,6 +78,10 @@ impl Integrity {
             IntegrityInput::Report { from, index, hash } => self.on_report(from, index, hash, cx),
             IntegrityInput::Voters(conf) => {
                 self.voters = conf.voters.union(&conf.voters_outgoing).copied().collect();
+                // An earlier report may describe a state that a repair has replaced, and other
+                // voters may give it another weight. A lasting difference shows in later hashes.
+                self.reports = self.reports.split_off(&self.last);
+                self.disputed = self.disputed.split_off(&self.last);
             }
             IntegrityInput::Installed { index, hash } => {
                 self.hashes
@@ -257,4 +261,41 @@ fn log(cx: &mut Context<'_, Mail>, level: LogLevel, message: &str, index: LogInd
             ("hash", format!("{hash:016x}")),
         ],
     }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::{Instant, Outbox};
+
+    /// Goal: the hash of a member before its repair does not count after the removal of a voter,
+    /// and a new difference does.
+    #[test]
+    fn a_change_of_voters_ends_earlier_disputes() {
+        let voters = |last: u64| (1..=last).map(MemberId::new).collect::<BTreeSet<_>>();
+        let mut integrity = Integrity::new(MemberId::new(1), voters(3), LogIndex::new(1), 10);
+        let mut is_corrupt_after = |input: IntegrityInput| {
+            Outbox::of(Instant::ZERO, |cx| integrity.on_input(input, cx));
+            integrity.check();
+            integrity.is_corrupt()
+        };
+        let report = |from: u64, index: u64, hash: u64| IntegrityInput::Report {
+            from: MemberId::new(from),
+            index: LogIndex::new(index),
+            hash,
+        };
+        let applied = |index: u64| IntegrityInput::Applied {
+            index: LogIndex::new(index),
+            hashes: vec![10 * index],
+        };
+        let removal = IntegrityInput::Voters(ConfState {
+            voters: voters(2),
+            ..ConfState::default()
+        });
+        let (damaged, healthy) = (report(2, 1, 11), report(3, 1, 10));
+        for input in [damaged, healthy, applied(2), removal, applied(3)] {
+            assert!(!is_corrupt_after(input));
+        }
+        assert!(is_corrupt_after(report(2, 3, 31)));
+    }
 }
