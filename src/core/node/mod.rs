@@ -356,7 +356,14 @@ impl<B: Backend> Node<B> {
                     self.frontend.set_apply_gap(self.applier.apply_gap());
                 }
             }
-            Mail::Watches(input) => self.watches.on_input(input, self.applier.machine(), cx),
+            Mail::Watches(input) => {
+                if let WatchesInput::Item { stream, .. } = &input
+                    && let Some(identity) = self.watches.identity(*stream)
+                {
+                    self.tokens.on_use(identity, cx.now);
+                }
+                self.watches.on_input(input, self.applier.machine(), cx);
+            }
             Mail::Leases(input) => self.leases.on_input(input, self.applier.machine_mut(), cx),
             Mail::Peers(input) => {
                 if matches!(input, PeersInput::Members { .. }) {

@@ -157,6 +157,11 @@ impl Watches {
         }
     }
 
+    /// Returns the identity that authorizes the requests of a stream, unless it is anonymous.
+    pub(super) fn identity(&self, stream: StreamId) -> Option<&Identity> {
+        self.identities.get(&stream)
+    }
+
     /// Returns true if the term and the presence of a leader match this role.
     pub(super) fn has_role(&self, role: RoleChange) -> bool {
         self.term == role.term && self.has_leader == role.leader.is_some()

@@ -1,7 +1,7 @@
 //! Authorization at a member that is behind the others.
 
 use super::*;
-use crate::kernel::{AuthRequest, Identity, TokenDigest};
+use crate::kernel::{AuthRequest, Identity, Login, TokenDigest};
 
 impl TestCluster {
     /// Adds the user `root`, and enables authentication.
@@ -262,4 +262,52 @@ fn requests_with_an_unknown_token_are_limited() {
     }
     world.run_for(20 * SECOND);
     assert_eq!(world.streams, []);
+}
+
+/// Goal: each new watch on an open stream is a use of its token, as in etcd.
+#[test]
+fn new_watches_keep_the_token_of_their_stream_valid() {
+    let config = NodeConfig {
+        token_time_to_live: Duration::from_secs(4),
+        ..NodeConfig::default()
+    };
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    let add = AuthRequest::UserAdd(rpc::AuthUserAddRequest {
+        name: "app".into(),
+        hashed_password: "hash".into(),
+        ..Default::default()
+    });
+    world.call(0, Request::Auth(add)).unwrap();
+    world.enable_authentication(0);
+    let token = TokenDigest::new([7; TokenDigest::BYTES]);
+    let login = AuthRequest::Login(Login {
+        user: "app".into(),
+        token,
+        revision: world.auth_revision(0),
+    });
+    world.call(0, Request::Auth(login)).unwrap();
+    let credentials = Credentials {
+        identity: Identity::Token(token),
+        ..Credentials::default()
+    };
+    let stream = StreamId::new(1);
+    world.flood_stream(0, (stream, credentials), &Bytes::new(), 0);
+    let create = rpc::WatchCreateRequest {
+        key: "key".into(),
+        ..Default::default()
+    };
+    let item = StreamRequest::Watch(rpc::WatchRequest {
+        request_union: Some(rpc::watch_request::RequestUnion::CreateRequest(create)),
+    });
+    for second in 1..=8 {
+        let item = item.clone();
+        world.schedule(0, second * SECOND, Event::StreamItem { stream, item });
+    }
+    for (seconds, holder) in [(10, Some("app")), (5, None)] {
+        world.run_for(seconds * SECOND);
+        let node = world.members[0].node.as_ref().unwrap();
+        assert_eq!(node.machine().auth().holder(&token), holder);
+    }
 }
