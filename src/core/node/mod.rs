@@ -391,7 +391,8 @@ impl<B: Backend> Node<B> {
             }
             Mail::Tokens(input) => {
                 let auth = self.applier.machine().auth();
-                self.tokens.on_input(input, auth, cx);
+                let is_serving = self.frontend.is_published();
+                self.tokens.on_input(input, auth, is_serving, cx);
             }
         }
     }

@@ -50,6 +50,8 @@ pub(super) struct Tokens {
     /// Time of the last recorded use of each token.
     last_use: BTreeMap<TokenDigest, Instant>,
     order: BTreeSet<(Instant, TokenDigest)>,
+    /// Tokens whose `last_use` may be later than the leader's. Their next use is always reported.
+    estimated: BTreeSet<TokenDigest>,
     /// Tokens whose use has not been proposed yet.
     unreported: Vec<TokenDigest>,
     report_at: Option<Instant>,
@@ -64,6 +66,7 @@ impl Tokens {
             leader_term: None,
             last_use: BTreeMap::new(),
             order: BTreeSet::new(),
+            estimated: BTreeSet::new(),
             unreported: Vec::new(),
             report_at: None,
             next_revoke_at: Instant::ZERO,
@@ -82,11 +85,12 @@ impl Tokens {
         auth.tokens().all(|token| self.last_use.contains_key(token))
     }
 
-    /// Handles one input.
+    /// Handles one input. Until the member serves, it applies entries of any age.
     pub(super) fn on_input(
         &mut self,
         input: TokensInput,
         auth: &AuthStore,
+        is_serving: bool,
         cx: &mut Context<'_, Mail>,
     ) {
         match input {
@@ -94,6 +98,9 @@ impl Tokens {
                 self.leader_term = (role.role == Role::Leader).then_some(role.term);
             }
             TokensInput::Used(tokens) => {
+                if !is_serving {
+                    self.estimated.extend(tokens.iter().copied());
+                }
                 for token in tokens {
                     self.set_used(token, cx.now);
                 }
@@ -111,7 +118,7 @@ impl Tokens {
         let Some(last_use) = self.last_use.get(token) else {
             return;
         };
-        if last_use.after(self.time_to_live / 4) <= now {
+        if self.estimated.remove(token) || last_use.after(self.time_to_live / 4) <= now {
             self.set_used(*token, now);
             self.unreported.push(*token);
             self.report_at.get_or_insert(now.after(USE_BATCH_DELAY));
@@ -121,6 +128,7 @@ impl Tokens {
     fn reset(&mut self, auth: &AuthStore, now: Instant) {
         self.last_use.clear();
         self.order.clear();
+        self.estimated = auth.tokens().copied().collect();
         for token in auth.tokens() {
             self.set_used(*token, now);
         }
@@ -171,11 +179,13 @@ impl Tokens {
             if is_revoked {
                 self.order.remove(&(last_use, token));
                 self.last_use.remove(&token);
+                self.estimated.remove(&token);
                 continue;
             }
             if self.leader_term.is_none() {
                 // The leader revokes the token if it has expired. This member checks again later.
                 self.set_used(token, cx.now);
+                self.estimated.insert(token);
                 continue;
             }
             expired.push((last_use, token));
@@ -229,5 +239,31 @@ fn token_list(tokens: &[TokenDigest]) -> TokenList {
         tokens: tokens
             .map(|token| Bytes::copy_from_slice(token.as_bytes()))
             .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{apply::StateMachine, backend::Memory, kernel::Outbox};
+
+    /// Goal: a replayed login, which the leader has applied long ago, does not suppress the report
+    /// of the next use.
+    #[test]
+    fn the_first_use_after_a_start_is_reported_once() {
+        let machine = StateMachine::load(Memory::default(), 1).unwrap();
+        let token = TokenDigest::new([7; TokenDigest::BYTES]);
+        for (is_serving, reports) in [(false, 1), (true, 0)] {
+            let mut tokens = Tokens::new(&NodeConfig::default(), machine.auth());
+            Outbox::of(Instant::ZERO, |cx| {
+                let login = TokensInput::Used(vec![token]);
+                tokens.on_input(login, machine.auth(), is_serving, cx);
+            });
+            for _ in 0..2 {
+                tokens.on_use(&Identity::Token(token), Instant::ZERO);
+            }
+            assert_eq!(tokens.unreported.len(), reports);
+            tokens.check();
+        }
     }
 }
