@@ -123,7 +123,9 @@ async fn campaign(
     };
     let own = cleanup.finish(wait.await).await?;
     // The lease may have ended during the wait. etcd would report a leader without a key.
-    if own.kvs.is_empty() && !mutant!("campaign-without-its-key") {
+    // A key that was deleted and created again has a later position in the queue.
+    let has_key = own.kvs.iter().any(|kv| kv.create_revision == rev);
+    if !has_key && !mutant!("campaign-without-its-key") {
         return Err(Status::unknown(NOT_LEADER));
     }
     session.keep();

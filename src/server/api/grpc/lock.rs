@@ -78,7 +78,8 @@ async fn acquire(client: &RecipeClient, request: LockRequest) -> Result<LockResp
         client.range(recipe::get(&key)).await
     };
     let own = cleanup.finish(wait.await).await?;
-    if own.kvs.is_empty() {
+    // A key that was deleted and created again has a later position in the queue.
+    if !own.kvs.iter().any(|kv| kv.create_revision == created) {
         return Err(Status::unknown("mutex: session is expired"));
     }
     session.keep();

@@ -61,3 +61,27 @@ async fn a_waiter_with_an_expired_token_leaves_no_key() {
     let reported = failures.try_recv();
     assert_eq!(reported.unwrap(), ApiError::TooManyRequests.text());
 }
+
+/// Returns a response with one key for each creation revision.
+fn keys_created_at(revisions: &[i64]) -> rpc::RangeResponse {
+    let key = |created: &i64| KeyValue {
+        create_revision: *created,
+        ..Default::default()
+    };
+    rpc::RangeResponse {
+        kvs: revisions.iter().map(key).collect(),
+        ..Default::default()
+    }
+}
+
+/// Goal: a waiter does not acquire the lock with a key that a later call has created.
+#[tokio::test]
+async fn a_waiter_whose_key_was_created_again_fails() {
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let waiter = start_waiter(&mut fixture).await;
+    for keys in [keys_created_at(&[]), keys_created_at(&[9])] {
+        let (call, _, _) = next_call(&mut fixture.events).await;
+        fixture.handle.reply(call, Ok(Response::Range(keys)));
+    }
+    assert_eq!(waiter.await.unwrap().message(), "mutex: session is expired");
+}
