@@ -112,7 +112,13 @@ async fn campaign(
         })
         .await?;
     let rev = recipe::create_revision(&response)?;
-    let cleanup = client.delete_on_drop(&key, rev);
+    let mut leads = false;
+    if !response.succeeded {
+        // The key is that of an earlier call. A failure must not end its leadership.
+        let (_, oldest) = leader(client, &name).await?;
+        leads = oldest.is_some_and(|kv| kv.create_revision == rev);
+    }
+    let cleanup = (!leads).then(|| client.delete_on_drop(&key, rev));
     let before = recipe::first_read(&response.responses, 0);
     let wait = async {
         if before.is_some_and(|before| before.value != value) {
@@ -121,7 +127,11 @@ async fn campaign(
         client.wait_for_predecessors(&prefix, rev - 1).await?;
         client.range(recipe::get(&key)).await
     };
-    let own = cleanup.finish(wait.await).await?;
+    let waited = wait.await;
+    let own = match cleanup {
+        Some(cleanup) => cleanup.finish(waited).await?,
+        None => waited?,
+    };
     // The lease may have ended during the wait. etcd would report a leader without a key.
     // A key that was deleted and created again has a later position in the queue.
     let has_key = own.kvs.iter().any(|kv| kv.create_revision == rev);

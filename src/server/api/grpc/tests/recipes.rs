@@ -3,6 +3,7 @@
 use fated_core::kernel::Identity;
 use fated_proto::{
     etcdserverpb::{request_op, response_op},
+    v3electionpb::{CampaignRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
 use tokio::task::JoinHandle;
@@ -84,4 +85,32 @@ async fn a_waiter_whose_key_was_created_again_fails() {
         fixture.handle.reply(call, Ok(Response::Range(keys)));
     }
     assert_eq!(waiter.await.unwrap().message(), "mutex: session is expired");
+}
+
+/// Goal: a failed campaign of the current leader does not delete its key.
+#[tokio::test]
+async fn a_failed_campaign_of_the_leader_keeps_its_key() {
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let mut client = ElectionClient::new(fixture.channel().await);
+    let request = CampaignRequest {
+        lease: 7,
+        ..Default::default()
+    };
+    let campaign = tokio::spawn(async move { client.campaign(request).await.unwrap_err() });
+    let own = Some(response_op::Response::ResponseRange(keys_created_at(&[5])));
+    let existing = rpc::TxnResponse {
+        header: header(8),
+        succeeded: false,
+        responses: vec![rpc::ResponseOp { response: own }],
+    };
+    for result in [
+        Ok(Response::Txn(existing)),
+        Ok(Response::Range(keys_created_at(&[5]))),
+        Err(ApiError::NoLeader),
+    ] {
+        let (call, _, _) = next_call(&mut fixture.events).await;
+        fixture.handle.reply(call, result);
+    }
+    assert_eq!(campaign.await.unwrap().code(), Code::Unavailable);
+    assert!(!matches!(fixture.events.try_recv(), Ok(Event::Call { .. })));
 }
