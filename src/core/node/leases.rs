@@ -1,7 +1,7 @@
 //! The actor of the lease clock. The leader proposes to revoke expired leases, and records the
 //! remaining time of the others.
 //!
-//! Inputs: `LeasesInput`. Timers: the next expiry, the next checkpoint.
+//! Inputs: `LeasesInput`. Timers: the next expiry, the next checkpoint, the check of a pause.
 //! Invariants:
 //! - Only the leader proposes, and only in its own term, so that the clock of a deposed leader
 //!   revokes no lease.
