@@ -304,23 +304,7 @@ impl<B: Backend> Node<B> {
 
     fn deliver(&mut self, mail: Mail, cx: &mut Context<'_, Mail>) {
         match mail {
-            Mail::Frontend(mut input) => {
-                if let FrontendInput::Call {
-                    request,
-                    copied_bytes,
-                    ..
-                } = &mut input
-                {
-                    *copied_bytes = self.applier.admit_write(request, cx.now);
-                } else if let FrontendInput::EarlyCall(read) = &input
-                    // The empty store at its arrival had no users, and admitted every caller.
-                    && let Err(error) = self.applier.machine().admits(&read.identity, &read.request)
-                {
-                    let (call, result) = (read.call, Err(error));
-                    input = FrontendInput::Answer { call, result };
-                }
-                self.frontend.on_input(input, cx);
-            }
+            Mail::Frontend(input) => self.deliver_to_frontend(input, cx),
             // Raft must not replace its configuration before the entries that it has released.
             Mail::Consensus(ConsensusInput::Restore { .. }) if self.applier.is_paused() => {
                 while self.applier.is_paused() {
@@ -390,6 +374,27 @@ impl<B: Backend> Node<B> {
                 self.tokens.on_input(input, auth, is_serving, cx);
             }
         }
+    }
+
+    fn deliver_to_frontend(&mut self, mut input: FrontendInput, cx: &mut Context<'_, Mail>) {
+        if let FrontendInput::Call {
+            request,
+            copied_bytes,
+            ..
+        } = &mut input
+        {
+            *copied_bytes = self.applier.admit_write(request, cx.now);
+        } else if let FrontendInput::EarlyCall(read) = &input
+                    // The empty store at its arrival had no users, and admitted every caller.
+                    && let Err(error) = self.applier.machine().admits(&read.identity, &read.request)
+        {
+            let (call, result) = (read.call, Err(error));
+            input = FrontendInput::Answer { call, result };
+        }
+        if let FrontendInput::LinkChanged { peer } = input {
+            self.snapshots.on_link_changed(peer, cx.now);
+        }
+        self.frontend.on_input(input, cx);
     }
 
     /// Returns true if Raft may receive a message of another member.

@@ -56,6 +56,8 @@ use crate::{
 
 /// Interval after which unacknowledged chunks are first sent again.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
+/// Longest such interval. A link of 0.75 MB/s transfers a record of the default maximum size in it.
+const RESEND_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Time without an acknowledgment after which a transfer is aborted. Raft requests a new one if the
 /// peer still needs it.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -302,6 +304,14 @@ impl Snapshots {
         self.read_next_chunk(from, cx);
     }
 
+    /// Resets the interval of retransmissions, because a new link has no duplicates in its queue.
+    pub(super) fn on_link_changed(&mut self, peer: MemberId, now: Instant) {
+        if let Some(outgoing) = self.outgoing.get_mut(&peer) {
+            outgoing.resend_interval = RESEND_INTERVAL;
+            outgoing.resend_at = outgoing.resend_at.min(now.after(RESEND_INTERVAL));
+        }
+    }
+
     fn finish_outgoing(&mut self, peer: MemberId, ok: bool, cx: &mut Context<'_, Mail>) {
         let Some(outgoing) = self.outgoing.remove(&peer) else {
             return;
@@ -465,8 +475,9 @@ impl Snapshots {
                 timed_out.push(*peer);
             } else if outgoing.resend_at <= cx.now {
                 if !outgoing.window.is_empty() {
-                    let interval_max = RESEND_INTERVAL.max(transfer_timeout() / 4);
-                    outgoing.resend_interval = (2 * outgoing.resend_interval).min(interval_max);
+                    let interval_max = RESEND_INTERVAL_MAX.min(transfer_timeout() / 4);
+                    let doubled = (2 * outgoing.resend_interval).min(interval_max);
+                    outgoing.resend_interval = doubled.max(RESEND_INTERVAL);
                 }
                 outgoing.resend_at = cx.now.after(outgoing.resend_interval);
                 for chunk in &outgoing.window {

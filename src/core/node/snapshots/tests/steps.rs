@@ -227,10 +227,12 @@ fn only_unacknowledged_chunks_are_resent_and_any_acknowledgment_delays_that() {
     fixture.ack(|ack| ack.next_sequence = 0);
     assert_eq!(fixture.deadline_ms(), 1600);
     fixture.ack(|ack| ack.next_sequence = 2);
-    for due in [1600, 3600, 7600, 15_100, 22_600] {
+    for due in [1600, 3600, 5600] {
         assert_eq!(fixture.deadline_ms(), due);
         assert_eq!(fixture.at(due), "chunk 2 to 2");
     }
+    fixture.call(|actor, cx| actor.on_link_changed(RECEIVER, cx.now));
+    assert_eq!(fixture.deadline_ms(), 6100);
 }
 
 #[test]
