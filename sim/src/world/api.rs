@@ -154,6 +154,9 @@ impl ApiHost {
         item: StreamItem,
     ) {
         if let Some((_, process)) = self.running(at) {
+            // This fails a waiting Lock or Campaign. The monitor of streams checks the reason.
+            let has_failed = item == StreamItem::End(ApiError::Timeout);
+            process.port.machine.status().failures += u64::from(has_failed);
             process.handle_of(stream.get()).stream_item(stream, item);
         }
         self.schedule_turns(env);
