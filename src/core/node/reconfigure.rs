@@ -48,7 +48,7 @@ impl MembershipChange {
         }
     }
 
-    /// Returns the request for a proposed change, or `None` if only the leader can validate it.
+    /// Returns the request for a proposed change, or `None` if no client can request it.
     pub fn request_of(command: ConfChangeCommand) -> Option<Request> {
         let (id, peer_ur_ls) = (command.member_id, command.peer_urls);
         match Kind::try_from(command.kind).ok()? {
@@ -63,7 +63,8 @@ impl MembershipChange {
                 let request = MemberUpdateRequest { id, peer_ur_ls };
                 Some(Request::MemberUpdate(request))
             }
-            Kind::Promote | Kind::ForceNewCluster => None,
+            Kind::Promote => Some(Request::MemberPromote(MemberPromoteRequest { id })),
+            Kind::ForceNewCluster => None,
         }
     }
 }

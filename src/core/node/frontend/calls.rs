@@ -352,7 +352,8 @@ impl Frontend {
     }
 
     /// Validates a change again that raft rejected, since another change may have been applied
-    /// first. Returns false for a promotion, which only the leader can validate.
+    /// first. A former leader forwards a promotion. Returns false if `data` is no change that a
+    /// client can request.
     fn revalidate_change(
         &mut self,
         request: RequestId,
@@ -383,7 +384,7 @@ impl Frontend {
         if std::mem::take(&mut waiting.has_skipped_barrier)
             && let Ok(change) = outcome
         {
-            let request = MembershipChange::request_of(change).expect("it is no promotion");
+            let request = MembershipChange::request_of(change).expect("a client requested it");
             return self.barrier.push(call, BarrierAction::Read(request));
         }
         match outcome.and_then(|change| self.proposer.propose_change(change, cx)) {

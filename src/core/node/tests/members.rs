@@ -39,6 +39,31 @@ fn a_learner_that_has_stopped_is_not_promoted() {
     );
 }
 
+/// Goal: a promotion that waits for another change is validated against the resulting voters. Two
+/// voters keep their quorum with a third one that has stopped, but a single voter does not.
+#[test]
+fn a_promotion_is_validated_again_after_a_concurrent_removal() {
+    let mut world = TestCluster::new(2, quick());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(500_000_000);
+    let leader = world.leader().expect("there is a leader");
+    let learner = world.join(leader, true);
+    // With these entries, the learner keeps nine tenths of the log.
+    for _ in 0..60 {
+        world.put(leader, "a", "1").expect("there is a quorum");
+    }
+    world.settle();
+    world.run_for(SECOND);
+    world.kill(learner);
+    world.run_for(3 * SECOND);
+    let removal = world.send(leader, remove(world.members[1 - leader].id));
+    let promotion = world.call(leader, promote(world.members[learner].id));
+    assert_eq!(promotion.err(), Some(ApiError::LearnerNotReady));
+    world.run_until("the removal", |world| world.replies.contains_key(&removal));
+    assert!(world.replies[&removal].is_ok());
+    world.put(leader, "a", "2").expect("there is a quorum");
+}
+
 pub(super) fn quick() -> NodeConfig {
     NodeConfig {
         health_interval: Duration::from_millis(100),
