@@ -3,9 +3,11 @@
 use fated_proto::fated::inspect::{PrefixCount, PrefixesRequest, PrefixesResponse};
 
 use super::{ApplyError, StateMachine, kv::header};
-use crate::{backend::Backend, mvcc::PrefixQuery};
+use crate::{backend::Backend, kernel::ApiError, mvcc::PrefixQuery};
 
 const DELIMITER: &[u8] = b"/";
+/// Maximum length of a delimiter, which is compared at each position of a key.
+const DELIMITER_BYTES_MAX: usize = 256;
 /// Maximum number of keys counted in one step. A step blocks other work for a fraction of a
 /// millisecond.
 const KEYS_PER_SLICE: usize = 2000;
@@ -13,6 +15,9 @@ const KEYS_PER_SLICE: usize = 2000;
 impl<B: Backend> StateMachine<B> {
     /// Counts keys by prefix, up to `KEYS_PER_SLICE` for each call.
     pub fn prefixes(&self, request: &PrefixesRequest) -> Result<PrefixesResponse, ApplyError> {
+        if request.delimiter.len() > DELIMITER_BYTES_MAX {
+            return Err(ApiError::RequestTooLarge.into());
+        }
         let delimiter = match request.delimiter.is_empty() {
             true => DELIMITER,
             false => &request.delimiter,
@@ -36,5 +41,23 @@ impl<B: Backend> StateMachine<B> {
             prefixes: prefix_counts.collect(),
             next,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::Memory;
+
+    /// Goal: a delimiter whose search in a long key would block the member is rejected.
+    #[test]
+    fn a_long_delimiter_is_rejected() {
+        let machine = StateMachine::load(Memory::default(), 1).unwrap();
+        let request = |bytes: usize| PrefixesRequest {
+            delimiter: vec![b'a'; bytes].into(),
+            ..PrefixesRequest::default()
+        };
+        assert!(machine.prefixes(&request(DELIMITER_BYTES_MAX)).is_ok());
+        assert!(machine.prefixes(&request(DELIMITER_BYTES_MAX + 1)).is_err());
     }
 }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Store, key::KeyRange, key_index::KeyMeta, read::fetch};
+use super::{Store, key::KeyRange, read::fetch};
 use crate::{
     backend::{Backend, View},
     kernel::DiskError,
@@ -13,6 +13,9 @@ use crate::{
 
 /// Number of keys per size sample. The first key of each prefix is sampled, then every 256th.
 const KEYS_PER_SAMPLE: u64 = 256;
+/// Size of the keys and the sampled values at which a slice ends early. Limits the duration of the
+/// step and the size of the response.
+const SLICE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Parameters of a count.
 #[derive(Clone, Copy, Debug)]
@@ -59,18 +62,18 @@ impl Store {
         let from = if from.is_empty() { prefix } else { from };
         let range = KeyRange::Span { from, to: None };
         let mut counts: Vec<PrefixCount> = Vec::new();
-        let mut samples: Vec<(usize, &[u8], KeyMeta)> = Vec::new();
         let mut next = Bytes::new();
-        let mut visited = 0;
+        let (mut visited, mut bytes, mut failure) = (0, 0, None);
         self.index.visit(range, self.revision(), |key, meta| {
             let Some(rest) = key.strip_prefix(prefix) else {
                 return ControlFlow::Break(());
             };
-            if visited == keys_max {
+            if visited == keys_max || bytes >= SLICE_BYTES_MAX {
                 next = Bytes::copy_from_slice(key);
                 return ControlFlow::Break(());
             }
             visited += 1;
+            bytes += key.len();
             let mut windows = rest.windows(delimiter.len().max(1));
             let end = windows.position(|window| window == delimiter);
             let name = &key[..prefix.len() + end.map_or(0, |at| at + delimiter.len())];
@@ -83,17 +86,21 @@ impl Store {
             let at = counts.len() - 1;
             let count = &mut counts[at];
             if count.keys.is_multiple_of(KEYS_PER_SAMPLE) {
-                samples.push((at, key, meta));
+                let value_bytes = match fetch(view, key, meta) {
+                    Ok(found) => found.value.len(),
+                    Err(error) => {
+                        failure = Some(error);
+                        return ControlFlow::Break(());
+                    }
+                };
+                bytes += value_bytes;
+                count.sampled_keys += 1;
+                count.sampled_bytes += (key.len() + value_bytes) as u64;
             }
             count.keys += 1;
             count.writes = count.writes.saturating_add(meta.version.unsigned_abs());
             ControlFlow::Continue(())
         });
-        for (at, key, meta) in samples {
-            let found = fetch(view, key, meta)?;
-            counts[at].sampled_keys += 1;
-            counts[at].sampled_bytes += (found.key.len() + found.value.len()) as u64;
-        }
-        Ok((counts, next))
+        failure.map_or(Ok((counts, next)), Err)
     }
 }

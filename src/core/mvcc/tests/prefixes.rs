@@ -98,3 +98,24 @@ fn prefix_sizes_are_sampled() {
     };
     assert_eq!((count.sampled_keys, count.sampled_bytes), (3, 30));
 }
+
+/// Goal: a slice ends early if its keys or its sampled values are large.
+#[test]
+fn a_prefix_slice_is_limited_in_size() {
+    for (key_bytes, value_bytes) in [(1 << 20, 0), (0, 1 << 20)] {
+        let mut world = StoreFixture::new();
+        for number in 0..3 {
+            let key = format!("{number}/{}", "k".repeat(key_bytes));
+            world.txn(&[Op::Put(key.into(), vec![0_u8; value_bytes].into(), 0)]);
+        }
+        let query = PrefixQuery {
+            prefix: b"",
+            delimiter: b"/",
+            from: b"",
+            keys_max: 1000,
+        };
+        let (counts, next) = world.store.count_by_prefix(&world.view, query).unwrap();
+        assert_eq!(counts.len(), 2);
+        assert!(next.starts_with(b"2/"));
+    }
+}
