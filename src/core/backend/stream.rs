@@ -161,6 +161,27 @@ pub fn decode_chunk(chunk: &[u8]) -> Result<(WriteBatch, Option<Trailer>), Strea
     }
 }
 
+/// Keeps the last bytes of a stream, to read its trailer without decoding its records.
+#[derive(Default, Debug)]
+pub(crate) struct StreamTail(Vec<u8>);
+
+impl StreamTail {
+    const BYTES: usize = BLOCK_HEADER_BYTES + TRAILER_BYTES;
+
+    /// Adds the next bytes of the stream.
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
+        let start = bytes.len().saturating_sub(Self::BYTES);
+        self.0.extend_from_slice(&bytes[start..]);
+        let excess = self.0.len().saturating_sub(Self::BYTES);
+        self.0.drain(..excess);
+    }
+
+    /// Returns the trailer if the stream ends with an intact one. Members send no padding.
+    pub(crate) fn trailer(&self) -> Option<Trailer> {
+        decode_chunk(&self.0).ok()?.1
+    }
+}
+
 /// Decodes a stream that arrives in pieces of any size.
 ///
 /// Invariant: after an error, every call returns this first error.

@@ -20,6 +20,7 @@
 //! Invariants:
 //! - Chunks of a snapshot are staged in order, each once. The receiver acknowledges the next
 //!   sequence number it needs, so a transfer continues after a lost link.
+//! - A snapshot is sealed only if its last entry is the one that its chunks announce.
 //! - At most `SNAPSHOT_CHUNKS_INFLIGHT_MAX` chunks of a transfer are in memory.
 //! - The sender repeats the last chunk until the snapshot is installed. If the receiver restarts
 //!   between the last chunk and the installation, its response to the repeated chunk reveals that.

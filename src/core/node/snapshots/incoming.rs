@@ -7,6 +7,7 @@ use fated_proto::fated::peer::{SnapshotAck, SnapshotChunk};
 
 use super::{SnapshotJob, Snapshots, log_transfer, transfer_timeout, wire::meta_from_wire};
 use crate::{
+    backend::stream::StreamTail,
     kernel::{Context, DiskOp, Instant, MemberId, SnapshotId, Term, limits},
     node::mail::{ConsensusInput, Mail, PeersInput},
     raft::SnapshotMeta,
@@ -26,6 +27,7 @@ pub(super) struct IncomingTransfer {
     early: BTreeMap<u64, (Bytes, bool)>,
     /// Number of chunks written to the staged snapshot.
     staged: u64,
+    tail: StreamTail,
     sealed: bool,
     last_chunk_at: Instant,
 }
@@ -87,7 +89,16 @@ impl Snapshots {
         {
             incoming.next_sequence += 1;
             incoming.sealed = is_last;
+            incoming.tail.push(&data);
             let id = incoming.local;
+            // Raft restarts its log at the announced position, which cannot be undone. Earlier
+            // versions could announce a wrong one. `StageSeal` rejects a missing trailer.
+            if is_last
+                && let Some(trailer) = incoming.tail.trailer()
+                && trailer.consistent != incoming.meta.id
+            {
+                return self.on_damaged(id, cx);
+            }
             self.submit(SnapshotJob::Staged(id), DiskOp::StageWrite { id, data }, cx);
             if is_last {
                 self.submit(SnapshotJob::Sealed(id), DiskOp::StageSeal { id }, cx);
@@ -114,6 +125,7 @@ impl Snapshots {
             next_sequence: 0,
             early: BTreeMap::new(),
             staged: 0,
+            tail: StreamTail::default(),
             sealed: false,
             last_chunk_at: cx.now,
         });

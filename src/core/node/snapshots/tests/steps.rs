@@ -5,7 +5,8 @@ use super::{
     RECEIVER, SENDER, cursor_at, meta,
 };
 use crate::{
-    kernel::{Outbox, limits},
+    backend::{Backend, Memory, stream},
+    kernel::{EntryId, Outbox, limits},
     raft::Role,
 };
 
@@ -366,6 +367,38 @@ fn a_damaged_snapshot_is_dropped_and_reported() {
     );
     fixture.chunk(SENDER, 8, 0, false);
     assert_eq!(fixture.done(), "", "the seal belongs to the dropped one");
+}
+
+/// Goal: Raft never receives a position that differs from the one inside the snapshot. Method:
+/// divides the stream of an empty store at every byte.
+#[test]
+fn a_snapshot_with_another_position_is_dropped_and_reported() {
+    let store = Memory::default().snapshot().unwrap();
+    let (data, _) = stream::read_chunk(&store, None, 1024).unwrap();
+    for (id, expected) in [
+        (EntryId::ZERO, "StageWrite 1, StageSeal 1"),
+        (meta().id, "failed to 1, StageDrop 1"),
+    ] {
+        for at in 0..=data.len() {
+            let mut fixture = SnapshotsFixture::default();
+            let mut send = |sequence, data| {
+                let chunk = SnapshotChunk {
+                    snapshot_id: 7,
+                    term: TERM,
+                    meta: Some(meta_to_wire(&SnapshotMeta { id, ..meta() })),
+                    sequence,
+                    data,
+                    last: sequence == 1,
+                };
+                fixture.input(SnapshotsInput::Chunk {
+                    from: SENDER,
+                    chunk,
+                })
+            };
+            send(0, data.slice(..at));
+            assert_eq!(send(1, data.slice(at..)), expected, "divided at {at}");
+        }
+    }
 }
 
 #[test]
