@@ -2,13 +2,14 @@
 //!
 //! The list of tokens is part of the replicated state, so all members have the same tokens. The
 //! time of the last use is not replicated exactly. Each member periodically proposes the tokens
-//! that it has seen in use, and the leader revokes tokens without a reported use.
+//! that it has seen in use, and the leader revokes tokens without a reported use. A proposal can be
+//! lost, so a member repeats it until it applies a report of the token, or the use is outdated.
 //!
-//! Inputs: `TokensInput`, and each use of a token. Timers: the next report of uses, and the expiry
-//! of the oldest token.
+//! Inputs: `TokensInput`, and each use of a token. Timers: the next report of uses, its repetition,
+//! and the expiry of the oldest token.
 //! Invariants: a token is valid for at least its TTL after its last use, and for at most 1.5 times
-//! its TTL, except for delays by elections and pauses. After a restart or a snapshot, every token
-//! counts as just used.
+//! its TTL, except for delays by elections, pauses and repeated reports. After a restart or a
+//! snapshot, every token counts as just used.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,6 +56,9 @@ pub(super) struct Tokens {
     /// Tokens whose use has not been proposed yet.
     unreported: Vec<TokenDigest>,
     report_at: Option<Instant>,
+    /// Tokens whose use was proposed, but not applied yet. They are proposed again at `repeat_at`.
+    unconfirmed: BTreeSet<TokenDigest>,
+    repeat_at: Instant,
     next_revoke_at: Instant,
 }
 
@@ -69,6 +73,8 @@ impl Tokens {
             estimated: BTreeSet::new(),
             unreported: Vec::new(),
             report_at: None,
+            unconfirmed: BTreeSet::new(),
+            repeat_at: Instant::ZERO,
             next_revoke_at: Instant::ZERO,
         };
         tokens.reset(auth, Instant::ZERO);
@@ -98,10 +104,12 @@ impl Tokens {
                 self.leader_term = (role.role == Role::Leader).then_some(role.term);
             }
             TokensInput::Used(tokens) => {
-                if !is_serving {
-                    self.estimated.extend(tokens.iter().copied());
-                }
                 for token in tokens {
+                    if is_serving {
+                        self.unconfirmed.remove(&token);
+                    } else {
+                        self.estimated.insert(token);
+                    }
                     self.set_used(token, cx.now);
                 }
             }
@@ -158,17 +166,36 @@ impl Tokens {
             Some(_) => end.max(self.next_revoke_at),
             None => end.after(self.time_to_live),
         });
-        [self.report_at, first].into_iter().flatten().min()
+        let repeat_at = (!self.unconfirmed.is_empty()).then_some(self.repeat_at);
+        [self.report_at, repeat_at, first]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Returns the tokens whose first or repeated report is due, and marks them as unconfirmed.
+    fn take_due_uses(&mut self, now: Instant) -> Vec<TokenDigest> {
+        let mut due = Vec::new();
+        if self.repeat_at <= now {
+            due.extend(std::mem::take(&mut self.unconfirmed));
+            // A member that applies no entries must not keep a token valid forever.
+            due.retain(|token| (self.last_use.get(token)).is_some_and(|at| now < self.expiry(*at)));
+        }
+        if self.report_at.take_if(|at| *at <= now).is_some() {
+            due.append(&mut self.unreported);
+        }
+        if self.unconfirmed.is_empty() {
+            self.repeat_at = now.after(REPROPOSE_INTERVAL);
+        }
+        self.unconfirmed.extend(&due);
+        due
     }
 
     /// Proposes the collected uses. The leader also proposes to revoke expired tokens.
     pub(super) fn on_deadline(&mut self, auth: &AuthStore, cx: &mut Context<'_, Mail>) {
         let per_entry = crate::bound!("tokens per_entry", TOKENS_PER_ENTRY_MAX);
-        if self.report_at.take_if(|at| *at <= cx.now).is_some() {
-            let unreported = std::mem::take(&mut self.unreported);
-            for tokens in unreported.chunks(per_entry) {
-                self.propose(Action::TokensUsed(token_list(tokens)), cx);
-            }
+        for tokens in self.take_due_uses(cx.now).chunks(per_entry) {
+            self.propose(Action::TokensUsed(token_list(tokens)), cx);
         }
         let mut expired = Vec::new();
         while let Some((last_use, token)) = self.order.first().copied()
@@ -263,6 +290,42 @@ mod tests {
                 tokens.on_use(&Identity::Token(token), Instant::ZERO);
             }
             assert_eq!(tokens.unreported.len(), reports);
+            tokens.check();
+        }
+    }
+
+    /// Goal: a lost report lets no token expire early, and its repetitions end.
+    #[test]
+    fn a_report_is_repeated_until_it_is_applied_or_outdated() {
+        let machine = StateMachine::load(Memory::default(), 1).unwrap();
+        let (auth, token) = (machine.auth(), TokenDigest::new([7; TokenDigest::BYTES]));
+        let config = NodeConfig::default();
+        let ttl = config.token_time_to_live;
+        let apply = |tokens: &mut Tokens, now| {
+            Outbox::of(now, |cx| {
+                tokens.on_input(TokensInput::Used(vec![token]), auth, true, cx);
+            });
+        };
+        let reports = |tokens: &mut Tokens, now| {
+            let outbox = Outbox::of(now, |cx| tokens.on_deadline(auth, cx));
+            outbox.mail.len()
+        };
+        for (is_applied, delay, expected) in
+            [(false, ttl / 2, 1), (true, ttl / 2, 0), (false, 2 * ttl, 0)]
+        {
+            let mut tokens = Tokens::new(&config, auth);
+            apply(&mut tokens, Instant::ZERO);
+            let mut now = Instant::ZERO.after(ttl / 2);
+            tokens.on_use(&Identity::Token(token), now);
+            for interval in [USE_BATCH_DELAY, REPROPOSE_INTERVAL, REPROPOSE_INTERVAL] {
+                now = now.after(interval);
+                assert_eq!(tokens.deadline(), Some(now));
+                assert_eq!(reports(&mut tokens, now), 1);
+            }
+            if is_applied {
+                apply(&mut tokens, now);
+            }
+            assert_eq!(reports(&mut tokens, now.after(delay)), expected);
             tokens.check();
         }
     }
