@@ -103,6 +103,8 @@ pub struct Applier<B: Backend> {
     snapshot_at: LogIndex,
     log_bytes: LogBytes,
     committed: LogIndex,
+    /// Bytes of the committed entries that wait for an installation or a deletion.
+    unapplied_bytes: usize,
     /// Keep-alives of leases that have expired and are not revoked yet.
     expired_keep_alives: Vec<(CallId, i64)>,
     /// Term of the last applied entry.
@@ -146,8 +148,6 @@ struct SnapshotInstall {
     id: SnapshotId,
     meta: SnapshotMeta,
     ticket: Option<Ticket>,
-    /// Bytes of the entries that were committed during the installation.
-    deferred_bytes: usize,
 }
 
 impl<B: Backend> Applier<B> {
@@ -202,6 +202,7 @@ impl<B: Backend> Applier<B> {
             snapshot_at: applied,
             log_bytes: LogBytes::default(),
             committed: applied,
+            unapplied_bytes: 0,
             expired_keep_alives: Vec::new(),
             term: Term::ZERO,
             has_failed: false,
@@ -248,7 +249,6 @@ impl<B: Backend> Applier<B> {
                     id,
                     meta,
                     ticket: None,
-                    deferred_bytes: 0,
                 });
                 self.cut(cx);
                 self.maybe_install(cx);
@@ -623,6 +623,10 @@ impl<B: Backend> Applier<B> {
         assert!(
             self.deferred_entries.is_empty() || self.install.is_some(),
             "entries are held although nothing is being installed"
+        );
+        assert!(
+            self.unapplied_bytes == 0 || self.holds_entries() || self.has_failed,
+            "bytes count as unapplied although no entry waits"
         );
     }
 }

@@ -89,8 +89,7 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         self.record_committed(&entries);
-        if let Some(install) = &mut self.install {
-            install.deferred_bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        if self.install.is_some() {
             self.deferred_entries.extend(entries);
             return Ok(());
         }
@@ -106,9 +105,16 @@ impl<B: Backend> Applier<B> {
     }
 
     fn record_committed(&mut self, entries: &[Entry]) {
-        if let Some(last) = entries.last() {
-            self.committed = self.committed.max(last.id.index);
+        // Held entries pass here more than once.
+        if let Some(last) = entries.last().filter(|last| last.id.index > self.committed) {
+            self.committed = last.id.index;
+            self.unapplied_bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         }
+    }
+
+    /// Returns true if further entries have to wait for an installation or a deletion.
+    pub(super) fn holds_entries(&self) -> bool {
+        self.install.is_some() || self.is_paused()
     }
 
     /// Returns the number of committed entries that are not applied yet.
@@ -169,6 +175,7 @@ impl<B: Backend> Applier<B> {
             self.slices.unfinished_since = None;
             hashes.push(self.machine.state_hash());
             applied_bytes += entry.data.len() as u64;
+            self.unapplied_bytes -= entry.data.len();
             entries.pop_front();
         }
         if !entries.is_empty() {

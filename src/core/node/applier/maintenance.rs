@@ -35,16 +35,13 @@ impl<B: Backend> Applier<B> {
         oldest.map(|commit| commit.started_at)
     }
 
-    /// Returns true if more bytes wait for the backend than admission allows. Only completions of
-    /// the backend are needed to end this state, no further entries.
+    /// Returns true if the uncommitted batches and the unapplied entries together have more bytes
+    /// than admission allows. This state ends without further entries.
     pub(in crate::node) fn is_backlogged(&self) -> bool {
-        let waiting_bytes = match &self.install {
-            Some(install) => install.deferred_bytes,
-            // The open batch waits for its timer, not for the disk.
-            None if self.commits.len() < COMMITS_INFLIGHT_MAX => 0,
-            None => self.machine.view().overlay_bytes(),
-        };
-        waiting_bytes > self.settings.overlay_bytes_max
+        // Otherwise the open batch waits only for its timer.
+        let is_blocked = self.commits.len() >= COMMITS_INFLIGHT_MAX || self.holds_entries();
+        let bytes = self.machine.view().overlay_bytes() + self.unapplied_bytes;
+        is_blocked && bytes > self.settings.overlay_bytes_max
     }
 
     /// Sends the backlog and the space usage of this member to admission.

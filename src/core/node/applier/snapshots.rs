@@ -102,12 +102,11 @@ impl<B: Backend> Applier<B> {
         cx.send(Mail::Tokens(TokensInput::Installed));
         cx.send(Mail::Frontend(FrontendInput::Term(applied.term)));
         self.send_member_set(cx);
-        let deferred_entries: Vec<Entry> = self
-            .deferred_entries
-            .drain(..)
-            .filter(|entry| entry.id.index > index)
-            .collect();
-        self.apply_all(deferred_entries, cx)
+        let deferred = self.deferred_entries.drain(..);
+        let (later, covered): (Vec<Entry>, Vec<Entry>) =
+            deferred.partition(|entry| entry.id.index > index);
+        self.unapplied_bytes -= covered.iter().map(|entry| entry.data.len()).sum::<usize>();
+        self.apply_all(later, cx)
     }
 }
 

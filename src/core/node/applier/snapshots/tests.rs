@@ -1,7 +1,7 @@
 //! Tests of the order of an installation, and of the state and the mail after it.
 
 use fated_proto::{
-    etcdserverpb::{CompactionRequest, PutRequest},
+    etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest},
     fated::command::{Command, command::Body},
 };
 use prost::Message;
@@ -250,4 +250,43 @@ fn only_deferred_entries_after_the_snapshot_are_applied() {
     fixture.input(ApplierInput::Apply((2..=4).map(put).collect()));
     fixture.finish(ticket, put(3), BackendSize::default());
     assert_eq!(fixture.applier.machine().store().revision(), 5);
+    assert_eq!(fixture.applier.unapplied_bytes, 0);
+}
+
+/// Goal: entries behind an installation or a deletion share one limit with the uncommitted batches.
+#[test]
+fn waiting_entries_count_towards_the_backlog() {
+    const KEYS: u64 = 2000;
+    let large = |index: u64| {
+        let put = PutRequest {
+            key: format!("k{index}").into(),
+            value: vec![0; 1000].into(),
+            ..PutRequest::default()
+        };
+        entry(index, Body::Put(put))
+    };
+    for is_installing in [true, false] {
+        let mut fixture = ApplierFixture::new();
+        fixture.input(ApplierInput::Apply((1..=KEYS).map(large).collect()));
+        if is_installing {
+            fixture.request_installation();
+        } else {
+            let deletion = Body::DeleteRange(DeleteRangeRequest {
+                key: "k".into(),
+                range_end: "l".into(),
+                prev_kv: false,
+            });
+            fixture.input(ApplierInput::Apply(vec![entry(KEYS + 1, deletion)]));
+        }
+        let overlay_bytes = fixture.applier.machine.view().overlay_bytes();
+        fixture.applier.settings.overlay_bytes_max = overlay_bytes + 1500;
+        for (index, is_backlogged) in [(KEYS + 2, false), (KEYS + 3, true)] {
+            fixture.input(ApplierInput::Apply(vec![large(index)]));
+            assert_eq!(fixture.applier.is_backlogged(), is_backlogged);
+        }
+        while fixture.applier.is_paused() {
+            Outbox::of(NOW, |cx| fixture.applier.resume(cx));
+        }
+        assert_eq!(fixture.applier.unapplied_bytes > 0, is_installing);
+    }
 }
