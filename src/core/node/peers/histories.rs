@@ -4,6 +4,9 @@
 //! ids are those of the earlier cluster, and its log has the same terms and indexes, so Raft would
 //! join the two logs. Each ping therefore names the history of its sender.
 //!
+//! Two different ids are evidence even before the publication of this member is applied. The state
+//! may get its id from the log after the pings have arrived, so the last pings are compared again.
+//!
 //! A cluster that an earlier version has founded has no id. Its member is foreign to a history with
 //! an id if that lacks the publication of the member.
 //!
@@ -12,7 +15,7 @@
 //!
 //! Invariant: apart from pings and pongs, no message is sent to or accepted from a foreign member.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fated_proto::fated::peer::Ping;
 
@@ -37,6 +40,10 @@ const WITHOUT_ID: u64 = 1;
 pub(super) struct Histories {
     /// Value of `Ping::history`.
     pub own: u64,
+    /// Id of the history in the state, also while `own` is `NOT_PUBLISHED`.
+    id: Option<u64>,
+    /// Value of `Ping::history` in the last ping of each member.
+    reported: BTreeMap<MemberId, u64>,
     /// Members whose publication is in the state of this member.
     pub published: BTreeSet<MemberId>,
     pub foreign: BTreeSet<MemberId>,
@@ -49,24 +56,41 @@ pub(super) struct Histories {
 impl Histories {
     fn is_foreign(&self, from: MemberId, ping: &Ping) -> bool {
         match (self.own, ping.history) {
-            (NOT_PUBLISHED, _) | (_, NOT_PUBLISHED) | (WITHOUT_ID, WITHOUT_ID) => false,
+            (NOT_PUBLISHED, other) => self.is_other_id(other),
+            (_, NOT_PUBLISHED) | (WITHOUT_ID, WITHOUT_ID) => false,
             (WITHOUT_ID, _) => !ping.has_seen_receiver,
             (_, WITHOUT_ID) => !self.published.contains(&from),
             (own, other) => own != other,
         }
     }
+
+    /// Returns true if both the state and a value of `Ping::history` have an id, and they differ.
+    fn is_other_id(&self, history: u64) -> bool {
+        history > WITHOUT_ID && self.id.is_some_and(|id| id != history)
+    }
 }
 
 impl Peers {
     /// Reads the history of this member from its state. Called when the members have changed.
-    pub(crate) fn update_history<B: Backend>(&mut self, machine: &StateMachine<B>) {
+    pub(crate) fn update_history<B: Backend>(
+        &mut self,
+        machine: &StateMachine<B>,
+        cx: &mut Context<'_, Mail>,
+    ) {
         let members = machine.cluster().members();
         let published = members.filter(|member| !member.client_urls.is_empty());
         self.histories.published = published.map(|member| member.id).collect();
+        self.histories.id = machine.history_id().map(|id| id.max(WITHOUT_ID + 1));
         self.histories.own = match self.histories.published.contains(&self.member) {
-            true => (machine.history_id()).map_or(WITHOUT_ID, |id| id.max(WITHOUT_ID + 1)),
+            true => self.histories.id.unwrap_or(WITHOUT_ID),
             false => NOT_PUBLISHED,
         };
+        // Only ids are compared, because the publications may have changed since a ping.
+        for (from, history) in self.histories.reported.clone() {
+            if self.histories.is_other_id(history) {
+                self.mark_foreign(from, cx);
+            }
+        }
     }
 
     /// Disables [`Self::halt_if_outdated`].
@@ -119,10 +143,16 @@ impl Peers {
         if ping.has_seen_receiver && !self.peers.contains_key(&from) {
             self.histories.unlisted = Some(from);
         }
+        self.histories.reported.insert(from, ping.history);
         if !self.histories.is_foreign(from, ping) {
             self.histories.foreign.remove(&from);
             return false;
         }
+        self.mark_foreign(from, cx);
+        true
+    }
+
+    fn mark_foreign(&mut self, from: MemberId, cx: &mut Context<'_, Mail>) {
         if self.histories.foreign.insert(from) {
             let message = "ignoring a member with another history, because members with empty \
                            directories have founded this cluster again; to keep the data of one \
@@ -130,13 +160,21 @@ impl Peers {
                            start them again";
             log(cx, LogLevel::Error, message, from, "");
         }
-        true
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use fated_proto::fated::command::{MemberPublish, command::Body};
+
     use super::*;
+    use crate::{
+        apply::InitialMember,
+        backend::Memory,
+        kernel::{ClusterId, EntryId, Instant, LogIndex, Outbox, RequestId, Term},
+        node::mail::encode_command,
+        raft::{Entry, EntryKind},
+    };
 
     #[test]
     fn only_a_history_that_cannot_be_shared_is_foreign() {
@@ -168,6 +206,46 @@ mod tests {
                 is_foreign,
                 "{own}, {ping:?}"
             );
+        }
+    }
+
+    /// Goal: another id is detected as soon as the state has one, without a further ping and
+    /// without the publication of this member.
+    #[test]
+    fn ids_are_compared_in_either_order_of_ping_and_first_publication() {
+        let (own, peer) = (MemberId::new(1), MemberId::new(2));
+        let members = [own, peer].map(|id| InitialMember {
+            id,
+            name: String::new(),
+            peer_urls: vec![format!("http://127.0.0.1:{}", id.get())],
+        });
+        let mut machine = StateMachine::load(Memory::default(), 1).unwrap();
+        machine
+            .bootstrap(ClusterId::new(77), own, &members)
+            .unwrap();
+        let publication = Body::MemberPublish(MemberPublish {
+            id: peer.get(),
+            name: "peer".to_owned(),
+            client_urls: vec!["http://127.0.0.1:2379".to_owned()],
+        });
+        let entry = Entry {
+            id: EntryId::new(Term::new(1), LogIndex::new(1)),
+            kind: EntryKind::Normal,
+            data: encode_command(RequestId::new(7), peer, publication),
+        };
+        machine.apply(&entry, Instant::ZERO).unwrap();
+        for history in [NOT_PUBLISHED, WITHOUT_ID, 7, 8] {
+            let mut peers = Peers::new(own);
+            let ping = Ping {
+                history,
+                ..Ping::default()
+            };
+            Outbox::of(Instant::ZERO, |cx| {
+                assert!(!peers.check_history(peer, &ping, cx));
+                peers.update_history(&machine, cx);
+                assert_eq!(peers.histories.foreign.contains(&peer), history == 8);
+                assert_eq!(peers.check_history(peer, &ping, cx), history == 8);
+            });
         }
     }
 }
