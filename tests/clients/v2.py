@@ -326,7 +326,7 @@ class Run:
         clients."""
         name = f"/v2/keys/ends{self.random.randrange(3)}"
         is_dir = self.random.random() < 0.4
-        ttl = self.random.choice(["1", "1", "0", "18446744073709551615"])
+        ttl = self.random.choice(["1", "1", "0"])
         self.both("PUT", name, f"ttl={ttl}" + ("&dir=true" if is_dir else "&value=v1"), FORM)
         if is_dir and ttl == "1":
             self.both("PUT", name + "/x", "value=v1", FORM)

@@ -94,6 +94,19 @@ fn the_tree_is_replicated() {
     assert_contains(&get(&cluster.members[leader], "/a/b"), &[r#""value":"1""#]);
 }
 
+/// Goal: a TTL whose end cannot be stored does not wrap around to a time in the past.
+#[test]
+fn a_node_with_a_ttl_of_centuries_does_not_expire() {
+    let server = Server::single(&["--enable-v2"]);
+    for ttl in [9_999_999_999, 18_446_744_074, u64::MAX / 2, u64::MAX] {
+        for condition in ["", "&prevExist=true"] {
+            let response = put(&server, "/a", &format!("value=1&ttl={ttl}{condition}"));
+            assert_contains(&response, &[r#""value":"1""#]);
+            assert!(!response.contains("expiration"), "{response}");
+        }
+    }
+}
+
 /// Goal: an invalid request gets the documented error and changes nothing, and a browser never
 /// executes stored content.
 #[test]

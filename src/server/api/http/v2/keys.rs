@@ -274,9 +274,8 @@ fn parse_operation(
     })
 }
 
-/// Returns the expiration time for a TTL in seconds. As in Go, overflow wraps around and 0 means no
-/// expiration.
+/// Returns the expiration time for a TTL in seconds. Returns `None` beyond the year 2262, the last
+/// one that a node can store, so that the node does not expire.
 fn expiration_time(ttl: u64, now: i64) -> Option<i64> {
-    let time = now.wrapping_add(ttl.cast_signed().wrapping_mul(NANOS_PER_SECOND));
-    (time != 0).then_some(time)
+    now.checked_add(i64::try_from(ttl).ok()?.checked_mul(NANOS_PER_SECOND)?)
 }
