@@ -10,7 +10,7 @@ use tonic::body::Body;
 
 use super::{
     ExchangeError, add_cluster_header, add_index_headers, auth, error_page, form::Form, json,
-    json_page, now, reject_method, run, stats::StatsOperation, to_v2_error, waits, writes,
+    json_page, now, reject_method, run_listing, stats::StatsOperation, to_v2_error, waits, writes,
 };
 use crate::api::{Handle, grpc::GrpcServices};
 
@@ -76,13 +76,13 @@ async fn execute(
     let credentials = auth::authenticate(services, &parts).await?;
     let page = match operation {
         KeyOperation::Read { recursive, quorum } => {
-            let mut reading = ReadExchange::new(path, recursive, quorum, now(services.handle()));
-            let found = run(handle, &credentials, &mut reading).await;
+            let create = || ReadExchange::new(path.clone(), recursive, quorum, now(handle));
+            let found = run_listing(handle, &credentials, create).await;
             handle
                 .v2()
                 .counts
                 .record(StatsOperation::Get, found.is_ok());
-            let found = found?;
+            let (found, _permit) = found?;
             let mut page = json_page(StatusCode::OK, json::found(&found.listed));
             add_index_headers(handle, found.index, &mut page).await;
             page

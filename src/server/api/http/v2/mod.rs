@@ -21,7 +21,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated_core::kernel::{ApiError, Credentials, limits};
+use fated_core::kernel::{ApiError, Credentials, Request, limits};
+use fated_proto::etcdserverpb::RangeRequest;
 use fated_v2::{Code, Error, Exchange, ExchangeError, ExchangeStep};
 use http::{HeaderName, HeaderValue, Request as Incoming, Response, StatusCode, header};
 use http_body_util::Full;
@@ -29,7 +30,7 @@ use tokio::sync::Semaphore;
 use tonic::body::Body;
 
 use super::{Page, TEXT, health, page, reject_method, router, with_nosniff};
-use crate::api::{Handle, grpc::GrpcServices};
+use crate::api::{Handle, grpc::GrpcServices, large::LargeReadPermit, paced};
 
 use dispatcher::EventDispatcher;
 pub use dispatcher::dispatch_v2_events;
@@ -120,12 +121,35 @@ async fn run<E: Exchange>(
     loop {
         match exchange.turn(last_result.take()) {
             ExchangeStep::Ask(request) => {
-                last_result =
-                    Some(crate::api::paced::call(handle, credentials.clone(), request).await);
+                last_result = Some(paced::call(handle, credentials.clone(), request).await);
             }
             ExchangeStep::End(end) => return end,
         }
     }
+}
+
+/// Runs a read. If it needs a second page, it waits for the permit of a large range and starts
+/// again, so that it holds no nodes while it waits.
+async fn run_listing<E: Exchange>(
+    handle: &Handle,
+    credentials: &Credentials,
+    create: impl Fn() -> E,
+) -> Result<(E::End, Option<LargeReadPermit>), ExchangeError> {
+    let (mut exchange, mut last_result) = (create(), None);
+    let page = loop {
+        match exchange.turn(last_result.take()) {
+            ExchangeStep::Ask(Request::Range(page)) => break page,
+            ExchangeStep::Ask(request) => {
+                last_result = Some(paced::call(handle, credentials.clone(), request).await);
+            }
+            ExchangeStep::End(end) => return Ok((end?, None)),
+        }
+    };
+    exchange = create();
+    let all_pages = RangeRequest { limit: 0, ..page };
+    let permit = handle.large_reads().wait(&all_pages).await;
+    let permit = permit.map_err(ExchangeError::Store)?;
+    Ok((run(handle, credentials, &mut exchange).await?, permit))
 }
 
 /// Returns the current time in nanoseconds since 1970.
@@ -224,4 +248,56 @@ async fn add_index_headers<B>(handle: &Handle, index: u64, response: &mut Respon
 
 fn into_response(page: Page) -> Response<Body> {
     page.map(Body::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, pin::pin};
+
+    use fated_core::kernel::Response as CoreResponse;
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::api::ApiLimits;
+
+    /// Exchange that requests a further page, or ends at once.
+    struct Listing {
+        is_long: bool,
+    }
+
+    impl Exchange for Listing {
+        type End = ();
+
+        fn turn(&mut self, _: Option<Result<CoreResponse, ApiError>>) -> ExchangeStep<()> {
+            match self.is_long {
+                true => ExchangeStep::Ask(Request::Range(RangeRequest {
+                    range_end: "b".into(),
+                    limit: 1,
+                    ..RangeRequest::default()
+                })),
+                false => ExchangeStep::End(Ok(())),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_listing_of_several_pages_waits_for_a_permit() {
+        let (events, _queue) = tokio::sync::mpsc::unbounded_channel();
+        let handle = Handle::new(events, ApiLimits::default());
+        let mut held = Vec::new();
+        for _ in 0..limits::LARGE_READS_MAX {
+            held.push(handle.large_reads().ranges().acquire().await.unwrap());
+        }
+        let (credentials, is_long) = (Credentials::default(), Cell::new(false));
+        let create = || Listing {
+            is_long: is_long.take(),
+        };
+        let short = run_listing(&handle, &credentials, create).await;
+        assert!(short.unwrap().1.is_none());
+        is_long.set(true);
+        let mut long = pin!(run_listing(&handle, &credentials, create));
+        assert!(long.as_mut().now_or_never().is_none());
+        held.pop();
+        assert!(long.await.unwrap().1.is_some());
+    }
 }
