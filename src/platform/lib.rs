@@ -31,5 +31,5 @@ pub use system::{UNCACHED, detach_map, prefetch, release_pages, reserve};
 #[cfg(feature = "process")]
 pub use system::{
     lock_memory, lower_thread_priority, memory_bytes, platform_signals, process_metrics,
-    set_tcp_timeout, thread_times,
+    set_tcp_timeout, terminate_with_parent, thread_times,
 };

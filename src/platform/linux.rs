@@ -44,6 +44,21 @@ pub fn lower_thread_priority() {
     let _ = rustix::process::nice(5);
 }
 
+/// Makes the system send SIGTERM to the process of `command` when the thread that spawns it ends.
+#[cfg(feature = "process")]
+pub fn terminate_with_parent(command: &mut std::process::Command) {
+    use std::os::unix::process::CommandExt;
+
+    use rustix::process::{Signal, set_parent_process_death_signal};
+    let request = || {
+        // After a failure, the command runs without the signal.
+        let _ = set_parent_process_death_signal(Some(Signal::TERM));
+        Ok(())
+    };
+    // SAFETY: the closure makes one system call, and neither allocates nor takes a lock.
+    unsafe { command.pre_exec(request) };
+}
+
 /// Returns the time for which this thread has run, and for which it has waited for a processor.
 #[cfg(feature = "process")]
 pub fn thread_times() -> Option<[std::time::Duration; 2]> {
@@ -141,6 +156,16 @@ mod tests {
         ];
         assert_eq!(files, expected);
         assert!((1 << 26..1 << 50).contains(&super::memory_bytes().unwrap()));
+    }
+
+    #[test]
+    fn a_child_is_terminated_when_its_parent_ends() {
+        use std::os::unix::process::ExitStatusExt;
+        let mut command = std::process::Command::new("sleep");
+        super::terminate_with_parent(command.arg("30"));
+        let parent = std::thread::spawn(move || command.spawn());
+        let status = parent.join().unwrap().unwrap().wait().unwrap();
+        assert_eq!(status.signal(), Some(libc::SIGTERM));
     }
 
     #[test]

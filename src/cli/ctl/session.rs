@@ -164,7 +164,10 @@ impl Session {
         command: &[OsString],
     ) -> Result<io::Result<ExitStatus>, Failure> {
         let key = String::from_utf8_lossy(&participant.key);
-        let spawned = Command::new(&command[0])
+        let mut process = Command::new(&command[0]);
+        // SIGKILL cannot be forwarded, and the lock expires after it.
+        fated_platform::terminate_with_parent(process.as_std_mut());
+        let spawned = process
             .args(&command[1..])
             .env("ETCD_LOCK_KEY", &*key)
             .env("ETCD_LOCK_REV", participant.header.revision.to_string())
