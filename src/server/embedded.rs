@@ -92,6 +92,10 @@ pub struct Server {
 impl Server {
     /// Starts a member. Returns once it listens for clients and other members. It serves clients as
     /// soon as a quorum of its cluster runs, see [`wait_ready`](Self::wait_ready).
+    ///
+    /// A damaged member of a cluster blocks this call until another voter responds, so start the
+    /// members of one cluster on separate threads. Set `auto-repair` to `false` to get an error
+    /// instead.
     pub fn start(config: &Config) -> Result<Self, ServerError> {
         Self::start_with_loop(config, None)
     }
