@@ -56,12 +56,17 @@ pub(crate) fn fetch(
     timeout: Duration,
 ) -> Result<Vec<RunningCluster>, String> {
     let responses: Vec<Result<RunningCluster, String>> = thread::scope(|scope| {
-        let threads = urls.iter();
-        let threads = threads.map(|url| scope.spawn(move || inquire(url, access, timeout)));
+        let threads = urls.iter().map(|url| {
+            thread::Builder::new().spawn_scoped(scope, move || inquire(url, access, timeout))
+        });
         let threads: Vec<_> = threads.collect();
         let responses = threads.into_iter().zip(urls);
         let responses = responses.map(|(thread, url)| {
-            let response = thread.join().expect("the request thread does not panic");
+            let response = match thread {
+                Ok(thread) => thread.join().expect("the request thread does not panic"),
+                // An error would make a running member count as unreachable.
+                Err(_) => inquire(url, access, timeout),
+            };
             let response = response.map(|(running, _)| running);
             response.map_err(|reason| format!("{url}: {reason}"))
         });

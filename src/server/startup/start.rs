@@ -156,6 +156,9 @@ fn serve(
     let boot = |lock| boot::boot_locked(lock, config, &secured, source, log, &metrics);
     let booted = starting::reply_during(runtime, &mut listeners.peers, &config.node, lock, boot);
     let booted = booted.map_err(|error| thread_error("the thread for peers", &error))??;
+    // tokio panics if it cannot start the first thread of its pool. The threads of the boot have
+    // just ended, so the limit of threads allows one now.
+    drop(runtime.spawn_blocking(|| ()));
     let measured = (registry, metrics);
     runtime.block_on(run_member(
         config,

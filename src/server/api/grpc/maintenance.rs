@@ -209,7 +209,7 @@ impl CoreService {
             let mut digest = std::mem::take(&mut download.digest);
             // A blocking thread processes this chunk while the next one is read and the previous
             // one is sent.
-            let work = tokio::task::spawn_blocking(move || {
+            let work = crate::host::threads::spawn_blocking(move || {
                 let ready = export.add(&chunk);
                 ready.iter().for_each(|ready| digest.update(ready));
                 (export, digest, ready)

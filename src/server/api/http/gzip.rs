@@ -27,7 +27,7 @@ pub fn accepts_gzip(request_headers: &HeaderMap) -> bool {
 
 /// Sets the compressed text as the body of a page. Compression runs on a blocking thread.
 pub async fn with_compressed_body(mut page: Page, text: String) -> Page {
-    let task = tokio::task::spawn_blocking(move || {
+    let task = crate::host::threads::spawn_blocking(move || {
         let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
         gzip.write_all(text.as_bytes())
             .expect("writing to a Vec cannot fail");

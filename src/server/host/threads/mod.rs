@@ -17,13 +17,13 @@ mod primitives {
     pub(super) use fated_core::kernel::mutant::is_planted;
 }
 
-use std::{io, panic::resume_unwind, sync::Arc, thread};
+use std::{cell::RefCell, io, panic::resume_unwind, sync::Arc, thread};
 
 use fated_core::kernel::{Event, Fault};
 use tokio::{
     runtime::{Builder, Handle},
     sync::{mpsc::UnboundedReceiver, oneshot},
-    task::JoinSet,
+    task::{JoinHandle, JoinSet},
 };
 
 pub(crate) use self::driver::MemberMachine;
@@ -32,6 +32,20 @@ use super::{ClientResponder, TokioHost};
 
 /// Highest default number of API threads. The core limits the throughput from about there on.
 const DEFAULT_THREADS_MAX: usize = 8;
+
+thread_local! {
+    /// Runtime of the first API thread. Set only on the further ones.
+    static FIRST_RUNTIME: RefCell<Option<Handle>> = const { RefCell::new(None) };
+}
+
+/// Runs blocking work in the thread pool of the first API thread. tokio panics if a pool is empty
+/// and the system refuses a thread. The periodic checks of a member keep one thread in that pool.
+pub(crate) fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    let first = FIRST_RUNTIME.with_borrow(Option::clone);
+    first.unwrap_or_else(Handle::current).spawn_blocking(work)
+}
 
 /// Returns the default number of API threads for this many cores. One core is left for the disk.
 pub(crate) fn default_count(cores: usize) -> usize {
@@ -59,9 +73,11 @@ impl ApiThreads {
         for number in 1..count {
             let (running, ended) = oneshot::channel();
             let (started, runtime) = std::sync::mpsc::channel();
+            let first = Handle::current();
             // A runtime must not be dropped within another one, so its thread creates it.
             let run = move || match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => {
+                    FIRST_RUNTIME.set(Some(first));
                     let _ = started.send(Ok(runtime.handle().clone()));
                     let _ = runtime.block_on(ended);
                 }
@@ -115,5 +131,21 @@ impl Drop for ApiThreads {
             // A panic has been reported by its task.
             let _ = thread.join();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_api_threads_use_the_pool_of_the_first() {
+        let runtime = Builder::new_current_thread().thread_name("first").build();
+        runtime.unwrap().block_on(async {
+            let threads = ApiThreads::start(2).unwrap();
+            let is_first = || thread::current().name() == Some("first");
+            let task = threads.runtimes()[1].spawn(async move { spawn_blocking(is_first).await });
+            assert!(task.await.unwrap().unwrap());
+        });
     }
 }
