@@ -322,14 +322,15 @@ impl TreeNode {
                     let entry = make();
                     let live_delta = exists(&entry);
                     let right = add(entries, position, (Key::from(key), entry), last);
-                    match right {
-                        Some(_) => *prints = Fingerprints::new(entries),
-                        None => prints.insert(position, key),
+                    if right.is_none() {
+                        prints.insert(position, key);
                     }
+                    let leaf = |it| Self::Leaf(it, prints.split(position, key, entries.len()));
+                    let right = right.map(leaf);
                     InsertResult {
                         output: None,
                         live_delta,
-                        right: right.map(|right| Child::new(Self::leaf(right), at)),
+                        right: right.map(|right| Child::new(right, at)),
                     }
                 }
             },
@@ -389,9 +390,9 @@ impl TreeNode {
     /// Appends the content of the next node, which has the same depth.
     fn join(&mut self, right: Self) {
         match (self, right) {
-            (Self::Leaf(left, prints), Self::Leaf(right, _)) => {
+            (Self::Leaf(left, prints), Self::Leaf(right, right_prints)) => {
+                prints.append(left.len(), &right_prints);
                 left.extend(right);
-                *prints = Fingerprints::new(left);
             }
             (Self::Branch(left, heads), Self::Branch(right, _)) => {
                 left.extend(right);

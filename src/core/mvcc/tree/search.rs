@@ -22,6 +22,9 @@ use crate::{
 const BLOCK_ITEMS: usize = NODE_MAX.isqrt();
 
 /// One byte of the hash of each key of a leaf, in the order of its entries. The rest is zero.
+///
+/// Splits and joins move these bytes. Hashing the keys again would read up to `NODE_MAX` long keys
+/// for the insertion of a short one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Fingerprints([u8; NODE_MAX]);
 
@@ -69,6 +72,20 @@ impl Fingerprints {
     pub fn insert(&mut self, position: usize, key: &[u8]) {
         self.0.copy_within(position..NODE_MAX - 1, position + 1);
         self.0[position] = fingerprint(key);
+    }
+
+    /// Adds a key to a leaf that was full. Keeps `left_len` fingerprints and returns the others.
+    pub fn split(&mut self, position: usize, key: &[u8], left_len: usize) -> Self {
+        let (before, after) = self.0.split_at(position);
+        let all = [before, &[fingerprint(key)], after].concat();
+        let padded = |some: &[u8]| Self(std::array::from_fn(|at| some.get(at).map_or(0, |it| *it)));
+        *self = padded(&all[..left_len]);
+        padded(&all[left_len..])
+    }
+
+    /// Adds the fingerprints of the next leaf to those of a leaf with `len` entries.
+    pub fn append(&mut self, len: usize, right: &Self) {
+        self.0[len..].copy_from_slice(&right.0[..NODE_MAX - len]);
     }
 
     pub fn remove(&mut self, position: usize) {

@@ -186,3 +186,22 @@ fn keys_in_order_fill_the_leaves() {
     }
     assert_eq!(node.len(), NODE_MAX);
 }
+
+/// Goal: splits and joins do not hash the stored keys, which may be long. Method: leaves with the
+/// fingerprints of other keys.
+#[test]
+fn splits_and_joins_move_the_fingerprints() {
+    let created = || KeyIndex::created(Revision::new(1, 0), 0);
+    let entries = |keys: &[u8]| Vec::from_iter(keys.chunks(1).map(|it| (Key::from(it), created())));
+    let prints = |keys: &[u8]| Fingerprints::new(&entries(keys));
+    let has_prints = |node: &TreeNode, keys: &[u8]| match node {
+        TreeNode::Leaf(_, own) => *own == prints(keys),
+        TreeNode::Branch(..) => false,
+    };
+    let mut left = TreeNode::Leaf(entries(b"bcde"), prints(b"BCDE"));
+    let inserted = left.upsert(b"a", 1, false, |_| (), created);
+    let mut right = inserted.right.unwrap().node;
+    assert!(has_prints(&left, b"aBC") && has_prints(&right, b"DE"));
+    right.join(TreeNode::Leaf(entries(b"fg"), prints(b"FG")));
+    assert!(has_prints(&right, b"DEFG"));
+}
