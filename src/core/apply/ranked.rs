@@ -11,7 +11,7 @@ use super::{ApplyError, StateMachine, kv, order};
 use crate::{
     backend::{Backend, View},
     kernel::reads::KeyMeta,
-    mvcc::{ReadBudget, Store, StoreReader},
+    mvcc::{RangeResult, ReadBudget, Store, StoreReader},
 };
 
 /// Highest limit of a ranked range. Its records are read at once, whatever their size.
@@ -28,12 +28,12 @@ pub(super) fn is_ranked(request: &RangeRequest) -> bool {
         && (order::has_filters(request) || !order::reads_by_key(request))
 }
 
-/// Serves a Range for which [`is_ranked`] is true. `current` is the revision that a request without
-/// a revision sees.
-fn serve_ranked_range<B: Backend>(
+/// Reads the records of a Range for which [`is_ranked`] is true, and one beyond its limit.
+/// `current` is the revision that a request without a revision sees.
+fn read_ranked_range<B: Backend>(
     (store, view, current): (&Store, &View<B>, i64),
     request: &RangeRequest,
-) -> Result<RangeResponse, ApplyError> {
+) -> Result<RangeResult, ApplyError> {
     let (target, descends) = (
         request.sort_target(),
         request.sort_order() == SortOrder::Descend,
@@ -53,8 +53,7 @@ fn serve_ranked_range<B: Backend>(
     };
     // One extra record shows whether more exist.
     let query = kv::query(request, usize::try_from(request.limit).unwrap_or(0) + 1);
-    let result = store.range_ranked(view, &query, current, rank)?;
-    Ok(kv::build_range_response(request, result))
+    Ok(store.range_ranked(view, &query, current, rank)?)
 }
 
 /// Serves such a Range within a transaction. Returns `None` if the budget is exceeded before.
@@ -63,15 +62,14 @@ pub(super) fn serve_within<B: Backend>(
     request: &RangeRequest,
     budget: &mut ReadBudget,
 ) -> Result<Option<RangeResponse>, ApplyError> {
-    reader.add_keys(&kv::query(request, 0), 1, budget)?;
+    let query = kv::query(request, 0);
+    reader.add_keys(&query, 1, budget)?;
     if budget.is_exceeded() {
         return Ok(None);
     }
-    let response = serve_ranked_range((reader.store, reader.view, reader.current), request)?;
-    for kv in &response.kvs {
-        budget.add_record(kv.key.len() + kv.value.len());
-    }
-    Ok(Some(response))
+    let result = read_ranked_range((reader.store, reader.view, reader.current), request)?;
+    reader.add_records(&query, &result.kvs, budget)?;
+    Ok(Some(kv::build_range_response(request, result)))
 }
 
 impl<B: Backend> StateMachine<B> {
@@ -85,7 +83,8 @@ impl<B: Backend> StateMachine<B> {
         let is_cheap = request.revision <= 0
             && is_ranked(request)
             && store.count_at(&request.key, &request.range_end, current) <= RANKED_KEYS_MAX;
-        is_cheap.then(|| serve_ranked_range((store, &self.view, current), request))
+        let result = is_cheap.then(|| read_ranked_range((store, &self.view, current), request))?;
+        Some(result.map(|result| kv::build_range_response(request, result)))
     }
 }
 
@@ -137,7 +136,8 @@ mod tests {
                 continue;
             }
             let all = store.range(&view, &kv::query(&request, 0)).unwrap();
-            let found = serve_ranked_range((&store, &view, store.revision()), &request).unwrap();
+            let found = read_ranked_range((&store, &view, store.revision()), &request).unwrap();
+            let found = kv::build_range_response(&request, found);
             assert_eq!(
                 found,
                 kv::build_range_response(&request, all),

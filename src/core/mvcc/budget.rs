@@ -6,6 +6,8 @@
 
 use std::ops::ControlFlow;
 
+use fated_proto::mvccpb::KeyValue;
+
 use super::{
     key::KeyRange,
     key_index::KeyMeta,
@@ -24,6 +26,9 @@ use crate::{
 const RECORD_OVERHEAD_BYTES: usize = 96;
 /// Upper bound for the encoding of a record without its key and value.
 const NUMBERS_BYTES_MAX: usize = 56;
+/// Bytes of an omitted value that take as long as one index entry. The checksum is computed twice:
+/// for the count and for the read.
+const OMITTED_BYTES_PER_KEY: usize = 128;
 
 /// Work and memory of reads.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -161,10 +166,37 @@ impl<'a, B: Backend> StoreReader<'a, B> {
             return Ok(None);
         }
         let result = self.store.range_seen_at(self.view, query, self.current)?;
-        for kv in &result.kvs {
-            budget.add_record(kv.key.len() + kv.value.len());
-        }
+        self.add_records(query, &result.kvs, budget)?;
         Ok(Some(result))
+    }
+
+    /// Counts the records that a query has read.
+    pub fn add_records(
+        &self,
+        query: &RangeQuery<'_>,
+        kvs: &[KeyValue],
+        budget: &mut ReadBudget,
+    ) -> Result<(), ReadError> {
+        let at = self.store.readable(query.revision, self.current)?;
+        for kv in kvs {
+            budget.add_record(kv.key.len() + kv.value.len());
+            if query.keys_only
+                && let Some(meta) = self.store.index.at(&kv.key, at)
+            {
+                self.add_omitted_value(&kv.key, meta, budget);
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts a value that `keys_only` omits. Its record is read if the key has a lease.
+    fn add_omitted_value(&self, key: &[u8], meta: KeyMeta, budget: &mut ReadBudget) {
+        // A record that cannot be read is reported when the request reads it.
+        if meta.has_lease
+            && let Ok((_, value)) = self.lease_and_value(key, meta)
+        {
+            budget.used.keys += value.len() / OMITTED_BYTES_PER_KEY;
+        }
     }
 
     /// Reads the encoded records of a range. Returns `None` if the budget is exceeded.
@@ -247,6 +279,9 @@ impl<'a, B: Backend> StoreReader<'a, B> {
             if let Some(meta) = meta {
                 records += 1;
                 budget.add_record(0);
+                if query.keys_only {
+                    self.add_omitted_value(key, meta, budget);
+                }
                 found(key, meta);
             }
             match budget.is_exceeded() || (query.limit > 0 && records == query.limit) {

@@ -252,6 +252,40 @@ fn deleted_keys_cost_only_at_earlier_revisions() {
     assert!(keys(0, true) < 50);
 }
 
+/// Goal: a value counts if its record is read, although the response omits it.
+#[test]
+fn omitted_values_are_counted() {
+    let mut machine = filled();
+    let grant = Body::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 9 });
+    let large = Body::Put(PutRequest {
+        lease: 1,
+        ..put("k1", 1 << 20)
+    });
+    for body in [grant, large] {
+        apply(&mut machine, body, Callers::new(None));
+    }
+    // The filter selects the ranked path, which also reads the record after `k099`.
+    for (key, range_end, min_mod_revision, keys_only) in [
+        ("k099", "l", 1, false),
+        ("k099", "l", 1, true),
+        ("k099", "l", 0, true),
+        ("k1", "", 0, true),
+    ] {
+        let request = txn([Operation::RequestRange(RangeRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            limit: 1,
+            min_mod_revision,
+            keys_only,
+            ..RangeRequest::default()
+        })]);
+        let mut budget = ReadBudget::new(cost_max());
+        machine.read_txn_within(&request, &mut budget).unwrap();
+        let ReadCost { keys, bytes } = budget.used;
+        assert!(keys > 8000 || bytes > 1 << 20, "{request:?}");
+    }
+}
+
 #[test]
 fn a_read_only_transaction_stops_at_its_limit() {
     let machine = filled();
