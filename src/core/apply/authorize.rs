@@ -209,7 +209,7 @@ impl Principal<'_> {
     }
 
     /// Checks a put. `leases` are those that earlier puts of the request have used. Each is checked
-    /// only once, because that visits all its keys.
+    /// only once, because that visits one of its keys in each permitted range.
     fn put_with_leases(&self, request: &PutRequest, leases: &mut BTreeSet<i64>) -> AuthResult {
         self.write(&request.key, &[])?;
         // Attaching a key to a lease requires the permission to revoke the lease.
@@ -259,11 +259,11 @@ impl Principal<'_> {
 
     /// Returns an error if the user may not write every key of the lease.
     fn write_lease(&self, lease: LeaseId) -> AuthResult {
-        if self.is_root() {
+        if self.is_root() || self.lessor.keys(lease).next().is_none() {
             return Ok(());
         }
-        let mut keys = self.lessor.keys(lease);
-        keys.try_for_each(|key| self.write(key, &[]))
+        let seek = |from| self.lessor.keys_from(lease, from).next();
+        self.keys(|user| user.permissions().may_write_all(seek))
     }
 
     /// Returns an error if the user may not revoke or renew the lease.
@@ -274,11 +274,11 @@ impl Principal<'_> {
 
     /// Returns an error if the user may not read every key of the lease.
     fn read_lease(&self, lease: LeaseId) -> AuthResult {
-        if self.is_root() {
+        if self.is_root() || self.lessor.keys(lease).next().is_none() {
             return Ok(());
         }
-        let mut keys = self.lessor.keys(lease);
-        keys.try_for_each(|key| self.read(key, &[]))
+        let seek = |from| self.lessor.keys_from(lease, from).next();
+        self.keys(|user| user.permissions().may_read_all(seek))
     }
 
     /// Checks requests whose permission depends on their content.

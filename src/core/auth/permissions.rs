@@ -74,6 +74,16 @@ impl Permissions {
     pub fn may_write(&self, key: &[u8], range_end: &[u8]) -> bool {
         covers(self.roles.iter().map(|role| &role.write), key, range_end)
     }
+
+    /// Returns true if all keys of a set may be read. `seek` returns its first key from a bound on.
+    pub(crate) fn may_read_all<'k>(&self, seek: impl FnMut(Bytes) -> Option<&'k Bytes>) -> bool {
+        covers_all(self.roles.iter().map(|role| &role.read), seek)
+    }
+
+    /// Returns true if all keys of a set may be written. `seek` is as for `may_read_all`.
+    pub(crate) fn may_write_all<'k>(&self, seek: impl FnMut(Bytes) -> Option<&'k Bytes>) -> bool {
+        covers_all(self.roles.iter().map(|role| &role.write), seek)
+    }
 }
 
 /// Returns true if the range of a permission is valid.
@@ -168,4 +178,19 @@ fn covers<'a>(
             return false;
         }
     }
+}
+
+/// Returns true if the roles cover every key of a set. Checks one key in each permitted range.
+fn covers_all<'a, 'k>(
+    roles: impl Iterator<Item = &'a PermittedRanges> + Clone,
+    mut seek: impl FnMut(Bytes) -> Option<&'k Bytes>,
+) -> bool {
+    let mut from = Some(Bytes::new());
+    while let Some(key) = from.and_then(&mut seek) {
+        let Some(range) = roles.clone().find_map(|ranges| ranges.find(key)) else {
+            return false;
+        };
+        from = range.end.clone();
+    }
+    true
 }

@@ -77,6 +77,42 @@ fn merged_ranges_cover_what_their_union_covers() {
     assert!((2000..18_000).contains(&covered), "{covered}");
 }
 
+/// Goal: a set of keys, as of a lease, is permitted exactly if each key is, and its check takes one
+/// lookup for each permitted range. Method: all subsets of keys at and between the bounds.
+#[test]
+fn a_set_of_keys_is_checked_by_ranges() {
+    const KEYS: [&str; 9] = ["a", "b", "ba", "bb", "c", "c\0", "d", "e", "f"];
+    let first = [
+        grant(Type::Readwrite, "b", "c"),
+        grant(Type::Read, "e", "\0"),
+    ];
+    let second = [
+        grant(Type::Readwrite, "c", ""),
+        grant(Type::Write, "d", "f"),
+    ];
+    let roles = [&first, &second].map(|it| Permissions::merged(it.iter()));
+    let permissions = Permissions::union(roles.iter());
+    for subset in 0..1_u32 << KEYS.len() {
+        let chosen = (0..KEYS.len()).filter(|at| (subset >> at) & 1 == 1);
+        let keys = BTreeSet::from_iter(chosen.map(|at| Bytes::from(KEYS[at])));
+        let mut lookups = 0;
+        let may_read = permissions.may_read_all(|from| {
+            lookups += 1;
+            keys.range(from..).next()
+        });
+        assert_eq!(
+            may_read,
+            keys.iter().all(|it| permissions.may_read(it, b""))
+        );
+        assert!(lookups <= 3);
+        let may_write = permissions.may_write_all(|from| keys.range(from..).next());
+        assert_eq!(
+            may_write,
+            keys.iter().all(|it| permissions.may_write(it, b""))
+        );
+    }
+}
+
 fn view() -> View<Memory> {
     View::new(Memory::default()).unwrap()
 }

@@ -339,8 +339,13 @@ impl Lessor {
 
     /// Returns the keys of a lease in byte order.
     pub fn keys(&self, id: LeaseId) -> impl Iterator<Item = &Bytes> {
+        self.keys_from(id, Bytes::new())
+    }
+
+    /// Returns the keys of a lease from `from` on, in byte order.
+    pub(crate) fn keys_from(&self, id: LeaseId, from: Bytes) -> impl Iterator<Item = &Bytes> {
         self.attached
-            .range((id, Bytes::new())..)
+            .range((id, from)..)
             .take_while(move |(owner, _)| *owner == id)
             .map(|(_, key)| key)
     }
