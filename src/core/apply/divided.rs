@@ -27,7 +27,7 @@ use crate::{
     backend::Backend,
     kernel::{EncodedRange, Response},
     lease::Lessor,
-    mvcc::{ReadBudget, WriteTxn},
+    mvcc::{ReadBudget, WriteTxn, key_weight},
 };
 
 /// Remaining work of a command that deletes keys.
@@ -64,7 +64,7 @@ pub(super) struct WriteSlice<'a, B: Backend> {
     pub txn: WriteTxn<'a, B>,
     pub lessor: &'a mut Lessor,
     pub budget: &'a mut ReadBudget,
-    /// Number of keys that the slice may still delete.
+    /// Number of keys that the slice may still delete. Each counts with its `key_weight`.
     keys_left: usize,
 }
 
@@ -98,7 +98,8 @@ impl Deletion {
         let deleted = slice.txn.delete_first(key, range_end, slice.keys_left);
         deleted.iter().for_each(|key| slice.lessor.detach(key));
         self.response.deleted += deleted.len() as i64;
-        slice.keys_left -= deleted.len();
+        let weight = deleted.iter().map(|key| key_weight(key)).sum();
+        slice.keys_left = slice.keys_left.saturating_sub(weight);
         if slice.keys_left == 0 {
             return Ok(None);
         }

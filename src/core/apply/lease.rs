@@ -11,7 +11,7 @@ use crate::{
     backend::Backend,
     kernel::{Instant, LeaseId, LogIndex},
     lease::{Grant, Incarnation, Lessor},
-    mvcc::WriteTxn,
+    mvcc::{WriteTxn, key_weight},
 };
 
 impl<B: Backend> StateMachine<B> {
@@ -59,12 +59,20 @@ impl<B: Backend> StateMachine<B> {
                 continue;
             }
             let is_begun = self.store.is_writing();
-            if self.lessor.keys(id).nth(keys_left).is_some() {
+            let (mut count, mut weight) = (0, 0);
+            let exceeds_slice = self.lessor.keys(id).any(|key| {
+                let is_full = weight >= keys_left;
+                if !is_full {
+                    (count, weight) = (count + 1, weight + key_weight(key));
+                }
+                is_full
+            });
+            if exceeds_slice {
                 if keys_left == keys_max {
                     if !is_begun {
                         Lessor::delete_record(&mut self.view, id);
                     }
-                    let keys: Vec<Bytes> = self.lessor.keys(id).take(keys_max).cloned().collect();
+                    let keys: Vec<Bytes> = self.lessor.keys(id).take(count).cloned().collect();
                     keys.iter().for_each(|key| self.lessor.detach(key));
                     suspend(self.delete_keys(&keys), &mut applied.revisions);
                 }
@@ -76,7 +84,7 @@ impl<B: Backend> StateMachine<B> {
                 true => self.lessor.forget(id)?,
                 false => self.lessor.revoke(&mut self.view, id)?,
             };
-            keys_left -= keys.len();
+            keys_left = keys_left.saturating_sub(weight);
             commit(self.delete_keys(&keys), &mut applied.revisions);
         }
         applied.notices.push(Notice::Leases);

@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 
 use super::{
-    key::{Key, KeyRange},
+    key::{Key, KeyRange, key_weight},
     key_index::{CompactionWalk, Dump, KeyIndex, KeyMeta, RestoredPut},
     revision::{RecordKey, Revision},
     tree::{KeySpan, Tree},
@@ -151,6 +151,7 @@ impl Index {
             }
             keys += 1;
             if entry.is_empty() {
+                budget = budget.saturating_sub(key_weight(key.as_slice()) - 1);
                 emptied.push(key.clone());
             }
             ControlFlow::Continue(())
@@ -193,5 +194,27 @@ impl Index {
             ControlFlow::Continue(())
         });
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Goal: the size of the removed keys limits a slice of a compaction.
+    #[test]
+    fn a_slice_removes_few_long_keys() {
+        let mut index = Index::default();
+        for number in 1..=3_u8 {
+            let (key, main) = (vec![number; 1 << 20], 2 * i64::from(number));
+            index.put(&key, Revision::new(main, 0), 0);
+            index.delete(&key, Revision::new(main + 1, 0));
+        }
+        let walk = CompactionWalk {
+            target: 9,
+            limit: 9,
+        };
+        assert!(index.compact(&mut None, walk, 100, |_| {}).more);
+        assert_eq!(index.len(), 2);
     }
 }

@@ -7,6 +7,9 @@ use crate::kernel::order::compare;
 /// Longest key stored without a heap allocation, in bytes. Chosen so that `Key` has 24 bytes.
 const INLINE_BYTES_MAX: usize = 22;
 
+/// Bytes of a key that count as one more key in a slice of removals, which copy and hash each key.
+const BYTES_PER_WEIGHT: usize = 4096;
+
 const _: () = assert!(size_of::<Key>() == 24);
 
 /// Key of the index. Short keys are stored inline, long ones on the heap without spare capacity.
@@ -33,6 +36,11 @@ pub enum KeyRange<'a> {
         /// First key after the range.
         to: Option<&'a [u8]>,
     },
+}
+
+/// Returns the number of keys as which a key counts in a slice of removals.
+pub(crate) fn key_weight(key: &[u8]) -> usize {
+    1 + key.len() / BYTES_PER_WEIGHT
 }
 
 impl Key {

@@ -49,6 +49,7 @@ pub(crate) use hash::workers::{HashWalk, hash_buckets, hash_slice};
 pub use hash::{HashKv, HashResult};
 pub use history::{History, HistoryQuery, RevisionCursor};
 pub use key::KeyRange;
+pub(crate) use key::key_weight;
 pub use key_index::KeyMeta;
 pub use prefixes::{PrefixCount, PrefixQuery};
 pub use read::{RangeQuery, RangeResult, ReadError};

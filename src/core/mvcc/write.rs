@@ -14,7 +14,7 @@ use fated_proto::mvccpb::{Event, KeyValue, event::EventType};
 
 use super::{
     budget::StoreReader,
-    key::KeyRange,
+    key::{KeyRange, key_weight},
     key_index::KeyMeta,
     read::{RangeQuery, RangeResult, ReadError, fetch},
     revision::{RecordKey, Revision},
@@ -97,14 +97,16 @@ impl<B: Backend> WriteTxn<'_, B> {
         self.delete_first(key, range_end, usize::MAX)
     }
 
-    /// Deletes the first `keys_max` existing keys of a range and returns them in key order.
+    /// Deletes the first `keys_max` existing keys of a range and returns them in key order. Each
+    /// counts with its `key_weight`.
     pub(crate) fn delete_first(&mut self, key: &[u8], end: &[u8], keys_max: usize) -> Vec<Bytes> {
-        let mut keys = Vec::new();
+        let (mut keys, mut weight) = (Vec::new(), 0);
         let range = KeyRange::new(key, end);
         self.store.index.visit(range, i64::MAX, |key, _| {
-            if keys.len() == keys_max {
+            if weight >= keys_max {
                 return ControlFlow::Break(());
             }
+            weight += key_weight(key);
             keys.push(Bytes::copy_from_slice(key));
             ControlFlow::Continue(())
         });

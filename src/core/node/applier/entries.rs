@@ -17,6 +17,7 @@ use crate::{
     backend::Backend,
     bound,
     kernel::{Context, Fault, Instant},
+    mvcc::key_weight,
     node::mail::{
         ApplierInput, ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, Mail,
         MaintenanceInput, TokensInput, WatchesInput,
@@ -25,7 +26,7 @@ use crate::{
 };
 
 /// Number of keys that one slice deletes, in one or two milliseconds. Kubernetes attaches at most
-/// 1,000 keys to a lease.
+/// 1,000 keys to a lease. A long key counts as several; see `key_weight`.
 const SLICE_KEYS: usize = 1024;
 /// Time from the start of one slice to the next, which lets waiting events in.
 const SLICE_INTERVAL: Duration = Duration::from_micros(100);
@@ -72,7 +73,11 @@ impl DeletionSlices {
 
     fn count(&mut self, revisions: &[(i64, Vec<Event>)], now: Instant) {
         let events = revisions.iter().flat_map(|(_, events)| events);
-        let count = events.filter(|it| it.r#type() == EventType::Delete).count();
+        let deleted = events.filter(|it| it.r#type() == EventType::Delete);
+        let count: usize = deleted
+            .flat_map(|it| &it.kv)
+            .map(|kv| key_weight(&kv.key))
+            .sum();
         let earlier = if self.deleted.0 == now {
             self.deleted.1
         } else {

@@ -74,6 +74,27 @@ fn a_deletion_is_atomic_for_reads_and_restarts() {
     }
 }
 
+/// Goal: a deletion of a few long keys takes several steps.
+#[test]
+fn long_keys_are_deleted_in_slices() {
+    let revoke = Request::LeaseRevoke(rpc::LeaseRevokeRequest { id: 7 });
+    for request in [delete_all(), revoke] {
+        let mut world = TestCluster::new(1, NodeConfig::default());
+        world.run_until("ready", TestCluster::all_ready);
+        let grant = rpc::LeaseGrantRequest { id: 7, ttl: 60 };
+        world.call(0, Request::LeaseGrant(grant)).unwrap();
+        for number in 0..5 {
+            let put = put(&format!("k{number}{}", "x".repeat(1 << 20)), "v");
+            let put = Request::Put(rpc::PutRequest { lease: 7, ..put });
+            world.call(0, put).unwrap();
+        }
+        world.send(0, request);
+        world.run_until("the first slice", |world| world.is_deleting(0));
+        let counted = world.call(0, count());
+        assert!(matches!(counted, Ok(Response::Range(it)) if it.count == 0));
+    }
+}
+
 /// Goal: a single member that stops during a deletion without a caller first commits the write that
 /// it has applied together with the first slice.
 #[test]
