@@ -21,6 +21,9 @@ use crate::{
     kernel::reads::IndexEntries,
 };
 
+/// Size of the keys at which a part ends early. A step copies them for the read workers.
+const PART_KEY_BYTES_MAX: usize = 1024 * 1024;
+
 /// Limits of one part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PartLimits {
@@ -235,7 +238,8 @@ impl RangeWalk {
         self.parts.extend(parts);
     }
 
-    /// Visits at most `keys_max` keys after the last one read. Returns true if there are more.
+    /// Visits at most `keys_max` keys after the last one read, and fewer if they are long. Returns
+    /// true if there are more.
     fn visit_next<'i>(
         &self,
         store: &'i Store,
@@ -249,16 +253,17 @@ impl RangeWalk {
             0 => usize::MAX,
             limit => limit - self.records,
         };
-        let (mut visited, mut more) = (0, false);
+        let (mut visited, mut bytes, mut more) = (0, 0, false);
         store.index.visit(range, self.at, |key, meta| {
             if visited == left {
                 return ControlFlow::Break(());
             }
-            if visited == keys_max {
+            if visited == keys_max || bytes >= PART_KEY_BYTES_MAX {
                 more = true;
                 return ControlFlow::Break(());
             }
             visited += 1;
+            bytes += key.len();
             visit(key, meta);
             ControlFlow::Continue(())
         });

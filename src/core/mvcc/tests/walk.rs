@@ -95,3 +95,23 @@ fn walks_of_unreadable_revisions_are_rejected() {
     assert!(world.store.walk(&at(3)).is_ok());
     assert!(world.store.walk(&at(5)).is_err());
 }
+
+/// Goal: a step does not copy many long keys for the read workers.
+#[test]
+fn a_part_has_few_long_keys() {
+    let mut world = StoreFixture::new();
+    for number in 0..3 {
+        let key = format!("k{number}{}", "x".repeat(1 << 20));
+        world.txn(&[Op::Put(key.into(), Bytes::new(), 0)]);
+    }
+    let query = RangeQuery {
+        key: b"k",
+        range_end: b"l",
+        ..RangeQuery::default()
+    };
+    let mut walk = world.store.walk(&query).unwrap();
+    for has_more in [true, true, false] {
+        let (entries, more) = walk.resolve(&world.store, &world.view, 1000, 0);
+        assert_eq!((entries.metas.len(), more), (1, has_more));
+    }
+}
