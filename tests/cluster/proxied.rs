@@ -2,7 +2,7 @@
 
 use std::{net::TcpStream, process::Command};
 
-use fated::pb::etcdserverpb::{LeaseKeepAliveRequest, lease_client::LeaseClient};
+use fated::pb::etcdserverpb::{LeaseKeepAliveRequest, PutRequest, lease_client::LeaseClient};
 
 use crate::support::{
     Client, Cluster, Process, TIMEOUT, ports::free_port, server::command, wait_for,
@@ -117,6 +117,24 @@ fn a_proxy_merges_equal_watches() {
     let members = cluster.members.iter();
     let watchers = members.map(|member| member.metric(name));
     assert_eq!(watchers.sum::<u64>(), 1);
+}
+
+/// Goal: a write whose response the proxy discards is not reported as rejected.
+#[test]
+fn a_proxy_reports_the_effect_of_a_write_with_a_long_response() {
+    let cluster = Cluster::builder(1).start();
+    let proxy = ProxyProcess::start("grpc-proxy", &cluster, &["--max-recv-bytes=2000"]);
+    let direct = cluster.members[0].client();
+    direct.put("k", "x".repeat(3000)).unwrap();
+    let put = PutRequest {
+        key: "k".into(),
+        value: "new".into(),
+        prev_kv: true,
+        ..Default::default()
+    };
+    let error = proxy.client().put_request(put).unwrap_err();
+    assert!(error.message().contains("took effect"), "{error}");
+    assert_eq!(direct.get("k").unwrap().as_deref(), Some(&b"new"[..]));
 }
 
 /// Goal: a keep-alive stream with a leader requirement ends when the cluster has no leader, even if

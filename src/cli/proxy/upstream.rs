@@ -515,10 +515,9 @@ pub(super) fn classify_status(status: &Status) -> UpstreamError {
     match status.code() {
         Code::PermissionDenied => UpstreamError::Said(ApiError::PermissionDenied),
         Code::Unauthenticated => UpstreamError::Said(ApiError::InvalidAuthToken),
-        // For example, a response that is longer than `--max-recv-bytes`.
-        Code::ResourceExhausted | Code::OutOfRange => {
-            UpstreamError::Said(ApiError::RequestTooLarge)
-        }
+        Code::ResourceExhausted => UpstreamError::Said(ApiError::RequestTooLarge),
+        // The response is longer than `--max-recv-bytes`, so the member has executed the request.
+        Code::OutOfRange => UpstreamError::Said(ApiError::ResponseDropped),
         Code::DeadlineExceeded => UpstreamError::Said(ApiError::DeadlineExceeded),
         Code::Unimplemented => UpstreamError::Said(ApiError::NotCapable),
         _ => UpstreamError::Lost,
