@@ -86,6 +86,7 @@ pub(crate) async fn run(runner: TrialRunner) -> Result<u8, TrialError> {
         failures,
         (aims, covered_aims),
         campaign.start.elapsed(),
+        campaign.signal.get().is_some(),
     );
     results.print(&campaign.runner.suppressions);
     results.write(&flags.campaign)?;

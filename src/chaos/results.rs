@@ -233,10 +233,11 @@ impl CampaignResults {
         failures: Vec<FailureGroup>,
         (aims, covered_aims): (usize, usize),
         time: Duration,
+        is_interrupted: bool,
     ) -> Self {
         Self {
             version: FORMAT_VERSION,
-            passed: failures.is_empty() && runs.len() > 1,
+            passed: failures.is_empty() && runs.len() > 1 && !is_interrupted,
             seconds: time.as_millis() as f64 / 1000.0,
             aims,
             covered_aims,
@@ -319,9 +320,11 @@ impl CampaignResults {
 
     fn junit(&self) -> String {
         let failed = self.runs.iter().filter(|run| run.failure.is_some()).count();
+        // Seeds that have not run would otherwise leave a file without a failure.
+        let errors = usize::from(!self.passed && failed == 0);
         let counts = format!(
-            r#"tests="{}" failures="{failed}" errors="0" time="{}""#,
-            self.runs.len(),
+            r#"tests="{}" failures="{failed}" errors="{errors}" time="{}""#,
+            self.runs.len() + errors,
             self.seconds
         );
         let mut lines = vec![
@@ -352,6 +355,14 @@ impl CampaignResults {
                 }
             });
             lines.push("</testcase>".to_owned());
+        }
+        if errors > 0 {
+            let case = [
+                r#"<testcase classname="fated chaos" name="remaining seeds">"#,
+                r#"<error message="a signal or --time has prevented their runs"/>"#,
+                "</testcase>",
+            ];
+            lines.extend(case.map(String::from));
         }
         lines.join("\n") + "\n</testsuite>\n</testsuites>"
     }

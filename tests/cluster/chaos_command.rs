@@ -347,6 +347,25 @@ fn seeds_fail_without_a_call_or_a_fault_and_after_the_timeout() {
     }
 }
 
+/// Goal: the files for CI do not report success if a signal has prevented some seeds.
+#[test]
+fn interrupted_seeds_have_not_passed() {
+    let files = TempDir::new().unwrap();
+    let directory = files.path().display();
+    let flags = format!(
+        "--seeds 2 --faults lost-response --output {directory} --json {directory}/all.json \
+         --junit {directory}/all.xml -- sh -c"
+    );
+    let script = format!(
+        "{CTL}; ctl put k v; echo >>{directory}/runs
+        [ $(wc -l <{directory}/runs) -lt 3 ] || {{ kill -s TERM $PPID; exec sleep 100; }}"
+    );
+    ChaosProcess::start(&flags, Some(&script)).assert_exit(128 + 15, "1 of 1 seeds passed");
+    let read = |name| fs::read_to_string(files.path().join(name)).unwrap();
+    assert!(read("all.json").contains(r#""passed": false"#));
+    assert!(read("all.xml").contains(r#"failures="0" errors="1""#));
+}
+
 #[test]
 fn a_warning_fails_the_run_unless_it_is_suppressed() {
     let files = TempDir::new().unwrap();
