@@ -111,14 +111,19 @@ pub(crate) async fn run(
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
     }
     if mode == OutputMode::Capture {
-        command.stdin(Stdio::null()).process_group(0);
+        command.stdin(Stdio::null());
+    }
+    // A timeout must also kill the children of the program, such as the tests of `go test`.
+    let has_group = mode == OutputMode::Capture || timeout.is_some();
+    if has_group {
+        command.process_group(0);
     }
     let (spawned, mut child) = (start.elapsed(), command.spawn()?);
     let pid = child.id().and_then(|id| Pid::from_raw(id as i32));
     // Fails if the program has just ended.
-    let send = |signal| match mode {
-        OutputMode::Capture => pid.map(|pid| kill_process_group(pid, signal)),
-        OutputMode::Inherit | OutputMode::Copy => pid.map(|pid| kill_process(pid, signal)),
+    let send = |signal| match has_group {
+        true => pid.map(|pid| kill_process_group(pid, signal)),
+        false => pid.map(|pid| kill_process(pid, signal)),
     };
     let (lines, mut readers) = (OutputLines::default(), JoinSet::new());
     if let Some((stdout, stderr)) = child.stdout.take().zip(child.stderr.take()) {
@@ -150,7 +155,7 @@ pub(crate) async fn run(
         };
         is_stopping = true;
         // The terminal sends Ctrl-C to the program as well.
-        if !(signal == Signal::INT && mode != OutputMode::Capture && is_in_foreground()) {
+        if !(signal == Signal::INT && !has_group && is_in_foreground()) {
             send(signal);
         }
     };

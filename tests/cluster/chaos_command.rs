@@ -259,6 +259,19 @@ fn exit_codes_are_those_of_a_shell() {
     chaos.assert_exit(128 + 15, "store: no calls");
 }
 
+/// Method: the child holds a FIFO open for writing, so the reader ends only when the child has.
+#[test]
+fn a_timeout_kills_the_children_of_the_command() {
+    let files = TempDir::new().unwrap();
+    let fifo = files.path().join("fifo");
+    let made = std::process::Command::new("mkfifo").arg(&fifo).status();
+    assert!(made.unwrap().success());
+    let script = format!("sleep 600 >{} 2>&1 & wait", fifo.display());
+    let reader = std::thread::spawn(move || fs::read(fifo));
+    ChaosProcess::start("--timeout 5s -- sh -c", Some(&script)).assert_exit(124, "timeout");
+    poll(|| reader.is_finished().then_some(()));
+}
+
 #[test]
 fn invalid_flags_are_rejected() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
