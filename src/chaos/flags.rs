@@ -149,15 +149,9 @@ impl ChaosFlags {
         if self.port.len() > 3 || BTreeSet::from_iter(&self.port).len() < self.port.len() {
             return Err("--port takes up to three different ports");
         }
-        if self.report.is_some() && self.report == self.history {
-            return Err("--report and --history name the same file; use two files");
-        }
         let many = &self.campaign;
         if many.jobs > 1 && !self.port.is_empty() {
             return Err("parallel runs cannot share --port; remove it or --jobs");
-        }
-        if many.json.is_some() && many.json == many.junit {
-            return Err("--json and --junit name the same file; use two files");
         }
         let files = [
             &self.report,
@@ -167,6 +161,14 @@ impl ChaosFlags {
             &many.json,
             &many.junit,
         ];
+        let mut seen = BTreeSet::new();
+        for path in files.into_iter().flatten() {
+            let resolved = path.canonicalize().or_else(|_| std::path::absolute(path));
+            let is_device = path.exists() && !path.is_file();
+            if !is_device && resolved.is_ok_and(|resolved| !seen.insert(resolved)) {
+                return Err("two flags name the same file; use a separate file for each");
+            }
+        }
         let mut files = files.into_iter().flatten().chain([&many.output]);
         match files.try_for_each(fated_server::config::files::reject_url) {
             Ok(()) => Ok(()),

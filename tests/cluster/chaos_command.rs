@@ -282,6 +282,8 @@ fn invalid_flags_are_rejected() {
         ("--env A=b", 2, "unknown form"),
         ("--user :s3cret", 2, "NAME:PASSWORD"),
         ("--port 5,5", 2, "different ports"),
+        ("--schedule none/a --history none/a", 2, "same file"),
+        ("--report none/a --history ./none/a", 2, "same file"),
         ("--seeds 2", 2, "<COMMAND>"),
         ("--time 5x -- true", 2, "such as 90s"),
         ("--jobs 2 -- true", 2, "--seeds"),
