@@ -295,10 +295,23 @@ impl<W: Write> Recorder<W> {
     }
 
     fn write(&mut self, record: &h::Record) {
-        if let Err(reason) = h::validate(record) {
-            self.format_error.get_or_insert(reason);
+        let mut line = Vec::new();
+        if let Err(error) = h::Writer::new(&mut line).write(record) {
+            self.format_error.get_or_insert(error.to_string());
+        } else if let h::Record::Op(operation) = record
+            && operation.ret.is_some()
+            && line.len() > h::LINE_BYTES_MAX
+        {
+            // The checker would reject the whole file. An unknown outcome is true of every call.
+            self.write(&h::Record::Op(h::Operation {
+                ret: None,
+                endpoint: operation.endpoint.clone(),
+                request: operation.request.clone(),
+                outcome: h::Outcome::Unknown,
+                ..*operation
+            }));
         } else if self.write_error.is_none() {
-            self.write_error = h::Writer::new(&mut self.output).write(record).err();
+            self.write_error = self.output.write_all(&line).err();
         }
     }
 }

@@ -116,6 +116,21 @@ fn only_errors_without_effect_are_failures() {
 }
 
 #[test]
+fn a_response_beyond_the_limit_of_a_line_has_an_unknown_outcome() {
+    let mut kvs = pairs("a");
+    kvs[0].value = vec![b'x'; h::LINE_BYTES_MAX].into();
+    let response = rpc::RangeResponse {
+        header: header(),
+        kvs,
+        ..Default::default()
+    };
+    let mut recording = Recording::new();
+    recording.call(1, "x", Request::Range(range()));
+    recording.reply(1, Ok(Response::Range(response)));
+    assert_eq!(recording.finish().ops[0].outcome, h::Outcome::Unknown);
+}
+
+#[test]
 fn calls_are_written_once_in_order_of_completion() {
     let mut recording = Recording::new();
     for (id, origin) in [(1, "x"), (2, "x"), (3, "y")] {
