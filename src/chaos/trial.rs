@@ -70,7 +70,11 @@ impl TrialRunner {
                 let outcome = outcome.unwrap_or_else(|error| Err(error.to_string()));
                 outcome.map_err(|reason| TrialError::Unchecked(code, reason))
             }
-            signal = signals.next() => Err(TrialError::Exit(signal_code(signal.as_raw()))),
+            signal = signals.next() => {
+                // The check owns the directory, and the process exits without waiting for it.
+                let _ = std::fs::remove_dir_all(&factory.directory);
+                Err(TrialError::Exit(signal_code(signal.as_raw())))
+            }
         }
     }
 

@@ -250,6 +250,21 @@ fn a_command_gets_tls_a_user_and_its_variables() {
     assert!(!(output + &read("calls")).contains("s3cret"));
 }
 
+/// Method: the command replaces the history with a FIFO, whose first read blocks the check.
+#[test]
+fn an_interrupted_check_leaves_no_files() {
+    let files = TempDir::new().unwrap();
+    let history = files.path().join("calls");
+    let flags = format!("--history {} -- sh -c", history.display());
+    let script = format!("rm {0}; mkfifo {0}; echo replaced", history.display());
+    let chaos = ChaosProcess::start(&flags, Some(&script));
+    chaos.process.wait_log("replaced", TIMEOUT);
+    // Returns once the check has opened the file.
+    let _writer = fs::File::create(&history).unwrap();
+    chaos.process.signal("TERM");
+    chaos.assert_exit(128 + 15, "members at");
+}
+
 #[test]
 fn exit_codes_are_those_of_a_shell() {
     ChaosProcess::start("-- ./no-such-program", None).assert_exit(127, "cannot run");
