@@ -154,6 +154,10 @@ pub struct ConfChangeCommand {
     /// Whether a change of the voters uses a joint configuration.
     #[prost(bool, tag = "8")]
     pub joint: bool,
+    /// Digest of the voters and learners against which the proposer has validated the change.
+    /// Zero if the proposer runs an earlier version. Has no effect when the entry is applied.
+    #[prost(uint64, tag = "9")]
+    pub members_digest: u64,
 }
 /// Nested message and enum types in `ConfChangeCommand`.
 pub mod conf_change_command {

@@ -34,6 +34,7 @@ use super::{
         LeasesInput, Mail, MaintenanceInput, PeersInput, RaftStatus, SnapshotsInput, TokensInput,
         WatchesInput, encode_command,
     },
+    reconfigure::is_outdated_change,
 };
 use crate::{
     kernel::{
@@ -41,7 +42,7 @@ use crate::{
         effect::{Caller, LogLevel, LogLine},
     },
     mutant,
-    raft::{EntryKind, ProposeError, Raft, Role, RoleChange},
+    raft::{self, EntryKind, ProposeError, Raft, Role, RoleChange},
 };
 
 /// The actor around the raft core.
@@ -150,7 +151,12 @@ impl Consensus {
     /// Handles one input.
     pub fn on_input(&mut self, input: ConsensusInput, cx: &mut Context<'_, Mail>) {
         match input {
-            ConsensusInput::Step(message) => self.raft.step(message),
+            ConsensusInput::Step(mut message) => {
+                if let raft::Body::Propose { entries, .. } = &mut message.body {
+                    entries.retain(|(kind, data)| !is_outdated_change(*kind, data, &self.raft));
+                }
+                self.raft.step(message);
+            }
             ConsensusInput::Propose {
                 request,
                 data,
@@ -224,9 +230,8 @@ impl Consensus {
         cx: &mut Context<'_, Mail>,
     ) {
         let outcome = match kind {
-            // Raft would drop a configuration change that is proposed during another one.
-            // The frontend retries it later.
-            EntryKind::ConfChange if self.raft.is_changing() => Err(ProposeError::Changing),
+            // The frontend validates the change again.
+            _ if is_outdated_change(kind, &data, &self.raft) => Err(ProposeError::Changing),
             EntryKind::ConfChange => self.raft.propose_conf_change(data.clone()),
             EntryKind::Normal => self.raft.propose(data.clone()),
             EntryKind::Auth => self.raft.propose_auth(data.clone()),
@@ -266,7 +271,7 @@ impl Consensus {
     /// Records a snapshot of the backend in the log and discards the log entries before it.
     fn compact(
         &mut self,
-        snapshot: crate::raft::SnapshotMeta,
+        snapshot: raft::SnapshotMeta,
         compact: LogIndex,
         cx: &mut Context<'_, Mail>,
     ) {

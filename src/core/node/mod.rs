@@ -53,6 +53,8 @@ pub use crate::apply::InitialMember;
 pub use config::{DefragmentRules, NodeConfig};
 #[doc(hidden)]
 pub use peers::OUTDATED_PREFIX;
+#[doc(hidden)]
+pub use reconfigure::members_digest;
 
 use self::{
     advisories::Advisories,

@@ -5,8 +5,11 @@
 //! member. The applier then checks the change against the applied member set with `validate`.
 //! All of this happens in one step, so the state does not change in between.
 //!
-//! Invariant: this validation only provides early errors. The change is validated again when it is
-//! applied, based on replicated state only.
+//! The strict check and the limit of learners depend on local state and settings, so they cannot be
+//! repeated when the change is applied. The other checks are repeated then.
+//!
+//! Invariant: a change is appended only to the voters and learners against which it was validated.
+//! The leader validates its own changes again after a wait, and drops outdated forwarded ones.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,12 +19,14 @@ use fated_proto::{
     },
     fated::command::{ConfChangeCommand, conf_change_command::Kind},
 };
+use prost::Message;
 
 use super::NodeConfig;
 use crate::{
-    kernel::{ApiError, CallId, Instant, LogIndex, MemberId, Request, WallTime},
+    kernel::{ApiError, CallId, ConfState, Digest, Instant, LogIndex, MemberId, Request, WallTime},
     membership::{Cluster, Member, member_id, parse_urls},
     mutant,
+    raft::{EntryKind, Raft},
 };
 
 /// Minimum share of the leader's log that a learner must have to be promoted, in percent.
@@ -132,14 +137,18 @@ impl ReconfigureRules {
             matched,
             ..
         } = validation;
-        match change {
+        let command = match change {
             MembershipChange::Add(request) => self.add(&request, cluster, &connected, now, wall),
             MembershipChange::Remove(request) => self.remove(&request, cluster, &connected, now),
             MembershipChange::Update(request) => update(&request, cluster),
             MembershipChange::Promote(request) => {
                 self.promote(&request, cluster, &connected, matched.as_ref())
             }
-        }
+        }?;
+        Ok(ConfChangeCommand {
+            members_digest: members_digest(&cluster.conf_state()),
+            ..command
+        })
     }
 
     fn add(
@@ -260,6 +269,28 @@ impl ReconfigureRules {
             |id: &&MemberId| **id == self.member || connected.get(id).is_some_and(is_stable);
         members.iter().filter(is_healthy).count()
     }
+}
+
+/// Returns true if a proposal is a member change whose validation has not seen the effect of the
+/// latest change.
+pub(super) fn is_outdated_change(kind: EntryKind, data: &[u8], raft: &Raft) -> bool {
+    if kind != EntryKind::ConfChange {
+        return false;
+    }
+    let digest = ConfChangeCommand::decode(data).map_or(0, |command| command.members_digest);
+    // During a leadership transfer, raft could hold the proposal until a pending change is applied.
+    raft.is_changing() || (digest != 0 && digest != members_digest(raft.conf_state()))
+}
+
+/// Returns the value for `ConfChangeCommand::members_digest`. Members of different versions compare
+/// it, so its computation must not change.
+pub fn members_digest(conf: &ConfState) -> u64 {
+    let mut digest = Digest::EMPTY;
+    digest.number(conf.voters.len() as u64);
+    for id in conf.voters.iter().chain(&conf.learners) {
+        digest.number(id.get());
+    }
+    digest.value()
 }
 
 fn update(request: &MemberUpdateRequest, cluster: &Cluster) -> Result<ConfChangeCommand, ApiError> {

@@ -9,7 +9,8 @@
 //! and the expiry of the oldest token.
 //! Invariants: a token is valid for at least its TTL after its last use, and for at most 1.5 times
 //! its TTL, except for delays by elections, pauses and repeated reports. After a restart or a
-//! snapshot, every token counts as just used.
+//! snapshot, every token counts as just used. A follower that applies a login or a report late
+//! omits the reports of its uses for as long, which can shorten the validity by that lag.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -64,6 +64,28 @@ fn a_promotion_is_validated_again_after_a_concurrent_removal() {
     world.put(leader, "a", "2").expect("there is a quorum");
 }
 
+/// Goal: of two removals that are valid only on their own, one takes effect. Method: one of four
+/// voters has stopped. A follower validates its removal before the leader's is committed, and its
+/// proposal reaches the leader after that.
+#[test]
+fn a_forwarded_change_is_dropped_after_a_concurrent_change() {
+    for delay in [0, LINK_NANOS] {
+        let mut world = TestCluster::new(4, quick());
+        world.run_until("ready", TestCluster::all_ready);
+        let leader = world.leader().expect("there is a leader");
+        let [follower, other, stopped] = [1, 2, 3].map(|offset| (leader + offset) % 4);
+        world.kill(stopped);
+        world.run_for(3 * SECOND);
+        let first = world.send(leader, remove(id_of(other)));
+        world.run_for(delay);
+        let second = world.call(follower, remove(id_of(follower)));
+        assert!(second.is_err());
+        world.run_until("the removal", |world| world.replies.contains_key(&first));
+        assert!(world.replies[&first].is_ok());
+        world.put(leader, "a", "1").expect("there is a quorum");
+    }
+}
+
 pub(super) fn quick() -> NodeConfig {
     NodeConfig {
         health_interval: Duration::from_millis(100),
