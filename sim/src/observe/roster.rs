@@ -12,11 +12,14 @@ use std::{
 use fated_core::{
     kernel::{EntryId, LogIndex, MemberId},
     membership::Cluster,
-    node::Node,
+    node::{Node, members_digest},
     raft::{ConfState, EntryKind},
 };
+use fated_proto::fated::command::ConfChangeCommand;
+use prost::Message;
 
-use crate::{counters::Counters, device::store::Store, observe::Violation};
+use super::{Violation, guarantees::INVALID_CHANGE_IS_REJECTED};
+use crate::{counters::Counters, device::store::Store};
 
 /// All member lists that were applied.
 #[derive(Default, Debug)]
@@ -177,7 +180,7 @@ impl Roster {
     }
 
     /// Checks that a leader appends a configuration change only after the previous one has taken
-    /// effect.
+    /// effect, and only if it was validated against the resulting members.
     pub fn one_change(&self, node: &Node<Store>, last_before: LogIndex) -> Result<(), Violation> {
         let raft = node.raft();
         let last = raft.last().index;
@@ -191,21 +194,21 @@ impl Roster {
             .filter(|entry| entry.kind == EntryKind::ConfChange);
         let mut earlier = None;
         for change in changes {
-            if let Some(earlier) = earlier
-                && change.id.term == raft.term()
-                && change.id.index > last_before
-            {
-                let message = format!(
-                    "{:x?} accepted {:?} while {earlier:?} is pending",
-                    node.member(),
-                    change.id
-                );
-                return Err(Violation::new(
-                    "one change of the members at a time",
-                    message,
-                ));
+            let (member, id) = (node.member(), change.id);
+            let earlier = earlier.replace(id);
+            if id.term != raft.term() || id.index <= last_before {
+                continue;
             }
-            earlier = Some(change.id);
+            if let Some(earlier) = earlier {
+                let message = format!("{member:x?} accepted {id:?} while {earlier:?} is pending");
+                let guarantee = "one change of the members at a time";
+                return Err(Violation::new(guarantee, message));
+            }
+            let command = ConfChangeCommand::decode(change.data.clone()).unwrap_or_default();
+            if ![0, members_digest(raft.conf_state())].contains(&command.members_digest) {
+                let message = format!("{member:x?} accepted the outdated {command:?} as {id:?}");
+                return Err(Violation::new(INVALID_CHANGE_IS_REJECTED, message));
+            }
         }
         Ok(())
     }

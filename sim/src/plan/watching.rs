@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::plan::draw;
 
 /// Properties of a watcher.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WatcherPlan {
     /// First key and exclusive end of the range.
     pub from: u64,
@@ -119,14 +119,7 @@ pub fn draw(entropy: &mut Entropy) -> Vec<WatcherPlan> {
             progress: entropy.one_in(2),
             slow_us: draw::log_uniform(10, 3_000_000, entropy),
             keep_ms: draw::log_uniform(500, 60_000, entropy),
-            fragment: false,
-            cancels: false,
-            scope: WatchScope::Keys,
-            more: Vec::new(),
-            swaps_ms: 0,
-            mixes_ids: false,
-            user: None,
-            requires_leader: false,
+            ..WatcherPlan::default()
         }
     };
     let mut watchers: Vec<WatcherPlan> = (0..count).map(watcher).collect();

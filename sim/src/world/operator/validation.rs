@@ -9,12 +9,11 @@ use fated_proto::etcdserverpb as rpc;
 
 use super::{Goal, Operator};
 use crate::{
-    observe::Violation,
+    observe::{Violation, guarantees::INVALID_CHANGE_IS_REJECTED},
     plan::membership::InvalidChange,
     world::{env::Environment, hosts::Hosts},
 };
 
-const INVALID_CHANGE_IS_REJECTED: &str = "a change of the members that cannot be is refused";
 const VALID_CHANGE_IS_ACCEPTED: &str =
     "a change of the members that can be is not refused for its content";
 
