@@ -1,7 +1,7 @@
 //! Commands that jobs and timers run: `auth apply`, `snapshot backup`, `member drop` and
 //! `member discard-data`. `tests/deploy/run` also runs them in the pods of the Helm chart.
 
-use std::{fs, path::Path};
+use std::{fs, io, path::Path, process::Command};
 
 use serde_json::{Value, json};
 
@@ -104,6 +104,7 @@ fn a_role_changes_between_its_old_and_its_new_users() {
     assert!(positions.is_sorted(), "{output}");
 }
 
+/// Goal: the snapshot is renamed even if the command then fails because its output is closed.
 #[test]
 fn the_last_snapshot_before_a_loss_of_data_is_kept() {
     let home = tempfile::tempdir().unwrap();
@@ -115,8 +116,15 @@ fn the_last_snapshot_before_a_loss_of_data_is_kept() {
     let saved = fs::canonicalize(home.path().join("latest.db")).unwrap();
     fs::rename(saved, home.path().join(name)).unwrap();
     drop(server);
-    succeed(&Server::single(&[]).endpoint(), &backup);
-    assert!(home.path().join(format!("kept-{name}")).exists());
+    let empty = Server::single(&[]);
+    let (_, closed) = io::pipe().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_fatedctl"));
+    command.args(["--endpoints", &empty.endpoint(), "--command-timeout=15s"]);
+    let output = command.args(backup).env_clear().stdout(closed).output();
+    let kept = home.path().join(format!("kept-{name}"));
+    assert!(kept.exists(), "{output:?}");
+    succeed(&empty.endpoint(), &backup);
+    assert!(kept.exists());
 }
 
 /// Goal: a backup deletes only the oldest snapshots, and only if it succeeds. Its link can be

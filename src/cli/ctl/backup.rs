@@ -96,8 +96,9 @@ impl Backup {
         };
         let name = self.retry.run(attempt).await?;
         let path = directory.join(&name);
-        print_line(&format!("Snapshot saved at {}", path.display()))?;
+        // This precedes the output, which may fail: the next run would see no fall of the revision.
         keep_before_setback(directory, &name).map_err(to_failure)?;
+        print_line(&format!("Snapshot saved at {}", path.display()))?;
         // A concurrent job may have replaced the snapshot by a later one.
         if path.exists()
             && let Err(error) = link_latest(directory, &name)
@@ -173,6 +174,7 @@ fn keep_before_setback(directory: &Path, name: &str) -> io::Result<()> {
     {
         let kept = format!("kept-{previous}");
         fs::rename(directory.join(previous), directory.join(&kept))?;
+        fs::File::open(directory)?.sync_all()?;
         eprintln!(
             "Warning: the revision has fallen from {before} to {now}, as after a loss of data or a \
              restore; the previous snapshot remains as {kept} until you delete it"
