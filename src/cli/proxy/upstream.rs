@@ -506,6 +506,11 @@ pub(super) fn classify_status(status: &Status) -> UpstreamError {
     if is_undelivered(status) {
         return UpstreamError::Unreachable;
     }
+    // Only errors of the transport have a source. Their codes resemble rejections: the HTTP/2 error
+    // ENHANCE_YOUR_CALM becomes `ResourceExhausted`, also after the member has executed the call.
+    if status.source().is_some() {
+        return UpstreamError::Lost;
+    }
     let known = ApiError::ALL
         .iter()
         .find(|error| error.text() == status.message());
@@ -521,5 +526,20 @@ pub(super) fn classify_status(status: &Status) -> UpstreamError {
         Code::DeadlineExceeded => UpstreamError::Said(ApiError::DeadlineExceeded),
         Code::Unimplemented => UpstreamError::Said(ApiError::NotCapable),
         _ => UpstreamError::Lost,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Goal: a call that the transport has ended is not reported as rejected.
+    #[test]
+    fn an_error_of_the_transport_leaves_the_outcome_unknown() {
+        let mut status = Status::resource_exhausted("too much");
+        let rejection = UpstreamError::Said(ApiError::RequestTooLarge);
+        assert_eq!(classify_status(&status), rejection);
+        status.set_source(Arc::new(std::io::Error::other("ENHANCE_YOUR_CALM")));
+        assert_eq!(classify_status(&status), UpstreamError::Lost);
     }
 }
