@@ -16,6 +16,7 @@ use std::{
 };
 
 use clap::{Args, value_parser};
+use fated_lmdb::sync_path;
 use fated_tls::{
     generate::{DAY, certificate_error, names, params},
     key::diagnose,
@@ -35,6 +36,7 @@ use x509_parser::{
 };
 
 use self::secret::Secret;
+use super::export::directory_of;
 
 /// Validity of a CA in years. It has to be installed on each machine by hand, so it outlasts the
 /// certificates that it signs.
@@ -357,10 +359,15 @@ fn create(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Replaces a certificate atomically, because members may read it at the same time.
 fn replace(path: &Path, text: &str) -> Result<(), String> {
     let temporary = path.with_extension("crt.new");
-    let written = fs::write(&temporary, text)
-        .and_then(|()| fs::set_permissions(&temporary, Permissions::from_mode(0o644)))
-        .and_then(|()| fs::rename(&temporary, path));
-    written.map_err(|error| path_error(path, &error))
+    let written = fs::File::create(&temporary).and_then(|mut file| {
+        file.write_all(text.as_bytes())?;
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)
+    });
+    written.map_err(|error| path_error(path, &error))?;
+    // This also syncs the name of a new key, which is created before its certificate.
+    sync_path(directory_of(path)).map_err(|error| error.to_string())
 }
 
 fn path_error(path: &Path, error: &io::Error) -> String {
