@@ -7,6 +7,8 @@ use tonic::{Code, Status};
 
 /// Text of etcd's client for every timeout.
 const DEADLINE_TEXT: &str = "context deadline exceeded";
+/// Start of tonic's text for a response above the limit. Servers use another text for requests.
+const LONG_RESPONSE_TEXT: &str = "Error, decoded message length too large";
 
 /// Failure of a command, with its exit code and texts.
 #[derive(Debug)]
@@ -102,6 +104,11 @@ impl From<ClientError> for Failure {
                 "the cluster did not reply in time; check it with `endpoint status`, or raise \
                  --command-timeout",
             ),
+            ClientError::Status(status) if status.message().starts_with(LONG_RESPONSE_TEXT) => {
+                Self::error(status_text(&status)).with_advice(
+                    "the request was executed, but its response exceeds --max-recv-bytes",
+                )
+            }
             ClientError::Status(status) => Self::error(status_text(&status)),
         }
     }

@@ -171,6 +171,29 @@ fn a_move_between_the_wrong_clusters_changes_nothing() {
     assert!(old.client().put("old", "4").is_err());
 }
 
+/// Goal: a command that fails after its write reports that the write was executed.
+#[test]
+fn a_write_without_a_printable_response_is_reported_as_executed() {
+    let server = Server::single(&[]);
+    let endpoint = server.endpoint();
+    for flag in ["--max-recv-bytes=2000", "--write-out=table"] {
+        server.client().put("k", "x".repeat(3000)).unwrap();
+        let put = [
+            "--endpoints",
+            &endpoint,
+            flag,
+            "put",
+            "k",
+            "new",
+            "--prev-kv",
+        ];
+        let (code, text) = Tool::run(&put);
+        assert!(code != 0 && text.contains("was executed"), "{text}");
+        let value = server.client().get("k").unwrap();
+        assert_eq!(value.as_deref(), Some(&b"new"[..]));
+    }
+}
+
 /// Commands that retry report it, and a lease that may still exist is not reported as expired.
 #[test]
 fn an_unreachable_cluster_is_reported_while_a_command_waits() {

@@ -124,9 +124,10 @@ impl Printer {
         };
         match output {
             Some(bytes) => write_stdout(&bytes),
-            None => Err(Failure::feature(format!(
-                "{name} not supported as output format"
-            ))),
+            None => Err(
+                Failure::feature(format!("{name} not supported as output format"))
+                    .with_advice("the request was executed; only its response cannot be printed"),
+            ),
         }
     }
 }
