@@ -180,7 +180,8 @@ impl Move {
                 "the old cluster keeps the alarm that it had before, and rejects puts",
             )),
             Err(failure) => {
-                fence(&clusters.from, AlarmAction::Deactivate, Some(member)).await?;
+                let cleared = fence(&clusters.from, AlarmAction::Deactivate, Some(member)).await;
+                cleared.inspect_err(|_| eprintln!("Warning: no cutover: {}", failure.reason()))?;
                 Err(failure.with_advice("the old cluster continues to serve clients"))
             }
         }
@@ -249,7 +250,14 @@ async fn fence(client: &Client, action: AlarmAction, member: Option<u64>) -> Res
         member_id: member,
         alarm: AlarmType::Nospace.into(),
     };
-    client.call(request).await?;
+    // A failed call may have taken effect.
+    client.call(request).await.map_err(|status| {
+        let reason = Failure::from(status).reason();
+        Failure::error(format!(
+            "cannot change the alarm of the old cluster: {reason}"
+        ))
+        .with_advice("the old cluster may reject puts; check it with `fatedctl alarm list`")
+    })?;
     Ok(member)
 }
 
