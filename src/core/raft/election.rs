@@ -382,6 +382,8 @@ impl Raft {
         // The log may contain configuration changes of earlier terms that are not applied. No
         // further change is accepted until all entries up to here are applied.
         self.pending_conf = last;
+        // A change that has waited for a leader may have been validated against earlier members.
+        (self.outbound).retain(|(kind, _)| *kind != EntryKind::ConfChange);
         self.append_entry(EntryKind::Normal, bytes::Bytes::new());
     }
 

@@ -82,6 +82,23 @@ fn each_run_forwards_under_its_own_number() {
     assert!(matches!(raft.sent()[..], [(2, Body::Propose { boot, .. })] if boot == own));
 }
 
+/// Goal: a member change does not bypass the leader's check of its digest by waiting in a follower
+/// that becomes leader.
+#[test]
+fn a_new_leader_drops_the_change_that_it_has_not_forwarded() {
+    let mut raft = led_follower(config(1));
+    raft.receive(2, 1, heartbeat(2));
+    raft.apply();
+    raft.propose_conf_change(data(1)).unwrap();
+    raft.propose(data(2)).unwrap();
+    raft.campaign();
+    raft.receive(3, 2, pre_vote_reply(true));
+    raft.receive(3, 2, vote_reply(true));
+    let appended = raft.flush().append;
+    let sizes = appended.iter().map(|entry| entry.data.len());
+    assert_eq!(Vec::from_iter(sizes), [0, 2]);
+}
+
 #[test]
 fn a_full_leader_drops_the_rest_of_a_forwarded_message() {
     let mut raft = leader_with(limited(100), 3);
