@@ -21,6 +21,10 @@ use crate::{
 
 /// Maximum number of records read together. Limits the memory for their sorted revisions.
 pub(super) const BATCH_RECORDS_MAX: usize = 1000;
+/// Maximum number of records that a part verifies before it checks their size, and the same as a
+/// multiple of those that it has verified. Small records can precede records of any size.
+const LOOKUP_RECORDS_MAX: usize = 128;
+const LOOKUP_GROWTH_MAX: usize = 8;
 
 /// Key with the metadata of the record to read.
 #[derive(Clone, Copy, Debug)]
@@ -108,18 +112,7 @@ pub(super) fn append_records<B: Backend>(
     requested: &[RecordLookup<'_>],
     bytes_max: usize,
 ) -> Result<(Vec<u8>, usize), DiskError> {
-    // A lookup verifies the whole record, so only those are looked up that probably fit.
-    let (mut stored, mut found_bytes) = (Vec::with_capacity(requested.len()), 0);
-    while stored.len() < requested.len() && found_bytes < bytes_max {
-        let count = match stored.len() {
-            0 => 1,
-            found => (bytes_max - found_bytes).div_ceil((found_bytes / found).max(1)),
-        };
-        let rest = &requested[stored.len()..];
-        let some = find(view, &rest[..count.min(rest.len())])?;
-        found_bytes += some.iter().map(|record| record.len()).sum::<usize>();
-        stored.extend(some);
-    }
+    let stored = find_within(view, requested, bytes_max)?;
     let (mut bytes, mut taken) = (0, 0);
     while taken < stored.len() && bytes < bytes_max {
         bytes += EncodedRange::appended_bytes(writer::strip_writer(stored[taken]));
@@ -146,8 +139,8 @@ pub(super) fn read_keys<B: Backend>(
     Ok(EncodedRange::records(parts))
 }
 
-/// Appends keys without their values to a part of a response until the part has `bytes_max` bytes.
-/// Returns the part and the number of its keys.
+/// Appends keys without their values to a part of a response until the part, or the records that
+/// were read for it, have `bytes_max` bytes. Returns the part and the number of its keys.
 ///
 /// The index contains everything but the lease id. So only the records of keys with a lease are
 /// read, and a range of keys without leases needs no access to the backend.
@@ -158,17 +151,17 @@ pub(super) fn append_keys<B: Backend>(
 ) -> Result<(Vec<u8>, usize), DiskError> {
     let has_lease = |requested: &&RecordLookup<'_>| requested.meta.has_lease;
     let leased: Vec<RecordLookup<'_>> = requested.iter().filter(has_lease).copied().collect();
-    let mut records = find(view, &leased)?.into_iter();
+    let mut records = find_within(view, &leased, bytes_max)?.into_iter();
     let (mut part, mut record, mut taken) = (Vec::new(), Vec::new(), 0);
     for requested in requested {
         if part.len() >= bytes_max {
             break;
         }
         let lease = match has_lease(&requested) {
-            true => {
-                let stored = records.next().expect("find returns a record for each key");
-                requested.check(stored)?.lease
-            }
+            true => match records.next() {
+                Some(stored) => requested.check(stored)?.lease,
+                None => break,
+            },
             false => 0,
         };
         record.clear();
@@ -177,6 +170,30 @@ pub(super) fn append_keys<B: Backend>(
         taken += 1;
     }
     Ok((part, taken))
+}
+
+/// Returns the first records, until they have about `bytes_max` bytes. A lookup verifies the whole
+/// record, so only those are looked up that probably fit.
+fn find_within<'v, B: Backend>(
+    view: &'v View<B>,
+    requested: &[RecordLookup<'_>],
+    bytes_max: usize,
+) -> Result<Vec<&'v [u8]>, DiskError> {
+    let (mut stored, mut found_bytes) = (Vec::with_capacity(requested.len()), 0);
+    while stored.len() < requested.len() && found_bytes < bytes_max {
+        let count = match stored.len() {
+            0 => 1,
+            found => {
+                let fitting = (bytes_max - found_bytes).div_ceil((found_bytes / found).max(1));
+                fitting.min(LOOKUP_RECORDS_MAX.min(found * LOOKUP_GROWTH_MAX))
+            }
+        };
+        let rest = &requested[stored.len()..];
+        let some = find(view, &rest[..count.min(rest.len())])?;
+        found_bytes += some.iter().map(|record| record.len()).sum::<usize>();
+        stored.extend(some);
+    }
+    Ok(stored)
 }
 
 /// Returns references to the stored records in the given order.

@@ -23,6 +23,7 @@ fn all_parts_of_a_walk_have_one_revision() {
         (0, false, 7, usize::MAX),
         (0, true, 7, usize::MAX),
         (0, false, 1000, 1),
+        (0, true, 1000, 40),
         (5, false, 2, usize::MAX),
         (5, false, 5, usize::MAX),
         (30, false, 4, 20),
@@ -114,4 +115,30 @@ fn a_part_has_few_long_keys() {
         let (entries, more) = walk.resolve(&world.store, &world.view, 1000, 0);
         assert_eq!((entries.metas.len(), more), (1, has_more));
     }
+}
+
+/// Goal: a part verifies few large records, also if it omits their values and a small one precedes
+/// them.
+#[test]
+fn a_part_verifies_few_large_records() {
+    let mut world = StoreFixture::new();
+    for number in 0..30 {
+        let value = vec![b'v'; if number == 0 { 0 } else { 10_000 }];
+        world.txn(&[Op::Put(format!("k{number:03}").into(), value.into(), 1)]);
+    }
+    let query = RangeQuery {
+        key: b"k",
+        range_end: b"l",
+        keys_only: true,
+        ..RangeQuery::default()
+    };
+    let part = PartLimits {
+        keys_max: 1000,
+        bytes_max: 10_000,
+    };
+    let mut walk = world.store.walk(&query).unwrap();
+    assert!(walk.step(&world.store, &world.view, part).unwrap());
+    assert!(walk.clone().finish(&world.store).records < 10);
+    while walk.step(&world.store, &world.view, part).unwrap() {}
+    assert_eq!(walk.finish(&world.store).records, 30);
 }
