@@ -7,10 +7,17 @@
 //! Invariant: the counts include every record that was loaded or written, also if a compaction has
 //! removed it since. A compaction removes no record at or above its revision.
 
-use std::{collections::VecDeque, ops::Range};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    ops::Range,
+};
 
 use super::revision::corrupt;
 use crate::kernel::DiskError;
+
+/// Size of its records above which a revision is read in parts, like one with many records. A step
+/// reads this size in a few milliseconds.
+const SMALL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A main revision, and the number of records up to and including it.
 type CountMark = (i64, u64);
@@ -25,6 +32,10 @@ pub(super) struct RecordCounts {
     last: CountMark,
     /// Oldest revision whose records can be counted.
     first: i64,
+    /// Size of the records of the newest revision, in bytes.
+    last_bytes: usize,
+    /// Revisions with several records that together exceed `SMALL_BYTES_MAX`.
+    large: BTreeSet<i64>,
 }
 
 impl Default for RecordCounts {
@@ -33,6 +44,8 @@ impl Default for RecordCounts {
             marks: VecDeque::from([(-1, 0)]),
             last: (-1, 0),
             first: 0,
+            last_bytes: 0,
+            large: BTreeSet::new(),
         }
     }
 }
@@ -42,6 +55,9 @@ impl RecordCounts {
     pub fn add(&mut self, main: i64) {
         let (last, total) = self.last;
         self.last = (main, total + 1);
+        if main != last {
+            self.last_bytes = 0;
+        }
         match self.marks.back_mut() {
             _ if main - 1 == last => return,
             Some(mark) if mark.0 == main => *mark = self.last,
@@ -51,11 +67,22 @@ impl RecordCounts {
         self.forget_before(self.first);
     }
 
+    /// Adds the size of the record that was counted last.
+    pub fn add_bytes(&mut self, bytes: usize) {
+        if self.last_bytes > 0 && self.last_bytes + bytes > SMALL_BYTES_MAX {
+            self.large.insert(self.last.0);
+        }
+        self.last_bytes += bytes;
+    }
+
     /// Frees the memory for the revisions below `first`.
     pub fn forget_before(&mut self, first: i64) {
         self.first = first;
         while self.marks.get(1).is_some_and(|(main, _)| *main < first) {
             self.marks.pop_front();
+        }
+        while self.large.first().is_some_and(|main| *main < first) {
+            self.large.pop_first();
         }
     }
 
@@ -69,12 +96,12 @@ impl RecordCounts {
     }
 
     /// Returns the first of these revisions with more than `records_max` records, which must be at
-    /// least one.
+    /// least one, or with several records that together exceed `SMALL_BYTES_MAX`.
     pub fn first_above(&self, revisions: Range<i64>, records_max: u64) -> Option<i64> {
         let start = (self.marks).partition_point(|(main, _)| *main < revisions.start);
         let marked = self.marks.range(start..).map(|(main, _)| *main);
         let mut marked = marked.take_while(|main| *main < revisions.end);
-        marked.find(|main| self.within(*main..main + 1) > records_max)
+        marked.find(|main| self.within(*main..main + 1) > records_max || self.large.contains(main))
     }
 
     /// Returns the number of records of revisions that no compaction has reached.

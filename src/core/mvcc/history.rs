@@ -26,6 +26,8 @@ use crate::{
 /// Number of records that one call reads before it stops at the next revision boundary, whether
 /// they match or not.
 const RECORDS_SCANNED_MAX: usize = 10_000;
+/// Size of the records after which a part of a revision ends. Equals that of a catch-up batch.
+const PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// Parameters of a history replay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,7 +67,8 @@ pub struct RevisionCursor {
 }
 
 impl Store {
-    /// Returns the start of the first of these revisions with more than `events_max` events.
+    /// Returns the start of the first of these revisions with more than `events_max` events, or
+    /// with records that are too large for one step.
     pub(crate) fn first_large(
         &self,
         revisions: Range<i64>,
@@ -79,8 +82,8 @@ impl Store {
         })
     }
 
-    /// Reads the next events, from one to `events_max`, and advances the cursor. The revision must
-    /// not be compacted, and must have events left.
+    /// Reads the next events, from one to `events_max`, and advances the cursor. Reads fewer if
+    /// they are large. The revision must not be compacted, and must have events left.
     pub(crate) fn history_part<B: Backend>(
         &self,
         view: &View<B>,
@@ -91,11 +94,13 @@ impl Store {
         assert!(main >= self.compacted && count > 0, "the part exists");
         let (first, end) = (RecordKey::put(cursor.next), Revision::floor(main + 1));
         let (first, mut events, mut failed) = (first.encode(), Vec::with_capacity(count), None);
+        let mut bytes = 0;
         let mut add = |key: &[u8], value: &[u8]| {
             let key = RecordKey::decode(key)?;
             cursor.next.sub = key.revision.sub.saturating_add(1);
             events.push(event_of(key, record::header(value)?.key, value)?);
-            Ok::<_, DiskError>(events.len() == count)
+            bytes += value.len();
+            Ok::<_, DiskError>(events.len() == count || bytes >= PART_BYTES_MAX)
         };
         let (first, end) = (first.as_slice(), Some(end.as_slice()));
         view.range(Bucket::Key, first, end, &mut |key, value| {
@@ -108,7 +113,7 @@ impl Store {
         })?;
         failed.map_or(Ok(()), Err)?;
         cursor.left -= events.len();
-        if events.len() < count {
+        if events.len() < count && bytes < PART_BYTES_MAX {
             let expected = self.counts.within(main..main + 1);
             check_count(main..main + 1, expected, expected as usize - cursor.left)?;
         }

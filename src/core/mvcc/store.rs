@@ -226,6 +226,7 @@ impl IndexLoader {
         }
         self.last = revision.main;
         self.counts.add(revision.main);
+        self.counts.add_bytes(value.len());
         self.record_lease(header.key, header.lease);
         Ok(())
     }

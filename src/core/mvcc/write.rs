@@ -82,6 +82,7 @@ impl<B: Backend> WriteTxn<'_, B> {
         };
         let store = &mut *self.store;
         let (stored, record) = store.buffer.record(RecordKey::put(at), &store.writer, &kv);
+        store.counts.add_bytes(record.len());
         self.view.put(Bucket::Key, stored, record);
         if self.events.is_empty() {
             // Most transactions have one change, and a first push would allocate four.
@@ -201,6 +202,7 @@ impl<B: Backend> WriteTxn<'_, B> {
         };
         let store = &mut *self.store;
         let (stored, record) = (store.buffer).record(RecordKey::tombstone(at), &store.writer, &kv);
+        store.counts.add_bytes(record.len());
         self.view.put(Bucket::Key, stored, record);
         kv.mod_revision = at.main;
         self.events.push(event(EventType::Delete, kv));

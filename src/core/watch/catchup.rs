@@ -33,6 +33,8 @@ pub(super) struct HistoryWindow {
     pub built: BTreeMap<EventSelection, SharedFragments>,
     /// Whether the window has one revision whose previous values were too large for one step.
     pub is_heavy: bool,
+    /// Whether the window has one revision with few events that were too large for one step.
+    pub has_large_events: bool,
     /// Positions in the batch, sorted by key and then by revision.
     by_key: Vec<usize>,
 }
@@ -296,6 +298,7 @@ impl HistoryWindow {
             batch,
             built: BTreeMap::new(),
             is_heavy: false,
+            has_large_events: false,
             by_key: Vec::new(),
         };
         window.sort();

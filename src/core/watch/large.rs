@@ -6,7 +6,8 @@
 //! Catch-up reads such a revision and builds its large responses in `slices`.
 //!
 //! A revision with fewer events takes the same path once a watch finds its previous values too
-//! large for one step. It is then called *heavy*.
+//! large for one step. It is then called *heavy*. A revision whose own records are too large for
+//! one step is heavy for every watch that catches up.
 //!
 //! A response cannot be smaller than its revision, so the windows of streams do not limit the
 //! memory of large ones. They have a common budget. A stream that needs a new one waits while the
@@ -137,7 +138,7 @@ impl LargeRevisions {
     /// Returns true if the window is a single large or heavy revision.
     pub fn is_large(&self, window: &HistoryWindow) -> bool {
         let has_many = window.batch.items().len() > self.small_events_max;
-        window.is_heavy || (window.end == window.from + 1 && has_many)
+        window.is_heavy || window.has_large_events || (window.end == window.from + 1 && has_many)
     }
 
     /// Keeps the window for later catch-up slices if it is large.
@@ -271,7 +272,8 @@ impl Hub {
         let selection = self.selection(watcher, window, store);
         let keys = selection.keys.0..selection.keys.1;
         let mut is_large = keys.len() > self.large.small_events_max;
-        let is_heavy = window.is_heavy && watcher.prev_kv && keys.len() > 1;
+        let is_heavy = window.has_large_events || (window.is_heavy && watcher.prev_kv);
+        let is_heavy = is_heavy && keys.len() > 1;
         let built = window.built.get(&selection).cloned();
         let known = built
             .map(|fragments| (self.revision, fragments))

@@ -83,8 +83,9 @@ pub trait History {
         None
     }
 
-    /// Returns the start of the first of these revisions that has more than `events_max` events.
-    /// The hub reads it with `part`. By default it reads all revisions with `events`.
+    /// Returns the start of the first of these revisions that has more than `events_max` events, or
+    /// whose events are too large for one step. The hub reads it with `part`. By default it reads
+    /// all revisions with `events`.
     fn first_large(&self, _revisions: Range<i64>, _events_max: usize) -> Option<RevisionCursor> {
         None
     }

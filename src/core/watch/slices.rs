@@ -51,6 +51,7 @@ impl Hub {
     /// Starts to read a large revision.
     pub(super) fn start_reading(&mut self, cursor: RevisionCursor, store: &dyn History) {
         let mut window = HistoryWindow::new(cursor.next.main, cursor.next.main + 1, []);
+        window.has_large_events = cursor.left <= self.large.small_events_max;
         window.batch.reserve(cursor.left);
         self.start_job(window, JobProgress::Reading(cursor), store);
     }

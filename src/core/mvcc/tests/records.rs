@@ -5,7 +5,7 @@ use fated_proto::mvccpb::KeyValue;
 
 use super::{
     super::{
-        RangeQuery,
+        RangeQuery, Store,
         key_index::KeyMeta,
         read_many::{self, RecordLookup},
         walk::WalkResult,
@@ -137,6 +137,25 @@ fn a_record_that_is_not_there_is_damage() {
                 let error = read_many::read(&world.view, &harmed).unwrap_err();
                 assert_eq!(error.kind, DiskErrorKind::Corrupt);
             }
+        }
+    }
+}
+
+/// Goal: a revision with few, but large records is read in parts, also after a restart.
+#[test]
+fn few_large_records_are_read_in_parts() {
+    let mut world = StoreFixture::new();
+    let value = Bytes::from(vec![0; 1 << 20]);
+    let large = |number| Op::Put(name(number).into(), value.clone(), 0);
+    world.txn(&[0, 1, 2].map(large));
+    world.txn(&[0, 1, 2].map(large));
+    world.txn(&[0, 1, 2, 3, 4].map(large));
+    for store in [&world.store, &Store::load(&world.view).unwrap()] {
+        let mut cursor = store.first_large(1..5, 100).unwrap();
+        assert_eq!(cursor.next.main, 4);
+        for left in (0..5).rev() {
+            let part = store.history_part(&world.view, &mut cursor, 100).unwrap();
+            assert_eq!((part.len(), cursor.left), (1, left));
         }
     }
 }

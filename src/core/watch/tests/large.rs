@@ -371,3 +371,24 @@ fn a_reused_id_does_not_inherit_an_oversized_response() {
         assert_eq!(fixture.hub.counters().watchers, 1, "{slices}");
     }
 }
+
+/// Goal: a revision that the store reports for the size of its few events is read once, and its
+/// response counts towards the budget.
+#[test]
+fn few_large_events_count_towards_the_budget() {
+    let mut fixture = filled_hub(1);
+    fixture.hub.large.small_events_max = KEYS;
+    let base = rpc::WatchCreateRequest {
+        start_revision: 2,
+        ..Default::default()
+    };
+    watch(&mut fixture, 1, 0, base);
+    let cursor = fixture.log.first_large(2..3, 1).unwrap();
+    fixture.hub.start_reading(cursor, &fixture.log);
+    fixture.catch_up();
+    let [(_, response)] = &take_shared(&mut fixture.hub)[..] else {
+        panic!("one response");
+    };
+    assert_eq!(response.events.len(), KEYS);
+    assert!(fixture.hub.large.bytes() > 0);
+}
