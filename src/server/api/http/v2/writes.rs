@@ -6,7 +6,7 @@
 use std::{collections::VecDeque, sync::Mutex};
 
 use fated_core::kernel::{ApiError, Credentials, limits};
-use fated_v2::{Write, WriteExchange, WriteResult};
+use fated_v2::{Write, WriteExchange, WriteKind, WriteResult};
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
 use super::{ExchangeError, now, run};
@@ -14,6 +14,8 @@ use crate::api::Handle;
 
 /// Maximum number of writes in one transaction.
 const BATCH_WRITES_MAX: usize = 64;
+/// Size up to which only the number of pending writes limits a write. All of them take 40 MiB.
+const SMALL_WRITE_BYTES_MAX: usize = 4096;
 
 type WriteOutcome = Result<WriteResult, ExchangeError>;
 
@@ -37,6 +39,17 @@ struct PendingWrite {
     credentials: Credentials,
     write: Write,
     reply: oneshot::Sender<WriteOutcome>,
+}
+
+impl WriteQueue {
+    /// Returns true if the write fits the limits for the number and the size of pending writes.
+    fn has_space(&self, write: &Write) -> bool {
+        let bytes = write_bytes(write);
+        let queued = self.pending.iter().map(|it| write_bytes(&it.write));
+        let fits = bytes <= SMALL_WRITE_BYTES_MAX
+            || bytes + queued.sum::<usize>() <= limits::HELD_BYTES_MAX;
+        fits && self.pending.len() < limits::V2_WRITES_MAX
+    }
 }
 
 impl WriteBatcher {
@@ -74,7 +87,7 @@ pub(super) async fn write(
     let needs_task = {
         let queue = &handle.v2().writes.queue;
         let mut queue = queue.lock().expect("lock is not poisoned");
-        if queue.pending.len() >= limits::V2_WRITES_MAX {
+        if !queue.has_space(&write) {
             return Err(ExchangeError::Store(ApiError::TooManyRequests));
         }
         queue.pending.push_back(PendingWrite {
@@ -139,4 +152,42 @@ async fn execute_batch(handle: &Handle, mut pending: Vec<PendingWrite>) -> Vec<P
         let _ = entry.reply.send(reply.map_err(ExchangeError::Tree));
     }
     rest
+}
+
+/// Returns the size of the fields that a client can enlarge.
+fn write_bytes(write: &Write) -> usize {
+    let compared = match &write.kind {
+        WriteKind::CompareAndSwap(it) | WriteKind::CompareAndDelete(it) => it.value.len(),
+        _ => 0,
+    };
+    write.path.bytes().len() + write.value.len() + compared
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_v2::Path;
+
+    use super::*;
+
+    /// Goal: large writes are limited by their size, and do not lock out small ones.
+    #[test]
+    fn pending_writes_are_limited_by_size() {
+        let write = |bytes| Write {
+            path: Path::default(),
+            kind: WriteKind::Update,
+            value: vec![0_u8; bytes].into(),
+            expiration: None,
+            refresh: false,
+        };
+        let (mut queue, large) = (WriteQueue::default(), write(1 << 20));
+        while queue.has_space(&large) {
+            queue.pending.push_back(PendingWrite {
+                credentials: Credentials::default(),
+                write: large.clone(),
+                reply: oneshot::channel().0,
+            });
+        }
+        assert!((63..=64).contains(&queue.pending.len()));
+        assert!(queue.has_space(&write(100)));
+    }
 }
