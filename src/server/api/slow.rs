@@ -1,7 +1,7 @@
 //! Reports slow requests in the format of etcd. With a limit of zero, reports all requests for
 //! debugging. `timeline` finds the waits of a request, and `recent` summarizes them.
 //!
-//! Invariant: keys are reported in full, but only the sizes of values.
+//! Invariant: keys are reported up to `CONTENT_BYTES_MAX`, but only the sizes of values.
 
 pub(crate) mod recent;
 pub(crate) mod timeline;
@@ -31,6 +31,9 @@ use super::{Handle, trace::Span};
 
 /// Path of the method whose large responses and waits for permits are timed.
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+/// Length at which the text of a request is cut. The queue of the log limits only the number of its
+/// lines, and an escaped key takes up to five times its size.
+const CONTENT_BYTES_MAX: usize = 16 * 1024;
 
 /// Report of one slow request.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -153,7 +156,11 @@ impl SlowLog {
         }
     }
 
-    fn report(&self, slow: SlowRequest, key: &[u8], waits: Option<&CallWaits>) {
+    fn report(&self, mut slow: SlowRequest, key: &[u8], waits: Option<&CallWaits>) {
+        if slow.content.len() > CONTENT_BYTES_MAX {
+            // The text is ASCII, because keys are escaped.
+            slow.content.replace_range(CONTENT_BYTES_MAX.., "...");
+        }
         let Some((waits, recent)) = waits.zip(self.recent()) else {
             return self.sink.report(slow);
         };
@@ -491,6 +498,17 @@ mod tests {
         assert_eq!(slow.request_size, size(put().encoded_len()));
         assert_eq!(report(Duration::from_secs(60), &request, response()), None);
         assert_eq!(report(Duration::ZERO, &Request::Health, response()), None);
+    }
+
+    #[test]
+    fn long_keys_are_cut() {
+        let request = Request::Put(PutRequest {
+            key: vec![0xff_u8; 100_000].into(),
+            ..put()
+        });
+        let response = Response::Put(PutResponse::default());
+        let slow = report(Duration::ZERO, &request, response).unwrap();
+        assert_eq!(&slow.content[CONTENT_BYTES_MAX..], "...");
     }
 
     #[test]
