@@ -21,6 +21,9 @@ use fated_proto::etcdserverpb::{
 use prost::Message;
 
 const AGE_MAX: Duration = Duration::from_millis(limits::PROXY_CACHE_MILLIS_MAX);
+/// Size of the keys of a read or write that the cache keeps. `order` and `written` do not count
+/// towards its size, and also keep the keys of requests without a cached response.
+const KEY_BYTES_MAX: usize = 4096;
 
 /// Token digest of the client, and the encoded request.
 pub(super) type CacheKey = (Option<TokenDigest>, Bytes);
@@ -34,7 +37,7 @@ pub(super) struct Cache {
     bytes: usize,
     /// Latest writes with their revisions.
     written: VecDeque<(i64, CacheSpan)>,
-    /// Highest revision of the writes removed from `written`.
+    /// Highest revision of the writes that are not in `written`.
     evicted_revision: i64,
     /// Number of reads served from the cache.
     pub hits: u64,
@@ -150,6 +153,9 @@ impl Cache {
         response: &RangeResponse,
         now: Instant,
     ) {
+        if key.1.len() > KEY_BYTES_MAX {
+            return;
+        }
         let span = CacheSpan::new(&request.key, &request.range_end);
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let hidden =
@@ -190,6 +196,10 @@ impl Cache {
                 stays
             });
         }
+        if span.key.len() + span.end.len() > KEY_BYTES_MAX {
+            self.evicted_revision = self.evicted_revision.max(revision);
+            return;
+        }
         self.written.push_back((revision, span));
         if self.written.len() > bound!(limits::PROXY_WRITES_MAX)
             && let Some((revision, _)) = self.written.pop_front()
@@ -227,5 +237,42 @@ impl Cache {
     pub fn check(&self) {
         let bytes: usize = self.entries.values().map(|entry| entry.bytes).sum();
         assert_eq!(bytes, self.bytes, "the cache size must match its entries");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_proto::etcdserverpb::ResponseHeader;
+
+    use super::*;
+
+    /// Goal: the cache keeps no long key, and a write with one still rejects earlier responses.
+    #[test]
+    fn long_keys_are_not_kept() {
+        let (mut cache, long) = (Cache::default(), Bytes::from(vec![b'k'; 5000]));
+        cache.on_written(CacheSpan::new(&long, &Bytes::new()), 5);
+        assert!(cache.written.is_empty());
+        let short = Bytes::from_static(b"k");
+        for (key, revision, cached) in [(long, 5, 0), (short.clone(), 4, 0), (short, 5, 1)] {
+            let request = RangeRequest {
+                key,
+                range_end: Bytes::from_static(b"l"),
+                ..RangeRequest::default()
+            };
+            let response = RangeResponse {
+                header: Some(ResponseHeader {
+                    revision,
+                    ..ResponseHeader::default()
+                }),
+                ..RangeResponse::default()
+            };
+            cache.add(
+                cache_key(None, &request),
+                &request,
+                &response,
+                Instant::ZERO,
+            );
+            assert_eq!(cache.order.len(), cached);
+        }
     }
 }
