@@ -1,7 +1,14 @@
 //! Commands that jobs and timers run: `auth apply`, `snapshot backup`, `member drop` and
 //! `member discard-data`. `tests/deploy/run` also runs them in the pods of the Helm chart.
 
-use std::{fs, io, path::Path, process::Command};
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::{TcpListener, TcpStream},
+    path::Path,
+    process::Command,
+    thread,
+};
 
 use serde_json::{Value, json};
 
@@ -125,6 +132,37 @@ fn the_last_snapshot_before_a_loss_of_data_is_kept() {
     assert!(kept.exists(), "{output:?}");
     succeed(&empty.endpoint(), &backup);
     assert!(kept.exists());
+}
+
+/// Goal: a download with wrong bytes replaces no snapshot. Method: a relay changes a stored value.
+#[test]
+fn a_damaged_download_is_not_saved() {
+    let server = Server::single(&[]);
+    server.client().put("k", "x".repeat(1000)).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let relay = listener.local_addr().unwrap().to_string();
+    let mut member = TcpStream::connect(server.endpoint().trim_start_matches("http://")).unwrap();
+    thread::spawn(move || -> io::Result<()> {
+        let (mut client, _) = listener.accept()?;
+        let (mut from, mut to) = (client.try_clone()?, member.try_clone()?);
+        thread::spawn(move || io::copy(&mut from, &mut to));
+        let mut buffer = [0; 65536];
+        while let count @ 1.. = member.read(&mut buffer)? {
+            let bytes = &mut buffer[..count];
+            if let Some(at) = bytes.windows(16).position(|it| it == [b'x'; 16]) {
+                bytes[at] = b'y';
+            }
+            client.write_all(bytes)?;
+        }
+        Ok(())
+    });
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("backup.db");
+    fs::write(&file, "earlier").unwrap();
+    let (code, output) = run(&relay, &["snapshot", "save", path_text(&file)]);
+    assert!(code != 0 && output.contains("is damaged"), "{output}");
+    assert_eq!(fs::read(&file).unwrap(), b"earlier");
+    assert_eq!(fs::read_dir(home.path()).unwrap().count(), 1);
 }
 
 /// Goal: a backup deletes only the oldest snapshots, and only if it succeeds. Its link can be

@@ -16,7 +16,7 @@ use super::{CommandContext, backup::Backup, global::Global, print::print_line};
 use crate::{
     failure::Failure,
     go, progress,
-    utl::file::{PartialFile, partial_path},
+    utl::file::{PartialFile, partial_path, verify},
 };
 
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
@@ -161,6 +161,8 @@ pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
     }
     file.sync_all()
         .map_err(|error| to_failure("fsync", &error))?;
+    // A damaged download must not replace an intact snapshot.
+    verify(&part).map_err(Failure::interrupted)?;
     fs::rename(&part, path).map_err(|error| to_failure("rename", &error))?;
     let parent = path
         .parent()
