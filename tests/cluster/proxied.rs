@@ -126,6 +126,8 @@ fn a_proxy_reports_the_effect_of_a_write_with_a_long_response() {
     let proxy = ProxyProcess::start("grpc-proxy", &cluster, &["--max-recv-bytes=2000"]);
     let direct = cluster.members[0].client();
     direct.put("k", "x".repeat(3000)).unwrap();
+    let error = proxy.client().get("k").unwrap_err();
+    assert!(error.message().contains("read fewer keys"), "{error}");
     let put = PutRequest {
         key: "k".into(),
         value: "new".into(),

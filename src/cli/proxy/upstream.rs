@@ -15,8 +15,8 @@ use fated_core::{
     requests,
 };
 use fated_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchCreateRequest, WatchProgressRequest,
-    WatchRequest, WatchResponse, watch_request::RequestUnion,
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, WatchCreateRequest,
+    WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 use fated_proxy::{ProxyEvent, UpstreamError};
 use fated_server::api::{
@@ -447,9 +447,15 @@ pub(super) async fn call<Q: UnaryCall>(
     let path = PathAndQuery::from_static(Q::PATH);
     let codec = ProstCodec::<Q, Q::Response>::default();
     let response = grpc.unary(request, path, codec).await;
-    response
-        .map(tonic::Response::into_inner)
-        .map_err(|status| classify_status(&status))
+    response.map(tonic::Response::into_inner).map_err(|status| {
+        match classify_status(&status) {
+            // A range has no effect, and the client can read fewer keys.
+            UpstreamError::Said(ApiError::ResponseDropped) if Q::PATH == RangeRequest::PATH => {
+                UpstreamError::Said(ApiError::ResponseTooLarge)
+            }
+            error => error,
+        }
+    })
 }
 
 /// Sends one keep-alive. Each has a separate stream.
