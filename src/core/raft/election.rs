@@ -384,6 +384,9 @@ impl Raft {
         self.pending_conf = last;
         // A change that has waited for a leader may have been validated against earlier members.
         (self.outbound).retain(|(kind, _)| *kind != EntryKind::ConfChange);
+        if self.outbound.is_empty() {
+            self.outbound_bytes = 0;
+        }
         self.append_entry(EntryKind::Normal, bytes::Bytes::new());
     }
 
