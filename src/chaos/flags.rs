@@ -72,8 +72,8 @@ pub(crate) struct ChaosFlags {
     /// that start their own etcd
     #[arg(long, requires = "command", conflicts_with_all = ["env", "port", "tls", "user"])]
     pub provide_etcd: bool,
-    /// Kill the command after this time, such as 90s [default with several seeds: two minutes and
-    /// ten times the run without faults]
+    /// Kill the command and its children after this time, such as 90s; it cannot read from the
+    /// terminal then [default with several seeds: two minutes and ten times the run without faults]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
     /// Print the first faults of the schedule and exit [default count: 20]
