@@ -522,7 +522,7 @@ impl Peers {
         };
     }
 
-    /// Sends a message if possible. Returns true if there is an outgoing link to the peer.
+    /// Sends a message if possible. Returns true if a link has taken it.
     fn send(&mut self, to: MemberId, bytes: Bytes, cx: &mut Context<'_, Mail>) -> bool {
         !self.histories.foreign.contains(&to) && self.send_frame(to, bytes, cx)
     }
@@ -553,6 +553,7 @@ impl Peers {
         {
             let link = *link;
             cx.emit(Effect::Link(LinkOp::Send { link, bytes }));
+            return true;
         }
         false
     }

@@ -64,6 +64,21 @@ fn a_promotion_is_validated_again_after_a_concurrent_removal() {
     world.put(leader, "a", "2").expect("there is a quorum");
 }
 
+/// Goal: an append through an incoming link does not count as lost. Each reply would then cause two
+/// more appends. Method: writes directly after a join, before the leader has dialled again.
+#[test]
+fn a_member_that_the_leader_cannot_dial_gets_each_entry_once() {
+    let mut world = TestCluster::new(2, quick());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(500_000_000);
+    let leader = world.leader().expect("there is a leader");
+    world.join(leader, true);
+    for _ in 0..60 {
+        world.put(leader, "a", "1").expect("there is a quorum");
+        assert!(world.queue.len() < 50, "{} events", world.queue.len());
+    }
+}
+
 /// Goal: of two removals that are valid only on their own, one takes effect. Method: one of four
 /// voters has stopped. A follower validates its removal before the leader's is committed, and its
 /// proposal reaches the leader after that.
