@@ -4,7 +4,7 @@ pub struct PrefixesRequest {
     /// Prefix of the keys to count.
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
-    /// Delimiter that ends a reported prefix. Empty selects a slash.
+    /// Delimiter that ends a reported prefix. Empty selects a slash. At most 256 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub delimiter: ::prost::bytes::Bytes,
     /// `next` of the previous response.
