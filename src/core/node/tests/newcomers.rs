@@ -53,14 +53,6 @@ impl TestCluster {
         key: &Bytes,
         count: u64,
     ) {
-        self.schedule(
-            at,
-            1,
-            Event::StreamOpened {
-                stream,
-                credentials,
-            },
-        );
         let create = rpc::WatchCreateRequest {
             key: key.clone(),
             ..Default::default()
@@ -68,9 +60,18 @@ impl TestCluster {
         let item = StreamRequest::Watch(rpc::WatchRequest {
             request_union: Some(rpc::watch_request::RequestUnion::CreateRequest(create)),
         });
-        for number in 0..count {
-            let item = item.clone();
-            self.schedule(at, 2 + number / 500, Event::StreamItem { stream, item });
+        let opened = Event::StreamOpened {
+            stream,
+            credentials,
+        };
+        self.step(at, vec![opened]);
+        // The checks after each step visit all held requests.
+        for first in (0..count).step_by(500) {
+            let items = (first..count).take(500).map(|_| item.clone());
+            self.step(
+                at,
+                Vec::from_iter(items.map(|item| Event::StreamItem { stream, item })),
+            );
         }
         self.run_for(1_000);
     }
