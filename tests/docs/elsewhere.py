@@ -44,7 +44,7 @@ NOT_RUN = [
     (
         "tests/clients/differ/README.md",
         "tests/clients/install",
-        "it takes minutes, and .ci/run has tests/clients/generated",
+        "it takes minutes, and .ci/full has tests/clients/generated",
     ),
     ("tests/kubernetes/README.md", "tests/clients/install", "it takes minutes, and .ci/run has it"),
 ]
