@@ -1,7 +1,12 @@
 //! Runs every workload and every cell briefly with small sizes, so that the benchmarks keep
 //! working.
 
-use std::{path::PathBuf, process::Command, time::Duration};
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    path::PathBuf,
+    process::Command,
+    time::Duration,
+};
 
 use clap::{Args, CommandFactory, FromArgMatches, ValueEnum};
 
@@ -9,7 +14,9 @@ use crate::{
     beside,
     cells::{self, RowSizes, ServerUnderTest},
     client::Conn,
-    cores, heartbeats, null,
+    cores, heartbeats,
+    launcher::ports::free_port,
+    null,
     results::measurement,
     rows::{self, RowKind, ServerKind},
     server::{Cluster, Launch, NO_SYNC_DELAY},
@@ -226,9 +233,7 @@ async fn beside_reports_a_missing_server() {
 /// Connection errors and wrong responses are counted as failures.
 #[tokio::test]
 async fn failures_are_counted() {
-    let listen = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listen.local_addr().expect("the port is open");
-    drop(listen);
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
     let endpoint = format!("http://{address}");
     assert!(
         Conn::open(&endpoint).await.is_err(),
