@@ -15,7 +15,10 @@ fn the_configuration_file_replaces_flags() {
     let home = tempfile::tempdir().unwrap();
     let index = |name: &str| home.path().join(name).display().to_string();
     let (socket, log) = (index("socket"), index("log/fated.log"));
-    drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
+    // It never listens, because a child process of another test may still hold a copy.
+    let stale = tokio::net::UnixSocket::new_stream().unwrap();
+    stale.bind(&socket).unwrap();
+    drop(stale);
     let peer = format!("http://127.0.0.1:{}", free_port());
     let text = format!(
         "name: filed\n\

@@ -5,11 +5,13 @@
 //! port of a stopped member stays free until it restarts.
 
 use std::{
-    net::{TcpListener, UdpSocket},
+    net::{Ipv4Addr, UdpSocket},
     ops::Range,
     process,
     sync::Mutex,
 };
+
+use tokio::net::TcpSocket;
 
 const FIRST_PORT: u16 = 12_000;
 const BLOCKS: u16 = 400;
@@ -21,13 +23,22 @@ static RESERVED: Mutex<Vec<(UdpSocket, Range<u16>)>> = Mutex::new(Vec::new());
 /// Returns a free port. A process never returns the same port twice.
 pub fn free_port() -> u16 {
     let mut reserved = RESERVED.lock().expect("the lock is not poisoned");
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+    let is_free = |port: &u16| bind_probe(*port).is_some();
     loop {
         if let Some(port) = reserved.last_mut().and_then(|block| block.1.find(is_free)) {
             return port;
         }
         reserved.push(reserve_block().expect("loopback has free ports"));
     }
+}
+
+/// Binds a port without listening. A child process of another thread holds a copy of the socket
+/// until its `exec`. A listening copy would accept connections and make a member's `bind` fail.
+fn bind_probe(port: u16) -> Option<TcpSocket> {
+    let socket = TcpSocket::new_v4().ok()?;
+    socket.set_reuseaddr(true).ok()?;
+    socket.bind((Ipv4Addr::LOCALHOST, port).into()).ok()?;
+    Some(socket)
 }
 
 fn reserve_block() -> Option<(UdpSocket, Range<u16>)> {
