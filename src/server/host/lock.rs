@@ -13,7 +13,7 @@ use fated_lmdb::disk_error;
 /// reason.
 #[derive(Debug)]
 pub struct DirLock {
-    _file: File,
+    file: File,
     log_dir: Option<File>,
 }
 
@@ -31,7 +31,7 @@ impl DirLock {
         let file = file.map_err(|error| Fault::Disk(disk_error(&path, &error)))?;
         match file.try_lock() {
             Ok(()) => Ok(Self {
-                _file: file,
+                file,
                 log_dir: None,
             }),
             Err(TryLockError::WouldBlock) => Err(Fault::State(format!(
@@ -61,6 +61,17 @@ impl DirLock {
     }
 }
 
+impl Drop for DirLock {
+    fn drop(&mut self) {
+        // Closing is not sufficient in a program that embeds a member: a child process holds
+        // copies of all descriptors until its `exec`, and the lock lasts until the last is closed.
+        let _ = self.file.unlock();
+        if let Some(log_dir) = &self.log_dir {
+            let _ = log_dir.unlock();
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::DirLock;
@@ -73,5 +84,18 @@ mod tests {
         assert!(refused.contains("another process"), "{refused}");
         drop(first);
         DirLock::acquire(home.path()).unwrap();
+    }
+
+    /// Goal: the copies of the descriptors in a child process do not keep the locks.
+    #[test]
+    fn a_dropped_lock_is_released_despite_copies_of_its_descriptors() {
+        let home = tempfile::tempdir().unwrap();
+        let mut first = DirLock::acquire(home.path()).unwrap();
+        first.lock_log(home.path()).unwrap();
+        let files = [&first.file, first.log_dir.as_ref().unwrap()];
+        let _copies = files.map(|file| file.try_clone().unwrap());
+        drop(first);
+        let mut second = DirLock::acquire(home.path()).unwrap();
+        second.lock_log(home.path()).unwrap();
     }
 }
