@@ -12,7 +12,7 @@ use std::{
 
 use rustix::{
     io::Errno,
-    net::sockopt,
+    net::{Shutdown, shutdown, sockopt},
     process::{Resource, getrlimit},
 };
 use tokio::net::{TcpSocket, TcpStream, UnixListener, UnixSocket, UnixStream, lookup_host};
@@ -50,7 +50,10 @@ pub struct ListenOptions {
 
 /// A TCP listener.
 #[derive(Debug)]
-pub struct TcpListener(tokio::net::TcpListener);
+pub struct TcpListener {
+    /// Absent only after `into_std`, whose result must keep listening.
+    socket: Option<tokio::net::TcpListener>,
+}
 
 impl TcpListener {
     /// Listens on `host:port`. The port can be bound again while connections of an earlier process
@@ -59,7 +62,7 @@ impl TcpListener {
         let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         for candidate in candidates(address).await? {
             match listen(candidate, options) {
-                Ok(listener) => return Ok(Self(listener)),
+                Ok(listener) => return Ok(Self::new(listener)),
                 Err(error) => last_error = error,
             }
         }
@@ -68,7 +71,7 @@ impl TcpListener {
 
     /// Waits for the next connection and returns it with the client's address.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
-        let (socket, from) = self.0.accept().await?;
+        let (socket, from) = self.socket().accept().await?;
         let socket = outside_reserve(socket)?;
         prepare(&socket);
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
@@ -77,17 +80,36 @@ impl TcpListener {
 
     /// Returns the address of the listener.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
+        self.socket().local_addr()
     }
 
     /// Removes the listener from its runtime.
-    pub fn into_std(self) -> io::Result<std::net::TcpListener> {
-        self.0.into_std()
+    pub fn into_std(mut self) -> io::Result<std::net::TcpListener> {
+        self.socket.take().expect("the listener is open").into_std()
     }
 
     /// Registers a listener with the current runtime.
     pub fn from_std(listener: std::net::TcpListener) -> io::Result<Self> {
-        tokio::net::TcpListener::from_std(listener).map(Self)
+        tokio::net::TcpListener::from_std(listener).map(Self::new)
+    }
+
+    fn new(socket: tokio::net::TcpListener) -> Self {
+        let socket = Some(socket);
+        Self { socket }
+    }
+
+    fn socket(&self) -> &tokio::net::TcpListener {
+        self.socket.as_ref().expect("the listener is open")
+    }
+}
+
+impl Drop for TcpListener {
+    fn drop(&mut self) {
+        // A child process holds copies of all descriptors until its `exec`, so a socket that is
+        // only closed would keep its port. Systems other than Linux may reject the call.
+        if let Some(socket) = &self.socket {
+            let _ = shutdown(socket, Shutdown::Read);
+        }
     }
 }
 
@@ -206,6 +228,18 @@ mod tests {
         let second = TcpListener::bind(&address, SHARED).await.unwrap();
         assert_eq!(second.local_addr().unwrap().to_string(), address);
         assert!(TcpListener::bind(&address, EXCLUSIVE).await.is_err());
+    }
+
+    /// Goal: a copy of the descriptor, as in a child process, does not keep the socket listening.
+    #[tokio::test]
+    async fn a_listener_ends_on_drop_and_not_on_conversion() {
+        let listener = TcpListener::bind("127.0.0.1:0", EXCLUSIVE).await.unwrap();
+        let listener = listener.into_std().unwrap();
+        let copy = listener.try_clone().unwrap();
+        assert_eq!(copy.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        drop(TcpListener::from_std(listener).unwrap());
+        let error = copy.accept().unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
     }
 
     #[tokio::test]
