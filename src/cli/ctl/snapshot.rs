@@ -11,12 +11,13 @@ use clap::Subcommand;
 use fated_client::{Client, Login};
 use fated_proto::etcdserverpb::{MemberListRequest, SnapshotRequest};
 use futures_util::future::join_all;
+use sha2::{Digest, Sha256};
 
 use super::{CommandContext, backup::Backup, global::Global, print::print_line};
 use crate::{
     failure::Failure,
     go, progress,
-    utl::file::{PartialFile, partial_path, verify},
+    utl::file::{PartialFile, compare_digests, partial_path},
 };
 
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
@@ -139,6 +140,8 @@ pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
     let mut parts = client.server_streaming(SnapshotRequest {}).await?;
     let mut version = String::new();
     let mut bytes = 0;
+    // The last bytes stay in `tail` and are not hashed, because they may be the checksum.
+    let (mut digest, mut tail) = (Sha256::new(), Vec::<u8>::new());
     let mut bar = None;
     while let Some(next) = parts.message().await? {
         let size = next.blob.len() as u64;
@@ -146,6 +149,9 @@ pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
             bar.get_or_insert_with(|| progress::bytes("saving", Some(size + next.remaining_bytes)));
         file.write_all(&next.blob)
             .map_err(|error| to_failure("write", &error))?;
+        tail.extend_from_slice(&next.blob);
+        let hashed = tail.len().saturating_sub(HASH_BYTES as usize);
+        digest.update(tail.drain(..hashed).as_slice());
         bytes += size;
         bar.inc(size);
         if !next.version.is_empty() {
@@ -162,7 +168,8 @@ pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
     file.sync_all()
         .map_err(|error| to_failure("fsync", &error))?;
     // A damaged download must not replace an intact snapshot.
-    verify(&part).map_err(Failure::interrupted)?;
+    let found: [u8; HASH_BYTES as usize] = digest.finalize().into();
+    compare_digests(&part, &tail, &found).map_err(Failure::interrupted)?;
     fs::rename(&part, path).map_err(|error| to_failure("rename", &error))?;
     let parent = path
         .parent()

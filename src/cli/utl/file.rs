@@ -190,10 +190,15 @@ pub fn verify(path: &Path) -> Result<(), String> {
         }
     }
     let (expected, found) = digests(&mut file, length - DIGEST_BYTES).map_err(error_text)?;
+    compare_digests(path, &expected, &found)
+}
+
+/// Rejects the file at `path` if its stored checksum differs from the computed one.
+pub(crate) fn compare_digests(path: &Path, expected: &[u8], found: &[u8]) -> Result<(), String> {
     if expected == found {
         return Ok(());
     }
-    let list = |digest: Digest32| digest.map(|byte| byte.to_string()).join(" ");
+    let list = |digest: &[u8]| Vec::from_iter(digest.iter().map(u8::to_string)).join(" ");
     Err(format!(
         "expected sha256 [{}], got [{}]: {} is damaged; save it again",
         list(expected),
