@@ -111,7 +111,8 @@ fn a_role_changes_between_its_old_and_its_new_users() {
     assert!(positions.is_sorted(), "{output}");
 }
 
-/// Goal: the snapshot is renamed even if the command then fails because its output is closed.
+/// Goal: the snapshot is renamed even if a run ends before the rename, or fails after it. Method:
+/// a directory occupies the new name in the first run, and the output of the second one is closed.
 #[test]
 fn the_last_snapshot_before_a_loss_of_data_is_kept() {
     let home = tempfile::tempdir().unwrap();
@@ -124,11 +125,16 @@ fn the_last_snapshot_before_a_loss_of_data_is_kept() {
     fs::rename(saved, home.path().join(name)).unwrap();
     drop(server);
     let empty = Server::single(&[]);
+    let kept = home.path().join(format!("kept-{name}"));
+    fs::create_dir(&kept).unwrap();
+    assert_ne!(run(&empty.endpoint(), &backup).0, 0);
+    fs::remove_dir(&kept).unwrap();
+    let names = fs::read_dir(home.path()).unwrap().count();
+    assert_eq!(names, 2, "only the old snapshot and the link exist");
     let (_, closed) = io::pipe().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_fatedctl"));
     command.args(["--endpoints", &empty.endpoint(), "--command-timeout=15s"]);
     let output = command.args(backup).env_clear().stdout(closed).output();
-    let kept = home.path().join(format!("kept-{name}"));
     assert!(kept.exists(), "{output:?}");
     succeed(&empty.endpoint(), &backup);
     assert!(kept.exists());

@@ -19,7 +19,7 @@ use super::{
     CommandContext,
     print::print_line,
     retry::RetryFlag,
-    snapshot::{connect_to_current_member, save},
+    snapshot::{connect_to_current_member, save_with},
 };
 use crate::{
     failure::Failure,
@@ -91,13 +91,14 @@ impl Backup {
             // Snapshots of old data must not replace others.
             let client = connect_to_current_member(context, &login).await?;
             let name = Utc::now().format(NAME_FORMAT).to_string();
-            save(&client, &directory.join(&name)).await?;
+            // Once the new snapshot has its name, a later run detects no fall of the revision.
+            let keep =
+                |part: &Path| keep_before_setback(directory, &name, part).map_err(to_failure);
+            save_with(&client, &directory.join(&name), keep).await?;
             Ok(name)
         };
         let name = self.retry.run(attempt).await?;
         let path = directory.join(&name);
-        // This precedes the output, which may fail: the next run would see no fall of the revision.
-        keep_before_setback(directory, &name).map_err(to_failure)?;
         print_line(&format!("Snapshot saved at {}", path.display()))?;
         // A concurrent job may have replaced the snapshot by a later one.
         if path.exists()
@@ -161,15 +162,15 @@ impl Backup {
 }
 
 /// Renames the previous snapshot if the new one has a lower revision, so that it is never deleted.
-/// The cluster may have lost its data.
-fn keep_before_setback(directory: &Path, name: &str) -> io::Result<()> {
+/// The cluster may have lost its data. The new one is still in the file `part`.
+fn keep_before_setback(directory: &Path, name: &str, part: &Path) -> io::Result<()> {
     let mut names = file_names(directory)?.into_iter();
     let Some(previous) = names.rfind(|other| is_snapshot_name(other) && other.as_str() < name)
     else {
         return Ok(());
     };
-    let revision = |name: &str| status::revision(&directory.join(name));
-    if let (Some(before), Some(now)) = (revision(&previous), revision(name))
+    if let Some(before) = status::revision(&directory.join(&previous))
+        && let Some(now) = status::revision(part)
         && now < before
     {
         let kept = format!("kept-{previous}");

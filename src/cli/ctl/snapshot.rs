@@ -127,6 +127,15 @@ pub(super) async fn connect_to_current_member(
 /// Saves a snapshot to a temporary file and renames that when it is complete. Returns the version
 /// of the server.
 pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
+    save_with(client, path, |_| Ok(())).await
+}
+
+/// Like [`save`], but first passes the complete temporary file to `before_rename`.
+pub(super) async fn save_with(
+    client: &Client,
+    path: &Path,
+    before_rename: impl FnOnce(&Path) -> Result<(), Failure>,
+) -> Result<String, Failure> {
     let part = partial_path(path).map_err(Failure::arguments)?;
     let to_failure = |operation: &str, error: &io::Error| {
         let reason = go::file_error(operation, &part, error);
@@ -170,6 +179,7 @@ pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
     // A damaged download must not replace an intact snapshot.
     let found: [u8; HASH_BYTES as usize] = digest.finalize().into();
     compare_digests(&part, &tail, &found).map_err(Failure::interrupted)?;
+    before_rename(&part)?;
     fs::rename(&part, path).map_err(|error| to_failure("rename", &error))?;
     let parent = path
         .parent()
