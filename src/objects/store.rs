@@ -43,7 +43,13 @@ impl BackupStore {
     pub fn open(url: &BackupUrl, keys: Option<BackupKeys>) -> Result<Self, String> {
         let client = ProviderClient::new(url).map_err(|error| format!("{url}: {error}"))?;
         let failed = |error| format!("cannot start the thread for {url}: {error}");
-        let runtime = Builder::new_current_thread().enable_all().build();
+        // tokio panics if its pool is empty and the system refuses a thread. The first thread of
+        // the pool therefore starts below, and none ends.
+        let runtime = Builder::new_current_thread()
+            .max_blocking_threads(OPERATIONS_MAX)
+            .thread_keep_alive(Duration::MAX)
+            .enable_all()
+            .build();
         let (runtime, (_stop, stopped)) = (runtime.map_err(failed)?, oneshot::channel());
         let handle = runtime.handle().clone();
         let run = move || {
@@ -52,6 +58,9 @@ impl BackupStore {
         };
         let thread = thread::Builder::new().name("objects".to_owned());
         thread.spawn(run).map_err(failed)?;
+        // If the limit is already reached, this thread fails with an error instead.
+        let _ = thread::Builder::new().spawn(|| ()).map_err(failed)?.join();
+        drop(handle.spawn_blocking(|| ()));
         let url = url.clone();
         Ok(Self {
             shared: Arc::new(StoreAccess { url, keys, client }),

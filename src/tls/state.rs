@@ -178,6 +178,9 @@ impl Tls {
         let provider = ciphers::provider(&settings.protocol);
         let current = ActiveConfig::new(party, &settings, &files, &provider)?;
         let thread = HandshakeThread::start().map_err(spawn_error)?;
+        if settings.checks_origin {
+            thread.start_lookups().map_err(spawn_error)?;
+        }
         let context = Arc::new(TlsContext {
             party,
             settings,

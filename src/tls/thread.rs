@@ -1,12 +1,15 @@
 //! The thread for TLS handshakes.
 
-use std::{io, thread};
+use std::{io, thread, time::Duration};
 
 use tokio::{
     runtime::{Builder, Handle},
     sync::oneshot,
     task::JoinSet,
 };
+
+/// Number of threads for the name lookups of peers. They never end, and further lookups wait.
+const LOOKUP_THREADS_MAX: usize = 16;
 
 /// Handle to the TLS thread, which ends when the handle is dropped.
 #[derive(Debug)]
@@ -19,6 +22,8 @@ impl HandshakeThread {
     pub fn start() -> io::Result<Self> {
         let runtime = Builder::new_current_thread()
             .thread_name("tls-lookup")
+            .max_blocking_threads(LOOKUP_THREADS_MAX)
+            .thread_keep_alive(Duration::MAX)
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
@@ -30,6 +35,15 @@ impl HandshakeThread {
             runtime: handle,
             _running: running,
         })
+    }
+
+    /// Starts the first thread for lookups. tokio panics if its pool is empty and the system
+    /// refuses a thread.
+    pub fn start_lookups(&self) -> io::Result<()> {
+        // If the limit is already reached, this thread fails with an error instead.
+        let _ = thread::Builder::new().spawn(|| ())?.join();
+        drop(self.runtime.spawn_blocking(|| ()));
+        Ok(())
     }
 
     /// Spawns a task on the thread.
