@@ -16,8 +16,8 @@ use crate::schedule::FaultKind;
 ///
 /// The command finds the members in ETCD_ENDPOINTS and ETCDCTL_ENDPOINTS, as URLs separated by
 /// commas. A correct etcd may show each of the faults. The summary goes to standard error, and the
-/// exit code is that of the command. Without a command, the variables are printed and the members
-/// serve until Ctrl-C.
+/// exit code is that of the command, or 1 instead of 0 if the store has broken a guarantee. Without
+/// a command, the variables are printed and the members serve until Ctrl-C.
 ///
 /// With --seeds or --time, the command runs once without faults and then once for each seed, with
 /// faults that are aimed at its calls. The exit code is 1 if a run fails.

@@ -146,8 +146,7 @@ async fn run_once(
         print_line(&format!("report: {}", path.display()));
     }
     print_line(&format!("repeat: {repeat}"));
-    let is_denied = code == 0 && flags.deny_warnings && !outcome.warnings().is_empty();
-    Ok(if is_denied { 1 } else { code })
+    Ok(outcome.exit_code(flags.deny_warnings))
 }
 
 /// Prints to standard error, whose reader may have closed the pipe.

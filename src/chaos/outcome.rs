@@ -149,6 +149,14 @@ impl TrialOutcome {
         }
     }
 
+    /// Returns the exit code of the command, or 1 if the run has failed although that is 0.
+    pub fn exit_code(&self, denies_warnings: bool) -> u8 {
+        match self.end.code {
+            0 => self.failure(denies_warnings).is_some().into(),
+            code => code,
+        }
+    }
+
     /// Returns the cluster that a report shows: the first with a finding, or the last with a fault.
     pub fn main_store(&self) -> Option<usize> {
         let has_finding = |it: &StoreOutcome| {
@@ -282,4 +290,48 @@ fn open(history: &Path) -> Result<BufReader<File>, String> {
 
 fn read_error(path: &Path, error: impl std::fmt::Display) -> String {
     format!("cannot read {}: {error}", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_checker::Violation;
+
+    use super::*;
+    use crate::{results::RunResult, source::FaultSource};
+
+    /// Goal: a broken guarantee fails a run whose command has passed. A check without a result
+    /// does not, but the line of the run reports it.
+    #[test]
+    fn the_verdict_on_the_store_is_reported() {
+        for (guarantee, code) in [(Guarantee::Linearizable, 1), (Guarantee::Undecided, 0)] {
+            let verdict = CheckReport {
+                violations: vec![Violation {
+                    guarantee,
+                    ops: Vec::new(),
+                    time: 0,
+                    text: String::new(),
+                }],
+                ..CheckReport::default()
+            };
+            let outcome = TrialOutcome {
+                end: CommandEnd::default(),
+                stores: vec![StoreOutcome {
+                    faults: Vec::new(),
+                    skipped: 0,
+                    problems: Vec::new(),
+                    verdict,
+                    warnings: Vec::new(),
+                    clients: BTreeMap::new(),
+                    history: PathBuf::new(),
+                    timeline: None,
+                    messages: 0,
+                }],
+                source: SharedSource::new(FaultSource::aimed(&[])),
+                _directory: TempDir::new().unwrap(),
+            };
+            assert_eq!(outcome.exit_code(false), code);
+            let line = RunResult::new(None, outcome.failure(false), &outcome).line();
+            assert_eq!(line.contains("undecided"), code == 0, "{line}");
+        }
+    }
 }

@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use fated_checker::mistakes::{Warning, WarningKind};
+use fated_checker::{
+    Guarantee,
+    mistakes::{Warning, WarningKind},
+};
 use serde::Serialize;
 
 use crate::{
@@ -59,6 +62,9 @@ pub(crate) struct RunResult {
     suppressed: Vec<Warning>,
     /// Violations of the store, and failures of members that are not part of the schedule.
     store_problems: Vec<String>,
+    /// Whether the check of a history has reached its limit without a result.
+    #[serde(skip)]
+    is_undecided: bool,
     /// Excerpt of the output of a failed run.
     output: Vec<String>,
     pub files: Option<RunFiles>,
@@ -123,6 +129,7 @@ impl RunResult {
                 .map(ToString::to_string)
                 .chain(problems)
                 .collect(),
+            is_undecided: stores().any(|store| store.verdict.breaks(Guarantee::Undecided)),
             output: output.map(printable).collect(),
             files: None,
             failure,
@@ -169,8 +176,12 @@ impl RunResult {
             [fault] => format!("; {}", fault.clause()),
             faults => format!("; {} faults: {kinds}{more}", faults.len()),
         };
+        let check = match self.is_undecided {
+            true => "; the check of the store is undecided",
+            false => "",
+        };
         format!(
-            "{}: {verdict}, {} calls in {:.1} s{faults}",
+            "{}: {verdict}, {} calls in {:.1} s{faults}{check}",
             self.name(),
             self.calls,
             self.seconds
