@@ -21,11 +21,14 @@ use fated_proto::etcdserverpb::{
 use super::{Notice, StateMachine};
 use crate::{
     backend::{Backend, Bucket, View},
-    kernel::{Digest, DiskError, MemberId, RequestId},
+    kernel::{ApiError, Digest, DiskError, MemberId, RequestId},
 };
 
 /// Stored value of an alarm that a member raised itself.
 const BY_MEMBER: &[u8] = &[1];
+/// Number of alarms at which clients can raise no further one. Clients may use any member id, and
+/// every write, status and scrape of the metrics visits all alarms.
+const ALARMS_MAX: usize = 256;
 
 /// Raised alarms, keyed by member and kind.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -108,6 +111,17 @@ impl Alarms {
             digest.number(u64::from(*cause == AlarmOrigin::Member));
         }
         digest.value()
+    }
+
+    /// Rejects a client request that adds an alarm beyond the limit. Applies only before the
+    /// proposal, because members of all versions must agree on the entries of the log.
+    pub(crate) fn check_limit(&self, request: &AlarmRequest) -> Result<(), ApiError> {
+        let alarm = (MemberId::new(request.member_id), request.alarm);
+        let adds = request.action() == AlarmAction::Activate && !self.raised.contains_key(&alarm);
+        match adds && self.raised.len() >= ALARMS_MAX {
+            true => Err(ApiError::TooManyRequests),
+            false => Ok(()),
+        }
     }
 
     /// Returns the alarms that a deactivate request clears. Member zero selects all members.

@@ -88,6 +88,8 @@ impl<B: Backend> Applier<B> {
         {
             self.pacer
                 .run(now, |budget| machine.estimate_write(request, budget))
+        } else if let Request::Alarm(alarm) = request {
+            machine.alarms().check_limit(alarm)
         } else {
             Ok(())
         };

@@ -202,6 +202,24 @@ fn a_rejected_request_raises_the_alarm_again() {
     world.run_until("alarmed again", |world| world.alarms_at(0) == 1);
 }
 
+/// Goal: clients cannot raise an unlimited number of alarms with arbitrary member ids.
+#[test]
+fn the_number_of_alarms_is_limited() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    for member in (1..=256).chain([1]) {
+        assert_eq!(world.alarm(0, AlarmAction::Activate, member), [member]);
+    }
+    let further = Request::Alarm(rpc::AlarmRequest {
+        action: AlarmAction::Activate as i32,
+        member_id: 257,
+        alarm: AlarmType::Nospace as i32,
+    });
+    assert_eq!(world.call(0, further), Err(ApiError::TooManyRequests));
+    assert_eq!(world.alarm(0, AlarmAction::Deactivate, 1), [1]);
+    assert_eq!(world.alarm(0, AlarmAction::Activate, 257), [257]);
+}
+
 /// Goal: an alarm raised by an operator is not cleared automatically, even if there is enough
 /// space.
 #[test]
