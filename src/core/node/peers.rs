@@ -425,6 +425,7 @@ impl Peers {
         let Some((id, peer)) = self.peers.iter_mut().find(|(_, peer)| is_outgoing(peer)) else {
             return;
         };
+        let was_up = peer.is_up();
         peer.schedule_dial(reason, cx);
         let reason = absence_cause(reason).unwrap_or(reason);
         if peer.up_since.is_some() {
@@ -445,7 +446,10 @@ impl Peers {
                 reason,
             );
         }
-        cx.send(Mail::Consensus(ConsensusInput::Unreachable { peer: id }));
+        // A failed dial loses no message. Raft would repeat the appends on an incoming link.
+        if was_up {
+            cx.send(Mail::Consensus(ConsensusInput::Unreachable { peer: id }));
+        }
         self.report_if_gone(id, cx);
     }
 

@@ -3,7 +3,10 @@
 mod promotion;
 
 use super::*;
-use crate::kernel::{ConfState, metric::MetricValue};
+use crate::{
+    kernel::{ConfState, metric::MetricValue},
+    raft::ProgressState,
+};
 
 fn url(at: usize) -> String {
     format!("http://127.0.0.1:{at}")
@@ -76,6 +79,28 @@ fn a_member_that_the_leader_cannot_dial_gets_each_entry_once() {
     for _ in 0..60 {
         world.put(leader, "a", "1").expect("there is a quorum");
         assert!(world.queue.len() < 50, "{} events", world.queue.len());
+    }
+}
+
+/// Goal: a failed dial does not restart the replication through an incoming link. The leader would
+/// send all unacknowledged entries again each second, which can exceed the capacity of the link.
+#[test]
+fn a_failed_dial_does_not_interrupt_the_replication() {
+    let mut world = TestCluster::new(3, quick());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    let leader = world.leader().expect("there is a leader");
+    let follower = (leader + 1) % 3;
+    world.proxy_outages.insert((leader, follower));
+    world.reset_links(leader, follower);
+    world.run_for(SECOND);
+    let end = world.now + 3 * SECOND;
+    while world.now < end {
+        world.advance();
+        let node = world.members[leader].node.as_ref().expect("it runs");
+        for (_, view) in node.raft().progress() {
+            assert_eq!(view.state, ProgressState::Replicate);
+        }
     }
 }
 
