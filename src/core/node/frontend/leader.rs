@@ -163,10 +163,14 @@ impl Frontend {
         }
     }
 
-    /// Resends the requests whose retry is due.
+    /// Resends the requests whose retry is due, except those for the keys of a lease. Their replies
+    /// can take several retry intervals on a slow link, and copies would delay the heartbeats. They
+    /// are resent only after a change of the link or of the leader.
     pub(super) fn resend_overdue(&mut self, cx: &mut Context<'_, Mail>) {
         for (id, forwarded) in self.forwarder.take_overdue(cx.now) {
-            if self.resend(id, forwarded, cx) {
+            let lists_keys = matches!(forwarded.request, PeerRequest::TimeToLive(ttl) if ttl.keys);
+            let is_exempt = lists_keys && self.pending.contains(forwarded.call);
+            if is_exempt || self.resend(id, forwarded, cx) {
                 self.forwarder.schedule_retry(id, cx.now);
             }
         }

@@ -203,3 +203,34 @@ fn a_new_leader_continues_leases_only_from_checkpoints() {
         assert!(expected.contains(&answer.ttl), "{} s left", answer.ttl);
     }
 }
+
+/// Goal: the leader sends the keys of a lease once, however long the reply takes, and again after
+/// the loss of the link. Method: counts and removes the frames that are larger than the key.
+#[test]
+fn the_keys_of_a_lease_are_requested_again_only_after_a_link_change() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let leader = world.leader().expect("a leader");
+    let follower = (leader + 1) % 3;
+    world.call(leader, grant(9, 600)).expect("granted");
+    let key = "k".repeat(400);
+    let mut leased = put(&key, "x");
+    leased.lease = 9;
+    world.call(leader, Request::Put(leased)).expect("written");
+    world.run_for(2 * SECOND);
+    let request = rpc::LeaseTimeToLiveRequest { id: 9, keys: true };
+    let call = world.send(follower, Request::LeaseTimeToLive(request));
+    let (end, mut replies) = (world.now + SECOND, 0);
+    while world.now < end {
+        world.advance();
+        let events = world.queue.len();
+        world.queue.retain(|_, (_, _, event)| {
+            !matches!(event, Event::Frame { bytes, .. } if bytes.len() > key.len())
+        });
+        replies += events - world.queue.len();
+    }
+    assert_eq!(replies, 1);
+    world.reset_links(leader, follower);
+    world.run_until("the reply", |world| world.replies.contains_key(&call));
+    assert!(world.replies[&call].is_ok());
+}
