@@ -147,8 +147,9 @@ pub const PROPOSAL_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Bytes of one chunk of a snapshot stream between members.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
-/// Bytes of a chunk in one frame. A chunk with a larger record is divided.
-pub const SNAPSHOT_FRAME_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Bytes of a chunk in one frame. A chunk with a larger record is divided, so that a slow link
+/// delivers each frame before the sender repeats it.
+pub const SNAPSHOT_FRAME_BYTES_MAX: usize = 2 * SNAPSHOT_CHUNK_BYTES;
 /// Bytes read at a time for the Snapshot RPC. The API layer splits them into smaller messages.
 /// Large reads reduce the number of thread switches.
 pub const SNAPSHOT_READ_BYTES: usize = 1024 * 1024;

@@ -57,8 +57,11 @@ use crate::{
 
 /// Interval after which unacknowledged chunks are first sent again.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest such interval. A link of 0.75 MB/s transfers a record of the default maximum size in it.
+/// Longest such interval. A link of 256 KiB/s transfers a frame of the maximum size in it.
 const RESEND_INTERVAL_MAX: Duration = Duration::from_secs(2);
+// Otherwise each frame on such a link would cause a copy of the whole window.
+const _: () =
+    assert!(limits::SNAPSHOT_FRAME_BYTES_MAX as u64 <= 256 * 1024 * RESEND_INTERVAL_MAX.as_secs());
 /// Time without an acknowledgment after which a transfer is aborted. Raft requests a new one if the
 /// peer still needs it.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
