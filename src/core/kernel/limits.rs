@@ -121,7 +121,7 @@ pub const CALLS_PER_RANGE_PART: usize = 4;
 /// one of a range. Two for each of at most four workers.
 pub const RANGE_PARTS_MAX: usize = 8;
 /// Bytes of keys and values after which a range part ends. Also the target size of a RangeStream
-/// chunk.
+/// chunk. The first operation for a range of one part reads up to `RANGE_FIRST_BYTES`.
 pub const RANGE_PART_BYTES: usize = 256 * 1024;
 /// Memory of the records read for unfinished ranges. Beyond it, only the oldest range continues.
 pub const RANGES_BYTES_MAX: usize = 128 * 1024 * 1024;

@@ -235,6 +235,12 @@ impl RangeTask {
         !self.has_more && self.parts.is_empty()
     }
 
+    /// Returns true if one part has all keys of the response, and no record was read yet.
+    fn is_unread_page(&self) -> bool {
+        let is_chunk = matches!(self.kind, RangeKind::Chunk(_));
+        !is_chunk && !self.has_more && self.parts.len() == 1 && self.bytes() == 0
+    }
+
     fn request(&self) -> &RangeRequest {
         match &self.kind {
             RangeKind::Range(request) => request,
@@ -481,6 +487,12 @@ impl<B: Backend> Applier<B> {
             // The part is empty, and so complete, if the range has no keys.
             task.collect_parts();
         }
+        // A page gets the size that a step would read. Divided, it would wait for a worker several
+        // times, and meanwhile its records would count towards `PAGE_TASKS_BYTES_MAX`.
+        let bytes_max = match task.is_unread_page() {
+            true => self.ranges.first.bytes_max.max(self.ranges.part.bytes_max),
+            false => self.ranges.part.bytes_max,
+        };
         if let Some(part) = task.parts.iter_mut().find(|part| part.needs_worker()) {
             let read = RecordsRead {
                 entries: Arc::clone(&part.entries),
@@ -488,7 +500,7 @@ impl<B: Backend> Applier<B> {
                 keys_only: task.walk.is_keys_only(),
                 decode: matches!(task.kind, RangeKind::Chunk(_)),
                 is_bulk: task.walk.bytes() > limits::RANGE_FIRST_BYTES,
-                bytes_max: self.ranges.part.bytes_max,
+                bytes_max,
             };
             part.ticket = Some(self.submit_read(ReadOp::Records(read), cx));
         }

@@ -535,3 +535,30 @@ fn workers_read_pages_under_load() {
     fill(&mut world, 15_000);
     assert_eq!(parts_of_concurrent(&mut world, &range, 1), 1);
 }
+
+/// Goal: a page that is larger than a part waits for a worker only once.
+#[test]
+fn a_page_takes_one_operation() {
+    use crate::kernel::ReadOutcome;
+
+    let config = NodeConfig {
+        range_first: PartLimits {
+            keys_max: 3,
+            bytes_max: 10_000,
+        },
+        range_part: PartLimits {
+            keys_max: KEYS,
+            bytes_max: 30,
+        },
+        ..NodeConfig::default()
+    };
+    let mut world = TestCluster::new(1, config);
+    world.run_until("ready", TestCluster::all_ready);
+    world.overwrite(0, "old");
+    world.send_and_hold(0, Request::Range(all_keys()));
+    let (at, _, op) = world.held_reads.take().unwrap().remove(0);
+    let Ok(DiskOutcome::Read(outcome)) = world.disk(at, &op) else {
+        panic!("the read has failed");
+    };
+    assert!(matches!(*outcome, ReadOutcome::Records { count: KEYS, .. }));
+}
