@@ -144,11 +144,13 @@ impl<B: Backend> StateMachine<B> {
     /// Returns the response to a finished walk. The records stay encoded unless they must be sorted
     /// or filtered.
     pub fn range_answer(&self, request: &RangeRequest, walk: RangeWalk) -> Response {
-        let walked = walk.finish(&self.store);
-        match order::is_plain(request) {
-            true => Response::EncodedRange(encoded_response(request, walked)),
-            false => Response::Range(sorted_response(request, walked)),
+        if !order::is_plain(request) {
+            return Response::Range(sorted_response(request, walk.finish(&self.store)));
         }
+        let more = walk.has_key_after_limit(&self.store);
+        let mut answer = encoded_response(request, walk.finish(&self.store));
+        answer.rest.more |= more;
+        Response::EncodedRange(answer)
     }
 
     /// Serves one chunk of a RangeStream. The first chunk pins the revision.

@@ -336,6 +336,11 @@ impl<B: Backend> Applier<B> {
         if let Ok(limit @ 1..) = u64::try_from(request.limit) {
             let range = list_range(request, walk.revision());
             walk.set_count(self.ranges.counts.count(self.machine.store(), range, limit));
+            if order::is_plain(request) {
+                // `range_answer` finds a further key in the index. Removing its record from the
+                // response would need a pass over all encoded ones.
+                walk.set_limit(usize::try_from(limit).unwrap_or(usize::MAX));
+            }
         }
         Ok(walk)
     }

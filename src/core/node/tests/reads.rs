@@ -122,6 +122,23 @@ fn a_range_keeps_its_revision() {
     }
 }
 
+/// Goal: a page reports further keys exactly if there are any, in the step and at the workers.
+#[test]
+fn a_page_reports_further_keys() {
+    let mut world = filled(1, NodeConfig::default());
+    for limit in 1..=KEYS + 1 {
+        let request = Request::Range(rpc::RangeRequest {
+            limit: limit as i64,
+            ..all_keys()
+        });
+        let call = world.send(0, request);
+        let Ok(Response::Range(page)) = world.response(call) else {
+            panic!("the range has failed");
+        };
+        assert_eq!((page.kvs.len(), page.more), (limit.min(KEYS), limit < KEYS));
+    }
+}
+
 /// Goal: the last chunk of a stream has its records and the count of the whole range, even if its
 /// revision is compacted while it is read.
 #[test]
