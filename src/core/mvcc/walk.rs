@@ -149,6 +149,14 @@ impl RangeWalk {
         }
     }
 
+    /// Counts the keys if `is_within` would, so that neither it nor `finish` counts them again.
+    pub(crate) fn with_count(mut self, keys: usize, store: &Store) -> Self {
+        if self.at == store.revision && !(1..=keys).contains(&self.limit) {
+            self.count = Some(store.count_at(&self.key, &self.range_end, self.at));
+        }
+        self
+    }
+
     /// Returns the allocated size of the parts read so far, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes

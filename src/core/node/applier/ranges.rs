@@ -365,7 +365,9 @@ impl<B: Backend> Applier<B> {
             !walk.ends_within(keys_max, store)
                 && walk.ends_within(limits::RANGE_FIRST_KEYS + 1, store)
         };
-        let Some(walk) = self.machine.range_walk(range).ok().filter(is_page) else {
+        let walk = self.machine.range_walk(range).ok();
+        let walk = walk.map(|walk| walk.with_count(keys_max, store));
+        let Some(walk) = walk.filter(is_page) else {
             return Some(request);
         };
         let range = range.clone();
