@@ -144,13 +144,11 @@ impl<B: Backend> StateMachine<B> {
     /// Returns the response to a finished walk. The records stay encoded unless they must be sorted
     /// or filtered.
     pub fn range_answer(&self, request: &RangeRequest, walk: RangeWalk) -> Response {
-        if !order::is_plain(request) {
-            return Response::Range(sorted_response(request, walk.finish(&self.store)));
+        let walked = walk.finish(&self.store);
+        match order::is_plain(request) {
+            true => Response::EncodedRange(encoded_response(request, walked)),
+            false => Response::Range(sorted_response(request, walked)),
         }
-        let more = walk.has_key_after_limit(&self.store);
-        let mut answer = encoded_response(request, walk.finish(&self.store));
-        answer.rest.more |= more;
-        Response::EncodedRange(answer)
     }
 
     /// Serves one chunk of a RangeStream. The first chunk pins the revision.
@@ -377,8 +375,9 @@ fn sorted_response(request: &RangeRequest, walked: WalkResult) -> RangeResponse 
 
 /// Returns the response for records that need neither filters nor sorting. Only truncates them.
 pub(crate) fn encoded_response(request: &RangeRequest, walked: WalkResult) -> EncodedRange {
-    let (rest, keys) =
-        response_without_records(request, walked.records, walked.count, walked.revision);
+    // Without filters, the count shows whether the range has further keys.
+    let found = usize::try_from(walked.count).unwrap_or(usize::MAX);
+    let (rest, keys) = response_without_records(request, found, walked.count, walked.revision);
     let parts = walked.parts;
     let mut answer = EncodedRange { rest, parts };
     (keys..walked.records).for_each(|_| answer.pop());

@@ -209,23 +209,6 @@ impl RangeWalk {
         self.limit = limit;
     }
 
-    /// Returns true if the walk has ended at its limit, and the range has a further key.
-    pub(crate) fn has_key_after_limit(&self, store: &Store) -> bool {
-        let Some(last) = self.last.as_deref() else {
-            return false;
-        };
-        let mut has_key = false;
-        if self.records == self.limit && !self.range_end.is_empty() {
-            let next = [last, &[0]].concat();
-            let rest = KeyRange::new(&next, &self.range_end);
-            store.index.visit(rest, self.at, |_, _| {
-                has_key = true;
-                ControlFlow::Break(())
-            });
-        }
-        has_key
-    }
-
     /// Returns true if values are omitted.
     pub(crate) fn is_keys_only(&self) -> bool {
         self.keys_only

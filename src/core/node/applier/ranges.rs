@@ -337,8 +337,8 @@ impl<B: Backend> Applier<B> {
             let range = list_range(request, walk.revision());
             walk.set_count(self.ranges.counts.count(self.machine.store(), range, limit));
             if order::is_plain(request) {
-                // `range_answer` finds a further key in the index. Removing its record from the
-                // response would need a pass over all encoded ones.
+                // The count shows a further key. Removing its record from the response would need
+                // a pass over all encoded ones.
                 walk.set_limit(usize::try_from(limit).unwrap_or(usize::MAX));
             }
         }
