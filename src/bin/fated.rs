@@ -8,13 +8,6 @@ use fated_server::host::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Number of `mi_option_purge_delay` in mimalloc's list of options.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-/// Delay in milliseconds before mimalloc returns freed memory to the system. Large responses
-/// allocate and free the same memory repeatedly, and unmapping it each time would block the event
-/// loop for about 5 ms. The default of one second adds about 15 MiB to the peak.
-const PURGE_DELAY_MS: std::ffi::c_long = 100;
-
 fn main() -> std::process::ExitCode {
     // SAFETY: no other thread exists yet. This precedes the first allocation.
     unsafe { fated_platform::conserve_address_space() };
@@ -30,9 +23,6 @@ fn main() -> std::process::ExitCode {
         // SAFETY: no other thread exists yet that could read the environment.
         unsafe { std::env::remove_var(name) };
     }
-    // SAFETY: no other thread exists yet. The variable `MIMALLOC_PURGE_DELAY` overrides this
-    // default.
-    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
     if let Err(error) = signal::ignore_unused() {
         eprintln!("fated: cannot install handlers of signals: {error}");
         return std::process::ExitCode::FAILURE;
