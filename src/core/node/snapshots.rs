@@ -51,6 +51,7 @@ use crate::{
         ApiError, CallId, Context, DiskError, DiskErrorKind, DiskOp, DiskOutcome, Effect, Fault,
         Instant, MemberId, Response, SnapshotId, StoreCursor, Term, Ticket,
         effect::{Caller, LogLevel, LogLine},
+        limits,
     },
     raft::{RoleChange, SnapshotMeta},
 };
