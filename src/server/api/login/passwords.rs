@@ -7,7 +7,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex},
 };
 
 use fated_core::kernel::ApiError;
@@ -37,7 +37,8 @@ pub(crate) struct PasswordHasher {
     salt: [u8; 32],
     verified: Mutex<BTreeSet<[u8; 32]>>,
     system: Arc<dyn ApiSystem>,
-    work: OnceLock<mpsc::Sender<BlockingJob>>,
+    /// Queue of the thread, which starts at the first operation.
+    work: Mutex<Option<mpsc::Sender<BlockingJob>>>,
 }
 
 impl std::fmt::Debug for PasswordHasher {
@@ -56,7 +57,7 @@ impl PasswordHasher {
             salt,
             verified: Mutex::default(),
             system,
-            work: OnceLock::new(),
+            work: Mutex::default(),
         }
     }
 
@@ -117,6 +118,19 @@ impl PasswordHasher {
         self.verified.lock().expect("lock is not poisoned")
     }
 
+    /// Returns the queue of the thread, and starts the thread unless it runs. The queue is closed
+    /// if the system has refused the thread, and the next call then repeats the attempt.
+    fn worker_queue(&self) -> mpsc::Sender<BlockingJob> {
+        let mut queue = self.work.lock().expect("lock is not poisoned");
+        queue.take_if(|queue| queue.is_closed());
+        let start = || {
+            let (sender, jobs) = mpsc::channel(QUEUE_LENGTH_MAX);
+            self.system.spawn_worker(jobs);
+            sender
+        };
+        queue.get_or_insert_with(start).clone()
+    }
+
     /// Runs `work` on the thread. The permit stays with the operation even if its call is
     /// cancelled, and is returned with the result.
     async fn run_on_worker<T: Send + 'static>(
@@ -131,12 +145,7 @@ impl PasswordHasher {
                 let _ = sender.send((work(), permit));
             }
         });
-        let queue = self.work.get_or_init(|| {
-            let (sender, jobs) = mpsc::channel(QUEUE_LENGTH_MAX);
-            self.system.spawn_worker(jobs);
-            sender
-        });
-        let waits = queue.try_send(work);
+        let waits = self.worker_queue().try_send(work);
         waits.map_err(|_| status::from_error(ApiError::TooManyRequests))?;
         done.await
             .map_err(|_| status::from_error(ApiError::Stopped))
@@ -151,7 +160,11 @@ async fn queue_permit() -> OwnedSemaphorePermit {
 
 #[cfg(test)]
 mod tests {
-    use std::task::{Context, Poll, Waker};
+    use std::{
+        sync::atomic::{AtomicBool, Ordering},
+        task::{Context, Poll, Waker},
+        time::SystemTime,
+    };
 
     use futures_util::FutureExt;
     use tokio::task::coop::unconstrained;
@@ -218,5 +231,30 @@ mod tests {
         assert!(compare("secret", go_hash).await.unwrap());
         assert!(!compare("Secret", go_hash).await.unwrap());
         assert!(!compare("secret", b"").await.unwrap());
+    }
+
+    /// A system that refuses its first thread.
+    #[derive(Debug, Default)]
+    struct RefusesFirstThread(AtomicBool);
+
+    impl ApiSystem for RefusesFirstThread {
+        fn wall(&self) -> SystemTime {
+            SystemTime::UNIX_EPOCH
+        }
+
+        fn fill_random(&self, _bytes: &mut [u8]) {}
+
+        fn spawn_worker(&self, jobs: mpsc::Receiver<BlockingJob>) {
+            if self.0.swap(true, Ordering::Relaxed) {
+                OperatingSystem.spawn_worker(jobs);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_refused_thread_fails_only_one_operation() {
+        let passwords = PasswordHasher::new(4, Arc::new(RefusesFirstThread::default()));
+        passwords.hash("secret".to_owned()).await.unwrap_err();
+        passwords.hash("secret".to_owned()).await.unwrap();
     }
 }
