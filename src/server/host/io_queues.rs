@@ -66,13 +66,17 @@ pub(super) struct IoQueues {
 struct ReadWorkers {
     /// Common queue of the threads. `None` if there are none.
     operations: Option<OperationChannel>,
-    threads: Vec<thread::JoinHandle<()>>,
+    threads: Vec<IoThread>,
 }
 
-impl Drop for ReadWorkers {
+/// The thread of a queue. Dropping it waits for the thread, unless that is detached. Its field
+/// must therefore follow the one of the channel, whose drop ends the thread.
+#[derive(Debug)]
+struct IoThread(Option<thread::JoinHandle<()>>);
+
+impl Drop for IoThread {
     fn drop(&mut self) {
-        self.operations = None;
-        for thread in self.threads.drain(..) {
+        if let Some(thread) = self.0.take() {
             // The thread has already reported its panic.
             let _ = thread.join();
         }
@@ -86,6 +90,7 @@ struct IoQueueHandle {
     worker: Arc<Mutex<QueueWorker>>,
     /// Number of submitted operations whose completion has not been reported yet.
     in_flight: Arc<AtomicUsize>,
+    thread: IoThread,
 }
 
 /// The worker of an I/O queue, with the error that stopped it.
@@ -96,7 +101,7 @@ struct QueueWorker {
 }
 
 impl IoQueues {
-    /// Starts the threads. They end when the returned value is dropped.
+    /// Starts the threads. Dropping the returned value ends them and waits for them.
     pub(super) fn start(
         workers: IoWorkers,
         events: &UnboundedSender<Event>,
@@ -112,6 +117,18 @@ impl IoQueues {
             backend: start("backend", workers.backend)?,
             snapshot: start("snapshot", workers.snapshot)?,
         })
+    }
+
+    /// Lets the threads that write outlive this value.
+    pub(super) fn detach_writers(&mut self) {
+        for queue in [
+            &mut self.wal,
+            &mut self.segments,
+            &mut self.backend,
+            &mut self.snapshot,
+        ] {
+            drop(queue.thread.0.take());
+        }
     }
 
     /// Queues an operation. If a waker is returned, the operation may not start before its use.
@@ -201,13 +218,14 @@ fn start(
         failure,
         metrics,
     };
-    let queue = IoQueueHandle {
+    let mut queue = IoQueueHandle {
         operations: receiver.clone(),
         worker: Arc::new(Mutex::new(worker)),
         in_flight: Arc::default(),
+        thread: IoThread(None),
     };
     let (worker, in_flight) = (Arc::clone(&queue.worker), Arc::clone(&queue.in_flight));
-    thread::Builder::new()
+    let thread = thread::Builder::new()
         .name(format!("io-{name}"))
         .spawn(move || {
             while let Some((ticket, op)) = receiver.receive() {
@@ -220,6 +238,7 @@ fn start(
                 in_flight.fetch_sub(1, Ordering::AcqRel);
             }
         })?;
+    queue.thread.0 = Some(thread);
     Ok(queue)
 }
 
@@ -254,7 +273,7 @@ fn start_read_workers(
                     }
                 }
             })?;
-        started.threads.push(thread);
+        started.threads.push(IoThread(Some(thread)));
     }
     Ok(started)
 }
@@ -357,5 +376,29 @@ mod tests {
             .collect();
         assert_eq!(outcomes, [true, false, false, false]);
         assert_eq!(runs.load(Ordering::Relaxed), 2);
+    }
+
+    /// A worker that counts its operations at the end of a slow write.
+    struct SlowWriter(Arc<AtomicU32>);
+
+    impl IoWorker for SlowWriter {
+        fn run(&mut self, _op: DiskOp) -> Result<DiskOutcome, DiskError> {
+            thread::sleep(std::time::Duration::from_millis(200));
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Ok(DiskOutcome::Done)
+        }
+    }
+
+    /// Goal: a dropped queue writes nothing more, and its worker no longer keeps the store open.
+    #[test]
+    fn dropping_a_queue_waits_for_its_operation() {
+        let runs = Arc::new(AtomicU32::new(0));
+        let worker = Box::new(SlowWriter(Arc::clone(&runs)));
+        let queue = start("test", worker, unbounded_channel().0, Metrics::default()).unwrap();
+        let waker = queue.submit(Ticket::new(1), DiskOp::RemoveReplaced);
+        waker.into_iter().for_each(Waker::wake);
+        drop(queue);
+        assert_eq!(runs.load(Ordering::Relaxed), 1);
+        assert_eq!(Arc::strong_count(&runs), 1);
     }
 }

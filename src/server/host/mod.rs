@@ -176,6 +176,18 @@ impl TokioHost {
         self.links.close().await;
     }
 
+    /// Ends the I/O queues, and keeps the data directory locked while they may write. An embedded
+    /// member waits for them. A process must end even if its disk hangs, so its exit ends the
+    /// threads and releases the lock.
+    pub(crate) fn close(mut self, lock: lock::DirLock, is_embedded: bool) {
+        if is_embedded {
+            drop((self, lock));
+        } else {
+            self.io_queues.detach_writers();
+            std::mem::forget(lock);
+        }
+    }
+
     /// Waits for events until a deadline, and sends watchdog notifications meanwhile.
     async fn receive(&mut self, until: Option<Instant>, events: &mut Vec<Event>, limit: usize) {
         let until = until.map(|at| self.clock.deadline(at));

@@ -189,9 +189,9 @@ async fn run_member(
     } = booted;
     let (queue, signals) = (events(), events());
     let (supervisor, custom_loop) = (lifecycle.supervisor.clone(), lifecycle.custom_loop.take());
-    lifecycle
-        .on_started(&signals.0, log)
-        .map_err(signal_handler_error)?;
+    let is_embedded = lifecycle.embedder.is_some();
+    let started = lifecycle.on_started(&signals.0, log);
+    started.map_err(signal_handler_error)?;
     register_repairs(&registry, &config.data_dir, repairs.clone());
     let handle = create_handle(config, queue.0.clone(), (&registry, &metrics));
     let (audit, timeline) = reporting::start(&handle, &registry, &config.settings, log)?;
@@ -257,7 +257,7 @@ async fn run_member(
         true => on_replaced(config, (fault, restarts), identity.as_ref(), log),
         false => on_end(fault, restarts, identity, &wal, config, log),
     };
-    drop(lock);
+    host.close(lock, is_embedded);
     Ok(fault)
 }
 
