@@ -515,3 +515,33 @@ async fn drain_rejected_socket(mut socket: MovableSocket) {
 fn address_text(from: Option<SocketAddr>) -> String {
     from.map_or_else(|| "unix socket".to_owned(), |from| from.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use fated_net::ListenOptions;
+
+    use super::*;
+    use crate::settings::TlsSettings;
+
+    /// Goal: the port is free when `stop` returns. Method: keep the TLS thread busy meanwhile.
+    #[tokio::test]
+    async fn a_stop_closes_the_listeners() {
+        let (party, settings) = (TrafficKind::Clients, TlsSettings::default());
+        let log: crate::LogCallback = Arc::new(|_, _, _| {});
+        let tls = Tls::open(party, settings, |_| Ok(Vec::new()), log).unwrap();
+        let options = ListenOptions::default();
+        let bound = TcpListener::bind("127.0.0.1:0", options).await.unwrap();
+        let address = bound.local_addr().unwrap().to_string();
+        let mut listener = tls.listen(BoundSocket::Tcp(bound));
+        listener.open().unwrap();
+        let (started, has_started) = std::sync::mpsc::channel();
+        tls.0.thread.spawn(async move {
+            started.send(()).unwrap();
+            std::thread::sleep(Duration::from_millis(200));
+        });
+        has_started.recv().unwrap();
+        drop(listener);
+        tls.stop();
+        TcpListener::bind(&address, options).await.unwrap();
+    }
+}

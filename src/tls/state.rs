@@ -2,8 +2,7 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak},
-    thread,
+    sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak, mpsc},
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
@@ -28,7 +27,7 @@ use super::{
     self_signed::RENEWAL_MARGIN,
     settings::{KeyPair, TlsSettings},
     system,
-    thread::HandshakeThread,
+    thread::{HandshakeThread, StoppableThread},
     trust::TrustStore,
     verifier::{CertificateVerifier, PeerCertificate},
 };
@@ -69,6 +68,8 @@ pub struct TlsContext {
     provider: Arc<CryptoProvider>,
     current: RwLock<Arc<ActiveConfig>>,
     files: Mutex<TlsFiles>,
+    /// Thread that reloads the files.
+    watcher: OnceLock<StoppableThread<mpsc::Sender<()>>>,
 }
 
 /// An immutable configuration. Each handshake uses a single one.
@@ -192,13 +193,24 @@ impl Tls {
             provider,
             current: RwLock::new(Arc::new(current)),
             files: Mutex::new(files),
+            watcher: OnceLock::new(),
         });
         let weak = Arc::downgrade(&context);
-        thread::Builder::new()
-            .name("tls-files".to_owned())
-            .spawn(move || watch_files(&weak))
-            .map_err(spawn_error)?;
+        let (running, ended) = mpsc::channel();
+        let watch = move || watch_files(&weak, &ended);
+        let watcher = StoppableThread::spawn("tls-files", running, watch).map_err(spawn_error)?;
+        context.watcher.get_or_init(|| watcher);
         Ok(Self(context))
+    }
+
+    /// Ends the threads of all clones and waits for them. Listeners that have started accepting are
+    /// closed when this returns, and further handshakes fail.
+    #[doc(hidden)]
+    pub fn stop(&self) {
+        self.0.thread.stop();
+        if let Some(watcher) = self.0.watcher.get() {
+            watcher.stop();
+        }
     }
 
     /// Returns true if incoming connections can use TLS.
@@ -416,10 +428,9 @@ impl ActiveConfig {
     }
 }
 
-/// Checks the files regularly until the [`TlsContext`] state is dropped.
-fn watch_files(context: &Weak<TlsContext>) {
-    loop {
-        thread::sleep(RELOAD_INTERVAL);
+/// Checks the files regularly until the [`TlsContext`] state is stopped or dropped.
+fn watch_files(context: &Weak<TlsContext>, ended: &mpsc::Receiver<()>) {
+    while ended.recv_timeout(RELOAD_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
         match context.upgrade() {
             Some(context) => context.reload(),
             None => return,

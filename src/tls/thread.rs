@@ -1,6 +1,11 @@
 //! The thread for TLS handshakes.
 
-use std::{io, thread, time::Duration};
+use std::{
+    io,
+    sync::Mutex,
+    thread::{self, JoinHandle},
+    time::Duration,
+};
 
 use tokio::{
     runtime::{Builder, Handle},
@@ -15,7 +20,29 @@ const LOOKUP_THREADS_MAX: usize = 16;
 #[derive(Debug)]
 pub struct HandshakeThread {
     runtime: Handle,
-    _running: oneshot::Sender<()>,
+    thread: StoppableThread<oneshot::Sender<()>>,
+}
+
+/// A thread that ends when the sender `S` is dropped. Dropping this value does not wait for the
+/// thread, because the thread itself may drop it.
+#[derive(Debug)]
+pub struct StoppableThread<S>(Mutex<Option<(S, JoinHandle<()>)>>);
+
+impl<S> StoppableThread<S> {
+    pub fn spawn(name: &str, running: S, run: impl FnOnce() + Send + 'static) -> io::Result<Self> {
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(run)?;
+        Ok(Self(Mutex::new(Some((running, thread)))))
+    }
+
+    /// Ends the thread and waits for it.
+    pub fn stop(&self) {
+        let parts = self.0.lock().expect("the lock is not poisoned").take();
+        if let Some((running, thread)) = parts {
+            drop(running);
+            // The thread has reported a panic itself.
+            let _ = thread.join();
+        }
+    }
 }
 
 impl HandshakeThread {
@@ -28,13 +55,20 @@ impl HandshakeThread {
             .build()?;
         let handle = runtime.handle().clone();
         let (running, ended) = oneshot::channel();
-        thread::Builder::new()
-            .name("tls".to_owned())
-            .spawn(move || runtime.block_on(ended))?;
+        let run = move || {
+            let _ = runtime.block_on(ended);
+            // Drops the tasks with their sockets, without waiting for name lookups.
+            runtime.shutdown_background();
+        };
         Ok(Self {
             runtime: handle,
-            _running: running,
+            thread: StoppableThread::spawn("tls", running, run)?,
         })
+    }
+
+    /// Ends the thread and waits until its sockets are closed.
+    pub fn stop(&self) {
+        self.thread.stop();
     }
 
     /// Starts the first thread for lookups. tokio panics if its pool is empty and the system

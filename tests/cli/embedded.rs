@@ -55,6 +55,27 @@ fn a_program_runs_members_of_its_own() {
     Server::start(&first).unwrap().stop().unwrap();
 }
 
+/// Goal: the TLS ports are free when `stop` returns.
+#[test]
+fn a_member_with_tls_starts_again_at_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let addresses = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+    let config = Config::new(directory.path())
+        .client_url(&format!("https://{}", addresses[0]))
+        .peer_url(&format!("https://{}", addresses[1]))
+        .set("auto-tls", true)
+        .set("peer-auto-tls", true)
+        .set("unsafe-no-fsync", true);
+    for _ in 0..3 {
+        let mut server = Server::start(&config).unwrap();
+        server.wait_ready(TIMEOUT).unwrap();
+        server.stop().unwrap();
+        for address in &addresses {
+            assert!(TcpStream::connect(address).is_err(), "{address}");
+        }
+    }
+}
+
 /// Goal: a finding of the scrub stops the member with an error, and does not end the program.
 #[test]
 fn damage_is_returned_to_the_program() {

@@ -120,6 +120,16 @@ struct Listeners {
     clients: Vec<(ClientListener, Traffic)>,
 }
 
+/// Stops the TLS threads when it is dropped. They own the TLS listeners, and renew certificates in
+/// the data directory.
+struct TlsGuard([Option<Tls>; 2]);
+
+impl Drop for TlsGuard {
+    fn drop(&mut self) {
+        self.0.iter().flatten().for_each(Tls::stop);
+    }
+}
+
 /// Runs the server until the member halts. Returns the reason.
 fn serve(
     config: &ServerConfig,
@@ -130,6 +140,9 @@ fn serve(
 ) -> Result<Fault, Fault> {
     log.info("starting a server", &summary(config));
     let secured = config.security.open(log)?;
+    // The exit of a process ends these threads, also if one hangs in reading a file.
+    let guard = |_| TlsGuard([secured.clients.clone(), secured.peers.clone()]);
+    let _tls = lifecycle.embedder.as_ref().map(guard);
     let sets_source = config.settings.gates.enabled("SetMemberLocalAddr");
     let source = sets_source.then(|| listen::member_address(&config.advertise_peer, log));
     let source = source.flatten();
