@@ -115,6 +115,28 @@ fn errors_are_returned_to_the_program() {
     server.stop().unwrap();
 }
 
+/// Goal: a start that fails late leaves no thread that keeps the audit log open.
+#[test]
+fn a_failed_start_closes_the_audit_log() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = directory.path().canonicalize().unwrap();
+    let config = Config::new(home.join("data"))
+        .client_url(&url())
+        .peer_url(&url())
+        .set("audit-log", home.join("audit").display())
+        .set("backup-url", format!("file://{}/backup", home.display()))
+        .set("backup-key-file", home.join("missing").display());
+    let result = Server::start(&config).and_then(|mut server| server.wait_ready(TIMEOUT));
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains("--backup-key-file"), "{error}");
+    let is_closed = || {
+        let descriptors = std::fs::read_dir("/dev/fd").unwrap().flatten();
+        let mut files = descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok());
+        files.all(|file| !file.starts_with(&home)).then_some(())
+    };
+    wait_for(TIMEOUT, is_closed).expect("all files of the member are closed");
+}
+
 /// Goal: the client of the root package skips an endpoint that is down, reaches the services that
 /// no tool uses, and reports a stopped member as unreachable.
 #[tokio::test]

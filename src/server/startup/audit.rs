@@ -71,9 +71,11 @@ impl AuditWriter {
         let log = log.clone();
         Ok(Self { audit, ended, log })
     }
+}
 
+impl Drop for AuditWriter {
     /// Writes the remaining calls and ends the thread, unless the output blocks.
-    pub fn stop(self) {
+    fn drop(&mut self) {
         self.audit.close();
         if self.ended.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             let message = "the audit log does not accept its last records; stopping without them";

@@ -70,9 +70,7 @@ pub(crate) fn start(
 /// Sends the last traces and writes the last lines of the audit log.
 pub(crate) async fn stop(handle: Handle, audit: Option<AuditWriter>) {
     let stopping = tokio::task::spawn_blocking(move || {
-        if let Some(audit) = audit {
-            audit.stop();
-        }
+        drop(audit);
         if let Some(tracer) = handle.instruments().rpcs().tracer() {
             tracer.stop();
         }
