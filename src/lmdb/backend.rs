@@ -55,6 +55,8 @@ pub(super) struct LmdbState {
     defragmentation: Mutex<Option<Result<StoreCopy, DiskError>>>,
     /// Replaced stores that have not been closed yet.
     replaced: Mutex<Vec<LiveStore>>,
+    /// Directories of closed stores that have not been removed yet.
+    closed: Mutex<Vec<PathBuf>>,
     failed: Mutex<Option<DiskError>>,
     #[cfg(test)]
     pub(super) crash_points: tests::CrashPoints,
@@ -121,6 +123,7 @@ impl Lmdb {
             staged: Mutex::new(None),
             defragmentation: Mutex::new(None),
             replaced: Mutex::default(),
+            closed: Mutex::default(),
             failed: Mutex::new(None),
             #[cfg(test)]
             crash_points: tests::CrashPoints::default(),
@@ -384,7 +387,10 @@ impl Backend for Lmdb {
         self.rewrite_part(bytes_max, self.data_format())
     }
 
+    /// Leaves a store to the next call if the process lacks a resource for its removal, such as a
+    /// descriptor. The live store does not depend on the removal.
     fn remove_replaced(&self) -> Result<(), DiskError> {
+        let layout = &self.shared.layout;
         let has_no_readers = |live: &mut LiveStore| {
             live.store.has_no_snapshots() && Arc::strong_count(&live.store) == 1
         };
@@ -393,15 +399,24 @@ impl Backend for Lmdb {
             .collect();
         for LiveStore { generation, store } in unused {
             self.crash_point("replaced: before the old store is removed")?;
-            let layout = &self.shared.layout;
             let dir = layout.store(generation);
             let store = Arc::into_inner(store).expect("the store has no other reference");
             if store.close() {
                 layout.held.check()?;
-                layout::truncate_gradually(&dir.join(layout::DATA_FILE))?;
+                match layout::truncate_gradually(&dir.join(layout::DATA_FILE)) {
+                    Err(error) if error.is_shortage() => {}
+                    truncated => truncated?,
+                }
             }
             self.crash_point("replaced: before its directory is removed")?;
-            layout.discard(&dir)?;
+            lock(&self.shared.closed).push(dir);
+        }
+        let closed = std::mem::take(&mut *lock(&self.shared.closed));
+        for dir in closed {
+            match layout.discard(&dir) {
+                Err(error) if error.is_shortage() => lock(&self.shared.closed).push(dir),
+                removed => removed?,
+            }
         }
         Ok(())
     }

@@ -227,6 +227,25 @@ fn replaced_stores_are_removed_when_unused() {
     assert_eq!(state(&lmdb), 2);
 }
 
+/// Goal: a removal that the system refuses does not halt the member, and is repeated. Method: a
+/// file in place of the directory causes the same kind of error as a lack of descriptors.
+#[test]
+fn a_refused_removal_is_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let lmdb = Lmdb::open(dir.path()).unwrap();
+    let reader = lmdb.snapshot().unwrap();
+    lmdb.defragment().unwrap();
+    let [old, moved] = ["store-0000000000000001", "moved"].map(|name| dir.path().join(name));
+    fs::rename(&old, &moved).unwrap();
+    fs::write(&old, "").unwrap();
+    drop(reader);
+    lmdb.remove_replaced().unwrap();
+    fs::remove_file(&old).unwrap();
+    fs::rename(&moved, &old).unwrap();
+    lmdb.remove_replaced().unwrap();
+    assert_eq!(names(dir.path()), ["store-0000000000000002"]);
+}
+
 /// Goal: a replaced store that an operator has deleted causes no error, which the scrub would
 /// report as damage.
 #[test]
