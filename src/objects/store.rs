@@ -21,14 +21,16 @@ use crate::{BackupKeys, BackupUrl, age, providers::ProviderClient};
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
 /// Number of unfinished operations, including abandoned ones. Each holds a file in memory.
 const OPERATIONS_MAX: usize = 24;
+/// Time for which a drop waits for abandoned operations on a directory, which cannot be cancelled.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// An object store with the keys of its files.
+/// An object store with the keys of its files. Dropping it ends its thread and waits for it.
 pub struct BackupStore {
     shared: Arc<StoreAccess>,
     runtime: Handle,
     permits: Arc<Semaphore>,
-    /// Ends the thread when it is dropped.
-    _stop: oneshot::Sender<()>,
+    /// The thread, which ends when the sender is dropped.
+    thread: Option<(oneshot::Sender<()>, thread::JoinHandle<()>)>,
 }
 
 struct StoreAccess {
@@ -50,14 +52,14 @@ impl BackupStore {
             .thread_keep_alive(Duration::MAX)
             .enable_all()
             .build();
-        let (runtime, (_stop, stopped)) = (runtime.map_err(failed)?, oneshot::channel());
+        let (runtime, (stop, stopped)) = (runtime.map_err(failed)?, oneshot::channel());
         let handle = runtime.handle().clone();
         let run = move || {
             let _ = runtime.block_on(stopped);
-            runtime.shutdown_background();
+            runtime.shutdown_timeout(CLOSE_TIME_MAX);
         };
         let thread = thread::Builder::new().name("objects".to_owned());
-        thread.spawn(run).map_err(failed)?;
+        let thread = thread.spawn(run).map_err(failed)?;
         // If the limit is already reached, this thread fails with an error instead.
         let _ = thread::Builder::new().spawn(|| ()).map_err(failed)?.join();
         drop(handle.spawn_blocking(|| ()));
@@ -66,7 +68,7 @@ impl BackupStore {
             shared: Arc::new(StoreAccess { url, keys, client }),
             runtime: handle,
             permits: Arc::new(Semaphore::new(OPERATIONS_MAX)),
-            _stop,
+            thread: Some((stop, thread)),
         })
     }
 
@@ -87,6 +89,16 @@ impl BackupStore {
                 "{} has not completed a request",
                 self.shared.url
             ))),
+        }
+    }
+}
+
+impl Drop for BackupStore {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.thread.take() {
+            drop(stop);
+            // The thread has reported a panic itself.
+            let _ = thread.join();
         }
     }
 }
@@ -223,5 +235,28 @@ impl ObjectStore for BackupStore {
     async fn delete(&self, names: &[String]) -> Result<(), BackupError> {
         self.run(Arc::clone(&self.shared).delete(names.to_vec()))
             .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    /// Goal: a member that has stopped no longer writes to the directory of its backup.
+    #[test]
+    fn a_drop_waits_for_abandoned_operations() {
+        let url: BackupUrl = "file:///var/backups".parse().unwrap();
+        let store = BackupStore::open(&url, None).unwrap();
+        let (progress, steps) = channel();
+        drop(store.runtime.spawn_blocking(move || {
+            progress.send("started").unwrap();
+            thread::sleep(Duration::from_millis(50));
+            progress.send("written").unwrap();
+        }));
+        assert_eq!(steps.recv(), Ok("started"));
+        drop(store);
+        assert_eq!(steps.try_recv(), Ok("written"));
     }
 }
