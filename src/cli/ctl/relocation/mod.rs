@@ -43,7 +43,8 @@ use crate::{failure::Failure, progress};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without changes before the clusters are compared.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
-/// Timeout of the cutover. It is reverted then, because the old cluster rejects writes meanwhile.
+/// Timeout of the cutover, without the time for the hashes. It is reverted then, because the old
+/// cluster rejects writes meanwhile.
 const CUTOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const CUTOVER_COMMAND: &str = "cut";
 
@@ -69,6 +70,12 @@ pub struct Move {
     yes: bool,
     #[command(flatten)]
     destination_flags: DestinationFlags,
+}
+
+/// Returns the timeout of a cutover. Hashing takes longer the larger the store is, so the timeout
+/// grows with the duration of the first comparison.
+fn cutover_timeout(comparison_time: Duration) -> Duration {
+    CUTOVER_TIMEOUT + 3 * comparison_time
 }
 
 async fn revision(client: &Client) -> Result<i64, Failure> {
@@ -111,11 +118,13 @@ impl Move {
                 }
             }
         };
+        let started_at = Instant::now();
         let start_revision = clusters.check_start().await?;
+        let limit = cutover_timeout(started_at.elapsed());
         print_line(&format!(
             "the new cluster has all data up to revision {start_revision}; following"
         ))?;
-        self.follow(&clusters, start_revision).await
+        self.follow(&clusters, start_revision, limit).await
     }
 
     /// Returns a client of the new cluster, or `None` if that does not respond.
@@ -130,7 +139,12 @@ impl Move {
         }
     }
 
-    async fn follow(&self, clusters: &ClusterPair, start_revision: i64) -> Result<(), Failure> {
+    async fn follow(
+        &self,
+        clusters: &ClusterPair,
+        start_revision: i64,
+        cutover_limit: Duration,
+    ) -> Result<(), Failure> {
         let initial_auth = auth_state(&clusters.from).await?;
         if auth_state(&clusters.to).await? != initial_auth {
             return Err(Failure::error(AUTH_CHANGED_TEXT));
@@ -158,9 +172,12 @@ impl Move {
                 () = termination_signal() => Err(Failure::interrupted("interrupted")),
             }
         };
-        let cutover = tokio::time::timeout(CUTOVER_TIMEOUT, cutover).await;
-        let cutover =
-            cutover.unwrap_or_else(|_| Err(Failure::error("the last writes did not arrive")));
+        let cutover = tokio::time::timeout(cutover_limit, cutover).await;
+        let cutover = cutover.unwrap_or_else(|_| {
+            let seconds = cutover_limit.as_secs();
+            let text = format!("the last writes or the hashes did not arrive in {seconds} s");
+            Err(Failure::error(text))
+        });
         let completion = async {
             let last = cutover?;
             replay.into_leases().reconcile().await?;
@@ -278,5 +295,17 @@ async fn wait_until_equal(
             return clusters.compare(last).await.map(|()| last);
         }
         last = now;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Goal: clusters whose hashes take minutes can be cut over, also after they have grown.
+    #[test]
+    fn a_cutover_has_time_for_the_hashes() {
+        let comparison_time = Duration::from_secs(160);
+        assert!(cutover_timeout(comparison_time) > 2 * comparison_time);
     }
 }
