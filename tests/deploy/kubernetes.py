@@ -35,6 +35,8 @@ def kubeadm_runs(bench, folder):
     stacked = list(yaml.safe_load_all((ROOT / "deploy/kubeadm/stacked.yaml").read_text()))
     local = stacked[1]["etcd"]["local"]
     main = pod["spec"]["containers"][0]
+    startup = main["startupProbe"] | patch["spec"]["containers"][0]["startupProbe"]
+    assert startup["failureThreshold"] * startup["periodSeconds"] >= 24 * 3600, "a refill may take hours"
     assert main["image"] == f"{local['imageRepository']}/etcd:{local['imageTag']}", main["image"]
     address = pod["metadata"]["annotations"]["kubeadm.kubernetes.io/etcd.advertise-client-urls"]
     address = re.search(r"//([\d.]+):", address)[1]

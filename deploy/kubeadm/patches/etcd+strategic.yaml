@@ -6,13 +6,17 @@ spec:
   securityContext:
     runAsUser: 0
     runAsGroup: 0
-  # For a continuous backup, enable these lines on every control plane node. The pod can read
-  # /etc/kubernetes/pki/etcd, so put the key of `fatedutl backup key` and the credentials there.
-  # containers:
-  #   - name: etcd
-  #     env:
-  #       - {name: ETCD_BACKUP_URL, value: "s3://bucket/path?region=eu-west-1"}
-  #       - {name: ETCD_BACKUP_INTERVAL, value: 1h}
-  #       - {name: ETCD_BACKUP_RETENTION, value: 72h}
-  #       - {name: ETCD_BACKUP_KEY_FILE, value: /etc/kubernetes/pki/etcd/backup.key}
-  #       - {name: AWS_SHARED_CREDENTIALS_FILE, value: /etc/kubernetes/pki/etcd/backup-credentials}
+  containers:
+    - name: etcd
+      # Allows a day. kubeadm's four minutes would interrupt the verification of a large store or
+      # the transfer of a snapshot, and both begin again after a restart.
+      startupProbe:
+        failureThreshold: 8640
+      # For a continuous backup, enable these lines on every control plane node. The pod can read
+      # /etc/kubernetes/pki/etcd, so put the key of `fatedutl backup key` and the credentials there.
+      # env:
+      #   - {name: ETCD_BACKUP_URL, value: "s3://bucket/path?region=eu-west-1"}
+      #   - {name: ETCD_BACKUP_INTERVAL, value: 1h}
+      #   - {name: ETCD_BACKUP_RETENTION, value: 72h}
+      #   - {name: ETCD_BACKUP_KEY_FILE, value: /etc/kubernetes/pki/etcd/backup.key}
+      #   - {name: AWS_SHARED_CREDENTIALS_FILE, value: /etc/kubernetes/pki/etcd/backup-credentials}

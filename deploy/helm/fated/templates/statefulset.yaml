@@ -156,11 +156,11 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # Gives a new member time to receive a snapshot.
+          # Allows a day. A start reads the whole store, and a restart would repeat that.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
-            failureThreshold: 60
+            failureThreshold: 17280
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 10
