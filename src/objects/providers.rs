@@ -12,12 +12,20 @@ use object_store::{
     local::LocalFileSystem,
 };
 
-use crate::url::{BackupUrl, Provider, is_endpoint, is_name};
+use crate::{
+    store::OPERATION_TIME_MAX,
+    url::{BackupUrl, Provider, is_endpoint, is_name},
+};
 
 /// Limits of the repetitions of one request after a lost connection, throttling or a server error.
 /// The pauses between them grow and are random.
 const RETRIES_MAX: usize = 5;
 const RETRY_TIME_MAX: Duration = Duration::from_secs(45);
+/// Time without response data after which a request fails. It includes the upload of the request.
+const SILENCE_TIME_MAX: Duration = Duration::from_secs(30);
+/// Size above which an upload may take longer than `SILENCE_TIME_MAX`. Only a file with an entry
+/// above the default limit of requests exceeds it.
+const SMALL_FILE_BYTES_MAX: usize = 6 << 20;
 /// Variables that select credentials for S3 and take precedence over the file of credentials.
 const AWS_CREDENTIAL_VARIABLES: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE"];
 /// Length from which a value is searched for in errors. Shorter ones occur by chance.
@@ -26,6 +34,8 @@ const SECRET_CHARS_MIN: usize = 6;
 /// The client of an object store.
 pub(crate) struct ProviderClient {
     pub store: Arc<dyn ObjectStore>,
+    /// Client without a limit of silence, because the library ignores the progress of an upload.
+    large_uploads: Arc<dyn ObjectStore>,
     pub secrets: Secrets,
 }
 
@@ -33,29 +43,61 @@ impl ProviderClient {
     /// Creates a client. Sends no request.
     pub fn new(url: &BackupUrl) -> Result<Self, String> {
         let mut secrets = Secrets::from_environment();
+        let store = Self::build(url, SILENCE_TIME_MAX, &mut secrets)?;
+        let large_uploads = Self::build(url, OPERATION_TIME_MAX, &mut secrets)?;
+        Ok(Self {
+            store,
+            large_uploads,
+            secrets,
+        })
+    }
+
+    /// Returns the client for the upload of a file of this size.
+    pub fn for_upload(&self, bytes: usize) -> &Arc<dyn ObjectStore> {
+        match bytes > SMALL_FILE_BYTES_MAX {
+            true => &self.large_uploads,
+            false => &self.store,
+        }
+    }
+
+    fn build(
+        url: &BackupUrl,
+        silence: Duration,
+        secrets: &mut Secrets,
+    ) -> Result<Arc<dyn ObjectStore>, String> {
         let retry = RetryConfig {
             max_retries: RETRIES_MAX,
             retry_timeout: RETRY_TIME_MAX,
             ..RetryConfig::default()
         };
-        let store = match url.provider {
-            Provider::Directory => {
-                let store = LocalFileSystem::new().with_fsync(true);
-                Ok(Arc::new(store.with_automatic_cleanup(true)) as Arc<dyn ObjectStore>)
-            }
-            Provider::S3 => {
-                (s3(url, &mut secrets)?.with_retry(retry).build()).map(|store| Arc::new(store) as _)
-            }
-            Provider::Google => {
-                (google(url)?.with_retry(retry).build()).map(|store| Arc::new(store) as _)
-            }
-            Provider::Azure => {
-                (azure(url)?.with_retry(retry).build()).map(|store| Arc::new(store) as _)
-            }
-        };
-        let store = store.map_err(|error| secrets.describe(&error))?;
-        Ok(Self { store, secrets })
+        let store =
+            match url.provider {
+                Provider::Directory => {
+                    let store = LocalFileSystem::new().with_fsync(true);
+                    Ok(Arc::new(store.with_automatic_cleanup(true)) as Arc<dyn ObjectStore>)
+                }
+                Provider::S3 => (s3(url, silence, secrets)?.with_retry(retry).build())
+                    .map(|store| Arc::new(store) as _),
+                Provider::Google => (google(url, silence)?.with_retry(retry).build())
+                    .map(|store| Arc::new(store) as _),
+                Provider::Azure => (azure(url, silence)?.with_retry(retry).build())
+                    .map(|store| Arc::new(store) as _),
+            };
+        store.map_err(|error| secrets.describe(&error))
     }
+}
+
+/// Returns the timeouts of a client, unless a variable with `prefix` sets one. The library's
+/// default of 30 s for a whole request would end transfers that make progress on a slow link.
+fn timeouts(prefix: &str, silence: Duration) -> impl Iterator<Item = (ClientConfigKey, String)> {
+    let is_set = |name| env::var_os(format!("{prefix}_{name}")).is_some();
+    let has_variable = is_set("TIMEOUT") || is_set("READ_TIMEOUT");
+    let limits = [
+        (ClientConfigKey::Timeout, OPERATION_TIME_MAX),
+        (ClientConfigKey::ReadTimeout, silence),
+    ];
+    let limits = limits.into_iter().filter(move |_| !has_variable);
+    limits.map(|(key, limit)| (key, format!("{}s", limit.as_secs())))
 }
 
 /// Returns true if a value has the form that its setting requires.
@@ -91,11 +133,18 @@ fn is_plain(endpoint: Option<String>) -> bool {
     endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"))
 }
 
-fn s3(url: &BackupUrl, secrets: &mut Secrets) -> Result<AmazonS3Builder, String> {
+fn s3(
+    url: &BackupUrl,
+    silence: Duration,
+    secrets: &mut Secrets,
+) -> Result<AmazonS3Builder, String> {
     use AmazonS3ConfigKey::{
         AccessKeyId, Client, Endpoint, Region, S3Endpoint, SecretAccessKey, Token,
     };
     let mut builder = AmazonS3Builder::from_env().with_bucket_name(&url.bucket);
+    for (key, value) in timeouts("AWS", silence) {
+        builder = builder.with_config(Client(key), value);
+    }
     if AWS_CREDENTIAL_VARIABLES
         .iter()
         .all(|name| env::var_os(name).is_none())
@@ -171,9 +220,12 @@ fn section(text: &str, name: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-fn google(url: &BackupUrl) -> Result<GoogleCloudStorageBuilder, String> {
+fn google(url: &BackupUrl, silence: Duration) -> Result<GoogleCloudStorageBuilder, String> {
     use GoogleConfigKey::{BaseUrl, BearerToken, Client};
     let mut builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(&url.bucket);
+    for (key, value) in timeouts("GOOGLE", silence) {
+        builder = builder.with_config(Client(key), value);
+    }
     if let Some(endpoint) = url.option("endpoint") {
         builder = builder.with_config(BaseUrl, endpoint);
     }
@@ -187,9 +239,12 @@ fn google(url: &BackupUrl) -> Result<GoogleCloudStorageBuilder, String> {
     Ok(builder)
 }
 
-fn azure(url: &BackupUrl) -> Result<MicrosoftAzureBuilder, String> {
+fn azure(url: &BackupUrl, silence: Duration) -> Result<MicrosoftAzureBuilder, String> {
     use AzureConfigKey::{AccessKey, AccountName, Client, ClientSecret, Endpoint, SasKey, Token};
     let mut builder = MicrosoftAzureBuilder::from_env().with_container_name(&url.bucket);
+    for (key, value) in timeouts("AZURE", silence) {
+        builder = builder.with_config(Client(key), value);
+    }
     // Azure's own tools use these names.
     for (name, key) in [
         ("AZURE_STORAGE_ACCOUNT", AccountName),
@@ -305,6 +360,19 @@ mod tests {
         );
         let expected = "GET https://h/b in eu-west-1 with ***: Denied: No.";
         assert_eq!(secrets.describe(&error), expected);
+    }
+
+    /// Goal: only silence ends a download early, and a large upload has a client of its own.
+    #[test]
+    fn slow_transfers_have_the_time_of_an_operation() {
+        let url: BackupUrl = "gs://bucket/path".parse().unwrap();
+        let builder = google(&url, SILENCE_TIME_MAX).unwrap();
+        let limit = |key| builder.get_config_value(&GoogleConfigKey::Client(key));
+        assert_eq!(limit(ClientConfigKey::Timeout).unwrap(), "600s");
+        assert_eq!(limit(ClientConfigKey::ReadTimeout).unwrap(), "30s");
+        let client = ProviderClient::new(&"file:///backup".parse().unwrap()).unwrap();
+        assert!(Arc::ptr_eq(client.for_upload(4 << 20), &client.store));
+        assert!(!Arc::ptr_eq(client.for_upload(63 << 20), &client.store));
     }
 
     #[test]

@@ -16,9 +16,9 @@ use tokio::{
 
 use crate::{BackupKeys, BackupUrl, age, providers::ProviderClient};
 
-/// Time after which an operation counts as failed. The clients of the providers have shorter limits
-/// for each request, but a directory on a network file system has none.
-const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
+/// Time after which an operation counts as failed. It suffices for the largest file at 0.2 MB/s.
+/// Most requests to a provider fail sooner if it is silent, but a network file system has no limit.
+pub(crate) const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
 /// Number of unfinished operations, including abandoned ones. Each holds a file in memory.
 const OPERATIONS_MAX: usize = 24;
 /// Time for which a drop waits for abandoned operations on a directory, which cannot be cancelled.
@@ -142,12 +142,8 @@ impl StoreAccess {
             None => content,
         };
         let (path, mode) = (self.path(&name)?, PutMode::Create.into());
-        match self
-            .client
-            .store
-            .put_opts(&path, content.into(), mode)
-            .await
-        {
+        let store = self.client.for_upload(content.len());
+        match store.put_opts(&path, content.into(), mode).await {
             Ok(_) => Ok(true),
             Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
             Err(error) => Err(self.error("write to", &error)),
