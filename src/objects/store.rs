@@ -60,7 +60,7 @@ impl BackupStore {
         };
         let thread = thread::Builder::new().name("objects".to_owned());
         let thread = thread.spawn(run).map_err(failed)?;
-        // If the limit is already reached, this thread fails with an error instead.
+        // At the limit of threads, this probe returns an error before tokio can panic.
         let _ = thread::Builder::new().spawn(|| ()).map_err(failed)?.join();
         drop(handle.spawn_blocking(|| ()));
         let url = url.clone();

@@ -13,7 +13,7 @@ use tokio::{
     task::JoinSet,
 };
 
-/// Number of threads for the name lookups of peers. They never end, and further lookups wait.
+/// Maximum number of threads for name lookups of peers. Idle ones are kept. Further lookups wait.
 const LOOKUP_THREADS_MAX: usize = 16;
 
 /// Handle to the TLS thread, which ends when the handle is dropped.
@@ -74,7 +74,7 @@ impl HandshakeThread {
     /// Starts the first thread for lookups. tokio panics if its pool is empty and the system
     /// refuses a thread.
     pub fn start_lookups(&self) -> io::Result<()> {
-        // If the limit is already reached, this thread fails with an error instead.
+        // At the limit of threads, this probe returns an error before tokio can panic.
         let _ = thread::Builder::new().spawn(|| ())?.join();
         drop(self.runtime.spawn_blocking(|| ()));
         Ok(())

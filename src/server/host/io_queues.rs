@@ -69,8 +69,8 @@ struct ReadWorkers {
     threads: Vec<IoThread>,
 }
 
-/// The thread of a queue. Dropping it waits for the thread, unless that is detached. Its field
-/// must therefore follow the one of the channel, whose drop ends the thread.
+/// Joins the thread of a queue when dropped, unless the thread was detached. A struct must declare
+/// it after the channel, because only the drop of the channel ends the thread.
 #[derive(Debug)]
 struct IoThread(Option<thread::JoinHandle<()>>);
 

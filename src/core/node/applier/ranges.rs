@@ -494,8 +494,8 @@ impl<B: Backend> Applier<B> {
             // The part is empty, and so complete, if the range has no keys.
             task.collect_parts();
         }
-        // A page gets the size that a step would read. Divided, it would wait for a worker several
-        // times, and meanwhile its records would count towards `PAGE_TASKS_BYTES_MAX`.
+        // One operation reads as much of a page as a step would. With several, each would wait for
+        // a worker while the records of the earlier ones count towards `PAGE_TASKS_BYTES_MAX`.
         let bytes_max = match task.is_unread_page() {
             true => self.ranges.first.bytes_max.max(self.ranges.part.bytes_max),
             false => self.ranges.part.bytes_max,
