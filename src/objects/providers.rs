@@ -87,17 +87,27 @@ impl ProviderClient {
     }
 }
 
-/// Returns the timeouts of a client, unless a variable with `prefix` sets one. The library's
-/// default of 30 s for a whole request would end transfers that make progress on a slow link.
-fn timeouts(prefix: &str, silence: Duration) -> impl Iterator<Item = (ClientConfigKey, String)> {
-    let is_set = |name| env::var_os(format!("{prefix}_{name}")).is_some();
-    let has_variable = is_set("TIMEOUT") || is_set("READ_TIMEOUT");
-    let limits = [
-        (ClientConfigKey::Timeout, OPERATION_TIME_MAX),
-        (ClientConfigKey::ReadTimeout, silence),
-    ];
-    let limits = limits.into_iter().filter(move |_| !has_variable);
-    limits.map(|(key, limit)| (key, format!("{}s", limit.as_secs())))
+/// Returns the timeouts of a client that no variable with `prefix` replaces.
+fn timeouts(prefix: &str, silence: Duration) -> Vec<(ClientConfigKey, String)> {
+    let is_set = |name: &str| env::var_os(format!("{prefix}_{name}")).is_some();
+    unset_timeouts(is_set, silence)
+}
+
+/// Returns the timeouts whose variables are not set. `TIMEOUT` replaces both. The library's default
+/// of 30 s for a whole request would end transfers that make progress on a slow link.
+fn unset_timeouts(
+    is_set: impl Fn(&str) -> bool,
+    silence: Duration,
+) -> Vec<(ClientConfigKey, String)> {
+    let text = |limit: Duration| format!("{}s", limit.as_secs());
+    let mut limits = Vec::new();
+    if !is_set("TIMEOUT") {
+        limits.push((ClientConfigKey::Timeout, text(OPERATION_TIME_MAX)));
+        if !is_set("READ_TIMEOUT") {
+            limits.push((ClientConfigKey::ReadTimeout, text(silence)));
+        }
+    }
+    limits
 }
 
 /// Returns true if a value has the form that its setting requires.
@@ -373,6 +383,14 @@ mod tests {
         let client = ProviderClient::new(&"file:///backup".parse().unwrap()).unwrap();
         assert!(Arc::ptr_eq(client.for_upload(4 << 20), &client.store));
         assert!(!Arc::ptr_eq(client.for_upload(63 << 20), &client.store));
+    }
+
+    /// Goal: a variable for the limit of silence does not restore the library's 30 s per request.
+    #[test]
+    fn a_read_timeout_keeps_the_time_of_an_operation() {
+        let limits = unset_timeouts(|name| name == "READ_TIMEOUT", SILENCE_TIME_MAX);
+        assert_eq!(limits, [(ClientConfigKey::Timeout, "600s".to_owned())]);
+        assert!(unset_timeouts(|name| name == "TIMEOUT", SILENCE_TIME_MAX).is_empty());
     }
 
     #[test]
