@@ -74,9 +74,6 @@ impl RotatingFile {
     }
 
     fn with_size(path: PathBuf, rotation: Rotation, bytes_max: u64) -> io::Result<Self> {
-        if let Some(directory) = path.parent() {
-            fs::create_dir_all(directory)?;
-        }
         let file = open_append(&path, FILE_MODE)?;
         let bytes = file.metadata()?.len();
         Ok(Self {
@@ -92,7 +89,7 @@ impl RotatingFile {
     fn rotate_file(&mut self) -> io::Result<()> {
         let backup_path = self.unused_backup_path();
         let mode = self.file.metadata()?.permissions().mode();
-        // A file that was deleted is created again.
+        // A file or directory that was deleted is created again.
         match fs::rename(&self.path, backup_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
@@ -164,6 +161,9 @@ impl Write for RotatingFile {
 }
 
 fn open_append(path: &Path, mode: u32) -> io::Result<File> {
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory)?;
+    }
     OpenOptions::new()
         .create(true)
         .append(true)
@@ -203,13 +203,19 @@ fn clean_up(path: &Path, rotation: Rotation) -> io::Result<()> {
     };
     let age_max = TimeDelta::from_std(Duration::from_secs(86_400) * rotation.days_max)
         .unwrap_or(TimeDelta::MAX);
-    for (rank, file) in old.iter().enumerate() {
+    // The oldest files go first, because a compression may need their space.
+    for (rank, file) in old.iter().enumerate().rev() {
         let too_many = rotation.files_max > 0 && rank >= rotation.files_max;
         let too_old = rotation.days_max > 0 && now.signed_duration_since(file.at) > age_max;
+        // An error affects only this file, which the next rotation handles again.
         if too_many || too_old {
-            fs::remove_file(&file.path)?;
+            let _ = fs::remove_file(&file.path);
         } else if rotation.compress && !file.compressed {
-            compress(&file.path)?;
+            let temporary = compressed(&file.path).with_extension("gz-unfinished");
+            if compress(&file.path, &temporary).is_err() {
+                // It may fill the disk. The log could then not grow to its next rotation.
+                let _ = fs::remove_file(temporary);
+            }
         }
     }
     Ok(())
@@ -249,9 +255,7 @@ fn rotated_files(path: &Path) -> io::Result<Vec<RotatedFile>> {
 
 /// Compresses a file. The compressed file is renamed to its final name when it is complete, and
 /// then the original is removed.
-fn compress(path: &Path) -> io::Result<()> {
-    let target = compressed(path);
-    let temporary = target.with_extension("gz-unfinished");
+fn compress(path: &Path, temporary: &Path) -> io::Result<()> {
     let mode = fs::metadata(path)?.permissions().mode();
     let mut options = OpenOptions::new();
     let output = options
@@ -259,11 +263,11 @@ fn compress(path: &Path) -> io::Result<()> {
         .write(true)
         .truncate(true)
         .mode(mode)
-        .open(&temporary)?;
+        .open(temporary)?;
     let mut encoder = GzEncoder::new(output, Compression::default());
     io::copy(&mut File::open(path)?, &mut encoder)?;
     encoder.finish()?.sync_all()?;
-    fs::rename(&temporary, &target)?;
+    fs::rename(temporary, compressed(path))?;
     fs::remove_file(path)
 }
 
@@ -305,7 +309,7 @@ mod tests {
     fn a_deleted_file_is_created_at_the_next_rotation() {
         let home = tempfile::tempdir().unwrap();
         let mut file = written(home.path(), KEEP_ALL, 5);
-        fs::remove_file(home.path().join("x.log")).unwrap();
+        fs::remove_dir_all(home.path()).unwrap();
         file.write_all(b"next\n").unwrap();
         assert_eq!(fs::read(home.path().join("x.log")).unwrap(), b"next\n");
     }
@@ -373,6 +377,23 @@ mod tests {
         let expected: String = (20..25).map(|line| format!("{line:019}\n")).collect();
         assert_eq!(text, expected);
         assert!(stranger.exists());
+    }
+
+    /// Goal: a failed compression leaves no partial file, and does not keep older files.
+    /// Method: the newest full file is a directory, which cannot be read.
+    #[test]
+    fn a_failed_compression_does_not_stop_the_removal() {
+        let dir = tempfile::tempdir().unwrap();
+        let newest = "x-2002-01-01T00-00-00.000.log";
+        fs::create_dir(dir.path().join(newest)).unwrap();
+        fs::write(dir.path().join("x-2001-01-01T00-00-00.000.log.gz"), "").unwrap();
+        let rotation = Rotation {
+            files_max: 1,
+            compress: true,
+            ..KEEP_ALL
+        };
+        clean_up(&dir.path().join("x.log"), rotation).unwrap();
+        assert_eq!(names(dir.path()), BTreeSet::from([newest.to_owned()]));
     }
 
     #[test]
