@@ -1,7 +1,8 @@
 //! Loads certificates, keys and revocation lists from the content of files.
 
-use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc};
 
+use rustix::io::Errno;
 use rustls::{
     pki_types::{CertificateDer, CertificateRevocationListDer},
     sign::CertifiedKey,
@@ -57,6 +58,17 @@ impl FileContent {
             false => Ok(LoadResult { value, ignored }),
         }
     }
+}
+
+/// Returns `None` for a file that is missing or unreadable. Fails only for a lack of descriptors or
+/// memory, which is no property of the file.
+pub fn skip_unreadable<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result
+        .map(Some)
+        .or_else(|error| match Errno::from_io_error(&error) {
+            Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM) => Err(error),
+            Some(_) | None => Ok(None),
+        })
 }
 
 /// Loads a certificate chain and its private key.

@@ -18,9 +18,8 @@ use x509_parser::certificate::X509Certificate;
 
 use super::{
     certificate::parse,
-    files::certified_key,
+    files::{FileContent, certified_key, skip_unreadable},
     generate::{DAY, certificate_error, names, params},
-    reload::Reloadable,
     settings::KeyPair as Files,
 };
 
@@ -53,8 +52,15 @@ impl SelfSignedCertificate {
     /// Returns the expiry time of a new certificate, or `None` if the existing one was kept.
     pub fn renew(&self) -> Result<Option<SystemTime>, String> {
         let files = self.files();
-        let existing = Reloadable::open(vec![files.certificate, files.key], certified_key);
-        // A damaged certificate is replaced.
+        let read = |path: PathBuf| match skip_unreadable(fs::read(&path)) {
+            Ok(bytes) => Ok(FileContent {
+                path,
+                bytes: bytes.unwrap_or_default(),
+            }),
+            Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+        };
+        let existing = certified_key(&[read(files.certificate)?, read(files.key)?]);
+        // A missing or damaged certificate is replaced.
         let not_after = existing.ok().and_then(|existing| {
             let leaf = parse(existing.value.cert.first()?).ok()?;
             Some(validity(&leaf)[1])

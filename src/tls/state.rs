@@ -81,8 +81,8 @@ pub struct ActiveConfig {
     client_key: Option<Arc<CertifiedKey>>,
     trust: Option<Arc<TrustStore>>,
     /// Configuration for outgoing connections. Created on first use, because it may have to load
-    /// the CAs of the system.
-    client: OnceLock<Result<Arc<ClientConfig>, String>>,
+    /// the CAs of the system. A failure is not stored, because its cause may end.
+    client: OnceLock<Arc<ClientConfig>>,
 }
 
 #[derive(Debug)]
@@ -93,6 +93,8 @@ struct TlsFiles {
     revoked: Option<Reloadable<Arc<RevokedSerials>>>,
     /// Time of the last warnings that certificates expire.
     last_warning: Option<Instant>,
+    /// Whether a changed file was loaded that the current configuration lacks.
+    is_changed: bool,
 }
 
 impl TlsFiles {
@@ -115,6 +117,7 @@ impl TlsFiles {
                 .map(|path| Reloadable::open(vec![path], revoked))
                 .transpose()?,
             last_warning: None,
+            is_changed: false,
         })
     }
 
@@ -127,8 +130,8 @@ impl TlsFiles {
         pairs.chain(trusted).chain(revoked)
     }
 
-    /// Checks all files. Returns true if a changed file was loaded.
-    fn reload(&mut self, report: &TlsLog) -> bool {
+    /// Checks all files, and loads those that have changed.
+    fn reload(&mut self, report: &TlsLog) {
         let outcomes = [
             ("certificate", self.server.as_mut().map(Reloadable::reload)),
             (
@@ -141,12 +144,11 @@ impl TlsFiles {
                 self.revoked.as_mut().map(Reloadable::reload),
             ),
         ];
-        let mut changed = false;
         for (file_kind, outcome) in outcomes {
             match outcome {
                 None | Some(ReloadOutcome::Unchanged) => {}
                 Some(ReloadOutcome::Reloaded) => {
-                    changed = true;
+                    self.is_changed = true;
                     self.last_warning = None;
                     report.info("reloaded a changed TLS file", &[("what", json!(file_kind))]);
                 }
@@ -157,7 +159,6 @@ impl TlsFiles {
                 }
             }
         }
-        changed
     }
 }
 
@@ -229,10 +230,11 @@ impl TlsContext {
     /// Returns the current configuration for outgoing connections.
     pub fn client(&self) -> Result<Arc<ClientConfig>, String> {
         let current = self.current();
-        let result = current
-            .client
-            .get_or_init(|| current.client_config(&self.settings, &self.provider));
-        result.clone()
+        if let Some(config) = current.client.get() {
+            return Ok(Arc::clone(config));
+        }
+        let config = current.client_config(&self.settings, &self.provider)?;
+        Ok(Arc::clone(current.client.get_or_init(|| config)))
     }
 
     /// Loads changed files, and closes connections with revoked or expired certificates.
@@ -242,7 +244,7 @@ impl TlsContext {
             let fields = [("error", json!(reason))];
             self.report.warn("cannot renew the certificate", &fields);
         }
-        let changed = files.reload(&self.report);
+        files.reload(&self.report);
         self.warn_about_expiry(&mut files);
         // Links between members stay open, so that an overdue renewal does not stop the cluster.
         if self.party == TrafficKind::Clients && self.settings.can_serve() {
@@ -250,11 +252,12 @@ impl TlsContext {
             let message = "closed a connection whose certificate has expired";
             self.close_connections(message, |peer| peer.not_after < now);
         }
-        if !changed {
+        if !files.is_changed {
             return;
         }
         match ActiveConfig::new(self.party, &self.settings, &files, &self.provider) {
             Ok(current) => {
+                files.is_changed = false;
                 let revoked = Arc::clone(&current.revoked);
                 let mut slot = self.current.write().unwrap_or_else(PoisonError::into_inner);
                 *slot = Arc::new(current);
@@ -328,7 +331,7 @@ impl ActiveConfig {
         let trust = match &files.trusted {
             Some(trusted) => Some(TrustStore::new(&trusted.value, algorithms)),
             None if settings.client_cert_auth && server_key.is_some() => {
-                Some(TrustStore::new(&system::authorities(), algorithms))
+                Some(TrustStore::new(&system::authorities()?, algorithms))
             }
             None => None,
         };
@@ -386,7 +389,7 @@ impl ActiveConfig {
             None => {
                 let algorithms = provider.signature_verification_algorithms;
                 Some(Arc::new(TrustStore::new(
-                    &system::authorities(),
+                    &system::authorities()?,
                     algorithms,
                 )))
             }
@@ -460,4 +463,46 @@ fn config_error(error: rustls::Error) -> String {
 #[allow(clippy::needless_pass_by_value, reason = "passed to map_err")]
 fn spawn_error(error: io::Error) -> String {
     format!("cannot start the TLS thread: {error}")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{env, process::Command};
+
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+    use super::*;
+    use crate::SelfSignedCertificate;
+
+    /// Goal: a lack of descriptors counts neither as a system without CAs nor as a damaged
+    /// certificate. Method: the test runs again in a child process, which lowers its limit.
+    #[test]
+    fn a_lack_of_descriptors_is_temporary() {
+        if env::var_os("FATED_TEST_CHILD").is_none() {
+            let mut child = Command::new(env::current_exe().unwrap());
+            child.arg("a_lack_of_descriptors_is_temporary");
+            let output = child.env("FATED_TEST_CHILD", "1").output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let made = SelfSignedCertificate {
+            directory: dir.path().to_owned(),
+            hosts: vec!["localhost".to_owned()],
+            years: 1,
+        };
+        made.renew().unwrap();
+        let (party, settings) = (TrafficKind::Members, TlsSettings::default());
+        let log: LogCallback = Arc::new(|_, _, _| {});
+        let tls = Tls::open(party, settings, |_| Ok(Vec::new()), log).unwrap();
+        let (limit, current) = (getrlimit(Resource::Nofile), Some(3));
+        let lowered = Rlimit { current, ..limit };
+        setrlimit(Resource::Nofile, lowered).unwrap();
+        let (config, renewal) = (tls.0.client(), made.renew());
+        setrlimit(Resource::Nofile, limit).unwrap();
+        assert!(config.is_err());
+        assert!(renewal.unwrap_err().starts_with("cannot read"));
+        assert!(tls.0.client().is_ok());
+        assert_eq!(made.renew(), Ok(None));
+    }
 }

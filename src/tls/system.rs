@@ -6,12 +6,13 @@ use std::{
     env,
     ffi::OsStr,
     fs::{self, DirEntry},
+    io,
     path::{Path, PathBuf},
 };
 
 use rustls::pki_types::CertificateDer;
 
-use super::pem::PemFile;
+use super::{files::skip_unreadable, pem::PemFile};
 
 /// Environment variable with a file that replaces [`FILES`], as for OpenSSL and Go.
 const FILE_VARIABLE: &str = "SSL_CERT_FILE";
@@ -30,15 +31,19 @@ const FILES: [&str; 6] = [
 const DIRECTORIES: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 
 /// Returns the CAs of the system. Unreadable files are skipped, because they are not part of the
-/// configuration.
-pub fn authorities() -> Vec<CertificateDer<'static>> {
+/// configuration. Fails for a lack of descriptors or memory.
+pub fn authorities() -> Result<Vec<CertificateDer<'static>>, String> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
     let (file, directories) = (variable(FILE_VARIABLE), variable(DIRECTORIES_VARIABLE));
     collect(file.as_deref(), directories.as_deref())
+        .map_err(|error| format!("cannot read the CAs of the system: {error}"))
 }
 
 /// Reads the given file and directories, or the default ones.
-fn collect(file: Option<&OsStr>, directories: Option<&OsStr>) -> Vec<CertificateDer<'static>> {
+fn collect(
+    file: Option<&OsStr>,
+    directories: Option<&OsStr>,
+) -> io::Result<Vec<CertificateDer<'static>>> {
     let files = match file {
         Some(path) => vec![PathBuf::from(path)],
         None => FILES.map(PathBuf::from).to_vec(),
@@ -47,18 +52,17 @@ fn collect(file: Option<&OsStr>, directories: Option<&OsStr>) -> Vec<Certificate
         Some(paths) => env::split_paths(paths).collect(),
         None => DIRECTORIES.map(PathBuf::from).to_vec(),
     };
-    let all = files.iter().find_map(|path| fs::read(path).ok());
-    let entries = directories
-        .iter()
-        .filter_map(|path| fs::read_dir(path).ok());
-    let entries = entries.flatten().filter_map(Result::ok);
-    let single = entries.filter(|entry| !is_alias(entry));
-    let single = single.filter_map(|entry| fs::read(entry.path()).ok());
+    let read = |path: PathBuf| skip_unreadable(fs::read(path)).transpose();
+    let mut contents = Vec::from_iter(files.into_iter().find_map(read).transpose()?);
+    for directory in directories {
+        let entries = skip_unreadable(fs::read_dir(directory))?;
+        let entries = entries.into_iter().flatten().filter_map(Result::ok);
+        for entry in entries.filter(|entry| !is_alias(entry)) {
+            contents.extend(read(entry.path()).transpose()?);
+        }
+    }
     let certificates = |file: Vec<u8>| PemFile::read(&file).certificates().unwrap_or_default();
-    all.into_iter()
-        .chain(single)
-        .flat_map(certificates)
-        .collect()
+    Ok(contents.into_iter().flat_map(certificates).collect())
 }
 
 /// Returns true for a symbolic link to a file in the same directory. `c_rehash` creates one for
@@ -92,7 +96,9 @@ mod tests {
         }
         let both = env::join_paths([&first, &second]).unwrap();
         let count = |file: &Path, directories: &OsStr| {
-            collect(Some(file.as_os_str()), Some(directories)).len()
+            collect(Some(file.as_os_str()), Some(directories))
+                .unwrap()
+                .len()
         };
         assert_eq!(count(&file, &both), 4);
         assert_eq!(count(&dir.path().join("missing"), first.as_os_str()), 1);
