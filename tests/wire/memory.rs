@@ -21,7 +21,7 @@ use tokio::{
 use super::{
     raw::framed,
     server::{MemberPlan, Server},
-    unread::{frame, range},
+    unread::{call, connect, frame, next, range},
     watches::{Stream, create_request},
 };
 use crate::support::TIMEOUT;
@@ -218,6 +218,74 @@ async fn unread_responses_are_limited() {
         ("leaders", 600, observe),
     ])
     .await;
+}
+
+/// Stores `count` values of 1 MB, and returns the request for a page with all of them.
+async fn fill_page(server: &Server, count: usize) -> Vec<u8> {
+    let (mut client, value) = (server.connect().await, "v".repeat(1_000_000));
+    for at in 0..count {
+        let key = format!("page/{at}");
+        client.put(&key, &value).await.expect("a put");
+    }
+    let page = RangeRequest {
+        key: "page/".into(),
+        range_end: "page0".into(),
+        limit: 500,
+        ..Default::default()
+    };
+    page.encode_to_vec()
+}
+
+fn calls(count: u32, message: &[u8]) -> Vec<u8> {
+    Vec::from_iter((0..count).flat_map(|at| call(2 * at + 1, RANGE, message)))
+}
+
+/// Goal: calls that arrive together do not all build their responses before any of these counts.
+#[tokio::test]
+async fn a_burst_of_reads_is_limited() {
+    let mut server = start(None).await;
+    let page = fill_page(&server, 3).await;
+    let before = server.peak_memory_bytes();
+    // The ranges in progress have a budget of 128 MiB in addition.
+    for (request, growth_max) in [(range("page/0"), 150 * MIB), (page, 400 * MIB)] {
+        let mut sockets = Vec::new();
+        for _ in 0..16 {
+            sockets.push(connect(&server).await);
+        }
+        for socket in &mut sockets {
+            let calls = calls(64, &request);
+            socket.write_all(&calls).await.expect("space");
+        }
+        // Each connection gets a response, or is closed.
+        for socket in &mut sockets {
+            while next(socket).await.is_some_and(|(kind, ..)| kind > 1) {}
+        }
+        server.assert_healthy("a burst").await;
+        let growth = server.peak_memory_bytes() - before;
+        assert!(growth < growth_max, "{} MiB more", growth / MIB);
+    }
+}
+
+/// Goal: large pages that exceed the limit together wait for their client, which receives them all.
+/// If the member kept them, it would close the connection.
+#[tokio::test]
+async fn large_pages_wait_for_their_client() {
+    const PAGES: u32 = 9;
+    let server = start(None).await;
+    let page = fill_page(&server, 35).await;
+    let (mut late, mut other) = (connect(&server).await, connect(&server).await);
+    late.write_all(&calls(PAGES, &page)).await.expect("space");
+    late.readable().await.expect("the settings");
+    other.write_all(&calls(1, &page)).await.expect("space");
+    for (socket, pages) in [(&mut other, 1), (&mut late, PAGES)] {
+        let (mut ended, mut bytes) = (0, 0);
+        while ended < pages {
+            let (kind, flags, payload) = next(socket).await.expect("the connection stays open");
+            ended += u32::from(kind == 1 && flags & 1 != 0);
+            bytes += if kind == 0 { payload.len() } else { 0 };
+        }
+        assert!(bytes > pages as usize * 35_000_000, "{bytes}");
+    }
 }
 
 /// Goal: the limit holds for the sum over many small connections, in HTTP/1 and WebSocket too.

@@ -152,6 +152,12 @@ impl Server {
         launcher::memory_bytes(member.pid(), "RssAnon:").expect("the process runs on Linux")
     }
 
+    /// Returns the highest resident memory so far, including the mapped part of the store.
+    pub fn peak_memory_bytes(&self) -> u64 {
+        let (member, _) = self.own.as_ref().expect("the test has started the server");
+        launcher::memory_bytes(member.pid(), "VmHWM:").expect("the process runs on Linux")
+    }
+
     /// Asserts that the process is running, has not panicked, and serves a new client.
     pub async fn assert_healthy(&mut self, after: &str) {
         self.assert_alive(after);

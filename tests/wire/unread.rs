@@ -64,7 +64,7 @@ pub fn call(stream: u32, path: &str, message: &[u8]) -> Vec<u8> {
 }
 
 /// Connects with small socket buffers and large flow-control windows.
-async fn connect(server: &Server) -> TcpStream {
+pub async fn connect(server: &Server) -> TcpStream {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.set_recv_buffer_size(16 * 1024).expect("a size");
     socket.set_send_buffer_size(16 * 1024).expect("a size");
@@ -86,7 +86,7 @@ async fn write(socket: &mut TcpStream, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 /// Returns the kind, the flags and the payload of the next frame, or `None` at the end.
-async fn next(socket: &mut TcpStream) -> Option<(u8, u8, Vec<u8>)> {
+pub async fn next(socket: &mut TcpStream) -> Option<(u8, u8, Vec<u8>)> {
     let read = async {
         let mut header = [0; 9];
         socket.read_exact(&mut header).await.ok()?;

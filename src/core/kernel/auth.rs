@@ -107,6 +107,14 @@ macro_rules! calls {
                     Self::Login(response) => &mut response.header,
                 }
             }
+
+            /// Returns the size of the fields that a client can enlarge.
+            pub(super) fn payload_bytes(&self) -> usize {
+                match self {
+                    $(Self::$name(response) => response.encoded_len(),)*
+                    Self::Password(_) | Self::Holder { .. } | Self::Login(_) => 0,
+                }
+            }
         }
     };
 }

@@ -11,6 +11,7 @@ use fated_proto::{
     etcdserverpb as rpc,
     fated::{audit::RevisionResponse, inspect::PrefixesResponse},
 };
+use prost::Message;
 
 use super::{
     ApiError, AuthResponse, CallId, DiskOp, EncodedRange, EncodedTxn, Fault, LinkId, MemberId,
@@ -108,6 +109,29 @@ impl Response {
             Self::EncodedRange(range) => Self::Range(range.joined()),
             Self::EncodedTxn(txn) => Self::Txn(txn.joined()),
             other => other,
+        }
+    }
+
+    /// Returns the approximate size of a response that grows with the stored data, and otherwise 0.
+    #[doc(hidden)]
+    pub fn payload_bytes(&self) -> usize {
+        match self {
+            Self::Range(response) | Self::RangeChunk(RangeChunkResponse { response, .. }) => {
+                let kvs = response.kvs.iter();
+                kvs.map(|kv| kv.key.len() + kv.value.len()).sum()
+            }
+            Self::EncodedRange(response) => response.encoded_len(),
+            Self::Put(response) => response.prev_kv.as_ref().map_or(0, Message::encoded_len),
+            Self::DeleteRange(response) => response.encoded_len(),
+            Self::Txn(response) => response.encoded_len(),
+            Self::EncodedTxn(response) => response.encoded_len(),
+            Self::LeaseTimeToLive(response) => response.encoded_len(),
+            Self::LeaseLeases(response) => response.encoded_len(),
+            Self::MemberList(response) => response.encoded_len(),
+            Self::Revision(response) => response.encoded_len(),
+            Self::Prefixes(response) => response.encoded_len(),
+            Self::Auth(response) => response.payload_bytes(),
+            _ => 0,
         }
     }
 }

@@ -101,11 +101,12 @@ impl Store {
     }
 
     /// Reads the current records of single keys. Returns a list of at most one record for each key,
-    /// and `None` for each `None`.
+    /// and `None` for each `None`. Records after the first `bytes_max` bytes are `None` as well.
     pub(crate) fn get_many<B: Backend>(
         &self,
         view: &View<B>,
         keys: &[Option<&[u8]>],
+        bytes_max: usize,
     ) -> Result<Vec<Option<Vec<KeyValue>>>, DiskError> {
         let mut lookups = Vec::with_capacity(keys.len());
         let mut positions = Vec::with_capacity(keys.len());
@@ -119,10 +120,14 @@ impl Store {
                 positions.push(position);
             }
         }
-        let records = read_many::find(view, &lookups)?;
+        let mut records = read_many::find_within(view, &lookups, bytes_max)?.into_iter();
         let mut results: Vec<_> = keys.iter().map(|key| key.map(|_| Vec::new())).collect();
-        for ((lookup, record), position) in lookups.iter().zip(records).zip(positions) {
-            results[position] = Some(vec![copy_record(lookup, record)?]);
+        let mut bytes = 0;
+        for (lookup, position) in lookups.iter().zip(positions) {
+            let record = records.next().filter(|_| bytes < bytes_max);
+            bytes += record.map_or(0, <[u8]>::len);
+            let copied = record.map(|record| copy_record(lookup, record));
+            results[position] = copied.transpose()?.map(|kv| vec![kv]);
         }
         Ok(results)
     }

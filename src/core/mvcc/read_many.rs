@@ -174,7 +174,7 @@ pub(super) fn append_keys<B: Backend>(
 
 /// Returns the first records, until they have about `bytes_max` bytes. A lookup verifies the whole
 /// record, so only those are looked up that probably fit.
-fn find_within<'v, B: Backend>(
+pub(super) fn find_within<'v, B: Backend>(
     view: &'v View<B>,
     requested: &[RecordLookup<'_>],
     bytes_max: usize,

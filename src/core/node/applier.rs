@@ -2,7 +2,7 @@
 //! batches to the backend, runs compaction in slices, and installs snapshots.
 //!
 //! Inputs: `ApplierInput`. Timers: the batch interval, the next slice of a compaction, the next
-//! part of a defragmentation, the next slice of a large deletion, the next long read.
+//! part of a defragmentation, the next slice of a large deletion, the next queued reads.
 //! Invariants:
 //! - Entries are applied in order, each once. An entry and its effects share a batch.
 //! - `batch.consistent <= applied`: the backend is never ahead of the log.
@@ -12,7 +12,6 @@ pub mod compaction;
 mod defragmentation;
 mod entries;
 mod hashes;
-mod long_reads;
 mod maintenance;
 mod metrics;
 mod pacing;
@@ -21,6 +20,7 @@ mod point_reads;
 mod ranges;
 mod reads;
 mod snapshots;
+mod step_budget;
 mod waiting_reads;
 pub mod waste;
 
@@ -30,8 +30,8 @@ use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeRequest};
 
 use self::{
     compaction::BatchRemovals, defragmentation::Defragmentation, entries::DeletionSlices,
-    hashes::HashQueue, long_reads::LongReads, metrics::ApplierMetrics, pacing::ReadPacer,
-    ranges::RangeScheduler, reads::ReadsInFlight, waiting_reads::WaitingReads,
+    hashes::HashQueue, metrics::ApplierMetrics, pacing::ReadPacer, ranges::RangeScheduler,
+    reads::ReadsInFlight, step_budget::StepBudget, waiting_reads::WaitingReads,
 };
 use super::{
     NodeConfig,
@@ -84,7 +84,7 @@ pub struct Applier<B: Backend> {
     /// Latest time at which the open batch is committed.
     commit_at: Option<Instant>,
     waiting_reads: WaitingReads,
-    long_reads: LongReads,
+    step_budget: StepBudget,
     /// The snapshot that is being installed.
     install: Option<SnapshotInstall>,
     /// Entries committed during the installation.
@@ -187,7 +187,7 @@ impl<B: Backend> Applier<B> {
             removals: BatchRemovals::default(),
             commit_at: None,
             waiting_reads: WaitingReads::default(),
-            long_reads: LongReads::default(),
+            step_budget: StepBudget::default(),
             install: None,
             deferred_entries: VecDeque::new(),
             slices: DeletionSlices::new(),
@@ -338,6 +338,7 @@ impl<B: Backend> Applier<B> {
         if let Request::RangeChunk(chunk) = &request {
             self.count_stream(chunk);
         }
+        let is_range = matches!(request, Request::Range(_) | Request::RangeChunk(_));
         let result = match request {
             Request::HashKv(request) => {
                 return self.start_hash(call, Some(request.revision), cx.now, cx);
@@ -369,19 +370,26 @@ impl<B: Backend> Applier<B> {
                 let Some(request) = self.start_list_txn(call, identity, request, cx) else {
                     return Ok(());
                 };
-                let result = split_error(self.read_txn(&request, cx.now))?;
-                self.metrics.on_read(&result, false);
-                result
+                self.read_txn(&request, cx.now)
             }
-            request => {
-                let is_range = matches!(request, Request::Range(_) | Request::RangeChunk(_));
-                let result = split_error(query::serve(&self.machine, request, cx.now))?;
-                self.metrics.on_read(&result, is_range);
-                result
-            }
+            request => query::serve(&self.machine, request, cx.now),
         };
-        cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
+        self.reply_to_read(call, split_error(result)?, is_range, cx);
         Ok(())
+    }
+
+    /// Counts and sends the result of a read that this step has served.
+    fn reply_to_read(
+        &mut self,
+        call: CallId,
+        result: Result<Response, ApiError>,
+        is_range: bool,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let bytes = result.as_ref().map_or(0, Response::payload_bytes);
+        self.step_budget.count(bytes, cx.now);
+        self.metrics.on_read(&result, is_range);
+        cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
     }
 
     fn on_status(&mut self, call: CallId, raft: RaftStatus, cx: &mut Context<'_, Mail>) {
@@ -562,7 +570,7 @@ impl<B: Backend> Applier<B> {
         if self.is_paused() {
             return Some(self.slices.resume_at);
         }
-        let busy = (self.can_continue_hash() || self.has_long_read()).then_some(Instant::ZERO);
+        let busy = (self.can_continue_hash() || self.has_queued_read()).then_some(Instant::ZERO);
         let commit_at = self
             .commit_at
             .filter(|_| self.commits.len() < COMMITS_INFLIGHT_MAX);
@@ -575,7 +583,7 @@ impl<B: Backend> Applier<B> {
             .min()
     }
 
-    /// Commits the open batch if it is due, serves a long read, and continues hashing, compaction
+    /// Commits the open batch if it is due, serves queued reads, and continues hashing, compaction
     /// and defragmentation.
     pub fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
         self.resume(cx);
@@ -585,7 +593,7 @@ impl<B: Backend> Applier<B> {
         self.continue_defragmentation(cx);
         let outcome = self
             .continue_hash(cx)
-            .and_then(|()| self.serve_long_read(cx))
+            .and_then(|()| self.serve_queued_reads(cx))
             .and_then(|()| self.compaction_slice(cx));
         if let Err(fault) = outcome {
             self.has_failed = true;

@@ -89,15 +89,20 @@ impl LargeReadPermits {
     /// Waits for a permit and for memory if the range may be large. Returns `None` for a small
     /// range, which needs neither.
     pub async fn wait(&self, request: &RangeRequest) -> Result<Option<LargeReadPermit>, ApiError> {
-        if !may_be_large(request) {
-            return Ok(None);
+        match may_be_large(request) {
+            true => self.acquire().await.map(Some),
+            false => Ok(None),
         }
+    }
+
+    /// Waits for a permit and for memory.
+    pub(super) async fn acquire(&self) -> Result<LargeReadPermit, ApiError> {
         loop {
             // A permit is not held during this wait, because small lists need it.
             self.unsent.wait_for_space().await?;
             let permit = self.ranges.acquire().await?;
             if self.unsent.has_space() {
-                return Ok(Some(permit));
+                return Ok(permit);
             }
         }
     }

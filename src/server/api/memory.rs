@@ -73,6 +73,10 @@ impl ClientMemory {
         (self.gauges.limit).set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
+    fn limit(&self) -> usize {
+        usize::try_from(self.gauges.limit.get()).unwrap_or(usize::MAX)
+    }
+
     /// Returns the bytes that count against the limit.
     pub fn bytes(&self) -> usize {
         self.lock().bytes
@@ -127,6 +131,13 @@ impl Handle {
             0 => fated_platform::memory_bytes().map_or(LIMIT_BYTES, default_limit),
             configured => configured,
         });
+    }
+
+    /// Returns true if the current call may not add a large response. The accounts omit most bytes
+    /// of such responses, so the limit applies to them separately.
+    pub(super) fn lacks_response_memory(&self) -> bool {
+        let bytes_max = bound!("unsent bytes", self.client_memory().limit());
+        self.large_reads().unsent().is_overdrawn(bytes_max)
     }
 }
 
@@ -221,9 +232,8 @@ impl MemoryCharge {
     /// Like `raise_to`, for the responses of a stream. Their size depends on the stored data, so a
     /// few streams must not close the connection of a client that reads them.
     pub fn raise_to_response(&self, bytes: usize) {
-        let limit = |account: &Arc<MemoryAccount>| account.memory.gauges.limit.get();
-        let limit = usize::try_from(self.account.as_ref().map_or(0, limit));
-        self.raise_to(bytes.min(limit.unwrap_or(usize::MAX) / LARGE_STREAMS_MAX));
+        let limit = self.account.as_ref().map_or(0, |it| it.memory.limit());
+        self.raise_to(bytes.min(limit / LARGE_STREAMS_MAX));
     }
 
     pub fn bytes(&self) -> usize {

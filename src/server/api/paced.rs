@@ -25,7 +25,7 @@ const WAIT_MAX: Duration = Duration::from_secs(7);
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(320);
 /// Number of records up to which a transaction does not wait for unsent responses, so that locks
-/// and elections work beside them.
+/// and elections work beside them. It waits only at the limit for the memory of clients.
 const FEW_RECORDS: u64 = 32;
 
 /// Calls the core, and retries a request that it paces or that waits for space. A proxy leaves
@@ -63,7 +63,7 @@ pub(super) async fn call_until_admitted(
     };
     let mut paced = None;
     loop {
-        if !is_small && !unsent.has_space() {
+        if (!is_small && !unsent.has_space()) || handle.lacks_response_memory() {
             let _waiting = timer(WaitKind::Client);
             unsent.wait_for_space().await?;
             deadline = None;

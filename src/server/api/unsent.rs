@@ -90,14 +90,18 @@ impl<const PARTS: usize> ByteLevel<PARTS> {
 #[derive(Default, Debug)]
 pub(super) struct UnsentBudget {
     total: ByteLevel<1>,
+    /// Like `total`, with the bytes that connections hold beyond their shares.
+    whole: AtomicUsize,
     queue: BudgetQueue,
 }
 
 impl UnsentBudget {
     #[cfg(test)]
     pub fn with_queue(queue: BudgetQueue) -> Self {
-        let total = ByteLevel::default();
-        Self { total, queue }
+        Self {
+            queue,
+            ..Self::default()
+        }
     }
 
     /// Returns the bytes that count towards the budget.
@@ -113,6 +117,12 @@ impl UnsentBudget {
     /// Returns true if the current call may build a large response.
     pub fn has_space(&self) -> bool {
         !self.is_exhausted() && ClientShare::current_unsent_bytes() < ClientLevel::limit()
+    }
+
+    /// Returns true if the current call has no space, and all responses have `bytes_max` bytes.
+    /// Calls that have begun together exceed the budget, because their sizes were unknown.
+    pub fn is_overdrawn(&self, bytes_max: usize) -> bool {
+        self.whole.load(Ordering::Relaxed) >= bytes_max && !self.has_space()
     }
 
     /// Waits until the connection of the current call, and then all connections, are below their
@@ -160,6 +170,7 @@ impl UnsentBudget {
     fn set_bytes(&self, owner: &UnsentResponses, table: &ResponseTable, new: usize) {
         let (old, share) = (owner.bytes(), ClientLevel::limit());
         self.total.replace(old.min(share), new.min(share));
+        (self.whole).fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
         owner.level.replace(old, new);
         (owner.charge).set(new.min(table.responses.len() * CHARGED_BYTES_MAX));
     }

@@ -56,6 +56,8 @@ const BOUNDS: &[(&str, u64, u64)] = &[
     ("range parallel_calls", 1, 4),
     ("range short_keys", 1, 4),
     ("range page_tasks", 1, 4),
+    ("step read_bytes", 1, 4 << 10),
+    ("unsent bytes", 1, 64 << 10),
 ];
 
 /// Draws the limits. In half of the plans all have their production values. In the others, each is

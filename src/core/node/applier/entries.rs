@@ -1,8 +1,8 @@
 //! Applies committed entries, and passes their results to the other actors.
 //!
-//! A step deletes about `SLICE_KEYS` keys. If entries remain, the applier pauses: it holds them and
-//! most later inputs, and continues in the next step. The other actors keep working, so that a
-//! large deletion delays no heartbeat and no log write.
+//! A step deletes about `SLICE_KEYS` keys, or reads a corresponding size of results. If entries
+//! remain, the applier pauses: it holds them and most later inputs, and continues in the next step.
+//! The other actors keep working, so that a large deletion delays no heartbeat and no log write.
 //!
 //! Invariant: the applier is paused while the state machine has an unfinished entry. It then serves
 //! no read, cuts no batch and runs no compaction.
@@ -16,7 +16,7 @@ use crate::{
     apply::{AppliedEntry, Notice, Origin, read_limits::Callers},
     backend::Backend,
     bound,
-    kernel::{Context, Fault, Instant},
+    kernel::{Context, Fault, Instant, Response},
     mvcc::key_weight,
     node::mail::{
         ApplierInput, ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, Mail,
@@ -28,6 +28,8 @@ use crate::{
 /// Number of keys that one slice deletes, in one or two milliseconds. Kubernetes attaches at most
 /// 1,000 keys to a lease. A long key counts as several; see `key_weight`.
 const SLICE_KEYS: usize = 1024;
+/// Bytes of a result that count as one key, so that a step returns about 4 MiB.
+const RESULT_BYTES_PER_KEY: usize = 4096;
 /// Time from the start of one slice to the next, which lets waiting events in.
 const SLICE_INTERVAL: Duration = Duration::from_micros(100);
 
@@ -35,7 +37,7 @@ const SLICE_INTERVAL: Duration = Duration::from_micros(100);
 #[derive(Debug)]
 pub(super) struct DeletionSlices {
     keys_max: usize,
-    /// Time of the latest step that has deleted keys, and their number.
+    /// Time of the latest step that has applied entries, and their weight in deleted keys.
     deleted: (Instant, usize),
     /// Remaining entries, followed by the inputs since the pause. Empty unless paused.
     held: VecDeque<ApplierInput>,
@@ -71,8 +73,9 @@ impl DeletionSlices {
         self.deleted.0 == now && self.deleted.1 >= self.keys_max
     }
 
-    fn count(&mut self, revisions: &[(i64, Vec<Event>)], now: Instant) {
-        let events = revisions.iter().flat_map(|(_, events)| events);
+    fn count(&mut self, applied: &AppliedEntry, now: Instant) {
+        let result_bytes = applied.result.as_ref().map_or(0, Response::payload_bytes);
+        let events = applied.revisions.iter().flat_map(|(_, events)| events);
         let deleted = events.filter(|it| it.r#type() == EventType::Delete);
         let count: usize = deleted
             .flat_map(|it| &it.kv)
@@ -83,7 +86,7 @@ impl DeletionSlices {
         } else {
             0
         };
-        self.deleted = (now, earlier + count);
+        self.deleted = (now, earlier + count + result_bytes / RESULT_BYTES_PER_KEY);
     }
 }
 
@@ -217,7 +220,7 @@ impl<B: Backend> Applier<B> {
         let leases = machine.lessor().len();
         let mut applied = machine.apply_for(entry, cx.now, callers, keys_max)?;
         (self.metrics).on_applied(&applied, leases, machine.lessor().len());
-        self.slices.count(&applied.revisions, cx.now);
+        self.slices.count(&applied, cx.now);
         machine.drop_divided_events(&mut applied.revisions);
         if entry.id.term != self.term && !machine.has_unfinished_entry() {
             self.term = entry.id.term;

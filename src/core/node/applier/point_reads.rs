@@ -11,7 +11,7 @@ use crate::{
     backend::Backend,
     kernel::{Context, Fault, Request, Response},
     mvcc::RangeResult,
-    node::mail::{FrontendInput, LocalRead},
+    node::mail::LocalRead,
 };
 
 /// Number of reads from which on a common lookup saves more than its lists cost.
@@ -32,7 +32,8 @@ impl<B: Backend> Applier<B> {
             .try_for_each(|read| self.read_or_queue(read, cx))
     }
 
-    /// Serves and removes the permitted reads of one key at the current revision.
+    /// Serves and removes the permitted reads of one key at the current revision, as far as the
+    /// budget of the step allows.
     fn serve_point_reads(
         &mut self,
         reads: &mut Vec<LocalRead>,
@@ -45,7 +46,9 @@ impl<B: Backend> Applier<B> {
             Some(&request.key[..])
         });
         let keys: Vec<Option<&[u8]>> = keys.collect();
-        let mut results = machine.store().get_many(machine.view(), &keys)?.into_iter();
+        let bytes_max = self.step_budget.bytes_left(cx.now);
+        let results = (machine.store()).get_many(machine.view(), &keys, bytes_max)?;
+        let mut results = results.into_iter();
         let revision = machine.store().revision();
         reads.retain(|read| {
             let (Some(kvs), Request::Range(request)) = (results.next().flatten(), &read.request)
@@ -59,9 +62,7 @@ impl<B: Backend> Applier<B> {
                 revision,
             };
             let result = Ok(Response::Range(build_range_response(request, found)));
-            self.metrics.on_read(&result, true);
-            let call = read.call;
-            cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
+            self.reply_to_read(read.call, result, true, cx);
             false
         });
         Ok(())

@@ -184,7 +184,7 @@ impl RangeScheduler {
     fn accepts_pages(&self) -> bool {
         self.parallel_calls_min() < usize::MAX
             && self.tasks.len() < bound!("range page_tasks", PAGE_TASKS_MAX)
-            && self.bytes() < PAGE_TASKS_BYTES_MAX.min(bound!(limits::RANGES_BYTES_MAX))
+            && !self.holds(PAGE_TASKS_BYTES_MAX.min(bound!(limits::RANGES_BYTES_MAX)))
     }
 
     /// Returns the size up to which the next range is read in the step.
@@ -199,13 +199,18 @@ impl RangeScheduler {
         step
     }
 
-    fn bytes(&self) -> usize {
-        self.tasks.iter().map(RangeTask::bytes).sum()
+    /// Returns true if the tasks have at least `bytes`. Thousands of empty ones may follow those.
+    fn holds(&self, bytes: usize) -> bool {
+        let mut sum = 0;
+        self.tasks.iter().any(|task| {
+            sum += task.bytes();
+            sum >= bytes
+        })
     }
 
     /// Returns true if only the first range may continue.
     fn is_over_budget(&self) -> bool {
-        self.bytes() >= bound!(limits::RANGES_BYTES_MAX)
+        self.holds(bound!(limits::RANGES_BYTES_MAX))
     }
 
     /// Returns the position of the task that gets the next operation.
@@ -309,7 +314,7 @@ impl<B: Backend> Applier<B> {
     ) -> Result<(), Fault> {
         if let Some(response) = self.machine.ranked_range(&request) {
             let result = split_error(response)?.map(Response::Range);
-            self.reply_to_range(call, result, cx);
+            self.reply_to_read(call, result, true, cx);
             return Ok(());
         }
         let first = self.ranges.step_limits();
@@ -317,15 +322,22 @@ impl<B: Backend> Applier<B> {
             let mut walk = self.counted_walk(&request)?;
             let has_more = !walk.ends_within(first.keys_max, self.machine.store())
                 || self.machine.continue_walk(&mut walk, first)?;
+            if has_more && walk.bytes() > 0 {
+                self.step_budget.count(walk.bytes(), cx.now);
+                // Otherwise each waiting range would keep its first records beyond the budget.
+                if self.ranges.is_over_budget() {
+                    walk = self.counted_walk(&request)?;
+                }
+            }
             Ok::<_, ApplyError>((walk, has_more))
         };
         match split_error(begin())? {
             Ok((walk, true)) => self.add_range(call, identity, RangeKind::Range(request), walk, cx),
             Ok((walk, false)) => {
                 let response = self.machine.range_answer(&request, walk);
-                self.reply_to_range(call, Ok(response), cx);
+                self.reply_to_read(call, Ok(response), true, cx);
             }
-            Err(error) => self.reply_to_range(call, Err(error), cx),
+            Err(error) => self.reply_to_read(call, Err(error), true, cx),
         }
         Ok(())
     }
@@ -395,8 +407,7 @@ impl<B: Backend> Applier<B> {
             Ok(()) => split_error(self.read_txn(request, cx.now))?,
             Err(error) => Err(error),
         };
-        self.metrics.on_read(&result, false);
-        cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
+        self.reply_to_read(call, result, false, cx);
         Ok(())
     }
 
@@ -427,7 +438,7 @@ impl<B: Backend> Applier<B> {
                 let kind = RangeKind::Chunk(Box::new((chunk, plan)));
                 self.add_range(call, identity, kind, walk, cx);
             }
-            Err(error) => self.reply_to_range(call, Err(error), cx),
+            Err(error) => self.reply_to_read(call, Err(error), true, cx),
         }
         Ok(())
     }
@@ -549,7 +560,7 @@ impl<B: Backend> Applier<B> {
                 {
                     self.restart_in_step(task.call, &task.identity, &txn.request, cx)?;
                 } else if task.bytes() > limits::RANGE_BYTES_MAX {
-                    self.reply_to_range(task.call, Err(ApiError::ResponseTooLarge), cx);
+                    self.reply_to_read(task.call, Err(ApiError::ResponseTooLarge), true, cx);
                 } else if let Some(task) = self.finish_if_read(task, cx) {
                     self.ranges.tasks.insert(position, task);
                 }
@@ -557,7 +568,7 @@ impl<B: Backend> Applier<B> {
             ReadOutcome::Sorted(response) => {
                 let permitted = self.machine.admits_range(&task.identity, task.request());
                 let result = permitted.map(|()| Response::Range(response));
-                self.reply_to_range(task.call, result, cx);
+                self.reply_to_read(task.call, result, true, cx);
             }
             other => panic!("the host completed a range with {other:?}"),
         }
@@ -608,16 +619,6 @@ impl<B: Backend> Applier<B> {
         self.metrics.on_read(&result, is_range);
         cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
         None
-    }
-
-    fn reply_to_range(
-        &mut self,
-        call: CallId,
-        result: Result<Response, ApiError>,
-        cx: &mut Context<'_, Mail>,
-    ) {
-        self.metrics.on_read(&result, true);
-        cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
     }
 
     /// Restarts every range in progress, because the state was replaced.

@@ -80,7 +80,8 @@ impl<B: Backend> Applier<B> {
     pub(super) fn on_call_ended(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
         self.ranges.remove(call);
         self.hashes.remove(call);
-        for reads in [&mut self.waiting_reads, &mut self.long_reads.waiting] {
+        let [long, deferred] = self.step_budget.queues();
+        for reads in [&mut self.waiting_reads, long, deferred] {
             reads.on_call_ended(call, self.machine.lessor());
         }
         // The budget may have been exceeded because of this range.

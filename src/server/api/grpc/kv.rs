@@ -126,8 +126,8 @@ impl CoreService {
             return Box::pin(self.execute_large_range(credentials, request)).await;
         }
         let key = request.key.clone();
-        let response = self.read_range(credentials, request).await?;
-        self.encode_range(response, None, key).await
+        let (response, permit) = self.read_within_memory(credentials, request, None).await?;
+        self.encode_range(response, permit, key).await
     }
 
     /// Reads a range without a known size. While no memory is free for a large response, the range
@@ -159,10 +159,37 @@ impl CoreService {
             permit = (large_reads.wait(&request).await).map_err(status::from_error)?;
             work = self.handle.drain().work();
         }
-        let response = self.read_range(credentials, request).await?;
+        let read = self.read_within_memory(credentials, request, permit);
+        let (response, permit) = read.await?;
         let response = self.encode_range(response, permit, key).await;
         drop(work);
         response
+    }
+
+    /// Reads a range. Its size is known only afterwards. If it is large and other responses have
+    /// taken the memory meanwhile, it is dropped, and read again when clients have received those.
+    async fn read_within_memory(
+        &self,
+        credentials: Credentials,
+        request: RangeRequest,
+        mut permit: Option<LargeReadPermit>,
+    ) -> Result<(Response, Option<LargeReadPermit>), Status> {
+        loop {
+            let read = self.read_range(credentials.clone(), request.clone());
+            let response = read.await?;
+            if !self.handle.lacks_response_memory()
+                || response.payload_bytes() <= bound!(limits::RANGE_FIRST_BYTES)
+            {
+                return Ok((response, permit));
+            }
+            drop((response, permit));
+            let acquired = Box::pin(async {
+                let key = request.key.clone();
+                let _waiting = WaitTimer::start(&self.handle, WaitKind::Client, slow::RANGE, key);
+                self.handle.large_reads().acquire().await
+            });
+            permit = Some(acquired.await.map_err(status::from_error)?);
+        }
     }
 
     fn read_range(
@@ -295,7 +322,8 @@ impl CoreService {
     ) -> Result<(), Status> {
         let permit = self.handle.large_reads().wait(&request).await;
         let permit = permit.map_err(status::from_error)?;
-        let response = self.execute(credentials, Request::Range(request)).await?;
+        let read = self.read_within_memory(credentials, request, permit);
+        let (response, permit) = read.await?;
         let Response::Range(whole) = response.joined() else {
             return Err(status::unexpected_response());
         };
@@ -320,12 +348,12 @@ impl CoreService {
 
 /// Returns true if a page has all keys of its range and is small enough to be sent at any time.
 fn is_short_list(page: &Response) -> bool {
-    let (more, bytes) = match page {
-        Response::Range(whole) => (whole.more, whole.encoded_len()),
-        Response::EncodedRange(encoded) => (encoded.rest.more, encoded.encoded_len()),
+    let more = match page {
+        Response::Range(whole) => whole.more,
+        Response::EncodedRange(encoded) => encoded.rest.more,
         _ => return false,
     };
-    !more && bytes <= bound!(limits::RANGE_FIRST_BYTES)
+    !more && page.payload_bytes() <= bound!(limits::RANGE_FIRST_BYTES)
 }
 
 /// Receives the chunks of a RangeStream.

@@ -1,0 +1,162 @@
+//! Limits the reads of one step, so that a burst of them does not delay writes and heartbeats, and
+//! the API layer can count their responses before further ones are built.
+//!
+//! A long read visits many keys or leases at once, however small its response is. A step serves one
+//! of them. Other reads are deferred once the responses of the step have `STEP_READ_BYTES`. Both
+//! kinds wait in the order of their arrival, and have a budget of their own in later steps, so that
+//! new reads do not wait for them. A read may see any state after its barrier, so the wait does not
+//! affect its consistency.
+
+use fated_proto::etcdserverpb::RangeRequest;
+
+use super::{Applier, Mail, waiting_reads::WaitingReads};
+use crate::{
+    apply::{is_counted, order},
+    backend::Backend,
+    bound,
+    kernel::{Context, Fault, Instant, LeaseId, LogIndex, Request},
+    node::mail::LocalRead,
+};
+
+/// Number of keys or leases up to which a read is not long.
+const SHORT_ITEMS_MAX: usize = 1024;
+/// Size of the responses after which reads wait for a later step. They take about 2 ms.
+const STEP_READ_BYTES: usize = 4 * 1024 * 1024;
+
+/// Reads of the current step, and those that wait for a later one.
+#[derive(Debug, Default)]
+pub(super) struct StepBudget {
+    long: ReadQueue,
+    deferred: ReadQueue,
+    /// Time of the last step that served a long read.
+    long_served_at: Option<Instant>,
+    /// Time of the last step that served any read, and the size of its responses.
+    served: (Instant, usize),
+}
+
+/// Reads in the order of their arrival.
+#[derive(Debug, Default)]
+struct ReadQueue {
+    /// Reads by their number of arrival, which takes the place of the index.
+    waiting: WaitingReads,
+    last_number: LogIndex,
+}
+
+impl ReadQueue {
+    fn is_empty(&self) -> bool {
+        self.waiting.first_index().is_none()
+    }
+
+    fn push(&mut self, read: LocalRead) {
+        self.last_number = self.last_number.next();
+        self.waiting.push(self.last_number, vec![read]);
+    }
+
+    fn pop(&mut self) -> Option<LocalRead> {
+        // A list is empty if its call has ended.
+        std::iter::from_fn(|| self.waiting.pop_ready(self.last_number)).find_map(|mut it| it.pop())
+    }
+}
+
+impl StepBudget {
+    /// Returns the size of the responses that this step may still build.
+    pub fn bytes_left(&self, now: Instant) -> usize {
+        bound!("step read_bytes", STEP_READ_BYTES).saturating_sub(self.bytes(now))
+    }
+
+    /// Adds bytes that this step has read.
+    pub fn count(&mut self, bytes: usize, now: Instant) {
+        self.served = (now, self.bytes(now) + bytes);
+    }
+
+    fn bytes(&self, now: Instant) -> usize {
+        let (served_at, bytes) = self.served;
+        if served_at == now { bytes } else { 0 }
+    }
+
+    pub fn queues(&mut self) -> [&mut WaitingReads; 2] {
+        [&mut self.long.waiting, &mut self.deferred.waiting]
+    }
+}
+
+impl<B: Backend> Applier<B> {
+    /// Serves a read, or queues it if this step has served too much.
+    pub(super) fn read_or_queue(
+        &mut self,
+        read: LocalRead,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
+        let is_long = self.is_long(&read.request);
+        let budget = &mut self.step_budget;
+        if is_long {
+            if budget.long_served_at == Some(cx.now) || !budget.long.is_empty() {
+                budget.long.push(read);
+                return Ok(());
+            }
+            budget.long_served_at = Some(cx.now);
+        } else if budget.bytes_left(cx.now) == 0 && may_be_deferred(&read.request) {
+            budget.deferred.push(read);
+            return Ok(());
+        }
+        self.read(read, cx)
+    }
+
+    /// Returns true if a queued read can be served.
+    pub(super) fn has_queued_read(&self) -> bool {
+        let StepBudget { long, deferred, .. } = &self.step_budget;
+        self.install.is_none() && !(long.is_empty() && deferred.is_empty())
+    }
+
+    /// Serves deferred reads up to the budget, and the first long read.
+    pub(super) fn serve_queued_reads(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
+        if !self.has_queued_read() {
+            return Ok(());
+        }
+        self.step_budget.served.1 = 0;
+        while self.step_budget.bytes_left(cx.now) > 0
+            && let Some(read) = self.step_budget.deferred.pop()
+        {
+            // Writes in the meantime may have made it long.
+            self.read_or_queue(read, cx)?;
+        }
+        if let Some(read) = self.step_budget.long.pop() {
+            self.step_budget.long_served_at = Some(cx.now);
+            self.read(read, cx)?;
+        }
+        self.step_budget.served.1 = 0;
+        Ok(())
+    }
+
+    fn is_long(&self, request: &Request) -> bool {
+        let lessor = self.machine.lessor();
+        if let Request::Range(range) = request {
+            !range.range_end.is_empty() && self.is_long_range(range)
+        } else if let Request::LeaseTimeToLive(lease) = request {
+            let mut keys = lessor.keys(LeaseId::new(lease.id));
+            lease.keys && keys.nth(SHORT_ITEMS_MAX).is_some()
+        } else {
+            matches!(request, Request::LeaseLeases(_)) && lessor.len() > SHORT_ITEMS_MAX
+        }
+    }
+
+    /// The index has counts only for the current revision, and only in the order of the keys.
+    fn is_long_range(&self, range: &RangeRequest) -> bool {
+        let store = self.machine.store();
+        let count = || store.count_at(&range.key, &range.range_end, store.revision());
+        (1..store.revision()).contains(&range.revision)
+            || (!order::is_plain(range) && count() > SHORT_ITEMS_MAX as u64)
+    }
+}
+
+/// Returns true if a read may have a large response. A counted transaction is rejected by the pacer
+/// instead, so that it waits in the API layer until its client has received earlier responses.
+fn may_be_deferred(request: &Request) -> bool {
+    use Request::{Auth, LeaseLeases, MemberList, Prefixes, Range, RangeChunk, Revision, Txn};
+    let is_list = matches!(
+        request,
+        Auth(_) | LeaseLeases(_) | MemberList(_) | Prefixes(_)
+    );
+    let has_keys = matches!(request, Range(_) | RangeChunk(_) | Revision(_) | Txn(_))
+        || matches!(request, Request::LeaseTimeToLive(lease) if lease.keys);
+    is_list || (has_keys && !is_counted(request))
+}
