@@ -149,6 +149,24 @@ fn a_failpoint_sleeps_for_the_configured_time() {
     assert!(started_at.elapsed() >= Duration::from_millis(1500));
 }
 
+/// Goal: one SIGTERM ends a member whose event loop is blocked, as by an fsync that hangs. Method:
+/// blocks the applier, because only some log writes run on the thread of the event loop.
+#[test]
+fn a_blocked_member_exits_after_one_signal() {
+    let permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let mut member = FailpointMember::cluster(1, home.path(), &[]).remove(0);
+    let client = member.client().with_timeout(Duration::from_secs(3));
+    member.set("beforeApplyOneEntryNormal", "sleep(600000)");
+    client.put("k", "v").unwrap_err();
+    // The member uses no processor from here on.
+    drop(permit);
+    assert_eq!(member.server.terminate(TIMEOUT).code(), Some(1));
+    eventually("the cause is logged", || {
+        member.server.log().find(0, "the stop has timed out")
+    });
+}
+
 /// Goal: the failpoints for leases and streamed ranges end the process that serves the request,
 /// also if another member forwarded it, and a defragmentation can be made to fail. Method: uses two
 /// members, of which the follower forwards requests.

@@ -1,17 +1,21 @@
 //! Signal handling. The first SIGTERM or SIGINT is sent to the event loop as an event, and a second
 //! one exits immediately. Under systemd, SIGHUP triggers a reload. Otherwise it has its default
 //! effect and terminates the process. Unused signals are ignored.
+//!
+//! SIGTERM and SIGINT are received on a thread of their own, because the main thread may run a log
+//! write that never returns.
 
-use std::{io, ops::RangeInclusive};
+use std::{io, ops::RangeInclusive, sync::mpsc::channel, thread, time::Duration};
 
 use fated_core::kernel::{Event, Signal};
 use fated_platform as platform;
 use serde_json::json;
 use tokio::{
-    runtime::Builder,
-    signal::unix::{SignalKind, signal},
+    runtime::{Builder, Runtime},
+    signal::unix::{self, SignalKind, signal},
     sync::mpsc::UnboundedSender,
     task::spawn_blocking,
+    time::timeout,
 };
 
 use super::{log::Log, supervisor::Supervisor};
@@ -19,33 +23,73 @@ use super::{log::Log, supervisor::Supervisor};
 /// `SIGXCPU`, `SIGXFSZ`, `SIGVTALRM` and `SIGPROF` on all systems. If `SIGXFSZ` is ignored, a write
 /// above the maximum file size returns an error.
 const IGNORED_SIGNAL_NUMBERS: RangeInclusive<i32> = 24..=27;
+/// Time from the first signal until the process exits with status 1. It exceeds the time for long
+/// calls, and ends before Kubernetes kills the process at 30 s.
+const STOP_TIME_MAX: Duration = Duration::from_secs(29);
 
 /// Installs the signal handlers. Must be called within a runtime.
 pub fn listen(events: UnboundedSender<Event>, log: Log, supervisor: Supervisor) -> io::Result<()> {
     if supervisor.is_present() {
         reopen_logs_on_hangup(log.clone(), supervisor.clone())?;
     }
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    tokio::spawn(async move {
-        for round in 0.. {
-            let name = tokio::select! {
-                _ = terminate.recv() => "terminated",
-                _ = interrupt.recv() => "interrupt",
-            };
-            let fields = [("signal", json!(name))];
-            if round > 0 {
-                log.warn("received a second signal; exiting", &fields);
-                log.flush();
-                std::process::exit(1);
-            }
-            supervisor.stopping();
-            log.info("received signal; shutting down", &fields);
-            // Fails if the event loop has ended. Then the process is already exiting.
-            let _ = events.send(Event::Signal(Signal::Terminate));
+    let (installed, result) = channel();
+    // The thread builds its runtime itself, because dropping one within a runtime panics.
+    let run = move || match install_stop_handlers() {
+        Ok((runtime, signals)) => {
+            let _ = installed.send(Ok(()));
+            runtime.block_on(supervise_stop(signals, &events, &log, &supervisor));
+            log.flush();
+            std::process::exit(1);
         }
-    });
-    Ok(())
+        Err(error) => drop(installed.send(Err(error))),
+    };
+    let thread = thread::Builder::new().name("signals".to_owned());
+    thread.spawn(run)?;
+    result.recv().map_err(io::Error::other)?
+}
+
+fn install_stop_handlers() -> io::Result<(Runtime, [unix::Signal; 2])> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let context = runtime.enter();
+    let signals = [
+        signal(SignalKind::terminate())?,
+        signal(SignalKind::interrupt())?,
+    ];
+    drop(context);
+    Ok((runtime, signals))
+}
+
+/// Starts the stop at the first signal. Returns if the process must exit without completing it.
+async fn supervise_stop(
+    mut signals: [unix::Signal; 2],
+    events: &UnboundedSender<Event>,
+    log: &Log,
+    supervisor: &Supervisor,
+) {
+    let fields = [("signal", json!(next_signal(&mut signals).await))];
+    supervisor.stopping();
+    log.info("received signal; shutting down", &fields);
+    // Fails if the event loop has ended. Then the process is already exiting.
+    let _ = events.send(Event::Signal(Signal::Terminate));
+    match timeout(STOP_TIME_MAX, next_signal(&mut signals)).await {
+        Ok(name) => log.warn(
+            "received a second signal; exiting",
+            &[("signal", json!(name))],
+        ),
+        Err(_) => {
+            let message =
+                "the stop has timed out, probably on a disk that does not respond; exiting";
+            log.error(message, &[("timeout", json!(format!("{STOP_TIME_MAX:?}")))]);
+        }
+    }
+}
+
+/// Waits for SIGTERM or SIGINT, and returns its name in etcd's log.
+async fn next_signal([terminate, interrupt]: &mut [unix::Signal; 2]) -> &'static str {
+    tokio::select! {
+        _ = terminate.recv() => "terminated",
+        _ = interrupt.recv() => "interrupt",
+    }
 }
 
 /// Ignores unused signals that terminate a process by default. Go programs ignore them as well, so
