@@ -135,6 +135,19 @@ fn damage_and_an_emptied_target_are_answered_with_a_snapshot() {
 }
 
 #[test]
+fn the_number_of_a_lost_timeline_is_not_used_again() {
+    let mut cluster = TestCluster::with(1, |settings| settings.interval = Duration::MAX);
+    cluster.work(5);
+    cluster.objects.set_down(true);
+    cluster.work(5);
+    cluster.objects.clear();
+    cluster.objects.set_down(false);
+    cluster.wait(10_000);
+    let found = catalog(&cluster.objects);
+    assert!(found.ranges().map(|range| range.timeline()).eq([2]));
+}
+
+#[test]
 fn an_outage_is_bridged_from_the_store_until_a_compaction_makes_a_gap() {
     let mut cluster = TestCluster::new(1);
     for (timelines, compacts) in [(1, false), (2, true)] {

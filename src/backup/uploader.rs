@@ -273,7 +273,9 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     /// to continue.
     async fn open(&self) -> Result<FileHeader, BackupError> {
         let numbers = Timeline::numbers(&self.store).await?;
-        let mut next = numbers.last().map_or(1, |last| last.saturating_add(1));
+        // The timeline of the tail may be on an unmounted volume, so its number stays in use.
+        let used = (numbers.last().copied()).max(self.tail.get().map(|tail| tail.timeline));
+        let mut next = used.map_or(1, |last| last.saturating_add(1));
         // An uploader may have added segments to a timeline after it was deleted.
         while !(self.store.list(&layout::folder(next, SEGMENTS), "").await?).is_empty() {
             if Timeline::numbers(&self.store).await? != numbers {

@@ -3,7 +3,14 @@
 //! The callers compress, decode and commit between requests. On their thread, a download would
 //! stall meanwhile and reach its timeout.
 
-use std::{fmt, fs::DirBuilder, os::unix::fs::DirBuilderExt, sync::Arc, thread, time::Duration};
+use std::{
+    fmt,
+    fs::{self, DirBuilder},
+    os::unix::fs::DirBuilderExt,
+    sync::{Arc, Mutex},
+    thread,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use fated_backup::{BackupError, ObjectStore};
@@ -23,6 +30,9 @@ pub(crate) const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
 const OPERATIONS_MAX: usize = 24;
 /// Time for which a drop waits for abandoned operations on a directory, which cannot be cancelled.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
+/// Time for which a directory that has lost all its files counts as unmounted, and not as emptied.
+/// Files that are written below a mount point are missing from the backup once the volume returns.
+const REMOUNT_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// An object store with the keys of its files. Dropping it ends its thread and waits for it.
 pub struct BackupStore {
@@ -37,6 +47,17 @@ struct StoreAccess {
     url: BackupUrl,
     keys: Option<BackupKeys>,
     client: ProviderClient,
+    directory: Mutex<DirectoryState>,
+}
+
+/// Result of the last check of a directory.
+#[derive(Clone, Copy)]
+enum DirectoryState {
+    /// The directory may be empty or missing.
+    New,
+    Filled,
+    /// The directory had files, and has been empty or missing since this time.
+    Lost(Instant),
 }
 
 impl BackupStore {
@@ -63,9 +84,14 @@ impl BackupStore {
         // At the limit of threads, this probe returns an error before tokio can panic.
         let _ = thread::Builder::new().spawn(|| ()).map_err(failed)?.join();
         drop(handle.spawn_blocking(|| ()));
-        let url = url.clone();
+        let (url, directory) = (url.clone(), Mutex::new(DirectoryState::New));
         Ok(Self {
-            shared: Arc::new(StoreAccess { url, keys, client }),
+            shared: Arc::new(StoreAccess {
+                url,
+                keys,
+                client,
+                directory,
+            }),
             runtime: handle,
             permits: Arc::new(Semaphore::new(OPERATIONS_MAX)),
             thread: Some((stop, thread)),
@@ -76,7 +102,11 @@ impl BackupStore {
         &self,
         operation: impl Future<Output = Result<T, BackupError>> + Send + 'static,
     ) -> Result<T, BackupError> {
-        let permits = Arc::clone(&self.permits);
+        let (permits, access) = (Arc::clone(&self.permits), Arc::clone(&self.shared));
+        let operation = async move {
+            access.check_directory().await?;
+            operation.await
+        };
         let admitted = async {
             let permit = permits.acquire_owned().await;
             let task = tokio::spawn(async { (operation.await, permit) });
@@ -123,6 +153,31 @@ impl StoreAccess {
             false => "",
         };
         BackupError::Storage(format!("cannot {action} {}: {cause}{advice}", self.url))
+    }
+
+    /// Fails while the volume of a directory may be unmounted. Reads fail too, because an uploader
+    /// would begin a timeline in a directory that it finds empty.
+    async fn check_directory(&self) -> Result<(), BackupError> {
+        let Some(directory) = self.url.directory() else {
+            return Ok(());
+        };
+        let has_files = move || fs::read_dir(directory).is_ok_and(|mut it| it.next().is_some());
+        let has_files = tokio::task::spawn_blocking(has_files).await;
+        let mut state = self.directory.lock().expect("the lock is not poisoned");
+        *state = match *state {
+            _ if matches!(has_files, Ok(true)) => DirectoryState::Filled,
+            DirectoryState::Filled => DirectoryState::Lost(Instant::now()),
+            lost @ DirectoryState::Lost(since) if since.elapsed() < REMOUNT_TIME_MAX => lost,
+            DirectoryState::Lost(_) | DirectoryState::New => DirectoryState::New,
+        };
+        match *state {
+            DirectoryState::Lost(_) => Err(BackupError::Storage(format!(
+                "{} is missing, empty or unreadable; mount its volume, or the backup begins anew \
+                 after {REMOUNT_TIME_MAX:?}",
+                self.url
+            ))),
+            DirectoryState::New | DirectoryState::Filled => Ok(()),
+        }
     }
 
     async fn create(self: Arc<Self>, name: String, content: Bytes) -> Result<bool, BackupError> {
@@ -239,6 +294,28 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use super::*;
+
+    /// Goal: nothing is written in place of an unmounted volume, until it counts as emptied.
+    #[tokio::test]
+    async fn a_lost_directory_is_not_replaced_at_once() {
+        let home = tempfile::tempdir().unwrap();
+        let [target, volume] = ["target", "volume"].map(|name| home.path().join(name));
+        let url: BackupUrl = format!("file://{}", target.display()).parse().unwrap();
+        let store = BackupStore::open(&url, None).unwrap();
+        let create = async |name: &str| store.create(name, Bytes::new()).await;
+        assert_eq!((create("a").await, create("b").await), (Ok(true), Ok(true)));
+        fs::rename(&target, &volume).unwrap();
+        assert!(create("c").await.is_err() && !target.exists());
+        fs::create_dir(&target).unwrap();
+        assert!(create("c").await.is_err() && store.list("folder", "").await.is_err());
+        fs::rename(&volume, &target).unwrap();
+        assert_eq!(create("c").await, Ok(true));
+
+        fs::remove_dir_all(&target).unwrap();
+        let expired = DirectoryState::Lost(Instant::now() - REMOUNT_TIME_MAX);
+        *store.shared.directory.lock().unwrap() = expired;
+        assert_eq!(create("d").await, Ok(true));
+    }
 
     /// Goal: a member that has stopped no longer writes to the directory of its backup.
     #[test]
