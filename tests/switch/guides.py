@@ -329,6 +329,9 @@ def kubeadm(machines: Machines, options: argparse.Namespace) -> None:
     writers = Writers(lambda name, key: request(connections[name], path, {"metadata": {"name": key}}), read)
     try:
         machines.follow("Prepare the nodes")
+        pod = yaml.safe_load(machines.run("m1", "cat /etc/kubernetes/etcd-fated.yaml"))
+        probe = pod["spec"]["containers"][0]["startupProbe"]
+        assert probe["failureThreshold"] * probe["periodSeconds"] >= 24 * 3600, "a start may take hours"
         for heading, program in (("Switch the nodes", "fated"), ("Return the nodes to etcd", "etcd")):
             writers.across(machines, heading, program)
             written = {one[2] for one in writers.acknowledged}
