@@ -530,8 +530,12 @@ mod tests {
         let log: crate::LogCallback = Arc::new(|_, _, _| {});
         let tls = Tls::open(party, settings, |_| Ok(Vec::new()), log).unwrap();
         let options = ListenOptions::default();
-        let bound = TcpListener::bind("127.0.0.1:0", options).await.unwrap();
-        let address = bound.local_addr().unwrap().to_string();
+        // A socket that does not listen keeps other tests from the port, but not these listeners.
+        let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+        reserved.set_reuseaddr(true).unwrap();
+        reserved.bind("0.0.0.0:0".parse().unwrap()).unwrap();
+        let address = format!("127.0.0.1:{}", reserved.local_addr().unwrap().port());
+        let bound = TcpListener::bind(&address, options).await.unwrap();
         let mut listener = tls.listen(BoundSocket::Tcp(bound));
         listener.open().unwrap();
         let (started, has_started) = std::sync::mpsc::channel();

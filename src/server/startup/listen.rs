@@ -127,11 +127,14 @@ mod tests {
     /// Goal: URLs with `0.0.0.0` and with an IPv6 address can have the same port.
     #[tokio::test]
     async fn all_addresses_leave_those_that_have_a_url() {
-        let Ok(free) = std::net::TcpListener::bind("[::1]:0") else {
+        if std::net::TcpListener::bind("[::1]:0").is_err() {
             return; // this machine has no IPv6
-        };
-        let port = free.local_addr().unwrap().port();
-        drop(free);
+        }
+        // A socket that does not listen keeps other tests from the port, but not these listeners.
+        let reserved = tokio::net::TcpSocket::new_v6().unwrap();
+        reserved.set_reuseaddr(true).unwrap();
+        reserved.bind("[::]:0".parse().unwrap()).unwrap();
+        let port = reserved.local_addr().unwrap().port();
         let urls = urls(&[
             &format!("http://0.0.0.0:{port}"),
             &format!("http://[::1]:{port}"),
