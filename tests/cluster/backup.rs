@@ -1,6 +1,14 @@
 //! Continuous backups in a directory, restores of them, and `revert`.
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::{TcpListener, TcpStream},
+    path::Path,
+    process::Command,
+    thread,
+    time::Duration,
+};
 
 use fated::pb::etcdserverpb::{HashKvResponse, PutRequest};
 
@@ -28,7 +36,7 @@ fn await_revision(location: &[&str], revision: i64) -> String {
             .last()?
             .contains(&format!("to revision {revision} "));
         is_current.then_some(list).or_else(|| {
-            std::thread::sleep(std::time::Duration::from_millis(200));
+            thread::sleep(Duration::from_millis(200));
             None
         })
     })
@@ -168,6 +176,63 @@ fn a_client_keeps_a_continuous_backup() {
         restored.client().time_to_live(lease).unwrap().granted_ttl,
         600
     );
+}
+
+/// Lease id and TTL that `slow_lease_relay` finds in responses. Its varint is `ff ff ff 7f`.
+const SLOW_LEASE: i64 = 0x0fff_ffff;
+
+/// Returns the address of a relay that delays each list with the lease `SLOW_LEASE`, and on each
+/// connection the first response with that granted TTL, beyond the two seconds of a short call.
+fn slow_lease_relay(server: &Server) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let target = server.endpoint().replace("http://", "");
+    let forward = |mut client: TcpStream, mut member: TcpStream| -> io::Result<()> {
+        let (mut from, mut to) = (client.try_clone()?, member.try_clone()?);
+        thread::spawn(move || io::copy(&mut from, &mut to));
+        let (mut buffer, mut is_first) = ([0; 65536], true);
+        while let count @ 1.. = member.read(&mut buffer)? {
+            let bytes = &buffer[..count];
+            let has_field = |tag: u8| bytes.windows(5).any(|it| it == [tag, 255, 255, 255, 127]);
+            if has_field(0x08) || (has_field(0x20) && std::mem::take(&mut is_first)) {
+                thread::sleep(Duration::from_millis(2500));
+            }
+            client.write_all(bytes)?;
+        }
+        Ok(())
+    };
+    thread::spawn(move || -> io::Result<()> {
+        loop {
+            let (client, member) = (listener.accept()?.0, TcpStream::connect(&target)?);
+            thread::spawn(move || forward(client, member));
+        }
+    });
+    address
+}
+
+/// Goal: a client deletes an ended lease although the list is slow, and repeats a failed read.
+#[test]
+fn a_client_tracks_leases_over_a_slow_link() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", home.path().display());
+    let server = Server::single(&[]);
+    let (client, endpoints) = (
+        server.client(),
+        format!("--endpoints={}", slow_lease_relay(&server)),
+    );
+    let ended = client.put_with_new_lease("ended", 600).id;
+    let tool = Tool::start(&[&endpoints, "snapshot", "backup", &url, "--continuous"]);
+    tool.wait_line("Began timeline 1", TIMEOUT);
+    client.grant(600, SLOW_LEASE).unwrap();
+    client.revoke(ended).unwrap();
+    let kept = client.put_with_new_lease("kept", SLOW_LEASE).id;
+    eventually("the backup has the current leases", || {
+        // Changes of leases are uploaded with the next revision.
+        await_revision(&[&url], put(&client, "a", "1"));
+        let restored = restored_member(&url, &[]);
+        let ttl = |id| restored.client().time_to_live(id).unwrap().granted_ttl;
+        ([ended, kept].map(ttl) == [0, SLOW_LEASE]).then_some(())
+    });
 }
 
 /// Goal: a client does not join two histories with the same cluster id, also if the second one has
@@ -315,9 +380,14 @@ fn keys_are_reverted() {
         .stderr(piped())
         .spawn()
         .unwrap();
-    std::io::Read::read_exact(asking.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+    asking
+        .stdout
+        .as_mut()
+        .unwrap()
+        .read_exact(&mut [0])
+        .unwrap();
     put(&client, "p/a", "newer");
-    std::io::Write::write_all(asking.stdin.as_mut().unwrap(), b"y\n").unwrap();
+    asking.stdin.as_mut().unwrap().write_all(b"y\n").unwrap();
     assert_eq!(asking.wait().unwrap().code(), Some(1));
     assert_eq!(values(), "a=newer b=good c=good ");
 

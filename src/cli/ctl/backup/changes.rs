@@ -2,7 +2,8 @@
 //!
 //! Each event becomes the record that the server has stored for it, under the same revision. A
 //! watch reports no leases: one is read when a key is first attached to it, and deleted with the
-//! next revision after the server's list lacks it.
+//! next revision after the server's list lacks it. The list may be long, so a task of its own
+//! reads it.
 
 use std::{collections::BTreeSet, mem, time::Duration};
 
@@ -23,6 +24,7 @@ use fated_proto::{
 };
 use fated_server::host::clock::Clock;
 use prost::Message;
+use tokio::{task::JoinSet, time::Instant};
 use tonic::Status;
 
 use crate::{
@@ -37,6 +39,10 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which the watch waits for one of the other calls, and pauses after an error.
 const CALL_TIME_MAX: Duration = Duration::from_secs(2);
+/// Time after which a list of the leases is requested again. It suffices for 30 MB at 50 kB/s.
+const LIST_TIME_MAX: Duration = Duration::from_secs(600);
+/// Pause after a list, as a multiple of its duration. It leaves most of a slow link to the watch.
+const LIST_PAUSE_FACTOR: u32 = 4;
 
 type WallClock = fn() -> WallTime;
 
@@ -65,6 +71,13 @@ pub(super) struct ChangeFeed {
     saved_leases: BTreeSet<i64>,
     /// Leases that the backup may have, from this journal or from a snapshot.
     known_leases: BTreeSet<i64>,
+    /// Leases of keys whose read has failed. Each check repeats it.
+    unread_leases: BTreeSet<i64>,
+    /// The running request for the list of the leases, if any.
+    listing: JoinSet<Option<BTreeSet<i64>>>,
+    /// Leases that were known at that request, and to which no key was attached since. The list
+    /// may lack any other lease because it is older.
+    removable_leases: BTreeSet<i64>,
 }
 
 impl ChangeFeed {
@@ -81,6 +94,9 @@ impl ChangeFeed {
             compacted: 0,
             saved_leases: BTreeSet::new(),
             known_leases: BTreeSet::new(),
+            unread_leases: BTreeSet::new(),
+            listing: JoinSet::new(),
+            removable_leases: BTreeSet::new(),
         };
         feed.restart_at(header.revision);
         Ok(feed)
@@ -102,6 +118,7 @@ impl ChangeFeed {
     fn restart_at(&mut self, revision: i64) {
         (self.revision, self.last_event, self.compacted) = (revision, None, 0);
         self.saved_leases.clear();
+        self.listing = JoinSet::new();
         (self.writer).on_state(LogIndex::new(revision.cast_unsigned()), 0, revision);
     }
 
@@ -120,6 +137,10 @@ impl ChangeFeed {
         loop {
             let response = tokio::select! {
                 response = watch.next() => response,
+                Some(Ok(Some(current))) = self.listing.join_next() => {
+                    self.remove_ended_leases(current);
+                    continue;
+                }
                 _ = checks.tick() => match self.check().await? {
                     None => continue,
                     set_back => return Ok(set_back),
@@ -169,7 +190,7 @@ impl ChangeFeed {
         }
     }
 
-    /// Notes the leases that have ended. Returns the revision of the cluster if it was set back.
+    /// Updates the leases. Returns the revision of the cluster if it was set back.
     async fn check(&mut self) -> Result<Option<i64>, Failure> {
         let Some(header) = limited(current_header(&self.client)).await else {
             return Ok(None);
@@ -178,15 +199,26 @@ impl ChangeFeed {
         if header.revision < self.revision {
             return Ok(Some(header.revision));
         }
-        if let Some(list) = limited(self.client.call(LeaseLeasesRequest {})).await {
-            let current = list.leases.iter().map(|lease| lease.id).collect();
-            let before = mem::replace(&mut self.known_leases, current);
-            for id in before.difference(&self.known_leases) {
-                self.saved_leases.remove(id);
-                self.writer.on_write(Bucket::Lease, &id.to_be_bytes(), None);
+        while let Some(id) = self.unread_leases.pop_first() {
+            self.save_lease(id).await;
+            if self.unread_leases.contains(&id) {
+                break;
             }
         }
+        if self.listing.is_empty() {
+            self.removable_leases.clone_from(&self.known_leases);
+            self.listing.spawn(list_leases(self.client.clone()));
+        }
         Ok(None)
+    }
+
+    fn remove_ended_leases(&mut self, current: BTreeSet<i64>) {
+        for id in mem::take(&mut self.removable_leases).difference(&current) {
+            self.saved_leases.remove(id);
+            self.known_leases.remove(id);
+            self.writer.on_write(Bucket::Lease, &id.to_be_bytes(), None);
+        }
+        self.known_leases.extend(current);
     }
 
     /// Adds the events of one revision.
@@ -212,6 +244,7 @@ impl ChangeFeed {
             } else if pair.lease != 0 && !self.saved_leases.contains(&pair.lease) {
                 self.save_lease(pair.lease).await;
             }
+            self.removable_leases.remove(&pair.lease);
             (self.writer).on_write(Bucket::Key, &key, Some(&pair.encode_to_vec()));
         }
         self.revision = revision;
@@ -223,6 +256,7 @@ impl ChangeFeed {
     async fn save_lease(&mut self, id: i64) {
         let request = LeaseTimeToLiveRequest { id, keys: false };
         let Some(response) = limited(self.client.call(request)).await else {
+            self.unread_leases.insert(id);
             return;
         };
         self.saved_leases.insert(id);
@@ -239,6 +273,15 @@ impl ChangeFeed {
             self.writer.on_write(Bucket::Lease, &key, Some(&record));
         }
     }
+}
+
+/// Returns the ids of all leases, or `None` if the call fails. Pauses after the call,
+/// because no other list is requested while this task runs.
+async fn list_leases(client: Client) -> Option<BTreeSet<i64>> {
+    let (started_at, call) = (Instant::now(), client.call(LeaseLeasesRequest {}));
+    let list = tokio::time::timeout(LIST_TIME_MAX, call).await.ok()?.ok()?;
+    tokio::time::sleep(started_at.elapsed() * LIST_PAUSE_FACTOR).await;
+    Some(list.leases.iter().map(|lease| lease.id).collect())
 }
 
 /// Returns the response of a call, or `None` if it fails or takes too long.
