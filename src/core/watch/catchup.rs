@@ -246,7 +246,7 @@ impl Hub {
         if end > self.revision {
             watcher.position = WatchPosition::Synced { from: end };
             stream.behind.remove(&watch.id);
-            self.synced.insert(&watcher.span, watch);
+            self.synced.insert(watcher, watch, self.revision);
             self.caught_up += 1;
         } else {
             watcher.position = WatchPosition::Behind { next: end };

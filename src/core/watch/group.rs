@@ -1,17 +1,96 @@
 //! Index of the synced watches by key.
 //!
+//! A search finds only watches that receive the event, so the others add nothing to the cost of a
+//! write. Each filter has a group of its own, and a watch joins its group at its start revision.
+//!
 //! Invariant: contains exactly the watches whose position is `Synced`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use fated_proto::mvccpb::Event;
 
+use super::batch::event_key;
 use super::interval::IntervalTree;
-use super::watcher::{WatchKey, WatchSpan};
+use super::watcher::{EventFilter, WatchKey, WatchPosition, WatchSpan, Watcher};
+use crate::mutant;
+
+/// Finds the synced watches that receive an event.
+#[derive(Debug, Default)]
+pub(super) struct SyncedWatches {
+    groups: BTreeMap<EventFilter, WatcherGroup>,
+    /// Watches that are in no group yet, by their first revision.
+    future: BTreeMap<(i64, WatchKey), (EventFilter, WatchSpan)>,
+}
+
+impl SyncedWatches {
+    /// Adds a synced watch. `revision` is that of the hub.
+    pub fn insert(&mut self, watcher: &Watcher, watch: WatchKey, revision: i64) {
+        let from = first_revision(watcher);
+        if from > revision + 1 && !mutant!("future-watch-hears-the-present") {
+            let entry = (watcher.filter, watcher.span.clone());
+            self.future.insert((from, watch), entry);
+        } else {
+            self.group(watcher.filter).insert(&watcher.span, watch);
+        }
+    }
+
+    /// Removes a watch, which must have the position with which it was added.
+    pub fn remove(&mut self, watcher: &Watcher, watch: WatchKey) {
+        let key = (first_revision(watcher), watch);
+        if self.future.remove(&key).is_none() {
+            self.group(watcher.filter).remove(&watcher.span, watch);
+        }
+    }
+
+    /// Moves the watches that start at or before this revision to their groups.
+    pub fn start_due(&mut self, revision: i64) {
+        while let Some(first) = self
+            .future
+            .first_entry()
+            .filter(|it| it.key().0 <= revision)
+        {
+            let ((_, watch), (filter, span)) = first.remove_entry();
+            self.group(filter).insert(&span, watch);
+        }
+    }
+
+    /// Calls `on_match` once for each watch that receives the event.
+    pub fn visit(&self, event: &Event, on_match: &mut dyn FnMut(WatchKey)) {
+        for (filter, group) in &self.groups {
+            if filter.passes(event) {
+                group.visit(event_key(event), on_match);
+            }
+        }
+    }
+
+    /// Returns the watches that receive any of these events, in order and each once.
+    pub fn matching(&self, events: &[Event]) -> Vec<WatchKey> {
+        let mut watches = Vec::new();
+        for (filter, group) in &self.groups {
+            let passed = events.iter().filter(|event| filter.passes(event));
+            let mut keys: Vec<&[u8]> = passed.map(event_key).collect();
+            keys.sort_unstable();
+            keys.dedup();
+            group.collect_matching(&keys, &mut watches);
+        }
+        watches.sort_unstable();
+        watches
+    }
+
+    /// Asserts the invariants of the groups. Returns the number of watches.
+    pub fn check(&self) -> usize {
+        self.groups.values().map(WatcherGroup::check).sum::<usize>() + self.future.len()
+    }
+
+    fn group(&mut self, filter: EventFilter) -> &mut WatcherGroup {
+        self.groups.entry(filter).or_default()
+    }
+}
 
 /// Index of watches. Single keys are in an ordered map, ranges in an interval tree.
 #[derive(Debug, Default)]
-pub(super) struct WatcherGroup {
+struct WatcherGroup {
     keys: BTreeMap<Bytes, BTreeSet<WatchKey>>,
     ranges: IntervalTree,
 }
@@ -53,18 +132,23 @@ impl WatcherGroup {
         self.ranges.visit(key, on_match);
     }
 
-    /// Returns the watches on any of these sorted and distinct keys, in order and each once.
-    pub fn matching(&self, keys: &[&[u8]]) -> Vec<WatchKey> {
+    /// Appends each watch on any of these sorted and distinct keys once.
+    pub fn collect_matching(&self, keys: &[&[u8]], watches: &mut Vec<WatchKey>) {
         let single = keys.iter().filter_map(|key| self.keys.get(*key));
-        let mut watches: Vec<WatchKey> = single.flatten().copied().collect();
-        self.ranges.collect_matching(keys, &mut watches);
-        watches.sort_unstable();
-        watches
+        watches.extend(single.flatten().copied());
+        self.ranges.collect_matching(keys, watches);
     }
 
     /// Asserts the invariants of the structure. Returns the number of watches.
     pub fn check(&self) -> usize {
         assert!(self.keys.values().all(|watches| !watches.is_empty()));
         self.keys.values().map(BTreeSet::len).sum::<usize>() + self.ranges.check()
+    }
+}
+
+fn first_revision(watcher: &Watcher) -> i64 {
+    match watcher.position {
+        WatchPosition::Synced { from } => from,
+        WatchPosition::Behind { .. } => unreachable!("the index holds only synced watches"),
     }
 }

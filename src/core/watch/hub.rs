@@ -20,7 +20,7 @@ use fated_proto::{etcdserverpb as rpc, etcdserverpb::watch_request::RequestUnion
 use super::{
     History, HubSettings,
     batch::{EventBatch, responses},
-    group::WatcherGroup,
+    group::SyncedWatches,
     large::LargeRevisions,
     stream::{ControlResponse, CreateRejection, HubOutput, HubStream},
     watcher::{WatchKey, WatchPosition, WatchSpan, Watcher},
@@ -45,7 +45,7 @@ pub struct Hub {
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
     pub(super) streams: BTreeMap<StreamId, HubStream>,
-    pub(super) synced: WatcherGroup,
+    pub(super) synced: SyncedWatches,
     pub(super) ready: BTreeSet<StreamId>,
     /// Stream with which the next catch-up slice begins.
     pub(super) next_stream: StreamId,
@@ -91,7 +91,7 @@ impl Hub {
             revision: store.revision(),
             compact_revision: store.compact_revision(),
             streams: BTreeMap::new(),
-            synced: WatcherGroup::default(),
+            synced: SyncedWatches::default(),
             ready: BTreeSet::new(),
             next_stream: StreamId::ZERO,
             output: HubOutput::default(),
@@ -200,6 +200,7 @@ impl Hub {
         if self.streams.is_empty() {
             return Ok(());
         }
+        self.synced.start_due(revision);
         if events.is_empty() {
             let bounds = store.key_bounds(revision);
             let is_changed = |span: &WatchSpan| bounds.is_none_or(|keys| span.overlaps(keys));
@@ -214,7 +215,7 @@ impl Hub {
         let mut hits = Vec::new();
         for (position, item) in batch.items().iter().enumerate() {
             self.synced
-                .visit(item.key(), &mut |watch| hits.push((watch, position)));
+                .visit(&item.event, &mut |watch| hits.push((watch, position)));
             if hits.len() > self.settings.catchup_events && events.len() > 1 {
                 return self.fan_out(events, store);
             }
@@ -226,7 +227,7 @@ impl Hub {
         for hits in hits.chunk_by(|left, right| left.0 == right.0) {
             positions.clear();
             positions.extend(hits.iter().map(|(_, position)| *position));
-            self.deliver(hits[0].0, &mut batch, (&mut positions, many), store)?;
+            self.deliver(hits[0].0, &mut batch, &positions, many, store)?;
         }
         Ok(())
     }
@@ -270,7 +271,7 @@ impl Hub {
                         stream: *stream,
                         id: *id,
                     };
-                    self.synced.remove(&watcher.span, watch);
+                    self.synced.remove(watcher, watch);
                     watcher.position = WatchPosition::Behind { next };
                     found.behind.insert(*id);
                     count += 1;
@@ -478,12 +479,6 @@ impl Hub {
             .streams
             .get_mut(&watch.stream)
             .expect("the caller checked that the entry exists");
-        match position {
-            WatchPosition::Synced { .. } => self.synced.insert(&span, watch),
-            WatchPosition::Behind { .. } => {
-                stream.behind.insert(watch.id);
-            }
-        }
         if progress_floor > self.revision {
             stream.waiting.insert((progress_floor, watch.id));
         }
@@ -493,6 +488,12 @@ impl Hub {
         stream.key_bytes += span.bytes();
         let mut watcher = Watcher::new(request, span, position, progress_floor);
         watcher.header_revision = revision;
+        match position {
+            WatchPosition::Synced { .. } => self.synced.insert(&watcher, watch, self.revision),
+            WatchPosition::Behind { .. } => {
+                stream.behind.insert(watch.id);
+            }
+        }
         let replaced = stream.watches.insert(watch.id, watcher);
         assert!(replaced.is_none(), "the id was free");
     }
@@ -522,7 +523,7 @@ impl Hub {
 
     fn unindex_watch(&mut self, watch: WatchKey, watcher: &Watcher) {
         match watcher.position {
-            WatchPosition::Synced { .. } => self.synced.remove(&watcher.span, watch),
+            WatchPosition::Synced { .. } => self.synced.remove(watcher, watch),
             WatchPosition::Behind { .. } => {}
         }
     }
@@ -533,7 +534,8 @@ impl Hub {
         &mut self,
         watch: WatchKey,
         batch: &mut EventBatch,
-        (positions, many): (&mut Vec<usize>, bool),
+        positions: &[usize],
+        many: bool,
         store: &dyn History,
     ) -> Result<(), DiskError> {
         let stream = self
@@ -545,14 +547,6 @@ impl Hub {
             .watches
             .get_mut(&watch.id)
             .expect("the group refers to watches");
-        let WatchPosition::Synced { from } = watcher.position else {
-            unreachable!("the group holds synced watches");
-        };
-        positions.retain(|position| watcher.matches(&batch.items()[*position].event));
-        let early = from > self.revision && !mutant!("future-watch-hears-the-present");
-        if early || positions.is_empty() {
-            return Ok(());
-        }
         let limit = (&*watcher, self.large.previous_bytes_max);
         if blocked || batch.is_heavy(positions, limit, store)? {
             self.fall_behind(watch);
@@ -583,7 +577,7 @@ impl Hub {
     pub(super) fn fall_behind(&mut self, watch: WatchKey) {
         let stream = self.streams.get_mut(&watch.stream).expect("it is open");
         let watcher = stream.watches.get_mut(&watch.id).expect("it exists");
-        self.synced.remove(&watcher.span, watch);
+        self.synced.remove(watcher, watch);
         let next = self.revision;
         watcher.position = WatchPosition::Behind { next };
         stream.behind.insert(watch.id);

@@ -27,11 +27,11 @@ use prost::Message;
 
 use super::{
     History,
-    batch::{event_key, header, overhead_bytes, responses, watch_id_bytes},
+    batch::{header, overhead_bytes, responses, watch_id_bytes},
     catchup::HistoryWindow,
     hub::Hub,
     slices::LargeJob,
-    watcher::{WatchKey, WatchPosition, Watcher},
+    watcher::{WatchKey, Watcher},
 };
 use crate::kernel::{ApiError, DiskError, StreamId, WatchId, limits};
 
@@ -222,10 +222,7 @@ impl Hub {
         events: &[Event],
         store: &dyn History,
     ) -> Result<(), DiskError> {
-        let mut keys: Vec<&[u8]> = events.iter().map(event_key).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        let watches = self.synced.matching(&keys);
+        let watches = self.synced.matching(events);
         if watches.is_empty() {
             return Ok(());
         }
@@ -236,10 +233,6 @@ impl Hub {
         let (mut work, mut has_fallen_behind) = (0, false);
         for watch in watches {
             let stream = &self.streams[&watch.stream];
-            let position = stream.watches[&watch.id].position;
-            if matches!(position, WatchPosition::Synced { from } if from > revision) {
-                continue;
-            }
             let events_max = if work < work_max { usize::MAX } else { 0 };
             let sent = match stream.is_blocked() {
                 true => None,

@@ -435,6 +435,25 @@ fn filters_drop_events_and_unknown_filters_are_ignored() {
     assert_eq!(fixture.hub.counters().watchers_behind, 0);
 }
 
+/// Goal: a write does not visit the watches that filter it or start later.
+#[test]
+fn only_recipients_are_matched() {
+    let mut fixture = fixture();
+    for (filters, start) in [(vec![0], 0), (vec![1], 0), (vec![0, 1], 0), (vec![], 3)] {
+        let base = from("a", "", start);
+        fixture.create(A, rpc::WatchCreateRequest { filters, ..base });
+    }
+    for (revision, expected) in [(2, vec![1]), (3, vec![1, 3])] {
+        fixture.write(&["a"], &[]);
+        let (synced, events) = (&fixture.hub.synced, fixture.log.events_at(revision));
+        let mut visited = Vec::new();
+        synced.visit(&events[0], &mut |watch| visited.push(watch));
+        visited.sort_unstable();
+        assert_eq!(visited, synced.matching(events));
+        assert!(visited.iter().map(|watch| watch.id.get()).eq(expected));
+    }
+}
+
 #[test]
 fn prev_kv_is_the_value_before_and_none_for_creates_and_compacted() {
     let mut fixture = fixture();

@@ -102,6 +102,23 @@ pub(super) enum WatchPosition {
     Behind { next: i64 },
 }
 
+/// Types of events that a watch omits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct EventFilter {
+    no_put: bool,
+    no_delete: bool,
+}
+
+impl EventFilter {
+    /// Returns true if the event is not omitted.
+    pub fn passes(self, event: &Event) -> bool {
+        match event.r#type() {
+            EventType::Put => !self.no_put,
+            EventType::Delete => !self.no_delete,
+        }
+    }
+}
+
 /// State of a watch.
 #[derive(Clone, Debug)]
 pub(super) struct Watcher {
@@ -123,8 +140,7 @@ pub(super) struct Watcher {
     /// Highest revision in the header of a response that was sent while the watch could be behind.
     /// A response that was built with a lower one is not reused for this watch.
     pub header_revision: i64,
-    no_put: bool,
-    no_delete: bool,
+    pub filter: EventFilter,
 }
 
 impl Watcher {
@@ -146,22 +162,22 @@ impl Watcher {
             progress_notify: request.progress_notify,
             busy: false,
             header_revision: 0,
-            no_put: has(FilterType::Noput),
-            no_delete: has(FilterType::Nodelete),
+            filter: EventFilter {
+                no_put: has(FilterType::Noput),
+                no_delete: has(FilterType::Nodelete),
+            },
         }
     }
 
     /// Returns the options that determine the responses for given events.
     pub fn options(&self) -> [bool; 4] {
-        [self.prev_kv, self.fragment, self.no_put, self.no_delete]
+        let EventFilter { no_put, no_delete } = self.filter;
+        [self.prev_kv, self.fragment, no_put, no_delete]
     }
 
     /// Returns true if the event passes the filters of the watch.
     pub fn matches(&self, event: &Event) -> bool {
-        match event.r#type() {
-            EventType::Put => !self.no_put,
-            EventType::Delete => !self.no_delete,
-        }
+        self.filter.passes(event)
     }
 
     /// Returns true if a progress response with this revision, the hub's, would be correct for the
