@@ -35,6 +35,8 @@ pub(super) struct HistoryWindow {
     pub is_heavy: bool,
     /// Whether the window has one revision with few events that were too large for one step.
     pub has_large_events: bool,
+    /// Encoded size of the largest event in bytes if a job has read the window, otherwise zero.
+    pub event_bytes_max: usize,
     /// Positions in the batch, sorted by key and then by revision.
     by_key: Vec<usize>,
 }
@@ -299,6 +301,7 @@ impl HistoryWindow {
             built: BTreeMap::new(),
             is_heavy: false,
             has_large_events: false,
+            event_bytes_max: 0,
             by_key: Vec::new(),
         };
         window.sort();

@@ -266,7 +266,9 @@ impl Hub {
         let keys = selection.keys.0..selection.keys.1;
         let mut is_large = keys.len() > self.large.small_events_max;
         let is_heavy = window.has_large_events || (window.is_heavy && watcher.prev_kv);
-        let is_heavy = is_heavy && keys.len() > 1;
+        // A few events of a revision with many can be large as well.
+        let bytes_max = keys.len().saturating_mul(window.event_bytes_max);
+        let is_heavy = (is_heavy || bytes_max > self.large.previous_bytes_max) && keys.len() > 1;
         let built = window.built.get(&selection).cloned();
         let known = built
             .map(|fragments| (self.revision, fragments))

@@ -8,6 +8,8 @@
 
 use std::vec;
 
+use prost::Message;
+
 use super::{
     History,
     batch::Fragments,
@@ -102,6 +104,8 @@ impl Hub {
                 let events = store.part(cursor, events_max)?;
                 assert!(!events.is_empty(), "reading a revision makes progress");
                 window.batch.extend(window.from, &events);
+                let sizes = events.iter().map(Message::encoded_len);
+                window.event_bytes_max = sizes.fold(window.event_bytes_max, usize::max);
                 cursor.left > 0
             }
             JobProgress::Building(response) => {

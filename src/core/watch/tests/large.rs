@@ -392,3 +392,17 @@ fn few_large_events_count_towards_the_budget() {
     assert_eq!(response.events.len(), KEYS);
     assert!(fixture.hub.large.bytes() > 0);
 }
+
+/// Goal: a response with few events of a revision with many counts towards the budget only if these
+/// events are large.
+#[test]
+fn a_large_part_of_a_revision_counts_towards_the_budget() {
+    for (bytes_max, is_charged) in [(50, true), (1000, false)] {
+        let mut fixture = filled_hub(1);
+        fixture.hub.large.previous_bytes_max = bytes_max;
+        watch(&mut fixture, 1, 95, from("", "", 2));
+        fixture.catch_up();
+        assert_eq!(fixture.take_events().len(), 5);
+        assert_eq!(fixture.hub.large.bytes() > 0, is_charged);
+    }
+}
