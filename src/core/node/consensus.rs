@@ -21,7 +21,8 @@ use std::{
 use bytes::Bytes;
 
 pub use self::stall::DiskStalls;
-use fated_proto::fated::command::{MembersSettled, command::Body};
+use fated_proto::fated::command::{ConfChangeCommand, MembersSettled, command::Body};
+use prost::Message;
 
 use self::{
     lag::LogLag, retention::LogRetention, stall::TransfereeSearch, succession::Succession,
@@ -37,6 +38,7 @@ use super::{
     reconfigure::is_outdated_change,
 };
 use crate::{
+    apply::decode_command,
     kernel::{
         ApiError, Context, Effect, Instant, LogIndex, MemberId, RequestId, SnapshotId, Term,
         effect::{Caller, LogLevel, LogLine},
@@ -153,6 +155,7 @@ impl Consensus {
         match input {
             ConsensusInput::Step(mut message) => {
                 if let raft::Body::Propose { entries, .. } = &mut message.body {
+                    drop_undecodable(entries, message.from, cx);
                     entries.retain(|(kind, data)| !is_outdated_change(*kind, data, &self.raft));
                 }
                 self.raft.step(message);
@@ -469,6 +472,29 @@ impl Consensus {
     /// Asserts every invariant.
     pub fn check(&self) {
         self.raft.check();
+    }
+}
+
+/// Removes the forwarded proposals that cannot be decoded. In the log, they would halt every member
+/// at each start. For the proposer, they count as lost messages.
+fn drop_undecodable(
+    proposals: &mut Vec<(EntryKind, Bytes)>,
+    from: MemberId,
+    cx: &mut Context<'_, Mail>,
+) {
+    let count = proposals.len();
+    proposals.retain(|(kind, data)| match kind {
+        EntryKind::Normal | EntryKind::Auth => decode_command(data).is_ok(),
+        EntryKind::ConfChange => ConfChangeCommand::decode(data.clone()).is_ok(),
+    });
+    if proposals.len() < count {
+        let message = "dropped a proposal that cannot be decoded; check the memory of its sender";
+        cx.emit(Effect::Log(LogLine {
+            level: LogLevel::Warn,
+            caller: Caller::here(),
+            message: message.to_owned(),
+            fields: vec![("remote-peer-id", format!("{:x}", from.get()))],
+        }));
     }
 }
 

@@ -363,3 +363,30 @@ fn a_transfer_follows_one_to_a_silent_member() {
     let errors = calls.map(|call| world.await_reply(call).err());
     assert_eq!(errors, [Some(ApiError::NotLeader), None]);
 }
+
+/// Goal: a proposal that was damaged before its frame got a checksum halts no member.
+#[test]
+fn an_undecodable_proposal_is_not_appended() {
+    use crate::raft::{Body, EntryKind, Message};
+
+    let (mut world, leader, follower) = idle_cluster(3, NodeConfig::default());
+    let mut links = world.links.iter();
+    let found = links.find(|(end, other)| (end.0, other.0) == (leader, follower));
+    let (&(_, link), _) = found.expect("the members are connected");
+    let kinds = [EntryKind::Normal, EntryKind::Auth, EntryKind::ConfChange];
+    let entries = Vec::from(kinds.map(|kind| (kind, Bytes::from_static(&[0xff]))));
+    let bytes = wire::encode_raft(&Message {
+        from: id_of(follower),
+        to: id_of(leader),
+        term: world.running(leader).raft().term(),
+        body: Body::Propose {
+            boot: 1,
+            sequence: 1,
+            entries,
+        },
+    });
+    world.step(leader, vec![Event::Frame { link, bytes }]);
+    world.put(follower, "k", "v").expect("the write succeeds");
+    let mut messages = world.logs.iter().map(|(_, line)| &line.message);
+    assert!(messages.any(|message| message.starts_with("dropped a proposal")));
+}
