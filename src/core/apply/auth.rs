@@ -92,8 +92,8 @@ pub fn command_of(request: AuthRequest) -> Result<AuthCommand, AuthRequest> {
 }
 
 impl<B: Backend> StateMachine<B> {
-    /// Rejects a grant to a role or user whose record is at its limit. Unlike other records, these
-    /// grow with each request.
+    /// Rejects a grant to a role or user whose record is at its limit, and a new role or user whose
+    /// list is. Unlike other records, these grow with each request, and are read as a whole.
     pub(crate) fn check_grant(&self, request: &AuthRequest) -> Result<(), ApiError> {
         let bytes: usize = if let AuthRequest::RoleGrantPermission(grant) = request {
             let permissions = self.auth.role(&grant.name).unwrap_or_default().iter();
@@ -106,6 +106,10 @@ impl<B: Backend> StateMachine<B> {
                 .into_iter()
                 .flat_map(User::roles);
             roles.chain([&grant.role]).map(String::len).sum()
+        } else if let AuthRequest::UserAdd(add) = request {
+            self.auth.users().chain([&add.name]).map(String::len).sum()
+        } else if let AuthRequest::RoleAdd(add) = request {
+            self.auth.roles().chain([&add.name]).map(String::len).sum()
         } else {
             0
         };

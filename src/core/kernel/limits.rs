@@ -29,8 +29,8 @@ pub const TXN_READ_BYTES_MAX: usize = 128 * 1024 * 1024;
 pub const RANGE_BYTES_MAX: usize = i32::MAX as usize;
 /// Bytes of the keys in the response to LeaseTimeToLive. More fail with ResponseTooLarge.
 pub const LEASE_KEYS_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Bytes of the permissions of a role, or of the role names of a user. A grant beyond it is
-/// rejected with RequestTooLarge.
+/// Bytes of the permissions of a role, of the role names of a user, and of the names of all users
+/// or all roles. A request that exceeds it is rejected with RequestTooLarge.
 pub const GRANTS_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Bytes of entries in one append message to a peer, unless a single entry is larger.

@@ -80,6 +80,26 @@ fn a_lagging_member_rejects_a_stale_token_for_leases() {
     }
 }
 
+/// Goal: the lists of users and of roles each end at 16 MiB.
+#[test]
+fn the_names_of_users_and_roles_are_limited() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    for letter in 'a'..='q' {
+        let name = letter.to_string().repeat(1 << 20);
+        let user = AuthRequest::UserAdd(rpc::AuthUserAddRequest {
+            name: name.clone(),
+            options: Some(fated_proto::authpb::UserAddOptions { no_password: true }),
+            ..Default::default()
+        });
+        let role = AuthRequest::RoleAdd(rpc::AuthRoleAddRequest { name });
+        for request in [user, role] {
+            let error = world.call(0, Request::Auth(request)).err();
+            assert_eq!(error, (letter == 'q').then_some(ApiError::RequestTooLarge));
+        }
+    }
+}
+
 /// Returns the requests that a member forwards to the leader.
 fn leader_requests() -> [Request; 3] {
     [
