@@ -105,7 +105,11 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
     }
     let (mut events, mut effects) = (Vec::new(), Vec::new());
     let damage = shared.world().hosts[at].store.damage().clone();
-    loop {
+    for turn in (0..8).cycle() {
+        if turn == 7 {
+            let delay = Duration::from_micros(fated_core::bound!("response delay", 0));
+            node.delay_responses(host.now().after(delay));
+        }
         // Same loop as `reactor::run`, with a check of the node after each turn.
         let halt = reactor::run_once(&mut node, &mut host, &mut events, &mut effects);
         node.stepped(Duration::ZERO);

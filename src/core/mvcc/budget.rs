@@ -141,9 +141,11 @@ impl<'a, B: Backend> StoreReader<'a, B> {
             if budget.is_exceeded() {
                 break;
             }
+            // The lookup verifies each record, so it ends soon after the budget.
+            let bytes_max = budget.bytes_left().saturating_add(1);
             budget.used.bytes += match query.keys_only {
                 true => some.iter().map(|it| it.key.len() + NUMBERS_BYTES_MAX).sum(),
-                false => read_many::find(self.view, some)?
+                false => read_many::find_within(self.view, some, bytes_max)?
                     .into_iter()
                     .map(EncodedRange::appended_bytes)
                     .sum::<usize>(),

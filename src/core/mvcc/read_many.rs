@@ -197,7 +197,7 @@ pub(super) fn find_within<'v, B: Backend>(
 }
 
 /// Returns references to the stored records in the given order.
-pub(super) fn find<'v, B: Backend>(
+fn find<'v, B: Backend>(
     view: &'v View<B>,
     requested: &[RecordLookup<'_>],
 ) -> Result<Vec<&'v [u8]>, DiskError> {

@@ -570,14 +570,15 @@ impl<B: Backend> Applier<B> {
         if self.is_paused() {
             return Some(self.slices.resume_at);
         }
-        let busy = (self.can_continue_hash() || self.has_queued_read()).then_some(Instant::ZERO);
+        let hash = self.can_continue_hash().then_some(Instant::ZERO);
+        let reads = (self.has_queued_read()).then_some(self.step_budget.delayed_until);
         let commit_at = self
             .commit_at
             .filter(|_| self.commits.len() < COMMITS_INFLIGHT_MAX);
         let compaction = self.slice_at();
         let defragmentation = self.defragmentation.deadline();
         let defragmentation = defragmentation.filter(|_| self.install.is_none());
-        [busy, commit_at, compaction, defragmentation]
+        [hash, reads, commit_at, compaction, defragmentation]
             .into_iter()
             .flatten()
             .min()

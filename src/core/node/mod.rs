@@ -464,6 +464,14 @@ impl<B: Backend> Node<B> {
         self.applier.read_pages_in_parallel(calls_min);
     }
 
+    /// Builds no responses that may be large before `until`, because the host has not passed on the
+    /// earlier ones. Reads and watches that catch up wait meanwhile.
+    #[doc(hidden)]
+    pub fn delay_responses(&mut self, until: Instant) {
+        self.applier.delay_responses(until);
+        self.watches.delay_catch_up(until);
+    }
+
     /// Returns the raft core, for observers.
     pub fn raft(&self) -> &crate::raft::Raft {
         self.consensus.raft()

@@ -249,6 +249,11 @@ impl Watches {
         .min()
     }
 
+    /// Moves the next slice of catch-up to `until`, unless it is later.
+    pub fn delay_catch_up(&mut self, until: Instant) {
+        self.catch_up_at = self.catch_up_at.map(|at| at.max(until));
+    }
+
     /// Sends progress notifications, runs a catch-up slice, and ends the streams that waited too
     /// long for a leader.
     pub fn on_deadline(&mut self, store: &dyn History, cx: &mut Context<'_, Mail>) {

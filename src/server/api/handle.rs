@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     audit::AuditLog,
+    backlog::ResponseBacklog,
     drain::ClientDrain,
     http::{recent::MetricHistory, v2},
     internal::InternalRequests,
@@ -65,6 +66,7 @@ pub(super) struct HandleInner {
     table: Mutex<CallTable>,
     instruments: ApiMetrics,
     large_reads: LargeReadPermits,
+    pub backlog: ResponseBacklog,
     common: Arc<CommonState>,
 }
 
@@ -208,6 +210,7 @@ impl Handle {
             table: Mutex::new(CallTable::open()),
             instruments,
             large_reads: LargeReadPermits::default(),
+            backlog: ResponseBacklog::default(),
             common: Arc::new(common),
         });
         Self { shared }
@@ -222,6 +225,7 @@ impl Handle {
             table: Mutex::new(CallTable::open()),
             instruments: self.shared.instruments.for_thread(),
             large_reads: self.shared.large_reads.for_thread(),
+            backlog: self.shared.backlog.share(),
             common: Arc::clone(&self.shared.common),
         });
         Self { shared }
@@ -455,7 +459,9 @@ impl Handle {
     pub fn reply(&self, call: CallId, result: CallResult) {
         let pending = self.shared.table().calls.remove(&call);
         if let Some(pending) = pending {
+            let bytes = result.as_ref().map_or(0, Response::payload_bytes);
             pending.complete(result);
+            self.shared.backlog.add(bytes);
         }
     }
 
@@ -484,7 +490,7 @@ impl Handle {
                 StreamItem::End(ApiError::Timeout) => queue.discard(self.instruments().watch()),
                 StreamItem::End(_) => {}
             }
-            queue.send(item, &mut table.shared);
+            self.shared.backlog.add(queue.send(item, &mut table.shared));
         }
     }
 

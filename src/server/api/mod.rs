@@ -6,6 +6,7 @@
 //! credited back to the core when they are sent.
 
 pub(crate) mod audit;
+pub(crate) mod backlog;
 mod bodies;
 mod client;
 mod compression;

@@ -14,17 +14,17 @@ use std::{
     time::Instant,
 };
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use fated_core::{
     bound,
     kernel::{ApiError, StreamItem, WatchId, limits},
     mutant,
 };
 use fated_http2::framing;
-use fated_proto::etcdserverpb as rpc;
+use fated_proto::{etcdserverpb as rpc, mvccpb};
 use prost::{
     Message,
-    encoding::{int64, message},
+    encoding::{WireType, encode_key, encode_varint, int64, message},
 };
 use tonic::Status;
 
@@ -35,10 +35,18 @@ pub(super) const PIECE_BYTES: usize = 32 * 1024;
 /// Maximum size in bytes of a response whose encoding is shared between watches. A larger response
 /// is encoded for each watch when it is taken, so that its values are not stored a second time.
 const SHARED_BYTES_MAX: u64 = 16 * 1024;
+/// Bytes of a large shared response that count for one stream at most. The core limits larger
+/// responses, which must not close a connection whose client reads them.
+const SHARE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Field numbers of `WatchResponse`.
 const HEADER_TAG: u32 = 1;
 const WATCH_ID_TAG: u32 = 2;
 const EVENTS_TAG: u32 = 11;
+/// Field numbers of `Event` and `KeyValue`.
+const KV_TAG: u32 = 2;
+const PREV_KV_TAG: u32 = 3;
+const KEY_TAG: u32 = 1;
+const VALUE_TAG: u32 = 5;
 
 /// Queue of one watch stream.
 #[derive(Debug)]
@@ -50,7 +58,7 @@ pub(super) struct StreamBacklog {
     /// Time at which the queue last became non-empty.
     pub since: Instant,
     pub reader: Option<Waker>,
-    /// Memory of the responses in `items` that no other stream shares.
+    /// Memory of the responses in `items` that counts for this stream.
     pub unshared: MemoryCharge,
     pub watches: WatchEstimate,
 }
@@ -72,13 +80,17 @@ pub(super) struct LargeResponse {
     response: Arc<rpc::WatchResponse>,
     /// Size in the core's flow control that is not credited yet.
     bytes: u64,
-    /// Number of events that are encoded.
+    /// Part of the size that counts for this stream. Watches that catch up often share nothing.
+    share: usize,
+    /// Number of events that are encoded or in `parts`.
     events_taken: usize,
+    /// Rest of an event that is larger than a piece.
+    parts: VecDeque<Bytes>,
 }
 
 impl LargeResponse {
-    /// Appends the next events, at least one, until `out` holds `PIECE_BYTES`. Returns the credit
-    /// for them if more events follow.
+    /// Appends the next bytes until `out` holds `PIECE_BYTES`. Returns the credit for them if more
+    /// follow.
     fn put(&mut self, out: &mut BytesMut) -> Option<u64> {
         let (response, start) = (&*self.response, out.len());
         if self.events_taken == 0 {
@@ -92,14 +104,29 @@ impl LargeResponse {
             framing::put_prefix(out, head.encoded_len() + events_bytes);
             head.encode(out).expect("a growing buffer has space");
         }
-        for event in &response.events[self.events_taken..] {
-            message::encode(EVENTS_TAG, event, out);
-            self.events_taken += 1;
-            if out.len() >= bound!("watch piece_bytes", PIECE_BYTES) {
+        let piece_bytes = bound!("watch piece_bytes", PIECE_BYTES);
+        while self.events_taken == 0 || out.len() < piece_bytes {
+            if let Some(part) = self.parts.front_mut() {
+                out.put(part.split_to(part.len().min(piece_bytes - out.len())));
+                if part.is_empty() {
+                    self.parts.pop_front();
+                }
+            } else if let Some(event) = response.events.get(self.events_taken) {
+                self.events_taken += 1;
+                let records = event.kv.iter().chain(&event.prev_kv);
+                match records
+                    .map(|kv| kv.key.len() + kv.value.len())
+                    .sum::<usize>()
+                    > piece_bytes
+                {
+                    true => self.parts = event_parts(event),
+                    false => message::encode(EVENTS_TAG, event, out),
+                }
+            } else {
                 break;
             }
         }
-        if self.events_taken == response.events.len() {
+        if self.events_taken == response.events.len() && self.parts.is_empty() {
             return None;
         }
         // The core regards a response as freed with its last byte of credit.
@@ -107,6 +134,36 @@ impl LargeResponse {
         self.bytes -= credit;
         Some(credit)
     }
+}
+
+/// Encodes an event of a response without copying its keys and values.
+fn event_parts(event: &mvccpb::Event) -> VecDeque<Bytes> {
+    let field_start = |tag: u32, length: usize| {
+        let mut start = Vec::new();
+        encode_key(tag, WireType::LengthDelimited, &mut start);
+        encode_varint(length as u64, &mut start);
+        Bytes::from(start)
+    };
+    let (kv, prev_kv) = (None, None);
+    let kind = mvccpb::Event {
+        kv,
+        prev_kv,
+        ..*event
+    }
+    .encode_to_vec();
+    let mut parts = VecDeque::from([field_start(EVENTS_TAG, event.encoded_len()), kind.into()]);
+    for (tag, kv) in [(KV_TAG, &event.kv), (PREV_KV_TAG, &event.prev_kv)] {
+        let Some(kv) = kv else { continue };
+        let (key, value) = (Bytes::new(), Bytes::new());
+        let numbers = mvccpb::KeyValue { key, value, ..*kv }.encode_to_vec();
+        parts.extend([field_start(tag, kv.encoded_len()), numbers.into()]);
+        for (tag, bytes) in [(KEY_TAG, &kv.key), (VALUE_TAG, &kv.value)] {
+            if !bytes.is_empty() {
+                parts.extend([field_start(tag, bytes.len()), bytes.clone()]);
+            }
+        }
+    }
+    parts
 }
 
 /// A response that is sent to several watches.
@@ -129,11 +186,12 @@ impl QueuedItem {
         }
     }
 
-    /// Returns the estimated memory that no other stream shares.
+    /// Returns the estimated memory that counts for this stream.
     pub fn unshared_bytes(&self) -> usize {
         match self {
             Self::Response(_, bytes) => size_of::<rpc::WatchResponse>() + *bytes as usize,
-            Self::Shared(..) | Self::Large(_) | Self::End(_) => 0,
+            Self::Large(large) => large.share,
+            Self::Shared(..) | Self::End(_) => 0,
         }
     }
 
@@ -229,8 +287,8 @@ impl StreamQueue {
     }
 
     /// Appends an item from the core. `shared` caches the response that was last sent to several
-    /// watches.
-    pub fn send(&self, item: StreamItem, shared: &mut Option<Arc<SharedResponse>>) {
+    /// watches. Returns the bytes that count for the connection.
+    pub fn send(&self, item: StreamItem, shared: &mut Option<Arc<SharedResponse>>) -> usize {
         let queued = match item {
             _ if is_too_large(&item) => {
                 QueuedItem::End(status::from_error(ApiError::ResponseTooLarge))
@@ -242,9 +300,11 @@ impl StreamQueue {
             } if bytes > bound!("watch shared_bytes", SHARED_BYTES_MAX) => {
                 QueuedItem::Large(LargeResponse {
                     watch,
+                    share: (bytes as usize / Arc::strong_count(&response)).min(SHARE_BYTES_MAX),
                     response,
                     bytes,
                     events_taken: 0,
+                    parts: VecDeque::new(),
                 })
             }
             StreamItem::Watch { response, bytes } => QueuedItem::Response(response, bytes),
@@ -264,7 +324,9 @@ impl StreamQueue {
             }
             StreamItem::End(error) => QueuedItem::End(status::from_error(error)),
         };
+        let bytes = queued.unshared_bytes();
         self.push(queued);
+        bytes
     }
 
     fn push(&self, queued: QueuedItem) {

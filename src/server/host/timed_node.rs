@@ -1,4 +1,5 @@
-//! Runs a node, and records each of its steps in the timeline that explains slow calls.
+//! Runs a node at the pace of the API layer, and records each of its steps in the timeline that
+//! explains slow calls.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +11,13 @@ use fated_core::{
     reactor::Machine,
 };
 
-use crate::api::slow::timeline::{StepRecord, Timeline};
+use crate::api::{
+    backlog::ResponseBacklog,
+    slow::timeline::{StepRecord, Timeline},
+};
 
+/// Time after which the node checks again whether the API layer takes further large responses.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(1);
 /// Minimum time between two readings of the scheduler's figures, which take microseconds.
 const READING_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of events from which a step may have left others waiting. With several API threads, the
@@ -29,6 +35,7 @@ thread_local! {
 pub(crate) struct TimedNode<B: Backend> {
     node: Node<B>,
     timeline: Timeline,
+    backlog: ResponseBacklog,
     /// Start of the running or the last step, by the clock of the node.
     step_start: kernel::Instant,
     step_end: kernel::Instant,
@@ -41,10 +48,11 @@ pub(crate) struct TimedNode<B: Backend> {
 
 impl<B: Backend> TimedNode<B> {
     /// Wraps a node before its first step.
-    pub fn new(node: Node<B>, timeline: Timeline) -> Self {
+    pub fn new(node: Node<B>, timeline: Timeline, backlog: ResponseBacklog) -> Self {
         Self {
             node,
             timeline,
+            backlog,
             step_start: kernel::Instant::ZERO,
             step_end: kernel::Instant::ZERO,
             is_full: false,
@@ -89,6 +97,9 @@ impl<B: Backend> Machine for TimedNode<B> {
         self.late = due.map_or(Duration::ZERO, |due| now.since(due.max(self.step_end)));
         self.is_full = events.len() >= FULL_STEP_EVENTS;
         self.step_start = now;
+        if self.backlog.is_full() {
+            self.node.delay_responses(now.after(BACKLOG_INTERVAL));
+        }
         self.node.step(now, wall, events, effects);
     }
 

@@ -58,6 +58,7 @@ const BOUNDS: &[(&str, u64, u64)] = &[
     ("range page_tasks", 1, 4),
     ("step read_bytes", 1, 4 << 10),
     ("unsent bytes", 1, 64 << 10),
+    ("response delay", 1, 1000),
 ];
 
 /// Draws the limits. In half of the plans all have their production values. In the others, each is

@@ -37,6 +37,8 @@ const CHEAP_MAX: ReadCost = ReadCost {
 pub(super) struct ReadPacer {
     /// Time at which the backlog is empty.
     idle_at: Option<Instant>,
+    /// Time before which the host takes no large responses.
+    pub delayed_until: Instant,
 }
 
 impl ReadPacer {
@@ -48,7 +50,7 @@ impl ReadPacer {
         read: impl FnOnce(&mut ReadBudget) -> T,
     ) -> Result<T, ApiError> {
         let idle_at = self.idle_at.map_or(now, |at| at.max(now));
-        let is_busy = idle_at.since(now) > BACKLOG_MAX;
+        let is_busy = idle_at.since(now) > BACKLOG_MAX || now < self.delayed_until;
         let cheap_max = ReadCost {
             keys: bound!("pacing cheap_keys", CHEAP_MAX.keys),
             ..CHEAP_MAX

@@ -6,6 +6,8 @@
 //! kinds wait in the order of their arrival, and have a budget of their own in later steps, so that
 //! new reads do not wait for them. A read may see any state after its barrier, so the wait does not
 //! affect its consistency.
+//!
+//! The host can delay all these reads while it has a backlog of responses.
 
 use fated_proto::etcdserverpb::RangeRequest;
 
@@ -32,6 +34,8 @@ pub(super) struct StepBudget {
     long_served_at: Option<Instant>,
     /// Time of the last step that served any read, and the size of its responses.
     served: (Instant, usize),
+    /// Time before which the host takes no large responses.
+    pub delayed_until: Instant,
 }
 
 /// Reads in the order of their arrival.
@@ -61,6 +65,9 @@ impl ReadQueue {
 impl StepBudget {
     /// Returns the size of the responses that this step may still build.
     pub fn bytes_left(&self, now: Instant) -> usize {
+        if now < self.delayed_until {
+            return 0;
+        }
         bound!("step read_bytes", STEP_READ_BYTES).saturating_sub(self.bytes(now))
     }
 
@@ -89,7 +96,8 @@ impl<B: Backend> Applier<B> {
         let is_long = self.is_long(&read.request);
         let budget = &mut self.step_budget;
         if is_long {
-            if budget.long_served_at == Some(cx.now) || !budget.long.is_empty() {
+            let is_used = budget.long_served_at == Some(cx.now) || cx.now < budget.delayed_until;
+            if is_used || !budget.long.is_empty() {
                 budget.long.push(read);
                 return Ok(());
             }
@@ -101,6 +109,13 @@ impl<B: Backend> Applier<B> {
         self.read(read, cx)
     }
 
+    /// Delays reads, costly transactions, and the entries that wait for the next slice.
+    pub(crate) fn delay_responses(&mut self, until: Instant) {
+        self.step_budget.delayed_until = until;
+        self.pacer.delayed_until = until;
+        self.slices.resume_at = self.slices.resume_at.max(until);
+    }
+
     /// Returns true if a queued read can be served.
     pub(super) fn has_queued_read(&self) -> bool {
         let StepBudget { long, deferred, .. } = &self.step_budget;
@@ -109,7 +124,7 @@ impl<B: Backend> Applier<B> {
 
     /// Serves deferred reads up to the budget, and the first long read.
     pub(super) fn serve_queued_reads(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        if !self.has_queued_read() {
+        if !self.has_queued_read() || cx.now < self.step_budget.delayed_until {
             return Ok(());
         }
         self.step_budget.served.1 = 0;

@@ -304,6 +304,21 @@ fn each_step_returns_a_limited_size() {
     }
 }
 
+/// Goal: while the host has a backlog of responses, reads wait and writes do not.
+#[test]
+fn the_host_can_delay_reads() {
+    let mut world = filled(1, NodeConfig::default());
+    let until = Instant::ZERO.after(std::time::Duration::from_nanos(world.now + SECOND));
+    let node = world.members[0].node.as_mut().unwrap();
+    node.delay_responses(until);
+    let read = world.send(0, Request::Range(all_keys()));
+    world.put(0, "other", "v").unwrap();
+    world.run_for(SECOND / 2);
+    assert!(!world.replies.contains_key(&read));
+    world.run_for(SECOND / 2 + 1000);
+    assert!(world.replies[&read].is_ok());
+}
+
 /// Goal: a member that catches up does not serve the ranges whose clients have given up.
 #[test]
 fn a_cancelled_range_stops_waiting_for_its_index() {

@@ -235,6 +235,8 @@ async fn new_items_wake_a_waiting_body() {
 fn queue_large(handle: &Handle, stream: StreamId) -> (Arc<rpc::WatchResponse>, u64) {
     let mut large = response(&[7; 100]);
     large.events = vec![large.events[0].clone(); 2000];
+    let long = response(&[8; 100_000]).events.remove(0).kv;
+    (large.events[0].kv, large.events[1999].prev_kv) = (long.clone(), long);
     large.fragment = true;
     let (response, bytes) = (Arc::new(large), 1_000_000);
     let item = StreamItem::Shared {
