@@ -56,7 +56,7 @@ pub struct Transfers {
 /// Position of a transfer: term, snapshot ID and next chunk.
 type TransferPosition = (u64, u64, u64);
 
-#[derive(Debug)]
+#[derive(Default, Debug)]
 struct Transfer {
     /// Time of the last progress or fault.
     since: u64,
@@ -120,13 +120,10 @@ impl Network {
             let transfer = self.transfers.pending.entry((at, to)).or_insert(Transfer {
                 since: now,
                 incarnations,
-                sent: TransferPosition::default(),
-                acknowledged: TransferPosition::default(),
                 began_at: now,
                 first,
                 kept: (first, 0),
-                acknowledged_at: None,
-                has_ended: false,
+                ..Transfer::default()
             });
             if !transfer.keeps_log(env, node.raft()) {
                 let message = format!(

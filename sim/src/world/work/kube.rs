@@ -49,11 +49,7 @@ pub(super) fn job(step: &KubeStep) -> Box<dyn Job> {
     match step {
         KubeStep::List { page } => Box::new(List {
             page: *page,
-            after: None,
-            revision: 0,
-            found: 0,
-            count: None,
-            done: false,
+            ..List::default()
         }),
         KubeStep::Compact => Box::new(Compact {
             stage: CompactStage::Swap,
@@ -221,7 +217,7 @@ impl Job for KubeWrite {
 }
 
 /// Lists all objects in pages at the revision of the first page.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 struct List {
     page: i64,
     after: Option<Vec<u8>>,
