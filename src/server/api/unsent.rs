@@ -104,9 +104,9 @@ impl UnsentBudget {
         }
     }
 
-    /// Returns the bytes that count towards the budget.
+    /// Returns the bytes of all responses.
     pub fn bytes(&self) -> usize {
-        self.total.get()
+        self.whole.load(Ordering::Relaxed).max(self.total.get())
     }
 
     /// Returns true if the connections together have used up the budget.
