@@ -38,6 +38,9 @@ const SHARED_BYTES_MAX: u64 = 16 * 1024;
 /// Bytes of a large shared response that count for one stream at most. The core limits larger
 /// responses, which must not close a connection whose client reads them.
 const SHARE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Memory of a queue from which on further large shared responses do not count: a full window and
+/// one more. Only the fragments of one response exceed it, because the core sends them together.
+const QUEUE_SHARES_BYTES_MAX: usize = 2 * SHARE_BYTES_MAX;
 /// Field numbers of `WatchResponse`.
 const HEADER_TAG: u32 = 1;
 const WATCH_ID_TAG: u32 = 2;
@@ -324,26 +327,30 @@ impl StreamQueue {
             }
             StreamItem::End(error) => QueuedItem::End(status::from_error(error)),
         };
-        let bytes = queued.unshared_bytes();
-        self.push(queued);
-        bytes
+        self.push(queued)
     }
 
-    fn push(&self, queued: QueuedItem) {
+    fn push(&self, mut queued: QueuedItem) -> usize {
         let mut backlog = self.lock();
+        if let QueuedItem::Large(large) = &mut queued {
+            let bytes_left = QUEUE_SHARES_BYTES_MAX.saturating_sub(backlog.unshared.bytes());
+            large.share = large.share.min(bytes_left);
+        }
         if backlog.items.is_empty() {
             backlog.since = Instant::now();
         }
         if let QueuedItem::Response(response, _) = &queued {
             backlog.watches.on_response(response);
         }
-        backlog.unshared.add(queued.unshared_bytes());
+        let bytes = queued.unshared_bytes();
+        backlog.unshared.add(bytes);
         let overtakes = !backlog.items.is_empty() && mutant!("stream-responses-swapped");
         let position = backlog.items.len() - usize::from(overtakes);
         backlog.items.insert(position, queued);
         if let Some(reader) = backlog.reader.take() {
             reader.wake();
         }
+        bytes
     }
 
     /// Removes the waiting items, also one that was taken in part.
@@ -383,6 +390,23 @@ mod tests {
     use fated_proto::mvccpb::{Event, KeyValue};
 
     use super::*;
+
+    /// Goal: the fragments of one huge response do not close the connection that receives them.
+    #[test]
+    fn the_fragments_of_a_response_count_up_to_a_limit() {
+        let queue = StreamQueue::new();
+        for _ in 0..1000 {
+            let fragment = StreamItem::Shared {
+                watch: WatchId::new(1),
+                response: Arc::default(),
+                bytes: 1 << 20,
+            };
+            queue.send(fragment, &mut None);
+        }
+        let backlog = queue.lock();
+        let shares: usize = backlog.items.iter().map(QueuedItem::unshared_bytes).sum();
+        assert_eq!((shares, backlog.unshared.bytes()), (8 << 20, 8 << 20));
+    }
 
     #[test]
     fn a_response_without_a_valid_prefix_ends_its_stream() {
