@@ -16,7 +16,8 @@ use crate::{
     apply::{is_counted, order},
     backend::Backend,
     bound,
-    kernel::{Context, Fault, Instant, LeaseId, LogIndex, Request},
+    kernel::{AuthRequest, Context, Fault, Instant, LeaseId, LogIndex, Request},
+    mvcc::Store,
     node::mail::LocalRead,
 };
 
@@ -94,7 +95,7 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         let is_long = self.is_long(&read.request);
-        let budget = &mut self.step_budget;
+        let (budget, store) = (&mut self.step_budget, self.machine.store());
         if is_long {
             let is_used = budget.long_served_at == Some(cx.now) || cx.now < budget.delayed_until;
             if is_used || !budget.long.is_empty() {
@@ -102,7 +103,7 @@ impl<B: Backend> Applier<B> {
                 return Ok(());
             }
             budget.long_served_at = Some(cx.now);
-        } else if budget.bytes_left(cx.now) == 0 && may_be_deferred(&read.request) {
+        } else if budget.bytes_left(cx.now) == 0 && may_be_deferred(&read.request, store) {
             budget.deferred.push(read);
             return Ok(());
         }
@@ -165,13 +166,21 @@ impl<B: Backend> Applier<B> {
 
 /// Returns true if a read may have a large response. A counted transaction is rejected by the pacer
 /// instead, so that it waits in the API layer until its client has received earlier responses.
-fn may_be_deferred(request: &Request) -> bool {
+/// Health checks and logins have small responses, and must not wait behind a burst.
+fn may_be_deferred(request: &Request, store: &Store) -> bool {
+    use AuthRequest::{RoleGet, RoleList, UserGet, UserList};
     use Request::{Auth, LeaseLeases, MemberList, Prefixes, Range, RangeChunk, Revision, Txn};
-    let is_list = matches!(
-        request,
-        Auth(_) | LeaseLeases(_) | MemberList(_) | Prefixes(_)
-    );
-    let has_keys = matches!(request, Range(_) | RangeChunk(_) | Revision(_) | Txn(_))
+    if let Range(range) = request {
+        let is_absent =
+            || range.revision <= 0 && store.count_at(&range.key, b"", store.revision()) == 0;
+        return !range.range_end.is_empty() || !(range.keys_only || is_absent());
+    }
+    let is_list = matches!(request, LeaseLeases(_) | MemberList(_) | Prefixes(_))
+        || matches!(
+            request,
+            Auth(RoleGet(_) | RoleList(_) | UserGet(_) | UserList(_))
+        );
+    let has_keys = matches!(request, RangeChunk(_) | Revision(_) | Txn(_))
         || matches!(request, Request::LeaseTimeToLive(lease) if lease.keys);
     is_list || (has_keys && !is_counted(request))
 }

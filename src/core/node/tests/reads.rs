@@ -304,7 +304,8 @@ fn each_step_returns_a_limited_size() {
     }
 }
 
-/// Goal: while the host has a backlog of responses, reads wait and writes do not.
+/// Goal: while the host has a backlog of responses, reads wait. Writes, health checks and
+/// logins do not.
 #[test]
 fn the_host_can_delay_reads() {
     let mut world = filled(1, NodeConfig::default());
@@ -313,6 +314,16 @@ fn the_host_can_delay_reads() {
     node.delay_responses(until);
     let read = world.send(0, Request::Range(all_keys()));
     world.put(0, "other", "v").unwrap();
+    assert_eq!(world.get(0, "health"), None);
+    let probe = rpc::RangeRequest {
+        key: "other".into(),
+        keys_only: true,
+        ..Default::default()
+    };
+    world.call(0, Request::Range(probe)).unwrap();
+    let user = "user".to_owned();
+    let password = crate::kernel::AuthRequest::Password { user };
+    let _ = world.call(0, Request::Auth(password));
     world.run_for(SECOND / 2);
     assert!(!world.replies.contains_key(&read));
     world.run_for(SECOND / 2 + 1000);
