@@ -236,7 +236,7 @@ impl<B: Backend> Applier<B> {
     pub fn on_input(&mut self, input: ApplierInput, cx: &mut Context<'_, Mail>) {
         let outcome = match input {
             _ if self.has_failed => return,
-            input if self.slices.holds(&input) => return self.hold(input),
+            input if self.slices.holds(&input) => return self.hold(input, cx.now),
             ApplierInput::Apply(entries) => self.on_apply(entries, cx),
             ApplierInput::Read { index, calls } => self.on_read(index, calls, cx),
             ApplierInput::Status { call, raft } => {
@@ -588,7 +588,7 @@ impl<B: Backend> Applier<B> {
     /// and defragmentation.
     pub fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
         self.resume(cx);
-        if self.is_paused() || self.has_failed {
+        if self.machine.has_unfinished_entry() || self.has_failed {
             return;
         }
         self.continue_defragmentation(cx);

@@ -46,7 +46,7 @@ impl<B: Backend> Node<B> {
             let log_waits = [
                 self.journal.pending_since(),
                 self.consensus.lagging_since(),
-                self.applier.unfinished_since(),
+                self.applier.held_since(),
             ];
             let pending_renewals = PendingRenewals {
                 log_pending_since: log_waits.into_iter().flatten().min(),

@@ -6,9 +6,9 @@
 //! - Only the leader proposes, and only in its own term, so that the clock of a deposed leader
 //!   revokes no lease.
 //! - No lease expires while a renewal that arrived in time is waiting at this member. No lease
-//!   expires while the log write is stalled, the log is behind the commit index, or a long deletion
-//!   is being applied either, because renewals cannot be confirmed in time then. This period does
-//!   not count.
+//!   expires while the log write is stalled, the log is behind the commit index, or entries wait
+//!   long for a paused applier either, because renewals cannot be confirmed in time then. This
+//!   period does not count.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -58,7 +58,7 @@ struct ExpiryPause {
 #[derive(Debug)]
 pub struct PendingRenewals {
     /// Time since which the log write has made no progress, the durable log has been behind the
-    /// commit index, or one entry has been applied in slices, whichever is earliest.
+    /// commit index, or an entry has waited for the paused applier, whichever is earliest.
     pub log_pending_since: Option<Instant>,
     /// Leases for which a renewal is waiting.
     pub leases: BTreeSet<LeaseId>,

@@ -5,7 +5,8 @@
 //! The other actors keep working, so that a large deletion delays no heartbeat and no log write.
 //!
 //! Invariant: the applier is paused while the state machine has an unfinished entry. It then serves
-//! no read, cuts no batch and runs no compaction.
+//! no read, cuts no batch and runs no compaction. It does all three in a pause between two entries,
+//! which lasts as long as clients send writes with large results.
 
 use std::{collections::VecDeque, mem, time::Duration};
 
@@ -16,7 +17,7 @@ use crate::{
     apply::{AppliedEntry, Notice, Origin, read_limits::Callers},
     backend::Backend,
     bound,
-    kernel::{Context, Fault, Instant, Response},
+    kernel::{Context, Fault, Instant, LogIndex, Response},
     mvcc::key_weight,
     node::mail::{
         ApplierInput, ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, Mail,
@@ -41,6 +42,8 @@ pub(super) struct DeletionSlices {
     deleted: (Instant, usize),
     /// Remaining entries, followed by the inputs since the pause. Empty unless paused.
     held: VecDeque<ApplierInput>,
+    /// Last index of each list of entries in `held`, and the time since which it has waited.
+    held_at: VecDeque<(LogIndex, Instant)>,
     /// Time of the next slice.
     pub resume_at: Instant,
     /// Time of the first slice of the unfinished entry.
@@ -53,6 +56,7 @@ impl DeletionSlices {
             keys_max: bound!("apply slice_keys", SLICE_KEYS),
             deleted: (Instant::ZERO, 0),
             held: VecDeque::new(),
+            held_at: VecDeque::new(),
             resume_at: Instant::ZERO,
             unfinished_since: None,
         }
@@ -105,9 +109,13 @@ impl<B: Backend> Applier<B> {
     }
 
     /// Keeps an input until the earlier ones are handled.
-    pub(super) fn hold(&mut self, input: ApplierInput) {
+    pub(super) fn hold(&mut self, input: ApplierInput, now: Instant) {
         if let ApplierInput::Apply(entries) = &input {
             self.record_committed(entries);
+            let known = self.slices.held_at.back().map(|(index, _)| *index);
+            if let Some(last) = entries.last().filter(|last| Some(last.id.index) > known) {
+                self.slices.held_at.push_back((last.id.index, now));
+            }
         }
         self.slices.held.push_back(input);
     }
@@ -140,6 +148,11 @@ impl<B: Backend> Applier<B> {
         self.slices.unfinished_since
     }
 
+    /// Returns the time since which the oldest held entry has delayed lease renewals.
+    pub(in crate::node) fn held_since(&self) -> Option<Instant> {
+        self.slices.held_at.front().map(|(_, at)| *at)
+    }
+
     /// Runs the next slice, and then handles the held inputs unless that has paused again.
     pub(in crate::node) fn resume(&mut self, cx: &mut Context<'_, Mail>) {
         self.slices.deleted.1 = 0;
@@ -155,7 +168,8 @@ impl<B: Backend> Applier<B> {
         if let Some(entries) = self.slices.held.pop_front() {
             held.push_front(entries);
             self.slices.held = held;
-        } else if !self.has_failed {
+        }
+        if !self.has_failed && !self.machine.has_unfinished_entry() {
             // A range that has ended during the pause may have freed the budget.
             self.continue_ranges(cx);
         }
@@ -187,7 +201,7 @@ impl<B: Backend> Applier<B> {
             entries.pop_front();
         }
         if !entries.is_empty() {
-            self.hold(ApplierInput::Apply(entries.into()));
+            self.hold(ApplierInput::Apply(entries.into()), cx.now);
             self.slices.resume_at = cx.now.after(SLICE_INTERVAL);
         }
         if self.term != term {
@@ -195,6 +209,8 @@ impl<B: Backend> Applier<B> {
             cx.send(Mail::Frontend(FrontendInput::Term(self.term)));
         }
         let index = self.machine.applied_index();
+        let held_at = &mut self.slices.held_at;
+        held_at.drain(..held_at.partition_point(|(last, _)| *last <= index));
         self.log_bytes.applied(index, applied_bytes);
         if !revisions.is_empty() {
             cx.send(Mail::Watches(WatchesInput::Revisions(revisions)));

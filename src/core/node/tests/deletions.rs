@@ -29,6 +29,34 @@ impl TestCluster {
         self.run_until("the first slice", |world| world.is_deleting(at));
         call
     }
+
+    fn is_paused(&self) -> bool {
+        self.members[0].node.as_ref().unwrap().applier.is_paused()
+    }
+
+    /// Sends writes whose results take ten steps, and runs until the first member has paused.
+    fn begin_large_results(&mut self) {
+        use rpc::request_op::Request::{RequestPut, RequestRange};
+
+        self.run_until("ready", Self::all_ready);
+        self.put(0, "k", &"v".repeat(1 << 20)).unwrap();
+        let read = RequestRange(rpc::RangeRequest {
+            key: "k".into(),
+            ..Default::default()
+        });
+        let operations = [read, RequestPut(put("other", "v"))].map(Some);
+        let txn = rpc::TxnRequest {
+            success: operations.map(|request| rpc::RequestOp { request }).into(),
+            ..Default::default()
+        };
+        let calls = (1 << 40..).take(40).map(|id| Event::Call {
+            call: CallId::new(id),
+            credentials: Credentials::default(),
+            request: Request::Txn(txn.clone()),
+        });
+        self.step(0, calls.collect());
+        self.run_until("the pause", Self::is_paused);
+    }
 }
 
 fn delete_all() -> Request {
@@ -191,6 +219,40 @@ fn a_renewal_behind_a_long_deletion_succeeds() {
         Some(Ok(Response::LeaseKeepAlive(response))) => assert_eq!(response.ttl, 2),
         other => panic!("a renewal answers {other:?}"),
     }
+}
+
+/// Goal: no lease expires while many entries delay the renewals, which a stream sends one by one.
+#[test]
+fn no_lease_expires_during_a_long_pause_between_entries() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let grant = rpc::LeaseGrantRequest { id: 9, ttl: 2 };
+    world.call(0, Request::LeaseGrant(grant)).unwrap();
+    world.begin_large_results();
+    let until = Instant::from_nanos(world.now + 5 * SECOND);
+    let node = world.members[0].node.as_mut().unwrap();
+    node.delay_responses(until);
+    let expired = |world: &TestCluster| world.members[0].node.as_ref().unwrap().leases.expired();
+    world.run_for(4 * SECOND);
+    assert_eq!(expired(&world), 0);
+    world.run_until("the expiry", |world| expired(world) == 1);
+}
+
+/// Goal: queued reads do not wait for the end of a pause that further writes can extend forever.
+#[test]
+fn queued_reads_are_served_between_entries() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.begin_large_results();
+    let long = rpc::RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        revision: 1,
+        serializable: true,
+        ..Default::default()
+    };
+    let [_, queued] = [(); 2].map(|()| world.send(0, Request::Range(long.clone())));
+    world.run_until("the read", |world| world.replies.contains_key(&queued));
+    assert!(world.is_paused());
 }
 
 /// Goal: raft sees a snapshot only after the entries that it has released are applied.
