@@ -49,6 +49,8 @@ impl ResponseBacklog {
 
     /// Counts a response whose task has been woken.
     pub fn add(&self, bytes: usize) {
+        // One large list alone must not delay other reads.
+        let bytes = bytes.min(BACKLOG_BYTES_MAX / 2);
         if bytes == 0 || self.recent.fetch_add(bytes, Ordering::Relaxed) + bytes < BATCH_BYTES {
             return;
         }

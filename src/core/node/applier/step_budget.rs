@@ -3,9 +3,9 @@
 //!
 //! A long read visits many keys or leases at once, however small its response is. A step serves one
 //! of them. Other reads are deferred once the responses of the step have `STEP_READ_BYTES`. Both
-//! kinds wait in the order of their arrival, and have a budget of their own in later steps, so that
-//! new reads do not wait for them. A read may see any state after its barrier, so the wait does not
-//! affect its consistency.
+//! kinds wait in the order of their arrival. They have a budget of their own in later steps, so new
+//! reads pass them while theirs lasts. A read may see any state after its barrier, so the wait does
+//! not affect its consistency.
 //!
 //! The host can delay all these reads while it has a backlog of responses.
 
