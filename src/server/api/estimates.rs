@@ -65,7 +65,7 @@ pub(super) fn charge_request(bytes: usize) -> Option<MemoryCharge> {
 
 /// Finds the prefixes of the gRPC messages in a body.
 #[derive(Default)]
-struct PrefixScanner {
+pub(super) struct PrefixScanner {
     prefix: [u8; PREFIX_BYTES],
     /// Number of bytes in `prefix`.
     filled: usize,
@@ -75,7 +75,7 @@ struct PrefixScanner {
 
 impl PrefixScanner {
     /// Returns the highest length among the prefixes that end in the next `data` of the body.
-    fn longest_message(&mut self, mut data: &[u8]) -> usize {
+    pub fn longest_message(&mut self, mut data: &[u8]) -> usize {
         let mut longest = 0;
         while let Some((byte, rest)) = data.get(self.left..).and_then(<[u8]>::split_first) {
             self.prefix[self.filled] = *byte;

@@ -86,6 +86,11 @@ impl LargeReadPermits {
         &self.unsent
     }
 
+    /// Returns the queue for large messages of this thread.
+    pub(super) fn pacer(&self) -> &Pacer {
+        &self.pacer
+    }
+
     /// Waits for a permit and for memory if the range may be large. Returns `None` for a small
     /// range, which needs neither.
     pub async fn wait(&self, request: &RangeRequest) -> Result<Option<LargeReadPermit>, ApiError> {

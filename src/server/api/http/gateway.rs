@@ -17,12 +17,13 @@ use std::{
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, limits};
 use fated_http2::framing;
+use futures_util::TryStreamExt;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode,
     header::{self, Entry},
     uri::PathAndQuery,
 };
-use http_body_util::{BodyExt, Full, StreamBody};
+use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use hyper::body::Frame;
 use prost_reflect::MethodDescriptor;
 use serde_json::json;
@@ -37,7 +38,10 @@ use super::{
     json::{DynamicCodec, MessageReader},
     paths,
 };
-use crate::api::{client::RemoteClient, grpc::GrpcServices, memory::MemoryCharge, status};
+use crate::api::{
+    client::RemoteClient, estimates::PrefixScanner, grpc::GrpcServices, memory::MemoryCharge,
+    pacer::Pacer, status,
+};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Prefix of headers that carry gRPC metadata, in requests and in responses.
@@ -46,6 +50,8 @@ const METADATA: &str = "grpc-metadata-";
 const JSON_FACTOR: usize = 2;
 /// Estimated memory of the inner call of a stream, with its first buffers.
 const STREAM_BYTES: usize = 16 * 1024;
+/// Size from which a message of a stream waits for the pacer. It takes about as long as a piece.
+const PACED_BYTES_MIN: usize = 32 * 1024;
 
 /// Serves a request whose path begins with `/v3/`.
 pub async fn respond(services: GrpcServices, request: Request<Body>) -> Response<Body> {
@@ -110,7 +116,7 @@ impl GatewayCall {
         let message = self.single_message(&mut messages).await?;
         // As in etcd, bytes after the message are ignored.
         drop(messages);
-        let (mut grpc, path, codec) = self.parts();
+        let (mut grpc, path, codec) = self.parts(None);
         let reply = grpc.unary(self.request(message), path, codec).await?;
         let (metadata, body, _) = reply.into_parts();
         let mut response = Response::new(Body::new(Full::new(Bytes::from(body))));
@@ -158,7 +164,9 @@ impl GatewayCall {
         self,
         requests: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Response<Body> {
-        let (mut grpc, path, codec) = self.parts();
+        // The decoder of the messages keeps its largest buffer.
+        let charge = Arc::new(MemoryCharge::current());
+        let (mut grpc, path, codec) = self.parts(Some(Arc::clone(&charge)));
         let mut deadline = self.timeout.map(|timeout| Box::pin(sleep(timeout)));
         let reply = grpc.streaming(self.request(requests), path, codec).await;
         let (metadata, mut messages) = match reply {
@@ -182,8 +190,6 @@ impl GatewayCall {
             messages: Some(messages),
             deadline,
         };
-        // The decoder of the messages keeps its largest buffer.
-        let charge = MemoryCharge::current();
         let lines = StreamBody::new(lines).inspect_frame(move |frame| {
             charge.raise_to_response(STREAM_BYTES + frame.data_ref().map_or(0, Bytes::len));
         });
@@ -205,14 +211,21 @@ impl GatewayCall {
         tonic::Request::from_parts(self.metadata.clone(), extensions, message)
     }
 
-    fn parts(&self) -> (Grpc<LocalTransport>, PathAndQuery, DynamicCodec) {
+    fn parts(
+        &self,
+        stream_charge: Option<Arc<MemoryCharge>>,
+    ) -> (Grpc<LocalTransport>, PathAndQuery, DynamicCodec) {
         let path = format!(
             "/{}/{}",
             self.method.parent_service().full_name(),
             self.method.name()
         );
         let path = PathAndQuery::try_from(path).expect("service names are valid in a path");
-        let grpc = Grpc::new(LocalTransport(self.services.clone()))
+        let transport = LocalTransport {
+            services: self.services.clone(),
+            stream_charge,
+        };
+        let grpc = Grpc::new(transport)
             .max_decoding_message_size(usize::MAX)
             .max_encoding_message_size(usize::MAX);
         (grpc, path, DynamicCodec(self.method.output()))
@@ -221,7 +234,11 @@ impl GatewayCall {
 
 /// Transport that calls the gRPC services of this process directly.
 #[derive(Clone)]
-struct LocalTransport(GrpcServices);
+struct LocalTransport {
+    services: GrpcServices,
+    /// Memory of the responses. `None` for a unary call.
+    stream_charge: Option<Arc<MemoryCharge>>,
+}
 
 impl tower::Service<Request<Body>> for LocalTransport {
     type Response = Response<Body>;
@@ -233,9 +250,40 @@ impl tower::Service<Request<Body>> for LocalTransport {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let services = self.0.clone();
-        Box::pin(async move { Ok(services.call(request).await) })
+        let (services, charge) = (self.services.clone(), self.stream_charge.clone());
+        let pacer = services.handle().large_reads().pacer().clone();
+        Box::pin(async move {
+            let response = services.call(request).await;
+            Ok(match charge {
+                Some(charge) => response.map(|body| pace_messages(body, charge, pacer)),
+                None => response,
+            })
+        })
     }
+}
+
+/// Counts each large message at its prefix, and then waits for the pacer. One event can reach
+/// thousands of streams. They would otherwise all copy and convert it before the core runs again,
+/// and before a connection beyond the memory limit is closed.
+fn pace_messages(body: Body, charge: Arc<MemoryCharge>, pacer: Pacer) -> Body {
+    let mut scanner = PrefixScanner::default();
+    let frames = BodyStream::new(body).and_then(move |frame: Frame<Bytes>| {
+        let bytes = frame
+            .data_ref()
+            .map_or(0, |data| scanner.longest_message(data));
+        let grant = (bytes >= PACED_BYTES_MIN).then(|| {
+            charge.raise_to_response(STREAM_BYTES + bytes);
+            pacer.enqueue()
+        });
+        async move {
+            if let Some(grant) = grant {
+                // Fails only when the runtime shuts down.
+                let _ = grant.await;
+            }
+            Ok::<_, Status>(frame)
+        }
+    });
+    Body::new(StreamBody::new(frames))
 }
 
 /// Response body with one line of JSON for each message, and a last line for an error.
@@ -406,5 +454,32 @@ fn add_metadata_headers(metadata: MetadataMap, headers: &mut HeaderMap) {
         if let Ok(name) = HeaderName::try_from(format!("{METADATA}{name}")) {
             headers.append(name, value.clone());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::api::{memory::ClientMemory, metrics::ApiMetrics};
+
+    /// Goal: a large message counts before the gateway receives its first byte, and other tasks run
+    /// in between. A small one passes at once.
+    #[tokio::test]
+    async fn large_messages_count_before_they_are_converted() {
+        let memory = ClientMemory::new(ApiMetrics::default().memory_gauges());
+        let charge = Arc::new(memory.open_account().charge());
+        let begin = |length| {
+            let prefix = framing::encode_prefix(framing::UNCOMPRESSED, length);
+            let body = Body::new(Full::new(Bytes::copy_from_slice(&prefix)));
+            pace_messages(body, Arc::clone(&charge), Pacer::default())
+        };
+        assert!(begin(100).frame().now_or_never().is_some());
+        let mut large = begin(1 << 20);
+        assert!(large.frame().now_or_never().is_none());
+        assert_eq!(memory.bytes(), STREAM_BYTES + (1 << 20));
+        let received = large.collect().await.unwrap().to_bytes();
+        assert_eq!(received.len(), framing::PREFIX_BYTES);
     }
 }
