@@ -406,8 +406,9 @@ impl ClientService {
         match (self.traffic, is_grpc(request.headers())) {
             (Traffic::Both | Traffic::Grpc, true) => {
                 let bytes_max = self.services.bytes_max();
+                let pacer = self.services.handle().large_reads().pacer().clone();
                 let handler = |request| self.services.call(request);
-                compression::respond(request, bytes_max, handler).await
+                compression::respond(request, bytes_max, pacer, handler).await
             }
             (Traffic::Metrics, _) => router::metrics(self.services.handle(), request).await,
             (Traffic::Both | Traffic::Http, _) => {

@@ -8,10 +8,11 @@ use std::{
 use bytes::{Buf, Bytes, BytesMut};
 use fated_http2::framing::{COMPRESSED, PREFIX_BYTES, UNCOMPRESSED, read_prefix};
 use hyper::body::{Body as HttpBody, Frame};
+use tokio::sync::oneshot;
 use tonic::{Status, body::Body};
 
 use super::gzip::Decompressor;
-use crate::api::memory::MemoryCharge;
+use crate::api::{memory::MemoryCharge, pacer::Pacer};
 
 /// Request body that returns each message uncompressed.
 pub(super) struct DecompressingBody {
@@ -19,6 +20,9 @@ pub(super) struct DecompressingBody {
     bytes_max: usize,
     /// Received bytes that do not yet form a complete message.
     buffer: BytesMut,
+    pacer: Pacer,
+    /// Position in the queue of `pacer`, and the compressed message that waits there.
+    waiting: Option<(oneshot::Receiver<usize>, Bytes)>,
     running: Option<Decompressor>,
     ended: bool,
     /// Largest size of `buffer`, whose memory is reused.
@@ -28,11 +32,13 @@ pub(super) struct DecompressingBody {
 
 impl DecompressingBody {
     /// Limits each message to `bytes_max` bytes, both compressed and decompressed.
-    pub fn new(body: Body, bytes_max: usize) -> Self {
+    pub fn new(body: Body, bytes_max: usize, pacer: Pacer) -> Self {
         Self {
             body,
             bytes_max,
             buffer: BytesMut::new(),
+            pacer,
+            waiting: None,
             running: None,
             ended: false,
             peak_bytes: 0,
@@ -40,8 +46,9 @@ impl DecompressingBody {
         }
     }
 
-    /// Processes the next complete message. Returns it with its prefix if it is uncompressed, or
-    /// else starts its decompression.
+    /// Processes the next complete message. Returns it with its prefix if it is uncompressed or
+    /// takes one slice. A longer one waits for the pacer and starts again, so that a burst of small
+    /// requests does not expand all at once.
     fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(prefix) = self.buffer.first_chunk() else {
             return Ok(None);
@@ -68,8 +75,11 @@ impl DecompressingBody {
             let text = "grpc: failed to decompress the message: EOF";
             return Err(Status::internal(text));
         }
-        self.running = Some(Decompressor::new(message, self.bytes_max));
-        Ok(None)
+        let complete = Decompressor::new(message.clone(), self.bytes_max).process_slice()?;
+        if complete.is_none() {
+            self.waiting = Some((self.pacer.enqueue(), message));
+        }
+        Ok(complete)
     }
 }
 
@@ -85,6 +95,14 @@ impl HttpBody for DecompressingBody {
             self.peak_bytes = self.peak_bytes.max(self.buffer.capacity());
             let running_bytes = self.running.as_ref().map_or(0, Decompressor::memory_bytes);
             self.charge.set(self.peak_bytes + running_bytes);
+            if let Some((grant, message)) = &mut self.waiting {
+                // Fails only when the runtime shuts down.
+                let _ = ready!(Pin::new(grant).poll(cx));
+                let message = std::mem::take(message);
+                self.running = Some(Decompressor::new(message, self.bytes_max));
+                self.waiting = None;
+                continue;
+            }
             if let Some(running) = &mut self.running {
                 let Some(message) = running.process_slice()? else {
                     // Yield to other tasks between two slices.
@@ -97,7 +115,7 @@ impl HttpBody for DecompressingBody {
             if let Some(message) = self.next()? {
                 return Poll::Ready(Some(Ok(Frame::data(message))));
             }
-            if self.running.is_some() {
+            if self.waiting.is_some() {
                 continue;
             }
             if self.ended {

@@ -14,6 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use tonic::{Code, Status, body::Body};
 
 use self::{inbound::DecompressingBody, outbound::CompressingBody};
+use super::pacer::Pacer;
 
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
@@ -28,6 +29,7 @@ const MISSING_ENCODING_TEXT: &str =
 pub(super) async fn respond<F>(
     mut request: Request<Body>,
     message_bytes_max: usize,
+    pacer: Pacer,
     respond: impl FnOnce(Request<Body>) -> F,
 ) -> Response<Body>
 where
@@ -42,7 +44,8 @@ where
     if encoding != GZIP {
         return unsupported_encoding(&encoding);
     }
-    let request = request.map(|body| Body::new(DecompressingBody::new(body, message_bytes_max)));
+    let request =
+        request.map(|body| Body::new(DecompressingBody::new(body, message_bytes_max, pacer)));
     let mut response = respond(request).await;
     if response.headers().contains_key("grpc-status") {
         return response; // The response has only headers and no message.

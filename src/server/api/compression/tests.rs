@@ -10,11 +10,13 @@ use bytes::{BufMut, Bytes, BytesMut};
 use fated_core::kernel::limits::{COMPRESSED_ANSWER_BYTES_MAX, COMPRESSION_SLICE_BYTES};
 use fated_http2::framing::{COMPRESSED, PREFIX_BYTES, UNCOMPRESSED};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
+use futures_util::FutureExt;
 use http::StatusCode;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 
 use super::*;
+use crate::api::{memory::ClientMemory, metrics::ApiMetrics, shares::ClientShare};
 
 const BYTES_MAX: usize = 300_000;
 
@@ -56,7 +58,8 @@ async fn echoed(encoding: &str, body: Body) -> Result<(Bytes, Response<Body>), S
         .headers_mut()
         .insert(ENCODING, encoding.parse().unwrap());
     let (mut got, mut failure) = (Bytes::new(), None);
-    let response = respond(request, BYTES_MAX, async |request: Request<Body>| {
+    let pacer = Pacer::default();
+    let response = respond(request, BYTES_MAX, pacer, async |request: Request<Body>| {
         assert!(!request.headers().contains_key(ENCODING));
         match all(request.into_body()).await {
             Ok(bytes) => got = bytes,
@@ -219,7 +222,10 @@ async fn encodings_are_known_or_refused_by_name() {
     request
         .headers_mut()
         .insert(ENCODING, "zstd".parse().unwrap());
-    let rejection = respond(request, 1, async |_| panic!("it is refused")).await;
+    let rejection = respond(request, 1, Pacer::default(), async |_| {
+        panic!("it is refused")
+    })
+    .await;
     assert_eq!(rejection.status(), StatusCode::OK);
     assert_eq!(rejection.headers()[ACCEPT_ENCODING], "identity,gzip");
     let status = Status::from_header_map(rejection.headers()).unwrap();
@@ -233,4 +239,28 @@ async fn encodings_are_known_or_refused_by_name() {
     assert_eq!(&got[..], message);
     assert!(!response.headers().contains_key(ENCODING));
     assert_eq!(&all(response.into_body()).await.unwrap()[..], message);
+}
+
+/// Goal: a burst of requests that expand holds no decompressed data before other tasks have run.
+#[tokio::test]
+async fn long_requests_wait_without_their_buffers() {
+    let memory = ClientMemory::new(ApiMetrics::default().memory_gauges());
+    let share = ClientShare::with_account(Some(memory.open_account()));
+    let (request, pacer) = (
+        framed(COMPRESSED, &gzip(&vec![0; BYTES_MAX])),
+        Pacer::default(),
+    );
+    let start = |_| {
+        let mut body = DecompressingBody::new(body(&request, 1000), BYTES_MAX, pacer.clone());
+        assert!(body.frame().now_or_never().is_none());
+        body
+    };
+    let bodies = share
+        .during(async { Vec::from_iter((0..100).map(start)) })
+        .await;
+    assert!(memory.bytes() < 10 * COMPRESSION_SLICE_BYTES);
+    for body in bodies {
+        let message = all(Body::new(body)).await.unwrap();
+        assert_eq!(message.len(), PREFIX_BYTES + BYTES_MAX);
+    }
 }
