@@ -24,6 +24,8 @@ pub const CORE_BANNED: &[&str] = &[
 pub const CORE_EXCUSED: &[(&str, &str, &str)] = &[
     ("src/core/backend/memory.rs", "RwLock",
      "the handle outlives the node, as a disk does; a queue writes while the node reads"),
+    ("src/core/backend/view.rs", "sync::atomic",
+     "one thread counts its reads; a `Cell` would remove `Sync` from public types"),
     ("src/core/kernel/mutant.rs", "thread_local!",
      "one run is one thread; only simulation builds have it, and it is set before a run"),
     ("src/core/kernel/mutant.rs", "cell", "see above"),

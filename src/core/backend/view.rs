@@ -5,7 +5,13 @@
 //! some that still are. Applying those again changes nothing, because all later batches are in the
 //! overlay.
 
-use std::{collections::VecDeque, iter::Peekable, ops::ControlFlow, sync::Arc};
+use std::{
+    collections::VecDeque,
+    iter::Peekable,
+    ops::ControlFlow,
+    sync::Arc,
+    sync::atomic::{AtomicUsize, Ordering},
+};
 
 use bytes::Bytes;
 
@@ -19,6 +25,8 @@ pub struct View<B: Backend> {
     base: B::Snapshot,
     in_flight: VecDeque<Arc<WriteBatch>>,
     open: WriteBatch,
+    /// Wrapping sum of the sizes of the values that `find`, `find_all` and `range` have returned.
+    read_bytes: AtomicUsize,
     pub(crate) observer: Option<Box<dyn WriteObserver>>,
 }
 
@@ -31,6 +39,7 @@ impl<B: Backend> View<B> {
             base,
             in_flight: VecDeque::new(),
             open: WriteBatch::default(),
+            read_bytes: AtomicUsize::new(0),
             observer: None,
         })
     }
@@ -47,12 +56,12 @@ impl<B: Backend> View<B> {
 
     /// Returns a reference to the value of a key, without a copy.
     pub fn find(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, DiskError> {
-        for batch in self.layers() {
-            if let Some(answer) = batch.get(bucket, key) {
-                return Ok(answer.map(|value| &value[..]));
-            }
-        }
-        self.base.find(bucket, key)
+        let value = match self.layers().find_map(|batch| batch.get(bucket, key)) {
+            Some(write) => write.map(|value| &value[..]),
+            None => self.base.find(bucket, key)?,
+        };
+        self.count_read(value.map_or(0, <[u8]>::len));
+        Ok(value)
     }
 
     /// Returns the result of `find` for each of several ascending keys.
@@ -72,6 +81,8 @@ impl<B: Backend> View<B> {
         }
         let found = self.base.find_all(bucket, &stored)?;
         assert_eq!(found.len(), stored.len(), "each key has a result");
+        let values = found.iter().chain(written.iter().map(|(_, write)| write));
+        self.count_read(values.flatten().map(|value| value.len()).sum());
         if written.is_empty() {
             return Ok(found);
         }
@@ -95,6 +106,10 @@ impl<B: Backend> View<B> {
         if to.is_some_and(|to| to <= from) {
             return Ok(());
         }
+        let visit: Visit<'_, 's> = &mut |key, value| {
+            self.count_read(value.len());
+            visit(key, value)
+        };
         let mut overlay = Overlay::new(self.layers(), bucket, from, to);
         if overlay.layers.is_empty() {
             return self.base.range(bucket, from, to, visit);
@@ -160,6 +175,18 @@ impl<B: Backend> View<B> {
     /// Returns the number of operations and bytes in the open batch.
     pub fn open_size(&self) -> (usize, usize) {
         (self.open.operations, self.open.bytes)
+    }
+
+    /// Returns a wrapping count of the bytes read. A read verifies the checksum of the whole value,
+    /// so the difference of two counts measures the work between them.
+    pub(crate) fn read_bytes(&self) -> usize {
+        self.read_bytes.load(Ordering::Relaxed)
+    }
+
+    fn count_read(&self, bytes: usize) {
+        // Only one thread uses a view, so this needs no locked instruction.
+        let sum = self.read_bytes().wrapping_add(bytes);
+        self.read_bytes.store(sum, Ordering::Relaxed);
     }
 
     /// Returns true if `cut` would return no batch.

@@ -1,6 +1,6 @@
 //! Applies committed entries, and passes their results to the other actors.
 //!
-//! A step deletes about `SLICE_KEYS` keys, or reads a corresponding size of results. If entries
+//! A step deletes about `SLICE_KEYS` keys, or reads or copies a corresponding size. If entries
 //! remain, the applier pauses: it holds them and most later inputs, and continues in the next step.
 //! The other actors keep working, so that a large deletion delays no heartbeat and no log write.
 //!
@@ -77,7 +77,8 @@ impl DeletionSlices {
         self.deleted.0 == now && self.deleted.1 >= self.keys_max
     }
 
-    fn count(&mut self, applied: &AppliedEntry, now: Instant) {
+    /// Counts a slice that has read or copied `stored_bytes` of stored data.
+    fn count(&mut self, applied: &AppliedEntry, stored_bytes: usize, now: Instant) {
         let result_bytes = applied.result.as_ref().map_or(0, Response::payload_bytes);
         let events = applied.revisions.iter().flat_map(|(_, events)| events);
         let deleted = events.filter(|it| it.r#type() == EventType::Delete);
@@ -90,7 +91,9 @@ impl DeletionSlices {
         } else {
             0
         };
-        self.deleted = (now, earlier + count + result_bytes / RESULT_BYTES_PER_KEY);
+        let weight = count + result_bytes / RESULT_BYTES_PER_KEY;
+        let weight = weight.max(stored_bytes / RESULT_BYTES_PER_KEY);
+        self.deleted = (now, earlier + weight);
     }
 }
 
@@ -234,9 +237,15 @@ impl<B: Backend> Applier<B> {
     ) -> Result<(), Fault> {
         let (machine, keys_max) = (&mut self.machine, self.slices.keys_max);
         let leases = machine.lessor().len();
+        let read_before = machine.view().read_bytes();
+        let (_, written_before) = machine.view().open_size();
         let mut applied = machine.apply_for(entry, cx.now, callers, keys_max)?;
+        let read = machine.view().read_bytes().wrapping_sub(read_before);
+        // `APPLY_BYTES_MAX` limits the data that entries contain themselves.
+        let (_, written) = machine.view().open_size();
+        let copied = written.saturating_sub(written_before + entry.data.len());
         (self.metrics).on_applied(&applied, leases, machine.lessor().len());
-        self.slices.count(&applied, cx.now);
+        self.slices.count(&applied, read + copied, cx.now);
         machine.drop_divided_events(&mut applied.revisions);
         if entry.id.term != self.term && !machine.has_unfinished_entry() {
             self.term = entry.id.term;

@@ -7,13 +7,15 @@
 //! reads pass them while theirs lasts. A read may see any state after its barrier, so the wait does
 //! not affect its consistency.
 //!
+//! A read counts with the records that it has looked up if they are larger than its response.
+//!
 //! The host can delay all these reads while it has a backlog of responses.
 
 use fated_proto::etcdserverpb::RangeRequest;
 
 use super::{Applier, Mail, waiting_reads::WaitingReads};
 use crate::{
-    apply::{is_counted, order},
+    apply::{is_counted, kv, order},
     backend::Backend,
     bound,
     kernel::{AuthRequest, Context, Fault, Instant, LeaseId, LogIndex, Request},
@@ -107,7 +109,19 @@ impl<B: Backend> Applier<B> {
             budget.deferred.push(read);
             return Ok(());
         }
-        self.read(read, cx)
+        self.read_and_count(read, cx)
+    }
+
+    /// Serves a read, and counts the bytes by which its records exceed its response.
+    fn read_and_count(&mut self, read: LocalRead, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
+        let counted_before = self.step_budget.bytes(cx.now);
+        let read_before = self.machine.view().read_bytes();
+        self.read(read, cx)?;
+        let counted = self.step_budget.bytes(cx.now) - counted_before;
+        let bytes = self.machine.view().read_bytes().wrapping_sub(read_before);
+        let uncounted = bytes.saturating_sub(counted);
+        self.step_budget.count(uncounted, cx.now);
+        Ok(())
     }
 
     /// Delays reads, costly transactions, and the entries that wait for the next slice.
@@ -164,16 +178,20 @@ impl<B: Backend> Applier<B> {
     }
 }
 
-/// Returns true if a read may have a large response. A counted transaction is rejected by the pacer
-/// instead, so that it waits in the API layer until its client has received earlier responses.
+/// Returns true if a read may involve large records or lists. The pacer rejects a counted
+/// transaction instead, so that it waits in the API layer until its client has received earlier
+/// responses.
 /// Health checks and logins have small responses, and must not wait behind a burst.
 fn may_be_deferred(request: &Request, store: &Store) -> bool {
     use AuthRequest::{RoleGet, RoleList, UserGet, UserList};
     use Request::{Auth, LeaseLeases, MemberList, Prefixes, Range, RangeChunk, Revision, Txn};
     if let Range(range) = request {
-        let is_absent =
-            || range.revision <= 0 && store.count_at(&range.key, b"", store.revision()) == 0;
-        return !range.range_end.is_empty() || !(range.keys_only || is_absent());
+        // Only the record has the id of the lease.
+        let reads_record = || {
+            let meta = store.meta(&range.key);
+            meta.is_some_and(|meta| meta.has_lease || !kv::query(range, 0).keys_only)
+        };
+        return !range.range_end.is_empty() || range.revision > 0 || reads_record();
     }
     let is_list = matches!(request, LeaseLeases(_) | MemberList(_) | Prefixes(_))
         || matches!(

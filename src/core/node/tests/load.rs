@@ -261,3 +261,60 @@ fn a_range_read_in_parts_is_complete() {
         assert!(answer.kvs.is_sorted_by(|one, two| one.key < two.key));
     }
 }
+
+/// Goal: a burst of requests that read or copy a large value without returning it takes many steps.
+#[test]
+fn each_step_reads_a_limited_size() {
+    const CALLS: usize = 40;
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let grant = rpc::LeaseGrantRequest { id: 7, ttl: 600 };
+    world.call(0, Request::LeaseGrant(grant)).unwrap();
+    let large = put("k", &"v".repeat(1 << 20));
+    let large = rpc::PutRequest { lease: 7, ..large };
+    world.call(0, Request::Put(large)).unwrap();
+    let keys_only = rpc::RangeRequest {
+        key: "k".into(),
+        keys_only: true,
+        ..Default::default()
+    };
+    let compare = rpc::TxnRequest {
+        compare: vec![rpc::Compare {
+            key: "k".into(),
+            target: rpc::compare::CompareTarget::Value.into(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let request = Some(rpc::request_op::Request::RequestPut(put("other", "v")));
+    let write = rpc::TxnRequest {
+        failure: vec![rpc::RequestOp { request }],
+        ..compare.clone()
+    };
+    let rewrite = rpc::PutRequest {
+        ignore_value: true,
+        ..put("k", "")
+    };
+    for request in [
+        Request::Range(keys_only),
+        Request::Txn(compare),
+        Request::Txn(write),
+        Request::Put(rewrite),
+    ] {
+        world.run_for(SECOND);
+        world.replies.clear();
+        let calls = (1 << 40..).take(CALLS).map(|id| Event::Call {
+            call: CallId::new(id),
+            credentials: Credentials::default(),
+            request: request.clone(),
+        });
+        world.step(0, calls.collect());
+        let mut before = 0;
+        while before < CALLS {
+            assert!(world.replies.len() <= before + 8, "{request:?}");
+            before = world.replies.len();
+            world.advance();
+        }
+        assert!(world.replies.values().all(Result::is_ok));
+    }
+}
