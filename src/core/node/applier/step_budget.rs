@@ -161,6 +161,10 @@ impl<B: Backend> Applier<B> {
         let lessor = self.machine.lessor();
         if let Request::Range(range) = request {
             !range.range_end.is_empty() && self.is_long_range(range)
+        } else if let Request::RangeChunk(chunk) = request {
+            // The workers read the later chunks, which all have a revision.
+            let range = &chunk.request;
+            chunk.after.is_none() && !range.range_end.is_empty() && self.is_long_range(range)
         } else if let Request::LeaseTimeToLive(lease) = request {
             let mut keys = lessor.keys(LeaseId::new(lease.id));
             lease.keys && keys.nth(SHORT_ITEMS_MAX).is_some()

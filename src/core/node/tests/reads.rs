@@ -229,8 +229,18 @@ fn each_step_serves_one_long_read() {
         sort_target: SortTarget::Mod.into(),
         ..all_keys()
     };
+    let chunk = RangeChunk {
+        request: rpc::RangeRequest {
+            revision: 2,
+            count_only: true,
+            ..all_keys()
+        },
+        after: None,
+        keys_max: 1,
+    };
     for request in [
         count(2),
+        Request::RangeChunk(chunk),
         Request::Range(newest),
         Request::LeaseLeases(rpc::LeaseLeasesRequest {}),
         Request::LeaseTimeToLive(rpc::LeaseTimeToLiveRequest { id: 1, keys: true }),
