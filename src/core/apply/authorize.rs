@@ -9,8 +9,9 @@ use std::collections::BTreeSet;
 
 use fated_proto::{
     etcdserverpb::{
-        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-        alarm_request::AlarmAction, request_op::Request as Operation,
+        DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp,
+        TxnRequest, WatchCreateRequest, alarm_request::AlarmAction,
+        request_op::Request as Operation,
     },
     fated::command::{Command, command::Body},
 };
@@ -23,6 +24,10 @@ use crate::{
     lease::Lessor,
     mutant, requests,
 };
+
+/// Number of leases up to which a list of them is authorized at its arrival. Only such a rejection
+/// is confirmed with a quorum.
+const ARRIVAL_LEASES_MAX: usize = 1024;
 
 /// Permissions of one client.
 enum Authorization<'a> {
@@ -76,6 +81,17 @@ impl<B: Backend> StateMachine<B> {
             Access::Root => caller.require_root(),
             Access::Content => caller.authorize_content(request),
         }
+    }
+
+    /// Like `admits`, for a request that is checked again when it is served. Leaves the keys of many
+    /// leases to that check, which runs within the budget of a step.
+    pub(crate) fn admits_on_arrival(&self, identity: &Identity, request: &Request) -> AuthResult {
+        if matches!(request, Request::LeaseLeases(_)) && self.lessor.len() > ARRIVAL_LEASES_MAX {
+            // Requires a valid user and nothing else.
+            let time_to_live = Request::LeaseTimeToLive(LeaseTimeToLiveRequest::default());
+            return self.admits(identity, &time_to_live);
+        }
+        self.admits(identity, request)
     }
 
     /// Returns an error if the client may not read this range.

@@ -388,7 +388,8 @@ impl<B: Backend> Node<B> {
             *copied_bytes = self.applier.admit_write(request, cx.now);
         } else if let FrontendInput::EarlyCall(read) = &input
             // The empty store at its arrival had no users, and admitted every caller.
-            && let Err(error) = self.applier.machine().admits(&read.identity, &read.request)
+            && let Err(error) =
+                (self.applier.machine()).admits_on_arrival(&read.identity, &read.request)
         {
             let (call, result) = (read.call, Err(error));
             input = FrontendInput::Answer { call, result };

@@ -79,7 +79,7 @@ impl Refusals {
                 credentials,
                 request,
             } => {
-                let verdict = machine.admits(&credentials.identity, &request);
+                let verdict = machine.admits_on_arrival(&credentials.identity, &request);
                 // A member that has never served has users of any age while it catches up.
                 let is_outdated = verdict.is_err() && !has_data;
                 if !self.should_defer(verdict, needs_current_state || is_outdated, &request) {
@@ -163,7 +163,7 @@ impl Refusals {
                     let verdict = match barrier_error {
                         Some(error) => Err(error),
                         None => machine
-                            .admits(&credentials.identity, &request)
+                            .admits_on_arrival(&credentials.identity, &request)
                             .map_err(|error| error_by_precedence(&request, error, machine)),
                     };
                     released.push(call_event(call, credentials, request, verdict));

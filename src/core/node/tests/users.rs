@@ -100,6 +100,37 @@ fn the_names_of_users_and_roles_are_limited() {
     }
 }
 
+/// Goal: a burst of lists of many leases is authorized in many steps, and still rejected.
+#[test]
+fn each_step_authorizes_few_lists_of_leases() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    for id in 1..1100 {
+        let grant = rpc::LeaseGrantRequest { ttl: 600, id };
+        world.call(0, Request::LeaseGrant(grant)).unwrap();
+    }
+    let put = put("k", "v");
+    let put = Request::Put(rpc::PutRequest { lease: 1, ..put });
+    world.call(0, put).unwrap();
+    world.enable_authentication(0);
+    let (user, revision) = ("other".into(), world.auth_revision(0));
+    let credentials = Credentials {
+        identity: Identity::Signed { user, revision },
+        ..Credentials::default()
+    };
+    world.replies.clear();
+    let calls = (1 << 40..).take(10).map(|id| Event::Call {
+        call: CallId::new(id),
+        credentials: credentials.clone(),
+        request: Request::LeaseLeases(rpc::LeaseLeasesRequest {}),
+    });
+    world.step(0, calls.collect());
+    assert!(world.replies.len() <= 2);
+    world.run_until("the replies", |world| world.replies.len() == 10);
+    let denied = Err(ApiError::PermissionDenied);
+    assert!(world.replies.values().all(|reply| *reply == denied));
+}
+
 /// Returns the requests that a member forwards to the leader.
 fn leader_requests() -> [Request; 3] {
     [
