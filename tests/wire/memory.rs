@@ -266,28 +266,6 @@ async fn a_burst_of_reads_is_limited() {
     }
 }
 
-/// Goal: large pages that exceed the limit together wait for their client, which receives them all.
-/// If the member kept them, it would close the connection.
-#[tokio::test]
-async fn large_pages_wait_for_their_client() {
-    const PAGES: u32 = 9;
-    let server = start(None).await;
-    let page = fill_page(&server, 35).await;
-    let (mut late, mut other) = (connect(&server).await, connect(&server).await);
-    late.write_all(&calls(PAGES, &page)).await.expect("space");
-    late.readable().await.expect("the settings");
-    other.write_all(&calls(1, &page)).await.expect("space");
-    for (socket, pages) in [(&mut other, 1), (&mut late, PAGES)] {
-        let (mut ended, mut bytes) = (0, 0);
-        while ended < pages {
-            let (kind, flags, payload) = next(socket).await.expect("the connection stays open");
-            ended += u32::from(kind == 1 && flags & 1 != 0);
-            bytes += if kind == 0 { payload.len() } else { 0 };
-        }
-        assert!(bytes > pages as usize * 35_000_000, "{bytes}");
-    }
-}
-
 /// Goal: the limit holds for the sum over many small connections, in HTTP/1 and WebSocket too.
 #[tokio::test]
 async fn many_connections_are_limited_together() {

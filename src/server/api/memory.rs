@@ -17,7 +17,10 @@ use std::{
     task::{Context, Poll},
 };
 
-use fated_core::bound;
+use fated_core::{
+    bound,
+    kernel::{Response, limits},
+};
 use futures_util::task::AtomicWaker;
 use prometheus::IntGauge;
 
@@ -138,6 +141,11 @@ impl Handle {
     pub(super) fn lacks_response_memory(&self) -> bool {
         let bytes_max = bound!("unsent bytes", self.client_memory().limit());
         self.large_reads().unsent().is_overdrawn(bytes_max)
+    }
+
+    /// Returns true if the current call must drop this response.
+    pub(super) fn lacks_memory_for(&self, response: &Response) -> bool {
+        self.lacks_response_memory() && response.payload_bytes() > bound!(limits::RANGE_FIRST_BYTES)
     }
 }
 

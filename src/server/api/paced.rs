@@ -42,6 +42,13 @@ pub(super) async fn call(
         true => Box::pin(call_until_admitted(handle, credentials, request)).await,
         false => handle.call(credentials, request).await,
     };
+    // Ranges are read again instead, and the response to a write cannot be repeated.
+    if let Ok(list @ (Response::LeaseTimeToLive(_) | Response::LeaseLeases(_) | Response::Auth(_))) =
+        &result
+        && handle.lacks_memory_for(list)
+    {
+        return Err(ApiError::TooManyRequests);
+    }
     if !matches!(result, Err(ApiError::NoSpace)) || handle.upstream().is_some() {
         return result;
     }

@@ -12,6 +12,7 @@ use fated_core::{
 };
 
 use crate::api::{
+    Handle,
     backlog::ResponseBacklog,
     slow::timeline::{StepRecord, Timeline},
 };
@@ -48,11 +49,11 @@ pub(crate) struct TimedNode<B: Backend> {
 
 impl<B: Backend> TimedNode<B> {
     /// Wraps a node before its first step.
-    pub fn new(node: Node<B>, timeline: Timeline, backlog: ResponseBacklog) -> Self {
+    pub fn new(node: Node<B>, timeline: Timeline, handle: &Handle) -> Self {
         Self {
             node,
             timeline,
-            backlog,
+            backlog: handle.backlog(),
             step_start: kernel::Instant::ZERO,
             step_end: kernel::Instant::ZERO,
             is_full: false,

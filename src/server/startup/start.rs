@@ -249,8 +249,7 @@ async fn run_member(
         return Ok(run(MemberParts { node, host, handle }).await);
     }
     let monitor = LoadMonitor::start(&metrics, log);
-    let node = TimedNode::new(node, timeline, handle.backlog());
-    let (_node, mut host, fault) = api.run(node, host).await;
+    let (_node, mut host, fault) = api.run(TimedNode::new(node, timeline, &handle), host).await;
     monitor.stop();
     backup.on_halt(&fault);
     let (fault, identity) = (dirs.explain(fault), identity.borrow().clone());

@@ -177,9 +177,7 @@ impl CoreService {
         loop {
             let read = self.read_range(credentials.clone(), request.clone());
             let response = read.await?;
-            if !self.handle.lacks_response_memory()
-                || response.payload_bytes() <= bound!(limits::RANGE_FIRST_BYTES)
-            {
+            if !self.handle.lacks_memory_for(&response) {
                 return Ok((response, permit));
             }
             drop((response, permit));

@@ -34,6 +34,7 @@ use crate::api::{
 
 mod credentials;
 mod keep_alive;
+mod memory;
 mod recipes;
 
 type Events = mpsc::UnboundedReceiver<Event>;

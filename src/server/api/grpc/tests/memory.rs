@@ -1,0 +1,57 @@
+//! Large responses that arrive after others have taken the memory for clients.
+
+use std::sync::Arc;
+
+use fated_core::kernel::{Credentials, EncodedRange};
+
+use super::*;
+use crate::api::{grpc::CoreService, shares::ClientShare};
+
+static MEBIBYTE: [u8; 1 << 20] = [0; 1 << 20];
+
+fn large_response(request: Request) -> Response {
+    let parts = vec![Bytes::from_static(&MEBIBYTE); 40];
+    match request {
+        Request::Range(_) => Response::EncodedRange(EncodedRange {
+            rest: rpc::RangeResponse::default(),
+            parts,
+        }),
+        _ => Response::LeaseTimeToLive(rpc::LeaseTimeToLiveResponse {
+            keys: parts,
+            ..Default::default()
+        }),
+    }
+}
+
+/// Goal: a large page waits until its client has taken the earlier one, and a large list of a lease
+/// is rejected meanwhile. Another client is served.
+#[tokio::test]
+async fn a_large_page_waits_for_its_client() {
+    let fixture = fixture(ApiLimits::default()).await;
+    let (handle, _stop) = fixture.respond_with(|request| Ok(large_response(request)));
+    handle.limit_client_memory(16 << 20);
+    let (service, late) = (CoreService { handle }, ClientShare::new());
+    let page = rpc::RangeRequest {
+        key: "a".into(),
+        range_end: "b".into(),
+        limit: 500,
+        ..Default::default()
+    };
+    let read = |share: &Arc<ClientShare>| {
+        let call = service.execute_range(Credentials::default(), page.clone());
+        Box::pin(Arc::clone(share).during(call))
+    };
+    let first = read(&late).await.unwrap();
+    let mut second = read(&late);
+    let early = tokio::time::timeout(Duration::from_millis(100), &mut second).await;
+    assert!(early.is_err() && late.unsent.bytes() < 41 << 20);
+    drop(read(&ClientShare::new()).await.unwrap());
+    let keys = Request::LeaseTimeToLive(rpc::LeaseTimeToLiveRequest { id: 1, keys: true });
+    let keys = Arc::clone(&late).during(service.execute(Credentials::default(), keys));
+    assert_eq!(
+        keys.await.unwrap_err().message(),
+        "etcdserver: too many requests"
+    );
+    drop(first);
+    assert!(second.await.is_ok());
+}
