@@ -244,6 +244,7 @@ impl GrpcProxyFlags {
             ApiMetrics::new(registry, MetricsLevel::Basic, Arc::new(|| Duration::ZERO));
         let handle = Handle::with_metrics(queue.0.clone(), self.limits(), instruments);
         handle.limit_client_memory(0);
+        log.report_disconnects(&handle);
         let tokens = Arc::new(TokenStore::default());
         handle.logins().set_token_store(Arc::clone(&tokens));
         let (response_sender, responses) = unbounded_channel();

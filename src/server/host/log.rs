@@ -187,6 +187,17 @@ impl Log {
         self.write(LogLevel::Error, Caller::here(), message, fields);
     }
 
+    /// Logs each client connection that the API layer closes for a limit.
+    #[doc(hidden)]
+    pub fn report_disconnects(&self, handle: &crate::api::Handle) {
+        let log = self.clone();
+        let on_disconnect = move |client: &str, reason: &str| {
+            let fields = [("remote-addr", client.into()), ("reason", reason.into())];
+            log.warn("closed the connection of a client", &fields);
+        };
+        (handle.instruments()).set_disconnect_callback(Box::new(on_disconnect));
+    }
+
     /// Waits until all previous lines are written, for at most about one second.
     pub fn flush(&self) {
         // Both steps have a time limit, so that a blocked terminal cannot prevent the process from

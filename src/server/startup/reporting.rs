@@ -39,14 +39,7 @@ pub(crate) fn start(
     });
     let recent = RecentSlowCalls::new(settings.slow_request, registry);
     handle.set_slow_log(slow_log.with_causes(timeline.clone(), recent));
-    let disconnect_log = log.clone();
-    let on_disconnect = move |client: &str, reason: &str| {
-        let fields = [("remote-addr", json!(client)), ("reason", json!(reason))];
-        disconnect_log.warn("closed the connection of a client", &fields);
-    };
-    handle
-        .instruments()
-        .set_disconnect_callback(Box::new(on_disconnect));
+    log.report_disconnects(handle);
     let (failure_log, repeats) = (log.clone(), RepeatLimiter::default());
     let on_failure = move |message: &str, error: &str| {
         if repeats.is_due(&format!("{message}: {error}"), Instant::now()) {
