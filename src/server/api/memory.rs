@@ -17,10 +17,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use fated_core::{
-    bound,
-    kernel::{Response, limits},
-};
+use fated_core::{bound, kernel::Response};
 use futures_util::task::AtomicWaker;
 use prometheus::IntGauge;
 
