@@ -25,10 +25,6 @@ use crate::{
     mutant, requests,
 };
 
-/// Number of leases up to which a list of them is authorized at its arrival. Only such a rejection
-/// is confirmed with a quorum.
-const ARRIVAL_LEASES_MAX: usize = 1024;
-
 /// Permissions of one client.
 enum Authorization<'a> {
     /// All permissions: authentication is disabled, or the caller is the member itself.
@@ -83,10 +79,10 @@ impl<B: Backend> StateMachine<B> {
         }
     }
 
-    /// Like `admits`, for a request that is checked again when it is served. Leaves the keys of many
-    /// leases to that check, which runs within the budget of a step.
+    /// Like `admits`, for a request that is checked again when it is served. Leaves the keys of
+    /// all leases to that check, which runs within the budget of a step.
     pub(crate) fn admits_on_arrival(&self, identity: &Identity, request: &Request) -> AuthResult {
-        if matches!(request, Request::LeaseLeases(_)) && self.lessor.len() > ARRIVAL_LEASES_MAX {
+        if matches!(request, Request::LeaseLeases(_)) {
             // Requires a valid user and nothing else.
             let time_to_live = Request::LeaseTimeToLive(LeaseTimeToLiveRequest::default());
             return self.admits(identity, &time_to_live);

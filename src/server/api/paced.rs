@@ -43,8 +43,8 @@ pub(super) async fn call(
         false => handle.call(credentials, request).await,
     };
     // Ranges are read again instead, and the response to a write cannot be repeated.
-    if let Ok(list @ (Response::LeaseTimeToLive(_) | Response::LeaseLeases(_) | Response::Auth(_))) =
-        &result
+    if let Ok(list) = &result
+        && let Response::LeaseTimeToLive(_) | Response::LeaseLeases(_) | Response::Auth(_) = list
         && handle.lacks_memory_for(list)
     {
         return Err(ApiError::TooManyRequests);

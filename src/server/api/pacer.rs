@@ -5,6 +5,8 @@
 //! per round would starve the large responses when the other tasks take long. Each round therefore
 //! grants pieces for about as long as the other tasks took in the previous round.
 //!
+//! Long gzip requests and large messages of JSON streams wait in the same queue before they expand.
+//!
 //! Invariant: while a response waits, one task grants pieces in rounds. Between two rounds, all
 //! other ready tasks have run and the sockets have been polled.
 
