@@ -15,13 +15,10 @@ use fated_proto::{
 };
 use prost::Message;
 
-use crate::kernel::{RangeChunk, RangeChunkResponse, limits};
+use crate::kernel::{RangeChunk, RangeChunkResponse};
 
 /// Number of keys in the first chunk. The size of the values determines later ones.
 const FIRST_CHUNK_KEYS: u64 = 10;
-/// Size of the keys and values after which a chunk is cut, and its other records are read again. A
-/// stream holds up to three chunks for as long as its client does not read.
-const SENT_CHUNK_BYTES_MAX: usize = limits::RANGE_FIRST_BYTES;
 
 /// State of one RangeStream.
 #[derive(Clone, Debug)]
@@ -74,11 +71,7 @@ impl RangeStreamCursor {
         if self.header.is_none() {
             self.header = header;
         }
-        let kept = records_to_send(&response.kvs);
-        if kept < response.kvs.len() {
-            response.kvs.truncate(kept);
-            self.keys_max = kept as u64;
-        } else if chunk.last {
+        if chunk.last {
             response.header = self.header.take();
             return Some(StreamChunk::Last(response));
         }
@@ -137,16 +130,6 @@ impl Iterator for ResponseChunks {
         chunk.kvs = kvs;
         Some(chunk)
     }
-}
-
-/// Returns the number of records up to the one that reaches `SENT_CHUNK_BYTES_MAX`.
-fn records_to_send(kvs: &[KeyValue]) -> usize {
-    let mut bytes = 0;
-    let last = kvs.iter().position(|kv| {
-        bytes += kv.key.len() + kv.value.len();
-        bytes >= SENT_CHUNK_BYTES_MAX
-    });
-    last.map_or(kvs.len(), |at| at + 1)
 }
 
 /// Doubles the number of keys if chunks are below half of the target size, and halves it if they
@@ -212,32 +195,6 @@ mod tests {
         };
         assert_eq!(last.header.map(|header| header.revision), Some(5));
         assert_eq!((last.more, last.count), (false, 7));
-    }
-
-    // Goal: a chunk of large values is cut, also the last one, and the next request has the rest.
-    #[test]
-    fn large_values_are_sent_one_by_one() {
-        let record = |key: &'static str| KeyValue {
-            key: key.into(),
-            value: vec![0; SENT_CHUNK_BYTES_MAX].into(),
-            ..KeyValue::default()
-        };
-        let request = RangeRequest {
-            limit: 2,
-            ..RangeRequest::default()
-        };
-        let mut chunks = RangeStreamCursor::new(request, 100);
-        let mut last = answer(5, "a", true);
-        last.response.kvs = vec![record("a"), record("b")];
-        let Some(StreamChunk::More(first)) = chunks.take(last.clone()) else {
-            panic!("a record is left");
-        };
-        assert_eq!((first.kvs.len(), first.count), (1, 0));
-        let next = chunks.next_request();
-        assert_eq!((next.after, next.keys_max), (Some("a".into()), 1));
-        assert_eq!((next.request.revision, next.request.limit), (5, 1));
-        last.response.kvs.remove(0);
-        assert!(matches!(chunks.take(last), Some(StreamChunk::Last(_))));
     }
 
     #[test]
