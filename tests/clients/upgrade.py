@@ -14,9 +14,9 @@ import threading
 import time
 import urllib.request
 
-from launcher import CLIENTS, ROOT, Broken, Cluster, reap_all
+from launcher import ROOT, Broken, Cluster, reap_all
 
-ETCDCTL = os.path.join(CLIENTS, "etcd", "etcdctl")
+ETCDCTL = "/usr/bin/etcdctl"
 REFUSED = "etcdserver: not capable"
 
 
