@@ -25,7 +25,8 @@ const FIRST_CHUNK_KEYS: u64 = 10;
 pub struct RangeStreamCursor {
     /// Request for the remaining keys.
     request: RangeRequest,
-    /// Last key that was sent.
+    /// Copy of the last key that was sent. A slice would keep the buffer of its whole chunk in
+    /// memory for as long as the next request is queued in the core, even after the stream ends.
     after: Option<Bytes>,
     keys_max: u64,
     /// Target size of a chunk in bytes.
@@ -78,7 +79,7 @@ impl RangeStreamCursor {
         response.more = false;
         response.count = 0;
         // A chunk that is empty but not the last would be requested again endlessly.
-        self.after = Some(response.kvs.last()?.key.clone());
+        self.after = Some(Bytes::copy_from_slice(&response.kvs.last()?.key));
         // The first chunk fixes the revision, so later reads need no quorum.
         self.request.revision = chunk.revision;
         self.request.serializable = true;
@@ -148,6 +149,7 @@ fn next_keys(keys: u64, bytes: usize, target_bytes: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kernel::Request;
 
     #[test]
     fn chunks_approach_the_target_size() {
@@ -195,6 +197,18 @@ mod tests {
         };
         assert_eq!(last.header.map(|header| header.revision), Some(5));
         assert_eq!((last.more, last.count), (false, 7));
+    }
+
+    // Goal: the next request keeps no memory beyond the size with which it counts.
+    #[test]
+    fn a_request_does_not_keep_the_previous_chunk() {
+        let buffer = Bytes::from(vec![b'k'; 1000]);
+        let mut first = answer(5, "", false);
+        first.response.kvs[0].key = buffer.slice(..100);
+        let mut chunks = RangeStreamCursor::new(RangeRequest::default(), 100);
+        assert!(chunks.take(first).is_some());
+        assert!(buffer.is_unique());
+        assert!(Request::RangeChunk(chunks.next_request()).payload_bytes() >= 100);
     }
 
     #[test]

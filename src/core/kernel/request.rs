@@ -168,8 +168,9 @@ impl Request {
     #[doc(hidden)]
     pub fn payload_bytes(&self) -> usize {
         match self {
-            Self::Range(request) | Self::RangeChunk(RangeChunk { request, .. }) => {
-                request.encoded_len()
+            Self::Range(request) => request.encoded_len(),
+            Self::RangeChunk(RangeChunk { request, after, .. }) => {
+                request.encoded_len() + after.as_ref().map_or(0, Bytes::len)
             }
             Self::Put(request) => request.encoded_len(),
             Self::DeleteRange(request) => request.encoded_len(),
