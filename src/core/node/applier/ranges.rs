@@ -61,9 +61,9 @@ const STEP_BYTES_MAX: usize = 384 * 1024;
 /// for a worker than it takes in the step.
 const PAGE_TASKS_MAX: usize = 64;
 const PAGE_TASKS_BYTES_MAX: usize = 8 * limits::RANGE_FIRST_BYTES;
-/// Size at which a chunk of a RangeStream ends, however many keys were requested. Chunks of equal
-/// records stay far below it.
-const CHUNK_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Size at which the workers end a chunk of a RangeStream, however many keys were requested. Chunks
+/// of equal, small records reach half of it at most.
+const CHUNK_BYTES_MAX: usize = 4 * limits::RANGE_PART_BYTES;
 
 /// Ranges in progress.
 #[derive(Debug)]
@@ -257,12 +257,15 @@ impl RangeTask {
     /// Ends a chunk early whose records are much larger than those of the previous chunk, from
     /// which its number of keys was derived.
     fn cut_large_chunk(&mut self) {
-        let is_large = self.bytes() > bound!("range chunk_bytes", CHUNK_BYTES_MAX);
-        if let (RangeKind::Chunk(chunk), Some(part)) = (&mut self.kind, self.parts.front_mut())
-            && is_large
-            && self.decoded.len() + part.decoded.len() > 1
-        {
+        let is_large =
+            !self.is_read() && self.bytes() > bound!("range chunk_bytes", CHUNK_BYTES_MAX);
+        let (RangeKind::Chunk(chunk), true) = (&mut self.kind, is_large) else {
+            return;
+        };
+        if let Some(part) = self.parts.front_mut() {
             self.decoded.append(&mut part.decoded);
+        }
+        if self.decoded.len() > 1 {
             // The record beyond the limit shows that the stream continues.
             chunk.1.request.limit = self.decoded.len() as i64 - 1;
             self.has_more = false;

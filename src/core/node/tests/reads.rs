@@ -182,8 +182,8 @@ fn a_chunk_of_large_records_ends_early() {
         }
         after = Some(chunk.response.kvs.last().unwrap().key.clone());
     }
-    assert!(sizes.len() == 2 && sizes[0] <= 16, "{sizes:?}");
-    assert_eq!(sizes[0] + sizes[1], KEYS);
+    assert!(sizes.iter().all(|size| *size <= 4), "{sizes:?}");
+    assert_eq!(sizes.iter().sum::<usize>(), KEYS);
 }
 
 /// Goal: a cancelled range does not delay a compaction, and its failed reads are ignored.

@@ -12,11 +12,10 @@ use fated_proto::{
         election_server::Election,
     },
 };
-use tokio::sync::mpsc;
 use tonic::{Code, Request as Incoming, Response as Outgoing, Status};
 
 use super::{
-    CoreService, GrpcResult, Stream,
+    CoreService, GrpcResult, MessageSender, Stream,
     leader_loss::LeaderLoss,
     recipe::{self, RecipeClient},
     stream,
@@ -27,7 +26,7 @@ const NO_LEADER: &str = "election: no leader";
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER_GIVEN: &str = "\"leader\" field must be provided";
 
-type LeaderSender = mpsc::Sender<Result<LeaderResponse, Status>>;
+type LeaderSender = MessageSender<LeaderResponse>;
 
 #[tonic::async_trait]
 impl Election for CoreService {
@@ -204,7 +203,7 @@ async fn observe(client: &RecipeClient, name: &Bytes, leaders: LeaderSender) -> 
             header,
             kv: Some(kv),
         };
-        if leaders.send(Ok(leader)).await.is_err() {
+        if leaders.send(leader).await.is_err() {
             return Ok(());
         }
         let mut watch = client.watch(key, Bytes::new(), sent_revision + 1)?;
@@ -217,7 +216,7 @@ async fn observe(client: &RecipeClient, name: &Bytes, leaders: LeaderSender) -> 
                     header: response.header,
                     kv: event.kv,
                 };
-                if leaders.send(Ok(leader)).await.is_err() {
+                if leaders.send(leader).await.is_err() {
                     return Ok(());
                 }
             }

@@ -17,7 +17,6 @@ use fated_proto::etcdserverpb::{
 };
 use http_body_util::BodyExt;
 use prost::Message;
-use tokio::sync::mpsc;
 use tonic::{Request as Incoming, Response as Outgoing, Status, body::Body};
 
 use super::{
@@ -303,7 +302,7 @@ impl CoreService {
                 chunks::StreamChunk::More(chunk) => (chunk, false),
                 chunks::StreamChunk::Last(chunk) => (chunk, true),
             };
-            if sender.send(Ok(stream_message(chunk))).await.is_err() || last {
+            if sender.send(stream_message(chunk)).await.is_err() || last {
                 return Ok(());
             }
         }
@@ -336,7 +335,7 @@ impl CoreService {
         drop(permit);
         while let Some(chunk) = chunks.take(usize::MAX)? {
             let message = RangeStreamResponse::decode(chunk).expect("an encoded chunk decodes");
-            if sender.send(Ok(message)).await.is_err() {
+            if sender.send(message).await.is_err() {
                 break;
             }
         }
@@ -355,7 +354,7 @@ fn is_short_list(page: &Response) -> bool {
 }
 
 /// Receives the chunks of a RangeStream.
-type ChunkSender = mpsc::Sender<Result<RangeStreamResponse, Status>>;
+type ChunkSender = super::MessageSender<RangeStreamResponse>;
 
 fn stream_message(chunk: RangeResponse) -> RangeStreamResponse {
     RangeStreamResponse {

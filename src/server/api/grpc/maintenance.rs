@@ -15,10 +15,11 @@ use fated_proto::etcdserverpb::{
     maintenance_server::Maintenance,
 };
 use sha2::{Digest, Sha256};
-use tokio::sync::mpsc;
 use tonic::{Request as Incoming, Status};
 
-use super::{CoreService, GrpcResult, Stream, grpc_response, stream, wrap_if_invalid};
+use super::{
+    CoreService, GrpcResult, MessageSender, Stream, grpc_response, stream, wrap_if_invalid,
+};
 use crate::{
     api::{Handle, shares::SharedPermits, status, unsent::stall_error},
     config::{FATED_COMMIT, FATED_VERSION},
@@ -122,7 +123,7 @@ impl Drop for PinnedSnapshot {
 
 /// Sends the messages of a download.
 struct SnapshotSender {
-    messages: mpsc::Sender<Result<SnapshotResponse, Status>>,
+    messages: MessageSender<SnapshotResponse>,
     permits: Arc<SharedPermits>,
 }
 
@@ -132,9 +133,7 @@ impl SnapshotSender {
         for message in batch {
             tokio::select! {
                 biased;
-                sent = self.messages.send(Ok(message)) => {
-                    sent.map_err(|_| status::from_error(ApiError::Canceled))?;
-                }
+                sent = self.messages.send(message) => sent.map_err(status::from_error)?,
                 _ = self.permits.queue.stalls(|| Some(0)) => return Err(stall_error()),
             }
         }
@@ -146,7 +145,7 @@ impl CoreService {
     async fn send_snapshot(
         &self,
         credentials: Credentials,
-        messages: mpsc::Sender<Result<SnapshotResponse, Status>>,
+        messages: MessageSender<SnapshotResponse>,
     ) -> Result<(), Status> {
         let permits = Arc::clone(self.handle.large_reads().snapshots());
         let _permit = permits.acquire().await.map_err(status::from_error)?;

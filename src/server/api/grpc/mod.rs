@@ -40,7 +40,8 @@ use tonic::{Request as Incoming, Response as Outgoing, Status};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 use super::{
-    Handle, client::RemoteClient, login::CachedCredentials, metrics::RpcMetrics, paced, status,
+    Handle, client::RemoteClient, login::CachedCredentials, memory::MemoryCharge,
+    metrics::RpcMetrics, paced, status,
 };
 
 /// Names of all services, used to distinguish an unknown method from an unknown service.
@@ -220,19 +221,41 @@ fn wrap_if_invalid(checked: Result<(), ApiError>, request: Request) -> Request {
     }
 }
 
+/// Queues the messages of a streamed response, and counts them for their connection.
+struct MessageSender<T> {
+    queue: mpsc::Sender<Result<T, Status>>,
+    charge: Arc<MemoryCharge>,
+}
+
+impl<T: prost::Message> MessageSender<T> {
+    /// Waits for space in the queue. Fails if the client has disconnected.
+    async fn send(&self, message: T) -> Result<(), ApiError> {
+        // While the connection sends a message, the queue and the task hold further ones.
+        let held_bytes = (STREAM_QUEUE_MAX + 1) * message.encoded_len();
+        self.charge.raise_to_response(held_bytes);
+        let sent = self.queue.send(Ok(message)).await;
+        sent.map_err(|_| ApiError::Canceled)
+    }
+}
+
 /// Runs `work` in a task that sends the messages of a streamed response. The task is dropped when
 /// the client disconnects. An error ends the stream.
 fn stream<T, F, W>(work: W) -> Outgoing<Stream<T>>
 where
     T: prost::Message + 'static,
     F: Future<Output = Result<(), Status>> + Send,
-    W: FnOnce(mpsc::Sender<Result<T, Status>>) -> F + Send + 'static,
+    W: FnOnce(MessageSender<T>) -> F + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
+    let charge = Arc::new(MemoryCharge::current());
+    let message_sender = MessageSender {
+        queue: sender.clone(),
+        charge: Arc::clone(&charge),
+    };
     let trace_context = Context::current();
     tokio::spawn(super::shares::ClientShare::current().during(async move {
         tokio::select! {
-            result = work(sender.clone()).with_context(trace_context) => {
+            result = work(message_sender).with_context(trace_context) => {
                 if let Err(error) = result {
                     // The client may have disconnected.
                     let _ = sender.send(Err(error)).await;
@@ -241,10 +264,9 @@ where
             () = sender.closed() => {}
         }
     }));
-    // While the connection sends a message, the queue and the task hold further ones.
-    let charge = super::memory::MemoryCharge::current();
-    let messages = ReceiverStream::new(receiver).inspect_ok(move |message: &T| {
-        charge.raise_to_response((STREAM_QUEUE_MAX + 1) * message.encoded_len());
+    // The response shares the charge, because the last message stays queued after the task ends.
+    let messages = ReceiverStream::new(receiver).inspect_ok(move |_: &T| {
+        let _ = &charge;
     });
     Outgoing::new(Box::pin(messages))
 }

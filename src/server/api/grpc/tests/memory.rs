@@ -55,3 +55,30 @@ async fn a_large_page_waits_for_its_client() {
     drop(first);
     assert!(second.await.is_ok());
 }
+
+/// Goal: a message of a stream counts from the time it is queued until the response is dropped,
+/// even if the connection never takes it.
+#[tokio::test]
+async fn a_queued_message_counts_for_its_connection() {
+    use crate::api::grpc::{MessageSender, stream};
+
+    let fixture = fixture(ApiLimits::default()).await;
+    let memory = fixture.handle.client_memory();
+    let (report, reported) = tokio::sync::oneshot::channel();
+    let work = move |sender: MessageSender<KeyValue>| async move {
+        let message = KeyValue {
+            value: Bytes::from_static(&MEBIBYTE),
+            ..Default::default()
+        };
+        sender.send(message).await.unwrap();
+        drop(sender);
+        report.send(()).unwrap();
+        Ok(())
+    };
+    let share = ClientShare::with_account(Some(memory.open_account()));
+    let response = share.during(async move { stream(work) }).await;
+    reported.await.unwrap();
+    assert!(memory.bytes() >= MEBIBYTE.len());
+    drop(response);
+    assert_eq!(memory.bytes(), 0);
+}
