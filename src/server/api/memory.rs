@@ -237,8 +237,12 @@ impl MemoryCharge {
     /// Like `raise_to`, for the responses of a stream. Their size depends on the stored data, so a
     /// few streams must not close the connection of a client that reads them.
     pub fn raise_to_response(&self, bytes: usize) {
-        let limit = self.account.as_ref().map_or(0, |it| it.memory.limit());
-        self.raise_to(bytes.min(limit / LARGE_STREAMS_MAX));
+        self.raise_to(bytes.min(self.limit().unwrap_or(0) / LARGE_STREAMS_MAX));
+    }
+
+    /// Returns the limit for all connections, or `None` if the charge belongs to no connection.
+    pub fn limit(&self) -> Option<usize> {
+        self.account.as_ref().map(|it| it.memory.limit())
     }
 
     pub fn bytes(&self) -> usize {

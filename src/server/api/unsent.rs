@@ -5,7 +5,8 @@
 //! connection that has taken no piece within the deadline of the [`BudgetQueue`].
 //!
 //! Invariant: the total is the sum over all connections of their unsent bytes, each up to
-//! its share. One connection therefore cannot exhaust it.
+//! its share. A connection with half of `--client-memory-bytes` counts twice. One connection
+//! therefore cannot exhaust the budget, and two with very large responses do.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -168,8 +169,8 @@ impl UnsentBudget {
 
     /// Sets the unsent bytes of a connection, whose table must be locked.
     fn set_bytes(&self, owner: &UnsentResponses, table: &ResponseTable, new: usize) {
-        let (old, share) = (owner.bytes(), ClientLevel::limit());
-        self.total.replace(old.min(share), new.min(share));
+        let old = owner.bytes();
+        self.total.replace(owner.summand(old), owner.summand(new));
         (self.whole).fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
         owner.level.replace(old, new);
         (owner.charge).set(new.min(table.responses.len() * CHARGED_BYTES_MAX));
@@ -200,6 +201,8 @@ pub(super) struct UnsentResponses {
     table: Mutex<ResponseTable>,
     /// Changed only while `table` is locked.
     charge: MemoryCharge,
+    /// Bytes from which the connection counts twice. `None` for a call without a connection.
+    doubled_bytes_min: Option<usize>,
 }
 
 #[derive(Default, Debug)]
@@ -218,6 +221,7 @@ struct ResponseTable {
 impl UnsentResponses {
     pub fn new(charge: MemoryCharge) -> Self {
         Self {
+            doubled_bytes_min: charge.limit().map(|limit| limit / 2),
             charge,
             ..Self::default()
         }
@@ -225,6 +229,12 @@ impl UnsentResponses {
 
     pub fn bytes(&self) -> usize {
         self.level.get()
+    }
+
+    /// Returns the part of the total that the connection takes with this many unsent bytes.
+    fn summand(&self, bytes: usize) -> usize {
+        let is_doubled = self.doubled_bytes_min.is_some_and(|min| bytes >= min);
+        bytes.min(ClientLevel::limit()) * (1 + usize::from(is_doubled))
     }
 
     fn lock(&self) -> MutexGuard<'_, ResponseTable> {
@@ -316,6 +326,31 @@ pub(super) mod tests {
         drop(response);
         assert_eq!(own.await, Ok(()));
         assert_eq!((budget.total.get(), frozen.unsent.bytes()), (0, 0));
+    }
+
+    /// Goal: two connections exhaust the budget only if their responses are large in relation to
+    /// the memory for clients, and one never does.
+    #[tokio::test]
+    async fn two_very_large_responses_exhaust_the_budget() {
+        use crate::api::{ApiLimits, Handle};
+
+        for (limit, is_overdrawn) in [(64 << 20, true), (1 << 30, false)] {
+            let (events, _) = tokio::sync::mpsc::unbounded_channel();
+            let handle = Handle::new(events, ApiLimits::default());
+            handle.limit_client_memory(limit);
+            let budget = handle.large_reads().unsent();
+            let hold = || {
+                let account = handle.client_memory().open_account();
+                budget.hold(&ClientShare::with_account(Some(account)), parts_of(10))
+            };
+            let first = hold();
+            assert!(budget.has_space());
+            let second = hold();
+            assert_eq!(budget.is_exhausted(), is_overdrawn);
+            assert_eq!(handle.lacks_response_memory(), is_overdrawn);
+            drop((first, second));
+            assert_eq!(budget.bytes(), 0);
+        }
     }
 
     /// Goal: frozen connections lose their responses and their waiting reads to a call that waits,
