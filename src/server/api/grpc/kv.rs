@@ -7,7 +7,7 @@ use fated_core::{
         self,
         chunks::{self, RangeStreamCursor, ResponseChunks},
     },
-    kernel::{Credentials, Request, Response, limits},
+    kernel::{ApiError, Credentials, Request, Response, limits},
 };
 use fated_http2::framing::PREFIX_BYTES;
 use fated_proto::etcdserverpb::{
@@ -24,9 +24,10 @@ use super::{
     wrap_if_invalid,
 };
 use crate::api::{
+    drain::DrainHold,
     estimates,
     large::{self, EncodedMessage, LargeReadPermit},
-    shares::{ClientShare, SharedResource},
+    shares::{ClientShare, SharedResource, WAIT_TIMEOUT},
     slow::{self, WaitTimer, waits::WaitKind},
     status,
 };
@@ -125,7 +126,9 @@ impl CoreService {
             return Box::pin(self.execute_large_range(credentials, request)).await;
         }
         let key = request.key.clone();
-        let (response, permit) = self.read_within_memory(credentials, request, None).await?;
+        let mut work = None;
+        let read = self.read_within_memory(credentials, request, None, &mut work);
+        let (response, permit) = read.await?;
         self.encode_range(response, permit, key).await
     }
 
@@ -137,7 +140,7 @@ impl CoreService {
         request: RangeRequest,
     ) -> Result<ReadResponse<RangeResponse>, Status> {
         let large_reads = self.handle.large_reads();
-        let mut work = self.handle.drain().work();
+        let mut work = Some(self.handle.drain().work());
         let key = request.key.clone();
         let timer = |kind| WaitTimer::start(&self.handle, kind, slow::RANGE, key.clone());
         let waiting = timer(WaitKind::Queue);
@@ -156,9 +159,9 @@ impl CoreService {
             drop((page, permit, work));
             let _waiting = timer(WaitKind::Client);
             permit = (large_reads.wait(&request).await).map_err(status::from_error)?;
-            work = self.handle.drain().work();
+            work = Some(self.handle.drain().work());
         }
-        let read = self.read_within_memory(credentials, request, permit);
+        let read = self.read_within_memory(credentials, request, permit, &mut work);
         let (response, permit) = read.await?;
         let response = self.encode_range(response, permit, key).await;
         drop(work);
@@ -167,12 +170,19 @@ impl CoreService {
 
     /// Reads a range. Its size is known only afterwards. If it is large and other responses have
     /// taken the memory meanwhile, it is dropped, and read again when clients have received those.
+    ///
+    /// All such waits end `WAIT_TIMEOUT` after the first one began. `work` is released during them,
+    /// so that they do not delay a stop.
     async fn read_within_memory(
         &self,
         credentials: Credentials,
         request: RangeRequest,
         mut permit: Option<LargeReadPermit>,
+        work: &mut Option<DrainHold>,
     ) -> Result<(Response, Option<LargeReadPermit>), Status> {
+        use tokio::time::{Instant, timeout_at};
+
+        let mut deadline = None;
         loop {
             let read = self.read_range(credentials.clone(), request.clone());
             let response = read.await?;
@@ -180,12 +190,16 @@ impl CoreService {
                 return Ok((response, permit));
             }
             drop((response, permit));
+            let was_working = work.take().is_some();
+            let until = *deadline.get_or_insert_with(|| Instant::now() + WAIT_TIMEOUT);
             let acquired = Box::pin(async {
                 let key = request.key.clone();
                 let _waiting = WaitTimer::start(&self.handle, WaitKind::Client, slow::RANGE, key);
-                self.handle.large_reads().acquire().await
+                let acquired = timeout_at(until, self.handle.large_reads().acquire()).await;
+                acquired.unwrap_or(Err(ApiError::TooManyRequests))
             });
             permit = Some(acquired.await.map_err(status::from_error)?);
+            *work = was_working.then(|| self.handle.drain().work());
         }
     }
 
@@ -319,7 +333,9 @@ impl CoreService {
     ) -> Result<(), Status> {
         let permit = self.handle.large_reads().wait(&request).await;
         let permit = permit.map_err(status::from_error)?;
-        let read = self.read_within_memory(credentials, request, permit);
+        // The body of a stream delays a stop itself.
+        let mut work = None;
+        let read = self.read_within_memory(credentials, request, permit, &mut work);
         let (response, permit) = read.await?;
         let Response::Range(whole) = response.joined() else {
             return Err(status::unexpected_response());

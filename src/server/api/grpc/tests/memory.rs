@@ -23,6 +23,35 @@ fn large_response(request: Request) -> Response {
     }
 }
 
+/// Goal: a list that is dropped for lack of memory does not delay a stop, and fails at its
+/// deadline. Method: the earlier response of its connection is stored while the list is read.
+#[tokio::test]
+async fn a_dropped_list_has_a_deadline_and_delays_no_stop() {
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let (handle, share) = (fixture.handle.clone(), ClientShare::new());
+    handle.limit_client_memory(16 << 20);
+    let service = CoreService { handle };
+    let (handle, idle_holds) = (&service.handle, service.handle.drain().hold_count());
+    let list = rpc::RangeRequest {
+        key: "a".into(),
+        range_end: "b".into(),
+        ..Default::default()
+    };
+    let read = service.execute_range(Credentials::default(), list);
+    let mut read = Box::pin(Arc::clone(&share).during(read));
+    assert!(futures_util::FutureExt::now_or_never(&mut read).is_none());
+    assert_eq!(handle.drain().hold_count(), idle_holds + 1);
+    let parts = vec![Bytes::from_static(&MEBIBYTE); 40];
+    let _earlier = handle.large_reads().unsent().hold(&share, parts);
+    let (call, _, request) = next_call(&mut fixture.events).await;
+    handle.reply(call, Ok(large_response(request)));
+    assert!(futures_util::FutureExt::now_or_never(&mut read).is_none());
+    assert_eq!(handle.drain().hold_count(), idle_holds);
+    let ended = tokio::time::timeout(Duration::from_secs(30), read).await;
+    let error = ended.unwrap().err().unwrap();
+    assert_eq!(error.message(), "etcdserver: too many requests");
+}
+
 /// Goal: a large page waits until its client has taken the earlier one, and a large list of a lease
 /// is rejected meanwhile. Another client is served.
 #[tokio::test]
