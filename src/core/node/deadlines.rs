@@ -46,10 +46,11 @@ impl<B: Backend> Node<B> {
             let log_waits = [
                 self.journal.pending_since(),
                 self.consensus.lagging_since(),
-                self.applier.held_since(),
+                self.applier.unfinished_since(),
             ];
             let pending_renewals = PendingRenewals {
                 log_pending_since: log_waits.into_iter().flatten().min(),
+                held_since: self.applier.held_since(),
                 leases: match due(expiry, cx.now) {
                     true => self.frontend.renewed(),
                     false => BTreeSet::new(),

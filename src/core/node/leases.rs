@@ -9,6 +9,8 @@
 //!   expires while the log write is stalled, the log is behind the commit index, or entries wait
 //!   long for a paused applier either, because renewals cannot be confirmed in time then. This
 //!   period does not count.
+//! - Further writes can keep entries waiting forever, so that alone delays an expiry by at most the
+//!   timeout of a call. Only renewals that wait on their stream behind others need this delay.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -33,6 +35,7 @@ use crate::{
 pub struct Leases {
     member: MemberId,
     election: Duration,
+    call_timeout: Duration,
     /// Term in which this member is the leader.
     leader_term: Option<Term>,
     /// Number of expired leases that this member has proposed to revoke.
@@ -50,6 +53,8 @@ pub struct Leases {
 #[derive(Clone, Copy, Debug)]
 struct ExpiryPause {
     since: Instant,
+    /// Time since which held entries have been the only cause of the pause.
+    held_only_since: Instant,
     /// Time of the next check of the disk.
     until: Instant,
 }
@@ -58,8 +63,10 @@ struct ExpiryPause {
 #[derive(Debug)]
 pub struct PendingRenewals {
     /// Time since which the log write has made no progress, the durable log has been behind the
-    /// commit index, or an entry has waited for the paused applier, whichever is earliest.
+    /// commit index, or one entry has been applied in slices, whichever is earliest.
     pub log_pending_since: Option<Instant>,
+    /// Time since which the oldest entry has waited for the paused applier.
+    pub held_since: Option<Instant>,
     /// Leases for which a renewal is waiting.
     pub leases: BTreeSet<LeaseId>,
 }
@@ -70,6 +77,7 @@ impl Leases {
         Self {
             member: config.member,
             election: config.election,
+            call_timeout: config.call_time_to_live(),
             leader_term: None,
             expired: 0,
             checkpoints: match config.lease_checkpoints {
@@ -145,7 +153,12 @@ impl Leases {
         machine: &mut StateMachine<B>,
         now: Instant,
     ) {
-        if delay >= self.election / 2 && self.pause.is_none() {
+        if delay < self.election / 2 {
+            return;
+        }
+        if let Some(pause) = &mut self.pause {
+            pause.held_only_since = now;
+        } else {
             let horizon = now.after(self.election);
             machine.lessor_mut().lengthen(now, horizon, delay);
             self.extended_at = now;
@@ -160,36 +173,25 @@ impl Leases {
         cx: &mut Context<'_, Mail>,
     ) {
         let Some(term) = self.leader_term else { return };
-        if self.pause_if_stalled(pending_renewals, cx.now) {
-            return;
-        }
         let horizon = cx.now.after(self.election);
         let lessor = machine.lessor_mut();
+        if let Some(pause) = self.pause_if_stalled(pending_renewals, cx.now) {
+            let held_for = cx.now.since(pause.held_only_since);
+            if !held_for.is_zero() {
+                // The applier serves renewals between entries, and must not find them expired.
+                lessor.postpone(cx.now, horizon, &pending_renewals.leases);
+            }
+            if let Some(excess) = held_for.checked_sub(self.call_timeout) {
+                self.revoke_expired(term, pause.held_only_since.after(excess), lessor, cx);
+            }
+            return;
+        }
         if let Some(pause) = self.pause.take() {
             lessor.lengthen(cx.now, horizon, cx.now.since(pause.since));
             self.extended_at = cx.now;
         }
         lessor.postpone(cx.now, horizon, &pending_renewals.leases);
-        let expired = machine
-            .lessor_mut()
-            .take_expired(cx.now, bound!(limits::LEASE_REVOKE_BATCH_MAX));
-        if !expired.is_empty() {
-            self.expired += expired.len() as u64;
-            let ids = expired.iter().map(|lease| lease.id.get()).collect();
-            let grant_indexes = expired
-                .iter()
-                .map(|lease| lease.grant_index.get())
-                .collect();
-            self.propose(
-                term,
-                Body::LeaseRevoke(LeaseRevoke {
-                    ids,
-                    expired: true,
-                    grant_indexes,
-                }),
-                cx,
-            );
-        }
+        self.revoke_expired(term, cx.now, lessor, cx);
         let due = machine
             .lessor_mut()
             .due_checkpoints(cx.now, bound!(limits::LEASE_REVOKE_BATCH_MAX));
@@ -216,22 +218,45 @@ impl Leases {
         }
     }
 
-    /// Returns true if the log write is overdue, so that renewals may be blocked. Starts or extends
-    /// the period that does not count.
-    fn pause_if_stalled(&mut self, pending_renewals: &PendingRenewals, now: Instant) -> bool {
+    /// Starts or extends the period that does not count if renewals may be blocked, and returns it.
+    fn pause_if_stalled(&mut self, pending: &PendingRenewals, now: Instant) -> Option<ExpiryPause> {
         let is_overdue = |since: &Instant| now.since(*since) >= self.election / 2;
-        if let Some(start) = pending_renewals.log_pending_since.filter(is_overdue) {
-            // Counts from the start of the stall, so that a lease keeps the time that it had then.
-            // Its renewal may wait on a stream behind that of another lease.
-            // A stall that began before the latest extension counts from now. Otherwise that period
-            // would count twice, and consecutive slow writes would extend a lease again and again.
-            let start = if start < self.extended_at { now } else { start };
-            let since = self.pause.map_or(start, |pause| pause.since);
-            let until = now.after(self.election / 8);
-            self.pause = Some(ExpiryPause { since, until });
-            return true;
+        let stalled = pending.log_pending_since.filter(is_overdue);
+        let held = pending.held_since.filter(is_overdue);
+        // Counts from the start of the stall, so that a lease keeps the time that it had then.
+        // Its renewal may wait on a stream behind that of another lease.
+        let start = stalled.into_iter().chain(held).min()?;
+        // A stall that began before the latest extension counts from now. Otherwise that period
+        // would count twice, and consecutive slow writes would extend a lease again and again.
+        let start = if start < self.extended_at { now } else { start };
+        let held_only = self.pause.filter(|_| stalled.is_none());
+        self.pause = Some(ExpiryPause {
+            since: self.pause.map_or(start, |pause| pause.since),
+            held_only_since: held_only.map_or(now, |pause| pause.held_only_since),
+            until: now.after(self.election / 8),
+        });
+        self.pause
+    }
+
+    /// Proposes to revoke the leases that had expired at `at`.
+    fn revoke_expired(
+        &mut self,
+        term: Term,
+        at: Instant,
+        lessor: &mut Lessor,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        let expired = lessor.take_expired(at, bound!(limits::LEASE_REVOKE_BATCH_MAX));
+        if expired.is_empty() {
+            return;
         }
-        false
+        self.expired += expired.len() as u64;
+        let revoke = LeaseRevoke {
+            ids: expired.iter().map(|it| it.id.get()).collect(),
+            expired: true,
+            grant_indexes: expired.iter().map(|it| it.grant_index.get()).collect(),
+        };
+        self.propose(term, Body::LeaseRevoke(revoke), cx);
     }
 
     /// Proposes a change of leases. No call waits for it, so all such proposals use request id 0.

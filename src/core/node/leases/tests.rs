@@ -20,6 +20,7 @@ fn at(ms: u64) -> Instant {
 struct LeasesFixture {
     leases: Leases,
     machine: StateMachine<Memory>,
+    held_since: Option<Instant>,
 }
 
 impl LeasesFixture {
@@ -34,6 +35,7 @@ impl LeasesFixture {
         let mut fixture = Self {
             leases: Leases::new(&config),
             machine: StateMachine::load(Memory::default(), 1).unwrap(),
+            held_since: None,
         };
         fixture.enter(Role::Leader, 1, 0);
         for (id, ttl) in (1..).zip(ttls) {
@@ -75,6 +77,7 @@ impl LeasesFixture {
     fn fire(&mut self, ms: u64, stalled_since: Option<u64>, renewed: &[i64]) -> Vec<Vec<i64>> {
         let pending = PendingRenewals {
             log_pending_since: stalled_since.map(at),
+            held_since: self.held_since,
             leases: renewed.iter().map(|id| LeaseId::new(*id)).collect(),
         };
         let outbox = Outbox::of(at(ms), |cx| {
@@ -190,4 +193,29 @@ fn a_suspension_during_a_log_write_extends_a_lease_once() {
     fixture.leases.on_step_delay(delay, machine, at(61_900));
     assert_eq!(fixture.fire(62_000, Some(1_800), &[]), NOTHING);
     assert_eq!(fixture.fire(62_125, None, &[]), [[1]]);
+}
+
+#[test]
+fn held_entries_delay_an_expiry_by_the_timeout_of_a_call() {
+    let mut fixture = LeasesFixture::new(&[2, 2, 3]);
+    fixture.held_since = Some(at(1_000));
+    assert_eq!(fixture.fire(2_000, None, &[]), NOTHING);
+    assert_eq!(fixture.fire(8_999, None, &[2]), NOTHING);
+    let renewal = (fixture.machine.lessor_mut()).renew(LeaseId::new(2), at(8_999));
+    assert_eq!(renewal, Ok(crate::lease::Renewal::Renewed { ttl: 2 }));
+    assert_eq!(fixture.fire(9_000, None, &[]), [[1]]);
+    assert_eq!(fixture.fire(10_000, None, &[]), [[3]]);
+}
+
+#[test]
+fn the_delay_for_held_entries_begins_again_after_a_stall_or_a_suspension() {
+    let mut fixture = LeasesFixture::new(&[2]);
+    fixture.held_since = Some(at(1_000));
+    assert_eq!(fixture.fire(2_000, None, &[]), NOTHING);
+    assert_eq!(fixture.fire(20_000, Some(2_000), &[]), NOTHING);
+    assert_eq!(fixture.fire(26_999, None, &[]), NOTHING);
+    let (delay, machine) = (Duration::from_secs(13), &mut fixture.machine);
+    fixture.leases.on_step_delay(delay, machine, at(40_000));
+    assert_eq!(fixture.fire(46_999, None, &[]), NOTHING);
+    assert_eq!(fixture.fire(47_000, None, &[]), [[1]]);
 }

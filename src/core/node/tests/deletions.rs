@@ -221,21 +221,24 @@ fn a_renewal_behind_a_long_deletion_succeeds() {
     }
 }
 
-/// Goal: no lease expires while many entries delay the renewals, which a stream sends one by one.
+/// Goal: held entries delay an expiry, because a stream sends its renewals one by one. The delay
+/// ends although the entries still wait.
 #[test]
-fn no_lease_expires_during_a_long_pause_between_entries() {
+fn a_pause_between_entries_delays_an_expiry_for_a_limited_time() {
     let mut world = TestCluster::new(1, NodeConfig::default());
     world.run_until("ready", TestCluster::all_ready);
     let grant = rpc::LeaseGrantRequest { id: 9, ttl: 2 };
     world.call(0, Request::LeaseGrant(grant)).unwrap();
     world.begin_large_results();
-    let until = Instant::from_nanos(world.now + 5 * SECOND);
+    let until = Instant::from_nanos(world.now + 20 * SECOND);
     let node = world.members[0].node.as_mut().unwrap();
     node.delay_responses(until);
     let expired = |world: &TestCluster| world.members[0].node.as_ref().unwrap().leases.expired();
-    world.run_for(4 * SECOND);
+    world.run_for(8 * SECOND);
     assert_eq!(expired(&world), 0);
-    world.run_until("the expiry", |world| expired(world) == 1);
+    world.run_for(2 * SECOND);
+    assert_eq!(expired(&world), 1);
+    assert!(world.is_paused());
 }
 
 /// Goal: queued reads do not wait for the end of a pause that further writes can extend forever.
