@@ -27,6 +27,7 @@ const SECOND: u64 = 1_000_000_000;
 
 const DISK_NANOS: u64 = 200_000;
 const LINK_NANOS: u64 = 300_000;
+const BURST_CALLS: usize = 40;
 
 #[derive(Default)]
 struct Disk {
@@ -455,6 +456,29 @@ impl TestCluster {
         let call = self.send(at, request);
         self.run_until("an answer", |world| world.replies.contains_key(&call));
         self.replies.remove(&call).expect("just seen")
+    }
+
+    /// Passes `BURST_CALLS` copies of a request to the first member in one step.
+    fn send_burst(&mut self, request: &Request) {
+        let calls = (1 << 40..).take(BURST_CALLS).map(|id| Event::Call {
+            call: CallId::new(id),
+            credentials: Credentials::default(),
+            request: request.clone(),
+        });
+        self.step(0, calls.collect());
+    }
+
+    /// Replaces `replies` by those of a burst, and asserts that no step returns more than eight.
+    fn run_burst(&mut self, request: &Request) {
+        self.run_for(SECOND);
+        self.replies.clear();
+        self.send_burst(request);
+        let mut before = 0;
+        while before < BURST_CALLS {
+            assert!(self.replies.len() <= before + 8, "{request:?}");
+            before = self.replies.len();
+            self.advance();
+        }
     }
 
     fn put(&mut self, at: usize, key: &str, value: &str) -> Result<Response, ApiError> {

@@ -37,20 +37,19 @@ const CHEAP_MAX: ReadCost = ReadCost {
 pub(super) struct ReadPacer {
     /// Time at which the backlog is empty.
     idle_at: Option<Instant>,
-    /// Time before which the host takes no large responses.
-    pub delayed_until: Instant,
 }
 
 impl ReadPacer {
     /// Runs `read` with a budget for the cost that is currently permitted. Returns an error if it
-    /// exceeds the budget.
+    /// exceeds the budget. Only cheap requests are permitted before `delayed_until`.
     fn run<T>(
         &mut self,
         now: Instant,
+        delayed_until: Instant,
         read: impl FnOnce(&mut ReadBudget) -> T,
     ) -> Result<T, ApiError> {
         let idle_at = self.idle_at.map_or(now, |at| at.max(now));
-        let is_busy = idle_at.since(now) > BACKLOG_MAX || now < self.delayed_until;
+        let is_busy = idle_at.since(now) > BACKLOG_MAX || now < delayed_until;
         let cheap_max = ReadCost {
             keys: bound!("pacing cheap_keys", CHEAP_MAX.keys),
             ..CHEAP_MAX
@@ -82,14 +81,14 @@ impl<B: Backend> Applier<B> {
     /// is too large. Called before the frontend receives the request. Returns the size of the
     /// stored values that it writes again.
     pub fn admit_write(&mut self, request: &mut Request, now: Instant) -> usize {
-        let machine = &self.machine;
+        let (machine, until) = (&self.machine, self.step_budget.delayed_until);
         let admitted = if let Request::Auth(auth) = request {
             machine.check_grant(auth)
         } else if read_limits::is_counted(request)
             && !matches!(request, Request::Txn(request) if txn::is_read_only(request))
         {
             self.pacer
-                .run(now, |budget| machine.estimate_write(request, budget))
+                .run(now, until, |budget| machine.estimate_write(request, budget))
         } else if let Request::Alarm(alarm) = request {
             machine.alarms().check_limit(alarm)
         } else {
@@ -108,9 +107,9 @@ impl<B: Backend> Applier<B> {
         request: &TxnRequest,
         now: Instant,
     ) -> Result<Response, ApplyError> {
-        let machine = &self.machine;
+        let (machine, until) = (&self.machine, self.step_budget.delayed_until);
         match read_limits::is_counted_txn(request) {
-            true => (self.pacer).run(now, |budget| machine.read_txn_within(request, budget))?,
+            true => (self.pacer).run(now, until, |it| machine.read_txn_within(request, it))?,
             false => machine.read_txn(request),
         }
     }
@@ -122,7 +121,7 @@ mod tests {
 
     fn read(pacer: &mut ReadPacer, millis: u64, bytes: usize) -> Result<(), ApiError> {
         let now = Instant::ZERO.after(Duration::from_millis(millis));
-        pacer.run(now, |budget| budget.used.bytes = bytes)
+        pacer.run(now, Instant::ZERO, |budget| budget.used.bytes = bytes)
     }
 
     /// Goal: a burst of costly reads is cut off, cheap ones pass, and the backlog ends by itself.

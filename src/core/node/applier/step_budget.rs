@@ -127,7 +127,6 @@ impl<B: Backend> Applier<B> {
     /// Delays reads, costly transactions, and the entries that wait for the next slice.
     pub(crate) fn delay_responses(&mut self, until: Instant) {
         self.step_budget.delayed_until = until;
-        self.pacer.delayed_until = until;
         self.slices.resume_at = self.slices.resume_at.max(until);
     }
 

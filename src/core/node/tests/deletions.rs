@@ -49,12 +49,7 @@ impl TestCluster {
             success: operations.map(|request| rpc::RequestOp { request }).into(),
             ..Default::default()
         };
-        let calls = (1 << 40..).take(40).map(|id| Event::Call {
-            call: CallId::new(id),
-            credentials: Credentials::default(),
-            request: Request::Txn(txn.clone()),
-        });
-        self.step(0, calls.collect());
+        self.send_burst(&Request::Txn(txn));
         self.run_until("the pause", Self::is_paused);
     }
 }

@@ -265,7 +265,6 @@ fn a_range_read_in_parts_is_complete() {
 /// Goal: a burst of requests that read or copy a large value without returning it takes many steps.
 #[test]
 fn each_step_reads_a_limited_size() {
-    const CALLS: usize = 40;
     let mut world = TestCluster::new(1, NodeConfig::default());
     world.run_until("ready", TestCluster::all_ready);
     let grant = rpc::LeaseGrantRequest { id: 7, ttl: 600 };
@@ -301,20 +300,7 @@ fn each_step_reads_a_limited_size() {
         Request::Txn(write),
         Request::Put(rewrite),
     ] {
-        world.run_for(SECOND);
-        world.replies.clear();
-        let calls = (1 << 40..).take(CALLS).map(|id| Event::Call {
-            call: CallId::new(id),
-            credentials: Credentials::default(),
-            request: request.clone(),
-        });
-        world.step(0, calls.collect());
-        let mut before = 0;
-        while before < CALLS {
-            assert!(world.replies.len() <= before + 8, "{request:?}");
-            before = world.replies.len();
-            world.advance();
-        }
+        world.run_burst(&request);
         assert!(world.replies.values().all(Result::is_ok));
     }
 }

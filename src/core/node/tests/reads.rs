@@ -270,7 +270,6 @@ fn each_step_serves_one_long_read() {
 /// Goal: a burst of small requests for a large value builds only a few responses in each step.
 #[test]
 fn each_step_returns_a_limited_size() {
-    const CALLS: usize = 40;
     let mut world = TestCluster::new(1, NodeConfig::default());
     world.run_until("ready", TestCluster::all_ready);
     world.put(0, "k", &"v".repeat(1 << 20)).unwrap();
@@ -295,20 +294,7 @@ fn each_step_returns_a_limited_size() {
     };
     let [key, list] = [key, all_keys()].map(Request::Range);
     for request in [key, list, Request::Txn(read), Request::Txn(write)] {
-        world.run_for(SECOND);
-        world.replies.clear();
-        let calls = (1 << 40..).take(CALLS).map(|id| Event::Call {
-            call: CallId::new(id),
-            credentials: Credentials::default(),
-            request: request.clone(),
-        });
-        world.step(0, calls.collect());
-        let mut before = 0;
-        while before < CALLS {
-            assert!(world.replies.len() <= before + 8, "{request:?}");
-            before = world.replies.len();
-            world.advance();
-        }
+        world.run_burst(&request);
         let size = |reply: &Result<Response, _>| reply.as_ref().map_or(0, Response::payload_bytes);
         assert!(world.replies.values().all(|reply| size(reply) > 1 << 20));
     }
