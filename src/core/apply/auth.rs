@@ -18,6 +18,10 @@ use crate::{
     },
 };
 
+/// Size of the records of all users and roles from which on clients cannot add to them. Members
+/// hold them in memory, and the quota does not apply to them.
+const AUTH_BYTES_MAX: usize = 4 * limits::GRANTS_BYTES_MAX;
+
 /// Returns true if the command comes from a client request. Members create the others after
 /// checking a password or from the recorded use of tokens.
 pub(super) fn is_client_command(command: &AuthCommand) -> bool {
@@ -94,6 +98,7 @@ pub fn command_of(request: AuthRequest) -> Result<AuthCommand, AuthRequest> {
 impl<B: Backend> StateMachine<B> {
     /// Rejects a grant to a role or user whose record is at its limit, and a new role or user whose
     /// list is. Unlike other records, these grow with each request, and are read as a whole.
+    /// Also rejects these requests, and a longer password hash, beyond `AUTH_BYTES_MAX`.
     pub(crate) fn check_grant(&self, request: &AuthRequest) -> Result<(), ApiError> {
         let bytes: usize = if let AuthRequest::RoleGrantPermission(grant) = request {
             let permissions = self.auth.role(&grant.name).unwrap_or_default().iter();
@@ -110,10 +115,15 @@ impl<B: Backend> StateMachine<B> {
             self.auth.users().chain([&add.name]).map(String::len).sum()
         } else if let AuthRequest::RoleAdd(add) = request {
             self.auth.roles().chain([&add.name]).map(String::len).sum()
+        } else if let AuthRequest::UserChangePassword(change) = request {
+            let hash = self.auth.user(&change.name).and_then(User::password);
+            let stored_bytes = hash.map_or(0, Bytes::len);
+            change.hashed_password.len().saturating_sub(stored_bytes)
         } else {
             0
         };
-        match bytes > limits::GRANTS_BYTES_MAX {
+        let is_full = bytes > 0 && self.auth.record_bytes() >= AUTH_BYTES_MAX;
+        match is_full || bytes > limits::GRANTS_BYTES_MAX {
             true => Err(ApiError::RequestTooLarge),
             false => Ok(()),
         }

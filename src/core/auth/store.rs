@@ -85,6 +85,8 @@ pub struct AuthStore {
     roles: BTreeMap<String, Role>,
     /// Merged grants of each role.
     role_permissions: BTreeMap<String, Permissions>,
+    /// Total size of the records of users and roles, in bytes.
+    record_bytes: usize,
     tokens: BTreeMap<TokenDigest, Token>,
     /// Tokens, keyed by the index of the entry that issued them.
     logins: BTreeMap<LogIndex, TokenDigest>,
@@ -102,6 +104,7 @@ impl AuthStore {
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
             role_permissions: BTreeMap::new(),
+            record_bytes: 0,
             tokens: BTreeMap::new(),
             logins: BTreeMap::new(),
             written: None,
@@ -116,12 +119,7 @@ impl AuthStore {
         })?;
         scan(view, Bucket::AuthUsers, |key, value| {
             let stored = authpb::User::decode(value).ok()?;
-            let permissions = merged(&store.role_permissions, &stored);
-            let user = User {
-                stored,
-                permissions,
-            };
-            store.users.insert(text(key)?, user);
+            store.insert_user(text(key)?, stored);
             Some(())
         })?;
         Ok(store)
@@ -180,6 +178,11 @@ impl AuthStore {
     /// Returns the names of all roles in ascending order.
     pub fn roles(&self) -> impl Iterator<Item = &String> {
         self.roles.keys()
+    }
+
+    /// Returns the total size of the records of users and roles, in bytes.
+    pub(crate) fn record_bytes(&self) -> usize {
+        self.record_bytes
     }
 
     /// Returns the user that owns a token.
@@ -264,7 +267,8 @@ impl AuthStore {
         if self.enabled && name == ROOT {
             return Err(ApiError::InvalidAuthMgmt);
         }
-        self.users.remove(name).ok_or(ApiError::UserNotFound)?;
+        let user = self.users.remove(name).ok_or(ApiError::UserNotFound)?;
+        self.record_bytes -= user.stored.encoded_len();
         self.delete(view, Bucket::AuthUsers, name.as_bytes());
         self.remove_user_tokens(view, name);
         self.increment_revision(view);
@@ -366,7 +370,8 @@ impl AuthStore {
         if self.enabled && name == ROOT {
             return Err(ApiError::InvalidAuthMgmt);
         }
-        self.roles.remove(name).ok_or(ApiError::RoleNotFound)?;
+        let role = self.roles.remove(name).ok_or(ApiError::RoleNotFound)?;
+        self.record_bytes -= role.encoded_len();
         self.role_permissions.remove(name);
         self.delete(view, Bucket::AuthRoles, name.as_bytes());
         for mut stored in self.stored_with(name) {
@@ -479,16 +484,21 @@ impl AuthStore {
     }
 
     fn put_user<B: Backend>(&mut self, view: &mut View<B>, stored: authpb::User) {
-        let permissions = merged(&self.role_permissions, &stored);
-
         let name = text(&stored.name).expect("names are valid UTF-8");
         let record = stored.encode_to_vec().into();
         self.put(view, Bucket::AuthUsers, name.as_bytes(), record);
+        self.insert_user(name, stored);
+    }
+
+    fn insert_user(&mut self, name: String, stored: authpb::User) {
+        let permissions = merged(&self.role_permissions, &stored);
+        self.record_bytes += stored.encoded_len();
         let user = User {
             stored,
             permissions,
         };
-        self.users.insert(name, user);
+        let replaced = self.users.insert(name, user);
+        self.record_bytes -= replaced.map_or(0, |user| user.stored.encoded_len());
     }
 
     fn put_role<B: Backend>(&mut self, view: &mut View<B>, name: &str, role: Role) {
@@ -504,7 +514,9 @@ impl AuthStore {
     fn insert_role(&mut self, name: String, role: Role) {
         let permissions = Permissions::merged(role.key_permission.iter());
         self.role_permissions.insert(name.clone(), permissions);
-        self.roles.insert(name, role);
+        self.record_bytes += role.encoded_len();
+        let replaced = self.roles.insert(name, role);
+        self.record_bytes -= replaced.map_or(0, |role| role.encoded_len());
     }
 
     fn increment_revision<B: Backend>(&mut self, view: &mut View<B>) {

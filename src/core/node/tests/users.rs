@@ -100,6 +100,39 @@ fn the_names_of_users_and_roles_are_limited() {
     }
 }
 
+/// Goal: users and roles together end at 64 MiB. A password can then still be replaced, and a
+/// deletion makes room.
+#[test]
+fn the_total_size_of_users_and_roles_is_limited() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let mut error_of = |request: AuthRequest| world.call(0, Request::Auth(request)).err();
+    for number in 0..=64 {
+        let add = AuthRequest::UserAdd(rpc::AuthUserAddRequest {
+            name: format!("u{number}"),
+            hashed_password: "h".repeat(1 << 20),
+            ..Default::default()
+        });
+        let expected = (number == 64).then_some(ApiError::RequestTooLarge);
+        assert_eq!(error_of(add), expected);
+    }
+    let change = |bytes: usize| {
+        AuthRequest::UserChangePassword(rpc::AuthUserChangePasswordRequest {
+            name: "u0".into(),
+            hashed_password: "i".repeat(bytes),
+            ..Default::default()
+        })
+    };
+    let role = || AuthRequest::RoleAdd(rpc::AuthRoleAddRequest { name: "r".into() });
+    assert_eq!(error_of(change(1 << 20)), None);
+    for request in [change((1 << 20) + 1), role()] {
+        assert_eq!(error_of(request), Some(ApiError::RequestTooLarge));
+    }
+    let delete = rpc::AuthUserDeleteRequest { name: "u1".into() };
+    assert_eq!(error_of(AuthRequest::UserDelete(delete)), None);
+    assert_eq!(error_of(role()), None);
+}
+
 /// Goal: a burst of lists of many leases is authorized in many steps, and still rejected.
 #[test]
 fn each_step_authorizes_few_lists_of_leases() {
