@@ -10,17 +10,24 @@
 //! member checks this against its own store. The NOSPACE alarm, which all members must agree on,
 //! goes through the log.
 
+use std::collections::VecDeque;
+
 use fated_proto::etcdserverpb::alarm_request::AlarmAction;
 
 use crate::{
     apply::{cost, txn},
-    kernel::{ApiError, Context, Instant, Load, Request, limits},
+    kernel::{ApiError, AuthRequest, CallId, Context, Instant, Load, Request, limits},
     mutant,
     node::{
         mail::{Mail, MaintenanceInput},
         pending::{PendingCalls, ResponseRecipient, size_weight},
     },
 };
+
+/// Weight of an alarm activation in bytes, so that 256 of them can be in flight.
+const ALARM_WEIGHT_BYTES: usize = limits::GRANTS_BYTES_MAX / 256;
+/// Weight of a change of users or roles in addition to its request, in bytes.
+const AUTH_WEIGHT_BYTES: usize = 256;
 
 /// Limits for the calls in flight at one member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,6 +69,11 @@ pub(super) struct Admission {
     quota_bytes: i64,
     /// Time since which writes have been rejected without any progress of the backend.
     full_since: Option<Instant>,
+    /// Calls that add to the users, roles or alarms, with their weights, from the oldest one that
+    /// may still wait.
+    additions: VecDeque<(CallId, usize)>,
+    /// Total weight of `additions` in bytes.
+    addition_bytes: usize,
 }
 
 /// Number and size of the requests in flight at one member, for observers.
@@ -91,6 +103,8 @@ impl Admission {
             live_bytes: 0,
             quota_bytes,
             full_since: None,
+            additions: VecDeque::new(),
+            addition_bytes: 0,
         }
     }
 
@@ -169,6 +183,31 @@ impl Admission {
         }
     }
 
+    /// Counts a call that adds to the users, roles or alarms, or rejects it if too many are in
+    /// flight. Their limits are checked on the applied state, which lacks these calls.
+    pub fn admit_addition(
+        &mut self,
+        call: CallId,
+        request: &Request,
+        pending: &PendingCalls,
+    ) -> Result<(), ApiError> {
+        let Some(weight) = addition_weight(request) else {
+            return Ok(());
+        };
+        while let Some(&(oldest, bytes)) = self.additions.front()
+            && !pending.contains(oldest)
+        {
+            self.additions.pop_front();
+            self.addition_bytes -= bytes;
+        }
+        if self.addition_bytes >= limits::GRANTS_BYTES_MAX {
+            return Err(ApiError::TooManyRequests);
+        }
+        self.additions.push_back((call, weight));
+        self.addition_bytes += weight;
+        Ok(())
+    }
+
     /// Returns true if a call forwarded by another member is admitted. Forwarded calls use the
     /// slots of vital calls, because all of them renew leases or repair the cluster.
     pub fn admits_forwarded_call(&self, pending: &PendingCalls) -> bool {
@@ -207,6 +246,20 @@ fn load(request: &Request) -> Load {
         return Load::Read;
     }
     request.kind().load
+}
+
+/// Returns the weight of a request in bytes if it can add to the users, roles or alarms.
+fn addition_weight(request: &Request) -> Option<usize> {
+    use AuthRequest::{RoleAdd, RoleGrantPermission, UserAdd, UserChangePassword, UserGrantRole};
+    if let Request::Alarm(alarm) = request {
+        return (alarm.action() == AlarmAction::Activate).then_some(ALARM_WEIGHT_BYTES);
+    }
+    let Request::Auth(auth) = request else {
+        return None;
+    };
+    let adds = matches!(auth, UserAdd(_) | UserChangePassword(_) | UserGrantRole(_))
+        || matches!(auth, RoleAdd(_) | RoleGrantPermission(_));
+    adds.then(|| AUTH_WEIGHT_BYTES + request.payload_bytes())
 }
 
 /// Returns the number of bytes that a request may add to the store.

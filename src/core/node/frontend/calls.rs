@@ -46,6 +46,7 @@ impl Frontend {
         let admission = admission
             .and_then(|()| self.admission.check_quota(inner, copied_bytes, cx))
             .and(validity)
+            .and_then(|()| self.admission.admit_addition(call, inner, &self.pending))
             .and_then(|()| self.admission.check_load_limits(&self.pending, inner));
         let read_bytes = match admission {
             Ok(read_bytes) => read_bytes,

@@ -1,7 +1,7 @@
 //! Tests of admission: the order of the checks, and the calls admitted under load.
 
 use super::*;
-use crate::node::frontend::AdmissionLimits;
+use crate::{kernel::AuthRequest, node::frontend::AdmissionLimits};
 
 /// Sends a call that requires a leader.
 fn send_requiring_leader(world: &mut TestCluster, at: usize, request: Request) -> CallId {
@@ -89,6 +89,35 @@ fn copied_values_count_as_proposed_bytes() {
             let rejected = world.replies.values().filter(|it| **it == Err(error));
             assert!(rejected.count() >= 40, "{error:?}");
         }
+    }
+}
+
+/// Goal: a burst exceeds the limits of alarms and roles by a bounded amount, and later calls pass.
+#[test]
+fn concurrent_alarms_and_roles_are_limited() {
+    let mut world = crowded(NodeConfig::default());
+    let alarm = |member_id: u64| {
+        Request::Alarm(rpc::AlarmRequest {
+            action: rpc::alarm_request::AlarmAction::Activate as i32,
+            member_id,
+            alarm: rpc::AlarmType::Nospace as i32,
+        })
+    };
+    let role = |letter: char| {
+        let name = letter.to_string().repeat(1 << 20);
+        Request::Auth(AuthRequest::RoleAdd(rpc::AuthRoleAddRequest { name }))
+    };
+    let alarms: Vec<Request> = (1..=300).map(alarm).collect();
+    let roles: Vec<Request> = ('a'..='t').map(role).collect();
+    world.run_for(SECOND);
+    for (burst, admitted) in [(alarms, 256), (roles, 16)] {
+        let calls = burst.len();
+        for request in burst {
+            world.send(0, request);
+        }
+        world.run_until("replies", |world| world.replies.len() == calls);
+        let replies = std::mem::take(&mut world.replies);
+        assert_eq!(replies.values().filter(|it| it.is_ok()).count(), admitted);
     }
 }
 
