@@ -13,7 +13,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
-    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     thread::{self, JoinHandle},
     time::Duration,
@@ -86,6 +86,17 @@ impl RotatingFile {
         })
     }
 
+    /// Opens the path again if the file was deleted, moved or replaced.
+    fn maybe_reopen(&mut self) -> io::Result<()> {
+        let open = self.file.metadata()?;
+        let is_open = |named: fs::Metadata| (named.dev(), named.ino()) == (open.dev(), open.ino());
+        if !fs::metadata(&self.path).is_ok_and(is_open) {
+            self.file = open_append(&self.path, open.permissions().mode())?;
+            self.bytes = self.file.metadata()?.len();
+        }
+        Ok(())
+    }
+
     fn rotate_file(&mut self) -> io::Result<()> {
         let backup_path = self.unused_backup_path();
         let mode = self.file.metadata()?.permissions().mode();
@@ -144,6 +155,8 @@ impl RotatingFile {
 
 impl Write for RotatingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // If the path cannot be opened, the previous file remains in use.
+        let _ = self.maybe_reopen();
         let length = bytes.len() as u64;
         if self.bytes > 0 && self.bytes + length > self.bytes_max {
             // If the rotation fails, the line is appended to the current file, so that it is not
@@ -306,12 +319,17 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_file_is_created_at_the_next_rotation() {
+    fn a_deleted_or_replaced_file_is_opened_at_the_next_write() {
         let home = tempfile::tempdir().unwrap();
-        let mut file = written(home.path(), KEEP_ALL, 5);
+        let path = home.path().join("x.log");
+        let mut file = written(home.path(), KEEP_ALL, 1);
         fs::remove_dir_all(home.path()).unwrap();
         file.write_all(b"next\n").unwrap();
-        assert_eq!(fs::read(home.path().join("x.log")).unwrap(), b"next\n");
+        assert_eq!(fs::read(&path).unwrap(), b"next\n");
+        fs::rename(&path, home.path().join("moved")).unwrap();
+        fs::write(&path, "").unwrap();
+        file.write_all(b"last\n").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"last\n");
     }
 
     /// Five lines of twenty bytes fill a file. Every line must be in exactly one file, in order.
