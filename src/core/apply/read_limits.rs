@@ -20,7 +20,7 @@ use crate::{
     backend::Backend,
     bound,
     kernel::{ApiError, Request, limits},
-    mvcc::{KeyRange, RangeQuery, ReadBudget, ReadCost, StoreReader},
+    mvcc::{KeyRange, RangeQuery, ReadBudget, ReadCost, Revision, StoreReader},
 };
 
 /// Number of single records that a request may read without being counted. Covers the
@@ -35,6 +35,10 @@ const COMPARED_BYTES_PER_KEY: usize = 256;
 pub(crate) const COMPARED_KEYS_MAX: usize = 4 * 1024 * 1024;
 /// Size from which on a value that a put copies counts as if the request contained it.
 const COPIED_BYTES_MIN: usize = limits::LARGE_REQUEST_BYTES;
+/// Size from which on a record is in `RecordSizes`. A full step verifies smaller ones in 15 ms.
+const CACHED_BYTES_MIN: usize = 64 * 1024;
+/// Number of entries at which `RecordSizes` is cleared. Suffices for a store of 4 GiB.
+const CACHED_SIZES_MAX: usize = 65_536;
 /// Number of request ids that one run of a member can use. The first id of a run is random.
 const REQUESTS_PER_RUN: u64 = 1 << 44;
 
@@ -141,6 +145,10 @@ impl Callers {
     }
 }
 
+/// Sizes of the large records that admission has read, by revision. A read verifies the whole
+/// record, and a client can repeat a short request that is rejected afterwards.
+pub(crate) type RecordSizes = BTreeMap<Revision, usize>;
+
 impl<B: Backend> StateMachine<B> {
     /// Counts the reads of a write on the current state. Both branches of a transaction count,
     /// because the compares can have another result when the write is applied.
@@ -162,33 +170,50 @@ impl<B: Backend> StateMachine<B> {
     /// again, on the current state. A transaction counts with its larger branch.
     #[doc(hidden)]
     pub fn copied_bytes(&self, request: &Request) -> usize {
+        self.copied_bytes_cached(request, &mut RecordSizes::new())
+    }
+
+    /// Like `copied_bytes`, but does not read the records in `sizes`, and adds large ones to it.
+    pub(crate) fn copied_bytes_cached(&self, request: &Request, sizes: &mut RecordSizes) -> usize {
         if let Request::Txn(txn) = request {
-            self.copied_by_txn(txn)
+            self.copied_by_txn(txn, sizes)
         } else if let Request::Put(put) = request {
-            self.copied_by_put(put)
+            self.copied_by_put(put, sizes)
         } else {
             0
         }
     }
 
-    fn copied_by_put(&self, put: &PutRequest) -> usize {
+    fn copied_by_put(&self, put: &PutRequest, sizes: &mut RecordSizes) -> usize {
         if !put.ignore_value {
             return 0;
         }
+        let Some(meta) = self.store.meta(&put.key) else {
+            return 0;
+        };
+        if let Some(bytes) = sizes.get(&meta.revision()) {
+            return *bytes;
+        }
         let query = kv::span_query(&put.key, b"");
         let bytes = stored_bytes(&self.store.reader(&self.view), &query, usize::MAX);
+        if bytes >= CACHED_BYTES_MIN {
+            if sizes.len() >= CACHED_SIZES_MAX {
+                sizes.clear();
+            }
+            sizes.insert(meta.revision(), bytes);
+        }
         // The number of calls already limits smaller ones.
         if bytes < COPIED_BYTES_MIN { 0 } else { bytes }
     }
 
-    fn copied_by_txn(&self, txn: &TxnRequest) -> usize {
-        let copied = |op: &RequestOp| match &op.request {
-            Some(Operation::RequestPut(put)) => self.copied_by_put(put),
-            Some(Operation::RequestTxn(nested)) => self.copied_by_txn(nested),
+    fn copied_by_txn(&self, txn: &TxnRequest, sizes: &mut RecordSizes) -> usize {
+        let mut copied = |op: &RequestOp| match &op.request {
+            Some(Operation::RequestPut(put)) => self.copied_by_put(put, sizes),
+            Some(Operation::RequestTxn(nested)) => self.copied_by_txn(nested, sizes),
             Some(Operation::RequestRange(_) | Operation::RequestDeleteRange(_)) | None => 0,
         };
-        let branch = |operations: &[RequestOp]| operations.iter().map(copied).sum::<usize>();
-        branch(&txn.success).max(branch(&txn.failure))
+        let success: usize = txn.success.iter().map(&mut copied).sum();
+        success.max(txn.failure.iter().map(copied).sum())
     }
 }
 

@@ -90,6 +90,27 @@ fn txn(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
     }
 }
 
+/// Goal: admission reads a large value once, however many puts copy it, and counts a new value.
+#[test]
+fn the_size_of_a_copied_value_is_read_once() {
+    let (mut machine, mut sizes) = (filled(), RecordSizes::new());
+    let request = Request::Put(PutRequest {
+        ignore_value: true,
+        ..put("large", 0)
+    });
+    for value_bytes in [100_000, 200_000] {
+        let body = Body::Put(put("large", value_bytes));
+        apply(&mut machine, body, Callers::new(None));
+        let before = machine.view().read_bytes();
+        for _ in 0..3 {
+            let bytes = machine.copied_bytes_cached(&request, &mut sizes);
+            assert!((value_bytes..value_bytes + 1000).contains(&bytes));
+        }
+        let read = machine.view().read_bytes() - before;
+        assert!((value_bytes..2 * value_bytes).contains(&read), "{read}");
+    }
+}
+
 /// Goal: compares of values count with the size of each distinct record, and other ones do not.
 #[test]
 fn compared_values_count_by_their_size() {

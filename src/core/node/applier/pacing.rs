@@ -37,6 +37,7 @@ const CHEAP_MAX: ReadCost = ReadCost {
 pub(super) struct ReadPacer {
     /// Time at which the backlog is empty.
     idle_at: Option<Instant>,
+    record_sizes: read_limits::RecordSizes,
 }
 
 impl ReadPacer {
@@ -98,7 +99,7 @@ impl<B: Backend> Applier<B> {
             let rejected = std::mem::replace(request, Request::Health);
             *request = Request::Invalid(error, Box::new(rejected));
         }
-        self.machine.copied_bytes(request)
+        machine.copied_bytes_cached(request, &mut self.pacer.record_sizes)
     }
 
     /// Serves a transaction of ranges only.
