@@ -420,10 +420,8 @@ impl Observer {
                 raft.term(),
                 raft.conf_state()
             );
-            return Err(Violation::new(
-                "a leader has the votes of a quorum",
-                message,
-            ));
+            let guarantee = "a leader has the votes of a quorum";
+            return Err(Violation::new(guarantee, message));
         }
         // Delayed votes may elect a leader of an old term. It need not have entries that were
         // committed in later terms.
@@ -536,10 +534,8 @@ impl Observer {
                 raft.conf_state(),
                 self.durable
             );
-            return Err(Violation::new(
-                "committed means durable on a quorum",
-                message,
-            ));
+            let guarantee = "committed means durable on a quorum";
+            return Err(Violation::new(guarantee, message));
         }
         Ok(())
     }

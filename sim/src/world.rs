@@ -137,33 +137,26 @@ impl World {
 
     /// Reverts all active faults and prevents new ones.
     pub fn end_fault_phase(&mut self) {
-        self.nemesis.end_faults(
-            &mut self.env,
-            &mut self.hosts,
-            &mut self.network,
-            &mut self.workload.clients,
-        );
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        self.nemesis
+            .end_faults(env, hosts, network, &mut workload.clients);
     }
 
     /// Kills, isolates or slows down the members outside the core.
     pub fn restrict_to_core(&mut self, core: &[usize]) {
-        self.nemesis.disable_members_outside_core(
-            &mut self.env,
-            &mut self.hosts,
-            &mut self.network,
-            &mut self.workload,
-            core,
-        );
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        self.nemesis
+            .disable_members_outside_core(env, hosts, network, workload, core);
     }
 
     /// Reverts all faults except damaged disks, and starts the members that are down.
     pub fn heal_and_restart(&mut self) {
-        self.nemesis.heal(
-            &mut self.env,
-            &mut self.hosts,
-            &mut self.network,
-            &mut self.workload.clients,
-        );
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        self.nemesis
+            .heal(env, hosts, network, &mut workload.clients);
         for at in 0..self.hosts.len() {
             self.env.schedule_after(0, WorldEvent::Boot { at });
         }
@@ -171,34 +164,23 @@ impl World {
 
     /// Cuts the power of all machines and restarts them.
     pub fn power_cycle(&mut self) {
-        nemesis::power_cycle(
-            &mut self.env,
-            &mut self.hosts,
-            &mut self.network,
-            &mut self.workload,
-        );
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        nemesis::power_cycle(env, hosts, network, workload);
     }
 
     /// Cuts the power of one machine.
     pub fn cut_power(&mut self, at: usize) {
-        crash::power_cut(
-            &mut self.env,
-            &mut self.hosts,
-            &mut self.network,
-            &mut self.workload,
-            at,
-        );
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        crash::power_cut(env, hosts, network, workload, at);
     }
 
     /// Kills the process of a member.
     pub fn kill_member(&mut self, at: usize) {
-        crash::kill(
-            &mut self.env,
-            &mut self.hosts,
-            &mut self.network,
-            &mut self.workload,
-            at,
-        );
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        crash::kill(env, hosts, network, workload, at);
     }
 
     /// Adds a client that uses this member until a write and a read have succeeded.

@@ -102,10 +102,8 @@ impl Runner {
                 .hit("work: snapshot compared with its state");
             if expected != hash {
                 let message = format!("the state at {index} is {expected:016x}, not {hash:016x}");
-                world.env.fail(Violation::new(
-                    "a snapshot is the whole of a state that was",
-                    message,
-                ));
+                let guarantee = "a snapshot is the whole of a state that was";
+                world.env.fail(Violation::new(guarantee, message));
             }
         }
         world

@@ -317,13 +317,9 @@ impl World {
         }
         self.env.counters.hit("member halted by itself");
         (self.workload.api.iter_mut()).for_each(|api| api.on_halt(at, fault));
-        crash::end_process(
-            &mut self.env,
-            &mut self.hosts,
-            &mut self.network,
-            &mut self.workload,
-            at,
-        );
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        crash::end_process(env, hosts, network, workload, at);
         if repairs {
             let is_read = fault.to_string().contains("a damaged record");
             let name = "repair: begun by a read of a damaged record";

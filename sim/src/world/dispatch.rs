@@ -117,14 +117,10 @@ impl World {
 
     /// Crashes a member if a crash is armed for one of these points. Returns true if it still runs.
     pub(super) fn survives(&mut self, at: usize, points: &[CrashPoint]) -> bool {
-        self.nemesis.maybe_crash(
-            &mut self.env,
-            &mut self.hosts,
-            &mut self.network,
-            &mut self.workload,
-            at,
-            points,
-        );
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        self.nemesis
+            .maybe_crash(env, hosts, network, workload, at, points);
         self.hosts[at].up
     }
 
@@ -290,12 +286,9 @@ impl World {
             self.env
                 .schedule_after(0, WorldEvent::CrashPoint { at, boot, point });
         }
-        self.operator.update_machines(
-            &mut self.env,
-            &mut self.hosts,
-            &mut self.network,
-            &mut self.workload,
-        );
+        let (env, hosts) = (&mut self.env, &mut self.hosts);
+        let (network, workload) = (&mut self.network, &mut self.workload);
+        self.operator.update_machines(env, hosts, network, workload);
     }
 }
 

@@ -73,7 +73,7 @@ pub struct Network {
     outdated_dials: OutdatedDials,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Default, Debug)]
 struct LinkEnd {
     peer: usize,
     link: LinkId,
@@ -353,10 +353,7 @@ impl Network {
         let end = |peer, link| LinkEnd {
             peer,
             link,
-            last_arrival: 0,
-            sent: 0,
-            arrived: 0,
-            silent: false,
+            ..LinkEnd::default()
         };
         self.ends.insert((from, link), end(to, other));
         self.ends.insert((to, other), end(from, link));

@@ -69,7 +69,7 @@ struct LeaderlessPeriod {
     overdue: u32,
 }
 
-#[derive(Debug)]
+#[derive(Default, Debug)]
 struct WatchClient {
     plan: WatcherPlan,
     member: usize,
@@ -120,18 +120,9 @@ impl Watchers {
         let watcher = |(number, watcher_plan): (usize, &WatcherPlan)| WatchClient {
             plan: watcher_plan.clone(),
             member: number % plan.cluster.members,
-            boot: 0,
-            requested: 0,
             revision: 1,
             next: vec![0; watcher_plan.more.len() + 1],
-            watches: BTreeMap::new(),
-            pending_creates: VecDeque::new(),
-            sent_at: 0,
-            last_arrival: 0,
-            cancelled: false,
-            pending_cancels: Vec::new(),
-            cancels_before_progress: VecDeque::new(),
-            progress_due: None,
+            ..WatchClient::default()
         };
         Self {
             watchers: plan.watchers.iter().enumerate().map(watcher).collect(),
@@ -524,10 +515,8 @@ impl Watchers {
         let is_cancelled = watcher.cancelled;
         if let Some(skipped) = skipped {
             let message = format!("watcher {number} received {response:?} before {skipped:?}");
-            env.fail(Violation::new(
-                "every watch that is asked for is answered",
-                message,
-            ));
+            let guarantee = "every watch that is asked for is answered";
+            env.fail(Violation::new(guarantee, message));
         }
         if let Some(watch) = watch.as_ref().filter(|_| response.created) {
             self.check_permission(env, clients, number, watch, &response);

@@ -38,7 +38,7 @@ pub enum LeaseIdSource {
 }
 
 /// Acquires a lock, writes under it and releases it, or wins an election, as etcd clients do.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LockStep {
     /// Number of the lock.
     pub lock: u64,

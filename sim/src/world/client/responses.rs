@@ -186,10 +186,8 @@ impl Clients {
         *times += 1;
         if env.now() > *since + BACKUP_NANOS_MAX && *times > 2 {
             let message = format!("m{at} has rejected backups since {since}");
-            env.fail(Violation::new(
-                "a backup is refused only while others are made",
-                message,
-            ));
+            let guarantee = "a backup is refused only while others are made";
+            env.fail(Violation::new(guarantee, message));
         }
     }
 
@@ -315,10 +313,8 @@ impl Clients {
         let newest = by_time.chain(by_count).max().unwrap_or(revision);
         if !(1..=newest).contains(&compacted) {
             let message = format!("{compaction:?} is not within 1 to {newest}, of {plan:?}");
-            env.fail(Violation::new(
-                "history is kept as long as it was asked for",
-                message,
-            ));
+            let guarantee = "history is kept as long as it was asked for";
+            env.fail(Violation::new(guarantee, message));
         }
     }
 

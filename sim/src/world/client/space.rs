@@ -172,10 +172,8 @@ impl Clients {
             if by == at && !alarmed && !before.0 && (fits || quota == 0) {
                 let message =
                     format!("m{at} with {live} live bytes of {quota} refused {cost} more");
-                env.fail(Violation::new(
-                    "a write is refused only where space is short",
-                    message,
-                ));
+                let guarantee = "a write is refused only where space is short";
+                env.fail(Violation::new(guarantee, message));
             }
         }
         if quota == 0 {

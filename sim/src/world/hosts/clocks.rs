@@ -41,10 +41,8 @@ impl Hosts {
         let difference = wall(at).abs_diff(wall(peer));
         if difference < CLOCK_DIFFERENCE_NANOS_MIN {
             let message = format!("m{at} reports m{peer}, whose clock differs by {difference} ns");
-            env.fail(Violation::new(
-                "only clocks that differ are reported",
-                message,
-            ));
+            let guarantee = "only clocks that differ are reported";
+            env.fail(Violation::new(guarantee, message));
         }
     }
 }

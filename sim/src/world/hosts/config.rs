@@ -164,10 +164,8 @@ pub fn check_checkpoints(env: &mut Environment, hosts: &Hosts, at: usize, node: 
     let planned = node.machine().lessor().next_checkpoint();
     if let Some(due) = planned.filter(|_| !hosts[at].config.lease_checkpoints) {
         let message = format!("m{at} plans a checkpoint for {due:?}");
-        env.fail(Violation::new(
-            "only members with LeaseCheckpoint record leases",
-            message,
-        ));
+        let guarantee = "only members with LeaseCheckpoint record leases";
+        env.fail(Violation::new(guarantee, message));
     }
 }
 

@@ -67,10 +67,8 @@ impl OutdatedDials {
                 "{id:x?} has dialled {peer:x?} at {url} since {}, instead of {current_urls:?}",
                 first.2
             );
-            env.fail(Violation::new(
-                "a peer is dialled where it listens",
-                message,
-            ));
+            let guarantee = "a peer is dialled where it listens";
+            env.fail(Violation::new(guarantee, message));
         }
     }
 }

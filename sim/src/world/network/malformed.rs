@@ -153,10 +153,8 @@ impl Network {
         };
         if verdict != expected {
             let message = format!("{own:x?} dials {peer:x?}: {verdict:?} instead of {expected:?}");
-            env.fail(Violation::new(
-                "a link joins two members of one cluster",
-                message,
-            ));
+            let guarantee = "a link joins two members of one cluster";
+            env.fail(Violation::new(guarantee, message));
         }
         if verdict == HandshakeVerdict::Accepted {
             return None;

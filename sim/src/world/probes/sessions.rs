@@ -81,7 +81,7 @@ struct SessionConditions {
     clock_jumps: usize,
 }
 
-#[derive(Debug)]
+#[derive(Default, Debug)]
 struct Session {
     /// Member that the client uses, and the run of that member.
     at: usize,
@@ -368,15 +368,10 @@ impl Sessions {
             at,
             boot: hosts[at].boot,
             leases: (first..first + count).collect(),
-            confirmations: 0,
             began_at: env.now(),
-            grants_took: 0,
             ttl: ttl.cast_unsigned() * SECOND,
             retry_margin: 3 * 4 * quality.delay_us * 1000,
-            open: None,
-            confirmed_at: None,
-            observed_leases: BTreeSet::new(),
-            is_over: false,
+            ..Session::default()
         });
     }
 }

@@ -100,10 +100,8 @@ impl KeepAliveStreams {
         }
         if let Some(stream) = open {
             let message = format!("m{at} has not ended stream {stream} of keep-alives");
-            env.fail(Violation::new(
-                "a stream that wants a leader ends without one",
-                message,
-            ));
+            let guarantee = "a stream that wants a leader ends without one";
+            env.fail(Violation::new(guarantee, message));
         }
     }
 }

@@ -62,10 +62,8 @@ impl Watchers {
         let is_overdue = state.is_some_and(|state| state.overdue > 1);
         if watcher.plan.requires_leader && is_overdue && matches!(item, StreamItem::Watch { .. }) {
             let message = format!("m{at} still answers watcher {number}: {state:?}");
-            env.fail(Violation::new(
-                "a stream that wants a leader ends without one",
-                message,
-            ));
+            let guarantee = "a stream that wants a leader ends without one";
+            env.fail(Violation::new(guarantee, message));
         }
     }
 

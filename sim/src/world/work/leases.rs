@@ -113,14 +113,11 @@ pub(super) fn job(step: &LeaseStep) -> Box<dyn Job> {
     }
     Box::new(LeaseJob {
         step: Some(step.clone()),
-        pending_lease: None,
-        success_counter: None,
-        expiring: None,
-        waits: false,
+        ..LeaseJob::default()
     })
 }
 
-#[derive(Debug)]
+#[derive(Default, Debug)]
 struct LeaseJob {
     step: Option<LeaseStep>,
     /// Lease with a pending grant or revocation.

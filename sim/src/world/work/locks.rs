@@ -87,19 +87,13 @@ pub(super) fn job(step: &LockStep) -> Box<dyn Job> {
         },
         writes: step.writes,
         step: step.clone(),
-        stage: LockStage::Grant,
-        lease: 0,
-        serial: 0,
-        confirmed_ttl: ConfirmedTtl::default(),
-        created: 0,
-        polls: 0,
-        is_owner: false,
-        paused: false,
+        ..LockJob::default()
     })
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 enum LockStage {
+    #[default]
     Grant,
     /// Creates its key, or finds the existing one.
     Acquire,
@@ -113,7 +107,7 @@ enum LockStage {
     Done,
 }
 
-#[derive(Debug)]
+#[derive(Default, Debug)]
 struct LockJob {
     step: LockStep,
     prefix: String,
