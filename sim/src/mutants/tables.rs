@@ -7,8 +7,8 @@ use crate::observe::{
         CREDENTIALS_EXPIRE, DEADLINE_IS_ANNOUNCED, DIVERGENCE_IS_FOUND, LEADER_IS_KEPT,
         LEADER_IS_REPLACED, LOCKS_KEEP_THEIR_ORDER, METRICS_ARE_TRUE, NO_NEEDLESS_RECONNECT,
         NODES_EXPIRE, NOTHING_WAITS, OLD_MEMBERS_CAN_FOLLOW, PERMITTED, PROXY_RELAYS,
-        REJECTIONS_HAVE_A_REASON, RESPONSES_ARE_WELL_FORMED, SCANS_ARE_LIMITED, STOPS_FINISH_CALLS,
-        TRANSFER_HAS_ONE_CANDIDATE, WRITES_AWAIT_THEIR_DEADLINE,
+        READS_ARE_LIMITED, REJECTIONS_HAVE_A_REASON, RESPONSES_ARE_WELL_FORMED, SCANS_ARE_LIMITED,
+        STOPS_FINISH_CALLS, TRANSFER_HAS_ONE_CANDIDATE, WRITES_AWAIT_THEIR_DEADLINE,
     },
     resends::OLD_MEMBERS_READ_THE_LOG,
 };
@@ -363,6 +363,12 @@ pub(super) const STATE: &[PlantedBug] = &[
         &[Holds("Linearizable")],
     ),
     rare(planted(
+        "reads-never-deferred",
+        "bursts of reads",
+        "A step serves all reads, whatever its budget and the backlog of the host.",
+        &[Holds(READS_ARE_LIMITED)],
+    )),
+    rare(planted(
         "interrupted-compaction-never-ends",
         "compactions that a crash interrupts",
         "A compaction that a crash interrupts counts as done.",
@@ -373,12 +379,6 @@ pub(super) const STATE: &[PlantedBug] = &[
         "synthetic",
         "A watch that is cancelled still gets events.",
         &[Holds("WatchLifetime")],
-    )),
-    rare(planted(
-        "watch-shows-the-new-pair-as-old",
-        "synthetic",
-        "The `prev_kv` of an event is the new pair.",
-        &[Holds("WatchPrevKv")],
     )),
     rare(planted(
         "stream-outlives-its-leader",

@@ -40,6 +40,7 @@ pub const NODES_EXPIRE: &str = "v2 nodes expire whatever their size";
 pub const PROXY_RELAYS: &str = "the proxy passes on what its members return";
 pub const DIVERGENCE_IS_FOUND: &str = "a member with another state stops serving";
 pub const READS_FOLLOW_COMMITS: &str = "a read follows all that was committed before it";
+pub const READS_ARE_LIMITED: &str = "the reads of a step keep within their budgets";
 pub const CALLS_END_IN_TIME: &str = "a call ends soon after a fault, and at its deadline";
 pub const METRICS_ARE_TRUE: &str = "metrics show the state of their member";
 /// A member neither halts nor refuses to start without a reason.

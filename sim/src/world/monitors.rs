@@ -15,7 +15,7 @@ mod rejections;
 mod streams;
 
 use fated_core::{
-    kernel::{Effect, Event},
+    kernel::{Effect, Event, Instant},
     node::Node,
 };
 
@@ -78,8 +78,14 @@ impl Monitors {
         member
     }
 
+    /// Records that a member must defer reads before this time of its clock.
+    pub fn on_delay(&mut self, hosts: &Hosts, at: usize, until: Instant) {
+        self.member(hosts, at).calls.delayed_until = until;
+    }
+
     /// Records the events with which a member begins a turn.
     pub fn on_events(&mut self, env: &mut Environment, hosts: &Hosts, at: usize, events: &[Event]) {
+        self.member(hosts, at).calls.read_budgets = (0, 0);
         for event in events {
             if let Event::Call {
                 credentials,
@@ -113,7 +119,9 @@ impl Monitors {
             let message = format!("m{at} has no event and no due deadline, but emits {text}");
             env.fail(Violation::new(DEADLINE_IS_ANNOUNCED, message));
         }
-        self.member(hosts, at).metrics.on_effect(effect);
+        let member = self.member(hosts, at);
+        member.metrics.on_effect(effect);
+        member.calls.check_budget(env, &hosts[at], effect);
         match effect {
             Effect::Reply { call, result } => self.member(hosts, at).calls.on_reply(*call, result),
             Effect::Stream { stream, item } => {

@@ -108,7 +108,10 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
     for turn in (0..8).cycle() {
         if turn == 7 {
             let delay = Duration::from_micros(fated_core::bound!("response delay", 0));
-            node.delay_responses(host.now().after(delay));
+            let until = host.now().after(delay);
+            node.delay_responses(until);
+            let world = &mut *shared.world();
+            world.monitors.on_delay(&world.hosts, at, until);
         }
         // Same loop as `reactor::run`, with a check of the node after each turn.
         let halt = reactor::run_once(&mut node, &mut host, &mut events, &mut effects);

@@ -13,10 +13,7 @@ use prost::{
 };
 
 use super::{History, watcher::Watcher};
-use crate::{
-    kernel::{DiskError, WatchId},
-    mutant,
-};
+use crate::kernel::{DiskError, WatchId};
 
 /// Maximum number of bytes that the caller adds to a response by setting cluster, member and term
 /// in its header.
@@ -257,8 +254,7 @@ impl BatchEvent {
         if self.event.r#type() == EventType::Put && kv.create_revision == kv.mod_revision {
             return Ok((None, self.bytes));
         }
-        let before = self.revision - i64::from(!mutant!("watch-shows-the-new-pair-as-old"));
-        let previous = store.at(&kv.key, before)?;
+        let previous = store.at(&kv.key, self.revision - 1)?;
         let added = (previous.as_ref()).map_or(0, |kv| encoded_len(PREV_KV_TAG, kv));
         let body = self.event.encoded_len() + added;
         let bytes = key_len(EVENTS_TAG) + encoded_len_varint(body as u64) + body;

@@ -10,8 +10,8 @@ use std::{
 use fated_core::{
     apply::is_serializable,
     kernel::{
-        ApiError, CallId, Credentials, Event, Instant, LogIndex, MemberId, Request, Response,
-        Signal, SnapshotId, Term,
+        ApiError, CallId, Credentials, Effect, Event, Instant, LogIndex, MemberId, Request,
+        Response, Signal, SnapshotId, Term,
     },
     node::Node,
     requests,
@@ -22,7 +22,9 @@ use crate::{
     device::store::Store,
     observe::{
         Violation,
-        guarantees::{CALLS_END_IN_TIME, READS_FOLLOW_COMMITS, STOPS_FINISH_CALLS},
+        guarantees::{
+            CALLS_END_IN_TIME, READS_ARE_LIMITED, READS_FOLLOW_COMMITS, STOPS_FINISH_CALLS,
+        },
     },
     world::{
         env::Environment,
@@ -35,6 +37,8 @@ const IDLE_STOP_MAX: Duration = Duration::from_millis(25);
 /// Time from a change of a link or of the leader until all that was lost is sent again. A leader
 /// repeats a lost probe of a follower's log with its next heartbeat, which is 100 ms in a drill.
 const RESEND_NANOS_MAX: u64 = 110_000_000;
+/// Read budgets of a step: one each for reads behind held entries, deferred reads and new reads.
+const READ_BUDGETS_MAX: usize = 3;
 
 /// Call that a member has received.
 pub(super) struct ReceivedCall {
@@ -87,6 +91,10 @@ pub(super) struct CallMonitor {
     reads: Vec<ReceivedCall>,
     /// Whether the backend had all removals of all compactions after the last turn.
     has_compacted: bool,
+    /// Time before which the member must defer reads.
+    pub delayed_until: Instant,
+    /// Number of read budgets that this turn has used up, and the bytes taken from the next one.
+    pub read_budgets: (usize, usize),
 }
 
 impl CallMonitor {
@@ -125,6 +133,28 @@ impl CallMonitor {
             committed: hosts.observer().committed(),
         };
         self.open.insert(*call, received);
+    }
+
+    /// Checks that a read of one key returns a value only while a budget lasts. Other reads do not
+    /// count, because workers complete lists at any time, and small responses are not deferred.
+    pub fn check_budget(&mut self, env: &mut Environment, member: &SimMember, effect: &Effect) {
+        if let Effect::Reply { call, result } = effect
+            && let (Some(read), Ok(Response::Range(response))) = (self.open.get(call), result)
+            && matches!(&read.request, Request::Range(range) if range.range_end.is_empty())
+            && let Some(kv) = response.kvs.first().filter(|kv| !kv.value.is_empty())
+        {
+            let (used, bytes) = (self.read_budgets.0, self.read_budgets.1 + kv.value.len());
+            let is_delayed = member.clock.now(env.now()) < self.delayed_until;
+            if is_delayed || used >= READ_BUDGETS_MAX {
+                let message = format!("{used} used, delayed: {is_delayed}, but answered: {read}");
+                env.fail(Violation::new(READS_ARE_LIMITED, message));
+            }
+            let is_used_up = bytes >= fated_core::bound!("step read_bytes", usize::MAX);
+            self.read_budgets = match is_used_up {
+                true => (used + 1, 0),
+                false => (used, bytes),
+            };
+        }
     }
 
     pub fn on_reply(&mut self, call: CallId, result: &Result<Response, ApiError>) {

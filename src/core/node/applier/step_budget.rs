@@ -19,6 +19,7 @@ use crate::{
     backend::Backend,
     bound,
     kernel::{AuthRequest, Context, Fault, Instant, LeaseId, LogIndex, Request},
+    mutant,
     mvcc::Store,
     node::mail::LocalRead,
 };
@@ -105,7 +106,10 @@ impl<B: Backend> Applier<B> {
                 return Ok(());
             }
             budget.long_served_at = Some(cx.now);
-        } else if budget.bytes_left(cx.now) == 0 && may_be_deferred(&read.request, store) {
+        } else if budget.bytes_left(cx.now) == 0
+            && may_be_deferred(&read.request, store)
+            && !mutant!("reads-never-deferred")
+        {
             budget.deferred.push(read);
             return Ok(());
         }
