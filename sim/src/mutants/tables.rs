@@ -8,7 +8,8 @@ use crate::observe::{
         LEADER_IS_REPLACED, LOCKS_KEEP_THEIR_ORDER, METRICS_ARE_TRUE, NO_NEEDLESS_RECONNECT,
         NODES_EXPIRE, NOTHING_WAITS, OLD_MEMBERS_CAN_FOLLOW, PERMITTED, PROXY_RELAYS,
         READS_ARE_LIMITED, REJECTIONS_HAVE_A_REASON, RESPONSES_ARE_WELL_FORMED, SCANS_ARE_LIMITED,
-        STOPS_FINISH_CALLS, TRANSFER_HAS_ONE_CANDIDATE, WRITES_AWAIT_THEIR_DEADLINE,
+        STOPS_FINISH_CALLS, TRANSFER_HAS_ONE_CANDIDATE, WINDOWS_ARE_KEPT,
+        WRITES_AWAIT_THEIR_DEADLINE,
     },
     resends::OLD_MEMBERS_READ_THE_LOG,
 };
@@ -369,16 +370,16 @@ pub(super) const STATE: &[PlantedBug] = &[
         &[Holds(READS_ARE_LIMITED)],
     )),
     rare(planted(
+        "window-never-full",
+        "watchers that stop reading",
+        "A watch stream sends beyond its window.",
+        &[Holds(WINDOWS_ARE_KEPT)],
+    )),
+    rare(planted(
         "interrupted-compaction-never-ends",
         "compactions that a crash interrupts",
         "A compaction that a crash interrupts counts as done.",
         &[Holds("healed members become equal")],
-    )),
-    rare(planted(
-        "cancelled-watch-goes-on",
-        "synthetic",
-        "A watch that is cancelled still gets events.",
-        &[Holds("WatchLifetime")],
     )),
     rare(planted(
         "stream-outlives-its-leader",

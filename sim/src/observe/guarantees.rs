@@ -16,6 +16,7 @@ pub const HANDOVER_IS_PROMPT: &str = "an orderly change of leader takes one quic
 pub const ALARMS_DO_NOT_FLUTTER: &str = "an alarm is cleared only after a time with room";
 pub const OWN_LINKS: &str = "each member holds its own links";
 pub const FRAGMENTS_KEEP_THEIR_LIMIT: &str = "fragments keep their limit";
+pub const WINDOWS_ARE_KEPT: &str = "a stream counts its responses and keeps its window";
 pub const CLIENTS_GET_THEIR_CHANCE: &str = "a client that acts in time is given its chance";
 pub const WATCH_IDS_ARE_UNIQUE: &str = "the watches of a stream have different ids";
 pub const CLOSED_STREAMS_END: &str = "a closed stream leaves nothing behind";

@@ -156,10 +156,7 @@ impl Hub {
             Some(RequestUnion::CancelRequest(request)) => {
                 let id = WatchId::new(request.watch_id);
                 let key = WatchKey { stream, id };
-                if mutant!("cancelled-watch-goes-on")
-                    || self.drop_watch(key)
-                    || self.drop_ended(key)
-                {
+                if self.drop_watch(key) || self.drop_ended(key) {
                     self.respond(stream, ControlResponse::Canceled { id, revision });
                 }
             }

@@ -273,7 +273,8 @@ impl HubStream {
     fn count(&mut self, bytes: u64, settings: &HubSettings, output: &mut HubOutput) {
         self.in_flight += bytes;
         output.in_flight += bytes;
-        self.blocked |= self.in_flight >= settings.window(output.in_flight);
+        let is_full = self.in_flight >= settings.window(output.in_flight);
+        self.blocked |= is_full && !mutant!("window-never-full");
     }
 
     /// Sends a response, or queues it while the stream is blocked. Returns an error if too many are

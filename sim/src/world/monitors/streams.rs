@@ -21,7 +21,7 @@ use crate::{
         Violation,
         guarantees::{
             CLOSED_STREAMS_END, FRAGMENTS_KEEP_THEIR_LIMIT, REJECTIONS_HAVE_A_REASON,
-            RESPONSES_ARE_WELL_FORMED, WATCH_IDS_ARE_UNIQUE,
+            RESPONSES_ARE_WELL_FORMED, WATCH_IDS_ARE_UNIQUE, WINDOWS_ARE_KEPT,
         },
     },
     plan::circumstances::sizes::LARGE_EVENTS_BYTES,
@@ -55,6 +55,11 @@ struct MonitoredStream {
     watches_peak: usize,
     /// Ids that the client has chosen.
     chosen_ids: BTreeSet<i64>,
+    /// Bytes sent and bytes credited so far.
+    sent: u64,
+    credited: u64,
+    /// Whether the last response was a fragment. The next one follows even if the window is full.
+    is_split: bool,
 }
 
 impl StreamMonitor {
@@ -73,6 +78,10 @@ impl StreamMonitor {
             self.open.insert(*stream, opened);
         } else if let Event::StreamClosed { stream } = event {
             self.closing.push((*stream, member.clock.now(env.now())));
+        } else if let Event::StreamCredit { stream, bytes } = event
+            && let Some(stream) = self.open.get_mut(stream)
+        {
+            stream.credited = stream.credited.saturating_add(*bytes);
         } else if let Event::StreamItem { stream, item } = event
             && let StreamRequest::Watch(request) = item
             && let Some(RequestUnion::CreateRequest(create)) = &request.request_union
@@ -100,9 +109,10 @@ impl StreamMonitor {
             StreamItem::End(error) => self
                 .ended
                 .extend(self.open.remove(&id).map(|one| (one, error))),
-            StreamItem::Watch { response, .. } => {
+            StreamItem::Watch { response, bytes } => {
                 if let Some(stream) = self.open.get_mut(&id)
-                    && let Err((guarantee, fault)) = stream.on_response(env, member, &response)
+                    && let Err((guarantee, fault)) =
+                        stream.on_response(env, member, &response, bytes)
                 {
                     let message = format!("{:x?} on stream {id}: {fault}", member.id);
                     env.fail(Violation::new(guarantee, message));
@@ -168,7 +178,17 @@ impl MonitoredStream {
         env: &mut Environment,
         member: &SimMember,
         response: &WatchResponse,
+        bytes: u64,
     ) -> Result<(), (&'static str, String)> {
+        // The response and each event have an overhead. Up to 35 bytes of the header stay unused.
+        let size = (response.encoded_len() + 256 + 384 * response.events.len()) as u64;
+        let in_flight = self.sent.saturating_sub(self.credited);
+        let is_full = in_flight >= member.config.stream_window_bytes && !self.is_split;
+        if is_full || !(size..=size + 35).contains(&bytes) {
+            let fault = format!("{size} bytes count as {bytes}, with {in_flight} in flight");
+            return Err((WINDOWS_ARE_KEPT, fault));
+        }
+        (self.sent, self.is_split) = (self.sent + bytes, response.fragment);
         let id = response.watch_id;
         if response.header.is_none_or(|it| it.revision < 1) && response.compact_revision == 0 {
             return Err((
