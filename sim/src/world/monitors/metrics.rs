@@ -16,6 +16,8 @@ use crate::{
 const POLL_NANOS: u64 = 3_000_000_000;
 const REQUESTS: &str = "server_request_duration_seconds";
 const APPLIES: &str = "server_apply_duration_seconds";
+const GRANTED: &str = "debugging_lease_granted_total";
+const REVOKED: &str = "debugging_lease_revoked_total";
 
 /// Counts of one run of a member. Names of metrics lack the prefix `etcd_`.
 #[derive(Default)]
@@ -39,10 +41,8 @@ impl MetricMonitor {
                 ],
                 Response::DeleteRange(_) => &[REQUESTS, APPLIES, "mvcc_delete_total"],
                 Response::Txn(_) | Response::EncodedTxn(_) => &[REQUESTS, "mvcc_txn_total"],
-                Response::LeaseGrant(_) => {
-                    &["debugging_lease_granted_total", "debugging_lease_ttl_total"]
-                }
-                Response::LeaseRevoke(_) => &["debugging_lease_revoked_total"],
+                Response::LeaseGrant(_) => &[GRANTED, "debugging_lease_ttl_total"],
+                Response::LeaseRevoke(_) => &[REVOKED],
                 Response::Hash(_) => &["mvcc_hash_duration_seconds"],
                 Response::HashKv(_) => &["mvcc_hash_rev_duration_seconds"],
                 _ => &[],
@@ -133,10 +133,13 @@ impl MetricMonitor {
         // An installation ends with a completed disk operation.
         let is_idle = member.io_queues.values().all(|queue| !queue.is_busy());
         exact.extend(is_idle.then_some(("server_snapshot_apply_in_progress_total", 0)));
+        values.insert("leases", member.leases as u64);
         if let Some((before, last)) = &self.last {
+            let ever_held = |it: &BTreeMap<&str, u64>| it["leases"] + it[REVOKED];
             let (puts, bytes) = clients.expected_state(hosts).puts(*before, revision);
             let added = [
                 ("mvcc_put_total", puts),
+                (GRANTED, ever_held(&values) - ever_held(last)),
                 ("debugging_mvcc_total_put_size_in_bytes", bytes),
             ];
             exact.extend(added.map(|(name, count)| (name, last.get(name).unwrap_or(&0) + count)));
