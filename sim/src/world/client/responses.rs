@@ -250,7 +250,15 @@ impl Clients {
                 env.fail(Violation::new(REVISIONS_NAME_THEIR_WRITER, message));
             }
         }
-        if let Some(status) = statuses.find(|it| !status_matches(it, before, now)) {
+        let (config, alarms) = (&hosts[at].config, node.machine().alarms().list(0).len());
+        let is_correct = |it: &rpc::StatusResponse| {
+            let errors = alarms + usize::from(it.leader == 0);
+            (it.raft_applied_index != now.applied || it.errors.len() == errors)
+                && it.version == config.version
+                && it.db_size_quota == config.quota_bytes
+                && status_matches(it, before, now)
+        };
+        if let Some(status) = statuses.find(|it| !is_correct(it)) {
             let message = format!("m{at} went from {before:?} to {now:?} but reported {status:?}");
             env.fail(Violation::new("a status tells the truth", message));
         }
