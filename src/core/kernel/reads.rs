@@ -76,8 +76,8 @@ pub(crate) struct IndexEntries {
     pub keys: Vec<u8>,
     /// For each key, its end in `keys` and its metadata.
     pub metas: Vec<(usize, KeyMeta)>,
-    /// Record keys and records of the entries that the backend may not contain yet.
-    pub uncommitted: Vec<(Bytes, Bytes)>,
+    /// Records that the backend may not contain yet, each with its position in `metas`.
+    pub uncommitted: Vec<(usize, Bytes)>,
 }
 
 /// Request for the records of index entries.

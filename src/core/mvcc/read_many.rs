@@ -79,8 +79,14 @@ pub(crate) fn read_records<B: Backend>(
     read: &RecordsRead,
 ) -> Result<ReadOutcome, DiskError> {
     let entries = &*read.entries;
-    for (key, record) in &entries.uncommitted {
-        view.put(Bucket::Key, key.clone(), record.clone());
+    let unread = (entries.uncommitted.iter()).filter(|(at, _)| *at >= read.skip);
+    let unread = unread.map(|(at, record)| (entries.metas[*at].1.revision(), record));
+    let mut uncommitted: Vec<(Revision, &Bytes)> = unread.collect();
+    // Ascending writes stay in a vector, which rejects an older revision with one comparison.
+    uncommitted.sort_unstable_by_key(|(revision, _)| *revision);
+    for (revision, record) in uncommitted {
+        let key = RecordKey::put(revision).encode().to_bytes();
+        view.put(Bucket::Key, key, record.clone());
     }
     let mut start = 0;
     let lookups = entries.metas.iter().map(|&(end, meta)| RecordLookup {

@@ -23,6 +23,8 @@ use crate::{
 
 /// Size of the keys at which a part ends early. A step copies them for the read workers.
 const PART_KEY_BYTES_MAX: usize = 1024 * 1024;
+/// Memory that a part reserves for each key at most. The first key may be longer than the others.
+const RESERVED_KEY_BYTES_MAX: usize = 128;
 
 /// Limits of one part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -225,19 +227,26 @@ impl RangeWalk {
         committed: i64,
     ) -> (IndexEntries, bool) {
         let (mut entries, mut last) = (IndexEntries::default(), None);
-        entries
-            .metas
-            .reserve(keys_max.min(read_many::BATCH_RECORDS_MAX));
+        let mut expected = keys_max.min(read_many::BATCH_RECORDS_MAX);
+        if self.limit > 0 {
+            expected = expected.min(self.limit - self.records);
+        }
+        if let Some(count) = self.count.and_then(|count| usize::try_from(count).ok()) {
+            expected = expected.min(count);
+        }
+        entries.metas.reserve(expected);
         let more = self.visit_next(store, keys_max, |key, meta| {
-            last = Some(key);
+            if last.replace(key).is_none() {
+                let bytes = key.len().min(RESERVED_KEY_BYTES_MAX);
+                entries.keys.reserve(expected * bytes);
+            }
             entries.keys.extend_from_slice(key);
             entries.metas.push((entries.keys.len(), meta));
             if meta.modified > committed {
                 let stored = RecordKey::put(meta.revision()).encode();
                 if let Some(record) = view.uncommitted(Bucket::Key, stored.as_slice()) {
-                    entries
-                        .uncommitted
-                        .push((stored.to_bytes(), record.clone()));
+                    let position = entries.metas.len() - 1;
+                    entries.uncommitted.push((position, record.clone()));
                 }
             }
         });
