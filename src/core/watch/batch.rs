@@ -1,8 +1,12 @@
 //! Events for many watches. Each event is built and measured once. Watches share the data through
 //! clones of `Bytes`.
+//!
+//! Invariant: an event in a response holds no buffer with other data. A window counts only the size
+//! of the event, and a client that does not read keeps it in memory.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use fated_proto::{
     etcdserverpb as rpc,
     mvccpb::{Event, KeyValue, event::EventType},
@@ -58,6 +62,8 @@ pub(super) struct BatchEvent {
     /// Event without the previous value.
     pub event: Event,
     bytes: usize,
+    /// Whether key and value are slices of their log entry, or of a peer frame with many entries.
+    is_slice: bool,
     /// Previous value, and the encoded size of the event with it. Read when the first watch needs
     /// it.
     previous: Option<(Option<KeyValue>, usize)>,
@@ -78,6 +84,14 @@ impl EventBatch {
             items,
             shared: None,
             shared_header: rpc::ResponseHeader::default(),
+        }
+    }
+
+    /// Marks the events as those of an applied entry, so that `take` copies their data once.
+    pub fn mark_as_slices(&mut self) {
+        for item in &mut self.items {
+            // The key of a deletion is already a copy.
+            item.is_slice = item.event.r#type() == EventType::Put;
         }
     }
 
@@ -108,6 +122,12 @@ impl EventBatch {
         let mut taken = Vec::with_capacity(positions.len());
         for position in positions {
             let item = &mut self.items[*position];
+            if std::mem::take(&mut item.is_slice) {
+                let kv = item.event.kv.as_mut().expect("an event has a key");
+                let mut both = Bytes::from([&kv.key[..], &kv.value[..]].concat());
+                kv.key = both.split_to(kv.key.len());
+                kv.value = both;
+            }
             if watcher.prev_kv {
                 item.keep_previous(store)?;
             }
@@ -213,6 +233,7 @@ impl BatchEvent {
             revision,
             bytes: encoded_len(EVENTS_TAG, &event),
             event,
+            is_slice: false,
             previous: None,
         }
     }
@@ -254,7 +275,11 @@ impl BatchEvent {
         if self.event.r#type() == EventType::Put && kv.create_revision == kv.mod_revision {
             return Ok((None, self.bytes));
         }
-        let previous = store.at(&kv.key, self.revision - 1)?;
+        let mut previous = store.at(&kv.key, self.revision - 1)?;
+        // A value that is not committed yet shares its buffer with other records of the batch.
+        if let Some(previous) = previous.as_mut().filter(|kv| !kv.value.is_unique()) {
+            previous.value = Bytes::copy_from_slice(&previous.value);
+        }
         let added = (previous.as_ref()).map_or(0, |kv| encoded_len(PREV_KV_TAG, kv));
         let body = self.event.encoded_len() + added;
         let bytes = key_len(EVENTS_TAG) + encoded_len_varint(body as u64) + body;

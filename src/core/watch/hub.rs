@@ -209,6 +209,7 @@ impl Hub {
         }
         let mut batch = EventBatch::new([(revision, events)].into_iter());
         batch.shared_header = self.shared_header;
+        batch.mark_as_slices();
         let mut hits = Vec::new();
         for (position, item) in batch.items().iter().enumerate() {
             self.synced

@@ -228,6 +228,7 @@ impl Hub {
         }
         let revision = self.revision;
         let mut window = HistoryWindow::new(revision, revision + 1, [(revision, events)]);
+        window.batch.mark_as_slices();
         // Suffices for all events with and without previous values.
         let work_max = self.settings.catchup_events + 2 * events.len();
         let (mut work, mut has_fallen_behind) = (0, false);

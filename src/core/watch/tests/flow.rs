@@ -457,3 +457,41 @@ fn unread_streams_share_a_memory_limit() {
     }
     assert_eq!(fixture.hub.counters().in_flight, 0);
 }
+
+/// Goal: an unread response keeps neither the log entry nor the record buffer of the previous value
+/// in memory. Method: few watches get their events directly, many through `Hub::fan_out`.
+#[test]
+fn a_response_holds_only_its_own_data() {
+    for watches in [1, 2, 5] {
+        let mut fixture = HubFixture::new(HubSettings {
+            catchup_events: 4,
+            ..HubSettings::default()
+        });
+        fixture.open(A);
+        fixture.write(&["a"], &[]);
+        for _ in 0..watches {
+            let request = rpc::WatchCreateRequest {
+                prev_kv: true,
+                ..on("a", "")
+            };
+            fixture.create(A, request);
+        }
+        fixture.take();
+        fixture.log.write(&["a", "b"], &[]);
+        let entry = Bytes::from(b"avalue and a large rest".to_vec());
+        let mut events = fixture.log.events_at(3).to_vec();
+        let put = events[0].kv.as_mut().unwrap();
+        (put.key, put.value) = (entry.slice(..1), entry.slice(1..6));
+        fixture.hub.on_revision(3, &events, &fixture.log).unwrap();
+        drop(events);
+        let responses = fixture.take();
+        assert!(entry.is_unique());
+        let event = &responses[0].events[0];
+        assert_eq!(kv(event).key, "a");
+        assert_eq!(kv(event).value, "value");
+        let stored = &kv(&fixture.log.events_at(2)[0]).value;
+        let previous = &event.prev_kv.as_ref().unwrap().value;
+        assert_eq!(previous, stored);
+        assert_ne!(previous.as_ptr(), stored.as_ptr());
+    }
+}
