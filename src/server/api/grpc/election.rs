@@ -119,8 +119,12 @@ async fn campaign(
     }
     let cleanup = (!leads).then(|| client.delete_on_drop(&key, rev));
     let before = recipe::first_read(&response.responses, 0);
+    let has_other_value = before.is_some_and(|before| before.value != value);
+    let header = response.header;
+    // No limit counts the earlier value during the wait.
+    drop(response);
     let wait = async {
-        if before.is_some_and(|before| before.value != value) {
+        if has_other_value {
             proclaim(client, &key, rev, &value, lease).await?;
         }
         client.wait_for_predecessors(&prefix, rev - 1).await?;
@@ -139,7 +143,7 @@ async fn campaign(
     }
     session.keep();
     Ok(CampaignResponse {
-        header: response.header,
+        header,
         leader: Some(LeaderKey {
             name,
             key,

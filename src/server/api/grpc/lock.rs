@@ -71,6 +71,8 @@ async fn acquire(client: &RecipeClient, request: LockRequest) -> Result<LockResp
         let header = response.header;
         return Ok(LockResponse { header, key });
     }
+    // No limit counts the value of an existing key during the wait.
+    drop(response);
     let cleanup = client.delete_on_drop(&key, created);
     let wait = async {
         client.wait_for_predecessors(&prefix, created - 1).await?;

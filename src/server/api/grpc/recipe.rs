@@ -128,11 +128,13 @@ impl RecipeClient {
                 ..by_creation(prefix, SortOrder::Descend)
             };
             let response = self.scan(request).await?;
-            let Some(before) = response.kvs.into_iter().next() else {
+            // The record would keep the values of other candidates in memory during the wait.
+            let copy_key = |kv: KeyValue| Bytes::copy_from_slice(&kv.key);
+            let Some(key) = response.kvs.into_iter().next().map(copy_key) else {
                 return Ok(());
             };
             let revision = response.header.map_or(0, |header| header.revision);
-            self.wait_for_deletion(before.key, revision).await?;
+            self.wait_for_deletion(key, revision).await?;
         }
     }
 

@@ -114,3 +114,18 @@ async fn a_failed_campaign_of_the_leader_keeps_its_key() {
     assert_eq!(campaign.await.unwrap().code(), Code::Unavailable);
     assert!(!matches!(fixture.events.try_recv(), Ok(Event::Call { .. })));
 }
+
+/// Goal: a waiter does not keep the record of its predecessor in memory.
+#[tokio::test]
+async fn a_waiter_keeps_only_the_key_of_its_predecessor() {
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let _waiter = start_waiter(&mut fixture).await;
+    let record = Bytes::from(b"m/6 and a large value".to_vec());
+    let mut keys = keys_created_at(&[4]);
+    (keys.kvs[0].key, keys.kvs[0].value) = (record.slice(..3), record.slice(3..));
+    let (call, _, _) = next_call(&mut fixture.events).await;
+    fixture.handle.reply(call, Ok(Response::Range(keys)));
+    let opened = fixture.events.recv().await;
+    assert!(matches!(opened, Some(Event::StreamOpened { .. })));
+    assert!(record.is_unique());
+}
