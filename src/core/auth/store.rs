@@ -402,7 +402,13 @@ impl AuthStore {
             own.perm_type = permission.perm_type;
         } else {
             let place = granted.partition_point(|own| own.key <= permission.key);
-            granted.insert(place, permission);
+            // Slices would keep the log entry in memory, and on a follower its whole peer frame.
+            let copy = Permission {
+                perm_type: permission.perm_type,
+                key: Bytes::copy_from_slice(&permission.key),
+                range_end: Bytes::copy_from_slice(&permission.range_end),
+            };
+            granted.insert(place, copy);
         }
         self.put_role(view, name, role);
         self.increment_revision(view);

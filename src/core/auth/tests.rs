@@ -251,3 +251,17 @@ fn users_share_the_ranges_of_a_role() {
         assert!(first.may_write(b"m", b"") && first.shares_ranges(second));
     }
 }
+
+#[test]
+fn a_permission_does_not_keep_its_log_entry() {
+    let (mut store, mut view) = initial_store();
+    let frame = Bytes::from(b"ab and other entries".to_vec());
+    let permission = Some(Permission {
+        perm_type: Type::Read as i32,
+        key: frame.slice(..1),
+        range_end: frame.slice(1..2),
+    });
+    store.grant_permission(&mut view, "r", permission).unwrap();
+    assert_eq!(store.role("r").unwrap()[0], grant(Type::Read, "a", "b"));
+    assert!(frame.is_unique());
+}
