@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use bytes::Bytes;
 use fated_core::{
     bound,
     kernel::{Credentials, Instant, StreamId, WatchId, limits},
@@ -146,7 +147,7 @@ pub(super) fn matching_events(
         fragment: true,
         events: (part.events.iter())
             .filter(|event| watch.matches(event))
-            .cloned()
+            .map(copy_event)
             .collect(),
         ..WatchResponse::default()
     });
@@ -157,4 +158,62 @@ pub(super) fn matching_events(
         last.fragment = false;
     }
     matching_events
+}
+
+/// Returns a deep copy. A clone would keep the whole response of the member in memory, while the
+/// window of a client that does not read counts only this event.
+fn copy_event(event: &Event) -> Event {
+    let mut copy = event.clone();
+    for kv in copy.kv.iter_mut().chain(&mut copy.prev_kv) {
+        kv.key = Bytes::copy_from_slice(&kv.key);
+        kv.value = Bytes::copy_from_slice(&kv.value);
+    }
+    copy
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_proto::mvccpb::KeyValue;
+
+    use super::*;
+
+    #[test]
+    fn a_filtered_response_does_not_keep_the_omitted_events() {
+        let watch = ProxyWatch {
+            topic: WatchTopic {
+                token: None,
+                key: Bytes::new(),
+                range_end: Bytes::new(),
+                prev_kv: true,
+                fragment: false,
+            },
+            no_put: true,
+            no_delete: false,
+            progress_notify: false,
+            next: 0,
+            progress_floor: 0,
+            sent_revision: 0,
+            sent_at: Instant::ZERO,
+            source: None,
+            created_sent: true,
+        };
+        let message = Bytes::from(b"kv and a large put".to_vec());
+        let kv = Some(KeyValue {
+            key: message.slice(..1),
+            value: message.slice(1..2),
+            ..KeyValue::default()
+        });
+        let deletion = Event {
+            r#type: EventType::Delete.into(),
+            kv: kv.clone(),
+            prev_kv: kv,
+        };
+        let response = WatchResponse {
+            events: vec![deletion],
+            ..WatchResponse::default()
+        };
+        let filtered = matching_events(&[(Arc::new(response), 0)], &watch);
+        assert_eq!(filtered[0].events.len(), 1);
+        assert!(message.is_unique());
+    }
 }
