@@ -171,8 +171,9 @@ impl CoreService {
     /// Reads a range. Its size is known only afterwards. If it is large and other responses have
     /// taken the memory meanwhile, it is dropped, and read again when clients have received those.
     ///
-    /// All such waits end `WAIT_TIMEOUT` after the first one began. `work` is released during them,
-    /// so that they do not delay a stop.
+    /// The range fails if it is dropped again more than `WAIT_TIMEOUT` after the first time. A wait
+    /// for its own client has no deadline, because a large response may take long to send. `work`
+    /// is released during the waits, so that they do not delay a stop.
     async fn read_within_memory(
         &self,
         credentials: Credentials,
@@ -180,8 +181,6 @@ impl CoreService {
         mut permit: Option<LargeReadPermit>,
         work: &mut Option<DrainHold>,
     ) -> Result<(Response, Option<LargeReadPermit>), Status> {
-        use tokio::time::{Instant, timeout_at};
-
         let mut deadline = None;
         loop {
             let read = self.read_range(credentials.clone(), request.clone());
@@ -190,13 +189,15 @@ impl CoreService {
                 return Ok((response, permit));
             }
             drop((response, permit));
+            let now = tokio::time::Instant::now();
+            if now > *deadline.get_or_insert(now + WAIT_TIMEOUT) {
+                return Err(status::from_error(ApiError::TooManyRequests));
+            }
             let was_working = work.take().is_some();
-            let until = *deadline.get_or_insert_with(|| Instant::now() + WAIT_TIMEOUT);
             let acquired = Box::pin(async {
                 let key = request.key.clone();
                 let _waiting = WaitTimer::start(&self.handle, WaitKind::Client, slow::RANGE, key);
-                let acquired = timeout_at(until, self.handle.large_reads().acquire()).await;
-                acquired.unwrap_or(Err(ApiError::TooManyRequests))
+                self.handle.large_reads().acquire().await
             });
             permit = Some(acquired.await.map_err(status::from_error)?);
             *work = was_working.then(|| self.handle.drain().work());

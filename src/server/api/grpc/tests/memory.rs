@@ -5,7 +5,10 @@ use std::sync::Arc;
 use fated_core::kernel::{Credentials, EncodedRange};
 
 use super::*;
-use crate::api::{grpc::CoreService, shares::ClientShare};
+use crate::api::{
+    grpc::CoreService,
+    shares::{ClientShare, WAIT_TIMEOUT},
+};
 
 static MEBIBYTE: [u8; 1 << 20] = [0; 1 << 20];
 
@@ -23,8 +26,9 @@ fn large_response(request: Request) -> Response {
     }
 }
 
-/// Goal: a list that is dropped for lack of memory does not delay a stop, and fails at its
-/// deadline. Method: the earlier response of its connection is stored while the list is read.
+/// Goal: a list that is dropped for lack of memory waits for its own client without delaying a
+/// stop, and fails if it is dropped again after its deadline. Method: another response of its
+/// connection is stored each time the list is read.
 #[tokio::test]
 async fn a_dropped_list_has_a_deadline_and_delays_no_stop() {
     let mut fixture = fixture(ApiLimits::default()).await;
@@ -42,11 +46,18 @@ async fn a_dropped_list_has_a_deadline_and_delays_no_stop() {
     assert!(futures_util::FutureExt::now_or_never(&mut read).is_none());
     assert_eq!(handle.drain().hold_count(), idle_holds + 1);
     let parts = vec![Bytes::from_static(&MEBIBYTE); 40];
-    let _earlier = handle.large_reads().unsent().hold(&share, parts);
+    let earlier = handle.large_reads().unsent().hold(&share, parts.clone());
     let (call, _, request) = next_call(&mut fixture.events).await;
     handle.reply(call, Ok(large_response(request)));
     assert!(futures_util::FutureExt::now_or_never(&mut read).is_none());
     assert_eq!(handle.drain().hold_count(), idle_holds);
+    let waited = tokio::time::timeout(WAIT_TIMEOUT + Duration::from_millis(100), &mut read);
+    assert!(waited.await.is_err());
+    drop(earlier);
+    assert!(futures_util::FutureExt::now_or_never(&mut read).is_none());
+    let _later = handle.large_reads().unsent().hold(&share, parts);
+    let (call, _, request) = next_call(&mut fixture.events).await;
+    handle.reply(call, Ok(large_response(request)));
     let ended = tokio::time::timeout(Duration::from_secs(30), read).await;
     let error = ended.unwrap().err().unwrap();
     assert_eq!(error.message(), "etcdserver: too many requests");
