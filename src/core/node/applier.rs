@@ -236,7 +236,7 @@ impl<B: Backend> Applier<B> {
     pub fn on_input(&mut self, input: ApplierInput, cx: &mut Context<'_, Mail>) {
         let outcome = match input {
             _ if self.has_failed => return,
-            input if self.slices.holds(&input) => return self.hold(input, cx.now),
+            input if self.must_hold(&input) => return self.hold(input, cx.now),
             ApplierInput::Apply(entries) => self.on_apply(entries, cx),
             ApplierInput::Read { index, calls } => self.on_read(index, calls, cx),
             ApplierInput::Status { call, raft } => {

@@ -62,9 +62,10 @@ impl DeletionSlices {
         }
     }
 
-    /// Returns true if the input must wait. Two exceptions carry the present state of raft, and
-    /// read neither keys nor leases. Reads wait in `WaitingReads`, which drops ended ones.
-    pub fn holds(&self, input: &ApplierInput) -> bool {
+    /// Returns true if the pause applies to the input. Two exceptions carry the present state of
+    /// raft, and read neither keys nor leases. Reads wait in `WaitingReads`, which drops ended
+    /// ones.
+    fn holds(&self, input: &ApplierInput) -> bool {
         use ApplierInput::{CallEnded, Read, Reconfigure, Status};
         !self.held.is_empty()
             && !matches!(
@@ -109,6 +110,19 @@ impl<B: Backend> Applier<B> {
             return Ok(());
         }
         self.apply_all(entries, cx)
+    }
+
+    /// Returns true if the input must wait for the held ones. The result of a read worker passes
+    /// between two entries, because each part of a range would otherwise wait for all held entries.
+    /// Workers complete in any order with other disk operations, so no held input must precede it.
+    pub(super) fn must_hold(&self, input: &ApplierInput) -> bool {
+        if let ApplierInput::Done { ticket, .. } = input
+            && self.reads.contains(*ticket)
+            && !self.machine.has_unfinished_entry()
+        {
+            return false;
+        }
+        self.slices.holds(input)
     }
 
     /// Keeps an input until the earlier ones are handled.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    kernel::RangeChunk,
     node::mail::{ConsensusInput, Mail},
     raft::SnapshotMeta,
 };
@@ -251,6 +252,42 @@ fn queued_reads_are_served_between_entries() {
     let [_, queued] = [(); 2].map(|()| world.send(0, Request::Range(long.clone())));
     world.run_until("the read", |world| world.replies.contains_key(&queued));
     assert!(world.is_paused());
+}
+
+/// Goal: the result of a read worker waits for an unfinished entry, but not for held entries.
+#[test]
+fn workers_complete_reads_between_entries() {
+    let chunk = Request::RangeChunk(RangeChunk {
+        request: rpc::RangeRequest {
+            key: "a".into(),
+            range_end: "l".into(),
+            serializable: true,
+            ..Default::default()
+        },
+        // The workers read all chunks but the first.
+        after: Some("a".into()),
+        keys_max: 10,
+    });
+    let receive_chunk = |world: &mut TestCluster, call: CallId| {
+        world.run_until("the chunk", |world| world.replies.contains_key(&call));
+        let reply = &world.replies[&call];
+        assert!(matches!(reply, Ok(Response::RangeChunk(it)) if it.response.kvs.len() == 1));
+    };
+
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.begin_large_results();
+    let call = world.send(0, chunk.clone());
+    receive_chunk(&mut world, call);
+    assert!(world.is_paused());
+
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.put(0, "k", "v").unwrap();
+    let call = world.send_and_hold(0, chunk);
+    world.begin_deletion(0, delete_all());
+    assert_eq!(world.release_reads(), 0);
+    receive_chunk(&mut world, call);
+    assert!(!world.is_deleting(0));
 }
 
 /// Goal: raft sees a snapshot only after the entries that it has released are applied.

@@ -55,7 +55,7 @@ impl TestCluster {
     }
 
     /// Sends a request and runs until a worker would start to read.
-    fn send_and_hold(&mut self, at: usize, request: Request) -> CallId {
+    pub(super) fn send_and_hold(&mut self, at: usize, request: Request) -> CallId {
         self.held_reads = Some(Vec::new());
         let call = self.send(at, request);
         let is_held = |world: &Self| !world.held_reads.as_ref().unwrap().is_empty();
@@ -64,7 +64,7 @@ impl TestCluster {
     }
 
     /// Runs the held reads, the last one first. Returns the number of those that fail.
-    fn release_reads(&mut self) -> usize {
+    pub(super) fn release_reads(&mut self) -> usize {
         let mut failures = 0;
         for (at, ticket, op) in self.held_reads.take().unwrap().into_iter().rev() {
             let outcome = self.disk(at, &op);
