@@ -7,6 +7,7 @@ mod listener_tls;
 pub(crate) mod recording;
 mod registration;
 pub(crate) mod upstream;
+mod watch_reader;
 
 use std::{env, ffi::OsStr, process::ExitCode};
 

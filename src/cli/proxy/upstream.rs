@@ -33,11 +33,13 @@ use tokio::{
 };
 use tokio_stream::{StreamExt, wrappers::UnboundedReceiverStream};
 use tonic::{
-    Code, ConnectError, Request as Outgoing, Status, Streaming, body::Body, client::Grpc,
+    Code, ConnectError, Request as Outgoing, Status, body::Body, client::Grpc, codec::EncodeBody,
     metadata::AsciiMetadataValue, transport::Channel,
 };
 use tonic_prost::ProstCodec;
 use tower::ServiceExt;
+
+use super::watch_reader::WatchReader;
 
 /// Header of the forwarded responses of a proxy with a namespace.
 pub(crate) const NAMESPACE_HEADER: &str = "fated-namespace";
@@ -373,7 +375,7 @@ pub(super) async fn open_watch(
     endpoint: usize,
     credentials: &Credentials,
     request_queue: UnboundedReceiver<WatchRequest>,
-) -> Result<Streaming<WatchResponse>, UpstreamError> {
+) -> Result<WatchReader, UpstreamError> {
     let member = members.get(endpoint).ok_or(UpstreamError::Unreachable)?;
     let request = members.with_token(credentials, UnboundedReceiverStream::new(request_queue));
     let mut request = request.map_err(UpstreamError::Said)?;
@@ -381,14 +383,20 @@ pub(super) async fn open_watch(
     if !members.has_client_leader_requirement {
         require_leader(&mut request);
     }
-    let mut grpc = grpc(&member, members);
-    let ready = grpc.ready().await;
-    ready.map_err(|error| classify_status(&Status::from_error(error.into())))?;
-    let path = PathAndQuery::from_static(WatchRequest::PATH);
-    let responses = grpc.streaming(request, path, ProstCodec::default()).await;
-    responses
-        .map(tonic::Response::into_inner)
-        .map_err(|status| classify_status(&status))
+    let (metadata, _, requests) = request.into_parts();
+    let encoder = ProstCodec::<WatchRequest, WatchResponse>::raw_encoder(Default::default());
+    let body = EncodeBody::new_client(encoder, requests.map(Ok::<_, Status>), None, None);
+    let mut request = HttpRequest::post(WatchRequest::PATH)
+        .version(http::Version::HTTP_2)
+        .header("te", "trailers")
+        .header("content-type", "application/grpc")
+        .body(Body::new(body))
+        .expect("the path and the headers are valid");
+    request.headers_mut().extend(metadata.into_headers());
+    let response = member.channel.oneshot(request).await;
+    let response = response.map_err(|error| classify_status(&Status::from_error(error.into())))?;
+    let reader = WatchReader::new(response, members.options.response_bytes_max).await;
+    reader.map_err(|status| classify_status(&status))
 }
 
 fn require_leader<T>(request: &mut Outgoing<T>) {
