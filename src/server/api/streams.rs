@@ -55,11 +55,16 @@ pub struct StreamRequests {
 
 impl StreamRequests {
     /// Sends a request to the core.
-    pub fn send(&self, request: rpc::WatchRequest) {
-        self.shared.on_stream_request(self.stream, &request);
-        if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
+    pub fn send(&self, mut request: rpc::WatchRequest) {
+        if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
+            // A request may wait, and the limits count only its decoded fields. Slices would keep
+            // the whole message in memory, with its unknown fields.
+            create.key = Bytes::copy_from_slice(&create.key);
+            create.range_end = Bytes::copy_from_slice(&create.range_end);
+            create.filters.shrink_to_fit();
             self.queue.lock().watches.on_create(create);
         }
+        self.shared.on_stream_request(self.stream, &request);
         self.shared.send_event(Event::StreamItem {
             stream: self.stream,
             item: StreamRequest::Watch(request),

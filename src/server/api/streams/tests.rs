@@ -64,6 +64,23 @@ fn take(items: &mut StreamItems) -> Poll<Option<Result<Vec<rpc::WatchResponse>, 
 }
 
 #[tokio::test]
+async fn a_waiting_request_does_not_keep_its_message() {
+    let (handle, events) = handle();
+    let (requests, _items) = handle.open_stream(Credentials::default()).unwrap();
+    let message = Bytes::from(b"ab and unknown fields".to_vec());
+    let create = rpc::WatchCreateRequest {
+        key: message.slice(..1),
+        range_end: message.slice(1..2),
+        ..Default::default()
+    };
+    requests.send(rpc::WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    });
+    assert_eq!(events.len(), 2);
+    assert!(message.is_unique());
+}
+
+#[tokio::test]
 async fn a_stream_credits_what_it_takes_and_closes_when_dropped() {
     let (handle, mut events) = handle();
     let (requests, items) = handle.open_stream(Credentials::default()).unwrap();
