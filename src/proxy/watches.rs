@@ -125,6 +125,9 @@ impl ProxyWatches {
                 && let Some(request) = stream.waiting.pop_front()
             {
                 stream.waiting_bytes -= request.encoded_len();
+                if stream.waiting.is_empty() {
+                    stream.waiting.shrink_to_fit();
+                }
                 self.begin(id, request, endpoints, out);
             }
         }

@@ -323,6 +323,9 @@ impl HubStream {
         {
             self.send_control(control, settings, output);
         }
+        if self.control.is_empty() {
+            self.control.shrink_to_fit();
+        }
     }
 
     /// Returns true if the stream has watches and all of them have received all events up to the

@@ -23,6 +23,10 @@ use super::{
     stream_queue::{PIECE_BYTES, QueuedItem, StreamQueue},
 };
 
+/// Number of items for which an empty queue keeps memory. No limit counts it, and a client that has
+/// paused once would otherwise keep about 1 MB for as long as its stream.
+const QUEUE_ITEMS_KEPT: usize = 64;
+
 impl Handle {
     /// Opens a watch stream. Returns one half that sends requests and one that receives responses.
     pub fn open_stream(
@@ -146,6 +150,9 @@ impl StreamItems {
             }
         }
         backlog.unshared.release(freed);
+        if backlog.items.is_empty() {
+            backlog.items.shrink_to(QUEUE_ITEMS_KEPT);
+        }
         drop(backlog);
         taken.end();
         self.shared.send_event(Event::StreamCredit {

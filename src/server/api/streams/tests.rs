@@ -297,3 +297,15 @@ async fn the_end_of_a_stalled_stream_frees_its_responses() {
     assert_eq!(Arc::strong_count(&large), 1);
     assert!(matches!(take(&mut items), Poll::Ready(Some(Err(_)))));
 }
+
+#[tokio::test]
+async fn an_emptied_queue_frees_its_memory() {
+    let (handle, mut events) = handle();
+    let (stream, mut items) = opened(&handle, &mut events);
+    for _ in 0..10 * QUEUE_ITEMS_KEPT {
+        let (response, bytes) = (Box::new(response(b"v")), 50);
+        handle.stream_item(stream, StreamItem::Watch { response, bytes });
+    }
+    while take(&mut items).is_ready() {}
+    assert!(items.queue.lock().items.capacity() <= QUEUE_ITEMS_KEPT);
+}
