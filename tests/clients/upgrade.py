@@ -14,9 +14,9 @@ import threading
 import time
 import urllib.request
 
-from launcher import ROOT, Broken, Cluster, reap_all
+from launcher import CLIENTS, ROOT, Broken, Cluster, reap_all
 
-ETCDCTL = "/usr/bin/etcdctl"
+ETCDCTL = os.environ.get("TEST_ETCDCTL", os.path.join(CLIENTS, "etcd", "etcdctl"))
 REFUSED = "etcdserver: not capable"
 
 
