@@ -404,8 +404,11 @@ impl<B: Backend> Node<B> {
     fn admits_message(&mut self, message: &Message, cx: &mut Context<'_, Mail>) -> bool {
         // Admission does not limit writes through other members. Without its appends, the leader's
         // window fills, and it probes this log again after a heartbeat.
-        let is_dropped =
-            matches!(message.body, Body::Append { .. }) && self.applier.is_backlogged();
+        // An append that only carries the commit index passes, because no window counts it and
+        // reads would wait for the next heartbeat.
+        let is_dropped = matches!(&message.body, Body::Append { prev, entries, .. }
+            if !entries.is_empty() || prev.index > self.consensus.raft().last().index)
+            && self.applier.is_backlogged();
         !is_dropped && self.divergence.admits(message, self.consensus.raft(), cx)
     }
 
