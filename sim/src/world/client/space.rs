@@ -157,11 +157,10 @@ impl Clients {
         // reported, the size known to the member may be as high as before the first of them.
         let overlay = node.machine().view().overlay_bytes() as u64;
         let stored = self.quota_tracker.stored.entry(at).or_default();
-        *stored = (live - overlay).max(if in_flight > 0 { *stored } else { 0 });
-        let known = match in_flight {
-            0 => live,
-            _ => (*stored + overlay).max(before.1),
-        };
+        // A reported batch counts in full, because the snapshot may already have later removals.
+        let highest = before.1.saturating_sub(overlay).max(*stored);
+        *stored = (live - overlay).max(if in_flight > 0 { highest } else { 0 });
+        let known = *stored + overlay;
         member.space = (alarmed, known);
         let quota = env.plan.cluster.maintenance.quota_bytes.cast_unsigned();
         for NoSpaceError(by, cost, operation) in std::mem::take(&mut self.refused) {
