@@ -196,7 +196,8 @@ impl<B: Backend> StateMachine<B> {
         }
         let query = kv::span_query(&put.key, b"");
         let bytes = stored_bytes(&self.store.reader(&self.view), &query, usize::MAX);
-        if bytes >= CACHED_BYTES_MIN {
+        // A put of an unfinished entry is in `meta`, but the reader returns the previous record.
+        if bytes >= CACHED_BYTES_MIN && meta.modified <= self.store.revision() {
             if sizes.len() >= CACHED_SIZES_MAX {
                 sizes.clear();
             }

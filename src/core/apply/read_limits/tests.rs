@@ -30,18 +30,22 @@ fn callers(member: u64, first_request: u64) -> Callers {
     }))
 }
 
-fn apply(machine: &mut StateMachine<Memory>, body: Body, mut callers: Callers) -> AppliedEntry {
+fn next_entry(machine: &StateMachine<Memory>, body: Body) -> Entry {
     let command = Command {
         proposer: PROPOSER,
         request_id: REQUEST,
         body: Some(body),
         ..Command::default()
     };
-    let entry = Entry {
+    Entry {
         id: EntryId::new(Term::new(1), machine.applied_index().next()),
         kind: EntryKind::Normal,
         data: command.encode_to_vec().into(),
-    };
+    }
+}
+
+fn apply(machine: &mut StateMachine<Memory>, body: Body, mut callers: Callers) -> AppliedEntry {
+    let entry = next_entry(machine, body);
     let applied = machine.apply_for(&entry, Instant::ZERO, &mut callers, usize::MAX);
     applied.unwrap()
 }
@@ -108,6 +112,31 @@ fn the_size_of_a_copied_value_is_read_once() {
         }
         let read = machine.view().read_bytes() - before;
         assert!((value_bytes..2 * value_bytes).contains(&read), "{read}");
+    }
+}
+
+/// Goal: a put that arrives between the slices of an entry does not store the size of the previous
+/// value for the new one.
+#[test]
+fn the_size_of_a_value_is_not_cached_while_an_entry_replaces_it() {
+    let (mut machine, mut sizes) = (filled(), RecordSizes::new());
+    let body = Body::Put(put("large", 100_000));
+    apply(&mut machine, body, Callers::new(None));
+    let request = Request::Put(PutRequest {
+        ignore_value: true,
+        ..put("large", 0)
+    });
+    let body = Body::Txn(txn([
+        Operation::RequestPut(put("large", 1)),
+        Operation::RequestDeleteRange(delete_all(false)),
+    ]));
+    let entry = next_entry(&machine, body);
+    for (keys_max, is_unfinished) in [(10, true), (usize::MAX, false)] {
+        let applied = machine.apply_for(&entry, Instant::ZERO, &mut Callers::new(None), keys_max);
+        assert!(applied.is_ok());
+        assert_eq!(machine.has_unfinished_entry(), is_unfinished);
+        let bytes = machine.copied_bytes_cached(&request, &mut sizes);
+        assert_eq!(bytes >= 100_000, is_unfinished, "{bytes}");
     }
 }
 
