@@ -139,6 +139,7 @@ impl<B: Backend> Node<B> {
             integrity,
             refill,
             divergence: Default::default(),
+            held_append: None,
             maintenance: Maintenance::new(config),
             refusals: Refusals::default(),
             tokens,

@@ -120,6 +120,8 @@ pub struct Node<B: Backend> {
     integrity: Integrity,
     refill: Refill,
     divergence: divergence::Divergence,
+    /// Latest append that arrived during the current backlog of the applier.
+    held_append: Option<Message>,
     maintenance: Maintenance,
     /// Requests rejected by authorization on possibly stale state.
     refusals: Refusals,
@@ -187,6 +189,7 @@ impl<B: Backend> Node<B> {
                 self.journal.ensure_format(Format::Users);
             }
             self.finish_replay(&mut cx);
+            self.release_held_append(&mut cx);
             self.refill.flush(self.consensus.raft(), &mut cx);
             // A flush may create mail for another actor, so this repeats until all are idle.
             let busy = self.frontend.flush(&mut cx)
@@ -403,13 +406,28 @@ impl<B: Backend> Node<B> {
     /// Returns true if Raft may receive a message of another member.
     fn admits_message(&mut self, message: &Message, cx: &mut Context<'_, Mail>) -> bool {
         // Admission does not limit writes through other members. Without its appends, the leader's
-        // window fills, and it probes this log again after a heartbeat.
+        // window fills.
         // An append that only carries the commit index passes, because no window counts it and
         // reads would wait for the next heartbeat.
-        let is_dropped = matches!(&message.body, Body::Append { prev, entries, .. }
+        let must_wait = matches!(&message.body, Body::Append { prev, entries, .. }
             if !entries.is_empty() || prev.index > self.consensus.raft().last().index)
             && self.applier.is_backlogged();
-        !is_dropped && self.divergence.admits(message, self.consensus.raft(), cx)
+        if must_wait {
+            self.held_append = Some(message.clone());
+            return false;
+        }
+        self.divergence.admits(message, self.consensus.raft(), cx)
+    }
+
+    /// Passes the held append to Raft once the backlog has ended. Raft accepts it, or rejects it if
+    /// earlier ones were dropped. Either reply resumes replication before the next heartbeat.
+    fn release_held_append(&mut self, cx: &mut Context<'_, Mail>) {
+        if let Some(message) = self.held_append.take_if(|_| !self.applier.is_backlogged())
+            // An append of a lost leader would cancel the failover.
+            && self.consensus.raft().leader() == Some(message.from)
+        {
+            cx.send(Mail::Consensus(ConsensusInput::Step(message)));
+        }
     }
 
     /// Halts a terminated member if that is due. The only voter commits its store first. Otherwise

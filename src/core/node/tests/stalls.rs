@@ -292,6 +292,45 @@ fn a_follower_with_a_stalled_store_limits_its_backlog() {
     assert_eq!(world.raft(slow).term(), term);
 }
 
+/// Goal: a follower catches up as soon as its backlog ends. Method: the stall ends midway between
+/// two heartbeats. With three members, the commit index follows the entry, so the follower rejects
+/// the last append. With two, the entry is in the last append.
+#[test]
+fn a_follower_catches_up_when_its_backlog_ends() {
+    for size in [2, 3] {
+        let mut config = NodeConfig::default();
+        config.admission.overlay_bytes_max = 20_000;
+        let mut world = TestCluster::new(size, config);
+        world.run_until("ready", TestCluster::all_ready);
+        let leader = world.leader().expect("a leader");
+        let slow = (leader + 1) % size;
+        let node = world.members[leader].node.as_ref().expect("running");
+        let tick = node.consensus.deadline().expect("a tick").as_nanos();
+        let end = tick + 5 * SECOND + SECOND / 20;
+        world.stall(slow, &[IoQueue::Backend], end - world.now);
+        let is_backlogged = |world: &TestCluster| {
+            let node = world.members[slow].node.as_ref().expect("running");
+            node.applier.is_backlogged()
+        };
+        let value = "x".repeat(1000);
+        while !is_backlogged(&world) {
+            assert!(world.now < end - SECOND, "the stall causes no backlog");
+            world.put(leader, "a", &value).expect("written");
+            world.run_for(SECOND / 20);
+        }
+        // The event stops the time shortly before the end of the stall.
+        let (call, pause) = (CallId::new(u64::MAX), end - SECOND / 100 - world.now);
+        world.schedule(leader, pause, Event::Cancel { call });
+        world.run_for(pause);
+        let call = world.send(leader, Request::Put(put("b", "1")));
+        world.run_until("the catch-up", |world| {
+            world.replies.contains_key(&call) && world.state_hashes().len() == 1
+        });
+        assert!(world.replies[&call].is_ok());
+        assert!((end..end + SECOND / 50).contains(&world.now), "{size}");
+    }
+}
+
 /// Goal: a leader that rejects writes only until its batch timer expires stays, because its disk is
 /// not stalled.
 #[test]
