@@ -504,6 +504,12 @@ impl<B: Backend> Node<B> {
         self.applier.machine()
     }
 
+    /// Returns the used bytes that the backend has last reported, for observers.
+    #[doc(hidden)]
+    pub fn backend_used_bytes(&self) -> u64 {
+        self.applier.backend_used_bytes()
+    }
+
     /// Returns the number of requests in flight, for observers.
     pub fn inflight_load(&self) -> InflightLoad {
         let mut crowd = self.frontend.inflight_load();

@@ -40,8 +40,6 @@ pub(super) struct QuotaTracker {
     known: BTreeMap<usize, (u64, [Option<u64>; 2])>,
     pending: Vec<(usize, CallId, u64)>,
     removals: BTreeMap<usize, Removals>,
-    /// Highest size of the committed data since the backend last had no operation in flight.
-    stored: BTreeMap<usize, u64>,
 }
 
 /// Progress of the compactions of a member after its last turn.
@@ -153,14 +151,12 @@ impl Clients {
         let in_flight = node.machine().view().in_flight();
         let member = &mut hosts[at];
         let before = member.space;
-        // The backend may have completed operations that it has not reported yet. Until all are
-        // reported, the size known to the member may be as high as before the first of them.
-        let overlay = node.machine().view().overlay_bytes() as u64;
-        let stored = self.quota_tracker.stored.entry(at).or_default();
-        // A reported batch counts in full, because the snapshot may already have later removals.
-        let highest = before.1.saturating_sub(overlay).max(*stored);
-        *stored = (live - overlay).max(if in_flight > 0 { highest } else { 0 });
-        let known = *stored + overlay;
+        // The member uses the size after the last reported commit. While a later commit is in
+        // flight, the snapshot may already contain it, so that size cannot be derived here.
+        let known = match in_flight {
+            0 => live,
+            _ => node.backend_used_bytes() + node.machine().view().overlay_bytes() as u64,
+        };
         member.space = (alarmed, known);
         let quota = env.plan.cluster.maintenance.quota_bytes.cast_unsigned();
         for NoSpaceError(by, cost, operation) in std::mem::take(&mut self.refused) {

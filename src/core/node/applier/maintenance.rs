@@ -21,6 +21,11 @@ impl<B: Backend> Applier<B> {
         self.size.used_bytes + self.machine.view().overlay_bytes() as u64
     }
 
+    /// Returns the used bytes that the backend has last reported.
+    pub(in crate::node) fn backend_used_bytes(&self) -> u64 {
+        self.size.used_bytes
+    }
+
     /// Makes the open batch due. Returns true if the store already contains all applied entries.
     pub(in crate::node) fn commit_before_stop(&mut self, now: Instant) -> bool {
         self.commit_at = self.commit_at.map(|at| at.min(now));
