@@ -6,7 +6,7 @@
 //! Invariant: the merged ranges of a role are sorted and neither touch nor overlap. A lookup is
 //! therefore a binary search in each role.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use fated_proto::authpb::{Permission, permission::Type};
@@ -158,39 +158,78 @@ impl PermittedRanges {
 /// single key and a range whose end is not greater than its start both need only the permission for
 /// their first key.
 fn covers<'a>(
-    roles: impl Iterator<Item = &'a PermittedRanges> + Clone,
+    roles: impl Iterator<Item = &'a PermittedRanges>,
     key: &'a [u8],
     range_end: &[u8],
 ) -> bool {
-    // First key that is not yet known to be covered.
-    let mut next = key;
+    covers_from(roles, key, |from| {
+        (range_end == OPEN_END || from[..] < *range_end).then_some(&from[..])
+    })
+}
+
+/// Returns true if the roles cover every key of a set.
+fn covers_all<'a, 'k>(
+    roles: impl Iterator<Item = &'a PermittedRanges>,
+    mut seek: impl FnMut(Bytes) -> Option<&'k Bytes>,
+) -> bool {
+    let Some(first) = seek(Bytes::new()) else {
+        return true;
+    };
+    covers_from(roles, first, |from| seek(from.clone()).map(|key| &key[..]))
+}
+
+/// Returns true if the roles cover `key` and all later keys of a set. `seek` returns its first key
+/// from a bound on. Visits each role once, and again only when `key` reaches its next range.
+fn covers_from<'a, 'k>(
+    roles: impl Iterator<Item = &'a PermittedRanges>,
+    mut key: &'k [u8],
+    mut seek: impl FnMut(&'a Bytes) -> Option<&'k [u8]>,
+) -> bool {
+    let mut unvisited = roles.enumerate().fuse();
+    // Roles by the start of their next range. The position distinguishes equal starts.
+    let mut visited: BTreeMap<(&[u8], usize), &'a PermittedRanges> = BTreeMap::new();
     loop {
-        let mut has_advanced = false;
-        for ranges in roles.clone() {
-            match ranges.find(next).map(|range| &range.end) {
-                None => {}
-                Some(None) => return true,
-                Some(Some(end)) if range_end != OPEN_END && *range_end <= end[..] => return true,
-                Some(Some(end)) => (next, has_advanced) = (&end[..], true),
+        let role = unvisited.next().or_else(|| {
+            let ((from, position), ranges) = visited.pop_first()?;
+            (from <= key).then_some((position, ranges))
+        });
+        let Some((position, ranges)) = role else {
+            return false;
+        };
+        while let Some(range) = ranges.find(key) {
+            match range.end.as_ref().and_then(&mut seek) {
+                Some(next) => key = next,
+                None => return true,
             }
         }
-        if !has_advanced {
-            return false;
+        let after = ranges.0.partition_point(|range| range.from[..] <= *key);
+        if let Some(range) = ranges.0.get(after) {
+            visited.insert((&range.from[..], position), ranges);
         }
     }
 }
 
-/// Returns true if the roles cover every key of a set. Checks one key in each permitted range.
-fn covers_all<'a, 'k>(
-    roles: impl Iterator<Item = &'a PermittedRanges> + Clone,
-    mut seek: impl FnMut(Bytes) -> Option<&'k Bytes>,
-) -> bool {
-    let mut from = Some(Bytes::new());
-    while let Some(key) = from.and_then(&mut seek) {
-        let Some(range) = roles.clone().find_map(|ranges| ranges.find(key)) else {
-            return false;
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// Goal: a check does not iterate over the roles once for each range. Method: each role has one
+    /// of 100 adjacent ranges, in descending order.
+    #[test]
+    fn a_check_is_not_quadratic_in_the_roles() {
+        let keys: Vec<Bytes> = (1..=101_u8).map(|byte| Bytes::from(vec![byte])).collect();
+        let role = |bounds: &[Bytes]| {
+            let (from, end) = (bounds[0].clone(), Some(bounds[1].clone()));
+            PermittedRanges(vec![PermittedRange { from, end }])
         };
-        from = range.end.clone();
+        let roles: Vec<PermittedRanges> = keys.windows(2).rev().map(role).collect();
+        let visits = Cell::new(0);
+        let counted = || roles.iter().inspect(|_| visits.set(visits.get() + 1));
+        assert!(covers(counted(), &keys[0], &keys[100]));
+        let seek = |from: Bytes| keys[..100].iter().find(|key| **key >= from);
+        assert!(covers_all(counted(), seek));
+        assert_eq!(visits.get(), 2 * roles.len());
     }
-    true
 }

@@ -47,10 +47,8 @@ fn merged_ranges_cover_what_their_union_covers() {
     };
     let mut covered = 0;
     for round in 0..20_000 {
-        let grants: Vec<(&str, &str)> = (0..4)
-            .map(|_| (pick(&KEYS), pick(&ENDS)))
-            .filter(|(key, end)| end.is_empty() || *end == "\0" || key < end)
-            .collect();
+        // Includes empty and inverted ranges, which grant nothing.
+        let grants: Vec<(&str, &str)> = (0..4).map(|_| (pick(&KEYS), pick(&ENDS))).collect();
         let stored: Vec<Permission> = grants
             .iter()
             .map(|(key, end)| grant(Type::Read, key, end))
