@@ -1,13 +1,14 @@
-//! Fast path for streams of small messages, each of which is answered before the next one is
-//! processed. Messages are read directly from frames, and responses are written directly to the
-//! output queue, without a task, a body or a channel.
+//! Fast path for streams of small messages, each of which has one response. Messages are read
+//! directly from frames, and responses are written directly to the output queue, without a task, a
+//! body or a channel. The handler limits the number of messages that are processed concurrently.
 //!
-//! Invariants: one message of a stream is processed at a time, so responses keep their order. Bytes
-//! of unprocessed messages are not credited to the client's window, which therefore limits them.
+//! Invariants: responses are sent in the order of their messages. No message starts while a
+//! response waits for the client. Bytes of unprocessed messages are not credited to the client's
+//! window, which therefore limits them.
 //! Locks are taken in the order connection, then service. Responses are delivered with no other
 //! lock held.
 
-use std::{fmt, sync::Arc};
+use std::{collections::VecDeque, fmt, sync::Arc};
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::HeaderMap;
@@ -18,6 +19,12 @@ use super::{
     state::{ConnectionState, RequestSink, SharedConnection},
 };
 use crate::framing::{PREFIX_BYTES, UNCOMPRESSED, read_prefix};
+
+/// Number of slots for responses that an idle stream keeps allocated.
+const IDLE_SLOTS_MAX: usize = 4;
+
+/// Response to one message, before its handler encodes it.
+type MessageResult<P> = Result<<P as CallPlan>::Response, <P as CallPlan>::Error>;
 
 /// Receives responses by callback, without a task that waits for them.
 pub trait ResponseSink<R, E>: fmt::Debug + Send + Sync {
@@ -42,15 +49,22 @@ pub trait StreamHandler<P: CallPlan>: fmt::Debug + Send {
     /// Returns the trailers of a stream that ends because of an error of the service.
     fn fail(&mut self, error: P::Error) -> HeaderMap;
 
+    /// Returns true if a message may start although earlier ones are unanswered. `on_message` then
+    /// receives it next.
+    fn try_reserve(&mut self, _message: &[u8]) -> bool {
+        false
+    }
+
     /// Starts the call for a message. Its response is passed to `listener`. Returns trailers if the
-    /// stream must end.
+    /// stream must end at once, without the responses to earlier messages.
     fn on_message(
         &mut self,
         message: &[u8],
         listener: &Arc<dyn ResponseSink<P::Response, P::Error>>,
     ) -> Result<(), HeaderMap>;
 
-    /// Appends a response with its gRPC prefix. Returns trailers if the stream must end.
+    /// Appends the response to the oldest unanswered message, with its gRPC prefix. Returns
+    /// trailers if the stream must end.
     fn encode_response(
         &mut self,
         response: Result<P::Response, P::Error>,
@@ -66,13 +80,16 @@ pub trait StreamHandler<P: CallPlan>: fmt::Debug + Send {
 #[derive(Debug)]
 pub(super) struct HandlerStream<P: CallPlan> {
     handler: Box<dyn StreamHandler<P>>,
-    listener: Arc<dyn ResponseSink<P::Response, P::Error>>,
+    /// Sink of a message that starts while no other one is unanswered.
+    sink: Arc<HandlerSink<P>>,
     /// Received bytes that are not yet processed.
     buffer: BytesMut,
     /// Number of bytes at the end of `buffer` that are not yet credited to the client's window.
     uncredited: usize,
-    /// Whether a message is being processed.
-    busy: bool,
+    /// One slot for each unanswered message, oldest first, with its response once that has arrived.
+    responses: VecDeque<Option<Box<MessageResult<P>>>>,
+    /// Number of answered messages. Equals the number of the oldest unanswered one.
+    answered: u64,
     /// Whether a task sends its response in parts. Trailers would cut that message.
     is_sending: bool,
     /// Trailers of an error that has occurred meanwhile.
@@ -104,14 +121,19 @@ impl<P: CallPlan> HandlerStream<P> {
         shared: SharedConnection<P>,
         stream: u32,
     ) -> Self {
-        let sink = Arc::new(HandlerSink { shared, stream });
+        let sink = Arc::new(HandlerSink {
+            shared,
+            stream,
+            message: None,
+        });
         handler.begin(Arc::clone(&sink) as Arc<dyn StreamCloser<P::Error>>);
         Self {
             handler,
-            listener: sink,
+            sink,
             buffer: BytesMut::new(),
             uncredited: 0,
-            busy: false,
+            responses: VecDeque::new(),
+            answered: 0,
             is_sending: false,
             failure: None,
         }
@@ -126,7 +148,7 @@ impl<P: CallPlan> HandlerStream<P> {
     pub fn on_data(&mut self, mut data: &[u8], ended: bool) -> HandlerProgress {
         let mut credit = 0;
         // The data is usually exactly one message and none is waiting. It is then not copied.
-        if !self.busy
+        if !self.is_busy()
             && self.buffer.is_empty()
             && let BufferHead::Message(length) = self.peek(data)
         {
@@ -142,31 +164,38 @@ impl<P: CallPlan> HandlerStream<P> {
         }
         self.buffer.extend_from_slice(data);
         self.uncredited += data.len();
-        let mut progress = self.process_next(ended);
+        let mut progress = self.process_buffer(ended);
         progress.credit += credit;
         progress
     }
 
-    /// Starts the next message if none is being processed.
-    fn process_next(&mut self, ended: bool) -> HandlerProgress {
-        if self.busy {
-            return HandlerProgress::default();
-        }
-        let end = match self.peek(&self.buffer) {
-            BufferHead::Message(length) => {
-                let buffer = std::mem::take(&mut self.buffer);
-                let result = self.on_message(&buffer[PREFIX_BYTES..][..length]);
-                self.buffer = buffer;
-                self.buffer.advance(PREFIX_BYTES + length);
-                result.err()
+    /// Starts as many buffered messages as the handler accepts. The end of the stream and invalid
+    /// data take effect after the responses to all earlier messages.
+    fn process_buffer(&mut self, ended: bool) -> HandlerProgress {
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let end = loop {
+            let length = match self.peek(&buffer) {
+                BufferHead::Message(length) => length,
+                BufferHead::Incomplete | BufferHead::Invalid if self.is_busy() => break None,
+                BufferHead::Incomplete if !ended => break None,
+                BufferHead::Incomplete | BufferHead::Invalid => {
+                    break Some(self.handler.end(&buffer));
+                }
+            };
+            let message = &buffer[PREFIX_BYTES..][..length];
+            if self.is_sending || (self.is_busy() && !self.handler.try_reserve(message)) {
+                break None;
             }
-            BufferHead::Incomplete if !ended => None,
-            BufferHead::Incomplete | BufferHead::Invalid => Some(self.handler.end(&self.buffer)),
+            if let Err(trailers) = self.on_message(message) {
+                break Some(trailers);
+            }
+            buffer.advance(PREFIX_BYTES + length);
         };
+        self.buffer = buffer;
         if end.is_some() {
             self.buffer.clear();
         }
-        let uncredited = match self.busy {
+        let uncredited = match self.is_busy() {
             true => self.uncredited.min(self.buffer.len()),
             false => 0, // Nothing is left to credit later.
         };
@@ -177,9 +206,34 @@ impl<P: CallPlan> HandlerStream<P> {
     }
 
     fn on_message(&mut self, message: &[u8]) -> Result<(), HeaderMap> {
-        self.handler.on_message(message, &self.listener)?;
-        self.busy = true;
+        let sink = match self.responses.len() {
+            0 => Arc::clone(&self.sink),
+            earlier => Arc::new(HandlerSink {
+                shared: self.sink.shared.clone(),
+                stream: self.sink.stream,
+                message: Some(self.answered + earlier as u64),
+            }),
+        };
+        let listener: Arc<dyn ResponseSink<P::Response, P::Error>> = sink;
+        self.handler.on_message(message, &listener)?;
+        self.responses.push_back(None);
         Ok(())
+    }
+
+    /// Removes the response to the oldest unanswered message if it has arrived.
+    fn take_response(&mut self) -> Option<MessageResult<P>> {
+        let response = self.responses.front_mut()?.take()?;
+        self.responses.pop_front();
+        self.answered += 1;
+        if self.responses.is_empty() {
+            self.responses.shrink_to(IDLE_SLOTS_MAX);
+        }
+        Some(*response)
+    }
+
+    /// Returns true if a message is being processed or its response is being sent.
+    fn is_busy(&self) -> bool {
+        self.is_sending || !self.responses.is_empty()
     }
 
     fn peek(&self, bytes: &[u8]) -> BufferHead {
@@ -207,47 +261,76 @@ impl<P: CallPlan> ConnectionState<P> {
         }
     }
 
-    /// Ends a stream because of an error of the service, also while a message is being processed.
-    fn fail(&mut self, id: u32, error: P::Error) {
-        if let Some(stream) = self.streams.get_mut(&id)
-            && let RequestSink::Handler(handled) = &mut stream.inbound
-        {
-            handled.failure = Some(handled.handler.fail(error));
-            if !handled.is_sending {
-                self.continue_stream(id);
-            }
+    /// Returns the state of a stream with a handler, or `None` if the stream has ended.
+    fn handler_stream(&mut self, id: u32) -> Option<&mut HandlerStream<P>> {
+        match &mut self.streams.get_mut(&id)?.inbound {
+            RequestSink::Handler(handled) => Some(handled),
+            RequestSink::Unary(..) | RequestSink::Chunks(..) | RequestSink::Discard => None,
         }
     }
 
-    /// Continues after a response has been queued: with the next message, or with the failure.
-    fn continue_stream(&mut self, id: u32) {
-        if let Some(stream) = self.streams.get_mut(&id)
-            && let RequestSink::Handler(handled) = &mut stream.inbound
-        {
-            (handled.busy, handled.is_sending) = (false, false);
-            let progress = match handled.failure.take() {
-                None => handled.process_next(stream.ended),
-                end => HandlerProgress {
-                    credit: std::mem::take(&mut handled.uncredited),
-                    end,
-                },
-            };
-            self.apply_progress(id, progress);
+    /// Ends a stream because of an error of the service, also while messages are being processed.
+    fn fail(&mut self, id: u32, error: P::Error) {
+        if let Some(handled) = self.handler_stream(id) {
+            handled.failure = Some(handled.handler.fail(error));
+            let overflow = self.continue_stream(id);
+            assert!(overflow.is_none(), "no response follows a failure");
         }
+    }
+
+    /// Stores a response until the earlier ones are queued, and continues the stream.
+    fn store_response(
+        &mut self,
+        id: u32,
+        message: Option<u64>,
+        response: MessageResult<P>,
+    ) -> Option<Bytes> {
+        let handled = self.handler_stream(id)?;
+        let position = message.map_or(0, |number| number - handled.answered);
+        let slot = handled.responses.get_mut(position as usize);
+        *slot.expect("each response has a pending message") = Some(Box::new(response));
+        self.continue_stream(id)
+    }
+
+    /// Continues a stream after a task has sent a response.
+    fn on_response_sent(&mut self, id: u32) -> Option<Bytes> {
+        self.handler_stream(id)?.is_sending = false;
+        self.continue_stream(id)
+    }
+
+    /// Continues with the failure, or with the responses that are due and then the next messages.
+    /// Returns a response that a task must send.
+    fn continue_stream(&mut self, id: u32) -> Option<Bytes> {
+        let ended = self.streams.get(&id)?.ended;
+        let progress = loop {
+            let handled = self.handler_stream(id)?;
+            if handled.is_sending {
+                return None;
+            }
+            if let Some(trailers) = handled.failure.take() {
+                let credit = std::mem::take(&mut handled.uncredited);
+                let end = Some(trailers);
+                break HandlerProgress { credit, end };
+            }
+            let Some(response) = handled.take_response() else {
+                break handled.process_buffer(ended);
+            };
+            let overflow = self.queue_response(id, response);
+            if overflow.is_some() {
+                return overflow;
+            }
+        };
+        self.apply_progress(id, progress);
+        None
     }
 
     /// Queues a response. Returns it if the windows or the queue have no space for it.
-    fn queue_response(
-        &mut self,
-        id: u32,
-        response: Result<P::Response, P::Error>,
-    ) -> Option<Bytes> {
+    fn queue_response(&mut self, id: u32, response: MessageResult<P>) -> Option<Bytes> {
         let has_capacity = self.has_capacity();
         let stream = self.streams.get_mut(&id)?;
         let RequestSink::Handler(handled) = &mut stream.inbound else {
             unreachable!("a stream keeps its handler until it ends");
         };
-        assert!(handled.busy, "response without a pending message");
         let out = self.out.frame_buffer();
         let start = out.len();
         frame::put_header(out, 0, frame::DATA, 0, id);
@@ -275,7 +358,6 @@ impl<P: CallPlan> ConnectionState<P> {
         stream.window -= bytes;
         self.sent_since_ping = true;
         self.wake_driver();
-        self.continue_stream(id);
         None
     }
 }
@@ -284,6 +366,8 @@ impl<P: CallPlan> ConnectionState<P> {
 struct HandlerSink<P: CallPlan> {
     shared: SharedConnection<P>,
     stream: u32,
+    /// Number of the message in its stream. `None` for the oldest unanswered one.
+    message: Option<u64>,
 }
 
 impl<P: CallPlan> fmt::Debug for HandlerSink<P> {
@@ -300,13 +384,16 @@ impl<P: CallPlan> StreamCloser<P::Error> for HandlerSink<P> {
 
 impl<P: CallPlan> ResponseSink<P::Response, P::Error> for HandlerSink<P> {
     fn on_response(&self, response: Result<P::Response, P::Error>) {
-        let overflow = self.shared.lock().queue_response(self.stream, response);
-        let Some(overflow) = overflow else { return };
-        let (shared, stream) = (self.shared.clone(), self.stream);
+        let (stream, message) = (self.stream, self.message);
+        let overflow = self.shared.lock().store_response(stream, message, response);
+        let Some(mut overflow) = overflow else { return };
+        let shared = self.shared.clone();
         tokio::spawn(async move {
             // Fails if the stream has ended meanwhile.
-            if send(&shared, stream, overflow, false).await.is_ok() {
-                shared.lock().continue_stream(stream);
+            while send(&shared, stream, overflow, false).await.is_ok() {
+                let next = shared.lock().on_response_sent(stream);
+                let Some(next) = next else { break };
+                overflow = next;
             }
         });
     }

@@ -15,9 +15,9 @@ use super::{DeferredBytes, RequestHeader, StreamHandler};
 /// Information that a service derives once from the header of a call on the fast path.
 pub trait CallPlan: Send + Sync + 'static {
     /// Response to one message of a stream, before its handler encodes it.
-    type Response: fmt::Debug;
+    type Response: fmt::Debug + Send;
     /// Error that ends a stream.
-    type Error: fmt::Debug;
+    type Error: fmt::Debug + Send;
 }
 
 /// Serves the requests of a connection.

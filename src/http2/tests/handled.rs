@@ -1,6 +1,6 @@
-//! Tests streams whose messages are processed one after the other.
+//! Tests streams whose messages a handler processes.
 
-use std::sync::Mutex;
+use std::{collections::VecDeque, sync::Mutex};
 
 use bytes::BytesMut;
 
@@ -12,13 +12,14 @@ pub type PendingMessages = Arc<Mutex<Vec<(Vec<u8>, Arc<dyn ResponseSink<(), ()>>
 /// Callbacks that end the open streams.
 pub type Closers = Arc<Mutex<Vec<Arc<dyn StreamCloser<()>>>>>;
 
-/// Handler that echoes each message when the test delivers the response.
+/// Handler that echoes each message when the test delivers the response. Messages that begin with
+/// `+` do not wait for earlier ones.
 #[derive(Debug)]
 pub struct EchoHandler {
     _counted: CallGuard,
     pending: PendingMessages,
     ends: Closers,
-    last: Vec<u8>,
+    unanswered: VecDeque<Vec<u8>>,
 }
 
 impl EchoHandler {
@@ -27,7 +28,7 @@ impl EchoHandler {
             _counted: CallGuard::new(waiting),
             pending: Arc::clone(pending),
             ends: Arc::clone(ends),
-            last: Vec::new(),
+            unanswered: VecDeque::new(),
         }
     }
 }
@@ -52,6 +53,10 @@ impl StreamHandler<String> for EchoHandler {
         trailers("ended", b"")
     }
 
+    fn try_reserve(&mut self, message: &[u8]) -> bool {
+        message.starts_with(b"+")
+    }
+
     fn on_message(
         &mut self,
         message: &[u8],
@@ -60,7 +65,7 @@ impl StreamHandler<String> for EchoHandler {
         if message == b"refused" {
             return Err(trailers("refused", b""));
         }
-        self.last = message.to_vec();
+        self.unanswered.push_back(message.to_vec());
         let mut pending = self.pending.lock().unwrap();
         pending.push((message.to_vec(), Arc::clone(listener)));
         Ok(())
@@ -74,7 +79,7 @@ impl StreamHandler<String> for EchoHandler {
         out.extend_from_slice(b"what a failure leaves");
         response.map_err(|_| trailers("failed", b""))?;
         out.truncate(out.len() - b"what a failure leaves".len());
-        out.extend_from_slice(&super::framed(&self.last));
+        out.extend_from_slice(&super::framed(&self.unanswered.pop_front().unwrap()));
         Ok(())
     }
 
@@ -179,6 +184,32 @@ async fn responses_wait_for_the_send_window() {
     assert_eq!(raw.receive().await.payload, framed(b"second")[..4]);
     raw.send(&window(1, 100)).await;
     assert_eq!(raw.receive().await.payload, framed(b"second")[4..]);
+    raw.expect_trailers("over", 0).await;
+}
+
+/// Goal: responses to concurrent messages keep their order, also while one of them waits for the
+/// window, and no further message starts meanwhile.
+#[tokio::test]
+async fn concurrent_messages_are_answered_in_order() {
+    let mut raw = RawClient::open_stream(&[(setting::INITIAL_WINDOW_SIZE, 1)]).await;
+    let messages = [&b"one"[..], b"+two", b"+three"].map(framed);
+    raw.send(&frame(DATA, 0, 1, &messages.concat())).await;
+    raw.expect_no_frame().await;
+    let pending = std::mem::take(&mut *raw.echo.pending.lock().unwrap());
+    pending[2].1.on_response(Ok(()));
+    pending[0].1.on_response(Ok(()));
+    assert_eq!(raw.receive().await.payload, messages[0][..1]);
+    pending[1].1.on_response(Ok(()));
+    raw.send(&frame(DATA, END_STREAM, 1, &framed(b"+four")))
+        .await;
+    raw.expect_no_frame().await;
+    assert!(raw.echo.pending.lock().unwrap().is_empty());
+    raw.send(&window(1, 100)).await;
+    for expected in [&messages[0][1..], &messages[1][..], &messages[2][..]] {
+        assert_eq!(raw.receive().await.payload, expected[..]);
+    }
+    raw.respond_to(b"+four").await;
+    assert_eq!(raw.receive().await.payload, framed(b"+four")[..]);
     raw.expect_trailers("over", 0).await;
 }
 

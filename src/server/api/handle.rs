@@ -34,6 +34,7 @@ use super::{
     memory::ClientMemory,
     metrics::ApiMetrics,
     port::{ApiSystem, OperatingSystem},
+    shares::{BudgetQueue, PIPELINED_RENEWALS_MAX, SharedPermits, SharedResource},
     slow::{RequestTimer, SlowLog},
     status,
     stream_queue::{SharedResponse, StreamQueue},
@@ -89,6 +90,7 @@ struct CommonState {
     internal: InternalRequests,
     drain: ClientDrain,
     memory: Arc<ClientMemory>,
+    renewal_permits: SharedPermits,
 }
 
 /// Callback that changes the log level.
@@ -203,6 +205,11 @@ impl Handle {
             internal: InternalRequests::default(),
             drain: ClientDrain::default(),
             memory: ClientMemory::new(instruments.memory_gauges()),
+            renewal_permits: SharedPermits::new(
+                SharedResource::PipelinedRenewal,
+                PIPELINED_RENEWALS_MAX,
+                BudgetQueue::default(),
+            ),
         };
         let shared = Arc::new(HandleInner {
             events,
@@ -271,6 +278,11 @@ impl Handle {
     /// Returns the budget for the memory of client connections.
     pub(super) fn client_memory(&self) -> &Arc<ClientMemory> {
         &self.shared.common.memory
+    }
+
+    /// Returns the permits for renewals that run behind an unanswered one of their stream.
+    pub(super) fn renewal_permits(&self) -> &SharedPermits {
+        &self.shared.common.renewal_permits
     }
 
     /// Returns the state of the v2 API.

@@ -544,7 +544,7 @@ impl http2::CallService for Connection {
         &self,
         plan: &grpc::FastPathPlan,
     ) -> Option<Box<dyn http2::StreamHandler<grpc::FastPathPlan>>> {
-        self.0.service.services.stream_handler(plan)
+        self.0.service.services.stream_handler(plan, &self.0.share)
     }
 
     fn respond(

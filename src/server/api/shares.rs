@@ -24,7 +24,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{drain::TransferActivity, memory::MemoryAccount, unsent::UnsentResponses};
+use super::{
+    drain::TransferActivity,
+    memory::{MemoryAccount, MemoryCharge},
+    unsent::UnsentResponses,
+};
 
 /// Time without progress after which a client loses a resource for which others wait. Shorter than
 /// `WAIT_TIMEOUT`, so that their calls succeed.
@@ -40,6 +44,11 @@ const CLIENT_CALLS_MAX: usize = limits::CALLS_MAX / 4;
 /// Bytes of the large requests of one connection that run on the fast path. Further ones take the
 /// slow path, where they wait for a permit before they are read.
 const CLIENT_FAST_PATH_BYTES_MAX: usize = limits::PROPOSAL_BYTES_MAX / 8;
+/// Renewals of all connections that run behind an unanswered one of their stream. Further ones wait
+/// for those of their stream. The leader has vital slots for those of seven members.
+pub(super) const PIPELINED_RENEWALS_MAX: usize = limits::VITAL_CALLS_MAX / 8;
+/// Share of one connection in `PIPELINED_RENEWALS_MAX`.
+pub(super) const CLIENT_PIPELINED_RENEWALS_MAX: usize = 1000;
 
 tokio::task_local! {
     /// Share of the connection whose call the current task serves.
@@ -61,10 +70,12 @@ pub(super) enum SharedResource {
     LongPoll,
     /// Chunk of a `RangeStream` that is being read.
     ChunkRead,
+    /// Renewal that runs behind an unanswered one of its stream.
+    PipelinedRenewal,
 }
 
 /// Returns the number that one connection may hold, in the order of [`SharedResource`].
-fn shares() -> [usize; 6] {
+fn shares() -> [usize; 7] {
     let large_reads = bound!(limits::LARGE_READS_MAX) * 3 / 4;
     let snapshots = limits::SNAPSHOTS_OPEN_MAX / 4;
     let chunks = bound!(limits::CLIENT_RESPONSES_MAX);
@@ -75,13 +86,14 @@ fn shares() -> [usize; 6] {
         8,
         limits::V2_WAITS_MAX / 4,
         chunks,
+        CLIENT_PIPELINED_RENEWALS_MAX,
     ]
 }
 
 /// Resources that one connection holds.
 #[derive(Debug)]
 pub(super) struct ClientShare {
-    permits: [Arc<Semaphore>; 6],
+    permits: [Arc<Semaphore>; 7],
     /// One permit for each byte of `CLIENT_FAST_PATH_BYTES_MAX`.
     fast_path_bytes: Arc<Semaphore>,
     pub unsent: Arc<UnsentResponses>,
@@ -118,6 +130,12 @@ impl ClientShare {
     /// Returns the account for the memory of the current call.
     pub fn current_account() -> Option<Arc<MemoryAccount>> {
         CURRENT_SHARE.try_with(|share| share.account.clone()).ok()?
+    }
+
+    /// Returns a charge of 0 bytes for the memory of this connection.
+    pub fn charge(&self) -> MemoryCharge {
+        let charge = self.account.as_ref().map(MemoryAccount::charge);
+        charge.unwrap_or_default()
     }
 
     /// Returns the bytes of large responses that the client of the current call has not taken.
@@ -249,6 +267,15 @@ impl SharedPermits {
     /// Returns the number of permits that no call holds.
     pub fn free(&self) -> usize {
         self.free.available_permits()
+    }
+
+    /// Returns a permit if both the connection and the process have a free one.
+    pub fn try_acquire(&self, share: &ClientShare) -> Option<SharedPermit> {
+        let own = share.try_acquire(self.resource)?;
+        let shared = Arc::clone(&self.free).try_acquire_owned().ok()?;
+        Some(SharedPermit {
+            _permits: [shared, own],
+        })
     }
 
     /// Waits for a permit for the current call. Only the wait for other connections has a timeout.

@@ -2,7 +2,7 @@
 //! the bytes of the response, without an HTTP request or response. Keep-alive streams use a similar
 //! path.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use fated_core::{
@@ -31,6 +31,7 @@ use crate::api::{
     login::CachedCredentials,
     metrics::{CallMetrics, FastPathMetrics},
     response_permits::{self, PermitClass, ResponsePermit, ResponsePermits},
+    shares::ClientShare,
     slow::{self, WaitTimer, waits::WaitKind},
     status,
 };
@@ -90,9 +91,10 @@ impl GrpcServices {
     /// Returns the handler for a keep-alive stream, or `None` for other calls. The timeout of the
     /// call is ignored, as on the slow path, where it applies only to the response headers, which
     /// are sent at once.
-    pub fn stream_handler(
+    pub(in crate::api) fn stream_handler(
         &self,
         plan: &FastPathPlan,
+        share: &Arc<ClientShare>,
     ) -> Option<Box<dyn StreamHandler<FastPathPlan>>> {
         match plan.action {
             FastPathMethod::Range
@@ -103,6 +105,7 @@ impl GrpcServices {
             | FastPathMethod::LeaseRevoke => None,
             FastPathMethod::KeepAlive => Some(Box::new(KeepAliveHandler::new(
                 self.api.handle.clone(),
+                share,
                 plan.credentials.clone(),
                 plan.metrics.open(),
                 self.bytes_max,

@@ -17,26 +17,48 @@ use prost::Message;
 use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 
+use super::renewal_queue::RenewalQueue;
 use crate::api::{
     Handle,
     handle::{CallResult, StreamRegistration},
     login::CachedCredentials,
     metrics::CallMetrics,
+    shares::{ClientShare, SharedPermit},
     status,
 };
 
-/// State of one stream. Dropping it cancels the running call.
+/// Size in bytes above which a message waits for earlier renewals, because `try_reserve` may decode
+/// it many times. A request without unknown fields has at most 11 bytes.
+const PIPELINED_BYTES_MAX: usize = 64;
+
+/// State of one stream. Dropping it cancels the running call that has no permit.
 #[derive(Debug)]
 pub(super) struct KeepAliveHandler {
     handle: Handle,
     credentials: CachedCredentials,
     call_metrics: CallMetrics,
     bytes_max: usize,
-    /// Running call, and the lease that it renews.
+    /// Running call that has no permit. It belongs to the oldest unanswered message.
     call: Option<CallId>,
-    lease: i64,
+    /// Ids of the leases of the unanswered messages.
+    leases: RenewalQueue<i64>,
+    /// Permit that `try_reserve` has acquired for the next message.
+    permit: Option<SharedPermit>,
     /// Ends the stream when the member stops or loses a required leader.
     registration: Option<StreamRegistration>,
+}
+
+/// Holds the permit of a renewal until the core replies.
+#[derive(Debug)]
+struct PermitSink {
+    listener: Arc<dyn ResponseSink<Response, ApiError>>,
+    _permit: SharedPermit,
+}
+
+impl ResponseSink<Response, ApiError> for PermitSink {
+    fn on_response(&self, response: CallResult) {
+        self.listener.on_response(response);
+    }
 }
 
 /// Converts the core's response. An expired lease gives a response with a TTL of 0, not an error.
@@ -66,6 +88,7 @@ impl KeepAliveHandler {
     /// Creates a stream that uses these credentials.
     pub fn new(
         handle: Handle,
+        share: &Arc<ClientShare>,
         credentials: CachedCredentials,
         call_metrics: CallMetrics,
         bytes_max: usize,
@@ -76,7 +99,8 @@ impl KeepAliveHandler {
             call_metrics,
             bytes_max,
             call: None,
-            lease: 0,
+            leases: RenewalQueue::new(share),
+            permit: None,
             registration: None,
         }
     }
@@ -121,6 +145,15 @@ impl StreamHandler<super::FastPathPlan> for KeepAliveHandler {
         self.end_with(&status::from_error(error))
     }
 
+    fn try_reserve(&mut self, message: &[u8]) -> bool {
+        // An invalid message ends the stream, so it waits for the earlier responses.
+        if message.len() > PIPELINED_BYTES_MAX || LeaseKeepAliveRequest::decode(message).is_err() {
+            return false;
+        }
+        self.permit = self.leases.try_acquire(&self.handle);
+        self.permit.is_some()
+    }
+
     fn on_message(
         &mut self,
         message: &[u8],
@@ -133,13 +166,23 @@ impl StreamHandler<super::FastPathPlan> for KeepAliveHandler {
             framed.extend_from_slice(message);
             return Err(self.reject_message(&framed));
         };
-        self.lease = request.id;
+        self.leases.push(request.id);
         let request = Request::LeaseKeepAlive(request);
-        let listener = Arc::clone(listener);
+        let is_oldest = self.permit.is_none();
+        let mut listener = Arc::clone(listener);
+        if let Some(permit) = self.permit.take() {
+            listener = Arc::new(PermitSink {
+                listener,
+                _permit: permit,
+            });
+        }
         let result = self
             .handle
             .call_with_sink(self.credentials.current(), request, listener);
-        self.call = Some(result.map_err(|error| self.end_with(&status::from_error(error)))?);
+        let call = result.map_err(|error| self.end_with(&status::from_error(error)))?;
+        if is_oldest {
+            self.call = Some(call);
+        }
         Ok(())
     }
 
@@ -149,8 +192,8 @@ impl StreamHandler<super::FastPathPlan> for KeepAliveHandler {
         out: &mut BytesMut,
     ) -> Result<(), HeaderMap> {
         self.call = None;
-        let response =
-            to_response(response, self.lease).map_err(|status| self.end_with(&status))?;
+        let lease = self.leases.pop().expect("each response has a message");
+        let response = to_response(response, lease).map_err(|status| self.end_with(&status))?;
         let length = response.encoded_len();
         put_prefix(out, length);
         // Encoding into a slice is faster than into a buffer that may grow.

@@ -14,6 +14,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod recipe;
+mod renewal_queue;
 mod txn_codec;
 mod unary;
 mod watch;

@@ -8,6 +8,7 @@ use tokio::net::TcpStream;
 use tokio_stream::StreamExt;
 
 use super::{super::unary, *};
+use crate::api::shares::{CLIENT_PIPELINED_RENEWALS_MAX, PIPELINED_RENEWALS_MAX};
 
 /// Response received by a client, and the metrics afterwards.
 #[derive(PartialEq, Debug)]
@@ -153,14 +154,15 @@ fn stream_of(sent: &[u8], (name, value): (&str, &str)) -> Vec<u8> {
     .concat()
 }
 
-/// Goal: the call is cancelled in the core when its client disconnects, and it carries the client's
-/// credentials.
+/// Goal: the oldest call is cancelled in the core when its client disconnects, and calls carry the
+/// client's credentials.
 #[tokio::test]
 async fn a_disconnect_cancels_the_running_call() {
     let mut fixture = fixture(ApiLimits::default()).await;
     let mut socket = TcpStream::connect(&fixture.address).await.unwrap();
     let text = stream_of(&encode_requests(&[1, 2]), ("token", "abc"));
     socket.write_all(&text).await.unwrap();
+    let mut calls = Vec::new();
     for id in [1, 2] {
         let (call, credentials, request) = next_call(&mut fixture.events).await;
         assert_eq!(
@@ -168,15 +170,93 @@ async fn a_disconnect_cancels_the_running_call() {
             crate::api::login::simple_token_identity("abc")
         );
         assert!(matches!(&request, Request::LeaseKeepAlive(request) if request.id == id));
-        assert!(fixture.events.try_recv().is_err(), "one at a time");
-        if id == 1 {
+        calls.push(call);
+    }
+    drop(socket);
+    let next = fixture.events.recv().await;
+    assert!(matches!(next, Some(Event::Cancel { call }) if call == calls[0]));
+    // The other call keeps its permit until the core replies.
+    let permits = fixture.handle.renewal_permits();
+    assert_eq!(permits.free(), PIPELINED_RENEWALS_MAX - 1);
+    fixture.handle.reply(calls[1], Err(ApiError::Timeout));
+    assert_eq!(permits.free(), PIPELINED_RENEWALS_MAX);
+}
+
+/// Opens a stream that renews these leases and closes its sending side.
+async fn renew_all(
+    channel: Channel,
+    ids: Vec<i64>,
+    slow: bool,
+) -> tonic::Streaming<rpc::LeaseKeepAliveResponse> {
+    let requests = tokio_stream::iter(ids).map(|id| rpc::LeaseKeepAliveRequest { id });
+    let mut request = tonic::Request::new(requests);
+    if slow {
+        let encoding = "identity".parse().unwrap();
+        request.metadata_mut().insert("grpc-encoding", encoding);
+    }
+    let mut client = LeaseClient::new(channel);
+    client.lease_keep_alive(request).await.unwrap().into_inner()
+}
+
+/// Waits for this number of calls.
+async fn next_calls(events: &mut Events, count: usize) -> Vec<(CallId, Request)> {
+    let mut calls = Vec::new();
+    for _ in 0..count {
+        let next = tokio::time::timeout(Duration::from_secs(30), next_call(events)).await;
+        let (call, _, request) = next.expect("a further renewal starts");
+        calls.push((call, request));
+    }
+    calls
+}
+
+/// Goal: renewals do not wait for each other, and responses, errors and the end of the stream keep
+/// their order. Method: the core replies in reverse order, once all renewals have arrived.
+#[tokio::test]
+async fn concurrent_renewals_are_answered_in_order() {
+    for (slow, third) in [(false, 3), (false, 4), (true, 3), (true, 4)] {
+        let mut fixture = fixture(ApiLimits::default()).await;
+        let mut responses = renew_all(fixture.channel().await, vec![1, 2, third, 6], slow).await;
+        for (call, request) in next_calls(&mut fixture.events, 4).await.into_iter().rev() {
             fixture.handle.reply(call, core(request));
-            continue;
         }
-        drop(socket);
-        let next = fixture.events.recv().await;
-        assert!(matches!(next, Some(Event::Cancel { call: given_up }) if given_up == call));
-        return;
+        let mut answered = Vec::new();
+        let end = loop {
+            match responses.message().await {
+                Ok(Some(response)) => answered.push((response.id, response.ttl)),
+                end => break end.map_err(|status| status.code()),
+            }
+        };
+        let expected = match third {
+            3 => (vec![(1, 9), (2, 0), (3, 9), (6, 9)], Ok(None)),
+            _ => (vec![(1, 9), (2, 0)], Err(Code::Unavailable)),
+        };
+        assert_eq!((answered, end), expected);
+    }
+}
+
+/// Goal: a connection holds only its share of the permits, a stream without a permit still runs one
+/// renewal, and responses that are not sent yet hold no permit.
+#[tokio::test]
+async fn concurrent_renewals_are_limited() {
+    let limit = CLIENT_PIPELINED_RENEWALS_MAX;
+    for slow in [false, true] {
+        let mut fixture = fixture(ApiLimits::default()).await;
+        let channel = fixture.channel().await;
+        let _flood = renew_all(channel.clone(), vec![1; 2 * limit], slow).await;
+        let calls = next_calls(&mut fixture.events, 1 + limit).await;
+        let _second = renew_all(channel, vec![3, 3], slow).await;
+        let mut others = next_calls(&mut fixture.events, 1).await;
+        let _third = renew_all(fixture.channel().await, vec![6, 6], slow).await;
+        others.extend(next_calls(&mut fixture.events, 2).await);
+        for ((_, request), id) in others.iter().zip([3, 6, 6]) {
+            assert!(matches!(request, Request::LeaseKeepAlive(request) if request.id == id));
+        }
+        for (call, request) in calls.into_iter().skip(1) {
+            fixture.handle.reply(call, core(request));
+        }
+        while fixture.handle.renewal_permits().free() < PIPELINED_RENEWALS_MAX - 2 {
+            tokio::task::yield_now().await;
+        }
     }
 }
 
