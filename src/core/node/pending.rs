@@ -82,6 +82,9 @@ pub struct PendingCall {
     /// Request that only a leader can serve. It is sent to the next leader if this one cannot
     /// reply.
     pub leader_request: Option<PeerRequest>,
+    /// Remaining TTL in seconds that the leader has returned, while this member lists the keys of
+    /// the lease.
+    pub leader_ttl: Option<i64>,
     /// Whether it is a member change that is being validated without the read barrier.
     pub has_skipped_barrier: bool,
 }
@@ -100,6 +103,7 @@ impl PendingCall {
             auto_id: None,
             timing: None,
             leader_request: None,
+            leader_ttl: None,
             has_skipped_barrier: false,
         }
     }

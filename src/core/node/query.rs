@@ -15,6 +15,10 @@ use crate::{
     requests,
 };
 
+/// Remaining TTL in a list of the keys of a lease from a member that does not lead. The frontend
+/// replaces it, so it is never sent.
+pub const TTL_UNKNOWN: i64 = i64::MIN;
+
 /// Data for a status response that is not part of the state machine.
 #[derive(Debug)]
 pub struct StatusInputs<'a> {
@@ -94,7 +98,14 @@ fn time_to_live<B: Backend>(
     if request.keys && keys_bytes() > limits::LEASE_KEYS_BYTES_MAX {
         return Err(ApiError::ResponseTooLarge);
     }
-    match lessor.time_to_live(id, now) {
+    let times = match lessor.granted_ttl(id) {
+        Some(granted) if request.keys && !lessor.leads() => Ok(TimeToLive {
+            remaining: TTL_UNKNOWN,
+            granted,
+        }),
+        Some(_) | None => lessor.time_to_live(id, now),
+    };
+    match times {
         Ok(TimeToLive { remaining, granted }) => Ok(LeaseTimeToLiveResponse {
             header,
             id: request.id,

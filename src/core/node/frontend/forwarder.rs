@@ -68,7 +68,7 @@ impl Forwarder {
             to,
             id,
             caller,
-            request,
+            request: without_keys(request),
         }));
     }
 
@@ -126,6 +126,15 @@ impl Forwarder {
     pub fn deadline(&self) -> Option<Instant> {
         self.retries.front().map(|(at, _)| *at)
     }
+}
+
+/// Returns the form in which a request is sent to the leader. This member lists the keys of a lease
+/// itself, because a few replies with keys can fill the leader's queue for the link.
+pub(super) fn without_keys(mut request: PeerRequest) -> PeerRequest {
+    if let PeerRequest::TimeToLive(lease) = &mut request {
+        lease.keys = false;
+    }
+    request
 }
 
 /// Returns true if a request is idempotent. A second promotion would fail because of the first one.

@@ -1,5 +1,6 @@
 //! Serves the calls that need the leader: at this member if it is the leader, and otherwise through
-//! the `Forwarder`.
+//! the `Forwarder`. For the keys of a lease, only the remaining TTL comes from the leader. This
+//! member then authorizes the call and lists the keys behind its own read barrier.
 //!
 //! Invariant: the leader authorizes each such call behind its read barrier, because the users and
 //! roles of the member that has received it may be outdated.
@@ -9,7 +10,7 @@ use fated_proto::etcdserverpb::MemberPromoteRequest;
 use super::{
     Frontend,
     barrier::BarrierAction,
-    forwarder::{ForwardedCall, is_idempotent},
+    forwarder::{ForwardedCall, is_idempotent, without_keys},
     metrics::PROMOTE_LABEL,
 };
 use crate::{
@@ -17,6 +18,7 @@ use crate::{
     node::{
         mail::{Mail, PeerRequest, PeersInput},
         pending::ResponseRecipient,
+        query::TTL_UNKNOWN,
     },
 };
 
@@ -28,7 +30,7 @@ impl Frontend {
         cx: &mut Context<'_, Mail>,
     ) {
         match self.member.leader() {
-            Some(leader) if leader == self.member.id() => self.serve_as_leader(call, request),
+            Some(leader) if leader == self.member.id() => self.serve_locally(call, request),
             Some(leader) => {
                 let caller = self.pending.identity(call);
                 self.forwarder.send((call, caller), request, leader, cx);
@@ -37,10 +39,10 @@ impl Frontend {
         }
     }
 
-    /// Serves a call as the leader, behind the read barrier. A deposed leader that still considers
-    /// itself leader cannot confirm a renewal this way. A leader that has not applied a grant yet
-    /// does not report its lease as missing.
-    fn serve_as_leader(&mut self, call: CallId, request: PeerRequest) {
+    /// Serves a call behind the read barrier. A deposed leader that still considers itself leader
+    /// cannot confirm a renewal this way. A member that has not applied a grant yet does not report
+    /// its lease as missing.
+    fn serve_locally(&mut self, call: CallId, request: PeerRequest) {
         if let Some(waiting) = self.pending.get_mut(call) {
             waiting.leader_request = Some(request);
         }
@@ -90,7 +92,7 @@ impl Frontend {
             self.pending
                 .on_admitted(call, Some(PROMOTE_LABEL), 0, cx.now);
         }
-        self.serve_as_leader(call, request);
+        self.serve_locally(call, request);
     }
 
     /// Forwards pending leader calls to the next leader. They could otherwise wait long at this
@@ -122,10 +124,19 @@ impl Frontend {
     pub(super) fn on_answer(
         &mut self,
         call: CallId,
-        result: Result<Response, ApiError>,
+        mut result: Result<Response, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
         let waiting = self.pending.get_mut(call);
+        if let Ok(Response::LeaseTimeToLive(lease)) = &mut result
+            && lease.ttl == TTL_UNKNOWN
+        {
+            match waiting.as_ref().and_then(|waiting| waiting.leader_ttl) {
+                // The id may have been granted again with a shorter TTL since the leader's reply.
+                Some(ttl) => lease.ttl = ttl.min(lease.granted_ttl),
+                None => result = Err(ApiError::LeaderChanged),
+            }
+        }
         let retry = waiting.and_then(|waiting| Some((waiting.recipient, waiting.leader_request?)));
         match retry {
             Some((ResponseRecipient::Client | ResponseRecipient::Promotion, request))
@@ -152,6 +163,14 @@ impl Frontend {
             }
             return;
         }
+        if matches!(forwarded.request, PeerRequest::TimeToLive(request) if request.keys)
+            && let Ok(Response::LeaseTimeToLive(lease)) = &result
+            && lease.ttl >= 0
+            && let Some(waiting) = self.pending.get_mut(forwarded.call)
+        {
+            waiting.leader_ttl = Some(lease.ttl);
+            return self.serve_locally(forwarded.call, forwarded.request);
+        }
         self.reply(forwarded.call, result, cx);
     }
 
@@ -163,14 +182,10 @@ impl Frontend {
         }
     }
 
-    /// Resends the requests whose retry is due, except those for the keys of a lease. Their replies
-    /// can take several retry intervals on a slow link, and copies would delay the heartbeats. They
-    /// are resent only after a change of the link or of the leader.
+    /// Resends the requests whose retry is due.
     pub(super) fn resend_overdue(&mut self, cx: &mut Context<'_, Mail>) {
         for (id, forwarded) in self.forwarder.take_overdue(cx.now) {
-            let lists_keys = matches!(forwarded.request, PeerRequest::TimeToLive(ttl) if ttl.keys);
-            let is_exempt = lists_keys && self.pending.contains(forwarded.call);
-            if is_exempt || self.resend(id, forwarded, cx) {
+            if self.resend(id, forwarded, cx) {
                 self.forwarder.schedule_retry(id, cx.now);
             }
         }
@@ -200,7 +215,7 @@ impl Frontend {
                 to,
                 id,
                 caller,
-                request,
+                request: without_keys(request),
             }));
             return true;
         }

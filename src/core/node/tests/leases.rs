@@ -204,10 +204,10 @@ fn a_new_leader_continues_leases_only_from_checkpoints() {
     }
 }
 
-/// Goal: the leader sends the keys of a lease once, however long the reply takes, and again after
-/// the loss of the link. Method: counts and removes the frames that are larger than the key.
+/// Goal: a follower returns the keys of a lease with the leader's remaining TTL, although no link
+/// carries the keys. Method: removes the frames that are larger than the key.
 #[test]
-fn the_keys_of_a_lease_are_requested_again_only_after_a_link_change() {
+fn a_follower_lists_the_keys_of_a_lease_itself() {
     let mut world = TestCluster::new(3, NodeConfig::default());
     world.run_until("ready", TestCluster::all_ready);
     let leader = world.leader().expect("a leader");
@@ -220,17 +220,17 @@ fn the_keys_of_a_lease_are_requested_again_only_after_a_link_change() {
     world.run_for(2 * SECOND);
     let request = rpc::LeaseTimeToLiveRequest { id: 9, keys: true };
     let call = world.send(follower, Request::LeaseTimeToLive(request));
-    let (end, mut replies) = (world.now + SECOND, 0);
+    let end = world.now + SECOND;
     while world.now < end {
         world.advance();
-        let events = world.queue.len();
         world.queue.retain(|_, (_, _, event)| {
             !matches!(event, Event::Frame { bytes, .. } if bytes.len() > key.len())
         });
-        replies += events - world.queue.len();
     }
-    assert_eq!(replies, 1);
-    world.reset_links(leader, follower);
-    world.run_until("the reply", |world| world.replies.contains_key(&call));
-    assert!(world.replies[&call].is_ok());
+    let Some(Ok(Response::LeaseTimeToLive(lease))) = world.replies.get(&call) else {
+        panic!("the reply is {:?}", world.replies.get(&call));
+    };
+    assert_eq!(lease.keys, [key.as_bytes()]);
+    assert_eq!(lease.granted_ttl, 600);
+    assert!((590..600).contains(&lease.ttl), "{} s left", lease.ttl);
 }
