@@ -3,6 +3,7 @@
 use fated_server::host::{
     signal,
     supervisor::{Supervisor, VARIABLES},
+    thread_limit,
 };
 
 #[global_allocator]
@@ -27,6 +28,7 @@ fn main() -> std::process::ExitCode {
         eprintln!("fated: cannot install handlers of signals: {error}");
         return std::process::ExitCode::FAILURE;
     }
+    thread_limit::install_panic_hook();
     if is_chaos {
         return fated_chaos::main();
     }

@@ -3,6 +3,7 @@
 fn main() -> std::process::ExitCode {
     // On failure, signals keep their default actions.
     let _ = fated_server::host::signal::ignore_unused();
+    fated_server::host::thread_limit::install_panic_hook();
     fated_platform::crash::install(None);
     fated_cli::utl::main()
 }

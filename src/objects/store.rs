@@ -6,6 +6,7 @@
 use std::{
     fmt,
     fs::{self, DirBuilder},
+    mem::ManuallyDrop,
     os::unix::fs::DirBuilderExt,
     sync::{Arc, Mutex},
     thread,
@@ -75,7 +76,10 @@ impl BackupStore {
             .build();
         let (runtime, (stop, stopped)) = (runtime.map_err(failed)?, oneshot::channel());
         let handle = runtime.handle().clone();
+        // A failed spawn drops the closure. tokio panics if a runtime is dropped in a task.
+        let runtime = ManuallyDrop::new(runtime);
         let run = move || {
+            let runtime = ManuallyDrop::into_inner(runtime);
             let _ = runtime.block_on(stopped);
             runtime.shutdown_timeout(CLOSE_TIME_MAX);
         };

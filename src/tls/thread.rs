@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    mem::ManuallyDrop,
     sync::Mutex,
     thread::{self, JoinHandle},
     time::Duration,
@@ -55,7 +56,10 @@ impl HandshakeThread {
             .build()?;
         let handle = runtime.handle().clone();
         let (running, ended) = oneshot::channel();
+        // A failed spawn drops the closure. tokio panics if a runtime is dropped in a task.
+        let runtime = ManuallyDrop::new(runtime);
         let run = move || {
+            let runtime = ManuallyDrop::into_inner(runtime);
             let _ = runtime.block_on(ended);
             // Drops the tasks with their sockets, without waiting for name lookups.
             runtime.shutdown_background();

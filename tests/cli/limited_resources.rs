@@ -1,9 +1,9 @@
 //! A member that lacks address space, descriptors, disk space or quota keeps running and names the
-//! remedy.
+//! remedy. A program that cannot start its threads exits with an error.
 
 use std::{fs, net::TcpStream, os::unix::net::UnixStream, process::Command};
 
-use super::programs::WAIT_TIMEOUT;
+use super::programs::{FATED, FATEDCTL, WAIT_TIMEOUT, run};
 use crate::support::{Server, mounts::MountNamespace, permit::Permit, server::MemberPlan};
 
 #[test]
@@ -117,5 +117,26 @@ fn connections_to_any_port_leave_descriptors_for_the_log() {
     let _idle: Vec<_> = (0..120).map(connect).collect();
     for _ in 0..25 {
         client.put("k", "v".repeat(1 << 20)).unwrap();
+    }
+}
+
+/// Goal: a refused thread is an error and not a panic, also within tokio, whose message the
+/// programs match. Method: the default stack of a thread exceeds the address space.
+#[test]
+fn a_refused_thread_is_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let lookup = format!("--endpoints=localhost:{port} get key");
+    let tls = format!("--endpoints=https://127.0.0.1:{port} get key");
+    for (program, line, needle) in [
+        (FATED, "--data-dir=data", "raise the limit of threads"),
+        (FATEDCTL, lookup.as_str(), "raise the limit of threads"),
+        (FATEDCTL, tls.as_str(), "cannot start the TLS thread"),
+    ] {
+        let line = format!("RUST_MIN_STACK={} {program} {line}", 1_u64 << 60);
+        let exit = run(dir.path(), "/usr/bin/env", &line);
+        exit.assert_failure(needle);
+        assert!(!exit.printed.contains("panicked"), "{}", exit.printed);
     }
 }

@@ -16,7 +16,7 @@ use fated_core::{
 use fated_net::{Dialer, ListenOptions, TcpListener};
 use fated_proxy::{Gateway, GatewayEffect, GatewayEvent, Target};
 use fated_server::{
-    host::{clock::Clock, events, log::Log, signal, supervisor::Supervisor},
+    host::{clock::Clock, events, log::Log, signal, supervisor::Supervisor, thread_limit},
     startup::srv::ClientTarget,
 };
 use serde_json::json;
@@ -83,6 +83,7 @@ impl GatewayFlags {
         let listener = TcpListener::bind(address, ListenOptions::default()).await;
         let listener = listener.map_err(|error| format!("cannot listen on {address}: {error}"))?;
         let signals = events();
+        thread_limit::keep_pool_thread();
         signal::listen(signals.0, log.clone(), supervisor.clone())
             .map_err(|error| format!("cannot listen for signals: {error}"))?;
         let addresses: Vec<&str> = targets.iter().map(|target| &*target.address).collect();

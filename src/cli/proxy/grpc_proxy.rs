@@ -17,7 +17,7 @@ use fated_server::{
         serve::{ClientListener, ClientService, Traffic},
     },
     config::ETCD_VERSION,
-    host::{events, log::Log, signal, supervisor::Supervisor},
+    host::{events, log::Log, signal, supervisor::Supervisor, thread_limit},
 };
 use fated_tls::{BoundSocket, Tls};
 use prometheus::Registry;
@@ -235,6 +235,7 @@ impl GrpcProxyFlags {
         let found = options.endpoints.clone();
         let listeners = self.listen(tls.as_ref()).await?;
         let (queue, signals) = (events(), events());
+        thread_limit::keep_pool_thread();
         signal::listen(signals.0, log.clone(), supervisor.clone())
             .map_err(|error| format!("cannot listen for signals: {error}"))?;
         let registry = Registry::new();

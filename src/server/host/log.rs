@@ -85,7 +85,8 @@ impl RecordWriter {
         let (lines, commands) = sync_channel(RECORDS_QUEUED_MAX);
         thread::Builder::new()
             .name("records".to_owned())
-            .spawn(move || write_lines(&commands, sinks))?;
+            .spawn(move || write_lines(&commands, sinks))
+            .map_err(super::thread_limit::spawn_error)?;
         Ok(Self(lines))
     }
 
@@ -133,7 +134,8 @@ impl Log {
         let (lines, commands) = sync_channel(LINES_QUEUED_MAX);
         thread::Builder::new()
             .name("log".to_owned())
-            .spawn(move || write_lines(&commands, sinks))?;
+            .spawn(move || write_lines(&commands, sinks))
+            .map_err(super::thread_limit::spawn_error)?;
         Ok(Self {
             rank_min: Arc::new(AtomicU8::new(rank(level_min))),
             format,

@@ -38,6 +38,8 @@ pub mod lock;
 #[doc(hidden)]
 pub mod reverse_dns;
 #[doc(hidden)]
+pub mod thread_limit;
+#[doc(hidden)]
 pub mod wal;
 
 use std::{

@@ -18,7 +18,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{log::Log, supervisor::Supervisor};
+use super::{log::Log, supervisor::Supervisor, thread_limit::spawn_error};
 
 /// `SIGXCPU`, `SIGXFSZ`, `SIGVTALRM` and `SIGPROF` on all systems. If `SIGXFSZ` is ignored, a write
 /// above the maximum file size returns an error.
@@ -44,7 +44,7 @@ pub fn listen(events: UnboundedSender<Event>, log: Log, supervisor: Supervisor) 
         Err(error) => drop(installed.send(Err(error))),
     };
     let thread = thread::Builder::new().name("signals".to_owned());
-    thread.spawn(run)?;
+    thread.spawn(run).map_err(spawn_error)?;
     result.recv().map_err(io::Error::other)?
 }
 

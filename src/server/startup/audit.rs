@@ -67,7 +67,8 @@ impl AuditWriter {
             .spawn(move || {
                 write(&collected, users, &records, &own_log);
                 drop(running);
-            })?;
+            })
+            .map_err(crate::host::thread_limit::spawn_error)?;
         let log = log.clone();
         Ok(Self { audit, ended, log })
     }

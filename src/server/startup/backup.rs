@@ -10,6 +10,7 @@ mod reports;
 
 use std::{
     cell::Cell,
+    mem::ManuallyDrop,
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -89,10 +90,12 @@ impl MemberBackup {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().build().map_err(failed)?;
         let (running, stopped) = oneshot::channel();
+        // A failed spawn drops the closure. tokio panics if a runtime is dropped in a task.
+        let runtime = ManuallyDrop::new(runtime);
         let run = move || {
             // Compressing a file takes milliseconds, for which no request should wait.
             fated_platform::lower_thread_priority();
-            runtime.block_on(async {
+            ManuallyDrop::into_inner(runtime).block_on(async {
                 tokio::select! {
                     () = uploader.run() => {}
                     _ = stopped => {}

@@ -8,7 +8,7 @@
 
 mod attributes;
 
-use std::{sync::mpsc, thread, time::Duration};
+use std::{mem::ManuallyDrop, sync::mpsc, thread, time::Duration};
 
 use fated_core::kernel::Request;
 use fated_proto::etcdserverpb::WatchCreateRequest;
@@ -28,6 +28,7 @@ use opentelemetry_sdk::{
 use tokio::sync::oneshot;
 
 use super::slow::waits::CallWaits;
+use crate::host::thread_limit::{keep_pool_thread, spawn_error};
 
 const PER_MILLION: f64 = 1_000_000.0;
 /// Time that the process waits at exit for the last spans to be sent.
@@ -155,8 +156,12 @@ fn exporter(settings: &TracingConfig) -> Result<(SpanExporter, oneshot::Sender<(
         .enable_all()
         .build();
     let runtime = runtime.map_err(|error| error.to_string())?;
+    // A failed spawn drops the closure. tokio panics if a runtime is dropped in a task.
+    let runtime = ManuallyDrop::new(runtime);
     let work = move || {
-        runtime.block_on(async {
+        ManuallyDrop::into_inner(runtime).block_on(async {
+            // The pool looks up the name of the collector.
+            keep_pool_thread();
             let exporter = SpanExporter::builder()
                 .with_tonic()
                 .with_endpoint(endpoint)
@@ -168,7 +173,9 @@ fn exporter(settings: &TracingConfig) -> Result<(SpanExporter, oneshot::Sender<(
         });
     };
     let thread = thread::Builder::new().name("traces".to_owned());
-    thread.spawn(work).map_err(|error| error.to_string())?;
+    thread
+        .spawn(work)
+        .map_err(|error| spawn_error(error).to_string())?;
     let built = built.recv().map_err(|error| error.to_string())?;
     Ok((built?, running))
 }
