@@ -13,7 +13,7 @@ use std::{
 
 use fated_core::kernel::{
     Digest, DiskError, DiskOp, DiskOutcome, Effect, Event, Instant, LinkOp, LogIndex, MemberId,
-    ReadOutcome, Response, StreamItem, Term, trace::TraceLine,
+    ReadOutcome, Request, Response, StreamItem, Term, trace::TraceLine,
 };
 
 mod log;
@@ -259,9 +259,11 @@ pub fn digest_event(event: &Event) -> u64 {
     let d = &mut digest;
     match event {
         Event::Call { call, request, .. } => {
-            d.number(1);
-            d.number(call.get());
-            debug(d, request);
+            numbers(d, &[1, call.get()]);
+            match request {
+                Request::Txn(request) => encoded(d, request),
+                other => debug(d, other),
+            }
         }
         Event::Cancel { call } => numbers(d, &[2, call.get()]),
         Event::StreamOpened { stream, .. } => numbers(d, &[3, stream.get()]),
