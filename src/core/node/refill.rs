@@ -14,7 +14,8 @@
 //! An empty directory may also belong to a new cluster. Its member therefore accepts the reports of
 //! a quorum after the founding timeout, unless one of them shows that it has run before, or a
 //! member of another cluster runs in place of an initial one. A member with a torn write does the
-//! same only if the operator has set a timeout for that.
+//! same only if the operator has set a timeout for that. It then also starts over if the members
+//! with the missing entries stop reporting, because no other member could get its vote.
 //!
 //! Inputs: `RefillInput`. Timers: the repetition of the requests.
 //! Invariants: only reports that were made after the loss count. Each change of the amnesia reaches
@@ -48,6 +49,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Refill {
     request_interval: Duration,
+    election_timeout: Duration,
     /// Ids of the other members at the start of this one.
     known: Vec<u64>,
     /// Time for which this member waits for all initial members. `None` unless its directory was
@@ -74,6 +76,8 @@ struct Inquiry {
     warn_at: Instant,
     /// Latest report of each member. `None` once the bounds are set.
     reports: Option<BTreeMap<MemberId, Position>>,
+    /// Time of the last report that covers the bound. Set only after a torn write with a timeout.
+    covered_at: Option<Instant>,
 }
 
 impl Refill {
@@ -81,6 +85,7 @@ impl Refill {
     pub fn new(config: &NodeConfig, recorded: Option<Amnesia>, is_new: bool, round: u64) -> Self {
         Self {
             request_interval: config.heartbeat,
+            election_timeout: config.election,
             known: Vec::new(),
             founding_timeout: is_new.then_some(config.founding_timeout),
             has_foreign_peer: false,
@@ -169,8 +174,13 @@ impl Refill {
         raft: &mut Raft,
         cx: &mut Context<'_, Mail>,
     ) {
-        let inquiry = self.inquiry.as_mut();
-        let Some(reports) = inquiry.and_then(|inquiry| inquiry.reports.as_mut()) else {
+        let Some(inquiry) = &mut self.inquiry else {
+            return;
+        };
+        let Some(reports) = &mut inquiry.reports else {
+            if last_entry(&position) >= raft.last_promised() {
+                inquiry.covered_at = inquiry.covered_at.and(Some(cx.now));
+            }
             return;
         };
         if position.has_seen_requester {
@@ -226,18 +236,20 @@ impl Refill {
         }
         // An entry that no report covers is not committed, even if this member had it. After a torn
         // write, entries that another member has lost do not count, because no log contains them.
-        let last = reports.values().map(|report| {
-            let (term, index) = match amnesia {
-                Amnesia::LastWrite => (report.last_term, report.last_index),
-                Amnesia::Total | Amnesia::UpTo(_) => (report.promised_term, report.promised_index),
-            };
-            EntryId::new(Term::new(term), LogIndex::new(index))
+        let last = reports.values().map(|report| match amnesia {
+            Amnesia::LastWrite => last_entry(report),
+            Amnesia::Total | Amnesia::UpTo(_) => EntryId::new(
+                Term::new(report.promised_term),
+                LogIndex::new(report.promised_index),
+            ),
         });
         let last = last.max().unwrap_or_default();
         // The vote for itself excludes a second vote in that term.
         let vote = (!raft.has_bounds()).then_some(own);
         raft.bound_amnesia(term, vote, last);
         inquiry.reports = None;
+        let may_expire = amnesia == Amnesia::LastWrite && timeout.is_some();
+        inquiry.covered_at = may_expire.then_some(cx.now);
     }
 
     fn request(&self, to: Option<MemberId>, raft: &Raft, cx: &mut Context<'_, Mail>) {
@@ -252,7 +264,11 @@ impl Refill {
     /// Starts or ends the requests, and writes a changed amnesia to the log. Called before the
     /// output of raft is taken.
     pub fn flush(&mut self, raft: &Raft, cx: &mut Context<'_, Mail>) {
-        let amnesia = raft.amnesia();
+        // A bound that may expire is not stored, so that the timeout also applies after a restart.
+        let amnesia = match self.covered_at() {
+            Some(_) => raft.amnesia().and(Some(Amnesia::LastWrite)),
+            None => raft.amnesia(),
+        };
         if amnesia.is_some() && self.inquiry.is_none() {
             self.round += 1;
             self.inquiry = Some(Inquiry {
@@ -260,6 +276,7 @@ impl Refill {
                 request_at: cx.now.after(self.request_interval),
                 warn_at: cx.now.after(WARNING_INTERVAL),
                 reports: Some(BTreeMap::new()),
+                covered_at: None,
             });
             self.request(None, raft, cx);
         }
@@ -291,6 +308,10 @@ impl Refill {
         }));
     }
 
+    fn covered_at(&self) -> Option<Instant> {
+        self.inquiry.as_ref()?.covered_at
+    }
+
     /// Returns the time of the next requests.
     pub fn deadline(&self) -> Option<Instant> {
         self.inquiry.as_ref().map(|inquiry| inquiry.request_at)
@@ -299,6 +320,14 @@ impl Refill {
     /// Repeats the requests. They continue after the bounds are set, because they also reset the
     /// leader's record of this member's log.
     pub fn on_deadline(&mut self, raft: &mut Raft, cx: &mut Context<'_, Mail>) {
+        if let Some(covered_at) = self.covered_at()
+            && cx.now.since(covered_at) > self.election_timeout
+            && raft.amnesia().is_some()
+        {
+            raft.set_amnesia(Amnesia::LastWrite);
+            self.inquiry = None;
+            return;
+        }
         self.request(None, raft, cx);
         self.maybe_set_bounds(raft, cx);
         let Some(inquiry) = &mut self.inquiry else {
@@ -376,6 +405,13 @@ fn position(raft: &Raft, cluster: &Cluster, from: MemberId, request: PositionReq
             .iter()
             .any(|entry| entry.kind == EntryKind::ConfChange),
     }
+}
+
+fn last_entry(report: &Position) -> EntryId {
+    EntryId::new(
+        Term::new(report.last_term),
+        LogIndex::new(report.last_index),
+    )
 }
 
 /// Returns the report with the most applied entries, unless this member has at least as many.

@@ -175,6 +175,38 @@ fn the_timeout_for_torn_writes_lets_a_majority_go_on() {
     world.run_until("a leader", |world| world.leader().is_some());
 }
 
+/// Goal: the timeout also ends the wait for a member that has reported the torn write and is then
+/// lost. Without the timeout, the others wait for it.
+#[test]
+fn the_timeout_for_torn_writes_applies_after_a_report() {
+    let limit = Some(Duration::from_secs(5));
+    for (torn_write_timeout, restarts) in [(limit, false), (limit, true), (None, false)] {
+        let (mut world, [a, b, c]) = with_a_write_on_two(NodeConfig {
+            torn_write_timeout,
+            ..NodeConfig::default()
+        });
+        world.tear(b);
+        (0..3).for_each(|at| world.boot(at));
+        world.run_until("the bound", |world| {
+            matches!(world.amnesia(b), Some(Amnesia::UpTo(_)))
+        });
+        world.kill(a);
+        if restarts {
+            world.run_for(SECOND / 10);
+            world.kill(b);
+            world.boot(b);
+        }
+        world.assert_stays_without_leader(4);
+        if torn_write_timeout.is_none() {
+            world.assert_stays_without_leader(20);
+            world.boot(a);
+            world.assert_heals();
+        }
+        world.run_until("ready", |world| world.members[c].ready);
+        world.put(b, "next", "y").expect("written");
+    }
+}
+
 #[test]
 fn a_member_with_an_older_directory_is_noticed_and_refilled() {
     let mut world = TestCluster::new(3, NodeConfig::default());
