@@ -178,7 +178,7 @@ impl Refill {
             return;
         };
         let Some(reports) = &mut inquiry.reports else {
-            if last_entry(&position) >= raft.last_promised() {
+            if last_entry(&position) >= raft.last_promised() && !is_learner(from, &position) {
                 inquiry.covered_at = inquiry.covered_at.and(Some(cx.now));
             }
             return;
@@ -233,6 +233,13 @@ impl Refill {
         if !is_certain {
             let message = "taking part in elections without the reports of these members";
             log(LogLevel::Warn, message, &missing, cx);
+        }
+        // A learner cannot lead, so a bound that only its log reaches would block all elections.
+        // Its entries are committed only if voters have them, unless it may have been promoted.
+        if amnesia == Amnesia::LastWrite {
+            reports.retain(|id, report| {
+                !is_learner(*id, report) || (report.has_pending_change && !is_late)
+            });
         }
         // An entry that no report covers is not committed, even if this member had it. After a torn
         // write, entries that another member has lost do not count, because no log contains them.
@@ -412,6 +419,12 @@ fn last_entry(report: &Position) -> EntryId {
         Term::new(report.last_term),
         LogIndex::new(report.last_index),
     )
+}
+
+/// Returns true if the sender of a report is a learner in its own configuration.
+fn is_learner(sender: MemberId, report: &Position) -> bool {
+    let conf = report.conf_state.as_ref().map(ConfState::from);
+    conf.is_some_and(|conf| conf.learners.contains(&sender))
 }
 
 /// Returns the report with the most applied entries, unless this member has at least as many.

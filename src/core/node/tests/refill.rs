@@ -207,6 +207,47 @@ fn the_timeout_for_torn_writes_applies_after_a_report() {
     }
 }
 
+/// Goal: the voters elect a leader although only a learner has the interrupted write. Method: the
+/// leader has torn that write too, or is lost after its report while the timeout is set.
+#[test]
+fn a_learner_does_not_bound_a_torn_write() {
+    for torn_write_timeout in [None, Some(Duration::from_secs(5))] {
+        let config = NodeConfig {
+            torn_write_timeout,
+            ..members::quick()
+        };
+        let mut world = TestCluster::new(3, config);
+        world.run_until("ready", TestCluster::all_ready);
+        world.run_for(3 * SECOND);
+        let a = world.leader().expect("a leader");
+        let (b, c) = ((a + 1) % 3, (a + 2) % 3);
+        let learner = world.join(a, true);
+        world.run_for(3 * SECOND);
+        world.kill(c);
+        let until = world.now + SECOND;
+        world.stalled_until.insert((b, IoQueue::Wal), until);
+        world.send(a, Request::Put(put("open", &"y".repeat(2000))));
+        world.run_for(SECOND / 10);
+        [a, b, learner].into_iter().for_each(|at| world.kill(at));
+        world.stalled_until.clear();
+        world.tear(b);
+        if torn_write_timeout.is_none() {
+            world.tear(a);
+        }
+        [learner, a, b].into_iter().for_each(|at| world.boot(at));
+        world.run_for(SECOND);
+        world.boot(c);
+        if torn_write_timeout.is_some() {
+            world.run_until("the bound", |world| {
+                matches!(world.amnesia(b), Some(Amnesia::UpTo(_)))
+            });
+            world.kill(a);
+        }
+        world.run_until("ready", |world| world.members[c].ready);
+        world.put(c, "next", "y").expect("written");
+    }
+}
+
 #[test]
 fn a_member_with_an_older_directory_is_noticed_and_refilled() {
     let mut world = TestCluster::new(3, NodeConfig::default());
