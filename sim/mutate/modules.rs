@@ -92,7 +92,8 @@ pub const SIMULATED: &[Module] = &[
                 ../server/api/login/mod.rs ../server/api/login/passwords.rs \
                 ../server/api/grpc/election.rs ../server/api/grpc/fast.rs \
                 ../server/api/grpc/keep_alive.rs ../server/api/grpc/kv.rs \
-                ../server/api/grpc/lock.rs ../server/api/grpc/recipe.rs \
+                ../server/api/grpc/lease.rs ../server/api/grpc/lock.rs \
+                ../server/api/grpc/recipe.rs ../server/api/grpc/renewal_queue.rs \
                 ../server/api/http/v2/expiration.rs ../server/api/http/v2/writes.rs \
                 ../server/startup/admission.rs",
     },

@@ -21,7 +21,7 @@ impl Handle {
     /// Returns the level of each budget that clients share. Without clients, all are as they were
     /// after the start.
     #[doc(hidden)]
-    pub fn budget_levels(&self) -> [(&'static str, usize); 8] {
+    pub fn budget_levels(&self) -> [(&'static str, usize); 9] {
         let large_reads = self.large_reads();
         [
             ("open calls and streams", self.open_count()),
@@ -29,6 +29,7 @@ impl Handle {
             ("free range permits", large_reads.ranges().free()),
             ("free snapshot permits", large_reads.snapshots().free()),
             ("free scan permits", self.internal().free_scans()),
+            ("free renewal permits", self.renewal_permits().free()),
             ("holds that delay a stop", self.drain().hold_count()),
             ("bytes of connections", self.client_memory().bytes()),
             ("v2 waits", self.v2().waiter_count()),

@@ -273,8 +273,14 @@ pub(super) async fn signed_token(connection: &Connection) -> CallResult {
     let renewals = paths.map(|headers| async move {
         let mut call = connection.begin(KEEP_ALIVE, headers)?;
         for _ in 0..12 {
-            call.send(framed(&rpc::LeaseKeepAliveRequest { id: i64::MAX }), false);
-            call.next::<rpc::LeaseKeepAliveResponse>().await?;
+            let requests = [0, 1, 2].map(|it| rpc::LeaseKeepAliveRequest { id: i64::MAX - it });
+            (requests.iter()).for_each(|it| call.send(framed(it), false));
+            for rpc::LeaseKeepAliveRequest { id } in requests {
+                let next = (connection.within(LargeResponse, "a renewal", call.next())).await?;
+                if next.is_none_or(|it: rpc::LeaseKeepAliveResponse| it.id != id) {
+                    return Err(connection.malformed(format!("{next:?} instead of renewal {id}")));
+                }
+            }
             sleep(SIGNED_TOKEN_TTL / 8).await;
         }
         CallResult::Ok(())
