@@ -141,8 +141,7 @@ impl CallFaults {
             result,
         ) {
             (Some((CallAction::Reset(fault), origin)), _) => {
-                cx.record(&Event::Cancel { call });
-                self.abandon(call, "connection reset", cx);
+                self.reset(call, cx);
                 return Some((origin, fault));
             }
             (Some((CallAction::LoseResponse(delay), _)), Ok(_)) => {
@@ -167,9 +166,16 @@ impl CallFaults {
             }
         }
         for call in lost {
-            cx.record(&Event::Cancel { call });
-            self.abandon(call, "connection reset", cx);
+            self.reset(call, cx);
         }
+    }
+
+    /// Ends a call of a connection that was reset. The API layer cancels it, except for a
+    /// concurrent renewal, which holds its permit until the timeout.
+    fn reset(&mut self, call: CallId, cx: &mut FaultContext<'_>) {
+        cx.record(&Event::Cancel { call });
+        self.abandon(call, "connection reset", cx);
+        self.timeouts.insert(call, cx.now.after(RENEWAL_TIMEOUT));
     }
 
     pub fn on_member_end(&mut self, cx: &mut FaultContext<'_>) {
