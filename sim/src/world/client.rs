@@ -576,6 +576,7 @@ impl Clients {
     ) {
         if let ClientReply::Reply(Err(error)) = &answer
             && !is_definite_failure(*error)
+            && *error != ApiError::ResponseDropped
         {
             self.check_failure_is_explained(env, call, error.text());
         }
