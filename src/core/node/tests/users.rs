@@ -165,10 +165,10 @@ fn each_step_authorizes_few_lists_of_leases() {
 }
 
 /// Returns the requests that a member forwards to the leader.
-fn leader_requests() -> [Request; 3] {
+fn leader_requests(keys: bool) -> [Request; 3] {
     [
         Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id: 7 }),
-        Request::LeaseTimeToLive(rpc::LeaseTimeToLiveRequest { id: 7, keys: true }),
+        Request::LeaseTimeToLive(rpc::LeaseTimeToLiveRequest { id: 7, keys }),
         Request::MemberPromote(rpc::MemberPromoteRequest { id: 9 }),
     ]
 }
@@ -190,7 +190,7 @@ fn a_member_without_data_serves_no_anonymous_client() {
         Request::Defragment(rpc::DefragmentRequest {}),
         Request::MemberList(rpc::MemberListRequest::default()),
     ];
-    let requests = local.into_iter().chain(leader_requests());
+    let requests = local.into_iter().chain(leader_requests(true));
     let calls: Vec<_> = requests.map(|request| world.send(empty, request)).collect();
     world.run_until("replies", |world| world.replies.len() == calls.len());
     for call in calls {
@@ -227,7 +227,7 @@ fn a_lagging_member_forwards_the_identity_of_its_client() {
     (world.stalled_until).insert((behind, IoQueue::Wal), world.now + SECOND);
     world.enable_authentication(leader);
     let revision = world.auth_revision(leader);
-    for request in leader_requests() {
+    for request in leader_requests(false) {
         assert_eq!(
             world.call(behind, request.clone()),
             Err(ApiError::UserEmpty)
@@ -236,6 +236,11 @@ fn a_lagging_member_forwards_the_identity_of_its_client() {
         assert!(matches!(of_root, Ok(_) | Err(ApiError::MemberNotFound)));
     }
     assert!(world.auth_revision(behind) < revision);
+    // The follower lists keys itself, so it first applies the users.
+    let [_, keys, _] = leader_requests(true);
+    assert_eq!(world.call(behind, keys.clone()), Err(ApiError::UserEmpty));
+    assert!(world.call_signed(behind, revision, keys).is_ok());
+    assert_eq!(world.auth_revision(behind), revision);
 }
 
 /// Returns a cluster with a stopped member that has missed the start of authentication.
