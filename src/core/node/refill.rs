@@ -14,8 +14,10 @@
 //! An empty directory may also belong to a new cluster. Its member therefore accepts the reports of
 //! a quorum after the founding timeout, unless one of them shows that it has run before, or a
 //! member of another cluster runs in place of an initial one. A member with a torn write does the
-//! same only if the operator has set a timeout for that. It then also starts over if the members
-//! with the missing entries stop reporting, because no other member could get its vote.
+//! same only if the operator has set a timeout for that.
+//!
+//! The bound of a torn write may be an uncommitted entry that its reporter loses in a crash. So the
+//! member does not store that bound, and starts over if no voter reports the entry any more.
 //!
 //! Inputs: `RefillInput`. Timers: the repetition of the requests.
 //! Invariants: only reports that were made after the loss count. Each change of the amnesia reaches
@@ -76,7 +78,7 @@ struct Inquiry {
     warn_at: Instant,
     /// Latest report of each member. `None` once the bounds are set.
     reports: Option<BTreeMap<MemberId, Position>>,
-    /// Time of the last report that covers the bound. Set only after a torn write with a timeout.
+    /// Time of the last report that covers the bound. Set only after a torn write.
     covered_at: Option<Instant>,
 }
 
@@ -255,8 +257,7 @@ impl Refill {
         let vote = (!raft.has_bounds()).then_some(own);
         raft.bound_amnesia(term, vote, last);
         inquiry.reports = None;
-        let may_expire = amnesia == Amnesia::LastWrite && timeout.is_some();
-        inquiry.covered_at = may_expire.then_some(cx.now);
+        inquiry.covered_at = (amnesia == Amnesia::LastWrite).then_some(cx.now);
     }
 
     fn request(&self, to: Option<MemberId>, raft: &Raft, cx: &mut Context<'_, Mail>) {
@@ -271,7 +272,7 @@ impl Refill {
     /// Starts or ends the requests, and writes a changed amnesia to the log. Called before the
     /// output of raft is taken.
     pub fn flush(&mut self, raft: &Raft, cx: &mut Context<'_, Mail>) {
-        // A bound that may expire is not stored, so that the timeout also applies after a restart.
+        // A bound that may expire is not stored. After a restart, it would count as a real loss.
         let amnesia = match self.covered_at() {
             Some(_) => raft.amnesia().and(Some(Amnesia::LastWrite)),
             None => raft.amnesia(),
@@ -330,10 +331,13 @@ impl Refill {
         if let Some(covered_at) = self.covered_at()
             && cx.now.since(covered_at) > self.election_timeout
             && raft.amnesia().is_some()
+            && let Some(inquiry) = &mut self.inquiry
         {
+            // `warn_at` is kept, so that a bound that expires repeatedly is still logged.
             raft.set_amnesia(Amnesia::LastWrite);
-            self.inquiry = None;
-            return;
+            self.round += 1;
+            (inquiry.since, inquiry.covered_at) = (cx.now, None);
+            inquiry.reports = Some(BTreeMap::new());
         }
         self.request(None, raft, cx);
         self.maybe_set_bounds(raft, cx);

@@ -25,6 +25,41 @@ fn with_a_write_on_two(config: NodeConfig) -> (TestCluster, [usize; 3]) {
     (world, [a, b, c])
 }
 
+/// Returns a stopped cluster of a leader, a follower and a learner, in this order. The leader and
+/// the learner have one uncommitted write for each request. The follower has torn the first one,
+/// and has lost the commit index of the key `paid` with it.
+fn with_open_writes(
+    torn_write_timeout: Option<Duration>,
+    requests: impl FnOnce(MemberId) -> Vec<Request>,
+) -> (TestCluster, [usize; 3]) {
+    let config = NodeConfig {
+        batch_interval: Duration::from_secs(2),
+        torn_write_timeout,
+        ..members::quick()
+    };
+    let mut world = TestCluster::new(2, config);
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(3 * SECOND);
+    let a = world.leader().expect("a leader");
+    let (b, learner) = (1 - a, world.join(a, true));
+    world.run_for(5 * SECOND);
+    world.put(a, "paid", "y").expect("written");
+    let until = world.now + SECOND;
+    world.stalled_until.insert((b, IoQueue::Wal), until);
+    for request in requests(world.members[learner].id) {
+        world.send(a, request);
+        world.run_for(SECOND / 20);
+    }
+    [a, b, learner].into_iter().for_each(|at| world.kill(at));
+    world.stalled_until.clear();
+    world.tear(b);
+    (world, [a, b, learner])
+}
+
+fn large_put() -> Request {
+    Request::Put(put("open", &"y".repeat(2000)))
+}
+
 impl TestCluster {
     fn amnesia(&self, at: usize) -> Option<Amnesia> {
         let node = self.members[at].node.as_ref().expect("the member runs");
@@ -246,6 +281,41 @@ fn a_learner_does_not_bound_a_torn_write() {
         world.run_until("ready", |world| world.members[c].ready);
         world.put(c, "next", "y").expect("written");
     }
+}
+
+/// Goal: a member does not wait for an uncommitted entry that its reporter has lost in a crash.
+#[test]
+fn the_bound_of_a_torn_write_ends_with_the_reported_entry() {
+    let (mut world, [a, b, _]) = with_open_writes(None, |_| vec![large_put()]);
+    [a, b].into_iter().for_each(|at| world.boot(at));
+    world.run_until("the bound", |world| {
+        matches!(world.amnesia(b), Some(Amnesia::UpTo(_)))
+    });
+    world.kill(a);
+    world.tear(a);
+    world.boot(a);
+    world.run_until("a leader", |world| world.leader().is_some());
+    assert!(world.get(b, "paid").is_some());
+}
+
+/// Goal: a restart does not turn a torn write into a real loss, for which a learner's log counts.
+#[test]
+fn a_learner_does_not_bound_a_torn_write_after_a_restart() {
+    let (mut world, [a, b, learner]) = with_open_writes(None, |_| vec![large_put(), large_put()]);
+    world.tear(a);
+    [learner, a, b].into_iter().for_each(|at| world.boot(at));
+    world.run_until("the bound", |world| {
+        matches!(world.amnesia(b), Some(Amnesia::UpTo(_)))
+    });
+    world.kill(a);
+    world.run_for(SECOND / 10);
+    world.kill(b);
+    world.boot(b);
+    assert_eq!(world.amnesia(b), Some(Amnesia::LastWrite));
+    world.run_for(SECOND);
+    world.boot(a);
+    world.run_until("a leader", |world| world.leader().is_some());
+    assert!(world.get(b, "paid").is_some());
 }
 
 #[test]
