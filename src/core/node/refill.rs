@@ -238,9 +238,10 @@ impl Refill {
         }
         // A learner cannot lead, so a bound that only its log reaches would block all elections.
         // Its entries are committed only if voters have them, unless it may have been promoted.
+        // A timeout accepts that loss. It would never expire here, because no report is missing.
         if amnesia == Amnesia::LastWrite {
             reports.retain(|id, report| {
-                !is_learner(*id, report) || (report.has_pending_change && !is_late)
+                !is_learner(*id, report) || (report.has_pending_change && timeout.is_none())
             });
         }
         // An entry that no report covers is not committed, even if this member had it. After a torn

@@ -318,6 +318,18 @@ fn a_learner_does_not_bound_a_torn_write_after_a_restart() {
     assert!(world.get(b, "paid").is_some());
 }
 
+/// Goal: the timeout ends the wait for a write that only a learner with a pending change has.
+#[test]
+fn the_timeout_for_torn_writes_applies_during_a_change() {
+    let requests = |learner| vec![large_put(), members::remove(learner), large_put()];
+    let (mut world, [a, b, learner]) = with_open_writes(Some(Duration::from_secs(5)), requests);
+    world.tear(a);
+    [learner, b].into_iter().for_each(|at| world.boot(at));
+    world.run_for(SECOND);
+    world.boot(a);
+    world.run_until("a leader", |world| world.leader().is_some());
+}
+
 #[test]
 fn a_member_with_an_older_directory_is_noticed_and_refilled() {
     let mut world = TestCluster::new(3, NodeConfig::default());
