@@ -171,6 +171,34 @@ fn a_move_between_the_wrong_clusters_changes_nothing() {
     assert!(old.client().put("old", "4").is_err());
 }
 
+/// Goal: the old cluster of a move still rejects puts after it has cleared the alarm of its quota.
+#[test]
+fn a_moved_cluster_rejects_puts_when_it_has_space_again() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("move.db");
+    let old = Server::single(&["--quota-backend-bytes=2000000"]);
+    let mut new = Server::prepare_single(&[]);
+    let from = old.endpoint();
+    let ctl = |arguments: &[&str]| {
+        let (code, text) = Tool::run(&[&["--endpoints", &from], arguments].concat());
+        assert_eq!(code, 0, "{text}");
+    };
+    let mut revision = 1;
+    while old.client().put("k", "x".repeat(100_000)).is_ok() {
+        revision += 1;
+    }
+    old.wait_log("raising alarm", TIMEOUT);
+    ctl(&["snapshot", "save", file.to_str().unwrap()]);
+    assert!(restore(&file, new.plan(), &[]).status.success());
+    new.start();
+    let to = new.endpoint();
+    let (code, text) = Tool::run(&["move", "--yes", "--from", &from, "--to", &to]);
+    assert_eq!(code, 0, "{text}");
+    ctl(&["compaction", &revision.to_string()]);
+    old.wait_log("clearing alarm", TIMEOUT);
+    assert!(old.client().put("late", "1").is_err());
+}
+
 /// Goal: a command that fails after its write reports that the write was executed.
 #[test]
 fn a_write_without_a_printable_response_is_reported_as_executed() {

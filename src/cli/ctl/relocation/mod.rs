@@ -22,15 +22,14 @@ use std::{
 use clap::Args;
 use fated_client::Client;
 use fated_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, AuthStatusRequest, RangeRequest, StatusRequest,
-    alarm_request::AlarmAction,
+    AlarmRequest, AlarmType, AuthStatusRequest, RangeRequest, alarm_request::AlarmAction,
 };
 use indicatif::ProgressBar;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use self::{
     leases::LeaseMirror,
-    pair::{ClusterPair, has_alarm},
+    pair::{ClusterPair, alarms},
     replay::{Replay, ReplayProgress},
 };
 use super::{
@@ -47,6 +46,9 @@ const QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// cluster rejects writes meanwhile.
 const CUTOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const CUTOVER_COMMAND: &str = "cut";
+/// Member id of the alarm of a cutover: "move" in ASCII. Under the id of a real member, the alarm
+/// could coincide with one of the quota, which that member clears when there is space again.
+const FENCE_MEMBER_ID: u64 = 0x6d6f_7665;
 
 /// Moves a running cluster to another one, with its revisions, leases and users
 ///
@@ -162,9 +164,8 @@ impl Move {
         if auth_state(&clusters.from).await? != initial_auth {
             return Err(Failure::error(AUTH_CHANGED_TEXT));
         }
-        // The alarm of a completed move must stay, because clients may use the new cluster.
-        let was_fenced = has_alarm(&clusters.from).await?;
-        let member = fence(&clusters.from, AlarmAction::Activate, None).await?;
+        let earlier = alarms(&clusters.from).await?;
+        fence(&clusters.from, AlarmAction::Activate).await?;
         let cutover = async {
             tokio::select! {
                 failure = replay.run() => Err(failure),
@@ -193,13 +194,17 @@ impl Move {
                  alarm disarm",
                 self.to, self.from
             )),
-            Err(failure) if was_fenced => Err(failure.with_advice(
-                "the old cluster keeps the alarm that it had before, and rejects puts",
-            )),
             Err(failure) => {
-                let cleared = fence(&clusters.from, AlarmAction::Deactivate, Some(member)).await;
-                cleared.inspect_err(|_| eprintln!("Warning: no cutover: {}", failure.reason()))?;
-                Err(failure.with_advice("the old cluster continues to serve clients"))
+                // The alarm of a completed move must stay, because clients may use the new cluster.
+                if !earlier.iter().any(|it| it.member_id == FENCE_MEMBER_ID) {
+                    fence(&clusters.from, AlarmAction::Deactivate)
+                        .await
+                        .inspect_err(|_| eprintln!("Warning: no cutover: {}", failure.reason()))?;
+                }
+                Err(failure.with_advice(match earlier.is_empty() {
+                    true => "the old cluster continues to serve clients",
+                    false => "the old cluster keeps the alarm that it had before, and rejects puts",
+                }))
             }
         }
     }
@@ -252,19 +257,11 @@ const AUTH_CHANGED_TEXT: &str = "users or roles were changed since the snapshot 
      authentication was enabled or disabled, and the new cluster lacks these changes; start again \
      with a new snapshot";
 
-/// Raises or clears the alarm that makes all members reject puts. Returns the id of the member for
-/// which it is raised.
-async fn fence(client: &Client, action: AlarmAction, member: Option<u64>) -> Result<u64, Failure> {
-    let member = match member {
-        Some(member) => member,
-        None => {
-            let status = client.call(StatusRequest {}).await?;
-            status.header.map_or(0, |header| header.member_id)
-        }
-    };
+/// Raises or clears the alarm that makes all members reject puts.
+async fn fence(client: &Client, action: AlarmAction) -> Result<(), Failure> {
     let request = AlarmRequest {
         action: action.into(),
-        member_id: member,
+        member_id: FENCE_MEMBER_ID,
         alarm: AlarmType::Nospace.into(),
     };
     // A failed call may have taken effect.
@@ -275,7 +272,7 @@ async fn fence(client: &Client, action: AlarmAction, member: Option<u64>) -> Res
         ))
         .with_advice("the old cluster may reject puts; check it with `fatedctl alarm list`")
     })?;
-    Ok(member)
+    Ok(())
 }
 
 /// Waits until the old cluster has no new revisions, then compares both. Returns the last revision.

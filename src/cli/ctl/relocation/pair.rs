@@ -5,8 +5,8 @@
 use fated_client::Client;
 use fated_proto::{
     etcdserverpb::{
-        AlarmRequest, CompactionRequest, HashKvRequest, HashKvResponse, LeaseGrantRequest,
-        LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeRequest, StatusRequest,
+        AlarmMember, AlarmRequest, CompactionRequest, HashKvRequest, HashKvResponse,
+        LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeRequest, StatusRequest,
     },
     mvccpb::KeyValue,
 };
@@ -23,10 +23,9 @@ pub(super) struct ClusterPair {
     pub to: Client,
 }
 
-/// Returns true if the cluster has an alarm, and so rejects puts.
-pub(super) async fn has_alarm(client: &Client) -> Result<bool, Failure> {
-    let response = client.call(AlarmRequest::default()).await?;
-    Ok(!response.alarms.is_empty())
+/// Returns the alarms of the cluster. It rejects puts while it has one.
+pub(super) async fn alarms(client: &Client) -> Result<Vec<AlarmMember>, Failure> {
+    Ok(client.call(AlarmRequest::default()).await?.alarms)
 }
 
 async fn hash(client: &Client, revision: i64) -> Result<HashKvResponse, Failure> {
@@ -73,7 +72,7 @@ impl ClusterPair {
                 "stop it, remove its data, and run this command again for instructions",
             ));
         }
-        if has_alarm(&self.to).await? {
+        if !alarms(&self.to).await?.is_empty() {
             return Err(Failure::error(
                 "the new cluster has an alarm and rejects puts, as the old cluster of an earlier \
                  move does; check --from and --to, or clear it with fatedctl alarm disarm",
