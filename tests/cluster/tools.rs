@@ -166,9 +166,16 @@ fn a_move_between_the_wrong_clusters_changes_nothing() {
     new.start();
     assert_eq!(run(&old, &new).0, 0);
     assert_fails(run(&new, &old), "has an alarm");
-    new.client().put("new", "1").unwrap();
-    assert_fails(run(&old, &new), "complete already");
+    // Like the expiry of a lease, a deletion passes the alarm. It must not reach the new cluster.
+    assert_eq!(ctl(&old, &["del", "old"]).0, 0);
+    assert_fails(run(&old, &new), "the alarm of an earlier cutover");
+    assert!(new.client().get("old").unwrap().is_some());
     assert!(old.client().put("old", "4").is_err());
+    assert_eq!(ctl(&old, &["alarm", "disarm"]).0, 0);
+    for value in ["1", "2"] {
+        new.client().put("new", value).unwrap();
+    }
+    assert_fails(run(&old, &new), "it has writes that the old one lacks");
 }
 
 /// Goal: the old cluster of a move still rejects puts after it has cleared the alarm of its quota.

@@ -100,6 +100,16 @@ impl Move {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
         let from = context.global.connect_endpoint(&self.from, &login).await?;
+        // Leases expire in the old cluster after a cutover. A second replay would delete their keys
+        // in the new one, where clients renew them.
+        let raised = alarms(&from).await?;
+        if raised.iter().any(|it| it.member_id == FENCE_MEMBER_ID) {
+            let failure = Failure::error("the old cluster has the alarm of an earlier cutover");
+            return Err(failure.with_advice(
+                "if clients use the new cluster, the move is complete already: stop the old one. \
+                 Otherwise clear the alarm with fatedctl alarm disarm, and run this command again",
+            ));
+        }
         let clusters = match self.try_connect(context).await? {
             Some(to) => ClusterPair { from, to },
             None => {
