@@ -10,6 +10,7 @@ use std::{
     thread,
 };
 
+use fated::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use serde_json::{Value, json};
 
 use super::restoring::restore;
@@ -138,6 +139,28 @@ fn the_last_snapshot_before_a_loss_of_data_is_kept() {
     assert!(kept.exists(), "{output:?}");
     succeed(&empty.endpoint(), &backup);
     assert!(kept.exists());
+}
+
+/// Goal: a state that may be wrong replaces no snapshot of a backup.
+#[test]
+fn a_corrupt_cluster_is_not_backed_up() {
+    let home = tempfile::tempdir().unwrap();
+    let server = Server::single(&[]);
+    let client = server.client();
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: 0,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    client.run(client.maintenance().alarm(alarm)).unwrap();
+    let directory = path_text(home.path());
+    let url = format!("file://{directory}");
+    for target in [directory, url.as_str()] {
+        let (code, output) = run(&server.endpoint(), &["snapshot", "backup", target]);
+        assert!(code != 0 && output.contains("alarm CORRUPT"), "{output}");
+    }
+    let file = home.path().join("saved.db");
+    succeed(&server.endpoint(), &["snapshot", "save", path_text(&file)]);
 }
 
 /// Goal: a download with wrong bytes replaces no snapshot. Method: a relay changes a stored value.

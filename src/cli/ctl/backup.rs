@@ -19,7 +19,7 @@ use super::{
     CommandContext,
     print::print_line,
     retry::RetryFlag,
-    snapshot::{connect_to_current_member, save_with},
+    snapshot::{connect_to_current_member, reject_corrupt, save_with},
 };
 use crate::{
     failure::Failure,
@@ -90,6 +90,7 @@ impl Backup {
         let attempt = async || {
             // Snapshots of old data must not replace others.
             let client = connect_to_current_member(context, &login).await?;
+            reject_corrupt(&client).await?;
             let name = Utc::now().format(NAME_FORMAT).to_string();
             // Once the new snapshot has its name, a later run detects no fall of the revision.
             let keep =

@@ -9,7 +9,7 @@ use std::{
 
 use clap::Subcommand;
 use fated_client::{Client, Login};
-use fated_proto::etcdserverpb::{MemberListRequest, SnapshotRequest};
+use fated_proto::etcdserverpb::{MemberListRequest, SnapshotRequest, StatusRequest};
 use futures_util::future::join_all;
 use sha2::{Digest, Sha256};
 
@@ -122,6 +122,17 @@ pub(super) async fn connect_to_current_member(
             ),
         ),
     }
+}
+
+/// Fails if the cluster has the alarm CORRUPT. The member may then have a wrong state, whose
+/// snapshots must not replace the earlier ones of a backup.
+pub(super) async fn reject_corrupt(client: &Client) -> Result<(), Failure> {
+    let status = client.call(StatusRequest {}).await?;
+    if status.errors.iter().any(|text| text.contains("CORRUPT")) {
+        let failure = Failure::error("the cluster has the alarm CORRUPT, so no snapshot was added");
+        return Err(failure.with_advice("`snapshot save` still saves the data of a member"));
+    }
+    Ok(())
 }
 
 /// Saves a snapshot to a temporary file and renames that when it is complete. Returns the version

@@ -31,7 +31,10 @@ use tokio::{
 
 use super::changes::{ChangeFeed, current_header};
 use crate::{
-    ctl::{print::print_line, snapshot::save},
+    ctl::{
+        print::print_line,
+        snapshot::{reject_corrupt, save},
+    },
     failure::Failure,
     utl::{file, restore::import_file},
 };
@@ -97,6 +100,7 @@ pub(super) async fn upload_continuously(
 
 /// Downloads a snapshot into a store whose files are already deleted. Returns it with its revision.
 async fn download(client: &Client) -> Result<(Lmdb, i64), Failure> {
+    reject_corrupt(client).await?;
     let scratch = tempfile::tempdir()?;
     let path = scratch.path().join("snapshot.db");
     save(client, &path).await?;
