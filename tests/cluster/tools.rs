@@ -206,6 +206,33 @@ fn a_moved_cluster_rejects_puts_when_it_has_space_again() {
     assert!(old.client().put("late", "1").is_err());
 }
 
+/// Goal: a compaction of the new cluster is not reported as a difference of the data, and the
+/// advice lets the move complete.
+#[test]
+fn a_move_names_a_compaction_of_the_new_cluster() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("move.db");
+    let (old, mut new) = (Server::single(&[]), Server::prepare_single(&[]));
+    let (from, to) = (old.endpoint(), new.endpoint());
+    let ctl = |endpoint: &str, arguments: &[&str]| {
+        let (code, text) = Tool::run(&[&["--endpoints", endpoint], arguments].concat());
+        assert_eq!(code, 0, "{text}");
+    };
+    for value in ["1", "2", "3"] {
+        old.client().put("k", value).unwrap();
+    }
+    ctl(&from, &["snapshot", "save", file.to_str().unwrap()]);
+    assert!(restore(&file, new.plan(), &[]).status.success());
+    new.start();
+    ctl(&to, &["compaction", "--physical", "3"]);
+    let run = || Tool::run(&["move", "--yes", "--from", &from, "--to", &to]);
+    let (code, text) = run();
+    assert!(code == 1 && text.contains("up to revision 3"), "{text}");
+    ctl(&from, &["compaction", "--physical", "3"]);
+    let (code, text) = run();
+    assert_eq!(code, 0, "{text}");
+}
+
 /// Goal: a command that fails after its write reports that the write was executed.
 #[test]
 fn a_write_without_a_printable_response_is_reported_as_executed() {

@@ -125,6 +125,16 @@ impl ClusterPair {
         if old.hash == new.hash {
             return Ok(());
         }
+        let compacted = new.compact_revision;
+        if compacted > old.compact_revision
+            && first_keys(&self.from, revision).await? == first_keys(&self.to, revision).await?
+        {
+            return Err(Failure::error(format!(
+                "the hashes cannot be compared, because only the new cluster is compacted up to \
+                 revision {compacted}; start its members without automatic compaction, compact \
+                 the old cluster up to that revision, and run this command again"
+            )));
+        }
         Err(Failure::error(format!(
             "the clusters differ at revision {revision}: hash {} of the old one, {} of the new one",
             old.hash, new.hash
