@@ -264,8 +264,8 @@ fn store(findings: &mut Findings, machine: &StateMachine<Lmdb>, local_id: Member
         ),
         (
             AlarmType::Corrupt,
-            "The CORRUPT alarm is active: the data of members differs. Find \
-            out which with fatedctl endpoint hashkv, and let that one join again.",
+            "The CORRUPT alarm is active: the data of members differs. Restore a backup, or stop \
+            all members and restore the file that fatedutl snapshot export saves from one of them.",
         ),
     ] {
         if machine.alarms().any(kind) {
