@@ -77,6 +77,31 @@ fn an_outdated_first_member_stops_until_it_joins() {
     assert_eq!(first.client().get("key").unwrap(), Some("value".into()));
 }
 
+/// Goal: a forced cluster ignores a former member that was added after the forced data were copied.
+#[test]
+fn a_forced_member_ignores_a_member_that_its_data_do_not_list() {
+    let mut cluster = Cluster::builder(2).start();
+    let dir = cluster.members[0].plan().data_dir.clone();
+    let old = dir.with_extension("old");
+    cluster.members[0].kill();
+    copy(&dir, &old);
+    cluster.members[0].start();
+    grow(&mut cluster);
+    cluster.members[2].client().put("key", "lost").unwrap();
+    cluster.settle();
+    cluster.members[2].restart();
+    cluster.kill_all();
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(&old, &dir).unwrap();
+    cluster.members[0].plan_mut().flags.push(FORCE.to_owned());
+    cluster.members[0].start();
+    cluster.members[0].client().put("key", "kept").unwrap();
+    cluster.members[2].spawn();
+    let forced = &cluster.members[0];
+    forced.wait_log("ignoring a member with another history", TIMEOUT);
+    assert_eq!(forced.client().get("key").unwrap(), Some("kept".into()));
+}
+
 /// Goal: empty members return to a restored cluster, whose id their flags do not define. The first
 /// one starts before the member with the data.
 #[test]

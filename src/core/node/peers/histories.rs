@@ -12,6 +12,8 @@
 //!
 //! The only voter of a cluster needs no reports of others before it serves. If it has started from
 //! an empty or old directory after the cluster had grown, only a ping of a later member shows that.
+//! It then halts. After `--force-new-cluster`, that member is foreign instead, because its leader
+//! would replace the data of the new cluster.
 //!
 //! Invariant: apart from pings and pongs, no message is sent to or accepted from a foreign member.
 
@@ -51,6 +53,8 @@ pub(super) struct Histories {
     unlisted: Option<MemberId>,
     /// Whether `--force-new-cluster` was used, which leaves members that the state does not list.
     has_lost_members: bool,
+    /// Whether the state lists no other voter, so that no member is added without this one.
+    is_only_voter: bool,
 }
 
 impl Histories {
@@ -80,6 +84,8 @@ impl Peers {
         let members = machine.cluster().members();
         let published = members.filter(|member| !member.client_urls.is_empty());
         self.histories.published = published.map(|member| member.id).collect();
+        let mut voters = machine.cluster().members().filter(|member| !member.learner);
+        self.histories.is_only_voter = voters.all(|voter| voter.id == self.member);
         self.histories.id = machine.history_id().map(|id| id.max(WITHOUT_ID + 1));
         self.histories.own = match self.histories.published.contains(&self.member) {
             true => self.histories.id.unwrap_or(WITHOUT_ID),
@@ -115,9 +121,8 @@ impl Peers {
         let Some(other) = self.histories.unlisted.take().filter(|_| is_published) else {
             return;
         };
-        let mut voters = cluster.members().filter(|member| !member.learner);
         // Removed members may also come from a force that an earlier version has not recorded.
-        if voters.all(|voter| voter.id == self.member)
+        if self.histories.is_only_voter
             && !self.histories.has_lost_members
             && cluster.removed().next().is_none()
             && cluster.get(other).is_none()
@@ -140,12 +145,17 @@ impl Peers {
         ping: &Ping,
         cx: &mut Context<'_, Mail>,
     ) -> bool {
-        if ping.has_seen_receiver && !self.peers.contains_key(&from) {
-            self.histories.unlisted = Some(from);
+        let histories = &mut self.histories;
+        let is_unlisted = ping.has_seen_receiver && !self.peers.contains_key(&from);
+        if is_unlisted {
+            histories.unlisted = Some(from);
         }
-        self.histories.reported.insert(from, ping.history);
-        if !self.histories.is_foreign(from, ping) {
-            self.histories.foreign.remove(&from);
+        histories.reported.insert(from, ping.history);
+        let is_former = is_unlisted
+            && histories.has_lost_members
+            && (histories.is_only_voter || histories.foreign.contains(&from));
+        if !is_former && !histories.is_foreign(from, ping) {
+            histories.foreign.remove(&from);
             return false;
         }
         self.mark_foreign(from, cx);
@@ -155,9 +165,9 @@ impl Peers {
     fn mark_foreign(&mut self, from: MemberId, cx: &mut Context<'_, Mail>) {
         if self.histories.foreign.insert(from) {
             let message = "ignoring a member with another history, because members with empty \
-                           directories have founded this cluster again; to keep the data of one \
-                           side, stop all members of the other, empty their data directories and \
-                           start them again";
+                           directories have founded this cluster again, or after \
+                           --force-new-cluster; to keep the data of one side, stop all members of \
+                           the other, empty their data directories and start them again";
             log(cx, LogLevel::Error, message, from, "");
         }
     }
