@@ -351,7 +351,8 @@ impl<B: Backend> Node<B> {
             Mail::Leases(input) => self.leases.on_input(input, self.applier.machine_mut(), cx),
             Mail::Peers(input) => {
                 if matches!(input, PeersInput::Members { .. }) {
-                    self.peers.update_history(self.applier.machine(), cx);
+                    let conf = self.consensus.raft().conf_state();
+                    self.peers.update_history(self.applier.machine(), conf, cx);
                 }
                 self.peers.has_amnesia = self.consensus.raft().amnesia().is_some();
                 self.peers.on_input(input, cx);

@@ -28,6 +28,7 @@ use crate::{
     kernel::{Context, Effect, Fault, MemberId, effect::LogLevel},
     membership::Cluster,
     node::mail::Mail,
+    raft::ConfState,
 };
 
 /// Start of the text of the fault of a single voter whose cluster has continued without it.
@@ -53,7 +54,7 @@ pub(super) struct Histories {
     unlisted: Option<MemberId>,
     /// Whether `--force-new-cluster` was used, which leaves members that the state does not list.
     has_lost_members: bool,
-    /// Whether the state lists no other voter, so that no member is added without this one.
+    /// Whether this member is Raft's only voter, so that no member is added without it.
     is_only_voter: bool,
 }
 
@@ -76,16 +77,17 @@ impl Histories {
 
 impl Peers {
     /// Reads the history of this member from its state. Called when the members have changed.
+    /// `conf` is the configuration of Raft, which precedes the state during a forced start.
     pub(crate) fn update_history<B: Backend>(
         &mut self,
         machine: &StateMachine<B>,
+        conf: &ConfState,
         cx: &mut Context<'_, Mail>,
     ) {
         let members = machine.cluster().members();
         let published = members.filter(|member| !member.client_urls.is_empty());
         self.histories.published = published.map(|member| member.id).collect();
-        let mut voters = machine.cluster().members().filter(|member| !member.learner);
-        self.histories.is_only_voter = voters.all(|voter| voter.id == self.member);
+        self.histories.is_only_voter = conf.voters.iter().eq([&self.member]);
         self.histories.id = machine.history_id().map(|id| id.max(WITHOUT_ID + 1));
         self.histories.own = match self.histories.published.contains(&self.member) {
             true => self.histories.id.unwrap_or(WITHOUT_ID),
@@ -121,8 +123,9 @@ impl Peers {
         let Some(other) = self.histories.unlisted.take().filter(|_| is_published) else {
             return;
         };
+        let mut voters = cluster.members().filter(|member| !member.learner);
         // Removed members may also come from a force that an earlier version has not recorded.
-        if self.histories.is_only_voter
+        if voters.all(|voter| voter.id == self.member)
             && !self.histories.has_lost_members
             && cluster.removed().next().is_none()
             && cluster.get(other).is_none()
@@ -151,7 +154,9 @@ impl Peers {
             histories.unlisted = Some(from);
         }
         histories.reported.insert(from, ping.history);
+        // A member with amnesia may have lost the entry that has added the sender.
         let is_former = is_unlisted
+            && !self.has_amnesia
             && histories.has_lost_members
             && (histories.is_only_voter || histories.foreign.contains(&from));
         if !is_former && !histories.is_foreign(from, ping) {
@@ -219,6 +224,27 @@ mod tests {
         }
     }
 
+    /// Goal: a member that was once forced accepts the unlisted members that must refill it.
+    #[test]
+    fn only_an_intact_single_voter_ignores_unlisted_members() {
+        let machine = StateMachine::load(Memory::default(), 1).unwrap();
+        let ping = Ping {
+            has_seen_receiver: true,
+            ..Ping::default()
+        };
+        for (voters, has_amnesia) in [(0, false), (1, false), (1, true), (2, false)] {
+            let conf = ConfState::of_voters((1..=voters).map(MemberId::new));
+            let mut peers = Peers::new(MemberId::new(1));
+            peers.ignore_lost_members();
+            peers.has_amnesia = has_amnesia;
+            Outbox::of(Instant::ZERO, |cx| {
+                peers.update_history(&machine, &conf, cx);
+                let is_foreign = peers.check_history(MemberId::new(3), &ping, cx);
+                assert_eq!(is_foreign, voters == 1 && !has_amnesia, "{conf:?}");
+            });
+        }
+    }
+
     /// Goal: another id is detected as soon as the state has one, without a further ping and
     /// without the publication of this member.
     #[test]
@@ -252,7 +278,7 @@ mod tests {
             };
             Outbox::of(Instant::ZERO, |cx| {
                 assert!(!peers.check_history(peer, &ping, cx));
-                peers.update_history(&machine, cx);
+                peers.update_history(&machine, &machine.conf_state(), cx);
                 assert_eq!(peers.histories.foreign.contains(&peer), history == 8);
                 assert_eq!(peers.check_history(peer, &ping, cx), history == 8);
             });
