@@ -67,11 +67,11 @@ impl RestorableRange {
         self.last.lineage == earlier.last.lineage
     }
 
-    /// Returns true if a later file is from the same cluster, but has another history. The cluster
-    /// has then lost its data or was set back, or another one has the same id.
+    /// Returns true if a later file is from the same cluster, but may have another history. The
+    /// cluster has then lost its data or was set back, or another one has the same id. A member and
+    /// a client never compare their histories, so their timelines count as different.
     pub(crate) fn is_abandoned_by(&self, later: &FileHeader) -> bool {
-        (self.last.cluster, self.last.is_external) == (later.cluster, later.is_external)
-            && self.last.lineage != later.lineage
+        self.last.cluster == later.cluster && self.last.lineage != later.lineage
     }
 
     /// Returns the distance of a target from the range, and the moment at which it is measured.

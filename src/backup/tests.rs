@@ -204,16 +204,18 @@ fn retention_keeps_its_period_and_the_last_state() {
 /// Goal: the backup of a cluster that has lost its data stays, and is not hidden by the empty one.
 #[test]
 fn an_emptied_cluster_does_not_replace_its_backup() {
-    let mut old = TestCluster::new(1);
-    old.work(20);
-    let mut new = old.emptied(|settings| settings.retention = Duration::from_secs(20));
-    new.work(2);
-    new.wait(100_000);
-    let error = restored(&old.objects, Latest).unwrap_err().to_string();
-    assert!(error.contains("has lost data"), "{error}");
-    let last = old.current().revision;
-    let found = restored(&old.objects, Revision(last)).unwrap().0;
-    assert_eq!(found, old.at_revision(last));
+    let by_client = TestCluster::with(1, |settings| settings.is_external = true);
+    for mut old in [TestCluster::new(1), by_client] {
+        old.work(20);
+        let mut new = old.emptied(|settings| settings.retention = Duration::from_secs(20));
+        new.work(2);
+        new.wait(100_000);
+        let error = restored(&old.objects, Latest).unwrap_err().to_string();
+        assert!(error.contains("has lost data"), "{error}");
+        let last = old.current().revision;
+        let found = restored(&old.objects, Revision(last)).unwrap().0;
+        assert_eq!(found, old.at_revision(last));
+    }
 }
 
 #[test]
