@@ -88,6 +88,21 @@ impl RestorableRange {
         }
     }
 
+    /// Returns true if two ranges may have different states for one moment.
+    fn may_differ(&self, other: &Self) -> bool {
+        self.cluster() != other.cluster()
+            || (self.last.is_external == other.last.is_external && !self.continues(other))
+    }
+
+    /// Returns true if the range begins after a target.
+    fn begins_after(&self, target: RestoreTarget) -> bool {
+        match target {
+            RestoreTarget::Latest => false,
+            RestoreTarget::Revision(revision) => self.start.revision > revision,
+            RestoreTarget::Time(time_ms) => self.start.time_ms > time_ms,
+        }
+    }
+
     /// Returns the plan for a target within the range.
     fn plan(&self, target: RestoreTarget) -> RestorePlan {
         let is_before = |snapshot: &&SnapshotName| match target {
@@ -421,18 +436,60 @@ impl Catalog {
     }
 
     /// Selects the files for a target. Of several ranges that contain it, the newest one is used.
+    /// Fails for a time at which two clusters have written to the backup.
     pub fn plan(&self, target: RestoreTarget) -> Result<RestorePlan, BackupError> {
+        let ranges: Vec<_> = self.ranges().collect();
+        self.select(&ranges, target, matches!(target, RestoreTarget::Time(_)))
+    }
+
+    /// Selects the files for a target in the past of a cluster. Other clusters count only for the
+    /// time before its first timeline. Fails if two histories contain the target.
+    pub fn plan_for(
+        &self,
+        cluster: ClusterId,
+        target: RestoreTarget,
+    ) -> Result<RestorePlan, BackupError> {
+        let is_usable = |range: &&RestorableRange| {
+            let mut own = self.ranges().filter(|own| own.cluster() == cluster);
+            range.cluster() == cluster
+                || own.all(|own| range.timeline() < own.last.lineage && own.begins_after(target))
+        };
+        let ranges: Vec<_> = self.ranges().filter(is_usable).collect();
+        self.select(&ranges, target, true)
+    }
+
+    fn select(
+        &self,
+        ranges: &[&RestorableRange],
+        target: RestoreTarget,
+        requires_one_history: bool,
+    ) -> Result<RestorePlan, BackupError> {
         let wanted = match target {
             RestoreTarget::Latest => return Ok(self.latest()?.plan(target)),
             RestoreTarget::Revision(revision) => format!("revision {revision}"),
             RestoreTarget::Time(time_ms) => time_text(time_ms),
         };
-        let nearest = (self.ranges().rev()).min_by_key(|range| range.distance(target).0);
-        match nearest.map(|range| (range, range.distance(target))) {
-            Some((range, (0, _))) => Ok(range.plan(target)),
-            nearest => Err(BackupError::Unrestorable {
+        let mut containing = ranges
+            .iter()
+            .rev()
+            .filter(|one| one.distance(target).0 == 0);
+        let Some(range) = containing.next() else {
+            let nearest = ranges.iter().rev().min_by_key(|one| one.distance(target).0);
+            return Err(BackupError::Unrestorable {
                 reason: format!("{wanted} is outside of the restorable ranges of the backup"),
-                nearest: nearest.map(|(range, (_, moment))| (range.timeline(), moment)),
+                nearest: nearest.map(|range| (range.timeline(), range.distance(target).1)),
+            });
+        };
+        match containing.find(|other| requires_one_history && range.may_differ(other)) {
+            None => Ok(range.plan(target)),
+            Some(other) => Err(BackupError::Unrestorable {
+                reason: format!(
+                    "timelines {} and {} both contain {wanted}, but have different histories; \
+                     choose one with --timeline",
+                    other.timeline(),
+                    range.timeline()
+                ),
+                nearest: None,
             }),
         }
     }

@@ -5,7 +5,7 @@ mod cluster;
 
 use std::time::Duration;
 
-use fated_core::kernel::{MemberId, WallTime};
+use fated_core::kernel::{ClusterId, MemberId, WallTime};
 
 use self::cluster::{MemoryObjects, START_MS, TestCluster, complete, restored};
 use crate::{
@@ -328,6 +328,32 @@ fn only_a_restored_cluster_continues_at_the_url_of_another() {
     assert!(error.contains("choose one with --timeline"), "{error}");
 }
 
+/// Goal: neither `revert` nor a restore to a time silently uses the state of a second cluster.
+#[test]
+fn a_moment_is_not_taken_from_another_history() {
+    for second_id in [1, 2] {
+        let mut first = TestCluster::new(1);
+        first.wait(500);
+        (0..3).for_each(|_| first.put(1));
+        first.wait(5000);
+        let (objects, began_ms) = (first.objects.clone(), first.now_ms());
+        let mut second = TestCluster::start(second_id, objects, Some(Revision(2)), began_ms);
+        second.wait(500);
+        (0..3).for_each(|_| second.put(2));
+        second.wait(5000);
+        (0..10).for_each(|_| first.put(1));
+        first.wait(5000);
+        let catalog = catalog(&first.objects);
+        let error = catalog.plan(Time(began_ms + 1000)).unwrap_err().to_string();
+        assert!(error.contains("timelines 1 and 2"), "{error}");
+        let plan = catalog.plan_for(ClusterId::new(1), Revision(3));
+        let timeline = plan.ok().map(|plan| plan.timeline);
+        assert_eq!(timeline, (second_id == 2).then_some(1));
+        let plan = catalog.plan_for(ClusterId::new(second_id), Revision(1));
+        assert_eq!(plan.unwrap().timeline, 1);
+    }
+}
+
 #[test]
 fn a_store_without_conditional_writes_is_rejected() {
     let objects = MemoryObjects::without_conditions();
@@ -342,7 +368,7 @@ fn members_of_one_restore_agree_while_the_backup_grows() {
     let mut join = |member, pause_ms| {
         cluster.wait(pause_ms);
         cluster.work(2);
-        let ids = (fated_core::kernel::ClusterId::new(9), MemberId::new(member));
+        let ids = (ClusterId::new(9), MemberId::new(member));
         let now = WallTime::from_nanos(cluster.now_ms() * 1_000_000);
         let agreement = complete(RestoreAgreement::join(&cluster.objects, None, ids, now)).unwrap();
         complete(agreement.complete(&cluster.objects)).unwrap();

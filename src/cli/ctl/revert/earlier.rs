@@ -145,7 +145,8 @@ impl RangeReader<'_> {
             let advice = "to use the backup of another cluster, give --timeline";
             return Err(Failure::error(text).with_advice(advice));
         }
-        let plan = catalog.plan(moment.target()).map_err(Failure::error)?;
+        let plan = catalog.plan_for(cluster, moment.target());
+        let plan = plan.map_err(Failure::error)?;
         let scratch = tempfile::tempdir()?;
         let store = Lmdb::open(scratch.path()).map_err(Failure::error)?;
         let restored = backup::restore(&backup, &plan, &store, 0).await;
