@@ -241,8 +241,9 @@ pub(super) fn discard_if_marked(
     unmark(&config.data_dir)?;
     let message = "moved the damaged files aside; copying the data from the other members";
     log.warn(message, &[fields[0].clone(), ("path", json!(aside))]);
+    let whole = newest_whole(&config.data_dir.join("member"))?;
     for dir in [config.data_dir.join("member"), config.wal_dir.clone()] {
-        remove_excess(&dir)?;
+        remove_excess(&dir, whole)?;
     }
     Ok(Some(remains))
 }
@@ -343,31 +344,39 @@ fn aside_name(dir: &Path, now: Duration) -> Result<String, Fault> {
     Ok(format!("{ASIDE_PREFIX}{}", now.as_millis().max(next)))
 }
 
+/// Returns the time of the newest directory with damaged files whose store has at least half the
+/// size of the largest. A repair that is interrupted or repeated before the refill moves aside an
+/// empty store or none. Segments do not count, because an empty log has them at their full size.
+fn newest_whole(member: &Path) -> Result<Option<u128>, Fault> {
+    let store_bytes = |dir: &Path| tree_bytes(dir, |file| file.ends_with("data.mdb"));
+    let dirs = aside_dirs(member)?;
+    let sizes = Vec::from_iter(dirs.iter().map(|(at, dir)| (*at, store_bytes(dir))));
+    let largest = sizes.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+    let whole = sizes.iter().find(|(_, bytes)| *bytes >= largest / 2);
+    Ok(whole.map(|(at, _)| *at))
+}
+
 /// Removes the oldest directories with damaged files that exceed the limits. Keeps the newest one,
-/// and the newest with at least half the size of the largest. These differ after a repair that was
-/// interrupted or repeated before the refill, whose directory is almost empty.
-fn remove_excess(dir: &Path) -> Result<(), Fault> {
-    let dirs = aside_dirs(dir)?;
-    let sizes: Vec<u64> = dirs.iter().map(|(_, path)| tree_bytes(path)).collect();
-    let largest = sizes.iter().max().unwrap_or(&0);
-    let whole = sizes.iter().position(|bytes| *bytes >= largest / 2);
+/// and the one with the time `whole`.
+fn remove_excess(dir: &Path, whole: Option<u128>) -> Result<(), Fault> {
     let mut bytes = 0;
-    for (newer, (_, path)) in dirs.iter().enumerate() {
-        bytes += sizes[newer];
-        if newer > 0 && Some(newer) != whole && (newer >= ASIDE_MAX || bytes > ASIDE_BYTES_MAX) {
+    for (newer, (at, path)) in aside_dirs(dir)?.iter().enumerate() {
+        bytes += tree_bytes(path, |_| true);
+        if newer > 0 && Some(*at) != whole && (newer >= ASIDE_MAX || bytes > ASIDE_BYTES_MAX) {
             fs::remove_dir_all(path).map_err(|error| disk_error(path, &error))?;
         }
     }
     Ok(())
 }
 
-fn tree_bytes(path: &Path) -> u64 {
+fn tree_bytes(path: &Path, is_counted: fn(&Path) -> bool) -> u64 {
     match fs::read_dir(path) {
         Ok(entries) => entries
             .flatten()
-            .map(|entry| tree_bytes(&entry.path()))
+            .map(|entry| tree_bytes(&entry.path(), is_counted))
             .sum(),
-        Err(_) => fs::symlink_metadata(path).map_or(0, |file| file.len()),
+        Err(_) if is_counted(path) => fs::symlink_metadata(path).map_or(0, |file| file.len()),
+        Err(_) => 0,
     }
 }
 
@@ -385,13 +394,35 @@ mod tests {
     }
 
     #[test]
+    fn empty_logs_do_not_displace_a_small_store_or_its_log() {
+        let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [member, wal_dir] = homes.each_ref().map(|home| home.path());
+        for (at, store_bytes) in [(1, 60_000), (2, 16_384), (3, 16_384), (4, 16_384)] {
+            for (dir, name, bytes) in [
+                (member, "data.mdb", store_bytes),
+                (member, "1.wal", 1 << 23),
+                (wal_dir, "1.wal", 1 << 23),
+            ] {
+                let aside = dir.join(format!("damaged-{at}"));
+                fs::create_dir_all(&aside).unwrap();
+                let file = fs::File::create(aside.join(name)).unwrap();
+                file.set_len(bytes).unwrap();
+            }
+        }
+        for dir in [member, wal_dir] {
+            remove_excess(dir, newest_whole(member).unwrap()).unwrap();
+            assert!(dir.join("damaged-1").exists());
+        }
+    }
+
+    #[test]
     fn damaged_files_are_limited_in_number_and_size() {
         let home = tempfile::tempdir().unwrap();
         let add = |name: &str, bytes| {
             fs::create_dir(home.path().join(name)).unwrap();
             let file = fs::File::create(home.path().join(name).join("data.mdb")).unwrap();
             file.set_len(bytes).unwrap();
-            remove_excess(home.path()).unwrap();
+            remove_excess(home.path(), newest_whole(home.path()).unwrap()).unwrap();
             names(home.path()).unwrap().join(" ")
         };
         for name in ["store-1", "damaged-1", "damaged-2", "damaged-3"] {
