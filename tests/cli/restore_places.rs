@@ -84,6 +84,18 @@ fn the_log_from_before_a_restore_is_rejected() {
     assert_restored(plan_in(dir, "new", &[]));
 }
 
+/// Goal: a restored store without its log neither founds nor joins a cluster.
+#[test]
+fn a_restored_store_does_not_start_with_another_log_directory() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    save_snapshot(dir);
+    restore(dir, "--data-dir new").assert_success("restored");
+    let plan = plan_in(dir, "new", &["--wal-dir=log".to_owned()]);
+    assert_no_start(plan, "give the --wal-dir of the restore");
+    assert_restored(plan_in(dir, "new", &[]));
+}
+
 /// Goal: two commands never write into one snapshot. Method: holds the lock of the first one.
 #[test]
 fn a_snapshot_that_is_being_written_is_left_unchanged() {

@@ -200,6 +200,15 @@ fn identify_member(
         (None, _) if has_data && has_served => {
             return Err(Fault::Log(repair::NO_LOG.to_owned()));
         }
+        // As a joining member, it would apply the log of another cluster to the restored keys.
+        (None, _) if is_restored(&view)? => {
+            return Err(Fault::State(format!(
+                "{} holds a restored store, but its log is not in {}; give the --wal-dir of the \
+                 restore, or empty the data directory and restore with this one",
+                config.data_dir.display(),
+                config.wal_dir.display()
+            )));
+        }
         (_, Some(identity)) if !has_data => {
             resume_identity(identity, recovered.is_none(), &mut node_config);
             remains = recovered.is_none().then(|| remains.unwrap_or_default());
@@ -237,15 +246,18 @@ fn identify_member(
     }))
 }
 
+fn is_restored(view: &View<Store>) -> Result<bool, Fault> {
+    Ok(view.get(Bucket::Meta, Bucket::RESTORED_KEY)?.is_some())
+}
+
 /// Returns true if neither an entry nor a restore has written to the store.
 fn is_unwritten(view: &View<Store>) -> Result<bool, Fault> {
-    let is_restored = view.get(Bucket::Meta, Bucket::RESTORED_KEY)?.is_some();
     let mut has_keys = false;
     view.range(Bucket::Key, &[], None, &mut |_, _| {
         has_keys = true;
         ControlFlow::Break(())
     })?;
-    Ok(view.consistent_durable()? == EntryId::ZERO && !is_restored && !has_keys)
+    Ok(view.consistent_durable()? == EntryId::ZERO && !is_restored(view)? && !has_keys)
 }
 
 /// Opens and loads the store, while another thread reads the log.
