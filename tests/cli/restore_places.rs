@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use super::programs::{
     Exit, FATEDUTL, WAIT_TIMEOUT, assert_no_start, names, plan_in, run, save_snapshot,
 };
-use crate::support::{Server, permit::Permit, server::MemberPlan};
+use crate::support::{Server, permit::Permit, server::MemberPlan, wait_for};
 
 fn restore(dir: &Path, flags: &str) -> Exit {
     run(dir, FATEDUTL, &format!("snapshot restore saved.db {flags}"))
@@ -35,6 +35,29 @@ fn a_start_without_a_data_directory_finds_a_restore_without_one() {
     let mut server = Server::new(plan_in(dir, "", &[]));
     server.spawn();
     server.wait_log("another default directory", WAIT_TIMEOUT);
+}
+
+/// Goal: a directory whose store and log a repair has moved aside still counts as a member's.
+#[test]
+fn a_directory_with_only_an_identity_holds_a_member() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    save_snapshot(dir);
+    restore(dir, "").assert_success("default.etcd");
+    let member = dir.join("default.etcd/member");
+    {
+        let _permit = Permit::take(1);
+        let mut server = Server::new(plan_in(dir, "", &[]));
+        server.start();
+        let recorded = || member.join("identity.json").exists().then_some(());
+        wait_for(WAIT_TIMEOUT, recorded).expect("the member records its identity");
+        server.kill();
+    }
+    for name in ["store-0000000000000001", "wal"] {
+        fs::remove_dir_all(member.join(name)).unwrap();
+    }
+    restore(dir, "--skip-existing").assert_success("not restored");
+    assert_no_start(plan_in(dir, "", &[]), "its store and log are missing");
 }
 
 /// Goal: new volumes are accepted at each place of the data and the log, and keep their files also

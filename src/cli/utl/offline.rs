@@ -25,7 +25,7 @@ use fated_server::{
     startup::{
         data_dir::{
             check_log_owner, etcd_data_error, explain_missing_log, find_etcd_data,
-            has_incomplete_restore, has_member, lost_writes,
+            has_incomplete_restore, has_store_or_log, lost_writes,
         },
         takeover::{TAKEOVER_FOLDER, etcd_version, member_dir, reject_second_member},
     },
@@ -169,7 +169,7 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
             directory.display()
         ));
     }
-    if !has_member(directory).map_err(text)? {
+    if !has_store_or_log(directory).map_err(text)? {
         return Err(match find_etcd_data(directory).map_err(text)? {
             Some(found) => etcd_data_error(directory, &found, ""),
             None => format!("{} holds no member", directory.display()),

@@ -268,8 +268,15 @@ fn is_bolt(path: &Path) -> bool {
     read.is_ok() && start[MAGIC_OFFSET..] == MAGIC
 }
 
-/// Returns true if the directory contains the store or the log of a member.
+/// Returns true if the directory belongs to a member. During a repair, only the identity file may
+/// show that.
 pub fn has_member(dir: &Path) -> Result<bool, Fault> {
+    Ok(has_store_or_log(dir)? || super::identity::path(dir).exists())
+}
+
+/// Returns true if the directory contains the store or the log of a member.
+#[doc(hidden)]
+pub fn has_store_or_log(dir: &Path) -> Result<bool, Fault> {
     let member = dir.join("member");
     Ok(has_store(&member)? || has_segments(&member.join("wal"))?)
 }

@@ -105,7 +105,7 @@ pub fn check_log_owner(
     )))
 }
 
-fn path(data_dir: &Path) -> PathBuf {
+pub(super) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("member/identity.json")
 }
 
