@@ -60,6 +60,17 @@ fn a_member_with_a_damaged_log_waits_for_the_others_and_is_refilled() {
     cluster.members[0].kill();
     cluster.members[0].spawn();
     cluster.members[0].wait_log("does not vote until these members report", TIMEOUT);
+    // A rejected force names the files that may be the only copy, and leaves no marker.
+    let member = &mut cluster.members[0];
+    member.kill();
+    let force = "--force-new-cluster".to_owned();
+    member.plan_mut().flags.push(force);
+    member.spawn();
+    assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
+    member.wait_log("if no other copy exists", TIMEOUT);
+    assert_eq!(member_files(member, "FORCED").len(), 0);
+    member.plan_mut().flags.pop();
+    member.spawn();
     cluster.members[2].spawn();
 
     assert_refilled(&cluster.members[0]);

@@ -300,8 +300,9 @@ fn start_without_data(
     if MemberIdentity::load(&config.data_dir).is_some() {
         return Err(Fault::State(format!(
             "the member in {} has run before, and its store and log are missing; restore the \
-             directory, or empty it to start without data",
-            config.data_dir.display()
+             directory, or empty it to start without data{}",
+            config.data_dir.display(),
+            repair::salvage_advice(&config.data_dir)
         )));
     }
     let path = match (config.join_options.is_fallback, has_join_urls(config)) {

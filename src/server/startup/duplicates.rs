@@ -26,6 +26,7 @@ use super::{
     boot::{INITIAL_TIMEOUT, JOIN_TIMEOUT},
     cluster_info::{self, IS_FORCED, PeerAccess},
     identity::replace_file,
+    repair::salvage_advice,
 };
 use crate::{config::ServerConfig, host::log::Log};
 
@@ -138,6 +139,14 @@ pub(super) fn check_force(
         return Ok(renamed.map_err(|error| disk_error(&path, &error))?);
     }
     let ids = Vec::from_iter(cluster.members().map(|it| format!("{:x}", it.id.get())));
+    // The node rejects this start too, but only after the marker is written.
+    if ids.is_empty() {
+        return Err(Fault::State(format!(
+            "--force-new-cluster: this member has no data of its cluster yet; force one that has, \
+             or restore a backup{}",
+            salvage_advice(&config.data_dir)
+        )));
+    }
     if earlier.is_some_and(|earlier| ids.iter().any(|id| earlier.lines().all(|it| it != id))) {
         return Err(Fault::State(format!(
             "--force-new-cluster is still set, and would remove the members that were added since \

@@ -112,14 +112,30 @@ pub fn explain_missing_log(wal_dir: &Path, fault: Fault) -> Fault {
 }
 
 /// Returns the remedy for a full disk on which earlier repairs have left files, or an empty text.
-pub(super) fn space_advice(data_dir: &Path) -> String {
-    let dirs = aside_dirs(&data_dir.join("member")).unwrap_or_default();
-    dirs.first().map_or_else(String::new, |(_, newest)| {
-        format!(
+pub(super) fn space_advice(data_dir: &Path, wal_dir: &Path) -> String {
+    let newest = |dir: &Path| Some(aside_dirs(dir).ok()?.first()?.1.display().to_string());
+    let dirs = [newest(&data_dir.join("member")), newest(wal_dir)];
+    let dirs = Vec::from_iter(dirs.into_iter().flatten());
+    match dirs.is_empty() {
+        true => String::new(),
+        false => format!(
             ". A repair has left its files in {}; delete them if the other members are healthy",
-            newest.display()
-        )
-    })
+            dirs.join(" and ")
+        ),
+    }
+}
+
+/// Returns the remedy for a member without data whose files were moved aside, or an empty text.
+pub(super) fn salvage_advice(data_dir: &Path) -> String {
+    let member = data_dir.join("member");
+    match aside_dirs(&member).unwrap_or_default().is_empty() {
+        true => String::new(),
+        false => format!(
+            ". Its earlier files are in {}/{ASIDE_PREFIX}*; if no other copy exists, first run \
+             `fatedutl salvage` on the directory with the largest store",
+            member.display()
+        ),
+    }
 }
 
 /// Returns the identity of a member that can be repaired from others.
@@ -383,6 +399,15 @@ fn tree_bytes(path: &Path, is_counted: fn(&Path) -> bool) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_advice_for_a_full_disk_names_the_files_on_the_volume_of_the_log() {
+        let home = tempfile::tempdir().unwrap();
+        let wal_dir = home.path().join("log");
+        assert_eq!(space_advice(home.path(), &wal_dir), "");
+        fs::create_dir_all(wal_dir.join("damaged-1")).unwrap();
+        assert!(space_advice(home.path(), &wal_dir).contains("log/damaged-1"));
+    }
 
     #[test]
     fn only_repeated_repairs_within_an_hour_are_delayed() {
