@@ -1,7 +1,8 @@
 //! Tracks the revision of the cluster from the headers of responses.
 //!
 //! A lower revision than before usually comes from a member that lags. It shows that the cluster
-//! was restored or forced only with another cluster id, or in a linearizable response.
+//! was restored or forced only with another cluster id, or in a linearizable response. Another
+//! cluster id shows a restore at any revision.
 
 use bytes::Bytes;
 use fated_core::{
@@ -31,10 +32,12 @@ impl Proxy {
         if is_lower && !is_below && header.cluster_id == self.header.cluster_id {
             return;
         }
+        let ids = [header.cluster_id, self.header.cluster_id];
+        let is_other_cluster = ids[0] != ids[1] && !ids.contains(&0);
         (self.header, out.header) = (*header, *header);
-        if is_lower {
+        if is_lower || is_other_cluster {
             self.cache.clear();
-            self.watches.on_setback(&self.endpoints, out);
+            (self.watches).on_setback(is_other_cluster, &self.endpoints, out);
         }
     }
 

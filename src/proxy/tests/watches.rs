@@ -53,6 +53,33 @@ fn watches_ahead_of_a_restored_cluster_are_cancelled() {
     }
 }
 
+/// Goal: no watch continues in a restored cluster, even if that has passed its revision or its
+/// client does not read.
+#[test]
+fn watches_do_not_continue_in_another_cluster() {
+    let in_cluster = |cluster_id, mut response: WatchResponse| {
+        response.header.as_mut().unwrap().cluster_id = cluster_id;
+        response
+    };
+    for (current, compacted, is_blocked) in [(9, 9, false), (9, 9, true), (2, 0, true)] {
+        let mut tried = TestProxy::new(settings());
+        let (mut source, _) = opened(&tried.watch(1, 0))[0];
+        tried.watch_event(source, in_cluster(1, created(5)));
+        if is_blocked {
+            let mut large = in_cluster(1, events(&[6]));
+            large.events[0].kv.as_mut().unwrap().value = Bytes::from(vec![0; 5 << 20]);
+            tried.watch_event(source, large);
+            tried.watch_event(source, in_cluster(1, events(&[7])));
+            source = opened(&tried.watch(2, 0))[0].0;
+        }
+        let effects = tried.watch_event(source, in_cluster(2, created(current)));
+        let effects = format!("{effects:?}");
+        assert_eq!(effects.matches("was set back").count(), 1, "{effects}");
+        assert!(effects.contains(&format!("canceled: true, compact_revision: {compacted},")));
+        assert_eq!(tried.proxy.sources(), usize::from(is_blocked));
+    }
+}
+
 #[test]
 fn a_token_that_has_expired_at_a_resumption_ends_the_stream() {
     let mut tried = TestProxy::new(settings());

@@ -134,10 +134,17 @@ impl ProxyWatches {
         }
     }
 
-    /// Cancels the sources whose watches would skip events, because the cluster was set back to the
-    /// revision of `out.header`.
-    pub fn on_setback(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
-        let is_ahead = |next: i64| next > out.header.revision + 1;
+    /// Cancels the watches that would skip events, because the cluster was set back and is now at
+    /// the revision of `out.header`. Another cluster may have reused any earlier revision, so the
+    /// other running watches then end as compacted.
+    pub fn on_setback(
+        &mut self,
+        is_other_cluster: bool,
+        endpoints: &Endpoints,
+        out: &mut StepOutput<'_>,
+    ) {
+        let revision = out.header.revision;
+        let is_ahead = |next: i64| next > revision + 1;
         let watches = self.streams.values().flat_map(|it| it.watches.values());
         let mut ahead = BTreeSet::new();
         for watch in watches {
@@ -153,6 +160,30 @@ impl ProxyWatches {
         };
         for id in ahead {
             self.on_canceled(id, &response, endpoints, out);
+        }
+        let mut outdated = Vec::new();
+        for (id, stream) in &mut self.streams {
+            stream.watches.retain(|watch, found| {
+                // Only watches without a source can still be ahead.
+                let ends = found.created_sent && (is_other_cluster || is_ahead(found.next));
+                if ends {
+                    let is_compacted = !is_ahead(found.next);
+                    stream.ended.extend(is_compacted.then_some(*watch));
+                    outdated.push(((*id, *watch), found.source, is_compacted));
+                }
+                !ends
+            });
+        }
+        for (key, source, is_compacted) in outdated {
+            if let Some(source) = source {
+                self.sources.leave(source, key, out);
+            }
+            let canceled = WatchResponse {
+                watch_id: key.1.get(),
+                compact_revision: if is_compacted { revision } else { 0 },
+                ..response.clone()
+            };
+            self.send(key.0, canceled, out);
         }
         self.resume_deferred(endpoints, out);
     }
