@@ -192,3 +192,29 @@ fn an_export_does_not_omit_entries_that_may_be_committed() {
         run(home.path(), FATEDUTL, &allowed).assert_success("Snapshot saved");
     }
 }
+
+/// Goal: a command applies no uncommitted entry to a store that lacks the addition of a voter.
+#[test]
+fn a_new_voter_in_the_log_ends_the_entries_that_count_as_committed() {
+    let home = tempfile::tempdir().unwrap();
+    let mut member = Server::single(&["--backend-batch-interval=1h"]);
+    let absent = MemberPlan::new("absent", home.path(), &[]).peer_url();
+    member.client().member_add(&absent, false).unwrap();
+    let client = member.client().with_timeout(WAIT_TIMEOUT / 60);
+    assert!(client.put("uncommitted", "v").is_err());
+    member.kill();
+    let data_dir = member.plan().data_dir.display();
+    let export = format!("snapshot export out.db --allow-missing-writes --data-dir {data_dir}");
+    run(home.path(), FATEDUTL, &export).assert_success("it holds revision 1");
+}
+
+/// Goal: a command does not build a store from a log whose store is lost.
+#[test]
+fn a_log_is_not_applied_without_its_store() {
+    let mut member = Server::single(&[]);
+    member.client().put("k", "v").unwrap();
+    member.kill();
+    let dir = &member.plan().data_dir;
+    fs::remove_dir_all(dir.join("member/store-0000000000000001")).unwrap();
+    run(dir, FATEDUTL, "doctor --data-dir .").assert_failure("a log but no store");
+}

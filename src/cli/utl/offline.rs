@@ -182,23 +182,27 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
     Ok(lock)
 }
 
-/// Applies all entries that the log records as committed to a store. If the member is the only
-/// voter, all entries in its log are committed.
+/// Applies all entries that the log records as committed to a store. Later entries are committed
+/// too, as long as the cluster has had only one voter since the last entry of the store.
 pub fn replay(store: &Lmdb, log: Option<&RecoveredLog>) -> Result<StateMachine<Lmdb>, Fault> {
     let mut machine = StateMachine::load(store.clone(), 1)?;
     let Some(log) = log else {
         return Ok(machine);
     };
-    let conf = machine.conf_state();
-    let is_sole_voter = conf.voters.len() == 1 && conf.voters_outgoing.is_empty();
-    let commit = match log.entries.last() {
-        Some(last) if is_sole_voter => last.id.index,
-        Some(_) | None => log.hard_state.commit,
-    };
+    // The store was lost. The log lacks the initial members, and the keys of a restore.
+    if machine.members().next().is_none() && !log.entries.is_empty() {
+        let text = "the data directory holds a log but no store";
+        return Err(Fault::Log(text.to_owned()));
+    }
     let applied = machine.applied().index;
     let missing = log.entries.iter().filter(|entry| entry.id.index > applied);
-    let committed = missing.take_while(|entry| entry.id.index <= commit);
-    for (at, entry) in committed.enumerate() {
+    let mut has_one_voter = true;
+    for (at, entry) in missing.enumerate() {
+        let conf = machine.conf_state();
+        has_one_voter &= conf.voters.len() == 1 && conf.voters_outgoing.is_empty();
+        if !has_one_voter && entry.id.index > log.hard_state.commit {
+            break;
+        }
         machine.apply(entry, kernel::Instant::ZERO)?;
         if (at + 1) % ENTRIES_PER_COMMIT == 0 {
             machine.commit_now()?;
