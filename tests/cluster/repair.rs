@@ -109,6 +109,38 @@ fn a_torn_tail_is_not_forgotten_in_a_second_crash() {
     assert_refilled(&cluster.members[0]);
 }
 
+/// Goal: a command without the `--wal-dir` of a member keeps a snapshot that its log has recorded.
+#[cfg(any(debug_assertions, feature = "failpoints"))]
+#[test]
+fn a_missing_log_does_not_drop_a_received_snapshot() {
+    let builder = Cluster::builder(3).flag("--snapshot-count=3");
+    let mut cluster = builder.flag("--snapshot-catchup-entries=1").start();
+    let behind = cluster.follower();
+    let client = cluster.members[cluster.leader()].client();
+    let member = &mut cluster.members[behind];
+    let recorded = || member_files(member, "identity.json").pop();
+    wait_for(TIMEOUT, recorded).expect("the member records its identity");
+    member.kill();
+    for _ in 0..15 {
+        client.put("key", "value").unwrap();
+    }
+    // The log is compacted only after a commit of the store.
+    client.defragment().unwrap();
+    let failpoint = "raftBeforeApplySnap=panic".into();
+    (member.plan_mut().variables).push(("GOFAIL_FAILPOINTS".into(), failpoint));
+    member.spawn();
+    assert!(!member.wait_exit(TIMEOUT).success());
+    let dir = member.plan().data_dir.clone();
+    fs::rename(dir.join("member/wal"), dir.join("log")).unwrap();
+    let doctor = |flags: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
+        command.args(["doctor", "--data-dir=."]).args(flags);
+        command.current_dir(&dir).output().unwrap().status.success()
+    };
+    assert!(!doctor(&[]));
+    assert!(doctor(&["--wal-dir=log"]));
+}
+
 #[test]
 fn a_member_that_lost_its_volume_returns_under_its_id() {
     let mut cluster = Cluster::builder(3).start();

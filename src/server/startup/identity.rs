@@ -14,7 +14,7 @@ use std::{
 };
 
 use fated_core::{
-    backend::View,
+    backend::{Backend, View},
     kernel::{
         Credentials, DiskError, Fault, Request, Response,
         metric::{Metric, MetricValue},
@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::displacement::OpenDirectories;
+use super::{data_dir::has_segments, displacement::OpenDirectories, repair::missing_log};
 use crate::{api::Handle, config::ServerConfig, host::log::Log};
 
 /// Interval at which the file is compared with the member list.
@@ -80,11 +80,18 @@ impl MemberIdentity {
 
 /// Rejects the log of another member, or of the cluster before a restore. Its entries would be
 /// applied to the store. This is no damage, because a repair would move that log away.
+///
+/// Also rejects a missing log while the store has a sealed snapshot. The recovery would drop that
+/// snapshot, although the log may have acknowledged it.
 pub fn check_log_owner(
     (data_dir, store): (&Path, Option<&Lmdb>),
     (wal_dir, log): (&Path, &Recovery),
 ) -> Result<(), Fault> {
     let Some((cluster, member)) = log.owner().map(|ids| (ids.0.get(), ids.1.get())) else {
+        let has_sealed = store.map(Lmdb::sealed).transpose()?.flatten().is_some();
+        if has_sealed && path(data_dir).exists() && !has_segments(wal_dir)? {
+            return Err(missing_log(wal_dir));
+        }
         return Ok(());
     };
     // An empty store has no cluster id, and other checks report a damaged one.

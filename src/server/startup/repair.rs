@@ -103,12 +103,16 @@ pub fn reject_lost_writes(data_dir: &Path) -> Result<(), Fault> {
 /// Replaces a fault of a log that has no segments by one that names this cause.
 pub fn explain_missing_log(wal_dir: &Path, fault: Fault) -> Fault {
     match fault {
-        Fault::Log(_) if matches!(has_segments(wal_dir), Ok(false)) => Fault::Log(format!(
-            "{NO_LOG} in {}; correct --wal-dir, or mount its volume",
-            wal_dir.display()
-        )),
+        Fault::Log(_) if matches!(has_segments(wal_dir), Ok(false)) => missing_log(wal_dir),
         other => other,
     }
+}
+
+pub(super) fn missing_log(wal_dir: &Path) -> Fault {
+    Fault::Log(format!(
+        "{NO_LOG} in {}; correct --wal-dir, or mount its volume",
+        wal_dir.display()
+    ))
 }
 
 /// Returns the remedy for a full disk on which earlier repairs have left files, or an empty text.
