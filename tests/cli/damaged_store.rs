@@ -129,6 +129,32 @@ fn a_crash_in_the_store_ends_with_a_message() {
     utl(dir, "salvage rest.db --data-dir m").assert_failure("has no meta page");
 }
 
+/// Goal: no command presents files as complete that an earlier run has found to be wrong.
+#[test]
+fn the_markers_of_an_earlier_run_are_reported() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    stop(start(dir, "m"));
+    for (name, text) in [
+        ("DAMAGED", "differs from the majority's"),
+        ("OUTDATED", "the data of this member are outdated"),
+        ("REMOVED", "has removed this member"),
+    ] {
+        let marker = dir.join("m/member").join(name);
+        fs::write(&marker, text).unwrap();
+        assert!(utl(dir, "doctor --data-dir m").printed.contains(text));
+        utl(dir, "salvage s.db --data-dir m").assert_success(text);
+        utl(dir, "snapshot export e.db --data-dir m").assert_failure(text);
+        utl(dir, "to-etcd e --etcd-version 3.6 --data-dir m").assert_failure(text);
+        if name == "DAMAGED" {
+            let force = ["--force-new-cluster".to_owned()];
+            assert_no_start(plan_in(dir, "m", &force), text);
+        }
+        fs::remove_file(marker).unwrap();
+    }
+}
+
 /// Goal: only a start and `rewrite` change the data format, and the history stays the same.
 #[test]
 fn a_start_converts_data_format_1() {

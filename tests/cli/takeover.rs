@@ -122,6 +122,8 @@ fn a_single_member_is_taken_over() {
     fs::rename(back.join("member"), dir.join("member")).unwrap();
     assert_no_start(member.plan().clone(), "etcd has used this directory again");
     utl("to-etcd again", &dir).assert_failure("etcd has used this directory again");
+    utl("snapshot export x.db", &dir).assert_failure("etcd has used this directory again");
+    utl("doctor", &dir).assert_success("etcd has used this directory again");
     fs::remove_dir_all(dir.join("member")).unwrap();
     fs::rename(
         dir.with_extension("restored").join("member"),

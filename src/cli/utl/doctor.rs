@@ -91,6 +91,9 @@ impl Doctor {
         })?;
         let member = OfflineMember::open_locked(&self.dirs, lock)?;
         let mut findings = Findings::default();
+        if let Some(loss) = self.dirs.recorded_loss() {
+            (findings.advice).push(format!("The member does not start: {loss}."));
+        }
         log(&mut findings, member.log.as_ref());
         let machine = member.state().map_err(text)?;
         let local_id = member.log.as_ref().map(|log| log.header.1);

@@ -25,9 +25,9 @@ use fated_server::{
     startup::{
         data_dir::{
             check_log_owner, etcd_data_error, explain_missing_log, find_etcd_data,
-            has_incomplete_restore, has_store_or_log, lost_writes,
+            has_incomplete_restore, has_store_or_log, lost_writes, recorded_exclusion,
         },
-        takeover::{TAKEOVER_FOLDER, etcd_version, member_dir, reject_second_member},
+        takeover::{TAKEOVER_FOLDER, etcd_version, member_dir, reject_reuse, reject_second_member},
     },
 };
 
@@ -85,6 +85,15 @@ impl MemberDirs {
         self.data_dir.join("member")
     }
 
+    /// Returns the reason why the member does not start, if files other than its store and its log
+    /// show that it may lack acknowledged writes.
+    pub(super) fn recorded_loss(&self) -> Option<String> {
+        let reuse = || reject_reuse(&self.data_dir, self.wal_dir.as_deref()).err();
+        lost_writes(&self.data_dir)
+            .or_else(|| recorded_exclusion(&self.data_dir))
+            .or_else(|| reuse().map(|fault| fault.to_string()))
+    }
+
     /// Reads the log without opening the store, which contains the entries up to `applied`.
     pub fn read_log(&self, applied: EntryId) -> Result<Option<RecoveredLog>, Fault> {
         Ok(self.read_own_log(None, false)?.finish(applied)?)
@@ -109,8 +118,7 @@ pub struct OfflineMember {
     pub store: Lmdb,
     /// The log. `None` if the directory has none.
     pub log: Option<RecoveredLog>,
-    /// Loss that the last run has found.
-    lost_writes: Option<String>,
+    dirs: MemberDirs,
     _lock: DirLock,
 }
 
@@ -131,7 +139,7 @@ impl OfflineMember {
         Ok(Self {
             store,
             log,
-            lost_writes: lost_writes(&dirs.data_dir),
+            dirs: dirs.clone(),
             _lock: lock,
         })
     }
@@ -146,7 +154,7 @@ impl OfflineMember {
         let applied = self.store.snapshot().and_then(|store| store.consistent());
         let applied = applied.map_err(|error| error.to_string())?;
         let missing = || missing_writes(self.log.as_ref(), applied);
-        Ok(self.lost_writes.clone().or_else(missing))
+        Ok(self.dirs.recorded_loss().or_else(missing))
     }
 
     /// Prints a warning if the store may lack acknowledged writes.

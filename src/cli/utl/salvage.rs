@@ -19,7 +19,7 @@ use fated_core::{
     mvcc,
 };
 use fated_lmdb::{DataFormat, Lmdb, StoreItem, StoreReport};
-use fated_server::startup::data_dir::{explain_missing_log, lost_writes};
+use fated_server::startup::data_dir::explain_missing_log;
 
 use super::{
     damage::{DamagedRecord, StoreDamage, key_of},
@@ -117,7 +117,8 @@ impl Salvage {
                 applied.index
             );
         }
-        lost_writes(&self.dirs.data_dir)
+        self.dirs
+            .recorded_loss()
             .or_else(|| offline::missing_writes(log.as_ref(), machine.applied()))
             .map_or(Ok(()), Err)
     }

@@ -19,7 +19,7 @@ use fated_server::{
     host::wal::create_private,
     startup::{
         data_dir::{is_unrelated_name, reject_lost_writes},
-        takeover::{etcd_version, reject_reuse},
+        takeover::etcd_version,
     },
 };
 
@@ -70,8 +70,7 @@ impl ToEtcd {
             .try_for_each(|dir| require_empty(dir))?;
         let mut member = OfflineMember::open(&self.dirs, lock_timeout)?;
         reject_lost_writes(&self.dirs.data_dir).map_err(|fault| fault.to_string())?;
-        let reuse = reject_reuse(&self.dirs.data_dir, self.dirs.wal_dir.as_deref());
-        reuse.map_err(|fault| fault.to_string())?;
+        self.dirs.recorded_loss().map_or(Ok(()), Err)?;
         let recorded = || version(&etcd_version(&self.dirs.data_dir)?).ok();
         let version = self.etcd_version.or_else(recorded);
         let version = version.ok_or("the version of etcd is not known; give --etcd-version")?;

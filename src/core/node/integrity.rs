@@ -28,6 +28,8 @@ const HASH_HISTORY_MAX: usize = 16_384;
 /// Maximum number of indexes with pending reports: indexes under dispute, and indexes that this
 /// member has not applied.
 const PENDING_INDEXES_MAX: usize = 1024;
+/// Part of the fault of a member whose state differs. No check of its files finds that again.
+pub const STATE_DIFFERS: &str = "differs from the majority's";
 
 /// The actor that compares state hashes.
 #[derive(Debug)]
@@ -206,7 +208,7 @@ impl Integrity {
         if is_divergent && !self.corrupt {
             self.corrupt = true;
             if majority_hash.is_some() {
-                let detail = format!("the state at index {index} differs from the majority's");
+                let detail = format!("the state at index {index} {STATE_DIFFERS}");
                 let error = DiskError::new(DiskErrorKind::Corrupt, detail);
                 return cx.emit(Effect::Halt(error.into()));
             }

@@ -52,6 +52,8 @@ use std::mem;
 pub use crate::apply::InitialMember;
 pub use config::{DefragmentRules, NodeConfig};
 #[doc(hidden)]
+pub use integrity::STATE_DIFFERS;
+#[doc(hidden)]
 pub use peers::OUTDATED_PREFIX;
 #[doc(hidden)]
 pub use reconfigure::members_digest;

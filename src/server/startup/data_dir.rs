@@ -14,6 +14,7 @@ use fated_lmdb::disk_error;
 use serde_json::json;
 
 pub use super::{
+    duplicates::recorded_exclusion,
     identity::check_log_owner,
     repair::{explain_missing_log, lost_writes, reject_lost_writes},
 };

@@ -72,6 +72,20 @@ pub(super) fn reject_recorded(config: &ServerConfig, log: &Log) -> Result<(), Fa
     }
 }
 
+/// Returns a description if an earlier run has found that the cluster continues without this
+/// member.
+pub fn recorded_exclusion(data_dir: &Path) -> Option<String> {
+    let removed = marker(data_dir, REMOVED);
+    if removed.exists() {
+        let path = removed.display();
+        return Some(format!(
+            "the cluster has removed this member, as {path} records"
+        ));
+    }
+    let text = fs::read_to_string(marker(data_dir, OUTDATED)).ok()?;
+    Some(format!("an earlier run found that {text}"))
+}
+
 /// Returns true if an operator has ever declared the other members of these data lost.
 pub(super) fn was_forced(data_dir: &Path) -> bool {
     [FORCED, FORCED_EARLIER]

@@ -19,6 +19,7 @@ use std::{
 
 use fated_core::{
     kernel::{DiskError, Fault, MemberId},
+    node::STATE_DIFFERS,
     wal::{Remains, parse_segment_name, read_log},
 };
 use fated_lmdb::{disk_error, sync_path};
@@ -82,12 +83,13 @@ pub(super) fn unmark(data_dir: &Path) -> Result<(), DiskError> {
     }
 }
 
-/// Returns a description if the member was marked for the loss of its last writes. Its files pass
-/// all other checks.
+/// Returns a description if the member was marked for the loss of its last writes, or for a state
+/// that differs from the majority's. Its files pass all other checks.
 pub fn lost_writes(data_dir: &Path) -> Option<String> {
     let reason = fs::read_to_string(marker(data_dir)).ok()?;
     let text = format!("the last run found damage that may include acknowledged writes ({reason})");
-    (reason.contains(LOST_WRITES) || reason.contains(REPLACED)).then_some(text)
+    let mut causes = [LOST_WRITES, REPLACED, STATE_DIFFERS].into_iter();
+    causes.any(|cause| reason.contains(cause)).then_some(text)
 }
 
 /// Rejects a member that has lost its last writes and cannot be repaired.
