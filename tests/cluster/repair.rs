@@ -69,6 +69,14 @@ fn a_member_with_a_damaged_log_waits_for_the_others_and_is_refilled() {
     assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
     member.wait_log("if no other copy exists", TIMEOUT);
     assert_eq!(member_files(member, "FORCED").len(), 0);
+    for command in ["doctor", "salvage empty.db"] {
+        let mut tool = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
+        tool.args(command.split(' ')).arg("--data-dir=.");
+        let output = tool.current_dir(&member.plan().data_dir).output().unwrap();
+        assert_eq!(output.status.success(), command == "doctor");
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(printed.contains("if no other copy exists"), "{printed}");
+    }
     member.plan_mut().flags.pop();
     member.spawn();
     cluster.members[2].spawn();
@@ -77,6 +85,7 @@ fn a_member_with_a_damaged_log_waits_for_the_others_and_is_refilled() {
     assert_eq!(id(&cluster.members[0]), before);
     let aside = member_files(&cluster.members[0], "damaged-");
     assert!(aside[0].join("member/wal/0000000000000001.wal").exists());
+    assert!(aside[0].join("member/DAMAGED").exists());
     cluster.assert_same_hash();
 }
 

@@ -16,6 +16,7 @@ use fated_server::{
     size_text,
     startup::data_dir::{
         etcd_data_error, find_etcd_data, has_incomplete_restore, has_member, reject_lost_writes,
+        salvage_advice,
     },
 };
 
@@ -98,6 +99,10 @@ impl Doctor {
         let machine = member.state().map_err(text)?;
         let local_id = member.log.as_ref().map(|log| log.header.1);
         store(&mut findings, &machine, local_id.unwrap_or_default());
+        let earlier_files = salvage_advice(directory);
+        if machine.members().next().is_none() && !earlier_files.is_empty() {
+            (findings.advice).push(format!("Keep this directory{earlier_files}."));
+        }
         size(&mut findings, &member.store, directory);
         findings.print("start the member as usual");
         Ok(())

@@ -92,8 +92,11 @@ impl Salvage {
         }
         let view = View::new(store).map_err(text)?;
         let revision = mvcc::Store::load(&view).map_err(text)?.revision();
-        if report.position.is_none() && revision == 1 {
-            return Err("the store has no intact keys; restore a backup".to_owned());
+        let earlier_files = fated_server::startup::data_dir::salvage_advice(&self.dirs.data_dir);
+        if revision == 1 && (report.position.is_none() || !earlier_files.is_empty()) {
+            return Err(format!(
+                "the store has no intact keys; restore a backup{earlier_files}"
+            ));
         }
         export::save(view.base(), &self.filename, revision)
     }

@@ -16,7 +16,7 @@ use serde_json::json;
 pub use super::{
     duplicates::recorded_exclusion,
     identity::check_log_owner,
-    repair::{explain_missing_log, lost_writes, reject_lost_writes},
+    repair::{explain_missing_log, lost_writes, reject_lost_writes, salvage_advice},
 };
 use crate::{config::ServerConfig, host::log::Log};
 

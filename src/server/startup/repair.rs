@@ -132,7 +132,7 @@ pub(super) fn space_advice(data_dir: &Path, wal_dir: &Path) -> String {
 }
 
 /// Returns the remedy for a member without data whose files were moved aside, or an empty text.
-pub(super) fn salvage_advice(data_dir: &Path) -> String {
+pub fn salvage_advice(data_dir: &Path) -> String {
     let member = data_dir.join("member");
     match aside_dirs(&member).unwrap_or_default().is_empty() {
         true => String::new(),
@@ -260,6 +260,8 @@ pub(super) fn discard_if_marked(
     identity.repairs.drain(..excess);
     identity.store(&config.data_dir)?;
     let aside = move_aside(config, &aside_name(&config.data_dir.join("member"), now)?)?;
+    // `fatedutl salvage` reports damage that only the marker shows. The repair does not need it.
+    let _ = mark(&aside, &reason);
     unmark(&config.data_dir)?;
     let message = "moved the damaged files aside; copying the data from the other members";
     log.warn(message, &[fields[0].clone(), ("path", json!(aside))]);
