@@ -114,7 +114,13 @@ fn a_torn_tail_is_not_forgotten_in_a_second_crash() {
     member.plan_mut().variables.pop();
     member.spawn();
     member.wait_log("does not vote until these members report", TIMEOUT);
-    cluster.members[1..].iter_mut().for_each(Server::spawn);
+    member.kill();
+    let mut doctor = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
+    let doctor = doctor.args(["doctor", "--data-dir"]);
+    let output = doctor.arg(&member.plan().data_dir).output().unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert!(printed.contains("members that may have it"), "{printed}");
+    cluster.members.iter_mut().for_each(Server::spawn);
     assert_refilled(&cluster.members[0]);
 }
 

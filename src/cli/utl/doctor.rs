@@ -195,16 +195,16 @@ fn log(findings: &mut Findings, log: Option<&RecoveredLog>) {
             log.hard_state.commit
         ),
     );
-    if super::offline::missing_writes(Some(log), last).is_some() {
-        let reason = super::offline::REFILL_PENDING;
+    if let Some(reason) = super::offline::missing_writes(Some(log), last) {
         let advice = format!("Writes may be missing: {reason}. Start it with the other members.");
         findings.advice.push(advice);
     }
     if let Some(torn) = &log.torn {
         findings.add_fact("torn end", torn);
         findings.advice.push(
-            "The last write was cut by a crash or a power failure. It was not acknowledged, and \
-             the member discards it at startup."
+            "The last write is incomplete, and the member discards it at startup. It was not \
+             acknowledged, unless the disk has damaged it later. In a cluster, the member then \
+             waits for the members that may have it."
                 .to_owned(),
         );
     }

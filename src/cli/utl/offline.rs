@@ -34,7 +34,11 @@ use fated_server::{
 /// Interval between attempts to lock a directory that another process uses.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Reason for missing writes that the log records.
-pub(super) const REFILL_PENDING: &str = "the member has lost entries, and is not refilled yet";
+const REFILL_PENDING: &str = "the member has lost entries, and is not refilled yet";
+/// Reason for a torn write that a member of a cluster has dropped. The disk may have damaged it
+/// after its acknowledgment.
+pub(super) const LAST_WRITE_LOST: &str =
+    "the member has dropped an incomplete last write, and waits for the members that may have it";
 /// Number of entries that are applied before a commit.
 const ENTRIES_PER_COMMIT: usize = 1000;
 
@@ -228,11 +232,10 @@ pub fn missing_writes(log: Option<&RecoveredLog>, applied: EntryId) -> Option<St
         let reason = "the directory has no log (--wal-dir names a log that is elsewhere)";
         return Some(reason.to_owned());
     };
-    if matches!(
-        log.recorded_amnesia(),
-        Some(Amnesia::Total | Amnesia::UpTo(_))
-    ) {
-        return Some(REFILL_PENDING.to_owned());
+    match log.recorded_amnesia() {
+        Some(Amnesia::Total | Amnesia::UpTo(_)) => return Some(REFILL_PENDING.to_owned()),
+        Some(Amnesia::LastWrite) => return Some(LAST_WRITE_LOST.to_owned()),
+        None => {}
     }
     let later = log
         .entries

@@ -92,6 +92,10 @@ impl ToEtcd {
                     .to_owned(),
             );
         }
+        if log.recorded_amnesia().is_some() {
+            let reason = super::offline::LAST_WRITE_LOST;
+            eprintln!("Warning: {reason}; etcd does not wait, so go back with the others first");
+        }
         reject_long_names(machine.auth())?;
         let revision = machine.store().revision();
         let output = EtcdOutput::new(machine, log, version).map_err(|error| error.to_string())?;
