@@ -208,13 +208,20 @@ fn a_new_voter_in_the_log_ends_the_entries_that_count_as_committed() {
     run(home.path(), FATEDUTL, &export).assert_success("it holds revision 1");
 }
 
-/// Goal: a command does not build a store from a log whose store is lost.
+/// Goal: if a store is lost, no command rebuilds it in place, and `salvage` saves the logged keys.
 #[test]
 fn a_log_is_not_applied_without_its_store() {
     let mut member = Server::single(&[]);
-    member.client().put("k", "v").unwrap();
+    // The log records the commit of an entry with a later write.
+    for key in ["a", "b", "c"] {
+        member.client().put(key, "v").unwrap();
+    }
     member.kill();
     let dir = &member.plan().data_dir;
     fs::remove_dir_all(dir.join("member/store-0000000000000001")).unwrap();
     run(dir, FATEDUTL, "doctor --data-dir .").assert_failure("a log but no store");
+    let salvage = || run(dir, FATEDUTL, "salvage s.db --data-dir .");
+    salvage().assert_success("only the writes of the log");
+    fs::remove_dir_all(dir.join("member/wal")).unwrap();
+    salvage().assert_failure("no intact keys");
 }

@@ -12,8 +12,9 @@ use clap::{
 };
 use fated_core::{
     apply::StateMachine,
-    backend::{Backend, ReadSnapshot},
+    backend::{Backend, ReadSnapshot, View},
     kernel::{self, EntryId, Fault},
+    membership::Cluster,
     node::boot::finish_recovery,
     raft::Amnesia,
     wal::{RecoveredLog, Recovery, read_log},
@@ -150,6 +151,12 @@ impl OfflineMember {
 
     /// Returns the state after all committed entries of the log.
     pub fn state(&self) -> Result<StateMachine<Lmdb>, Fault> {
+        // The store was lost. The log lacks the initial members, and the keys of a restore.
+        let has_entries = self.log.as_ref().is_some_and(|log| !log.entries.is_empty());
+        if has_entries && lacks_members(&self.store) {
+            let text = "the data directory holds a log but no store";
+            return Err(Fault::Log(text.to_owned()));
+        }
         replay(&self.store, self.log.as_ref())
     }
 
@@ -194,6 +201,14 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
     Ok(lock)
 }
 
+/// Returns true if the member list is readable and empty, as in a store that was lost or awaits its
+/// first snapshot.
+pub(super) fn lacks_members(store: &Lmdb) -> bool {
+    let view = View::new(store.clone()).ok();
+    let cluster = view.and_then(|view| Cluster::load(&view).ok());
+    cluster.is_some_and(|cluster| cluster.members().next().is_none())
+}
+
 /// Applies all entries that the log records as committed to a store. Later entries are committed
 /// too, as long as the cluster has had only one voter since the last entry of the store.
 pub fn replay(store: &Lmdb, log: Option<&RecoveredLog>) -> Result<StateMachine<Lmdb>, Fault> {
@@ -201,11 +216,6 @@ pub fn replay(store: &Lmdb, log: Option<&RecoveredLog>) -> Result<StateMachine<L
     let Some(log) = log else {
         return Ok(machine);
     };
-    // The store was lost. The log lacks the initial members, and the keys of a restore.
-    if machine.members().next().is_none() && !log.entries.is_empty() {
-        let text = "the data directory holds a log but no store";
-        return Err(Fault::Log(text.to_owned()));
-    }
     let applied = machine.applied().index;
     let missing = log.entries.iter().filter(|entry| entry.id.index > applied);
     let mut has_one_voter = true;

@@ -19,7 +19,7 @@ use fated_core::{
     mvcc,
 };
 use fated_lmdb::{DataFormat, Lmdb, StoreItem, StoreReport};
-use fated_server::startup::data_dir::explain_missing_log;
+use fated_server::startup::data_dir::{explain_missing_log, salvage_advice};
 
 use super::{
     damage::{DamagedRecord, StoreDamage, key_of},
@@ -90,10 +90,11 @@ impl Salvage {
         if let Err(reason) = self.apply_log(&store, &report) {
             println!("warning: the last writes may be missing, and their keys outdated: {reason}");
         }
+        let is_lost = report.position.is_none() || offline::lacks_members(&store);
         let view = View::new(store).map_err(text)?;
         let revision = mvcc::Store::load(&view).map_err(text)?.revision();
-        let earlier_files = fated_server::startup::data_dir::salvage_advice(&self.dirs.data_dir);
-        if revision == 1 && (report.position.is_none() || !earlier_files.is_empty()) {
+        if revision == 1 && is_lost {
+            let earlier_files = salvage_advice(&self.dirs.data_dir);
             return Err(format!(
                 "the store has no intact keys; restore a backup{earlier_files}"
             ));
@@ -112,7 +113,14 @@ impl Salvage {
         let log = self.dirs.read_own_log(Some(store), false);
         let log = log.and_then(|log| Ok(log.finish(applied)?));
         let log = log.map_err(|fault| explain_missing_log(&self.dirs.log(), fault).to_string())?;
+        let was_empty = offline::lacks_members(store);
         let machine = offline::replay(store, log.as_ref()).map_err(|fault| fault.to_string())?;
+        if machine.applied() != applied && was_empty {
+            println!(
+                "warning: the store was lost, so the file has only the writes of the log; if the \
+                 cluster was restored, it lacks the restored data"
+            );
+        }
         if machine.applied() != applied && !report.incomplete.is_empty() {
             println!(
                 "warning: the entries of the log after index {} were applied without the lost \
