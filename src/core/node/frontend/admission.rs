@@ -12,7 +12,7 @@
 
 use std::collections::VecDeque;
 
-use fated_proto::etcdserverpb::alarm_request::AlarmAction;
+use fated_proto::etcdserverpb::{AlarmType, alarm_request::AlarmAction};
 
 use crate::{
     apply::{cost, txn},
@@ -252,7 +252,8 @@ fn load(request: &Request) -> Load {
 fn addition_weight(request: &Request) -> Option<usize> {
     use AuthRequest::{RoleAdd, RoleGrantPermission, UserAdd, UserChangePassword, UserGrantRole};
     if let Request::Alarm(alarm) = request {
-        return (alarm.action() == AlarmAction::Activate).then_some(ALARM_WEIGHT_BYTES);
+        let adds = alarm.action() == AlarmAction::Activate && alarm.alarm != AlarmType::None as i32;
+        return adds.then_some(ALARM_WEIGHT_BYTES);
     }
     let Request::Auth(auth) = request else {
         return None;
