@@ -223,12 +223,17 @@ impl<P: CallPlan> HandlerStream<P> {
     /// Removes the response to the oldest unanswered message if it has arrived.
     fn take_response(&mut self) -> Option<MessageResult<P>> {
         let response = self.responses.front_mut()?.take()?;
-        self.responses.pop_front();
+        self.remove_oldest_slot();
+        Some(*response)
+    }
+
+    fn remove_oldest_slot(&mut self) {
+        let slot = self.responses.pop_front();
+        assert!(matches!(slot, Some(None)), "each message has one response");
         self.answered += 1;
         if self.responses.is_empty() {
             self.responses.shrink_to(IDLE_SLOTS_MAX);
         }
-        Some(*response)
     }
 
     /// Returns true if a message is being processed or its response is being sent.
@@ -287,6 +292,12 @@ impl<P: CallPlan> ConnectionState<P> {
     ) -> Option<Bytes> {
         let handled = self.handler_stream(id)?;
         let position = message.map_or(0, |number| number - handled.answered);
+        // Most responses are due at once, and need no allocation.
+        if position == 0 && !handled.is_sending {
+            handled.remove_oldest_slot();
+            let overflow = self.queue_response(id, response);
+            return overflow.or_else(|| self.continue_stream(id));
+        }
         let slot = handled.responses.get_mut(position as usize);
         *slot.expect("each response has a pending message") = Some(Box::new(response));
         self.continue_stream(id)
