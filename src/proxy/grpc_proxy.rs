@@ -206,7 +206,8 @@ impl Proxy {
         }
         if due(self.sync_at) {
             self.sync_at = None;
-            let request = Request::MemberList(MemberListRequest::default());
+            // A member that has missed its removal would return an outdated list.
+            let request = Request::MemberList(MemberListRequest { linearizable: true });
             let last_identity = self.last_identity.clone();
             // Each use of a stored token postpones its expiry.
             if token_digest(&last_identity.identity).is_some() {

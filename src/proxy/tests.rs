@@ -9,8 +9,9 @@ use fated_core::kernel::{
 };
 use fated_proto::{
     etcdserverpb::{
-        PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest,
-        WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
+        MemberListRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader,
+        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        watch_request::RequestUnion,
     },
     mvccpb::{Event as KeyEvent, KeyValue},
 };
@@ -532,7 +533,10 @@ fn the_member_list_is_read_only_once_with_the_token_of_a_client() {
         let effects = tested.wait(2000);
         let [
             ProxyEffect::Ask {
-                ask, credentials, ..
+                ask,
+                credentials,
+                request: Request::MemberList(MemberListRequest { linearizable: true }),
+                ..
             },
         ] = &effects[..]
         else {
