@@ -220,18 +220,12 @@ impl ProxyHost {
                 let endpoint = self.slots[endpoint];
                 self.pending.insert(ask, endpoint);
                 *self.attempts.entry(ask).or_default() += 1;
-                let call = self.attempt_id(ask);
-                let request = round_trip(&request);
-                self.send_to_member(
-                    env,
-                    network,
-                    endpoint,
-                    Event::Call {
-                        call,
-                        credentials,
-                        request,
-                    },
-                );
+                let event = Event::Call {
+                    call: self.attempt_id(ask),
+                    credentials,
+                    request: round_trip(&request),
+                };
+                self.send_to_member(env, network, endpoint, event);
             }
             ProxyEffect::GiveUp { ask } => {
                 if let Some(at) = self.pending.remove(&ask) {
@@ -351,6 +345,10 @@ impl ProxyHost {
             && !self.is_open(*stream)
         {
             return; // the connection broke before the event arrived
+        }
+        // If all voters were replaced between two member lists, the operator moves an address.
+        if env.faults_ended() && !self.slots.iter().any(|at| hosts.is_voter(*at)) {
+            self.slots[0] = hosts.voters().first().copied().unwrap_or(at);
         }
         if hosts[at].serving {
             return hosts.deliver(env, at, event);
