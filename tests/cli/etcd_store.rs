@@ -193,6 +193,20 @@ fn an_export_does_not_omit_entries_that_may_be_committed() {
     }
 }
 
+/// Goal: the entries of a learner do not count as committed because its cluster has one voter.
+#[test]
+fn a_learner_of_a_single_voter_keeps_its_open_entries_in_the_log() {
+    let builder = Cluster::builder(1).flag("--backend-batch-interval=1h");
+    let mut cluster = builder.start();
+    cluster.add_member(true);
+    // The log records the commit of an entry with a later write.
+    cluster.members[0].client().put("k", "v").unwrap();
+    cluster.settle();
+    cluster.kill_all();
+    let dir = &cluster.members[1].plan().data_dir;
+    run(dir, FATEDUTL, "snapshot export out.db --data-dir .").assert_failure("has later entries");
+}
+
 /// Goal: a command applies no uncommitted entry to a store that lacks the addition of a voter.
 #[test]
 fn a_new_voter_in_the_log_ends_the_entries_that_count_as_committed() {

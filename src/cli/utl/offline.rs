@@ -15,7 +15,7 @@ use fated_core::{
     backend::{Backend, ReadSnapshot, View},
     kernel::{self, EntryId, Fault},
     membership::Cluster,
-    node::boot::finish_recovery,
+    node::boot::{finish_recovery, is_sole_voter},
     raft::Amnesia,
     wal::{RecoveredLog, Recovery, read_log},
 };
@@ -210,7 +210,8 @@ pub(super) fn lacks_members(store: &Lmdb) -> bool {
 }
 
 /// Applies all entries that the log records as committed to a store. Later entries are committed
-/// too, as long as the cluster has had only one voter since the last entry of the store.
+/// too, as long as this member has been the only voter since the last entry of the store. A learner
+/// may have entries that the only voter has lost before its own write was durable.
 pub fn replay(store: &Lmdb, log: Option<&RecoveredLog>) -> Result<StateMachine<Lmdb>, Fault> {
     let mut machine = StateMachine::load(store.clone(), 1)?;
     let Some(log) = log else {
@@ -218,11 +219,10 @@ pub fn replay(store: &Lmdb, log: Option<&RecoveredLog>) -> Result<StateMachine<L
     };
     let applied = machine.applied().index;
     let missing = log.entries.iter().filter(|entry| entry.id.index > applied);
-    let mut has_one_voter = true;
+    let mut is_alone = true;
     for (at, entry) in missing.enumerate() {
-        let conf = machine.conf_state();
-        has_one_voter &= conf.voters.len() == 1 && conf.voters_outgoing.is_empty();
-        if !has_one_voter && entry.id.index > log.hard_state.commit {
+        is_alone = is_alone && is_sole_voter(log.header.1, &machine);
+        if !is_alone && entry.id.index > log.hard_state.commit {
             break;
         }
         machine.apply(entry, kernel::Instant::ZERO)?;

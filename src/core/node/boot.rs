@@ -200,7 +200,8 @@ impl<B: Backend> Node<B> {
 }
 
 /// Returns true if no other member could refill this one.
-fn is_sole_voter<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> bool {
+#[doc(hidden)]
+pub fn is_sole_voter<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> bool {
     let conf = machine.conf_state();
     conf.voters.union(&conf.voters_outgoing).eq([&own])
 }
