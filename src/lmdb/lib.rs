@@ -60,4 +60,4 @@ pub use held::HeldDirectory;
 pub use layout::sync_path;
 pub use os_error::disk_error;
 pub use snapshot::LmdbSnapshot;
-pub use verify::{StoreItem, StoreReport, Verified, inspect};
+pub use verify::{StoreItem, StoreReport, Verified, inspect, inspect_sealed};

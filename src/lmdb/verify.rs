@@ -90,7 +90,26 @@ pub fn inspect(dir: &Path, visit: &mut dyn FnMut(StoreItem<'_>)) -> Result<Store
         let detail = format!("{} has no store", dir.display());
         return Err(DiskError::new(DiskErrorKind::Missing, detail));
     };
-    let path = layout.store(generation).join(DATA_FILE);
+    inspect_store(&layout.store(generation), visit)
+}
+
+/// Runs [`inspect`] on the received snapshot that is not installed yet.
+#[doc(hidden)]
+pub fn inspect_sealed(
+    dir: &Path,
+    visit: &mut dyn FnMut(StoreItem<'_>),
+) -> Result<StoreReport, DiskError> {
+    let layout = DirectoryLayout::open(dir)?;
+    let absent = || DiskError::new(DiskErrorKind::Missing, "no sealed snapshot".to_owned());
+    let id = layout.scan()?.sealed.ok_or_else(absent)?;
+    inspect_store(&layout.sealed(id), visit)
+}
+
+fn inspect_store(
+    dir: &Path,
+    visit: &mut dyn FnMut(StoreItem<'_>),
+) -> Result<StoreReport, DiskError> {
+    let path = dir.join(DATA_FILE);
     let file = DataFile::open(&path)?;
     let mut visit = |item: StoreItem<'_>| {
         visit(item);

@@ -233,8 +233,10 @@ fn a_log_is_not_applied_without_its_store() {
     member.kill();
     let dir = &member.plan().data_dir;
     fs::remove_dir_all(dir.join("member/store-0000000000000001")).unwrap();
-    run(dir, FATEDUTL, "doctor --data-dir .").assert_failure("a log but no store");
     let salvage = || run(dir, FATEDUTL, "salvage s.db --data-dir .");
+    salvage().assert_success("only the writes of the log");
+    // This creates an empty store.
+    run(dir, FATEDUTL, "doctor --data-dir .").assert_failure("a log but no store");
     salvage().assert_success("only the writes of the log");
     fs::remove_dir_all(dir.join("member/wal")).unwrap();
     salvage().assert_failure("no intact keys");

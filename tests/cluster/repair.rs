@@ -153,6 +153,11 @@ fn a_missing_log_does_not_drop_a_received_snapshot() {
         command.current_dir(&dir).output().unwrap().status.success()
     };
     assert!(!doctor(&[]));
+    let mut salvage = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
+    salvage.args(["salvage", "s.db", "--data-dir=.", "--wal-dir=log"]);
+    let output = salvage.current_dir(&dir).output().unwrap();
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(printed.contains("it holds revision 16"), "{printed}");
     assert!(doctor(&["--wal-dir=log"]));
 }
 

@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeMap,
     ops::{ControlFlow, RangeInclusive},
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::Duration,
 };
 
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use clap::Args;
 use fated_core::{
     backend::{Backend, Bucket, View, WriteBatch},
-    kernel::{DiskError, EntryId},
+    kernel::{DiskError, DiskErrorKind, EntryId},
     mvcc,
 };
 use fated_lmdb::{DataFormat, Lmdb, StoreItem, StoreReport};
@@ -70,7 +70,7 @@ impl Salvage {
         let temporary = tempfile::tempdir_in(parent);
         let temporary = temporary.map_err(|error| format!("{}: {error}", parent.display()))?;
         let store = Lmdb::open(temporary.path()).map_err(text)?;
-        let (report, damage) = copy_records(&self.dirs.store(), &store).map_err(text)?;
+        let (report, damage) = copy_records(&self.dirs, &store).map_err(text)?;
         for line in damage.lines() {
             println!("damaged: {line}");
         }
@@ -135,11 +135,35 @@ impl Salvage {
     }
 }
 
-/// Copies the intact records of the store in a directory, with its position in the log.
-fn copy_records(dir: &Path, store: &Lmdb) -> Result<(StoreReport, StoreDamage), DiskError> {
+/// Checks the store with which the member would start. That is a received snapshot if the log has
+/// recorded it, and an empty store if there is none.
+fn inspect_current(
+    dirs: &MemberDirs,
+    visit: &mut dyn FnMut(StoreItem<'_>),
+) -> Result<StoreReport, DiskError> {
+    let dir = dirs.store();
+    if let Ok(sealed) = fated_lmdb::inspect_sealed(&dir, &mut |_| {})
+        && let Some((position, _)) = sealed.position
+        && let Ok(log) = dirs.read_own_log(None, false)
+        && log.snapshot().is_some_and(|it| it.id == position)
+    {
+        return fated_lmdb::inspect_sealed(&dir, visit);
+    }
+    match fated_lmdb::inspect(&dir, visit) {
+        Err(error) if error.kind == DiskErrorKind::Missing => Ok(StoreReport {
+            format: None,
+            position: Some((EntryId::ZERO, 0)),
+            incomplete: Vec::new(),
+        }),
+        result => result,
+    }
+}
+
+/// Copies the intact records of the store of a member, with its position in the log.
+fn copy_records(dirs: &MemberDirs, store: &Lmdb) -> Result<(StoreReport, StoreDamage), DiskError> {
     let (mut damage, mut batch, mut written) =
         (StoreDamage::default(), WriteBatch::default(), Ok(()));
-    let report = fated_lmdb::inspect(dir, &mut |item| {
+    let report = inspect_current(dirs, &mut |item| {
         damage.add(item);
         if let (StoreItem::Record(bucket, key @ [_, ..], value), Ok(())) = (item, &written) {
             batch.put(
