@@ -57,6 +57,7 @@ fn a_directory_with_only_an_identity_holds_a_member() {
         fs::remove_dir_all(member.join(name)).unwrap();
     }
     restore(dir, "--skip-existing").assert_success("not restored");
+    run(dir, FATEDUTL, "doctor --data-dir default.etcd").assert_failure("its store is missing");
     assert_no_start(plan_in(dir, "", &[]), "its store and log are missing");
 }
 

@@ -26,7 +26,8 @@ use fated_server::{
     startup::{
         data_dir::{
             check_log_owner, etcd_data_error, explain_missing_log, find_etcd_data,
-            has_incomplete_restore, has_store_or_log, lost_writes, recorded_exclusion,
+            has_incomplete_restore, has_member, has_store_or_log, lost_writes, recorded_exclusion,
+            salvage_advice,
         },
         takeover::{TAKEOVER_FOLDER, etcd_version, member_dir, reject_reuse, reject_second_member},
     },
@@ -191,6 +192,12 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
     if !has_store_or_log(directory).map_err(text)? {
         return Err(match find_etcd_data(directory).map_err(text)? {
             Some(found) => etcd_data_error(directory, &found, ""),
+            None if has_member(directory).map_err(text)? => format!(
+                "the member in {} has run before, and its store is missing; start it so that the \
+                 other voters refill it, or restore a backup{}",
+                directory.display(),
+                salvage_advice(directory)
+            ),
             None => format!("{} holds no member", directory.display()),
         });
     }
