@@ -89,6 +89,28 @@ fn a_member_with_a_damaged_log_waits_for_the_others_and_is_refilled() {
     cluster.assert_same_hash();
 }
 
+#[test]
+fn a_learner_with_a_damaged_log_is_refilled() {
+    let mut cluster = Cluster::builder(1).start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    let before = cluster.add_member(true);
+    cluster.settle();
+    let learner = &mut cluster.members[1];
+    stop_and_damage(learner);
+    learner.spawn();
+    learner.wait_log(MOVED, TIMEOUT);
+    learner.wait_ready();
+    assert_eq!(id(learner), before);
+    cluster.members[0].client().put("later", "value").unwrap();
+    cluster.settle();
+    let promote = || cluster.members[0].client().member_promote(before).ok();
+    wait_for(TIMEOUT, promote).expect("the learner catches up");
+    let is_voter = || cluster.members[1].client().get("later").ok();
+    wait_for(TIMEOUT, is_voter).expect("the learner applies its promotion");
+    assert_refilled(&cluster.members[1]);
+    cluster.assert_same_hash();
+}
+
 /// Goal: a crash while a start replaces a torn tail does not make the log look whole.
 #[cfg(any(debug_assertions, feature = "failpoints"))]
 #[test]

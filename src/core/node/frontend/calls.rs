@@ -97,7 +97,9 @@ impl Frontend {
         if self.member.is_corrupt() && !is_inspection {
             return Err(ApiError::Corrupt);
         }
-        if self.member.is_learner() && !learner_can_serve(request) {
+        // The host records the voters for a repair, and lists the members to its peers.
+        let is_host_inspection = is_inspection && credentials.identity == Identity::Member;
+        if self.member.is_learner() && !learner_can_serve(request) && !is_host_inspection {
             return Err(ApiError::NotSupportedForLearner);
         }
         if credentials.require_leader && self.member.leader().is_none() {
