@@ -292,7 +292,11 @@ impl Hosts {
                     member.disk.fail_sync(&name, reverts, &mut member.entropy);
                     Err(failed(&name))
                 } else {
-                    member.must_reject_log |= std::mem::take(&mut member.io_misdirected);
+                    if std::mem::take(&mut member.io_misdirected) {
+                        // Crash before the write is reported, so that no acknowledged data is lost.
+                        member.crash_at = Some((CrashPoint::LogSynced, false));
+                        member.must_reject_log = true;
+                    }
                     member.disk.sync(&name)
                 }
             }
@@ -422,10 +426,7 @@ impl SimMember {
                 .is_some()
             {
                 self.misdirect_next_write = false;
-                self.io_misdirected = true;
-                self.disk_damaged = true;
-                // Crash before the write is reported, so that no acknowledged data is lost.
-                self.crash_at = Some((CrashPoint::LogSynced, false));
+                (self.io_misdirected, self.disk_damaged) = (true, true);
                 return Ok(());
             }
         }
