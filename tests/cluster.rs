@@ -9,6 +9,7 @@ mod behind;
 mod chaos;
 mod chaos_command;
 mod configured;
+mod cut_off;
 mod failover;
 #[cfg(any(debug_assertions, feature = "failpoints"))]
 mod failpoints;

@@ -4,8 +4,15 @@
 //! and repeats the call. After other failures, it repeats the call only if that cannot apply a
 //! change twice: the call is a read, was never processed, or waited for a lock or an election at a
 //! member that stopped.
+//!
+//! A learner or a member without a quorum keeps its connections open. After an error that shows
+//! such a member, later calls therefore use a new connection, to the next endpoint.
 
-use std::{fmt::Debug, sync::Arc, time::Duration};
+use std::{
+    fmt::Debug,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use fated_core::kernel::ApiError;
 use fated_proto::{
@@ -24,10 +31,9 @@ use tonic_prost::ProstCodec;
 
 use super::{
     ClientError, ClientOptions, DialError, ServerStreamingCall, StreamingCall, UnaryCall,
-    WarningSink,
     credentials::{LoginState, is_token_error, to_header_value},
     dial::Dialer,
-    error::{is_unprocessed, normalize_status},
+    error::{is_member_failure, is_unprocessed, normalize_status},
     outage::OutageReport,
 };
 
@@ -38,14 +44,18 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Connection to a cluster. Clones share the connection and the token.
 #[derive(Clone)]
 pub struct Client {
-    channel: Channel,
+    channel: Arc<Mutex<NumberedChannel>>,
+    options: Arc<ClientOptions>,
     dialer: Arc<Dialer>,
     credentials: Arc<LoginState>,
     /// Whether calls wait for a connection without limit, with warnings.
     wait_for_ready: bool,
-    request_bytes_max: usize,
-    response_bytes_max: usize,
-    on_warning: WarningSink,
+}
+
+/// Channel for new calls, with the number of its predecessors.
+struct NumberedChannel {
+    channel: Channel,
+    number: u64,
 }
 
 impl Debug for Client {
@@ -71,13 +81,14 @@ impl Client {
     pub fn connect_lazy(options: &ClientOptions) -> Result<Self, ClientError> {
         let dialer = Arc::new(Dialer::new(options)?);
         Ok(Self {
-            channel: dialer.channel(options),
+            channel: Arc::new(Mutex::new(NumberedChannel {
+                channel: dialer.channel(options),
+                number: 0,
+            })),
+            options: Arc::new(options.clone()),
             dialer,
             credentials: Arc::new(LoginState::new(&options.login)?),
             wait_for_ready: false,
-            request_bytes_max: options.request_bytes_max,
-            response_bytes_max: options.response_bytes_max,
-            on_warning: Arc::clone(&options.on_warning),
         })
     }
 
@@ -110,7 +121,7 @@ impl Client {
 
     /// Returns a report for a retry loop, which sends its warnings to this client's callback.
     pub fn outage_report(&self) -> OutageReport {
-        OutageReport::new(Arc::clone(&self.on_warning))
+        OutageReport::new(Arc::clone(&self.options.on_warning))
     }
 
     /// Sends a request and returns the response. The call has no deadline of its own.
@@ -149,7 +160,9 @@ impl Client {
             if self.reauthenticate(token.number, status.message()).await? {
                 continue;
             }
-            let must_move = is_unprocessed(&status) || is_interrupted_wait::<Q>(&status);
+            let must_move = is_unprocessed(&status)
+                || is_interrupted_wait::<Q>(&status)
+                || self.must_skip_learner(&status);
             // The first repetition goes to the next member without a pause.
             if must_move && retries_left + 1 == RETRIES_MAX {
                 continue;
@@ -170,12 +183,44 @@ impl Client {
     ) -> Result<tonic::Response<Q::Response>, Status> {
         let path = PathAndQuery::from_static(Q::PATH);
         let codec = ProstCodec::<Q, Q::Response>::default();
+        let channel = self.channel_number();
         let response = self
             .grpc()
             .await?
             .unary(with_token(request, token), path, codec)
             .await;
+        if response.as_ref().is_err_and(is_member_failure) {
+            self.replace_channel(channel);
+        }
         response.map_err(normalize_status)
+    }
+
+    /// Identifies the channel that a stream begins with, for [`Client::replace_channel`].
+    #[doc(hidden)]
+    pub fn channel_number(&self) -> u64 {
+        self.current_channel().number
+    }
+
+    /// Sends later calls to the next endpoint, unless the failed channel is replaced already. A
+    /// single endpoint is dialed again, because it may be a load balancer. Open calls continue.
+    #[doc(hidden)]
+    pub fn replace_channel(&self, failed_channel: u64) {
+        let mut current = self.current_channel();
+        if current.number == failed_channel {
+            current.channel = self.dialer.channel(&self.options);
+            current.number += 1;
+        }
+    }
+
+    /// Returns true if a learner has rejected a call, and there is another endpoint for it.
+    #[doc(hidden)]
+    pub fn must_skip_learner(&self, status: &Status) -> bool {
+        status.message() == ApiError::NotSupportedForLearner.text()
+            && self.options.endpoints.len() > 1
+    }
+
+    fn current_channel(&self) -> MutexGuard<'_, NumberedChannel> {
+        self.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Identifies the token that a stream begins with, for [`Client::reauthenticate`].
@@ -218,7 +263,10 @@ impl Client {
                     self.credentials.set(None);
                     break;
                 }
-                Err(status) if status.code() == Code::Unavailable && retries_left > 0 => {
+                Err(status)
+                    if (status.code() == Code::Unavailable || self.must_skip_learner(&status))
+                        && retries_left > 0 =>
+                {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(status) => return Err(status),
@@ -266,8 +314,8 @@ impl Client {
     }
 
     async fn grpc(&self) -> Result<Grpc<Channel>, Status> {
-        let grpc = Grpc::new(self.channel.clone());
-        let mut grpc = grpc.max_decoding_message_size(self.response_bytes_max);
+        let grpc = Grpc::new(self.current_channel().channel.clone());
+        let mut grpc = grpc.max_decoding_message_size(self.options.response_bytes_max);
         let ready = grpc.ready().await;
         ready.map_err(|error| normalize_status(Status::from_error(Box::new(error))))?;
         Ok(grpc)
@@ -278,7 +326,7 @@ impl Client {
     }
 
     fn check_size(&self, request: &impl Message) -> Result<(), Status> {
-        let (size, max) = (request.encoded_len(), self.request_bytes_max);
+        let (size, max) = (request.encoded_len(), self.options.request_bytes_max);
         if size <= max {
             return Ok(());
         }

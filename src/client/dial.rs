@@ -49,7 +49,7 @@ pub struct Dialer {
     connector: Connector,
     tls_files: TlsFilesInUse,
     limit: Duration,
-    /// Number of rounds so far. Determines the first endpoint of the next one.
+    /// Position of the first endpoint of the next round: the one after the last connection.
     rounds: AtomicUsize,
     /// Established connection that is not in use yet.
     idle_socket: Mutex<Option<Box<dyn Socket>>>,
@@ -178,6 +178,7 @@ impl Dialer {
             let target = &self.targets[(first + step) % self.targets.len()];
             match self.connect(target).await {
                 Ok(socket) => {
+                    self.rounds.fetch_add(step, Ordering::Relaxed);
                     self.set_last_error(None);
                     return Ok(socket);
                 }

@@ -2,6 +2,7 @@
 
 use std::{error::Error, fmt, sync::Arc};
 
+use fated_core::kernel::ApiError;
 use tonic::{Code, Status};
 
 use crate::DialError;
@@ -79,6 +80,18 @@ pub fn is_unprocessed(status: &Status) -> bool {
         let is_unsent = error.downcast_ref().is_some_and(hyper::Error::is_canceled);
         is_unsent || error.downcast_ref().is_some_and(is_refused)
     })
+}
+
+/// Returns true if the member is connected but may be unable to serve calls that others serve.
+pub(crate) fn is_member_failure(status: &Status) -> bool {
+    // The texts of all timeouts begin with that of `Timeout`.
+    let errors = [
+        ApiError::Timeout,
+        ApiError::NoLeader,
+        ApiError::Corrupt,
+        ApiError::NotSupportedForLearner,
+    ];
+    (errors.iter()).any(|error| status.message().starts_with(error.text()))
 }
 
 pub(crate) fn sources(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {

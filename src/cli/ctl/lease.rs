@@ -172,7 +172,7 @@ async fn keep_alive(context: &CommandContext, id: i64, once: bool) -> Result<(),
 
 async fn renew(client: &Client, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     loop {
-        let token = client.token_number();
+        let (token, channel) = (client.token_number(), client.channel_number());
         let renewed = async {
             let request = tokio_stream::once(LeaseKeepAliveRequest { id });
             let mut responses = client.streaming(request, false).await?;
@@ -181,8 +181,27 @@ async fn renew(client: &Client, id: i64) -> Result<LeaseKeepAliveResponse, Statu
         };
         match renewed.await {
             Err(status) if client.reauthenticate(token, status.message()).await? => {}
-            renewed => return renewed,
+            renewed => return renewed.inspect_err(|_| client.replace_channel(channel)),
         }
+    }
+}
+
+/// Renews a lease, and also at the next endpoint if no response arrives within `delay`. A short
+/// lease would otherwise expire before a member that is cut off or frozen causes an error.
+async fn renew_with_failover(
+    client: &Client,
+    id: i64,
+    delay: Duration,
+) -> Result<LeaseKeepAliveResponse, Status> {
+    let channel = client.channel_number();
+    let second = async {
+        tokio::time::sleep(delay).await;
+        client.replace_channel(channel);
+        renew(client, id).await
+    };
+    tokio::select! {
+        renewed = renew(client, id) => renewed,
+        renewed = second => renewed,
     }
 }
 
@@ -200,7 +219,8 @@ pub async fn renew_until_expired(
         let rest = lifetime.saturating_sub(last_renewal.elapsed());
         // The lease is renewed before the response arrives, so its TTL counts from the request.
         let sent_at = tokio::time::Instant::now();
-        let failure = match tokio::time::timeout(rest, renew(client, id)).await {
+        let renewal = renew_with_failover(client, id, lifetime / 3);
+        let failure = match tokio::time::timeout(rest, renewal).await {
             Ok(Ok(response)) if response.ttl <= 0 => return Ok(()),
             Ok(Ok(response)) => {
                 // The first call may have waited for a leader for longer than the TTL.

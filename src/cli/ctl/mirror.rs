@@ -180,6 +180,8 @@ impl MakeMirror {
             key: first,
             range_end: end,
             start_revision: revision + 1,
+            // Without changes, the revision for a resumed watch would be compacted.
+            progress_notify: true,
             ..Default::default()
         };
         let mut events = ResumableWatch::new(from, create, false);

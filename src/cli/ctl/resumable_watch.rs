@@ -1,5 +1,8 @@
 //! A watch that resumes after its last revision when its connection is lost or its token has
 //! expired.
+//!
+//! Each stream requires a leader, because a member that is cut off would keep it open without
+//! events.
 
 use std::time::Duration;
 
@@ -20,6 +23,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 pub struct ResumableWatch {
     client: Client,
     create: WatchCreateRequest,
+    /// Whether a member without a leader ends the watch, which otherwise moves to another one.
     needs_leader: bool,
     /// Whether a resumed watch begins with the last revision that was returned.
     repeats_last: bool,
@@ -29,6 +33,8 @@ pub struct ResumableWatch {
     )>,
     /// Number of the token with which the stream was opened.
     token: u64,
+    /// Number of the channel on which the stream was opened.
+    channel: u64,
     /// Failures since the last response.
     failures: u32,
     outage: OutageReport,
@@ -44,6 +50,7 @@ impl ResumableWatch {
             repeats_last: false,
             stream: None,
             token: 0,
+            channel: 0,
             failures: 0,
             outage: client.outage_report(),
         }
@@ -70,6 +77,7 @@ impl ResumableWatch {
         loop {
             if self.stream.is_none() {
                 self.token = self.client.token_number();
+                self.channel = self.client.channel_number();
                 match self.open().await {
                     Ok(stream) => self.stream = Some(stream),
                     Err(status) => self.back_off(status).await?,
@@ -124,7 +132,7 @@ impl ResumableWatch {
         let (requests, queue) = mpsc::unbounded_channel();
         let _ = requests.send(RequestUnion::CreateRequest(self.create.clone()).into());
         let queue = UnboundedReceiverStream::new(queue);
-        let responses = self.client.streaming(queue, self.needs_leader).await?;
+        let responses = self.client.streaming(queue, true).await?;
         Ok((requests, responses))
     }
 
@@ -148,9 +156,11 @@ impl ResumableWatch {
             return Ok(());
         }
         let status = recovered.err().unwrap_or(status);
-        if !is_temporary_failure(&status) || status.message() == "etcdserver: no leader" {
+        let may_retry = is_temporary_failure(&status) || self.client.must_skip_learner(&status);
+        if !may_retry || (self.needs_leader && status.message() == "etcdserver: no leader") {
             return Err(status);
         }
+        self.client.replace_channel(self.channel);
         let reason = DialError::from_status(&status).map(ToString::to_string);
         let reason = reason.unwrap_or_else(|| status.message().to_owned());
         self.outage.on_failure(&reason);

@@ -131,7 +131,7 @@ impl ChangeFeed {
             start_revision: self.revision.max(self.compacted),
             ..Default::default()
         };
-        let mut watch = ResumableWatch::new(&self.client, create, true).with_repetition();
+        let mut watch = ResumableWatch::new(&self.client, create, false).with_repetition();
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -146,10 +146,7 @@ impl ChangeFeed {
                     set_back => return Ok(set_back),
                 },
             };
-            let response = match response {
-                Err(status) if status.message() == "etcdserver: no leader" => return Ok(None),
-                response => response?,
-            };
+            let response = response?;
             self.check_cluster(response.header.unwrap_or_default())?;
             if response.compact_revision == self.revision + 1 {
                 self.compacted = response.compact_revision;

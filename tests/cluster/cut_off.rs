@@ -1,0 +1,49 @@
+//! `fatedctl` with several endpoints, of which the first is connected but cannot serve.
+
+use crate::support::{
+    Cluster, Server, TIMEOUT, Tool, eventually, launcher::MemberPlan, ports::free_port,
+};
+
+#[test]
+fn calls_skip_a_learner() {
+    let mut cluster = Cluster::builder(1).start();
+    cluster.add_member(true);
+    let mut endpoints = cluster.endpoints();
+    endpoints.reverse();
+    let (code, output) = Tool::run(&["--endpoints", &endpoints.join(","), "put", "a", "1"]);
+    assert_eq!(code, 0, "{output}");
+}
+
+/// Goal: a mirror and a lease renewal leave a member that is cut off. Method: the second member
+/// continues alone, on a peer port that the first one does not dial.
+#[test]
+fn commands_leave_a_member_without_a_quorum() {
+    let mut cluster = Cluster::builder(2).start();
+    // `Server::single` would wait for a second permit while the cluster holds one.
+    let home = tempfile::tempdir().unwrap();
+    let mut copy = Server::new(MemberPlan::new("copy", home.path(), &[]));
+    copy.start();
+    let endpoints = cluster.endpoints().join(",");
+    let client = cluster.members[1].client();
+    let lease = format!("{:x}", client.grant(21, 0).unwrap().id);
+    client.put("before", "1").unwrap();
+    let renewal = Tool::start(&["--endpoints", &endpoints, "lease", "keep-alive", &lease]);
+    let _mirror = Tool::start(&["--endpoints", &endpoints, "make-mirror", &copy.endpoint()]);
+    renewal.wait_line("keepalived", TIMEOUT);
+    eventually("the first key", || copy.client().get("before").ok()?);
+
+    // A member is not forced while another one responds.
+    cluster.members[0].pause();
+    let survivor = &mut cluster.members[1];
+    survivor.kill();
+    let renewals = || renewal.printed().matches("keepalived").count();
+    let renewals_before = renewals();
+    let plan = survivor.plan_mut();
+    let moved = format!("--listen-peer-urls=http://127.0.0.1:{}", free_port());
+    plan.flags.extend([moved, "--force-new-cluster".to_owned()]);
+    survivor.start();
+    survivor.client().put("after", "1").unwrap();
+    cluster.members[0].resume();
+    eventually("the second key", || copy.client().get("after").ok()?);
+    eventually("a renewal", || (renewals() > renewals_before).then_some(()));
+}
