@@ -130,7 +130,9 @@ pub(super) async fn reject_corrupt(client: &Client) -> Result<(), Failure> {
     let status = client.call(StatusRequest {}).await?;
     if status.errors.iter().any(|text| text.contains("CORRUPT")) {
         let failure = Failure::error("the cluster has the alarm CORRUPT, so no snapshot was added");
-        return Err(failure.with_advice("`snapshot save` still saves the data of a member"));
+        return Err(
+            failure.with_advice("`snapshot save` saves the data of a member that still serves")
+        );
     }
     Ok(())
 }
