@@ -28,7 +28,7 @@ use super::{
 /// Bytes that the verification of a live store reads before it calls `pace`.
 const PACE_BYTES: u64 = 64 * 1024;
 /// Free space that such a verification may add to the file before it stops pausing: this size, or
-/// 1 / `GROWTH_SHARE` of the file if that is more. Free space counts towards the quota.
+/// 1 / `GROWTH_SHARE` of the file if that is more.
 const GROWTH_BYTES_MIN: u64 = 32 << 20;
 const GROWTH_SHARE: u64 = 16;
 
