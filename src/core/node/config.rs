@@ -133,7 +133,7 @@ pub struct DefragmentRules {
     pub free_bytes_min: Option<u64>,
     /// Time for which the file must have been too large.
     pub settle: Duration,
-    /// Minimum time between two automatic defragmentations.
+    /// Minimum time between two automatic defragmentations, unless a large file is mostly free.
     pub rest: Duration,
     /// Minimum time between two automatic defragmentations if clients have written less in between
     /// than the first one did.

@@ -6,6 +6,11 @@
 //! would halve the file, or after `rest_unpaid`. Defragmentation therefore stays a share of the
 //! write load.
 //!
+//! While a download, a transfer or a backup pins a snapshot, commits cannot reuse the pages that
+//! they free, and the quota does not limit the growth of the file. A defragmentation ends it,
+//! because the snapshot pins only the old file. A large file that is mostly free therefore does not
+//! wait for the pause after the previous defragmentation.
+//!
 //! Invariant: this module reads no clock. Callers pass the current time.
 
 use std::time::Duration;
@@ -21,6 +26,9 @@ const WASTE_SHARE: u64 = 4;
 const PAUSE_FACTOR: u32 = 20;
 /// Factor for the usual pause if the file system had no space for the copy.
 const FULL_DISK_PAUSE_FACTOR: u32 = 10;
+/// Bytes of free pages that end the pause after a defragmentation, if they also exceed the packed
+/// size. An eighth of the smallest recommended disk.
+const URGENT_FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// Wasted space of the file, and the schedule of automatic defragmentations.
 #[derive(Debug)]
@@ -28,8 +36,10 @@ pub struct DefragmentSchedule {
     rules: DefragmentRules,
     /// Time of the next automatic defragmentation.
     due: Option<Instant>,
-    /// Earliest time of the next automatic defragmentation.
+    /// End of the pause after the last defragmentation.
     not_before: Instant,
+    /// End of the pause after a copy that did not fit. It also delays an urgent defragmentation.
+    retry_at: Instant,
     /// Number of bytes that clients must write before the next defragmentation.
     write_debt_bytes: u64,
     /// Time from which `write_debt_bytes` no longer delays a defragmentation.
@@ -43,6 +53,7 @@ impl DefragmentSchedule {
             rules,
             due: None,
             not_before: Instant::ZERO,
+            retry_at: Instant::ZERO,
             write_debt_bytes: 0,
             debt_expires_at: Instant::ZERO,
         }
@@ -67,7 +78,13 @@ impl DefragmentSchedule {
             self.due = None;
             return;
         }
-        let earliest = now.after(self.rules.settle).max(self.not_before);
+        let free = size.file_bytes.saturating_sub(size.used_bytes);
+        let is_urgent = free >= size.packed_bytes.max(URGENT_FREE_BYTES_MIN);
+        let paused_until = match is_urgent {
+            true => self.retry_at,
+            false => self.not_before,
+        };
+        let earliest = now.after(self.rules.settle).max(paused_until);
         let at = self.due.unwrap_or(earliest);
         let debt_cleared = self.write_debt_bytes == 0 || wasted >= size.packed_bytes;
         self.due = Some(if debt_cleared {
@@ -91,6 +108,7 @@ impl DefragmentSchedule {
     pub fn on_defragmented(&mut self, duration: Duration, size: BackendSize, now: Instant) {
         let rest = duration.saturating_mul(PAUSE_FACTOR).max(self.rules.rest);
         self.not_before = now.after(rest);
+        self.retry_at = Instant::ZERO;
         self.write_debt_bytes = size.packed_bytes;
         self.debt_expires_at = now.after(self.rules.rest_unpaid);
         self.due = None;
@@ -100,6 +118,7 @@ impl DefragmentSchedule {
     /// Delays the next defragmentation, because there was not enough space for the copy.
     pub fn on_disk_full(&mut self, now: Instant) {
         self.not_before = now.after(self.rules.rest.saturating_mul(FULL_DISK_PAUSE_FACTOR));
+        self.retry_at = self.not_before;
         self.due = None;
     }
 }
@@ -158,5 +177,27 @@ mod tests {
         waste.on_defragmented(duration, size(100, 100), at(130));
         waste.update(size(200, 100), at(131));
         assert_eq!(waste.due(), Some(at(190)), "it rests all the same");
+    }
+
+    /// Goal: a file that grows beside a pinned snapshot is replaced without the usual pause, unless
+    /// the last copy did not fit.
+    #[test]
+    fn a_large_and_mostly_free_file_ends_the_pause() {
+        let mut waste = DefragmentSchedule::new(DefragmentRules::default());
+        let duration = Duration::from_secs(30);
+        waste.on_defragmented(duration, size(200, 200), at(0));
+        waste.on_written((200 * MIB) as usize);
+        waste.update(size(399, 200), at(10));
+        assert_eq!(waste.due(), Some(at(600)));
+        waste.update(size(400, 200), at(11));
+        assert_eq!(waste.due(), Some(at(14)));
+        waste.on_disk_full(at(15));
+        waste.update(size(500, 200), at(16));
+        assert_eq!(waste.due(), Some(at(615)));
+        waste.on_defragmented(duration, size(10, 10), at(50));
+        waste.update(size(137, 10), at(51));
+        assert_eq!(waste.due(), Some(at(650)));
+        waste.update(size(138, 10), at(52));
+        assert_eq!(waste.due(), Some(at(55)));
     }
 }
