@@ -147,6 +147,7 @@ fn the_markers_of_an_earlier_run_are_reported() {
         utl(dir, "salvage s.db --data-dir m").assert_success(text);
         utl(dir, "snapshot export e.db --data-dir m").assert_failure(text);
         utl(dir, "to-etcd e --etcd-version 3.6 --data-dir m").assert_failure(text);
+        utl(dir, "rewrite --data-dir m --data-format 1").assert_failure(text);
         if name == "DAMAGED" {
             let force = ["--force-new-cluster".to_owned()];
             assert_no_start(plan_in(dir, "m", &force), text);

@@ -197,6 +197,14 @@ impl Rewrite {
                     .to_owned(),
             );
         }
+        if self.data_format == DataFormat::Plain
+            && let Some(reason) = self.dirs.recorded_loss()
+        {
+            return Err(format!(
+                "{reason}; an earlier version would ignore this and serve the data, so resolve it \
+                 with this version first"
+            ));
+        }
         let converted = member.store.convert(self.data_format);
         converted.map_err(|error| error.to_string())?;
         let (directory, format) = (self.dirs.data_dir.display(), self.data_format as u8);
