@@ -23,7 +23,10 @@
 //! Invariants: only reports that were made after the loss count. Each change of the amnesia reaches
 //! the log before any record that depends on it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use fated_proto::fated::peer::{Position, PositionRequest, peer_message};
 
@@ -80,6 +83,8 @@ struct Inquiry {
     reports: Option<BTreeMap<MemberId, Position>>,
     /// Time of the last report that covers the bound. Set only after a torn write.
     covered_at: Option<Instant>,
+    /// Members of an earlier version that have responded to a ping since the last warning.
+    earlier_versions: BTreeSet<MemberId>,
 }
 
 impl Refill {
@@ -138,6 +143,9 @@ impl Refill {
             // An older version cannot report. At a founding and after a torn write it counts as a
             // report without content, so that mixed clusters start.
             RefillInput::Unsupported { from } => {
+                if let Some(inquiry) = &mut self.inquiry {
+                    inquiry.earlier_versions.insert(from);
+                }
                 self.on_report(from, Position::default(), raft, cx)
             }
         }
@@ -286,6 +294,7 @@ impl Refill {
                 warn_at: cx.now.after(WARNING_INTERVAL),
                 reports: Some(BTreeMap::new()),
                 covered_at: None,
+                earlier_versions: BTreeSet::new(),
             });
             self.request(None, raft, cx);
         }
@@ -350,6 +359,15 @@ impl Refill {
             return;
         }
         inquiry.warn_at = cx.now.after(WARNING_INTERVAL);
+        // Such a member does not report. As leader, it does not resend acknowledged entries.
+        let earlier = Vec::from_iter(std::mem::take(&mut inquiry.earlier_versions));
+        let has_lost_data =
+            self.founding_timeout.is_none() && raft.amnesia() != Some(Amnesia::LastWrite);
+        if has_lost_data && !earlier.is_empty() {
+            let message = "the refill may not end while these members run an earlier version; \
+                           upgrade them, or remove this member and add it again";
+            log(LogLevel::Warn, message, &earlier, cx);
+        }
         if raft.last_promised() > raft.last() && raft.leader().is_none() {
             let message = format!(
                 "this member has lost the entries up to index {}, and votes only for a member \

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    node::mail::RefillInput,
     raft::Amnesia,
     wal::{Remains, SECTOR_BYTES},
 };
@@ -176,6 +177,24 @@ fn a_repair_with_an_intact_log_needs_one_other_member() {
     world.run_until("refilled", |world| world.members[a].ready);
     assert_eq!(world.amnesia(a), None);
     assert!(world.get(a, "paid").is_some());
+}
+
+/// Goal: the log names the cause if a member of an earlier version blocks a repair.
+#[test]
+fn a_repair_beside_an_earlier_version_is_logged() {
+    let (mut world, [a, b, _]) = with_a_write_on_two(NodeConfig::default());
+    world.repair(a);
+    world.run_for(SECOND);
+    let from = world.members[b].id;
+    let node = world.members[a].node.as_mut().expect("the member runs");
+    Outbox::of(Instant::ZERO, |cx| {
+        let (raft, cluster) = (node.consensus.raft_mut(), node.applier.machine().cluster());
+        let input = RefillInput::Unsupported { from };
+        node.refill.on_input(input, raft, cluster, cx);
+    });
+    world.run_for(12 * SECOND);
+    let is_warning = |(_, line): &&(usize, LogLine)| line.message.contains("an earlier version");
+    assert_eq!(world.logs.iter().filter(is_warning).count(), 1);
 }
 
 #[test]
