@@ -184,7 +184,7 @@ impl Frontend {
                 request,
             } => self.on_peer_call((from, id), &caller, request, cx),
             FrontendInput::PeerReply { id, result } => {
-                if let Some(forwarded) = self.forwarder.remove(id) {
+                if let Some(forwarded) = self.forwarder.on_reply(id) {
                     self.on_peer_reply(forwarded, result, cx);
                 }
             }

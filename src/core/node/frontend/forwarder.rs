@@ -1,5 +1,9 @@
 //! Calls that this member forwards to the leader.
 //!
+//! A timeout does not show whether a request is lost or queued on a slow link. Copies of thousands
+//! of queued renewals would lengthen that queue and cause further timeouts. A timeout therefore
+//! resends only the newest calls, and those that the reply to a later call has overtaken.
+//!
 //! Invariant: a call keeps its number while the leader stays the same. Any reply to it is therefore
 //! valid, and the leader recognizes a repeated request.
 
@@ -17,6 +21,10 @@ use crate::{
     },
 };
 
+/// Number of the newest calls that are resent after each timeout. Their replies reveal the loss of
+/// earlier calls. These resends take about 3 kB/s.
+const PROBE_CALLS_MAX: usize = 16;
+
 /// A call that was sent to a leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ForwardedCall {
@@ -24,6 +32,8 @@ pub(super) struct ForwardedCall {
     pub request: PeerRequest,
     /// The leader that received the request.
     pub to: MemberId,
+    /// Number of the first call that was sent after this one, or after its last timed resend.
+    pub successor: u64,
 }
 
 /// Calls that only the leader can serve.
@@ -34,7 +44,9 @@ pub(super) struct Forwarder {
     /// Calls by the number that this member gave them. Numbers are not reused by later runs.
     calls: BTreeMap<u64, ForwardedCall>,
     next_id: u64,
-    /// Time after which an unanswered request is sent again.
+    /// Highest number of a call that has received its reply.
+    highest_answered: u64,
+    /// Time after which an unanswered request may be sent again.
     timeout: Duration,
     /// Retry times and call numbers, in order because all intervals are equal. May contain calls
     /// that are already complete.
@@ -47,6 +59,7 @@ impl Forwarder {
             leaderless: Vec::new(),
             calls: BTreeMap::new(),
             next_id: first_id,
+            highest_answered: 0,
             timeout: timeout(election),
             retries: VecDeque::new(),
         }
@@ -62,7 +75,13 @@ impl Forwarder {
     ) {
         let id = self.next_id;
         self.next_id += 1;
-        self.calls.insert(id, ForwardedCall { call, request, to });
+        let forwarded = ForwardedCall {
+            call,
+            request,
+            to,
+            successor: self.next_id,
+        };
+        self.calls.insert(id, forwarded);
         self.schedule_retry(id, cx.now);
         cx.send(Mail::Peers(PeersInput::Call {
             to,
@@ -93,6 +112,24 @@ impl Forwarder {
     /// Schedules the next retry of a call.
     pub fn schedule_retry(&mut self, id: u64, now: Instant) {
         self.retries.push_back((now.after(self.timeout), id));
+    }
+
+    /// Removes and returns the call that a reply belongs to.
+    pub fn on_reply(&mut self, id: u64) -> Option<ForwardedCall> {
+        let forwarded = self.remove(id)?;
+        self.highest_answered = self.highest_answered.max(id);
+        Some(forwarded)
+    }
+
+    /// Returns true if an overdue call may be resent, and records the resend.
+    pub fn admit_resend(&mut self, id: u64) -> bool {
+        let is_probe = self.calls.range(id..).nth(PROBE_CALLS_MAX).is_none();
+        let forwarded = self.calls.get_mut(&id).expect("an overdue call is open");
+        let is_admitted = is_probe || forwarded.successor <= self.highest_answered;
+        if is_admitted {
+            forwarded.successor = self.next_id;
+        }
+        is_admitted
     }
 
     pub fn remove(&mut self, id: u64) -> Option<ForwardedCall> {

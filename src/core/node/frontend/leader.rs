@@ -182,10 +182,12 @@ impl Frontend {
         }
     }
 
-    /// Resends the requests whose retry is due.
+    /// Resends the requests whose retry is due, unless they may still be queued.
     pub(super) fn resend_overdue(&mut self, cx: &mut Context<'_, Mail>) {
         for (id, forwarded) in self.forwarder.take_overdue(cx.now) {
-            if self.resend(id, forwarded, cx) {
+            let is_deferred =
+                self.pending.contains(forwarded.call) && !self.forwarder.admit_resend(id);
+            if is_deferred || self.resend(id, forwarded, cx) {
                 self.forwarder.schedule_retry(id, cx.now);
             }
         }
@@ -201,7 +203,7 @@ impl Frontend {
     /// Resends a request if it is idempotent. It keeps its number if the leader is the same.
     /// Returns true if the call still waits under that number.
     fn resend(&mut self, id: u64, forwarded: ForwardedCall, cx: &mut Context<'_, Mail>) -> bool {
-        let ForwardedCall { call, request, to } = forwarded;
+        let (call, request, to) = (forwarded.call, forwarded.request, forwarded.to);
         if !self.pending.contains(call) {
             self.forwarder.remove(id);
             return false;

@@ -151,6 +151,36 @@ fn lost_renewals_are_resent_on_a_new_link() {
     }
 }
 
+/// Goal: the resends of many open renewals cannot fill a slow link, and yet lost renewals are soon
+/// answered. Method: for one second, counts and removes the forwarded renewals.
+#[test]
+fn resends_of_many_renewals_are_limited() {
+    const RENEWALS: usize = 200;
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.call(0, grant(9, 600)).expect("granted");
+    let follower = (world.leader().expect("a leader") + 1) % 3;
+    let calls = (0..RENEWALS).map(|_| world.send(follower, keep_alive(9)));
+    let calls: Vec<_> = calls.collect();
+    let is_call = |bytes: &Bytes| wire::forwarded_lease_call(bytes).is_some();
+    let end = world.now + SECOND;
+    let mut sent = 0;
+    while world.now < end {
+        world.advance();
+        let queued = world.queue.len();
+        world.queue.retain(
+            |_, (_, _, event)| !matches!(event, Event::Frame { bytes, .. } if is_call(bytes)),
+        );
+        sent += queued - world.queue.len();
+    }
+    assert!((RENEWALS..2 * RENEWALS).contains(&sent), "{sent} frames");
+    world.run_for(SECOND);
+    for call in calls {
+        let reply = world.replies.get(&call);
+        assert!(matches!(reply, Some(Ok(_))), "the reply is {reply:?}");
+    }
+}
+
 /// Goal: a keep-alive stream that requires a leader ends when the quorum is lost, and cannot be
 /// opened without a leader. Method: one stream is closed before, and one is opened afterwards.
 #[test]
