@@ -1,7 +1,7 @@
 //! gRPC connections of a proxy to members. Requests carry the credentials of the client.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     error::Error,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -15,7 +15,7 @@ use fated_core::{
     requests,
 };
 use fated_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, WatchCreateRequest,
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, Member, RangeRequest, WatchCreateRequest,
     WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 use fated_proxy::{ProxyEvent, UpstreamError};
@@ -62,6 +62,10 @@ pub(super) struct MemberPool {
 pub(super) struct MemberConnection {
     dialer: Arc<Dialer>,
     channel: Channel,
+    /// Address from a member list. `None` if the operator has configured it.
+    discovered_url: Option<Arc<str>>,
+    /// Whether the latest member list lacks that address. Another cluster may use it now.
+    is_removed: bool,
 }
 
 impl std::fmt::Debug for MemberPool {
@@ -102,13 +106,23 @@ impl MemberPool {
         self
     }
 
-    /// Adds a member, which gets the next number. An invalid address takes a number, too.
+    /// Adds a configured member, which gets the next number. An invalid address takes a number,
+    /// too.
     pub fn add(&self, endpoint: &str) -> Result<(), String> {
+        self.push(endpoint, None)
+    }
+
+    fn push(&self, endpoint: &str, discovered_url: Option<Arc<str>>) -> Result<(), String> {
         let dialer = self.dialer.for_endpoint(endpoint);
         let member = dialer.map(|dialer| {
             let dialer = Arc::new(dialer);
             let channel = dialer.channel(&self.options);
-            MemberConnection { dialer, channel }
+            MemberConnection {
+                dialer,
+                channel,
+                discovered_url,
+                is_removed: false,
+            }
         });
         let (member, outcome) = match member {
             Ok(member) => (Some(member), Ok(())),
@@ -128,13 +142,25 @@ impl MemberPool {
         self.connections().get(endpoint).cloned().flatten()
     }
 
-    /// Returns all members, beginning with the current one.
+    /// Marks the discovered addresses that belong to no voter of a current member list.
+    fn on_member_list(&self, members: &[Member]) {
+        let voters = members.iter().filter(|member| !member.is_learner);
+        let urls = voters.flat_map(|member| &member.client_ur_ls);
+        let urls: BTreeSet<&str> = urls.map(String::as_str).collect();
+        for member in self.connections().iter_mut().flatten() {
+            let url = member.discovered_url.as_deref();
+            member.is_removed = url.is_some_and(|url| !urls.contains(url));
+        }
+    }
+
+    /// Returns all members that are not removed, beginning with the current one.
     fn in_failover_order(&self) -> Vec<(usize, MemberConnection)> {
         let connections = self.connections();
         let first = self.current.load(Ordering::Relaxed);
         let order = (0..connections.len()).map(|step| (first + step) % connections.len());
         order
             .filter_map(|index| Some((index, connections[index].clone()?)))
+            .filter(|(_, member)| !member.is_removed)
             .collect()
     }
 
@@ -247,9 +273,9 @@ impl Upstream {
         }
     }
 
-    /// Adds a member, see `MemberPool::add`.
+    /// Adds an address from a member list, see `MemberPool::add`.
     pub fn add(&self, endpoint: &str) -> Result<(), String> {
-        self.members.add(endpoint)
+        self.members.push(endpoint, Some(endpoint.into()))
     }
 
     /// Selects the member that receives forwarded requests first.
@@ -277,11 +303,15 @@ impl Upstream {
     ) {
         let (members, events) = (Arc::clone(&self.members), self.events.clone());
         let credentials = credentials.clone();
+        let reads_members = matches!(&request, Request::MemberList(list) if list.linearizable);
         let task = tokio::spawn(async move {
             let outcome = match members.get(endpoint) {
                 Some(member) => forward(&members, &member, &credentials, request).await,
                 None => Err(UpstreamError::Unreachable),
             };
+            if reads_members && let Ok(Response::MemberList(list)) = &outcome {
+                members.on_member_list(&list.members);
+            }
             let _ = events.send(ProxyEvent::Answered {
                 ask: call_id,
                 outcome,
@@ -555,5 +585,35 @@ mod tests {
         assert_eq!(classify_status(&status), rejection);
         status.set_source(Arc::new(std::io::Error::other("ENHANCE_YOUR_CALM")));
         assert_eq!(classify_status(&status), UpstreamError::Lost);
+    }
+
+    /// Goal: forwarded calls fail over to a discovered address only while a voter has it, and to a
+    /// configured one always. The test opens no connection.
+    #[tokio::test]
+    async fn forwarded_calls_skip_removed_members() {
+        let urls = [1, 2, 3].map(|port| format!("http://127.0.0.1:{port}"));
+        let options = ClientOptions::new([urls[0].clone()]);
+        let dialer = Dialer::new(&options).unwrap();
+        let events = unbounded_channel().0;
+        let pool = Arc::new(MemberPool::new(
+            dialer,
+            options,
+            Arc::default(),
+            events.clone(),
+        ));
+        pool.add(&urls[0]).unwrap();
+        let upstream = Upstream::new(Arc::clone(&pool), events);
+        upstream.add(&urls[1]).unwrap();
+        upstream.add(&urls[2]).unwrap();
+        let order_with = |listed: &[String]| -> Vec<usize> {
+            pool.on_member_list(&[Member {
+                client_ur_ls: listed.to_vec(),
+                ..Member::default()
+            }]);
+            let order = pool.in_failover_order().into_iter();
+            order.map(|(endpoint, _)| endpoint).collect()
+        };
+        assert_eq!(order_with(&urls[2..]), [0, 2]);
+        assert_eq!(order_with(&urls), [0, 1, 2]);
     }
 }
