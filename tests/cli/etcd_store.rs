@@ -233,7 +233,11 @@ fn a_log_is_not_applied_without_its_store() {
     member.kill();
     let dir = &member.plan().data_dir;
     fs::remove_dir_all(dir.join("member/store-0000000000000001")).unwrap();
-    let salvage = || run(dir, FATEDUTL, "salvage s.db --data-dir .");
+    let salvage = || {
+        let exit = run(dir, FATEDUTL, "salvage s.db --data-dir .");
+        assert!(!exit.printed.contains("are intact"), "{}", exit.printed);
+        exit
+    };
     salvage().assert_success("only the writes of the log");
     // This creates an empty store.
     run(dir, FATEDUTL, "doctor --data-dir .").assert_failure("a log but no store");

@@ -86,7 +86,7 @@ impl Salvage {
         if is_incomplete(Bucket::Lease) {
             detach_lost_leases(&store).map_err(text)?;
         }
-        print_incomplete_tables(&report);
+        print_incomplete_tables(&report, &store);
         if let Err(reason) = self.apply_log(&store, &report) {
             println!("warning: the last writes may be missing, and their keys outdated: {reason}");
         }
@@ -288,10 +288,11 @@ fn detach_lost_leases(store: &Lmdb) -> Result<(), DiskError> {
         .map_or(Ok(()), |batch| store.commit(&batch).map(drop))
 }
 
-fn print_incomplete_tables(report: &StoreReport) {
+fn print_incomplete_tables(report: &StoreReport, store: &Lmdb) {
     if report.format == Some(DataFormat::Plain) {
         println!("warning: the store has data format 1, so changed keys and values go undetected");
-    } else if report.incomplete.is_empty() {
+    } else if report.incomplete.is_empty() && !offline::lacks_members(store) {
+        // A lost store is empty, so it has no damaged record either.
         println!("all records of the store are intact");
     }
     for (bucket, missing) in &report.incomplete {
