@@ -178,6 +178,35 @@ fn a_client_keeps_a_continuous_backup() {
     );
 }
 
+/// Goal: a signal ends a client with an error if the backup may lack changes, also while it
+/// repeats its attempts.
+#[test]
+fn a_client_reports_an_incomplete_backup_at_its_stop() {
+    let home = tempfile::tempdir().unwrap();
+    let mut server = Server::single(&[]);
+    let endpoints = format!("--endpoints={}", server.endpoint());
+    let start = |path: &str, retry: &str| {
+        let url = format!("file://{}/{path}", home.path().display());
+        Tool::start(&[
+            &endpoints,
+            "snapshot",
+            "backup",
+            &url,
+            "--continuous",
+            retry,
+        ])
+    };
+    fs::write(home.path().join("file"), "").unwrap();
+    let mut retrying = start("file/backup", "--retry-for=1h");
+    retrying.wait_line("; retrying", TIMEOUT);
+    assert_eq!(retrying.terminate().code(), Some(5));
+
+    let mut tool = start("backup", "--retry-for=0s");
+    tool.wait_line("Began timeline 1", TIMEOUT);
+    server.kill();
+    assert_eq!(tool.terminate().code(), Some(5), "{}", tool.printed());
+}
+
 /// Lease id and TTL that `slow_lease_relay` finds in responses. Its varint is `ff ff ff 7f`.
 const SLOW_LEASE: i64 = 0x0fff_ffff;
 

@@ -14,6 +14,7 @@ use clap::{Args, value_parser};
 use fated_backup::UploadSettings;
 use fated_objects::BackupUrl;
 use fated_server::config::files::reject_url;
+use tokio::sync::watch;
 
 use super::{
     CommandContext,
@@ -145,6 +146,7 @@ impl Backup {
         };
         let login = context.global.login()?;
         let open_store = || self.key.open(url).map_err(Failure::arguments);
+        let stop = watch::Sender::new(());
         let attempt = async || {
             // An invalid URL is reported before an unreachable cluster.
             let store = open_store()?;
@@ -153,12 +155,18 @@ impl Backup {
                 // This client moves to another endpoint when its member fails.
                 true => {
                     let client = context.global.connect(&login).await?;
-                    upload::upload_continuously(&client, open_store, settings).await
+                    upload::upload_continuously(&client, open_store, settings, stop.subscribe())
+                        .await
                 }
                 false => upload::upload_once(&current, store, settings).await,
             }
         };
-        self.retry.run(attempt).await
+        // A signal also ends the repetition. Its handlers are installed before the first attempt.
+        tokio::select! {
+            biased;
+            result = upload::stop_on_signal(&stop), if self.continuous => result,
+            result = self.retry.run(attempt) => result,
+        }
     }
 }
 

@@ -26,7 +26,7 @@ use fated_objects::BackupStore;
 use fated_server::host::clock::Clock;
 use tokio::{
     signal::unix::{SignalKind, signal},
-    sync::Notify,
+    sync::{Notify, watch},
 };
 
 use super::changes::{ChangeFeed, current_header};
@@ -47,6 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
 /// Minimum time between two warnings about failed attempts.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Error of a stop that leaves known changes out of the backup.
+const INCOMPLETE_TEXT: &str = "the last changes could not be uploaded";
 
 /// Uploads one snapshot, and the changes since the last run if the history still has them.
 pub(super) async fn upload_once(
@@ -63,39 +65,58 @@ pub(super) async fn upload_once(
     uploader.run_once().await.map_err(Failure::error)
 }
 
-/// Uploads every change until a signal arrives, or an error that only an operator resolves.
-pub(super) async fn upload_continuously(
-    client: &Client,
-    open_store: impl Fn() -> Result<BackupStore, Failure>,
-    settings: UploadSettings,
-) -> Result<(), Failure> {
-    let host = ClientHost::new(client).await?;
-    let mut feed = ChangeFeed::start(client, &host.journal).await?;
+/// Passes a signal to the running attempt of [`upload_continuously`]. Returns an error if none is
+/// running, or if it does not end in time.
+pub(super) async fn stop_on_signal(stop: &watch::Sender<()>) -> Result<(), Failure> {
     let (mut interrupt, mut terminate) = (
         signal(SignalKind::interrupt())?,
         signal(SignalKind::terminate())?,
     );
-    let mut stop = pin!(async {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-        host.is_stopping.set(true);
-        tokio::time::sleep(FLUSH_TIME_MAX).await;
+    tokio::select! {
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    stop.send_replace(());
+    let _ = tokio::time::timeout(FLUSH_TIME_MAX, stop.closed()).await;
+    Err(Failure::interrupted(INCOMPLETE_TEXT))
+}
+
+/// Uploads every change until `stop` changes, or an error occurs that only an operator resolves.
+/// Succeeds only if the backup has all revisions from before the stop.
+pub(super) async fn upload_continuously(
+    client: &Client,
+    open_store: impl Fn() -> Result<BackupStore, Failure>,
+    settings: UploadSettings,
+    mut stop: watch::Receiver<()>,
+) -> Result<(), Failure> {
+    let host = ClientHost::new(client).await?;
+    let mut feed = ChangeFeed::start(client, &host.journal).await?;
+    let mut stopping = pin!(async {
+        // The sender outlives the attempt.
+        let _ = stop.changed().await;
+        host.begin_stop().await;
+        std::future::pending::<()>().await;
     });
     loop {
         // A new uploader compares the history of the cluster with the backup.
         let uploader = Uploader::new(&host, open_store()?, host.journal.clone(), settings);
+        host.restorable_index.set(0);
         tokio::select! {
             () = uploader.run() => break,
             restarted = feed.run() => restarted?,
-            () = &mut stop => {
-                return Err(Failure::interrupted("the last changes could not be uploaded"));
-            }
+            () = &mut stopping => unreachable!("the future remains pending"),
             () = host.failed.notified() => break,
         }
     }
-    (host.last_error.take().map(Failure::error)).map_or(Ok(()), Err)
+    match (host.last_error.take(), host.required_index.get()) {
+        (Some(error), _) => Err(Failure::error(error)),
+        (None, Some(index)) if index <= host.restorable_index.get() => Ok(()),
+        (None, Some(_)) => Err(Failure::interrupted(INCOMPLETE_TEXT)),
+        (None, None) => Err(Failure::interrupted(
+            "the last changes could not be read from the cluster, so the backup may lack them; \
+             `fatedutl backup list` shows its end",
+        )),
+    }
 }
 
 /// Downloads a snapshot into a store whose files are already deleted. Returns it with its revision.
@@ -131,6 +152,10 @@ struct ClientHost {
     continued_at: Cell<i64>,
     clock: Clock,
     is_stopping: Cell<bool>,
+    /// Last entry of the journal at the stop, if the cluster has confirmed that it is current.
+    required_index: Cell<Option<u64>>,
+    /// Last entry that the running uploader has reported as restorable.
+    restorable_index: Cell<u64>,
     /// Whether a file was uploaded. An error before that is one of the settings.
     has_uploaded: Cell<bool>,
     /// Latest error, until an upload succeeds.
@@ -150,11 +175,21 @@ impl ClientHost {
             continued_at: Cell::new(0),
             clock: Clock::start(),
             is_stopping: Cell::new(false),
+            required_index: Cell::new(None),
+            restorable_index: Cell::new(0),
             has_uploaded: Cell::new(false),
             last_error: RefCell::new(None),
             warned_at: Cell::new(None),
             failed: Notify::new(),
         })
+    }
+
+    /// Waits a limited time for the watch to catch up, and then lets the uploader end.
+    async fn begin_stop(&self) {
+        if self.confirm().await {
+            self.required_index.set(Some(self.journal.last_index()));
+        }
+        self.is_stopping.set(true);
     }
 
     /// Returns true if the journal reaches a revision in time.
@@ -285,10 +320,10 @@ impl BackupHost for &ClientHost {
                 }
                 return drop(self.last_error.take());
             }
-            UploadEvent::Continued { .. }
-            | UploadEvent::Active(_)
-            | UploadEvent::Restorable(_)
-            | UploadEvent::Verified(_) => return,
+            UploadEvent::Restorable(at) => return self.restorable_index.set(at.index),
+            UploadEvent::Continued { .. } | UploadEvent::Active(_) | UploadEvent::Verified(_) => {
+                return;
+            }
         };
         // A closed output is no reason to end the backup.
         let _ = print_line(&line);
