@@ -75,7 +75,7 @@ macro_rules! calls {
                         timed: None,
                         access: Access::Public,
                         by_learners: true,
-                        shows_state: true,
+                        shows_state: false,
                     },
                     Self::Password { .. } => RequestProperties {
                         load: Load::Read,

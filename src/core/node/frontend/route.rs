@@ -9,7 +9,7 @@ use fated_proto::{
 use super::{barrier::BarrierAction, grants::LeaseGrants};
 use crate::{
     apply::{auth::command_of, txn},
-    kernel::Request,
+    kernel::{AuthRequest, Request},
     node::mail::PeerRequest,
     requests,
 };
@@ -73,6 +73,8 @@ pub(super) fn route(request: Request, grants: &LeaseGrants) -> Route {
         Request::MemberList(request) if request.linearizable => {
             Route::Barrier(BarrierAction::Read(Request::MemberList(request)))
         }
+        // The audit log must not wait for a quorum. The recorded call was authorized on this state.
+        Request::Auth(AuthRequest::Holder(_)) => Route::Local(request, true),
         Request::Auth(request) => match command_of(request) {
             Ok(command) => Route::Propose(Body::Auth(command)),
             Err(request) => Route::Barrier(BarrierAction::Read(Request::Auth(request))),

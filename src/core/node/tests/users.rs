@@ -353,6 +353,35 @@ fn requests_with_an_unknown_token_are_limited() {
     assert_eq!(world.streams, []);
 }
 
+/// Goal: the audit log gets the user of a token at once, also from a member without a quorum.
+#[test]
+fn the_user_of_a_token_is_read_without_a_quorum() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    let add = AuthRequest::UserAdd(rpc::AuthUserAddRequest {
+        name: "app".into(),
+        hashed_password: "hash".into(),
+        ..Default::default()
+    });
+    world.call(0, Request::Auth(add)).unwrap();
+    world.enable_authentication(0);
+    let token = TokenDigest::new([7; TokenDigest::BYTES]);
+    let login = AuthRequest::Login(Login {
+        user: "app".into(),
+        token,
+        revision: world.auth_revision(0),
+    });
+    world.call(0, Request::Auth(login)).unwrap();
+    (1..3).for_each(|at| world.kill(at));
+    match world.call(0, Request::Auth(AuthRequest::Holder(token))) {
+        Ok(Response::Auth(crate::kernel::AuthResponse::Holder { user, .. })) => {
+            assert_eq!(user.as_deref(), Some("app"));
+        }
+        other => panic!("the member returns {other:?}"),
+    }
+}
+
 /// Goal: each new watch on an open stream is a use of its token, as in etcd.
 #[test]
 fn new_watches_keep_the_token_of_their_stream_valid() {
