@@ -5,7 +5,9 @@ use std::fs;
 use fated::pb::etcdserverpb::MemberListResponse;
 
 use super::load::Load;
-use crate::support::{Cluster, Random, TIMEOUT, cluster::SLOW_ELECTIONS, wait_for};
+use crate::support::{
+    Cluster, Random, TIMEOUT, cluster::SLOW_ELECTIONS, server::http_get, wait_for,
+};
 
 /// Goal: a cluster grows from one member to three and five and shrinks to three, and a member is
 /// replaced after the loss of its disk. No acknowledged write is lost, and reads continue. Method:
@@ -85,4 +87,18 @@ pub fn assert_voters(cluster: &Cluster, count: usize) {
         lists?.iter().all(all).then_some(())
     });
     agreed.unwrap_or_else(|| panic!("not {count} voters:\n{}", cluster.log_tails()));
+}
+
+/// Goal: as in etcd, a learner is healthy, and only the check `non_learner` makes it unready.
+#[test]
+fn a_learner_is_healthy() {
+    let mut cluster = Cluster::builder(1).start();
+    cluster.add_member(true);
+    cluster.settle();
+    let get = |path| http_get(&cluster.members[1].endpoint(), path);
+    let health = get("/health");
+    assert!(health.contains(r#""health":"true""#), "{health}");
+    let checks = get("/readyz");
+    assert!(checks.contains("[+]linearizable_read ok"), "{checks}");
+    assert!(checks.contains("[-]non_learner failed"), "{checks}");
 }

@@ -97,8 +97,10 @@ impl Frontend {
         if self.member.is_corrupt() && !is_inspection {
             return Err(ApiError::Corrupt);
         }
-        // The host records the voters for a repair, and lists the members to its peers.
-        let is_host_inspection = is_inspection && credentials.identity == Identity::Member;
+        // The host records the voters for a repair, lists the members to its peers, and checks the
+        // health with a linearizable read.
+        let is_host_inspection = (is_inspection && credentials.identity == Identity::Member)
+            || is_probe(credentials, request);
         if self.member.is_learner() && !learner_can_serve(request) && !is_host_inspection {
             return Err(ApiError::NotSupportedForLearner);
         }
