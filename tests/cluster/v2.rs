@@ -246,6 +246,19 @@ fn enable_users(client: &Client) {
         .unwrap();
 }
 
+/// Goal: a learner logs no failed deletions. Method: it runs for the TTL of a node.
+#[test]
+fn a_learner_leaves_the_expiry_to_the_voters() {
+    let mut cluster = Cluster::builder(1).flag("--enable-v2").start();
+    cluster.add_member(true);
+    cluster.settle();
+    let (voter, learner) = (&cluster.members[0], &cluster.members[1]);
+    assert_contains(&put(voter, "/a", "value=1&ttl=2"), &["201 Created"]);
+    let is_expired = || get(voter, "/a").contains("404 Not Found").then_some(());
+    wait_for(TIMEOUT, is_expired).expect("the node expires");
+    assert_eq!(learner.log().find(0, "cannot remove expired keys"), None);
+}
+
 /// Goal: a v2 request has the permissions of its v3 user, and is rejected without one. The audit
 /// log contains the users and failed logins.
 #[test]

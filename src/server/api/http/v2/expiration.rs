@@ -2,7 +2,7 @@
 //!
 //! Every member that serves the v2 API runs this task. The leader deletes nodes as soon as they
 //! expire. The other members delete only nodes that expired more than `EXPIRATION_GRACE_NANOS` ago,
-//! because the leader may not serve the v2 API.
+//! because the leader may not serve the v2 API. A learner rejects writes and deletes none.
 
 use std::time::Duration;
 
@@ -29,6 +29,9 @@ pub async fn expire_v2_nodes(handle: Handle) {
             continue;
         };
         handle.v2().observe_leader(status.leader);
+        if status.is_learner {
+            continue;
+        }
         let id = status.header.as_ref().map_or(0, |header| header.member_id);
         let grace = match status.leader == id {
             true => 0,
