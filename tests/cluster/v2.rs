@@ -305,4 +305,5 @@ fn v2_requests_use_permissions_of_v3_users() {
     is_logged(&["KV/Txn", "ann", "OK"]);
     is_logged(&["Authenticate", "ann", "authentication failed"]);
     assert!(!calls.contains("secret"), "{calls}");
+    assert!(!calls.contains("Watch/Watch"), "no client watches: {calls}");
 }

@@ -178,7 +178,11 @@ impl AuditLog {
         self.add(credentials, LOGIN, AuditSubject::Login(user), outcome);
     }
 
+    /// Starts to record the watches of a stream, unless the stream is internal.
     pub(super) fn on_stream(&self, stream: StreamId, credentials: &Credentials) {
+        if credentials.identity == Identity::Member {
+            return;
+        }
         let watches = PendingWatches {
             credentials: credentials.clone(),
             requests: VecDeque::new(),
