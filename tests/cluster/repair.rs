@@ -206,6 +206,23 @@ fn a_member_that_lost_its_volume_returns_under_its_id() {
     cluster.assert_same_hash();
 }
 
+/// Goal: `--join` returns an empty member to a cluster that has no quorum without it.
+#[test]
+fn one_of_two_voters_returns_with_join() {
+    let mut cluster = Cluster::builder(1).start();
+    let mut joined = cluster.joining_member();
+    joined.start();
+    joined.wait_log("this member was promoted to a voter", TIMEOUT);
+    cluster.members[0].client().put("key", "value").unwrap();
+    let before = id(&joined);
+    joined.kill();
+    fs::remove_dir_all(&joined.plan().data_dir).unwrap();
+    joined.spawn();
+    joined.wait_log("this member has run before and has no data", TIMEOUT);
+    assert_refilled(&joined);
+    assert_eq!(id(&joined), before);
+}
+
 #[test]
 fn a_restarted_member_reveals_the_older_directory_of_another() {
     let mut cluster = Cluster::builder(3).start();

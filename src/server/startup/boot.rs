@@ -596,7 +596,7 @@ fn refresh_peer_addresses(
     log: &Log,
 ) -> Result<(), Fault> {
     let reports = if has_join_urls(config) {
-        vec![join::list_members(members(config, tls), log)?]
+        vec![join::list_members(members(config, tls), node.member, log)?]
     } else {
         let initial = parse_initial_cluster(&config.initial_cluster);
         let initial = initial.map_err(|error| Fault::State(error.to_string()))?;

@@ -1,7 +1,10 @@
 //! `--join`: a process without data becomes a member of a running cluster. It requests the list of
 //! members at their client URLs, has itself added as a learner, and uses the id in the response.
 //!
-//! Invariants: it never takes the place of a member that has run. If an earlier attempt has added
+//! A member that has lost its data returns under its id. The cluster may have no quorum without it,
+//! so it uses the local lists of the members if none returns a current one.
+//!
+//! Invariant: only a current list lets a member start as a new one. If an earlier attempt has added
 //! the member, its id is used again.
 //!
 //! Nothing else runs in this process yet, so these functions may block.
@@ -129,34 +132,66 @@ pub(crate) fn join_cluster(
     run(async {
         let mut retry_log = JoinRetryLog::new(log);
         loop {
+            let mut has_quorum = false;
             for url in members.urls {
                 match try_join(url, members, applicant).await {
                     JoinOutcome::Joined(slot) => return Ok(slot),
                     JoinOutcome::Rejected(reason) => return Err(Fault::State(reason)),
-                    JoinOutcome::Busy(reason) => retry_log.on_rejection(&reason),
+                    JoinOutcome::Busy(reason) => {
+                        has_quorum = true;
+                        retry_log.on_rejection(&reason);
+                    }
                     JoinOutcome::Unreachable(reason) => {
                         retry_log.on_no_response(&format!("{url}: {reason}"))?
                     }
                 }
+            }
+            let own_id = |running: &RunningCluster| find_slot(&running.members, applicant).ok()?;
+            if !has_quorum && let Some(slot) = find_in_local_lists(members, own_id).await {
+                return Ok(slot);
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     })
 }
 
-/// Returns all members of the cluster.
-pub(crate) fn list_members(members: JoinEndpoints<'_>, log: &Log) -> Result<RunningCluster, Fault> {
+/// Returns the first local member list in which the member that `own_id` selects has run. Such a
+/// member does not vote until it is refilled, so the list may be outdated.
+async fn find_in_local_lists(
+    members: JoinEndpoints<'_>,
+    own_id: impl Fn(&RunningCluster) -> Option<MemberId>,
+) -> Option<AssignedMembership> {
+    for url in members.urls {
+        if let Ok((_, running)) = member_list(url, members, false).await
+            && let Some(member) = own_id(&running)
+            && running.has_run(member)
+        {
+            return Some(AssignedMembership { member, running });
+        }
+    }
+    None
+}
+
+/// Returns all members of the cluster of `member`.
+pub(crate) fn list_members(
+    members: JoinEndpoints<'_>,
+    member: MemberId,
+    log: &Log,
+) -> Result<RunningCluster, Fault> {
     run(async {
         let mut retry_log = JoinRetryLog::new(log);
         loop {
             for url in members.urls {
-                match member_list(url, members).await {
+                match member_list(url, members, true).await {
                     Ok((_, running)) => return Ok(running),
                     Err(MemberListError::Rejected(reason)) => return Err(Fault::State(reason)),
                     Err(MemberListError::Unreachable(reason)) => {
                         retry_log.on_no_response(&format!("{url}: {reason}"))?
                     }
                 }
+            }
+            if let Some(slot) = find_in_local_lists(members, |_| Some(member)).await {
+                return Ok(slot.running);
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -198,7 +233,9 @@ impl<'a> JoinRetryLog<'a> {
         if self.last_response.elapsed() > TIMEOUT {
             return Err(Fault::State(format!(
                 "cannot join: no member answers at the URLs of --join ({reason}); start a member \
-                 of the cluster, or give client URLs of members that run"
+                 of the cluster, or give client URLs of members that run. If the cluster has no \
+                 quorum without this member, replace --join by --initial-cluster with all members \
+                 and --initial-cluster-state=existing"
             )));
         }
         self.log_reason(reason);
@@ -222,7 +259,7 @@ async fn try_join(
     members: JoinEndpoints<'_>,
     applicant: &JoiningMember<'_>,
 ) -> JoinOutcome {
-    let (mut session, running) = match member_list(url, members).await {
+    let (mut session, running) = match member_list(url, members, true).await {
         Ok(response) => response,
         Err(MemberListError::Rejected(reason)) => return JoinOutcome::Rejected(reason),
         Err(MemberListError::Unreachable(reason)) => return JoinOutcome::Unreachable(reason),
@@ -252,6 +289,7 @@ async fn try_join(
 async fn member_list(
     url: &Url,
     members: JoinEndpoints<'_>,
+    linearizable: bool,
 ) -> Result<(JoinSession, RunningCluster), MemberListError> {
     let channel = connect(url, members.tls).await;
     let channel = channel.map_err(MemberListError::Unreachable)?;
@@ -261,7 +299,7 @@ async fn member_list(
     };
     let client = ClusterClient::new(channel);
     let mut session = JoinSession { client, token };
-    let request = session.request(MemberListRequest { linearizable: true });
+    let request = session.request(MemberListRequest { linearizable });
     let member_list = with_call_timeout(session.client.member_list(request)).await?;
     match cluster_from_wire(member_list.header, member_list.members) {
         Some(running) => Ok((session, running)),
