@@ -104,8 +104,8 @@ impl<B: Backend> Node<B> {
         let message = "waiting for a quorum; start the missing members, or repair the connections \
                        to them";
         let mut fields = vec![("missing-members", missing.join("; "))];
-        // A learner or a joining member cannot continue the cluster alone.
-        if conf.voters.contains(&self.member) {
+        // A joining member has no data with which it could continue the cluster.
+        if conf.voters.contains(&self.member) || conf.learners.contains(&self.member) {
             let remedy = "only if they are permanently lost: stop all members, start the one with \
                           the highest index in `fatedctl endpoint status` as `fated \
                           --force-new-cluster`, and add new members; or restore a backup with \

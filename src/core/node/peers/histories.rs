@@ -134,7 +134,8 @@ impl Peers {
                 "{OUTDATED_PREFIX}: it is their only voter, but member {:x} has joined its cluster \
                  since. It has started from an empty or old directory, and the cluster lacks its \
                  writes since then. To keep the data of the others, empty the directory and start \
-                 this member with --join. To keep its own data, stop the others permanently and \
+                 this member with --join; if all others are learners, first restart one of them \
+                 with --force-new-cluster. To keep its own data, stop the others permanently and \
                  start it once with --force-new-cluster",
                 other.get()
             ))));

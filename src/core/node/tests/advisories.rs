@@ -39,6 +39,20 @@ fn a_member_without_quorum_logs_lost_members() {
     }
 }
 
+/// Goal: a learner logs the remedy too, because it may have the only copy of the data.
+#[test]
+fn a_learner_without_voters_logs_the_remedy() {
+    let mut world = TestCluster::new(1, super::members::quick());
+    world.run_until("ready", TestCluster::all_ready);
+    let learner = world.join(0, true);
+    world.run_for(5 * SECOND);
+    world.kill(0);
+    world.run_for(25 * SECOND);
+    let lines = world.take_lines(learner, "waiting for a quorum");
+    let line = lines.last().expect("the learner has no leader");
+    assert!(field(line, "remedy").contains("fated --force-new-cluster"));
+}
+
 /// Goal: a clock difference above one second is logged with the member and the difference, and is
 /// not repeated at every measurement.
 #[test]
