@@ -27,7 +27,7 @@ pub enum ProxyEvent {
         source: StreamId,
         failure: UpstreamError,
     },
-    /// A member was unreachable for a forwarded call.
+    /// A member was unreachable for a forwarded call, or has failed a probe of the host.
     Unreachable { endpoint: usize },
 }
 
@@ -99,7 +99,8 @@ impl UpstreamError {
     }
 
     /// Returns true if another member may succeed.
-    pub(super) fn is_member_failure(self) -> bool {
+    #[doc(hidden)]
+    pub fn is_member_failure(self) -> bool {
         match self {
             Self::Unreachable | Self::Lost => true,
             Self::Said(error) => matches!(

@@ -167,6 +167,7 @@ impl Proxy {
                     if self.endpoints.on_failure(endpoint, now) {
                         out.announce_endpoint(&self.endpoints);
                     }
+                    self.requests.resend_renewals(&self.endpoints, &mut out);
                 }
             }
         }

@@ -160,6 +160,19 @@ impl PendingRequests {
         true
     }
 
+    /// Moves the renewals that wait at other members to the current one. Their leases could expire
+    /// before those members fail them, and later keep-alives wait for them.
+    pub fn resend_renewals(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
+        let others = (self.open.iter()).filter(|(_, it)| it.endpoint != endpoints.current());
+        let renewals = others.filter(|(_, it)| matches!(it.request, Request::LeaseKeepAlive(_)));
+        let renewals: Vec<CallId> = renewals.map(|(ask, _)| *ask).collect();
+        for ask in renewals {
+            let old = self.open.remove(&ask).expect("the entry was found above");
+            out.effects.push(ProxyEffect::GiveUp { ask });
+            self.send(old.purpose, old.credentials, old.request, endpoints, out);
+        }
+    }
+
     /// Processes the result of a request. Returns `None` if the request will be repeated.
     pub fn on_response(
         &mut self,

@@ -9,9 +9,9 @@ use fated_core::kernel::{
 };
 use fated_proto::{
     etcdserverpb::{
-        MemberListRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader,
-        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_request::RequestUnion,
+        LeaseKeepAliveRequest, MemberListRequest, PutRequest, PutResponse, RangeRequest,
+        RangeResponse, ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+        WatchResponse, watch_request::RequestUnion,
     },
     mvccpb::{Event as KeyEvent, KeyValue},
 };
@@ -258,6 +258,21 @@ fn client_timeouts_do_not_hide_member_failure() {
     tried.step(failed(probe, UpstreamError::Unreachable));
     let (_, effects) = tried.call(Identity::Anonymous, put("k"));
     assert_ne!(sent_request(&effects).1, silent);
+}
+
+#[test]
+fn renewals_follow_the_proxy_to_the_next_member_and_writes_do_not() {
+    let mut tried = TestProxy::new(settings());
+    let renewal = Request::LeaseKeepAlive(LeaseKeepAliveRequest { id: 7 });
+    let (call, effects) = tried.call(Identity::Anonymous, renewal);
+    let (old, endpoint, _) = sent_request(&effects);
+    tried.call(Identity::Anonymous, put("k"));
+    let (new, next, _) = sent_request(&tried.step(vec![ProxyEvent::Unreachable { endpoint }]));
+    assert_ne!(next, endpoint);
+    assert!(tried.step(failed(old, UpstreamError::Lost)).is_empty());
+    let renewed = Response::LeaseKeepAlive(Default::default());
+    let effects = tried.step(response_event(new, renewed.clone()));
+    assert_eq!(replies(&effects), [(call, Ok(renewed))]);
 }
 
 #[test]

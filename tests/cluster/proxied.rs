@@ -76,6 +76,21 @@ fn proxies_survive_a_crash_of_the_leader() {
     }
 }
 
+/// Goal: a renewal succeeds although the member of the proxy stays connected and never responds.
+#[test]
+fn a_proxy_leaves_a_member_that_does_not_serve() {
+    let cluster = Cluster::builder(3).start();
+    let proxy = ProxyProcess::start("grpc-proxy", &cluster, &["--dial-keepalive-timeout=1h"]);
+    let client = proxy.client();
+    let lease = client.grant(600, 0).unwrap().id;
+    let member_id = |client: &Client| client.status().unwrap().header.unwrap().member_id;
+    let current = member_id(&client);
+    let mut members = cluster.members.iter();
+    let member = members.find(|member| member_id(&member.client()) == current);
+    member.expect("the proxy uses a member").pause();
+    assert!(client.keep_alive(lease).unwrap().ttl > 0);
+}
+
 /// Goal: a gateway without a free descriptor does not deactivate a healthy member. Method: more
 /// clients than its limit connect while it is suspended.
 #[test]

@@ -31,6 +31,7 @@ use super::{
     endpoints, gateway,
     host::ProxyHost,
     listener_tls::ListenerTlsFlags,
+    probe::probe_members,
     registration,
     upstream::{MemberPool, Upstream},
 };
@@ -271,6 +272,7 @@ impl GrpcProxyFlags {
             ("endpoints", json!(found)),
         ];
         log.info("started gRPC proxy", &fields);
+        tokio::spawn(probe_members(Arc::clone(&members), response_sender.clone()));
         let upstream = Upstream::new(members, response_sender);
         let mut host = ProxyHost::new(
             (queue.1, responses),

@@ -154,7 +154,7 @@ impl MemberPool {
     }
 
     /// Returns all members that are not removed, beginning with the current one.
-    fn in_failover_order(&self) -> Vec<(usize, MemberConnection)> {
+    pub fn in_failover_order(&self) -> Vec<(usize, MemberConnection)> {
         let connections = self.connections();
         let first = self.current.load(Ordering::Relaxed);
         let order = (0..connections.len()).map(|step| (first + step) % connections.len());
