@@ -3,10 +3,13 @@
 
 use std::{
     fs::{self, File},
-    io::Write,
+    io::{Read, Write},
+    net::TcpStream,
     os::unix::fs::PermissionsExt,
     path::Path,
 };
+
+use fated::pb::etcdserverpb::CompactionRequest;
 
 use super::programs::names;
 use crate::support::{
@@ -155,6 +158,53 @@ fn a_full_disk_costs_no_acknowledged_write() {
         acknowledged = count;
     }
     assert!(acknowledged > 0);
+}
+
+/// Goal: a download that stalls is cancelled before it fills the disk. Method: the disk has no
+/// space for a defragmentation, and clients overwrite more data than it has free.
+#[test]
+fn a_stalled_download_does_not_fill_the_disk() {
+    let test = "a_stalled_download_does_not_fill_the_disk";
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let disk = home.path().join("disk");
+    fs::create_dir(&disk).unwrap();
+    let Some(mounts) = MountNamespace::disk(test, &disk, DISK_SIZE_OPTION) else {
+        return;
+    };
+    let flags = words("--snapshot-count=10 --snapshot-catchup-entries=1");
+    let mut plan = MemberPlan::new("data", &disk, &flags);
+    plan.prefix = mounts.prefix();
+    let mut server = Server::new(plan);
+    server.start();
+    let client = server.client();
+    let overwrite_all = || {
+        for number in 0..8 {
+            let mut revision = 0;
+            for part in 0..3 {
+                let put = client.put(format!("k{number}/{part}"), vec![b'v'; 1_000_000]);
+                revision = put.unwrap().header.unwrap().revision;
+            }
+            let request = CompactionRequest {
+                revision,
+                physical: true,
+            };
+            client.run(client.kv().compact(request)).unwrap();
+        }
+    };
+    overwrite_all();
+    drop(fill(&mounts.path(&disk.join("ballast")), 80_000_000));
+    let address = server.endpoint().replace("http://", "");
+    let mut download = TcpStream::connect(&address).unwrap();
+    let request = format!(
+        "POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: {address}\r\nContent-Length: 2\r\n\r\n{{}}"
+    );
+    download.write_all(request.as_bytes()).unwrap();
+    download.read_exact(&mut [0; 1000]).unwrap();
+    for _ in 0..5 {
+        overwrite_all();
+    }
+    server.wait_log("the disk is nearly full", TIMEOUT);
 }
 
 /// Goal: lack of space for a copy of the store is reported, for a defragmentation as well as for a

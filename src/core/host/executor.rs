@@ -50,6 +50,20 @@ impl<B: Backend> Executor<B> {
         &self.backend
     }
 
+    /// Returns true if a snapshot is pinned for a download or a transfer.
+    #[doc(hidden)]
+    pub fn has_pinned_snapshots(&self) -> bool {
+        !lock(&self.open).is_empty()
+    }
+
+    /// Releases all pinned snapshots. Their further reads fail with `Missing`, which ends the
+    /// download or the transfer.
+    #[doc(hidden)]
+    pub fn release_snapshots(&self) -> Result<(), DiskError> {
+        lock(&self.open).clear();
+        self.backend.remove_replaced()
+    }
+
     /// Runs one operation to completion. The caller preserves the order of submission within each
     /// I/O queue.
     pub fn execute(&self, op: &DiskOp) -> Result<DiskOutcome, DiskError> {

@@ -125,7 +125,7 @@ pub(super) fn boot_locked(
         node_config,
         remains,
     } = identified;
-    let io_queues = storage::io_queues(&wal, &store, metrics);
+    let io_queues = storage::io_queues(&wal, &store, metrics, log);
     let io_queues = match failpoint::ENABLED {
         true => super::failpoints::io_queues(io_queues),
         false => io_queues,

@@ -18,6 +18,13 @@ use crate::host::{
     wal::{SegmentWorker, WalDir, WalWriter},
 };
 
+/// Free space below which pinned snapshots may be released. Leaves room for several commits and log
+/// segments.
+const LOW_SPACE_BYTES: u64 = 128 << 20;
+/// Divisor for the share of the free space that may be lost beside pinned snapshots even below
+/// `LOW_SPACE_BYTES`, so that a member with a nearly full disk can still provide a backup.
+const TOLERATED_LOSS_SHARE: u64 = 8;
+
 /// Backend of the server.
 pub(crate) type Store = Lmdb;
 
@@ -68,13 +75,61 @@ fn add_checksums(store: &Store, log: &Log) -> Result<(), Fault> {
 }
 
 /// Creates the workers for operations on the log and the backend.
-pub(crate) fn io_queues(wal: &WalDir, store: &Store, metrics: &Metrics) -> IoWorkers {
+pub(crate) fn io_queues(wal: &WalDir, store: &Store, metrics: &Metrics, log: &Log) -> IoWorkers {
     let io_queues = Executor::new(store.clone());
     IoWorkers {
         wal: Box::new(WalWriter::new(wal.clone(), metrics.clone())),
         keep: Box::new(SegmentWorker::new(wal.clone())),
-        backend: Box::new(StoreWorker(io_queues.clone())),
+        backend: Box::new(CommitWorker {
+            executor: io_queues.clone(),
+            free_bytes_max: 0,
+            log: log.clone(),
+        }),
         snapshot: Box::new(StoreWorker(io_queues)),
+    }
+}
+
+/// Runs the backend queue, and releases pinned snapshots before they fill the disk.
+///
+/// A pinned snapshot keeps commits from reusing pages, and keeps a replaced file on the disk. The
+/// quota counts neither, and a slow reader can hold its snapshot for any time.
+struct CommitWorker {
+    executor: Executor<Store>,
+    /// Most free space at a commit since the last one without pinned snapshots.
+    free_bytes_max: u64,
+    log: Log,
+}
+
+impl CommitWorker {
+    fn maybe_release_snapshots(&mut self) -> Result<(), DiskError> {
+        if !self.executor.has_pinned_snapshots() {
+            self.free_bytes_max = 0;
+            return Ok(());
+        }
+        // The commit reports a file system that has failed.
+        let Ok(stats) = rustix::fs::statvfs(self.executor.backend().dir()) else {
+            return Ok(());
+        };
+        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+        self.free_bytes_max = self.free_bytes_max.max(free);
+        let tolerated = self.free_bytes_max / TOLERATED_LOSS_SHARE;
+        if free >= LOW_SPACE_BYTES || self.free_bytes_max - free <= tolerated {
+            return Ok(());
+        }
+        self.free_bytes_max = 0;
+        let message = "the disk is nearly full, so snapshot downloads and transfers are \
+                       cancelled; free space on this file system, or enlarge it";
+        self.log.warn(message, &[("free-bytes", json!(free))]);
+        self.executor.release_snapshots()
+    }
+}
+
+impl IoWorker for CommitWorker {
+    fn run(&mut self, op: DiskOp) -> Result<DiskOutcome, DiskError> {
+        if matches!(op, DiskOp::Commit { .. }) {
+            self.maybe_release_snapshots()?;
+        }
+        self.executor.execute(&op)
     }
 }
 
