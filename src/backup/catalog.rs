@@ -14,6 +14,10 @@ use crate::{
     reader::{BackupFile, FileSequence, read_files},
 };
 
+/// Overlap of the times of two consecutive timelines that is attributed to a difference between the
+/// clocks of two members. A greater one means that a clock was wrong.
+const TIME_OVERLAP_MS_MAX: u64 = 60_000;
+
 /// The state to restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RestoreTarget {
@@ -92,6 +96,16 @@ impl RestorableRange {
     fn may_differ(&self, other: &Self) -> bool {
         self.cluster() != other.cluster()
             || (self.last.is_external == other.last.is_external && !self.continues(other))
+    }
+
+    /// Returns true if the clock was set back across a time between an earlier range and this one.
+    /// The files do not show which of the two has the wrong times.
+    fn repeats_time(&self, earlier: &Self, time_ms: u64) -> bool {
+        let (start, end) = (self.start, earlier.end());
+        self.continues(earlier)
+            && start.index >= end.index
+            && end.time_ms.saturating_sub(start.time_ms) > TIME_OVERLAP_MS_MAX
+            && (start.time_ms..=end.time_ms).contains(&time_ms)
     }
 
     /// Returns true if the range begins after a target.
@@ -467,7 +481,10 @@ impl Catalog {
         let wanted = match target {
             RestoreTarget::Latest => return Ok(self.latest()?.plan(target)),
             RestoreTarget::Revision(revision) => format!("revision {revision}"),
-            RestoreTarget::Time(time_ms) => time_text(time_ms),
+            RestoreTarget::Time(time_ms) => {
+                reject_repeated_time(ranges, time_ms)?;
+                time_text(time_ms)
+            }
         };
         let mut containing = ranges
             .iter()
@@ -549,4 +566,26 @@ impl Catalog {
             }),
         }
     }
+}
+
+/// Fails for a time across which the clock was set back between two ranges, given oldest first.
+fn reject_repeated_time(ranges: &[&RestorableRange], time_ms: u64) -> Result<(), BackupError> {
+    for (position, later) in ranges.iter().enumerate() {
+        let mut before = ranges[..position].iter();
+        if let Some(earlier) = before.rfind(|earlier| later.repeats_time(earlier, time_ms)) {
+            return Err(BackupError::Unrestorable {
+                reason: format!(
+                    "timeline {} ends with {}, but the later timeline {} begins with {}, so a \
+                     clock was wrong; choose the one whose clock was right with --timeline, or \
+                     give --to-revision",
+                    earlier.timeline(),
+                    earlier.end(),
+                    later.timeline(),
+                    later.start
+                ),
+                nearest: None,
+            });
+        }
+    }
+    Ok(())
 }

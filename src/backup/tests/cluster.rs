@@ -197,6 +197,8 @@ struct TestHost {
     cluster: ClusterId,
     backend: Memory,
     now_ms: Arc<AtomicU64>,
+    /// Sum of the jumps of the wall clock, which the monotonic clock does not follow.
+    jumps_ms: Cell<i64>,
     role: Cell<BackupRole>,
     events: RefCell<Vec<UploadEvent>>,
 }
@@ -226,7 +228,8 @@ impl BackupHost for Rc<TestHost> {
     }
 
     fn now(&self) -> Instant {
-        Instant::from_nanos(self.wall().as_nanos())
+        let millis = self.wall().as_millis().cast_signed() - self.jumps_ms.get();
+        Instant::from_nanos(millis.cast_unsigned() * 1_000_000)
     }
 
     fn wall(&self) -> WallTime {
@@ -312,6 +315,7 @@ impl TestCluster {
             cluster: ClusterId::new(cluster),
             backend,
             now_ms,
+            jumps_ms: Cell::new(0),
             role: Cell::new(BackupRole::Active),
             events: RefCell::default(),
         });
@@ -332,6 +336,14 @@ impl TestCluster {
 
     pub fn now_ms(&self) -> u64 {
         self.host.wall().as_millis()
+    }
+
+    /// Moves the wall clock forward or back.
+    pub fn jump_days(&self, days: i64) {
+        let (host, jump_ms) = (&self.host, days * 86_400_000);
+        host.jumps_ms.set(host.jumps_ms.get() + jump_ms);
+        let now_ms = self.now_ms().saturating_add_signed(jump_ms);
+        host.now_ms.store(now_ms, Ordering::Relaxed);
     }
 
     pub fn set_role(&self, role: BackupRole) {
