@@ -201,6 +201,26 @@ fn retention_keeps_its_period_and_the_last_state() {
     );
 }
 
+/// Goal: a clock that is a year ahead deletes no recent moment, and the timeline with its times
+/// expires after the clock is corrected.
+#[test]
+fn retention_survives_a_clock_that_jumps_ahead() {
+    let mut cluster = TestCluster::with(1, |settings| {
+        settings.retention = Duration::from_secs(72 * 3600);
+    });
+    for days in [0, 400, -400] {
+        cluster.jump_days(days);
+        cluster.work(30);
+        restored(&cluster.objects, Revision(2)).unwrap();
+    }
+    for _ in 0..5 {
+        cluster.jump_days(1);
+        cluster.work(5);
+    }
+    let found = catalog(&cluster.objects);
+    assert!(found.ranges().map(|range| range.timeline()).eq([2]));
+}
+
 /// Goal: the backup of a cluster that has lost its data stays, and is not hidden by the empty one.
 #[test]
 fn an_emptied_cluster_does_not_replace_its_backup() {

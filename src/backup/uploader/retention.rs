@@ -2,11 +2,16 @@
 //!
 //! Files are deleted before those that they refer to, so an interruption leaves no snapshot without
 //! its parts or segments.
+//!
+//! The age of a file is summed over the snapshots and ends of timelines after it, and each step has
+//! a limit. A clock that jumps years ahead therefore ages the files by only one step.
 
-use super::Uploader;
+use std::collections::BTreeSet;
+
+use super::{Uploader, maintenance::IDLE_INTERVAL};
 use crate::{
     BackupError, BackupHost, ObjectStore, UploadEvent,
-    catalog::{ListScope, Timeline},
+    catalog::{ListScope, RestorableRange, Timeline},
     file::FileHeader,
     layout::{self, PARTS, SEGMENTS, SNAPSHOTS, SnapshotName},
     reader::BackupFile,
@@ -19,22 +24,36 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         if retention_ms == 0 {
             return Ok(());
         }
-        let limit_ms = self.host.wall().as_millis().saturating_sub(retention_ms);
         let own = verified.timeline;
         let names = self.store.list(&layout::folder(own, SNAPSHOTS), "").await?;
+        let parse = |name: &String| SnapshotName::parse(own, name);
+        let snapshots: Vec<_> = names.iter().filter_map(parse).collect();
+        let earlier = self.last_ranges_before(own).await?;
+        let ends = earlier.iter().map(|range| range.end().time_ms);
+        let times = snapshots.iter().map(|at| at.moment.time_ms).chain(ends);
+        let now_ms = self.host.wall().as_millis();
+        let step_max = self.settings.interval.max(IDLE_INTERVAL);
+        let step_ms_max = u64::try_from(step_max.as_millis()).unwrap_or(u64::MAX);
+        let limit_ms = retention_limit(&times.collect(), now_ms, retention_ms, step_ms_max);
         // The state at the limit is restored from the last snapshot before it.
-        let oldest_needed = (names.iter())
-            .filter_map(|name| SnapshotName::parse(own, name))
+        let oldest_needed = (snapshots.iter())
             .filter(|at| at.moment.time_ms <= limit_ms && at.sequence <= verified.sequence)
             .max_by_key(|snapshot| snapshot.sequence);
         let mut deleted = 0;
         if let Some(oldest) = oldest_needed
-            && (oldest.sequence == verified.sequence || self.is_intact(own, &oldest).await?)
+            && (oldest.sequence == verified.sequence || self.is_intact(own, oldest).await?)
         {
             deleted += self.delete_before(own, oldest.sequence).await?;
         }
-        for number in Timeline::numbers(&self.store).await? {
-            if number < own && self.is_expired(number, verified, limit_ms).await? {
+        for range in &earlier {
+            let (number, end) = (range.timeline(), range.end());
+            let is_same_history = range.last.lineage == verified.lineage;
+            // An end in the future is from a wrong clock. The true end precedes this timeline.
+            let is_expired = end.time_ms < limit_ms
+                || (is_same_history && end.time_ms > now_ms && oldest_needed.is_some());
+            let is_ahead = is_same_history && end.index > verified.end.index;
+            // An abandoned history may be the only copy of the data that this cluster has lost.
+            if is_expired && !is_ahead && !range.is_abandoned_by(verified) {
                 deleted += self.delete_before(number, u64::MAX).await? + 1;
                 self.store.delete(&[layout::first_snapshot(number)]).await?;
             }
@@ -61,24 +80,17 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         Ok(true)
     }
 
-    /// Returns true if a timeline ends before the limit, and has no later state than `verified`.
-    /// One that cannot be read is kept. So is an earlier history of the same cluster, because it
-    /// may be the only copy of the data that this cluster has lost.
-    async fn is_expired(
-        &self,
-        number: u64,
-        verified: &FileHeader,
-        limit_ms: u64,
-    ) -> Result<bool, BackupError> {
-        let timeline = match Timeline::load(&self.store, number, ListScope::Recent).await {
-            Err(BackupError::Key(_) | BackupError::Format { .. }) => return Ok(false),
-            loaded => loaded?,
-        };
-        Ok(timeline.ranges.last().is_some_and(|range| {
-            let is_ahead =
-                range.last.lineage == verified.lineage && range.end().index > verified.end.index;
-            range.end().time_ms < limit_ms && !is_ahead && !range.is_abandoned_by(verified)
-        }))
+    /// Returns the last range of each earlier timeline. Omits those that cannot be read, so that
+    /// they are kept.
+    async fn last_ranges_before(&self, own: u64) -> Result<Vec<RestorableRange>, BackupError> {
+        let (numbers, mut ranges) = (Timeline::numbers(&self.store).await?, Vec::new());
+        for number in numbers.into_iter().filter(|number| *number < own) {
+            match Timeline::load(&self.store, number, ListScope::Recent).await {
+                Err(BackupError::Key(_) | BackupError::Format { .. }) => {}
+                loaded => ranges.extend(loaded?.ranges.pop()),
+            }
+        }
+        Ok(ranges)
     }
 
     /// Deletes the files that a snapshot with this sequence number replaces. Returns their number.
@@ -103,4 +115,18 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         }
         Ok(deleted)
     }
+}
+
+/// Returns the time at which the retention begins, or zero if none of `times` is that old. The
+/// distance between two of the times, or to `now_ms`, counts as at most `step_ms_max`.
+fn retention_limit(times: &BTreeSet<u64>, now_ms: u64, retention_ms: u64, step_ms_max: u64) -> u64 {
+    let (mut later_ms, mut remaining_ms) = (now_ms, retention_ms);
+    for &time_ms in times.range(..now_ms).rev() {
+        let step_ms = (later_ms - time_ms).min(step_ms_max);
+        if step_ms >= remaining_ms {
+            return later_ms - remaining_ms;
+        }
+        (later_ms, remaining_ms) = (time_ms, remaining_ms - step_ms);
+    }
+    0
 }
