@@ -13,7 +13,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
+use rcgen::{ExtendedKeyUsagePurpose, KeyPair, date_time_ymd};
 use x509_parser::certificate::X509Certificate;
 
 use super::{
@@ -76,6 +76,9 @@ impl SelfSignedCertificate {
 
     fn generate(&self, not_after: SystemTime) -> Result<(), String> {
         let mut params = params(not_after);
+        // A clock that is years ahead causes a renewal. The result must be valid after the clock is
+        // corrected, because no further renewal is due.
+        params.not_before = date_time_ymd(1970, 1, 1);
         params.subject_alt_names = names(&self.hosts)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let key = KeyPair::generate().map_err(certificate_error)?;
@@ -123,6 +126,17 @@ mod tests {
             hosts: vec!["127.0.0.1".to_owned(), "localhost".to_owned()],
             years,
         }
+    }
+
+    /// Goal: the start of the validity does not depend on the clock, which may be ahead.
+    #[test]
+    fn certificates_are_valid_at_any_earlier_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let made = own_made(dir.path(), 1);
+        made.renew().unwrap();
+        let text = fs::read(made.files().certificate).unwrap();
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&text).unwrap();
+        assert_eq!(validity(&pem.parse_x509().unwrap())[0], UNIX_EPOCH);
     }
 
     /// Goal: a certificate is kept while it is valid for long enough, and replaced before it
