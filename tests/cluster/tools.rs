@@ -6,7 +6,7 @@ use super::{
     restoring::restore,
     tls::users::{enable_users, log_in, with_token},
 };
-use crate::support::{Client, Server, TIMEOUT, Tool, eventually, server::MemberPlan};
+use crate::support::{Client, Cluster, Server, TIMEOUT, Tool, eventually, server::MemberPlan};
 
 /// TTL of a token in seconds, and a delay after which all of them have expired.
 const TOKEN_TTL: &str = "--auth-token-ttl=1";
@@ -97,6 +97,23 @@ fn long_commands_replace_expired_tokens() {
     drop(mirror);
     let printed = keep_alive.printed();
     assert!(!printed.contains("expired or revoked"), "{printed}");
+}
+
+/// Goal: a login without a quorum ends with the timeout of the command, and names its cause.
+#[test]
+fn a_login_without_a_quorum_times_out() {
+    let mut cluster = Cluster::builder(3).flag("--bcrypt-cost=4").start();
+    enable_users(&cluster.members[0].client()).unwrap();
+    cluster.members[1].kill();
+    cluster.members[2].kill();
+    let endpoint = format!("--endpoints={}", cluster.members[0].endpoint());
+    let user = "--user=root:secret of root";
+    let flags = [&endpoint[..], user, "--command-timeout=2s"];
+    for (command, expected) in [(["member", "list"], 2), (["endpoint", "status"], 1)] {
+        let (code, text) = Tool::run(&[&flags[..], &command[..]].concat());
+        assert_eq!(code, expected, "{text}");
+        assert!(text.contains("the login did not finish in time"), "{text}");
+    }
 }
 
 /// `fatedctl move` succeeds even if the token of the old cluster expires while the command waits

@@ -9,6 +9,10 @@ use crate::{
     flags::{TlsFileFlags, client_options},
 };
 
+const LOGIN_TIMEOUT_ADVICE: &str = "the login did not finish in time, and it needs a quorum; check \
+    /health of the members, or raise --command-timeout. Without a quorum, replace --user by the \
+    client certificate of a user, or read /metrics";
+
 impl Global {
     /// Returns the login of the flags. Prompts for a missing password.
     pub fn login(&self) -> Result<Login, Failure> {
@@ -19,8 +23,22 @@ impl Global {
         }
     }
 
-    /// Connects to any of the endpoints.
+    /// Connects to any of the endpoints and logs in, within `--dial-timeout` and twice
+    /// `--command-timeout`.
     pub async fn connect(&self, login: &Login) -> Result<Client, Failure> {
+        let limit = self.command_timeout.saturating_mul(2);
+        let limit = limit.saturating_add(self.dial_timeout);
+        match tokio::time::timeout(limit, self.connect_retrying_login(login)).await {
+            Ok(result) => result,
+            Err(_) => Err(Failure {
+                code: 2,
+                ..Failure::from(ClientError::Timeout).with_advice(LOGIN_TIMEOUT_ADVICE)
+            }),
+        }
+    }
+
+    /// Connects to any of the endpoints. A login without a quorum is repeated for minutes.
+    pub async fn connect_retrying_login(&self, login: &Login) -> Result<Client, Failure> {
         let result = Client::connect(&self.client_options(login)?).await;
         result.map_err(|error| {
             let is_invalid = matches!(error, ClientError::InvalidOptions(_));
@@ -33,11 +51,10 @@ impl Global {
         })
     }
 
-    /// Connects and logs in, with `--command-timeout` for each of both steps. A login at a member
-    /// without a quorum is otherwise repeated for minutes.
+    /// Connects and logs in, with `--command-timeout` for each of both steps.
     pub async fn connect_with_deadline(&self, login: &Login) -> Result<Client, Failure> {
         let limit = self.command_timeout.saturating_mul(2);
-        match tokio::time::timeout(limit, self.connect(login)).await {
+        match tokio::time::timeout(limit, self.connect_retrying_login(login)).await {
             Ok(result) => result,
             Err(_) => Err(ClientError::Timeout.into()),
         }

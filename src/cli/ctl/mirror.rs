@@ -92,7 +92,8 @@ impl DestinationFlags {
             insecure_skip_tls_verify: false,
             ..global.clone()
         };
-        other.connect(&login).await
+        // `move` polls with a timeout that may be shorter than the hashing of a password.
+        other.connect_retrying_login(&login).await
     }
 }
 
