@@ -2,7 +2,7 @@
 
 #![allow(async_fn_in_trait, reason = "all futures stay on one thread")]
 
-use std::time::Duration;
+use std::{fmt::Debug, pin::Pin, time::Duration};
 
 use bytes::Bytes;
 use fated_core::{
@@ -60,6 +60,14 @@ pub trait BackupHost {
 
     /// Receives an event for logs and metrics.
     fn report(&self, event: UploadEvent);
+}
+
+/// Limits the time for which an upload keeps a state pinned.
+#[doc(hidden)]
+pub trait PinLimit: Debug + Send {
+    /// Returns a future that ends when the state must be released. The state counts as pinned
+    /// until the future is dropped.
+    fn exceeded(&self) -> Pin<Box<dyn Future<Output = BackupError>>>;
 }
 
 /// Determines whether a process uploads.

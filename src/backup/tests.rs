@@ -59,6 +59,34 @@ fn every_revision_and_every_time_is_restored_exactly() {
     }
 }
 
+/// Goal: the limit ends a snapshot that waits for its parts or for the segments, and a later
+/// attempt succeeds.
+#[test]
+fn a_stalled_snapshot_releases_its_state() {
+    for folder in ["parts", "segments"] {
+        let mut cluster = TestCluster::new(1);
+        cluster.work(2);
+        cluster.objects.set_stalled(Some(folder));
+        cluster.work(30);
+        let full = UploadEvent::Failed(BackupError::Local("full".to_owned()));
+        cluster.set_full(true);
+        cluster.wait(250);
+        assert_eq!(cluster.count(|event| **event == full), 1, "{folder}");
+        let snapshots = |cluster: &TestCluster| {
+            cluster.count(|event| matches!(event, UploadEvent::Snapshot(_)))
+        };
+        let before = snapshots(&cluster);
+        cluster.set_full(false);
+        cluster.objects.set_stalled(None);
+        cluster.work(10);
+        assert!(snapshots(&cluster) > before, "{folder}");
+        assert_eq!(
+            restored(&cluster.objects, Latest).unwrap().0,
+            cluster.current()
+        );
+    }
+}
+
 #[test]
 fn the_digest_of_a_revision_does_not_depend_on_the_snapshot() {
     let mut cluster = TestCluster::new(1);

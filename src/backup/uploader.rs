@@ -21,7 +21,8 @@ use bytes::Bytes;
 use fated_core::kernel::Instant;
 
 use crate::{
-    BackupError, BackupHost, BackupRole, Journal, Moment, ObjectStore, PinnedState, UploadEvent,
+    BackupError, BackupHost, BackupRole, Journal, Moment, ObjectStore, PinLimit, PinnedState,
+    UploadEvent,
     catalog::{ListScope, Timeline},
     change,
     file::{FileHeader, FileKind},
@@ -89,6 +90,7 @@ pub struct Uploader<H, S> {
     store: S,
     journal: Journal,
     settings: UploadSettings,
+    pin_limit: Option<Box<dyn PinLimit>>,
     /// Last file of the timeline, once it is known to belong to the history of this cluster.
     tail: Cell<Option<FileHeader>>,
     /// Entry of a snapshot that waits for the segments to reach it.
@@ -142,12 +144,21 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             is_history_checked: Cell::new(!settings.is_external),
             oldest_verified: Cell::new((0, 0)),
             settings,
+            pin_limit: None,
             tail: Cell::new(None),
             awaited_index: Cell::new(0),
             is_probed: Cell::new(false),
             next_timeline: Cell::new(0),
             failures: Cell::new(0),
         }
+    }
+
+    /// Sets the limit that ends uploads from a pinned state.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_pin_limit(mut self, limit: Box<dyn PinLimit>) -> Self {
+        self.pin_limit = Some(limit);
+        self
     }
 
     /// Runs until the role is [`BackupRole::Stopping`]. Reports errors and tries again.
@@ -476,6 +487,18 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let index = self.journal.last_index();
         let pin = async || Ok(Some(self.host.pin().await?).filter(|pinned| pinned.index >= index));
         self.wait_for("a commit of the store", pin).await
+    }
+
+    /// Runs work during which a state is pinned. Fails as soon as the limit is exceeded, also
+    /// during a request to the object store.
+    async fn run_pinned<T>(
+        &self,
+        work: impl Future<Output = Result<T, BackupError>>,
+    ) -> Result<T, BackupError> {
+        match &self.pin_limit {
+            Some(limit) => race(async { Err(limit.exceeded().await) }, work).await,
+            None => work.await,
+        }
     }
 
     /// Repeats an attempt at each tick until it has a result.

@@ -9,7 +9,7 @@ use std::{
     rc::Rc,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll, Waker},
     time::Duration,
@@ -35,8 +35,8 @@ use fated_proto::{
 use prost::Message;
 
 use crate::{
-    BackupError, BackupHost, BackupRole, Catalog, Journal, ObjectStore, PinnedState, RestoreTarget,
-    RestoredState, UploadEvent, UploadSettings, Uploader, change::TABLES, restore,
+    BackupError, BackupHost, BackupRole, Catalog, Journal, ObjectStore, PinLimit, PinnedState,
+    RestoreTarget, RestoredState, UploadEvent, UploadSettings, Uploader, change::TABLES, restore,
 };
 
 pub const START_MS: u64 = 1_800_000_000_000;
@@ -101,6 +101,8 @@ pub struct MemoryObjects(Rc<RefCell<StoredObjects>>);
 struct StoredObjects {
     files: BTreeMap<String, Bytes>,
     is_down: bool,
+    /// Folder in which the creation of a file does not end.
+    stalled: Option<&'static str>,
     ignores_conditions: bool,
     requests: u64,
 }
@@ -142,6 +144,10 @@ impl MemoryObjects {
         self.0.borrow_mut().is_down = is_down;
     }
 
+    pub fn set_stalled(&self, folder: Option<&'static str>) {
+        self.0.borrow_mut().stalled = folder;
+    }
+
     pub fn clear(&self) {
         self.0.borrow_mut().files.clear();
     }
@@ -167,6 +173,11 @@ impl MemoryObjects {
 
 impl ObjectStore for MemoryObjects {
     async fn create(&self, name: &str, content: Bytes) -> Result<bool, BackupError> {
+        poll_fn(|_| match self.0.borrow().stalled {
+            Some(folder) if name.contains(folder) => Poll::Pending,
+            Some(_) | None => Poll::Ready(()),
+        })
+        .await;
         self.request(|stored| {
             let is_created = stored.ignores_conditions || !stored.files.contains_key(name);
             if is_created {
@@ -259,8 +270,19 @@ impl BackupHost for Rc<TestHost> {
     }
 }
 
+impl PinLimit for Arc<AtomicBool> {
+    fn exceeded(&self) -> Pin<Box<dyn Future<Output = BackupError>>> {
+        let is_full = Arc::clone(self);
+        Box::pin(poll_fn(move |_| match is_full.load(Ordering::Relaxed) {
+            true => Poll::Ready(BackupError::Local("full".to_owned())),
+            false => Poll::Pending,
+        }))
+    }
+}
+
 /// A single member.
 pub struct TestCluster {
+    is_full: Arc<AtomicBool>,
     pub objects: MemoryObjects,
     /// State after each entry, with its time.
     pub states: Vec<(u64, StateSummary)>,
@@ -323,7 +345,10 @@ impl TestCluster {
         settings.file_bytes = 400;
         adjust(&mut settings);
         let uploader = Uploader::new(Rc::clone(&host), objects.clone(), journal, settings);
+        let is_full = Arc::new(AtomicBool::new(false));
+        let uploader = uploader.with_pin_limit(Box::new(Arc::clone(&is_full)));
         let mut cluster = Self {
+            is_full,
             objects,
             states: Vec::new(),
             machine,
@@ -344,6 +369,10 @@ impl TestCluster {
         host.jumps_ms.set(host.jumps_ms.get() + jump_ms);
         let now_ms = self.now_ms().saturating_add_signed(jump_ms);
         host.now_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    pub fn set_full(&self, is_full: bool) {
+        self.is_full.store(is_full, Ordering::Relaxed);
     }
 
     pub fn set_role(&self, role: BackupRole) {

@@ -199,10 +199,11 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             let end = current.ok_or_else(replaced)?.end;
             Ok((end.index >= index).then_some(end))
         };
+        let end = self.wait_for("the segments", reached);
         let header = FileHeader {
             kind: FileKind::Snapshot,
             start: Moment::default(),
-            end: self.wait_for("the segments", reached).await?,
+            end: self.run_pinned(end).await?,
             ..tail
         };
         // The pause leaves most of a core to the writes.

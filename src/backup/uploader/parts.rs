@@ -49,7 +49,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             body: Vec::new(),
             pause,
         };
-        let written = writer.write_all().await;
+        let written = self.run_pinned(writer.write_all()).await;
         let header = writer.header;
         drop(writer);
         if written.is_err() && header.parts > 0 {

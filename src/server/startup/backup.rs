@@ -29,7 +29,10 @@ use prometheus::Registry;
 use tokio::sync::{oneshot, watch};
 
 use self::reports::BackupReports;
-use super::{start::thread_error, storage::Store};
+use super::{
+    start::thread_error,
+    storage::{Store, UploadPins},
+};
 use crate::{
     api::Handle,
     config::ServerConfig,
@@ -54,7 +57,7 @@ impl MemberBackup {
     /// Registers the metrics, and starts the backup if it is configured. Fails for a key file or
     /// credentials that cannot be read, but not for a target that cannot be reached.
     pub(super) fn start(
-        (node, node_config): (&mut Node<Store>, &NodeConfig),
+        (node, node_config, pins): (&mut Node<Store>, &NodeConfig, UploadPins),
         config: &ServerConfig,
         handle: &Handle,
         registry: &Registry,
@@ -86,6 +89,7 @@ impl MemberBackup {
             reports,
         };
         let uploader = Uploader::new(host, store, journal, settings.upload);
+        let uploader = uploader.with_pin_limit(Box::new(pins));
         let failed = |error| thread_error("the backup", &error);
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().build().map_err(failed)?;

@@ -30,7 +30,7 @@ use super::{
     join, repair,
     resolve::PeerUrlResolver,
     start::thread_error,
-    storage::{self, Store},
+    storage::{self, Store, UploadPins},
 };
 use crate::{
     config::{ClusterState, ServerConfig, bootstrap::Bootstrap, security::LoadedTls},
@@ -68,6 +68,8 @@ pub struct NodeResources {
     pub wal: WalDir,
     /// Unix times of the repairs of this member, in seconds.
     pub(super) repairs: Vec<u64>,
+    /// Limit for the snapshots that the backup pins.
+    pub(super) pins: UploadPins,
 }
 
 /// Creates a node from the data directory, or founds a new member there.
@@ -125,7 +127,7 @@ pub(super) fn boot_locked(
         node_config,
         remains,
     } = identified;
-    let io_queues = storage::io_queues(&wal, &store, metrics, log);
+    let (io_queues, pins) = storage::io_queues(&wal, &store, metrics, log);
     let io_queues = match failpoint::ENABLED {
         true => super::failpoints::io_queues(io_queues),
         false => io_queues,
@@ -155,6 +157,7 @@ pub(super) fn boot_locked(
         store,
         wal,
         repairs: identity.repairs,
+        pins,
     })
 }
 

@@ -198,14 +198,14 @@ async fn run_member(
         lock,
         store,
         wal,
-        repairs,
+        ..
     } = booted;
     let (queue, signals) = (events(), events());
     let (supervisor, custom_loop) = (lifecycle.supervisor.clone(), lifecycle.custom_loop.take());
     let is_embedded = lifecycle.embedder.is_some();
     let started = lifecycle.on_started(&signals.0, log);
     started.map_err(signal_handler_error)?;
-    register_repairs(&registry, &config.data_dir, repairs.clone());
+    register_repairs(&registry, &config.data_dir, booted.repairs.clone());
     let handle = create_handle(config, queue.0.clone(), (&registry, &metrics));
     let (audit, timeline) = reporting::start(&handle, &registry, &config.settings, log)?;
     let dirs = OpenDirectories::new(&store, &wal);
@@ -217,10 +217,10 @@ async fn run_member(
     };
     let scrub = Scrub::start(target, config, &handle, &registry, log)?;
     handle.start_tasks(&node_config);
-    let mut backup =
-        MemberBackup::start((&mut node, &node_config), config, &handle, &registry, log)?;
+    let member = (&mut node, &node_config, booted.pins);
+    let mut backup = MemberBackup::start(member, config, &handle, &registry, log)?;
     tokio::spawn(dirs.clone().watch(queue.0.clone(), log.clone()));
-    let identity = identity::maintain(&handle, (config, &dirs), &node_config, repairs, log);
+    let identity = identity::maintain(&handle, (config, &dirs), &node_config, booted.repairs, log);
     InitialPeers::watch(config, &node, (peer_tls.clone(), source), (&handle, log));
     let links = Links::open(
         link_identity(&node_config, source),

@@ -1,7 +1,11 @@
 //! Selects the backend of the server and creates the workers for its disk operations.
 
-use std::path::Path;
+use std::{
+    path::{Path, PathBuf},
+    pin::Pin,
+};
 
+use fated_backup::{BackupError, PinLimit};
 use fated_core::{
     backend::Backend,
     host::executor::Executor,
@@ -10,6 +14,7 @@ use fated_core::{
 use fated_lmdb::{DataFormat, Lmdb};
 use fated_platform::{crash, restart};
 use serde_json::json;
+use tokio::sync::watch;
 
 use crate::host::{
     io_queues::{IoWorker, IoWorkers},
@@ -74,19 +79,63 @@ fn add_checksums(store: &Store, log: &Log) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Creates the workers for operations on the log and the backend.
-pub(crate) fn io_queues(wal: &WalDir, store: &Store, metrics: &Metrics, log: &Log) -> IoWorkers {
+/// Creates the workers for operations on the log and the backend, and the limit for the backup.
+pub(crate) fn io_queues(
+    wal: &WalDir,
+    store: &Store,
+    metrics: &Metrics,
+    log: &Log,
+) -> (IoWorkers, UploadPins) {
     let io_queues = Executor::new(store.clone());
-    IoWorkers {
+    let pins = UploadPins {
+        released: watch::Sender::new(false),
+        dir: store.dir().to_owned(),
+    };
+    let workers = IoWorkers {
         wal: Box::new(WalWriter::new(wal.clone(), metrics.clone())),
         keep: Box::new(SegmentWorker::new(wal.clone())),
         backend: Box::new(CommitWorker {
             executor: io_queues.clone(),
+            uploads: pins.clone(),
             free_bytes_max: 0,
             log: log.clone(),
         }),
         snapshot: Box::new(StoreWorker(io_queues)),
+    };
+    (workers, pins)
+}
+
+/// Lets `CommitWorker` count and release the snapshots that the backup has pinned.
+#[derive(Clone, Debug)]
+pub(crate) struct UploadPins {
+    /// Whether an upload has ever been cancelled. Each pinned snapshot has a receiver.
+    released: watch::Sender<bool>,
+    /// Directory of the store.
+    dir: PathBuf,
+}
+
+impl PinLimit for UploadPins {
+    fn exceeded(&self) -> Pin<Box<dyn Future<Output = BackupError>>> {
+        let mut released = self.released.subscribe();
+        // The uploader repeats its attempts, and each one would take its share of the free space.
+        let was_released = *released.borrow();
+        let is_refused =
+            was_released && free_bytes(&self.dir).is_some_and(|free| free < LOW_SPACE_BYTES);
+        Box::pin(async move {
+            if !is_refused {
+                let _ = released.changed().await;
+            }
+            let reason = "the disk of the member is nearly full, so the store cannot be uploaded; \
+                          free space on this file system, or enlarge it";
+            BackupError::Local(reason.to_owned())
+        })
     }
+}
+
+/// Returns the free space of a file system in bytes, unless it has failed.
+fn free_bytes(dir: &Path) -> Option<u64> {
+    let stats = rustix::fs::statvfs(dir).ok()?;
+    Some(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 /// Runs the backend queue, and releases pinned snapshots before they fill the disk.
@@ -95,6 +144,7 @@ pub(crate) fn io_queues(wal: &WalDir, store: &Store, metrics: &Metrics, log: &Lo
 /// quota counts neither, and a slow reader can hold its snapshot for any time.
 struct CommitWorker {
     executor: Executor<Store>,
+    uploads: UploadPins,
     /// Most free space at a commit since the last one without pinned snapshots.
     free_bytes_max: u64,
     log: Log,
@@ -102,15 +152,14 @@ struct CommitWorker {
 
 impl CommitWorker {
     fn maybe_release_snapshots(&mut self) -> Result<(), DiskError> {
-        if !self.executor.has_pinned_snapshots() {
+        if !self.executor.has_pinned_snapshots() && self.uploads.released.is_closed() {
             self.free_bytes_max = 0;
             return Ok(());
         }
         // The commit reports a file system that has failed.
-        let Ok(stats) = rustix::fs::statvfs(self.executor.backend().dir()) else {
+        let Some(free) = free_bytes(self.executor.backend().dir()) else {
             return Ok(());
         };
-        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
         self.free_bytes_max = self.free_bytes_max.max(free);
         let tolerated = self.free_bytes_max / TOLERATED_LOSS_SHARE;
         if free >= LOW_SPACE_BYTES || self.free_bytes_max - free <= tolerated {
@@ -120,6 +169,8 @@ impl CommitWorker {
         let message = "the disk is nearly full, so snapshot downloads and transfers are \
                        cancelled; free space on this file system, or enlarge it";
         self.log.warn(message, &[("free-bytes", json!(free))]);
+        // Has no effect without an upload.
+        let _ = self.uploads.released.send(true);
         self.executor.release_snapshots()
     }
 }
@@ -145,5 +196,29 @@ where
 
     fn read_worker(&self) -> Option<Box<dyn IoWorker>> {
         Some(Box::new(Self(self.0.clone())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    /// Goal: an upload counts as pinned until it ends, and a release ends it.
+    #[test]
+    fn an_upload_is_counted_and_released() {
+        let home = tempfile::tempdir().unwrap();
+        let pins = UploadPins {
+            released: watch::Sender::new(false),
+            dir: home.path().to_owned(),
+        };
+        let mut context = Context::from_waker(Waker::noop());
+        let mut exceeded = pins.exceeded();
+        assert!(exceeded.as_mut().poll(&mut context).is_pending());
+        pins.released.send(true).expect("the upload is counted");
+        assert!(exceeded.as_mut().poll(&mut context).is_ready());
+        drop(exceeded);
+        assert!(pins.released.is_closed());
     }
 }

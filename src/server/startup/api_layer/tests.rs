@@ -139,7 +139,7 @@ fn host(queue: EventQueue, handle: &Handle, (wal, store): (&WalDir, &Store)) -> 
         log.clone(),
         metrics.clone(),
     );
-    let workers = storage::io_queues(wal, store, &metrics, &log);
+    let (workers, _) = storage::io_queues(wal, store, &metrics, &log);
     TokioHost::new(
         queue,
         workers,
