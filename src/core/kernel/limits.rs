@@ -63,7 +63,8 @@ pub const WAL_PIECE_BYTES_MAX: usize = 256 * 1024;
 pub const BATCH_OPERATIONS_MAX: usize = 10_000;
 /// Bytes in one backend commit.
 pub const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Bytes not yet committed to the backend. Beyond it, proposals are rejected with TooManyRequests.
+/// Bytes not yet committed to the backend, as writes or as applied entries. Beyond it, proposals
+/// are rejected with TooManyRequests.
 pub const OVERLAY_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Records that a compaction collects before it removes them in revision order. Further records are

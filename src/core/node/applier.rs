@@ -105,6 +105,8 @@ pub struct Applier<B: Backend> {
     committed: LogIndex,
     /// Bytes of the committed entries that wait for an installation or a deletion.
     unapplied_bytes: usize,
+    /// Bytes of the entries that were applied to the open batch.
+    open_entry_bytes: usize,
     /// Keep-alives of leases that have expired and are not revoked yet.
     expired_keep_alives: Vec<(CallId, i64)>,
     /// Term of the last applied entry.
@@ -126,6 +128,8 @@ struct BatchCommit {
     revision: i64,
     /// Number of bytes written by the batch.
     bytes: usize,
+    /// Bytes of the entries that were applied to the batch.
+    entry_bytes: usize,
     started_at: Instant,
 }
 
@@ -203,6 +207,7 @@ impl<B: Backend> Applier<B> {
             log_bytes: LogBytes::default(),
             committed: applied,
             unapplied_bytes: 0,
+            open_entry_bytes: 0,
             expired_keep_alives: Vec::new(),
             term: Term::ZERO,
             has_failed: false,
@@ -468,6 +473,7 @@ impl<B: Backend> Applier<B> {
     fn cut(&mut self, cx: &mut Context<'_, Mail>) {
         self.commit_at = None;
         self.removals.quarters = 0;
+        let entry_bytes = std::mem::take(&mut self.open_entry_bytes);
         let meta = self.machine.snapshot_meta();
         if let Some(batch) = self.machine.cut() {
             let ticket = self.tickets.issue();
@@ -479,6 +485,7 @@ impl<B: Backend> Applier<B> {
                 compaction_done: self.compaction_done.take(),
                 revision: self.machine.store().revision(),
                 bytes: batch.bytes,
+                entry_bytes,
                 started_at: cx.now,
             });
             cx.emit(Effect::Disk {

@@ -215,6 +215,7 @@ impl<B: Backend> Applier<B> {
             hashes.push(self.machine.state_hash());
             applied_bytes += entry.data.len() as u64;
             self.unapplied_bytes -= entry.data.len();
+            self.open_entry_bytes += entry.data.len();
             entries.pop_front();
         }
         if !entries.is_empty() {

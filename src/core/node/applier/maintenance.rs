@@ -45,8 +45,21 @@ impl<B: Backend> Applier<B> {
     pub(in crate::node) fn is_backlogged(&self) -> bool {
         // Otherwise the open batch waits only for its timer.
         let is_blocked = self.commits.len() >= COMMITS_INFLIGHT_MAX || self.holds_entries();
-        let bytes = self.machine.view().overlay_bytes() + self.unapplied_bytes;
+        let bytes = self.backlog_bytes() + self.unapplied_bytes;
         is_blocked && bytes > self.settings.overlay_bytes_max
+    }
+
+    /// Returns the bytes that wait for the backend: those of the uncommitted batches, or those of
+    /// their entries if that is more. The log keeps an entry until its batch is committed, even if
+    /// it writes nothing.
+    fn backlog_bytes(&self) -> usize {
+        let overlay_bytes = self.machine.view().overlay_bytes();
+        // Entries that write nothing do not fill the open batch, so it may wait only for its timer.
+        if self.commits.len() < COMMITS_INFLIGHT_MAX {
+            return overlay_bytes;
+        }
+        let entry_bytes: usize = self.commits.iter().map(|commit| commit.entry_bytes).sum();
+        overlay_bytes.max(entry_bytes + self.open_entry_bytes)
     }
 
     /// Sends the backlog and the space usage of this member to admission.
@@ -54,7 +67,7 @@ impl<B: Backend> Applier<B> {
         cx.send(Mail::Frontend(FrontendInput::Load {
             applied: self.machine.applied_index(),
             committed: self.committed,
-            overlay_bytes: self.machine.view().overlay_bytes(),
+            overlay_bytes: self.backlog_bytes(),
             live_bytes: self.live_bytes(),
         }));
     }

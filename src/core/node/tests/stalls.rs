@@ -292,6 +292,57 @@ fn a_follower_with_a_stalled_store_limits_its_backlog() {
     assert_eq!(world.raft(slow).term(), term);
 }
 
+/// Returns a write of 1,000 bytes that changes nothing.
+fn idle_deletion() -> Request {
+    Request::DeleteRange(rpc::DeleteRangeRequest {
+        key: vec![b'x'; 1000].into(),
+        ..rpc::DeleteRangeRequest::default()
+    })
+}
+
+/// Goal: entries that write nothing are rejected while the store is stalled, but not after the
+/// stall, and not while they wait only for the batch timer.
+#[test]
+fn entries_without_writes_count_towards_the_backlog() {
+    let mut config = NodeConfig::default();
+    config.admission.overlay_bytes_max = 20_000;
+    let mut world = TestCluster::new(1, config);
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    world.stall(0, &[IoQueue::Backend], 20 * SECOND);
+    let mut accepted = 0;
+    while world.call(0, idle_deletion()) != Err(ApiError::TooManyRequests) {
+        accepted += 1;
+        assert!(accepted <= 21, "the log grows without a limit");
+        world.run_for(SECOND / 20);
+    }
+    world.run_for(21 * SECOND);
+    for _ in 0..100 {
+        world.call(0, idle_deletion()).expect("the store works");
+    }
+}
+
+/// Goal: entries that write nothing do not pile up on a follower whose backend is stalled.
+#[test]
+fn a_stalled_follower_limits_entries_without_writes() {
+    let mut config = NodeConfig::default();
+    config.admission.overlay_bytes_max = 20_000;
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
+    let leader = world.leader().expect("a leader");
+    let slow = (leader + 1) % 3;
+    world.stall(slow, &[IoQueue::Backend], 20 * SECOND);
+    let first = world.raft(slow).last().index;
+    for _ in 0..100 {
+        world
+            .call(leader, idle_deletion())
+            .expect("two stores work");
+        world.run_for(SECOND / 20);
+    }
+    assert!(first.distance_to(world.raft(slow).last().index) < 30);
+    world.run_until("the catch-up", |world| world.state_hashes().len() == 1);
+}
+
 /// Goal: a follower catches up as soon as its backlog ends. Method: the stall ends midway between
 /// two heartbeats. With three members, the commit index follows the entry, so the follower rejects
 /// the last append. With two, the entry is in the last append.
