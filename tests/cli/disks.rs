@@ -81,6 +81,7 @@ fn unwritable_file_systems_have_distinct_errors() {
     let home = tempfile::tempdir().unwrap();
     for (name, options, remedy) in [
         ("full", "size=1m", "free space on this file system"),
+        ("log", "size=1m", "another file system and set --wal-dir"),
         ("inodes", "size=200m,nr_inodes=3", "no inodes left"),
         ("frozen", "ro", "mount the file system for writing"),
     ] {

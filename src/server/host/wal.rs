@@ -138,7 +138,15 @@ impl WalDir {
             fs::rename(&temporary, &target)
         };
         write().map_err(|error| {
-            let error = disk_error(&temporary, &error);
+            let mut error = disk_error(&temporary, &error);
+            if error.kind == DiskErrorKind::Full {
+                // Free pages of the store may fill the disk, so that there is nothing to delete.
+                error.detail = format!(
+                    "{}; if that is not possible, move {} to another file system and set --wal-dir",
+                    error.detail,
+                    self.path.display()
+                );
+            }
             // Removes the incomplete segment, which would waste space on a full disk.
             let _ = fs::remove_file(&temporary);
             error
