@@ -1,10 +1,16 @@
 //! Catch-up of watches that are behind. Each call does a limited amount of work: it reads a window
 //! of history once and serves it to all visited watches whose next revision is in the window.
 //!
-//! Streams are served round-robin, and so are the watches of a stream. The first watch determines
-//! the window. Others whose next revision lies in the window are served as well. The next slice
-//! begins with the first watch that was visited but not served. So every watch is served within as
-//! many slices as there are watches behind, regardless of the positions of the others.
+//! The first watch determines the window. Others whose next revision lies in the window are served
+//! as well. Slices alternate between two orders:
+//!
+//! - The rotation serves streams round-robin, and also the watches of a stream. Its next slice
+//!   begins with the first watch that was visited but not served. So every watch is served within
+//!   as many such slices as there are watches behind, regardless of the positions of the others.
+//! - The cohort consists of the watches with the lowest ids, and begins with the one that is
+//!   furthest behind. They merge into one window and become synced, and the next ones replace them.
+//!   The rotation alone advances each of many watches more slowly than clients write, so none
+//!   would ever become synced.
 
 use std::cmp::max;
 use std::collections::BTreeMap;
@@ -20,6 +26,17 @@ use super::stream::ControlResponse;
 use super::watcher::{RangeEnd, WatchKey, WatchPosition, WatchSpan};
 use crate::kernel::{DiskError, StreamId, WatchId};
 use crate::mutant;
+
+/// Order in which the next slice visits the watches.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CatchUpOrder {
+    /// From the cursors of the hub and its streams.
+    Rotation,
+    /// The watches with the lowest ids, sorted by their next revision.
+    Cohort,
+    /// From a watch of the cohort that has started work on a large revision.
+    CohortJob(WatchKey),
+}
 
 /// Window of history, in memory for one slice. A large revision is a window of its own.
 #[derive(Debug)]
@@ -100,31 +117,50 @@ impl Hub {
                 skipped.entry(watch.stream).or_insert(watch.id);
             }
         }
+        let is_small = window.as_ref().is_some_and(|it| !self.large.is_large(it));
         if let Some(window) = window {
             self.large.maybe_cache(window, store);
         }
-        self.advance_catch_up_cursors(&picked, &skipped);
+        let is_rotation = self.catch_up_order == CatchUpOrder::Rotation;
+        if is_rotation {
+            self.advance_catch_up_cursors(&picked, &skipped);
+        }
+        // The cohort could evict the large revision that the rotation is using from the cache.
+        self.catch_up_order = match is_rotation && is_small {
+            true => CatchUpOrder::Cohort,
+            false => CatchUpOrder::Rotation,
+        };
         Ok(self.needs_catch_up())
     }
 
     /// Makes a watch the first one after its job, so that no other one replaces the result.
     fn begin_next_slice_with(&mut self, watch: WatchKey) {
+        if self.catch_up_order != CatchUpOrder::Rotation {
+            self.catch_up_order = CatchUpOrder::CohortJob(watch);
+            return;
+        }
         let stream = self.streams.get_mut(&watch.stream).expect("it was picked");
         (self.next_stream, stream.cursor) = (watch.stream, watch.id);
     }
 
-    /// Returns the watches to visit. Begins with the stream at `next_stream`, and in each stream at
-    /// its cursor.
+    /// Returns the watches to visit, in the order of this slice.
     fn pick(&self) -> Vec<WatchKey> {
-        let turns = self
-            .ready
-            .range(self.next_stream..)
-            .chain(self.ready.range(..self.next_stream));
+        let first = match self.catch_up_order {
+            CatchUpOrder::Rotation => self.next_stream,
+            CatchUpOrder::Cohort => StreamId::ZERO,
+            CatchUpOrder::CohortJob(watch) => watch.stream,
+        };
+        let turns = self.ready.range(first..).chain(self.ready.range(..first));
         let mut picked = Vec::new();
         for stream in turns {
             let found = &self.streams[stream];
-            let ids = found.behind.range(found.cursor..);
-            let ids = ids.chain(found.behind.range(..found.cursor));
+            let cursor = match self.catch_up_order {
+                CatchUpOrder::Rotation => found.cursor,
+                CatchUpOrder::Cohort => WatchId::new(i64::MIN),
+                CatchUpOrder::CohortJob(watch) => watch.id,
+            };
+            let ids = found.behind.range(cursor..);
+            let ids = ids.chain(found.behind.range(..cursor));
             let free = self.settings.catchup_watches - picked.len();
             picked.extend(ids.take(free).map(|id| WatchKey {
                 stream: *stream,
@@ -133,6 +169,9 @@ impl Hub {
             if picked.len() >= self.settings.catchup_watches {
                 break;
             }
+        }
+        if self.catch_up_order == CatchUpOrder::Cohort {
+            picked.sort_by_cached_key(|watch| self.catch_up_state(*watch).0);
         }
         picked
     }

@@ -20,6 +20,7 @@ use fated_proto::{etcdserverpb as rpc, etcdserverpb::watch_request::RequestUnion
 use super::{
     History, HubSettings,
     batch::{EventBatch, responses},
+    catchup::CatchUpOrder,
     group::SyncedWatches,
     large::LargeRevisions,
     stream::{ControlResponse, CreateRejection, HubOutput, HubStream},
@@ -47,8 +48,9 @@ pub struct Hub {
     pub(super) streams: BTreeMap<StreamId, HubStream>,
     pub(super) synced: SyncedWatches,
     pub(super) ready: BTreeSet<StreamId>,
-    /// Stream with which the next catch-up slice begins.
+    /// Stream with which the next catch-up slice of the rotation begins.
     pub(super) next_stream: StreamId,
+    pub(super) catch_up_order: CatchUpOrder,
     pub(super) output: HubOutput,
     pub(super) events_sent: u64,
     pub(super) caught_up: u64,
@@ -94,6 +96,7 @@ impl Hub {
             synced: SyncedWatches::default(),
             ready: BTreeSet::new(),
             next_stream: StreamId::ZERO,
+            catch_up_order: CatchUpOrder::Rotation,
             output: HubOutput::default(),
             events_sent: 0,
             caught_up: 0,

@@ -267,6 +267,28 @@ fn catch_up_alternates_between_watches() {
     );
 }
 
+/// Goal: watches become synced although clients write faster than a rotation over all of them
+/// advances. Method: a slice advances at most 4 of 100 watches by 20 revisions, and one revision
+/// follows each slice.
+#[test]
+fn many_watches_catch_up_during_writes() {
+    let mut fixture = HubFixture::new(HubSettings {
+        catchup_revisions: 20,
+        catchup_watches: 4,
+        ..HubSettings::default()
+    });
+    fixture.open(A);
+    for start in 2..102 {
+        fixture.write(&["a"], &[]);
+        fixture.create(A, from("b", "", start));
+    }
+    let is_synced = (0..2000).any(|_| {
+        fixture.write(&["a"], &[]);
+        !fixture.slice()
+    });
+    assert!(is_synced, "{:?}", fixture.hub.counters());
+}
+
 #[test]
 fn a_slice_stops_after_its_budget_of_events() {
     let mut fixture = HubFixture::new(HubSettings {
