@@ -35,10 +35,28 @@ pub(crate) struct PasswordHasher {
     cost: u32,
     /// Random salt of this process.
     salt: [u8; 32],
-    verified: Mutex<BTreeSet<[u8; 32]>>,
+    verified: Arc<PasswordCache>,
     system: Arc<dyn ApiSystem>,
     /// Queue of the thread, which starts at the first operation.
     work: Mutex<Option<mpsc::Sender<BlockingJob>>>,
+}
+
+/// Digests of the passwords that have matched their stored hash.
+#[derive(Default)]
+struct PasswordCache(Mutex<BTreeSet<[u8; 32]>>);
+
+impl PasswordCache {
+    fn contains(&self, key: &[u8; 32]) -> bool {
+        self.0.lock().expect("lock is not poisoned").contains(key)
+    }
+
+    fn insert(&self, key: [u8; 32]) {
+        let mut keys = self.0.lock().expect("lock is not poisoned");
+        if keys.len() >= CACHE_ENTRIES_MAX {
+            keys.clear();
+        }
+        keys.insert(key);
+    }
 }
 
 impl std::fmt::Debug for PasswordHasher {
@@ -55,7 +73,7 @@ impl PasswordHasher {
         Self {
             cost,
             salt,
-            verified: Mutex::default(),
+            verified: Arc::default(),
             system,
             work: Mutex::default(),
         }
@@ -78,7 +96,7 @@ impl PasswordHasher {
     /// not exist.
     pub async fn verify(&self, password: String, stored: Option<&[u8]>) -> Result<bool, Status> {
         let cache_key = stored.map(|stored| self.cache_key(&password, stored));
-        let is_cached = || cache_key.is_some_and(|cache_key| self.cache().contains(&cache_key));
+        let is_cached = || cache_key.is_some_and(|key| self.verified.contains(&key));
         if is_cached() {
             return Ok(true);
         }
@@ -89,21 +107,24 @@ impl PasswordHasher {
         }
         let hash = stored.map_or(UNKNOWN_USER_HASH.as_bytes(), |stored| stored);
         let hash = String::from_utf8_lossy(hash).into_owned();
-        let work = move || bcrypt::verify(password, &hash);
-        let (compared, _permit) = self.run_on_worker(permit, work).await?;
-        // An invalid hash matches no password.
-        let verified = compared.unwrap_or(false);
-        match cache_key {
-            Some(cache_key) if verified => {
-                let mut cache = self.cache();
-                if cache.len() >= CACHE_ENTRIES_MAX {
-                    cache.clear();
-                }
-                cache.insert(cache_key);
-                Ok(true)
+        let cache = Arc::clone(&self.verified);
+        // The thread updates the cache, because in a long queue most calls reach their deadline
+        // during the comparison. Their retries would otherwise keep the queue long.
+        let work = move || {
+            // A call of another connection may have verified the same password.
+            if cache_key.is_some_and(|key| cache.contains(&key)) {
+                return true;
             }
-            Some(_) | None => Ok(false),
-        }
+            // An invalid hash matches no password.
+            let is_match = bcrypt::verify(password, &hash).unwrap_or(false);
+            let Some(key) = cache_key.filter(|_| is_match) else {
+                return false;
+            };
+            cache.insert(key);
+            true
+        };
+        let (verified, _) = self.run_on_worker(permit, work).await?;
+        Ok(verified)
     }
 
     fn cache_key(&self, password: &str, stored: &[u8]) -> [u8; 32] {
@@ -112,10 +133,6 @@ impl PasswordHasher {
         digest.update(stored);
         digest.update(password);
         digest.finalize().into()
-    }
-
-    fn cache(&self) -> std::sync::MutexGuard<'_, BTreeSet<[u8; 32]>> {
-        self.verified.lock().expect("lock is not poisoned")
     }
 
     /// Returns the queue of the thread, and starts the thread unless it runs. The queue is closed
@@ -205,6 +222,23 @@ mod tests {
             calls.push(call);
         }
         assert!(passwords.verify("secret".to_owned(), stored).await.unwrap());
+    }
+
+    /// Goal: a comparison fills the cache even if its call never takes the result. Method: the test
+    /// runs the queued operation itself, and drops the call without polling it again.
+    #[tokio::test]
+    async fn an_abandoned_comparison_is_cached() {
+        let passwords = PasswordHasher::new(4, Arc::new(OperatingSystem));
+        let hash = passwords.hash("secret".to_owned()).await.unwrap();
+        let (queue, mut jobs) = mpsc::channel(1);
+        *passwords.work.lock().unwrap() = Some(queue);
+        let verify = || passwords.verify("secret".to_owned(), Some(hash.as_bytes()));
+        let mut call = Box::pin(verify());
+        assert!(call.as_mut().now_or_never().is_none());
+        let job = jobs.try_recv().unwrap();
+        job();
+        drop(call);
+        assert!(matches!(verify().now_or_never(), Some(Ok(true))));
     }
 
     #[tokio::test]
