@@ -78,9 +78,8 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
                 EtcdError::unreadable(&self.wal_dir, cause)
             })?;
             if let Some(command) = command
-                && apply(&mut machine, &command)? == Some(ApiError::PermissionDenied)
-                && !Version::parse_target(self.version()).is_ok_and(|it| it >= STRICT_VERSION)
-                && was_once_permitted(command, &machine)
+                && let Some(error) = apply(&mut machine, &command)?
+                && was_once_permitted(command, error, self.version(), &machine)
             {
                 return Err(EtcdError::conversion(format!(
                     "entry {} of etcd's log is a transaction that etcd permits or denies depending \
@@ -193,12 +192,26 @@ fn apply<B: Backend>(
     Ok(applied.map_err(EtcdError::conversion)?.result.err())
 }
 
-/// Returns true if the command is a transaction that early releases of etcd permit. They do not
-/// check nested transactions, nor the lease and the previous value of a put.
-fn was_once_permitted<B: Backend>(command: Command, machine: &StateMachine<B>) -> bool {
+/// Returns true if the rejected command is a transaction that early releases of a cluster version
+/// permit. They do not authorize nested transactions, nor the lease and the previous value of a
+/// put. Even etcd 3.7.0 applies nested puts during the NOSPACE alarm.
+fn was_once_permitted<B: Backend>(
+    command: Command,
+    error: ApiError,
+    version: &str,
+    machine: &StateMachine<B>,
+) -> bool {
     let Some(Body::Txn(mut txn)) = command.body else {
         return false;
     };
+    if error == ApiError::NoSpace {
+        let mut operations = txn.success.iter().chain(&txn.failure);
+        return !operations.any(|it| matches!(it.request, Some(Operation::RequestPut(_))));
+    }
+    let is_strict = Version::parse_target(version).is_ok_and(|it| it >= STRICT_VERSION);
+    if error != ApiError::PermissionDenied || is_strict {
+        return false;
+    }
     for operation in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut operation.request {
             Some(Operation::RequestPut(put)) => (put.lease, put.prev_kv) = (0, false),

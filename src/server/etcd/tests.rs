@@ -261,13 +261,21 @@ fn a_transaction_whose_permission_depends_on_the_release_is_refused() {
     };
     let plain = txn(rpc::request_op::Request::RequestPut(put("k", 0)));
     let nested = txn(rpc::request_op::Request::RequestTxn(plain.clone()));
-    let mut dir = with_guest();
-    dir.append(2, 10, &[by("guest", 4, EtcdAction::Txn(plain))]);
-    assert_eq!(keys(&dir.convert()), "");
-    dir.append(2, 11, &[by("guest", 4, EtcdAction::Txn(nested))]);
-    let converted = dir.open().unwrap().convert(&Memory::default(), SETTINGS);
-    let error = converted.unwrap_err().to_string();
-    assert!(error.contains("entry 11 of etcd's log is a"), "{error}");
+    for (user, alarm) in [("guest", AlarmType::None), ("root", AlarmType::Nospace)] {
+        let alarm = rpc::AlarmRequest {
+            action: i32::from(alarm != AlarmType::None),
+            member_id: 1,
+            alarm: alarm as i32,
+        };
+        let mut dir = with_guest();
+        dir.append(2, 10, &[request(EtcdAction::Alarm(alarm))]);
+        dir.append(2, 11, &[by(user, 4, EtcdAction::Txn(plain.clone()))]);
+        assert_eq!(keys(&dir.convert()), "");
+        dir.append(2, 12, &[by(user, 4, EtcdAction::Txn(nested.clone()))]);
+        let converted = dir.open().unwrap().convert(&Memory::default(), SETTINGS);
+        let error = converted.unwrap_err().to_string();
+        assert!(error.contains("entry 12 of etcd's log is a"), "{error}");
+    }
 }
 
 #[test]
