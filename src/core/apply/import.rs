@@ -186,8 +186,10 @@ impl<'b, B: Backend> Import<'b, B> {
                 }
             }
             Bucket::Lease => {
+                // Without their lease, its keys would never expire.
                 let Some((id, value)) = lease::from_etcd(key, value) else {
-                    return Ok(());
+                    let detail = format!("lease record {key:02x?} cannot be read");
+                    return Err(DiskError::new(DiskErrorKind::Corrupt, detail));
                 };
                 self.leases.insert(id);
                 return self.put(bucket, key, value);

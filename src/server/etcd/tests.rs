@@ -179,6 +179,21 @@ fn missing_and_unknown_data_are_rejected() {
 }
 
 #[test]
+fn a_damaged_lease_is_rejected() {
+    let dir = TestDirectory::new();
+    let convert = |ttl_byte: u8| {
+        let mut records = store_records(&members(), APPLIED, Version::new(3, 5, 0));
+        let lease = (8_i64.to_be_bytes().to_vec(), vec![0x08, 8, 0x10, ttl_byte]);
+        records.insert("lease", [lease].into());
+        fs::write(dir.paths.store(), store_file(records)).unwrap();
+        dir.open().unwrap().convert(&Memory::default(), SETTINGS)
+    };
+    convert(0x64).unwrap();
+    let error = convert(0xe4).unwrap_err().to_string();
+    assert!(error.contains("lease record"), "{error}");
+}
+
+#[test]
 fn the_members_follow_the_v2_store_and_the_log() {
     let mut dir = TestDirectory::new();
     let mut restored = members();
