@@ -83,7 +83,12 @@ impl Raft {
 
     pub(super) fn tick_election(&mut self) {
         self.election_elapsed = self.election_elapsed.saturating_add(1);
-        if self.may_campaign() && self.election_elapsed >= self.election_timeout {
+        let has_timed_out = self.election_elapsed >= self.election_timeout;
+        if has_timed_out {
+            // A member that starts no campaign, such as a learner, must also report the loss.
+            self.forget_leader();
+        }
+        if has_timed_out && self.may_campaign() {
             self.election_elapsed = 0;
             self.failover = None;
             self.start_campaign(Campaign::Timeout);

@@ -33,6 +33,25 @@ fn follower_with_unapplied(kind: EntryKind, commit: u64) -> Raft {
 }
 
 #[test]
+fn a_member_that_does_not_campaign_forgets_a_silent_leader() {
+    let mut conf_state = voters(3);
+    conf_state.learners.insert(id(4));
+    let learner = follower_with(config(4), conf_state);
+    let mut stalled = follower(1, 3);
+    stalled.set_stalled(true);
+    let changing = follower_with_unapplied(EntryKind::ConfChange, 3);
+    for mut raft in [learner, stalled, changing] {
+        for _ in 0..2 {
+            raft.receive(2, 1, heartbeat(0));
+            raft.ticks(ELECTION_TICKS - 1);
+            assert_eq!(raft.leader(), Some(id(2)));
+            raft.ticks(ELECTION_TICKS);
+            assert_eq!((raft.role(), raft.leader()), (Role::Follower, None));
+        }
+    }
+}
+
+#[test]
 fn a_stalled_or_stopping_member_does_not_campaign() {
     let mut raft = follower(1, 3);
     raft.set_stalled(true);
