@@ -99,6 +99,23 @@ fn long_commands_replace_expired_tokens() {
     assert!(!printed.contains("expired or revoked"), "{printed}");
 }
 
+/// Goal: an observer that waits for the first candidate survives an outage after a compaction.
+#[test]
+fn an_observer_resumes_after_a_compaction() {
+    let mut server = Server::single(&[]);
+    let observer = Tool::start(&["--endpoints", &server.endpoint(), "elect", "--listen", "e"]);
+    let watches = || server.metric("etcd_debugging_mvcc_watcher_total");
+    eventually("the watch", || (watches() == 1).then_some(()));
+    for value in ["1", "2"] {
+        server.client().put("other", value).unwrap();
+    }
+    server.client().compact(3).unwrap();
+    server.kill();
+    server.start();
+    server.client().put("e/1", "first candidate").unwrap();
+    observer.wait_line("first candidate", TIMEOUT);
+}
+
 /// Goal: a login without a quorum ends with the timeout of the command, and names its cause.
 #[test]
 fn a_login_without_a_quorum_times_out() {

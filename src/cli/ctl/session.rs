@@ -469,7 +469,7 @@ async fn observe(
     prefix: &Bytes,
 ) -> Result<(), Failure> {
     let end: Bytes = prefix_end(prefix).into();
-    loop {
+    'election: loop {
         let request = RangeRequest {
             key: prefix.clone(),
             range_end: end.clone(),
@@ -491,6 +491,10 @@ async fn observe(
                 );
                 let first = loop {
                     let response = events.next().await?;
+                    // After an outage, the watch resumes at a revision that may be compacted.
+                    if response.compact_revision != 0 {
+                        continue 'election;
+                    }
                     if response.canceled {
                         return Err(Failure::error("elect: observer lost"));
                     }
