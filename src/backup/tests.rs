@@ -59,6 +59,12 @@ fn every_revision_and_every_time_is_restored_exactly() {
     }
 }
 
+#[test]
+fn the_uploader_keeps_its_auto_traits() {
+    fn check<T: Send + Unpin + std::panic::UnwindSafe>() {}
+    check::<crate::Uploader<(), ()>>();
+}
+
 /// Goal: the limit ends a snapshot that waits for its parts or for the segments, and a later
 /// attempt succeeds.
 #[test]

@@ -15,7 +15,7 @@ mod maintenance;
 mod parts;
 mod retention;
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, panic::AssertUnwindSafe, time::Duration};
 
 use bytes::Bytes;
 use fated_core::kernel::Instant;
@@ -90,7 +90,8 @@ pub struct Uploader<H, S> {
     store: S,
     journal: Journal,
     settings: UploadSettings,
-    pin_limit: Option<Box<dyn PinLimit>>,
+    /// The wrapper keeps the uploader `UnwindSafe`.
+    pin_limit: Option<AssertUnwindSafe<Box<dyn PinLimit>>>,
     /// Last file of the timeline, once it is known to belong to the history of this cluster.
     tail: Cell<Option<FileHeader>>,
     /// Entry of a snapshot that waits for the segments to reach it.
@@ -157,7 +158,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_pin_limit(mut self, limit: Box<dyn PinLimit>) -> Self {
-        self.pin_limit = Some(limit);
+        self.pin_limit = Some(AssertUnwindSafe(limit));
         self
     }
 
