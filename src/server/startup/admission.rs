@@ -168,7 +168,8 @@ pub fn find_contacts(
     own.min_by_key(|running| running.members.iter().all(|other| other.id != member))
 }
 
-/// Returns the id that an earlier attempt to join was assigned, if any. `members` must be current.
+/// Returns the id that an earlier attempt to join was assigned, if any. Unless `members` is
+/// current, the id must not be used for a new member.
 pub fn find_slot(
     members: &[Member],
     applicant: &JoiningMember<'_>,
