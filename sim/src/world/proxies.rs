@@ -16,13 +16,11 @@ use std::{
 use fated_core::{
     kernel::{
         ApiError, CallId, Credentials, Effect, Event, Instant, Request, Response, StreamId,
-        StreamItem, StreamRequest,
+        StreamItem,
     },
     requests,
 };
-use fated_proto::etcdserverpb::{
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, watch_request,
-};
+use fated_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, watch_request};
 use fated_proxy::{Proxy, ProxyEffect, ProxyEvent, ProxySettings, UpstreamError};
 
 use self::monitor::ProxyMonitor;
@@ -34,7 +32,7 @@ use crate::{
         event::{ClientReply, ProxyHostEvent, WorldEvent},
         hosts::Hosts,
         network::Network,
-        work::requests::round_trip,
+        work::requests::{round_trip, watch_request_event},
     },
 };
 
@@ -238,18 +236,16 @@ impl ProxyHost {
                 endpoint,
                 credentials,
                 create,
-            } => self.open_proxy_watch(
-                env,
-                network,
-                source,
-                self.slots[endpoint],
-                credentials,
-                *create,
-            ),
+            } => {
+                let at = self.slots[endpoint];
+                self.open_proxy_watch(env, network, source, at, credentials, *create);
+            }
             ProxyEffect::Progress { source } => {
                 let progress = WatchProgressRequest {};
                 let union = watch_request::RequestUnion::ProgressRequest(progress);
-                self.send_proxy_stream_request(env, network, source, union);
+                if let Some((at, stream)) = self.watches.get(&source).copied() {
+                    self.send_to_member(env, network, at, watch_request_event(stream, union));
+                }
             }
             ProxyEffect::Unwatch { source } => {
                 if let Some((at, stream)) = self.watches.remove(&source) {
@@ -289,7 +285,7 @@ impl ProxyHost {
             credentials,
         };
         let union = watch_request::RequestUnion::CreateRequest(create);
-        for event in [opened, stream_item(stream, union)] {
+        for event in [opened, watch_request_event(stream, union)] {
             self.schedule_arrival(env, delay, at, event);
         }
     }
@@ -318,18 +314,6 @@ impl ProxyHost {
             when,
             WorldEvent::Proxy(ProxyHostEvent::ToMember { at, event }),
         );
-    }
-
-    fn send_proxy_stream_request(
-        &mut self,
-        env: &mut Environment,
-        network: &mut Network,
-        source: StreamId,
-        union: watch_request::RequestUnion,
-    ) {
-        if let Some((at, stream)) = self.watches.get(&source).copied() {
-            self.send_to_member(env, network, at, stream_item(stream, union));
-        }
     }
 
     /// Handles the arrival of an event from the proxy at a member's machine.
@@ -554,12 +538,6 @@ impl ProxyHost {
             *newest = revision.max(*newest);
         }
     }
-}
-
-fn stream_item(stream: StreamId, union: watch_request::RequestUnion) -> Event {
-    let request_union = Some(union);
-    let item = StreamRequest::Watch(WatchRequest { request_union });
-    Event::StreamItem { stream, item }
 }
 
 /// Returns true if the proxy has sent this call to a member.

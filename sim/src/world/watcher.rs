@@ -12,10 +12,8 @@ mod responses;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use fated_core::kernel::{
-    Credentials, Entropy, Event, Identity, LogIndex, StreamId, StreamItem, StreamRequest,
-};
-use fated_proto::etcdserverpb as rpc;
+use fated_core::kernel::{Credentials, Entropy, Event, Identity, LogIndex, StreamId, StreamItem};
+use fated_proto::{etcdserverpb as rpc, etcdserverpb::watch_request::RequestUnion};
 use fated_proxy::ProxyEvent;
 
 use self::{
@@ -34,6 +32,7 @@ use crate::{
         hosts::Hosts,
         network::Network,
         proxies::{ProxyHost, is_watcher_proxied},
+        work::requests::watch_request_event,
     },
 };
 
@@ -172,18 +171,16 @@ impl Watchers {
             }
             WatcherEvent::Lost { stream } => self.end_stream(env, hosts, stream),
             WatcherEvent::Progress { stream } => {
-                if let Some(watcher) = self.open.get(&stream) {
+                if let Some(&number) = self.open.get(&stream) {
                     env.counters.hit("watch: progress asked for");
-                    let watcher = &mut self.watchers[*watcher];
+                    let watcher = &mut self.watchers[number];
                     watcher
                         .cancels_before_progress
                         .push_back(watcher.pending_cancels.clone());
-                    let at = watcher.member;
                     watcher.on_progress_request(env.now());
-                    let union = rpc::watch_request::RequestUnion::ProgressRequest(
-                        rpc::WatchProgressRequest {},
-                    );
-                    self.stream_item(env, hosts, proxies, at, stream, union);
+                    let union = RequestUnion::ProgressRequest(rpc::WatchProgressRequest {});
+                    let event = watch_request_event(stream, union);
+                    self.send_from_watcher(env, hosts, proxies, number, event);
                 }
             }
             WatcherEvent::Recreate { stream } => self.recreate_watch(env, hosts, proxies, stream),
@@ -203,16 +200,13 @@ impl Watchers {
             return;
         };
         let watcher = &mut self.watchers[number];
-        let at = watcher.member;
         if watcher.plan.cancels && !watcher.cancelled {
             watcher.cancelled = true;
             let first = watcher.watches.iter().find(|(_, watch)| watch.plan == 0);
             let first = first.map_or(0, |(id, _)| *id);
-            self.cancel(env, hosts, proxies, at, stream, first);
-            return env.schedule_after(
-                OPEN_AFTER_CANCEL_NANOS,
-                WorldEvent::Watch(WatcherEvent::End { stream }),
-            );
+            self.cancel(env, hosts, proxies, number, stream, first);
+            let end = WorldEvent::Watch(WatcherEvent::End { stream });
+            return env.schedule_after(OPEN_AFTER_CANCEL_NANOS, end);
         }
         self.send_from_watcher(env, hosts, proxies, number, Event::StreamClosed { stream });
         self.end_stream(env, hosts, stream);
@@ -274,31 +268,25 @@ impl Watchers {
                 .unwrap_or(clients.direct_credentials().identity),
             ..clients.direct_credentials()
         };
-        self.send_from_watcher(
-            env,
-            hosts,
-            proxies,
-            number,
-            Event::StreamOpened {
-                stream,
-                credentials,
-            },
-        );
+        let opened = Event::StreamOpened {
+            stream,
+            credentials,
+        };
+        self.send_from_watcher(env, hosts, proxies, number, opened);
         let requires_leader = self.watchers[number].plan.requires_leader;
         if requires_leader && !is_watcher_proxied(&env.plan, number) {
             self.keep_alives.open_keep_alives(env, hosts, stream, at);
         }
         for plan in 0..count {
             let create = self.add_watch(env, hosts, clients, number, plan, 0);
-            self.stream_item(env, hosts, proxies, at, stream, create);
+            let event = watch_request_event(stream, create);
+            self.send_from_watcher(env, hosts, proxies, number, event);
         }
         if swaps > 0 && count > 1 {
             env.schedule_after(swaps, WorldEvent::Watch(WatcherEvent::Recreate { stream }));
         }
-        env.schedule_after(
-            keep / 2,
-            WorldEvent::Watch(WatcherEvent::Progress { stream }),
-        );
+        let progress = WorldEvent::Watch(WatcherEvent::Progress { stream });
+        env.schedule_after(keep / 2, progress);
         env.schedule_after(keep, WorldEvent::Watch(WatcherEvent::End { stream }));
     }
 
@@ -319,7 +307,7 @@ impl Watchers {
         number: usize,
         plan: usize,
         compacted: i64,
-    ) -> rpc::watch_request::RequestUnion {
+    ) -> RequestUnion {
         let listed = clients.shared.listed();
         let watcher = &mut self.watchers[number];
         let member = &hosts[watcher.member];
@@ -353,7 +341,7 @@ impl Watchers {
         if plan > 0 {
             env.counters.hit("watch: created beside another");
         }
-        rpc::watch_request::RequestUnion::CreateRequest(create)
+        RequestUnion::CreateRequest(create)
     }
 
     fn cancel(
@@ -361,18 +349,16 @@ impl Watchers {
         env: &mut Environment,
         hosts: &mut Hosts,
         proxies: &mut ProxyHost,
-        at: usize,
+        number: usize,
         stream: StreamId,
         watch_id: i64,
     ) {
         env.counters.hit("watch: cancelled by its client");
-        if let Some(number) = self.open.get(&stream) {
-            self.watchers[*number].pending_cancels.push(watch_id);
-            self.watchers[*number].sent_at = env.now();
-        }
-        let cancel = rpc::WatchCancelRequest { watch_id };
-        let union = rpc::watch_request::RequestUnion::CancelRequest(cancel);
-        self.stream_item(env, hosts, proxies, at, stream, union);
+        self.watchers[number].pending_cancels.push(watch_id);
+        self.watchers[number].sent_at = env.now();
+        let cancel = RequestUnion::CancelRequest(rpc::WatchCancelRequest { watch_id });
+        let event = watch_request_event(stream, cancel);
+        self.send_from_watcher(env, hosts, proxies, number, event);
     }
 
     /// Cancels the oldest additional watch. It is created again after the cancellation is
@@ -388,32 +374,14 @@ impl Watchers {
             return;
         };
         let watcher = &self.watchers[number];
-        let (at, pause) = (watcher.member, watcher.plan.swaps_ms * 1_000_000);
+        let pause = watcher.plan.swaps_ms * 1_000_000;
         let mut watches = watcher.watches.iter();
         if let Some((id, _)) = watches.find(|(_, watch)| watch.plan > 0) {
-            self.cancel(env, hosts, proxies, at, stream, *id);
+            self.cancel(env, hosts, proxies, number, stream, *id);
             // The cancellation must be confirmed before the progress response.
             env.schedule_after(0, WorldEvent::Watch(WatcherEvent::Progress { stream }));
         }
         env.schedule_after(pause, WorldEvent::Watch(WatcherEvent::Recreate { stream }));
-    }
-
-    fn stream_item(
-        &self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        proxies: &mut ProxyHost,
-        at: usize,
-        stream: StreamId,
-        union: rpc::watch_request::RequestUnion,
-    ) {
-        let request_union = Some(union);
-        let item = StreamRequest::Watch(rpc::WatchRequest { request_union });
-        let event = Event::StreamItem { stream, item };
-        match self.open.get(&stream).copied() {
-            Some(number) => self.send_from_watcher(env, hosts, proxies, number, event),
-            None => hosts.deliver(env, at, event),
-        }
     }
 
     fn open_later(&mut self, env: &mut Environment, hosts: &Hosts, number: usize) {
@@ -421,10 +389,8 @@ impl Watchers {
         let watcher = &mut self.watchers[number];
         watcher.member = next_slot;
         let pause = self.entropy.between(1_000_000, 300_000_000);
-        env.schedule_after(
-            pause,
-            WorldEvent::Watch(WatcherEvent::Open { watcher: number }),
-        );
+        let open = WorldEvent::Watch(WatcherEvent::Open { watcher: number });
+        env.schedule_after(pause, open);
     }
 
     /// Checks a stream item against the current state of the member that emits it.
@@ -469,10 +435,8 @@ impl Watchers {
         let arrival = (env.now() + delay).max(watcher.last_arrival + slow);
         watcher.last_arrival = arrival;
         let item = Box::new(item);
-        env.schedule_at(
-            arrival,
-            WorldEvent::Watch(WatcherEvent::Receive { stream, item }),
-        );
+        let receive = WorldEvent::Watch(WatcherEvent::Receive { stream, item });
+        env.schedule_at(arrival, receive);
     }
 
     fn on_receive(
@@ -491,13 +455,8 @@ impl Watchers {
             env.counters.hit("watch: stream ended by the member");
             return self.end_stream(env, hosts, stream);
         };
-        self.send_from_watcher(
-            env,
-            hosts,
-            proxies,
-            number,
-            Event::StreamCredit { stream, bytes },
-        );
+        let credit = Event::StreamCredit { stream, bytes };
+        self.send_from_watcher(env, hosts, proxies, number, credit);
         let watcher = &mut self.watchers[number];
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         watcher.revision = watcher.revision.max(revision);
@@ -531,22 +490,10 @@ impl Watchers {
             env.counters.hit("watch: refused beside another");
         } else if watch.plan > 0 {
             env.counters.hit("watch: created anew on its stream");
-            let create = self.add_watch(
-                env,
-                hosts,
-                clients,
-                number,
-                watch.plan,
-                response.compact_revision,
-            );
-            self.stream_item(
-                env,
-                hosts,
-                proxies,
-                self.watchers[number].member,
-                stream,
-                create,
-            );
+            let compacted = response.compact_revision;
+            let create = self.add_watch(env, hosts, clients, number, watch.plan, compacted);
+            let event = watch_request_event(stream, create);
+            self.send_from_watcher(env, hosts, proxies, number, event);
         } else if !is_cancelled {
             self.send_from_watcher(env, hosts, proxies, number, Event::StreamClosed { stream });
             self.end_stream(env, hosts, stream);

@@ -1,7 +1,7 @@
 //! Builds client requests. Every write contains a unique value, range end or comparison key, so
 //! that each log entry can be assigned to its operation.
 
-use fated_core::kernel::Request;
+use fated_core::kernel::{Event, Request, StreamId, StreamRequest};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 use prost::Message;
 
@@ -153,6 +153,13 @@ fn request_op(request: Request) -> rpc::RequestOp {
         other => unreachable!("not a transaction operation: {other:?}"),
     };
     rpc::RequestOp { request: Some(op) }
+}
+
+/// Returns the event that delivers a request on a watch stream.
+pub fn watch_request_event(stream: StreamId, union: rpc::watch_request::RequestUnion) -> Event {
+    let request_union = Some(union);
+    let item = StreamRequest::Watch(rpc::WatchRequest { request_union });
+    Event::StreamItem { stream, item }
 }
 
 /// Returns the range response at a position in a transaction response.
