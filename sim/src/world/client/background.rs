@@ -146,13 +146,8 @@ fn holds_old_segments(env: &Environment, hosts: &Hosts, at: usize, node: &Node<S
 }
 
 fn is_unimpaired(member: &SimMember, now: u64) -> bool {
-    let mut io_queues = member.io_queues.values();
     member.disk_slowdown == 1
         && member.paused == 0
-        && member.next_disk_fault.is_none()
-        && member.disk.capacity.is_none()
-        && !member.expects_halt
         && !member.terminating
-        && io_queues
-            .all(|queue| queue.stalled_until.max(queue.busy_until) <= now + PAUSED_AFTER_NANOS)
+        && member.is_disk_ready_by(now + PAUSED_AFTER_NANOS)
 }

@@ -211,6 +211,15 @@ impl SimMember {
         is_misdirected || awaits_repair || self.awaits_refill
     }
 
+    /// Returns true if no disk fault or halt is pending, and no I/O queue is busy after `deadline`.
+    pub fn is_disk_ready_by(&self, deadline: u64) -> bool {
+        let mut io_queues = self.io_queues.values();
+        self.next_disk_fault.is_none()
+            && self.disk.capacity.is_none()
+            && !self.expects_halt
+            && io_queues.all(|queue| queue.stalled_until.max(queue.busy_until) <= deadline)
+    }
+
     /// Returns the minimum TTL that the member grants, in seconds.
     pub fn lease_ttl_min(&self, plan: &Plan) -> i64 {
         plan.cluster

@@ -225,7 +225,8 @@ impl Network {
             && member.paused == 0
             && !member.terminating
             && !self.bandwidth_limits.contains_key(&at)
-            && has_working_disk(member, env.now())
+            && member.disk_slowdown == 1
+            && member.is_disk_ready_by(env.now() + BACKLOG_NANOS_MAX)
     }
 }
 
@@ -274,14 +275,4 @@ impl Transfer {
             env.fail(Violation::new(TRANSFERS_ARE_FINISHED, message));
         }
     }
-}
-
-fn has_working_disk(member: &SimMember, now: u64) -> bool {
-    let mut io_queues = member.io_queues.values();
-    member.disk_slowdown == 1
-        && member.next_disk_fault.is_none()
-        && member.disk.capacity.is_none()
-        && !member.expects_halt
-        && io_queues
-            .all(|queue| queue.stalled_until.max(queue.busy_until) <= now + BACKLOG_NANOS_MAX)
 }

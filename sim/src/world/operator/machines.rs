@@ -74,14 +74,13 @@ impl Operator {
             let of_id = |at: &usize| hosts[*at].id == listed.id;
             match (0..hosts.len()).find(of_id) {
                 Some(at) if hosts[at].url == listed.peer_urls[0] => {}
-                Some(at) => self.restart_at_new_address(
-                    env,
-                    hosts,
-                    network,
-                    workload,
-                    at,
-                    &listed.peer_urls[0],
-                ),
+                Some(at) => {
+                    // The member restarts at its new address.
+                    crash::kill(env, hosts, network, workload, at);
+                    hosts[at].url.clone_from(&listed.peer_urls[0]);
+                    let pause = self.entropy.below(300_000_000);
+                    env.schedule_after(pause, WorldEvent::Boot { at });
+                }
                 None => self.install(env, hosts, listed, &all),
             }
         }
@@ -125,22 +124,6 @@ impl Operator {
         member.id = listed.id;
         member.slot_state = slot_state;
         let pause = self.entropy.below(1_000_000_000);
-        env.schedule_after(pause, WorldEvent::Boot { at });
-    }
-
-    /// Restarts a member at its new address.
-    fn restart_at_new_address(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        workload: &mut Workload,
-        at: usize,
-        url: &str,
-    ) {
-        crash::kill(env, hosts, network, workload, at);
-        hosts[at].url = url.to_owned();
-        let pause = self.entropy.below(300_000_000);
         env.schedule_after(pause, WorldEvent::Boot { at });
     }
 }

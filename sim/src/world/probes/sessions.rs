@@ -487,14 +487,9 @@ fn has_working_disk(env: &Environment, hosts: &Hosts, at: usize) -> bool {
     let member = &hosts[at];
     let plan = &env.plan;
     let slowest_us = 8 * (plan.disks.write_us + plan.disks.sync_us) * member.disk_slowdown;
-    let mut io_queues = member.io_queues.values();
     4 * slowest_us <= plan.cluster.election_ms * 1000
         && member.serving
         && member.paused == 0
         && !member.terminating
-        && member.next_disk_fault.is_none()
-        && member.disk.capacity.is_none()
-        && !member.expects_halt
-        && io_queues
-            .all(|queue| queue.stalled_until.max(queue.busy_until) <= env.now() + POLL_NANOS)
+        && member.is_disk_ready_by(env.now() + POLL_NANOS)
 }
