@@ -146,11 +146,9 @@ impl LockJob {
     /// Returns the request for the newest key that is older than its own.
     fn predecessor(&self) -> rpc::RangeRequest {
         rpc::RangeRequest {
-            limit: 1,
             max_create_revision: self.created - 1,
             sort_order: rpc::range_request::SortOrder::Descend as i32,
-            sort_target: rpc::range_request::SortTarget::Create as i32,
-            ..requests::range(self.prefix.clone(), prefix_range_end(&self.prefix))
+            ..self.owner()
         }
     }
 

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use fated_core::kernel::{
     AuthRequest, AuthResponse, Identity, Login, Request, Response, TokenDigest,
 };
-use fated_proto::{authpb::Permission, etcdserverpb as rpc, etcdserverpb::request_op};
+use fated_proto::{authpb::Permission, etcdserverpb as rpc};
 
 use super::{
     Job, JobAction, JobContext, ok_response,
-    requests::{self, WriteId, name},
+    requests::{self, WriteId, name, txn_of},
 };
 use crate::{plan::script::UserStep, world::operation::CallOutcome};
 
@@ -115,31 +115,17 @@ fn change(kind: u64, user: u64, role: String, from: u64, to: Option<u64>) -> Aut
 
 /// Returns a request that a user sends. Every write is unique.
 fn user_request(kind: u64, from: u64, to: u64, write_id: WriteId) -> Request {
-    let op = |request| rpc::RequestOp {
-        request: Some(request),
-    };
-    let put = |key| {
-        op(request_op::Request::RequestPut(requests::put(
-            name(key),
-            write_id,
-            1,
-        )))
-    };
-    let read = |key| {
-        op(request_op::Request::RequestRange(requests::range(
-            name(key),
-            Vec::new(),
-        )))
-    };
+    let put = || requests::write(name(from), write_id, 1);
+    let read = |key| requests::read(name(key), Vec::new());
     match kind {
-        0 => requests::read(name(from), Vec::new()),
+        0 => read(from),
         1 => requests::read(name(from), name(to).into()),
         2 => {
             let mut range = requests::range(name(from), Vec::new());
             range.serializable = true;
             Request::Range(range)
         }
-        3 => requests::write(name(from), write_id, 1),
+        3 => put(),
         4 => {
             let mut put = requests::put(name(from), write_id, 1);
             put.prev_kv = true;
@@ -148,23 +134,11 @@ fn user_request(kind: u64, from: u64, to: u64, write_id: WriteId) -> Request {
         5 => requests::unique_delete(&name(from), write_id),
         // Permissions are also required for the branch that is not taken and for nested
         // transactions.
-        6 => Request::Txn(rpc::TxnRequest {
-            compare: Vec::new(),
-            success: vec![put(from)],
-            failure: vec![read(to)],
-        }),
-        _ => Request::Txn(rpc::TxnRequest {
-            compare: Vec::new(),
-            success: vec![
-                put(from),
-                op(request_op::Request::RequestTxn(rpc::TxnRequest {
-                    compare: Vec::new(),
-                    success: vec![read(to)],
-                    failure: Vec::new(),
-                })),
-            ],
-            failure: Vec::new(),
-        }),
+        6 => txn_of(Vec::new(), vec![put()], vec![read(to)]),
+        _ => {
+            let nested = txn_of(Vec::new(), vec![read(to)], Vec::new());
+            txn_of(Vec::new(), vec![put(), nested], Vec::new())
+        }
     }
 }
 
