@@ -8,6 +8,12 @@ from members import HOSTILE, message
 from playwright.sync_api import expect
 
 MIB = 1 << 20
+RECORD_TEXTS = """() => {
+    window.texts = [];
+    const add = ({ addedNodes }) => addedNodes.forEach((node) => texts.push(node.textContent));
+    const observer = new MutationObserver((changes) => changes.forEach(add));
+    observer.observe(document.body, { childList: true, subtree: true });
+}"""
 BIDI = "safe\u202egnp.exe"
 
 
@@ -162,6 +168,40 @@ def a_watch_continues_after_a_restart_of_its_member(look):
         members.members["m3"].start()
         members.until_all_answer()
     expect(events).to_have_text(["resumed/during", "resumed/before"])
+
+
+def a_member_without_a_leader_marks_watches_and_snapshots(look):
+    members = look.members
+    look.go("watches?prefix=isolated/")
+    expect(look.page.get_by_text("Watching from revision")).to_be_visible()
+    others = [members.members[name] for name in ("m2", "m3")]
+    for process in others:
+        process.end()
+    try:
+        expect(look.page.get_by_text("The member has no leader. Reconnecting")).to_be_visible()
+        look.go("maintenance")
+        with look.page.expect_download():
+            look.press("Download snapshot")
+        expect(look.page.get_by_text("the snapshot may lack recent writes")).to_be_visible()
+    finally:
+        for process in others:
+            process.start()
+        members.until_all_answer()
+
+
+def a_watch_reports_a_member_at_an_older_revision(look):
+    revisions = iter(["900"])
+
+    def respond(route):
+        created = {"header": {"revision": next(revisions, "5")}, "watch_id": "1", "created": True}
+        route.fulfill(body=json.dumps({"result": created}) + "\n")
+
+    look.page.route("**/v3/watch", respond)
+    # The mocked stream ends at once, which replaces the text, so the page records every text.
+    look.page.evaluate(RECORD_TEXTS)
+    look.go("watches?prefix=restored/")
+    text = "Waiting for revision 901, but the member is at 5."
+    look.page.wait_for_function("text => texts.some((one) => one.includes(text))", arg=text)
 
 
 def kubernetes(version, kind, *fields):

@@ -34,8 +34,8 @@ export async function call(path, body = {}, signal = undefined) {
 
 /** Makes a server-streaming call. Yields its messages, and reads no faster than the caller takes
  * them. */
-export async function* stream(path, requests, signal) {
-  const response = await post(path, requests, signal);
+export async function* stream(path, requests, signal, metadata = {}) {
+  const response = await post(path, requests, signal, metadata);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   const held = [];
   for (;;) {
@@ -93,8 +93,8 @@ function refused(text, code) {
   return new Refusal(text, code);
 }
 
-async function post(path, messages, signal) {
-  const headers = { "Content-Type": "application/json" };
+async function post(path, messages, signal, metadata = {}) {
+  const headers = { "Content-Type": "application/json", ...metadata };
   if (token && address(path).origin === base.origin) headers.Authorization = token;
   const request = {
     method: "POST",

@@ -25,6 +25,8 @@ const HASH_BYTES = 32;
 /** Age of the newest restorable moment from which it is shown as a problem, as by the alert. */
 const BACKUP_AGE_SECONDS_MAX = 120;
 const NEEDS_ROOT = "Log in with the role root to use this.";
+const NO_LEADER =
+  "This member has no leader, so the snapshot may lack recent writes. Prefer another member.";
 
 export function maintenance() {
   const list = h("div", { class: "wide" });
@@ -94,6 +96,8 @@ function backupCard(continuous) {
     try {
       const bar = h("progress", { "aria-label": "Download" });
       state.replaceChildren(bar);
+      // A failed status request must not prevent the backup of a member in trouble.
+      const status = call("v3/maintenance/status", {}, running.signal).catch(() => undefined);
       const { parts, bytes } = await readSnapshot(running.signal, bar);
       const name = `fated-${new Date().toISOString().replace(/[-:]|\.\d+/g, "")}.db`;
       download(parts, name);
@@ -101,6 +105,9 @@ function backupCard(continuous) {
         h("p", {}, `Saved ${name}, ${size(bytes)}. To create a data directory from it, run:`),
         h("pre", {}, `fatedutl snapshot restore ${name} --data-dir restored.fated`),
       );
+      const member = await status;
+      if (member && !member.leader)
+        state.prepend(h("p", { class: "warning", role: "alert" }, NO_LEADER));
     } catch (error) {
       state.replaceChildren(running.signal.aborted ? "Canceled." : complaint(error));
     }

@@ -34,6 +34,8 @@ const DRAW_MS = 250;
 const AGAIN_MS = 2000;
 /** gRPC status of a member that stops or has no leader. */
 const UNAVAILABLE = 14;
+/** Makes a member without a leader end the stream. Otherwise the stream stays open but silent. */
+const REQUIRE_LEADER = { "Grpc-Metadata-Hasleader": "true" };
 
 export function watches(query) {
   const figures = h("div", { class: "wide" });
@@ -133,8 +135,9 @@ async function follow(prefix, signal, state, place) {
   }, DRAW_MS);
   try {
     while (!signal.aborted) {
+      let cause = "The connection was lost.";
       try {
-        for await (const response of stream("v3/watch", requests, signal)) {
+        for await (const response of stream("v3/watch", requests, signal, REQUIRE_LEADER)) {
           const { events = [], header, canceled, cancel_reason: reason } = response;
           if (canceled)
             throw new Error(reason || "The watch has ended: its next revision was compacted.");
@@ -143,6 +146,10 @@ async function follow(prefix, signal, state, place) {
           if (response.created) {
             request.start_revision ??= after(header.revision);
             state.textContent = `Watching from revision ${count(request.start_revision)} on.`;
+            if (BigInt(request.start_revision) > BigInt(after(header.revision)))
+              state.textContent =
+                `Waiting for revision ${count(request.start_revision)}, but the member is at ` +
+                `${count(header.revision)}. If the cluster was restored, start the watch again.`;
           }
           if (events.length) request.start_revision = after(events.at(-1).kv.mod_revision);
           seen += events.length;
@@ -151,8 +158,9 @@ async function follow(prefix, signal, state, place) {
       } catch (error) {
         if (signal.aborted) return;
         if ((error.code && error.code !== UNAVAILABLE) || error.constructor === Error) throw error;
+        if (/no leader/.test(error.message)) cause = "The member has no leader.";
       }
-      state.textContent = "The connection was lost. Reconnecting …";
+      state.textContent = `${cause} Reconnecting …`;
       await new Promise((resolve) => setTimeout(resolve, AGAIN_MS));
     }
   } finally {
