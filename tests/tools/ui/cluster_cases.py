@@ -53,6 +53,9 @@ def leases_are_granted_attached_and_revoked(look):
     assert renewal.value.ok and renewal.value.request.post_data_json == {"ID": str(int(lease, 16))}
     look.press("Revoke")
     expect(look.dialog).to_contain_text("attached/renamed")
+    members.put("attached/late", "not in the preview", lease=str(int(lease, 16)))
+    look.refused("Revoke", "keys were attached after the preview")
+    expect(look.dialog).to_contain_text("This deletes 2 keys")
     look.submit("Revoke")
     assert members.keys_of("attached/") == []
 

@@ -159,21 +159,33 @@ async function renew(ID, onChange) {
 }
 
 async function revoke(ID, onChange) {
-  let keys;
+  const preview = h("div");
+  let shown = new Set();
+  /** Shows the keys of the lease. Returns true if the previous preview lacked one of them. */
+  const readPreview = async () => {
+    const { keys = [] } = await call("v3/lease/timetolive", { ID, keys: true });
+    const hasGrown = keys.some((key) => !shown.has(key));
+    shown = new Set(keys);
+    preview.replaceChildren(
+      h("p", {}, `This deletes ${quantity(keys.length, "key")}.`),
+      keys.length > 0 ? keyList(keys.slice(0, PAGE), keys.length) : "",
+    );
+    return hasGrown;
+  };
   try {
-    ({ keys = [] } = await call("v3/lease/timetolive", { ID, keys: true }));
+    await readPreview();
   } catch (error) {
     return toast(error.message);
   }
   const submit = async () => {
+    // A revocation has no conditions, so a key can still be attached between the two requests.
+    if (await readPreview())
+      throw new Error("Nothing was deleted: keys were attached after the preview. Check it again.");
+    if (!preview.isConnected) return; // the user has canceled during the read
     await call("v3/lease/revoke", { ID });
     toast("Lease revoked.");
     onChange();
   };
-  const content = [
-    h("p", {}, `This deletes ${quantity(keys.length, "key")}.`),
-    keys.length > 0 && keyList(keys.slice(0, PAGE), keys.length),
-  ];
   const title = `Revoke lease ${leaseToHex(ID)}`;
-  openDialog({ title, content, action: "Revoke", submit, isDangerous: true });
+  openDialog({ title, content: preview, action: "Revoke", submit, isDangerous: true });
 }
