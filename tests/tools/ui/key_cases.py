@@ -151,6 +151,21 @@ def a_prefix_is_deleted_after_a_preview(look):
     expect(look.page.get_by_text("No keys")).to_be_visible()
 
 
+def the_second_click_of_a_double_click_confirms_nothing(look):
+    look.members.put("double/key", "kept")
+    look.show("double/key")
+    look.press("Delete", look.detail)
+    confirm = look.dialog.get_by_role("button", name="Delete")
+    is_busy = """button => {
+        const click = { bubbles: true, cancelable: true, detail: 2 };
+        button.dispatchEvent(new MouseEvent("click", click));
+        return button.hasAttribute("aria-disabled");
+    }"""
+    assert not confirm.evaluate(is_busy)
+    assert look.members.get("double/key") == b"kept"
+    look.submit("Delete")
+
+
 def keys_and_values_are_searched(look):
     pairs = {"s/Käse": "milk", "s/menu": json.dumps({"dish": "KÄSE (alt)"}, ensure_ascii=False), "s/raw": b"\xff(alt)"}
     look.members.put_all(pairs | {f"s/n/{n:03}": "often" for n in range(130)})

@@ -140,6 +140,15 @@ document.querySelector(".skip").addEventListener("click", (event) => {
   content.focus();
 });
 
+// The second click of a double click may hit a button that the first one has just revealed, such as
+// a confirmation. The user has not read its warning then.
+const ignoreSecondClick = (event) => {
+  if (event.detail < 2 || !event.target.closest("button.main, button.danger")) return;
+  event.preventDefault();
+  event.stopPropagation();
+};
+addEventListener("click", ignoreSecondClick, { capture: true });
+
 // A shortcut activates the visible control that has it in `aria-keyshortcuts`.
 addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog[open]"))
