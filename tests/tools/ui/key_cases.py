@@ -130,6 +130,22 @@ def copying_and_renaming_overwrite_only_when_confirmed(look):
     assert (members.keys_of("m/"), members.keys_of("moved/")) == ([], ["moved/source", "moved/taken"])
 
 
+def a_canceled_rename_writes_nothing(look):
+    look.members.put("canceled/key", "kept")
+    look.show("canceled/key")
+    look.press("Rename")
+    look.dialog.get_by_label("New key").fill("canceled/other")
+    held = []
+    look.page.route("**/v3/kv/range", lambda route: held.append(route), times=1)
+    confirm = look.dialog.get_by_role("button", name="Rename").element_handle()
+    confirm.click()
+    look.press("Cancel")
+    expect(look.page.locator("dialog.temporary")).to_have_count(0)
+    held[0].continue_()
+    look.page.wait_for_function("button => !button.ariaDisabled", arg=confirm)
+    assert look.members.keys_of("canceled/") == ["canceled/key"]
+
+
 def a_prefix_is_deleted_after_a_preview(look):
     members = look.members
     members.put_all(dict.fromkeys(["gone", "gone0", *(f"gone/{n:03}" for n in range(130))], "value"))

@@ -65,6 +65,7 @@ function leaseFields(current) {
     if (kind.value === "existing") return write(leaseFromHex(inputs.existing.value));
     const { ID } = await call("v3/lease/grant", { TTL: inputs.new.value });
     try {
+      if (!kind.isConnected) throw new Error("Canceled. Nothing was written.");
       return await write(ID);
     } catch (error) {
       // After an error of the connection or a timeout, the key may have been written.
@@ -165,6 +166,7 @@ export function transfer({ source, isPrefix = false, isRename, onChange }) {
     compare.push(noneCreated(rangeOf(source), revision), noneWritten(rangeOf(target), revision));
     const success = moves.map(([key, kv]) => put(key, kv.value, kv.lease));
     if (isRename) success.push(remove(rangeOf(source)));
+    if (!name.isConnected) return false; // the user has canceled during the reads
     await commitOrThrow(compare, success, "Nothing was written: a key has just changed. Repeat.");
     toast(`${isRename ? "Renamed" : "Copied"} ${quantity(kvs.length, "key")}.`);
     onChange(target);
