@@ -99,6 +99,22 @@ def a_conflict_keeps_and_compares_the_typed_text(look):
     assert members.get("c/key") == mine.encode()
 
 
+def recreating_a_leased_key_warns_that_it_will_not_expire(look):
+    members = look.members
+    lease = members.ask("m1", "lease/grant", {"TTL": "900"})["ID"]
+    members.put("expired/key", "held", lease=lease)
+    look.show("expired/key")
+    look.press("Edit")
+    members.ask("m1", "lease/revoke", {"ID": lease})
+    look.press("Save")
+    expect(look.detail).to_contain_text("it will not expire")
+    look.press("Discard")
+    expect(look.row("Versions of the key", "deleted")).to_be_visible()
+    look.press("Revert", look.row("Versions of the key", "created"))
+    for text in ("expired/key", "it will not expire"):
+        expect(look.dialog).to_contain_text(text)
+
+
 def copying_and_renaming_overwrite_only_when_confirmed(look):
     members = look.members
     members.put_all({"m/source": b"\xffvalue", "m/taken": "other"})

@@ -4,7 +4,7 @@
 import { call } from "./api.js";
 import { openDialog, toast, typedConfirmation } from "./dialog.js";
 import { differences } from "./diff.js";
-import { ValueField } from "./editor.js";
+import { ValueField, leaseWarning } from "./editor.js";
 import { keyRange, prefixRange } from "./ranges.js";
 import {
   base64Of,
@@ -247,6 +247,10 @@ export async function revert(key, revision, onChange) {
     onChange(key);
   };
   const names = ["stored", `revision ${count(revision)}`];
-  const content = differences(bytesOf(current?.value), bytesOf(older.value), names);
+  const content = [
+    h("p", {}, keyName(key)),
+    leaseWarning(older, current),
+    differences(bytesOf(current?.value), bytesOf(older.value), names),
+  ];
   openDialog({ title: `Revert to revision ${count(revision)}`, content, action: "Revert", submit });
 }

@@ -83,6 +83,12 @@ export class ValueField {
   }
 }
 
+/** Returns a warning if a write would recreate a key without the lease of its `older` version. */
+export function leaseWarning(older, stored) {
+  const text = "The key had a lease. It is written without one, so it will not expire.";
+  return older?.lease && !stored ? h("p", { class: "warning" }, text) : "";
+}
+
 /** Returns an editor for a version of a key. `onChange` is called when it closes. */
 export function editor(key, kv, onChange) {
   const id = draftId(key);
@@ -122,6 +128,7 @@ export function editor(key, kv, onChange) {
     const overwrite = attempt(() => write(stored));
     warn(
       `Nothing was written: the key was ${change} while you edited it. Your text is kept.`,
+      leaseWarning(base, stored),
       compare(stored),
       h("p", { class: "tools" }, button("Overwrite with my text", overwrite, { class: "danger" })),
     );
