@@ -69,6 +69,20 @@ def keys_are_created_edited_and_deleted(look):
     assert members.keys_of("new/") == ["new/one"]
 
 
+def the_text_is_read_only_while_it_is_saved(look):
+    look.members.put("slow/key", "old")
+    look.show("slow/key")
+    look.press("Edit")
+    held = []
+    look.page.route("**/v3/kv/txn", lambda route: held.append(route), times=1)
+    look.press("Save")
+    text = look.detail.get_by_label("Value", exact=True)
+    expect(text).not_to_be_editable()
+    look.members.until("the write is held", lambda: look.page.wait_for_timeout(50) or held)
+    held[0].abort()
+    expect(text).to_be_editable()
+
+
 def a_conflict_keeps_and_compares_the_typed_text(look):
     members = look.members
     members.put("c/key", '{"size": 1, "color": "red"}')

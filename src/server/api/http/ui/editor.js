@@ -105,13 +105,14 @@ export function editor(key, kv, onChange) {
   let isBusy = false;
   const attempt = (step) => async () => {
     if (isBusy) return;
-    isBusy = true;
+    // A successful write closes the editor, which would discard text typed in the meantime.
+    isBusy = input.area.readOnly = true;
     try {
       await step();
     } catch (error) {
       result.replaceChildren(complaint(error));
     }
-    isBusy = false;
+    isBusy = input.area.readOnly = false;
   };
   const compare = (stored) =>
     differences(bytesOf(stored?.value), input.bytes(), ["stored", "yours"]);
