@@ -1,5 +1,6 @@
 # Alert rules for Prometheus. Except for those about damaged data and backups, they also work for
-# etcd. The label `job` identifies a cluster: scrape each cluster with a job of its own.
+# etcd. The label `job` identifies a cluster: scrape each cluster with a job of its own. In
+# Kubernetes, clusters in different namespaces may have the same job.
 groups:
   - name: fated
     rules:
@@ -17,8 +18,8 @@ groups:
             network between them. Where a majority is lost for good, start one member with --force-new-cluster.
       - alert: FatedMemberMissing
         expr: >-
-          max by (job) (sum by (job, instance) (etcd_network_known_peers))
-          > count by (job) (etcd_server_has_leader)
+          max by (namespace, job) (sum by (namespace, job, instance) (etcd_network_known_peers))
+          > count by (namespace, job) (etcd_server_has_leader)
         for: 3m
         labels:
           severity: warning
@@ -28,6 +29,20 @@ groups:
             Cause: a member is down, or Prometheus does not reach it. The cluster can lose fewer others than usual.
             Remedy: look at the member's log and start it; if its disk is lost, start it with an empty directory;
             if it runs, put it on the list that Prometheus scrapes.
+      # The range distinguishes a cluster from the jobs of other programs.
+      - alert: FatedClusterMissing
+        expr: >-
+          max by (namespace, job) (up) == 0
+          and on (namespace, job) last_over_time(etcd_server_has_leader[7d])
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No member of {{ $labels.job }} shows its metrics"
+          runbook: >-
+            Cause: all members are down, or Prometheus does not reach them, for example because a certificate has
+            expired. No other alert can fire meanwhile. Remedy: read the error on the page Targets of Prometheus, and
+            the logs of the members.
       - alert: FatedPeerUnreachable
         expr: etcd_network_active_peers == 0
         for: 3m
@@ -50,7 +65,7 @@ groups:
             data of the members differ and none has a majority. Remedy for NOSPACE: compact history, delete keys or
             raise --quota-backend-bytes. Remedy for CORRUPT: restore a backup.
       - alert: FatedLeaderChangesOften
-        expr: max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4
+        expr: max by (namespace, job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4
         for: 2m
         labels:
           severity: warning
@@ -81,8 +96,9 @@ groups:
             Cause: a failing disk, controller or memory module, or another program that writes to this directory.
             After three repairs in an hour, the member delays further ones. Remedy: replace the disk or the machine,
             and start the member with an empty data directory.
+      # The range keeps the alert pending while the member restarts.
       - alert: FatedRefillStuck
-        expr: fated_member_refilling == 1
+        expr: last_over_time(fated_member_refilling[5m]) == 1
         for: 10m
         labels:
           severity: critical
@@ -92,6 +108,17 @@ groups:
             Cause: the member was damaged or lost its directory, and no leader has refilled it. The cluster can lose
             fewer others than usual. Remedy: start all other members, and do not stop any. If a majority has lost its
             data, start the member that has kept it with --force-new-cluster.
+      - alert: FatedTwoHistories
+        expr: fated_network_peer_foreign == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has another history than the member {{ $labels.From }}"
+          runbook: >-
+            Cause: the cluster was founded again or forced while a member was away. That member may have the only copy
+            of the earlier data. Remedy: copy its data directory before you follow the remedy of any other alert. Then
+            choose one history, as "Two histories" in docs/operating.md describes.
       - alert: FatedScrubOverdue
         expr: >-
           time() - fated_scrub_last_success_timestamp_seconds
@@ -107,21 +134,39 @@ groups:
             log, or raise --scrub-bytes-per-second.
 
       # Continuous backups.
+      # The range detects a cluster that was restarted without its backup. The timestamp is 0 after a start.
       - alert: FatedBackupBehind
         expr: >-
-          time() - max by (job) (fated_backup_restorable_timestamp_seconds and fated_backup_interval_seconds > 0)
-          > 120
+          time() - max by (namespace, job) (fated_backup_restorable_timestamp_seconds) > 120
+          and on (namespace, job) max_over_time(fated_backup_interval_seconds[1d]) > 0
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "the newest restorable moment of {{ $labels.job }} is {{ $value | humanizeDuration }} old"
+          summary: >-
+            {{ if gt $value 1e9 }}no member of {{ $labels.job }} has uploaded the backup since its start{{ else -}}
+            the newest restorable moment of {{ $labels.job }} is {{ $value | humanizeDuration }} old{{ end }}
           runbook: >-
             Cause: the leader cannot write to the target of the backup, or runs without --backup-url. Changes since that
             moment would be lost with the cluster. Remedy: look for "the backup has failed" in the log of the leader.
+            If you have disabled the backup, silence this alert for a day.
+      - alert: FatedBackupFails
+        expr: sum by (namespace, job) (increase(fated_backup_failures_total[30m])) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "the backup of {{ $labels.job }} has had failures for more than an hour"
+          runbook: >-
+            Cause: if FatedBackupBehind does not fire, usually only the snapshots fail, because the disk of the leader
+            is nearly full or the target rejects large files. A restore then needs every file since the last snapshot,
+            and none of them expires. Remedy: look for "the backup has failed" in the log of the leader.
+      # A member often finds a gap before its first scrape, so that no increase is recorded.
       - alert: FatedBackupIncomplete
         expr: >-
           increase(fated_backup_gaps_total[1h]) + increase(fated_backup_damaged_files_total[1h]) > 0
+          or (fated_backup_gaps_total + fated_backup_damaged_files_total > 0
+          and time() - process_start_time_seconds < 3600)
         labels:
           severity: warning
         annotations:
@@ -132,23 +177,24 @@ groups:
             lists the ranges that remain. Check the target and its lifecycle rules.
       - alert: FatedBackupUnverified
         expr: >-
-          time() - max by (job) (fated_backup_verified_timestamp_seconds and fated_backup_interval_seconds > 0)
-          > 3600
+          time() - max by (namespace, job)
+          (fated_backup_verified_timestamp_seconds and fated_backup_interval_seconds > 0) > 3600
         for: 30m
         labels:
           severity: warning
         annotations:
           summary: "the backup of {{ $labels.job }} was last read back {{ $value | humanizeDuration }} ago"
           runbook: >-
-            Cause: the leader cannot read from the target, or cannot complete a snapshot. Expired files are not deleted
-            meanwhile. Remedy: look for "the backup has failed" in the log of the leader, and check its permissions.
+            Cause: the leader cannot read from the target, or cannot replace a damaged file. Expired files are not
+            deleted meanwhile. Remedy: look for "the backup has failed" in the log of the leader, and check its
+            permissions.
 
       # Errors and latency of client requests.
       - alert: FatedRequestsFail
         expr: >-
-          100 * sum by (job, grpc_service, grpc_method)
+          100 * sum by (namespace, job, grpc_service, grpc_method)
           (rate(grpc_server_handled_total{grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
-          / sum by (job, grpc_service, grpc_method) (rate(grpc_server_handled_total[5m])) > 5
+          / sum by (namespace, job, grpc_service, grpc_method) (rate(grpc_server_handled_total[5m])) > 5
         for: 5m
         labels:
           severity: critical
@@ -184,16 +230,16 @@ groups:
             holds, and have to look.
       - alert: FatedMemberLags
         expr: >-
-          max by (job) (etcd_server_proposals_committed_total offset 1m) - on (job) group_right
-          etcd_server_proposals_applied_total > 5000
-        for: 2m
+          max by (namespace, job) (etcd_server_proposals_committed_total offset 2m)
+          - on (namespace, job) group_right etcd_server_proposals_applied_total > 0
+        for: 3m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} is more than a minute behind, by {{ $value | humanize }} entries"
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is more than two minutes behind, by {{ $value | humanize }} entries"
           runbook: >-
             Cause: its disk or machine is slower than those of the others, or it has just come back and catches up.
-            A member that is so far behind refuses writes, and its serializable reads are old. Remedy: wait if the
+            The member lacks recent writes, so its serializable reads are old. Remedy: wait if the
             number falls; otherwise compare its disk figures with those of the others.
       - alert: FatedWatchesBehind
         expr: etcd_debugging_mvcc_slow_watcher_total > 0
@@ -257,10 +303,11 @@ groups:
             Cause: many keys, large values, or history that nobody compacts. At 100 % writes are refused. Remedy: the
             page /ui counts keys by prefix and shows who fills the store; compact history, set
             --auto-compaction-retention, or raise --quota-backend-bytes. An etcd needs a defragmentation afterwards.
+      # The offset excludes the first hour, in which an import would count as lasting growth.
       - alert: FatedStoreFillsUp
         expr: >-
           predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[4h], 4 * 3600)
-          > (etcd_server_quota_backend_bytes > 0)
+          > (etcd_server_quota_backend_bytes > 0) and etcd_server_quota_backend_bytes offset 1h
         for: 15m
         labels:
           severity: warning

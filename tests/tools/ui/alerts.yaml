@@ -300,3 +300,108 @@ tests:
         eval_time: 95m
         exp_samples: [{labels: 'ALERTS{alertname="FatedScrubOverdue", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedScrubOverdue", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedClusterMissing: the only member is down, one of two is down, and another program is down.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="bad", instance="a"}', values: '1x5 0x30'}
+      - {series: 'etcd_server_has_leader{job="bad", instance="a"}', values: '1x5 stale'}
+      - {series: 'up{job="good", instance="a"}', values: '1x5 0x30'}
+      - {series: 'up{job="good", instance="b"}', values: '1x35'}
+      - {series: 'etcd_server_has_leader{job="good", instance="b"}', values: '1x35'}
+      - {series: 'up{job="foreign", instance="a"}', values: '0x35'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedClusterMissing", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedClusterMissing", alertstate="firing", job="bad", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedClusterMissing", alertstate="firing"}', eval_time: 5m, exp_samples: []}
+  # FatedTwoHistories: one of two other members is foreign.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_network_peer_foreign{job="a", instance="1", From="2"}', values: '1x10'}
+      - {series: 'fated_network_peer_foreign{job="a", instance="1", From="3"}', values: '0x10'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedTwoHistories", alertstate="firing"}
+        eval_time: 5m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedTwoHistories", alertstate="firing", From="2", job="a", instance="1", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedTwoHistories", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedBackupFails: a failure every five minutes, and an outage of ten minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_backup_failures_total{job="bad", instance="a"}', values: '0+0.2x100'}
+      - {series: 'fated_backup_failures_total{job="good", instance="a"}', values: '0x30 1+15x10 151x60'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedBackupFails", alertstate="firing"}
+        eval_time: 70m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedBackupFails", alertstate="firing", job="bad", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedBackupFails", alertstate="firing"}', eval_time: 50m, exp_samples: []}
+  # FatedBackupBehind: a cluster that restarts without its backup after five minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_backup_restorable_timestamp_seconds{job="a", instance="old"}', values: '0+60x5 stale'}
+      - {series: 'fated_backup_interval_seconds{job="a", instance="old"}', values: '3600x5 stale'}
+      - {series: 'fated_backup_restorable_timestamp_seconds{job="a", instance="new"}', values: '_x6 0x30'}
+      - {series: 'fated_backup_interval_seconds{job="a", instance="new"}', values: '_x6 0x30'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedBackupBehind", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedBackupBehind", alertstate="firing", job="a", severity="critical"}', value: 1}]
+  # FatedBackupBehind: a cluster in another namespace has the same job, and a current backup.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_backup_restorable_timestamp_seconds{namespace="bad", job="a", instance="bad"}', values: '0x20'}
+      - {series: 'fated_backup_interval_seconds{namespace="bad", job="a", instance="bad"}', values: '3600x20'}
+      - {series: 'fated_backup_restorable_timestamp_seconds{namespace="good", job="a", instance="good"}', values: '0+60x20'}
+      - {series: 'fated_backup_interval_seconds{namespace="good", job="a", instance="good"}', values: '3600x20'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedBackupBehind", alertstate="firing"}
+        eval_time: 10m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedBackupBehind", alertstate="firing", namespace="bad", job="a", severity="critical"}', value: 1}]
+  # FatedBackupIncomplete: a gap before the first scrape.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_backup_gaps_total{job="a", instance="bad"}', values: '1x70'}
+      - {series: 'fated_backup_damaged_files_total{job="a", instance="bad"}', values: '0x70'}
+      - {series: 'process_start_time_seconds{job="a", instance="bad"}', values: '0x70'}
+      - {series: 'fated_backup_gaps_total{job="a", instance="good"}', values: '0x70'}
+      - {series: 'fated_backup_damaged_files_total{job="a", instance="good"}', values: '0x70'}
+      - {series: 'process_start_time_seconds{job="a", instance="good"}', values: '0x70'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedBackupIncomplete", alertstate="firing"}
+        eval_time: 10m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedBackupIncomplete", alertstate="firing", job="a", instance="bad", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedBackupIncomplete", alertstate="firing"}', eval_time: 65m, exp_samples: []}
+  # FatedRefillStuck: a member that restarts every five minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_member_refilling{job="a", instance="bad"}', values: '1x3 stale 1x3 stale 1x3 stale 1x3'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedRefillStuck", alertstate="firing"}
+        eval_time: 15m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedRefillStuck", alertstate="firing", job="a", instance="bad", severity="critical"}', value: 1}]
+  # FatedMemberLags: one entry a minute. One member has stopped applying them, the other has restarted.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_proposals_committed_total{job="a", instance="good"}', values: '0+1x20'}
+      - {series: 'etcd_server_proposals_applied_total{job="a", instance="good"}', values: '0+1x7 stale _x7 5 17+1x3'}
+      - {series: 'etcd_server_proposals_applied_total{job="a", instance="bad"}', values: '0x20'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedMemberLags", alertstate="firing"}
+        eval_time: 17m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedMemberLags", alertstate="firing", job="a", instance="bad", severity="warning"}', value: 1}]
+  # FatedMemberLags: two idle clusters of different age have the same job.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_proposals_committed_total{namespace="old", job="a", instance="old"}', values: '90000x20'}
+      - {series: 'etcd_server_proposals_applied_total{namespace="old", job="a", instance="old"}', values: '90000x20'}
+      - {series: 'etcd_server_proposals_committed_total{namespace="new", job="a", instance="new"}', values: '10x20'}
+      - {series: 'etcd_server_proposals_applied_total{namespace="new", job="a", instance="new"}', values: '10x20'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="FatedMemberLags", alertstate="firing"}', eval_time: 10m, exp_samples: []}
+  # FatedStoreFillsUp: a new cluster imports a fifth of its quota.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_quota_backend_bytes{job="a", instance="good"}', values: '1000x70'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="a", instance="good"}', values: '0+40x5 200x65'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="FatedStoreFillsUp", alertstate="firing"}', eval_time: 20m, exp_samples: []}
+      - {expr: 'ALERTS{alertname="FatedStoreFillsUp", alertstate="firing"}', eval_time: 60m, exp_samples: []}

@@ -53,10 +53,11 @@ class Prometheus:
     def __init__(self, home, ports):
         self.address = f"127.0.0.1:{metrics.free_port()}"
         targets = [f"127.0.0.1:{port}" for port in ports]
+        members = {"targets": targets, "labels": {"namespace": "default"}}
         settings = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": [str(RULES)],
-            "scrape_configs": [{"job_name": JOB, "static_configs": [{"targets": targets}]}],
+            "scrape_configs": [{"job_name": JOB, "static_configs": [members]}],
         }
         (home / "prometheus.json").write_text(json.dumps(settings))  # JSON is valid YAML
         command = [
