@@ -28,7 +28,8 @@ use super::{
 };
 
 /// Maximum number of nodes that one transaction expires. Each takes five operations.
-const EXPIRATIONS_PER_TXN_MAX: i64 = 20;
+#[doc(hidden)]
+pub const EXPIRATIONS_PER_TXN_MAX: i64 = 20;
 
 /// Exchange that removes expired nodes.
 #[derive(Debug)]

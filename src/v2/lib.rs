@@ -39,7 +39,7 @@ mod write;
 
 pub use error::{Code, Error};
 pub use exchange::{Exchange, ExchangeError, ExchangeStep};
-pub use expire::ExpiryExchange;
+pub use expire::{EXPIRATIONS_PER_TXN_MAX, ExpiryExchange};
 pub use path::{PATH_PARTS_MAX, Path};
 pub use read::{NodeListing, ReadExchange, ReadResult};
 pub use tree::{Condition, Write, WriteKind};

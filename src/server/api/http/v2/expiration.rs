@@ -7,15 +7,18 @@
 use std::time::Duration;
 
 use fated_core::kernel::{ApiError, Credentials};
-use fated_v2::ExpiryExchange;
+use fated_v2::{EXPIRATIONS_PER_TXN_MAX, ExpiryExchange};
 
-use super::{ExchangeError, health, now, run, to_v2_error};
+use super::{ExchangeError, health, now, run, to_v2_error, writes::BATCH_WRITES_MAX};
 use crate::api::Handle;
 
 /// Interval between two checks. Same as in etcd.
 const EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time in nanoseconds after which any member deletes an expired node.
 const EXPIRATION_GRACE_NANOS: i64 = 5_000_000_000;
+/// Maximum number of transactions that expire nodes between two transactions of clients. Together
+/// they delete more nodes than one of those creates, so the expiry cannot fall behind for good.
+const CONSECUTIVE_TXNS_MAX: usize = BATCH_WRITES_MAX / EXPIRATIONS_PER_TXN_MAX as usize + 1;
 
 /// Deletes expired nodes while the member runs.
 pub async fn expire_v2_nodes(handle: Handle) {
@@ -39,8 +42,8 @@ pub async fn expire_v2_nodes(handle: Handle) {
         };
         loop {
             match expire_nodes(&handle, grace).await {
-                Ok(Some(ended)) => handle.v2().counts.record_expired(ended),
-                Ok(None) | Err(ExchangeError::Store(ApiError::Stopped)) => break,
+                Ok(true) => {}
+                Ok(false) | Err(ExchangeError::Store(ApiError::Stopped)) => break,
                 Err(failure) => {
                     let cause = to_v2_error(failure).cause;
                     let message = "cannot remove expired keys of the v2 API; retrying";
@@ -53,9 +56,16 @@ pub async fn expire_v2_nodes(handle: Handle) {
     }
 }
 
-async fn expire_nodes(handle: &Handle, grace: i64) -> Result<Option<u64>, ExchangeError> {
+/// Deletes a limited number of expired nodes. Returns true if more may be due.
+async fn expire_nodes(handle: &Handle, grace: i64) -> Result<bool, ExchangeError> {
     let _guard = handle.v2().writes.txn_lock.lock().await;
     let now = now(handle);
-    let mut expiring = ExpiryExchange::new(now.saturating_sub(grace), now);
-    run(handle, &Credentials::MEMBER, &mut expiring).await
+    for _ in 0..CONSECUTIVE_TXNS_MAX {
+        let mut expiring = ExpiryExchange::new(now.saturating_sub(grace), now);
+        let Some(expired) = run(handle, &Credentials::MEMBER, &mut expiring).await? else {
+            return Ok(false);
+        };
+        handle.v2().counts.record_expired(expired);
+    }
+    Ok(true)
 }

@@ -13,7 +13,7 @@ use super::{ExchangeError, now, run};
 use crate::api::Handle;
 
 /// Maximum number of writes in one transaction.
-const BATCH_WRITES_MAX: usize = 64;
+pub(super) const BATCH_WRITES_MAX: usize = 64;
 /// Size up to which only the number of pending writes limits a write. All of them take 40 MiB.
 const SMALL_WRITE_BYTES_MAX: usize = 4096;
 
