@@ -1,5 +1,5 @@
-# Alert rules for Prometheus. Except for those about damaged data and backups, they also work for
-# etcd. The label `job` identifies a cluster: scrape each cluster with a job of its own. In
+# Alert rules for Prometheus. Those without a metric `fated_*` also work for etcd.
+# The label `job` identifies a cluster: scrape each cluster with a job of its own. In
 # Kubernetes, clusters in different namespaces may have the same job.
 groups:
   - name: fated
@@ -327,3 +327,28 @@ groups:
           runbook: >-
             Cause: very many clients, or clients that open connections and never close them. Later ones have to
             wait. Remedy: raise LimitNOFILE or ulimit -n, and look for the client with the most connections.
+      - alert: FatedDiskNearlyFull
+        expr: fated_disk_available_bytes < 1024 * 1024 * 1024
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The disk with the {{ $labels.directory }} of {{ $labels.instance }} of {{ $labels.job }} has {{ $value | humanize1024 }}B left"
+          runbook: >-
+            Cause: the store has grown, a slow reader holds a snapshot, or other files such as the audit log fill the
+            file system. The member exits when it is full. Remedy: enlarge the file system, or delete files that are
+            not in the data directory or in --wal-dir.
+      - alert: FatedCertificateExpires
+        expr: (fated_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 24 * 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A {{ $labels.listener }} certificate or CA of {{ $labels.instance }} of {{ $labels.job }}
+            {{ if gt $value 0.0 }}expires in {{ $value | humanizeDuration }}{{ else }}has expired{{ end }}
+          runbook: >-
+            Cause: a certificate of the member or a CA in its trusted file was not renewed. New connections fail after
+            the expiry. Links between members stay open, so they fail only at the next restart. Remedy: replace the
+            file, or remove a CA that is no longer used; a restart is not needed. The log lines "a certificate expires
+            soon" and "a certificate has expired" name the file.

@@ -59,6 +59,15 @@ pub fn find_expiring(
     expiring.collect()
 }
 
+/// Returns the Unix time at which the first of these certificates expires.
+pub fn earliest<'a>(
+    certificates: impl Iterator<Item = &'a CertificateDer<'static>>,
+) -> Option<Duration> {
+    let parsed = certificates.filter_map(|der| parse(der).ok());
+    let not_after = parsed.map(|certificate| validity(&certificate)[1]).min()?;
+    not_after.duration_since(SystemTime::UNIX_EPOCH).ok()
+}
+
 impl ExpiryWarning {
     /// Returns the log message.
     pub fn message(&self) -> &'static str {

@@ -80,6 +80,8 @@ pub struct ActiveConfig {
     pub revoked: Arc<RevokedSerials>,
     client_key: Option<Arc<CertifiedKey>>,
     trust: Option<Arc<TrustStore>>,
+    /// Unix time at which the first certificate of the files expires.
+    earliest_expiry: Option<Duration>,
     /// Configuration for outgoing connections. Created on first use, because it may have to load
     /// the CAs of the system. A failure is not stored, because its cause may end.
     client: OnceLock<Arc<ClientConfig>>,
@@ -128,6 +130,13 @@ impl TlsFiles {
         let trusted = self.trusted.iter().flat_map(|trusted| &trusted.ignored);
         let revoked = self.revoked.iter().flat_map(|revoked| &revoked.ignored);
         pairs.chain(trusted).chain(revoked)
+    }
+
+    /// Returns the certificates of both chains and the trusted CAs.
+    fn certificates(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
+        let pairs = self.server.iter().chain(&self.client);
+        let chains = pairs.flat_map(|pair| &pair.value.cert);
+        chains.chain(self.trusted.iter().flat_map(|trusted| trusted.value.iter()))
     }
 
     /// Checks all files, and loads those that have changed.
@@ -217,6 +226,13 @@ impl Tls {
     /// Returns true if incoming connections can use TLS.
     pub fn can_serve(&self) -> bool {
         self.0.settings.can_serve()
+    }
+
+    /// Returns the Unix time at which the first certificate in use expires, including the CAs of
+    /// the trusted file, but not those of the system. Does not wait for a reload.
+    #[doc(hidden)]
+    pub fn earliest_expiry(&self) -> Option<Duration> {
+        self.0.current().earliest_expiry
     }
 }
 
@@ -340,6 +356,7 @@ impl ActiveConfig {
             revoked: revoked.unwrap_or_default(),
             client_key: client_key.or_else(|| server_key.clone()),
             trust: trust.map(Arc::new),
+            earliest_expiry: expiry::earliest(files.certificates()),
             client: OnceLock::new(),
         };
         if let Some(key) = server_key {

@@ -15,6 +15,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
     data_dir::{has_segments, has_store},
+    gauges::DiskSpaceGauge,
     identity::MemberIdentity,
     repair::{self, LOG_PREFIX, REPLACED},
     storage::Store,
@@ -63,13 +64,15 @@ impl OpenDirectories {
         }
     }
 
-    /// Stops the member once `check` fails, and logs the loss of a directory.
-    pub async fn watch(self, events: UnboundedSender<Event>, log: Log) {
+    /// Stops the member once `check` fails, and logs the loss of a directory. Also updates
+    /// `space`, on the blocking thread of each check.
+    pub async fn watch(self, space: DiskSpaceGauge, events: UnboundedSender<Event>, log: Log) {
         let mut checks_since_loss = 0_u64;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let own = self.clone();
+            let (own, space) = (self.clone(), space.clone());
             let find_lost = move || {
+                space.update();
                 let mut lost = own
                     .0
                     .iter()

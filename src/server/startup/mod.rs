@@ -11,6 +11,7 @@ mod displacement;
 mod duplicates;
 mod failpoints;
 mod fallback;
+mod gauges;
 mod identity;
 mod join;
 mod listen;

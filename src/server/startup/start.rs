@@ -29,6 +29,7 @@ use super::{
     displacement::{OpenDirectories, on_replaced},
     duplicates,
     fallback::InitialPeers,
+    gauges::{DiskSpaceGauge, register_expiry},
     identity::{self, MemberIdentity},
     listen, repair, reporting,
     scrub::{Scrub, ScrubTarget, register_repairs},
@@ -164,6 +165,7 @@ fn serve(
     let mut listeners = Listeners { peers, clients };
     let registry = Registry::new();
     let metrics = Metrics::new(&registry);
+    register_expiry(&registry, secured.clients.clone(), secured.peers.clone());
     let lock = boot::lock_data_dir(config)?;
     // Runs outside of the runtime because it blocks on disks and other members.
     let boot = |lock| boot::boot_locked(lock, config, &secured, source, log, &metrics);
@@ -203,12 +205,12 @@ async fn run_member(
     let (queue, signals) = (events(), events());
     let (supervisor, custom_loop) = (lifecycle.supervisor.clone(), lifecycle.custom_loop.take());
     let is_embedded = lifecycle.embedder.is_some();
-    let started = lifecycle.on_started(&signals.0, log);
-    started.map_err(signal_handler_error)?;
+    (lifecycle.on_started(&signals.0, log)).map_err(signal_handler_error)?;
     register_repairs(&registry, &config.data_dir, booted.repairs.clone());
     let handle = create_handle(config, queue.0.clone(), (&registry, &metrics));
     let (audit, timeline) = reporting::start(&handle, &registry, &config.settings, log)?;
     let dirs = OpenDirectories::new(&store, &wal);
+    let space = DiskSpaceGauge::new(&registry, &store, &wal);
     let target = ScrubTarget {
         member: node_config.member,
         store,
@@ -219,7 +221,7 @@ async fn run_member(
     handle.start_tasks(&node_config);
     let member = (&mut node, &node_config, booted.pins);
     let mut backup = MemberBackup::start(member, config, &handle, &registry, log)?;
-    tokio::spawn(dirs.clone().watch(queue.0.clone(), log.clone()));
+    tokio::spawn(dirs.clone().watch(space, queue.0.clone(), log.clone()));
     let identity = identity::maintain(&handle, (config, &dirs), &node_config, booted.repairs, log);
     InitialPeers::watch(config, &node, (peer_tls.clone(), source), (&handle, log));
     let links = Links::open(

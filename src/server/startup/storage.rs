@@ -133,7 +133,7 @@ impl PinLimit for UploadPins {
 }
 
 /// Returns the free space of a file system in bytes, unless it has failed.
-fn free_bytes(dir: &Path) -> Option<u64> {
+pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
     let stats = rustix::fs::statvfs(dir).ok()?;
     Some(stats.f_bavail.saturating_mul(stats.f_frsize))
 }

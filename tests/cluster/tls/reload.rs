@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::{ErrorKind, Read, Write},
+    time::UNIX_EPOCH,
 };
 
 use super::{
@@ -75,6 +76,54 @@ fn changed_certificate_files_are_reloaded() {
         .log()
         .find(log_position, "keeping the previous content");
     assert_eq!(again, None, "the message is logged once");
+}
+
+/// Goal: the gauges of expiry and of disk space follow changes while the member runs.
+#[test]
+fn gauges_follow_certificates_and_disk_space() {
+    const DAY_SECONDS: u64 = 24 * 60 * 60;
+    let member = TlsMember::start(&["--trusted-ca-file={home}/ca.crt"], |_, _| {});
+    let client = member.tls_client("client", &CertificateOptions::default());
+    let gauge = |series: &str| -> u64 {
+        let page = client.get("/metrics", "localhost").unwrap();
+        let value = page.lines().find_map(|line| line.strip_prefix(series));
+        value.expect(series).trim().parse().unwrap()
+    };
+    let expiry = |listener: &str| {
+        let name = "fated_certificate_expiry_timestamp_seconds";
+        gauge(&format!("{name}{{listener=\"{listener}\"}}"))
+    };
+    let wait_for_days = |days: u64| {
+        let expected = UNIX_EPOCH.elapsed().unwrap().as_secs() + days * DAY_SECONDS;
+        let is_shown = || expiry("client").abs_diff(expected) < DAY_SECONDS / 2;
+        let shown = wait_for(TIMEOUT, || is_shown().then_some(()));
+        assert!(shown.is_some(), "the expiry is not in {days} days");
+    };
+    let issue = |name: &str, days: i32| {
+        let options = CertificateOptions {
+            days: (-1, days),
+            ..CertificateOptions::default()
+        };
+        member.authority.issue(member.home.path(), name, &options)
+    };
+    assert_eq!(expiry("peer"), 0);
+    wait_for_days(30);
+    issue("server", 60);
+    wait_for_days(60);
+    let second_ca = fs::read_to_string(issue("second-ca", 40).certificate).unwrap();
+    fs::write(member.path("ca.crt"), member.authority.pem() + &second_ca).unwrap();
+    wait_for_days(40);
+
+    // Other tests use the same file system, so the exact value is unknown.
+    let stats = rustix::fs::statvfs(member.home.path()).unwrap();
+    for directory in ["store", "log"] {
+        let series = format!("fated_disk_available_bytes{{directory=\"{directory}\"}}");
+        let before = gauge(&series);
+        assert!((1..stats.f_blocks * stats.f_frsize).contains(&before));
+        fs::write(member.path(directory), vec![1_u8; 4 << 20]).unwrap();
+        let changed = wait_for(TIMEOUT, || (gauge(&series) != before).then_some(()));
+        changed.expect("the space is measured again");
+    }
 }
 
 /// Goal: a client with a revoked certificate is disconnected, also on existing connections, and

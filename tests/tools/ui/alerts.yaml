@@ -214,6 +214,33 @@ tests:
         eval_time: 10m
         exp_samples: [{labels: 'ALERTS{alertname="FatedFilesRunOut", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedFilesRunOut", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedDiskNearlyFull: the log has a disk of its own.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_disk_available_bytes{job="a", instance="bad", directory="log"}', values: '1000000000x10'}
+      - {series: 'fated_disk_available_bytes{job="a", instance="bad", directory="store"}', values: '1100000000x10'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedDiskNearlyFull", alertstate="firing"}
+        eval_time: 5m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedDiskNearlyFull", alertstate="firing", directory="log", instance="bad", job="a", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedDiskNearlyFull", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedCertificateExpires: 13 days left until a renewal, expired, 15 days left, and no TLS.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_certificate_expiry_timestamp_seconds{job="a", instance="bad", listener="client"}', values: '1123200x10 7776000x10'}
+      - {series: 'fated_certificate_expiry_timestamp_seconds{job="a", instance="bad", listener="peer"}', values: '60x21'}
+      - {series: 'fated_certificate_expiry_timestamp_seconds{job="a", instance="good", listener="client"}', values: '1296000x21'}
+      - {series: 'fated_certificate_expiry_timestamp_seconds{job="a", instance="good", listener="peer"}', values: '0x21'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedCertificateExpires", alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="FatedCertificateExpires", alertstate="firing", instance="bad", job="a", listener="client", severity="warning"}', value: 1}
+          - {labels: 'ALERTS{alertname="FatedCertificateExpires", alertstate="firing", instance="bad", job="a", listener="peer", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="FatedCertificateExpires", alertstate="firing"}
+        eval_time: 15m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedCertificateExpires", alertstate="firing", instance="bad", job="a", listener="peer", severity="warning"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedCertificateExpires", alertstate="firing"}', eval_time: 0m, exp_samples: []}
   # FatedMemberRepaired: one repair after five minutes.
   - interval: 1m
     input_series:

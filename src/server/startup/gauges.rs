@@ -1,0 +1,85 @@
+//! Gauges of the available disk space and of the expiry of certificates.
+//!
+//! Invariant: a scrape reads only memory, so a disk that hangs does not delay it.
+
+use std::{path::PathBuf, time::Duration};
+
+use fated_tls::Tls;
+use prometheus::{
+    GaugeVec, Opts, Registry,
+    core::{Collector, Desc},
+    proto::MetricFamily,
+};
+
+use super::storage::{Store, free_bytes};
+use crate::host::{metrics::register, wal::WalDir};
+
+const VALID: &str = "the metric name and label are valid";
+
+/// Measures the available space of the file systems of the store and of the log.
+#[derive(Clone)]
+pub(super) struct DiskSpaceGauge {
+    gauge: GaugeVec,
+    /// Label and path of each directory.
+    dirs: [(&'static str, PathBuf); 2],
+}
+
+impl DiskSpaceGauge {
+    /// Registers the gauge with its first values.
+    pub(super) fn new(registry: &Registry, store: &Store, wal: &WalDir) -> Self {
+        let options = Opts::new(
+            "fated_disk_available_bytes",
+            "Bytes available on the file system of the store or of the log.",
+        );
+        let gauge = GaugeVec::new(options, &["directory"]).expect(VALID);
+        let dirs = [("store", store.held_dir()), ("log", wal.held_dir())];
+        let space = Self {
+            gauge: register(registry, gauge),
+            dirs: dirs.map(|(label, dir)| (label, dir.path().to_owned())),
+        };
+        space.update();
+        space
+    }
+
+    /// Measures both file systems, and blocks while one hangs. A failure keeps the last value.
+    pub(super) fn update(&self) {
+        for (label, path) in &self.dirs {
+            if let Some(bytes) = free_bytes(path) {
+                self.gauge.with_label_values(&[*label]).set(bytes as f64);
+            }
+        }
+    }
+}
+
+/// Registers the gauge of the certificates for clients and for peers.
+pub(super) fn register_expiry(registry: &Registry, clients: Option<Tls>, peers: Option<Tls>) {
+    let options = Opts::new(
+        "fated_certificate_expiry_timestamp_seconds",
+        "Earliest Unix time at which a loaded certificate or CA expires, or 0 without any.",
+    );
+    let gauge = GaugeVec::new(options, &["listener"]).expect(VALID);
+    let listeners = [("client", clients), ("peer", peers)];
+    register(registry, ExpiryCollector { gauge, listeners });
+}
+
+/// Reads the expiry times from the current TLS configurations whenever the metrics are read.
+#[derive(Clone)]
+struct ExpiryCollector {
+    gauge: GaugeVec,
+    listeners: [(&'static str, Option<Tls>); 2],
+}
+
+impl Collector for ExpiryCollector {
+    fn desc(&self) -> Vec<&Desc> {
+        self.gauge.desc()
+    }
+
+    fn collect(&self) -> Vec<MetricFamily> {
+        for (label, tls) in &self.listeners {
+            let expiry = tls.as_ref().and_then(Tls::earliest_expiry);
+            let seconds = expiry.as_ref().map_or(0.0, Duration::as_secs_f64);
+            self.gauge.with_label_values(&[*label]).set(seconds);
+        }
+        self.gauge.collect()
+    }
+}
