@@ -199,6 +199,7 @@ fn a_learner_of_a_single_voter_keeps_its_open_entries_in_the_log() {
     let builder = Cluster::builder(1).flag("--backend-batch-interval=1h");
     let mut cluster = builder.start();
     cluster.add_member(true);
+    cluster.settle();
     // The log records the commit of an entry with a later write.
     cluster.members[0].client().put("k", "v").unwrap();
     cluster.settle();
