@@ -1,9 +1,6 @@
 //! Selects the backend of the server and creates the workers for its disk operations.
 
-use std::{
-    path::{Path, PathBuf},
-    pin::Pin,
-};
+use std::{path::Path, pin::Pin};
 
 use fated_backup::{BackupError, PinLimit};
 use fated_core::{
@@ -89,7 +86,7 @@ pub(crate) fn io_queues(
     let io_queues = Executor::new(store.clone());
     let pins = UploadPins {
         released: watch::Sender::new(false),
-        dir: store.dir().to_owned(),
+        store: store.clone(),
     };
     let workers = IoWorkers {
         wal: Box::new(WalWriter::new(wal.clone(), metrics.clone())),
@@ -110,8 +107,7 @@ pub(crate) fn io_queues(
 pub(crate) struct UploadPins {
     /// Whether an upload has ever been cancelled. Each pinned snapshot has a receiver.
     released: watch::Sender<bool>,
-    /// Directory of the store.
-    dir: PathBuf,
+    store: Store,
 }
 
 impl PinLimit for UploadPins {
@@ -120,7 +116,7 @@ impl PinLimit for UploadPins {
         // The uploader repeats its attempts, and each one would take its share of the free space.
         let was_released = *released.borrow();
         let is_refused =
-            was_released && free_bytes(&self.dir).is_some_and(|free| free < LOW_SPACE_BYTES);
+            was_released && growth_bytes(&self.store).is_some_and(|free| free < LOW_SPACE_BYTES);
         Box::pin(async move {
             if !is_refused {
                 let _ = released.changed().await;
@@ -136,6 +132,14 @@ impl PinLimit for UploadPins {
 pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
     let stats = rustix::fs::statvfs(dir).ok()?;
     Some(stats.f_bavail.saturating_mul(stats.f_frsize))
+}
+
+/// Returns the bytes by which the file of the store can grow, unless its disk has failed. Under
+/// `ulimit -v`, the memory map can be full before the file system.
+fn growth_bytes(store: &Store) -> Option<u64> {
+    let file_bytes = store.size().ok()?.file_bytes;
+    let unused_map_bytes = store.capacity_bytes().saturating_sub(file_bytes);
+    Some(free_bytes(store.dir())?.min(unused_map_bytes))
 }
 
 /// Runs the backend queue, and releases pinned snapshots before they fill the disk.
@@ -157,7 +161,7 @@ impl CommitWorker {
             return Ok(());
         }
         // The commit reports a file system that has failed.
-        let Some(free) = free_bytes(self.executor.backend().dir()) else {
+        let Some(free) = growth_bytes(self.executor.backend()) else {
             return Ok(());
         };
         self.free_bytes_max = self.free_bytes_max.max(free);
@@ -167,7 +171,7 @@ impl CommitWorker {
         }
         self.free_bytes_max = 0;
         let message = "the disk is nearly full, so snapshot downloads and transfers are \
-                       cancelled; free space on this file system, or enlarge it";
+                       cancelled; free space on this file system, enlarge it, or raise ulimit -v";
         self.log.warn(message, &[("free-bytes", json!(free))]);
         // Has no effect without an upload.
         let _ = self.uploads.released.send(true);
@@ -211,7 +215,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let pins = UploadPins {
             released: watch::Sender::new(false),
-            dir: home.path().to_owned(),
+            store: Store::open(home.path()).unwrap(),
         };
         let mut context = Context::from_waker(Waker::noop());
         let mut exceeded = pins.exceeded();
