@@ -14,6 +14,22 @@ fn calls_skip_a_learner() {
     assert_eq!(code, 0, "{output}");
 }
 
+/// Goal: `--retry-for` leaves a first endpoint without a quorum. Method: a separate member stands
+/// for the rest of the cluster, and the command timeout is shorter than the member's own.
+#[test]
+fn a_repeated_command_tries_the_next_endpoint() {
+    let mut cluster = Cluster::builder(2).start();
+    let home = tempfile::tempdir().unwrap();
+    let mut healthy = Server::new(MemberPlan::new("healthy", home.path(), &[]));
+    healthy.start();
+    cluster.members[1].kill();
+    let endpoints = [cluster.members[0].endpoint(), healthy.endpoint()].join(",");
+    let global = ["--endpoints", &endpoints, "--command-timeout=1s"];
+    let command = ["member", "drop", "absent", "--retry-for=15s"];
+    let (code, output) = Tool::run(&[&global[..], &command[..]].concat());
+    assert_eq!(code, 0, "{output}");
+}
+
 /// Goal: a mirror and a lease renewal leave a member that is cut off. Method: the second member
 /// continues alone, on a peer port that the first one does not dial.
 #[test]

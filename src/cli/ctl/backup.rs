@@ -88,7 +88,7 @@ impl Backup {
         fs::create_dir_all(directory).map_err(to_failure)?;
         delete_partial_files(directory).map_err(to_failure)?;
         let login = context.global.login()?;
-        let attempt = async || {
+        let attempt = async |context: &CommandContext| {
             // Snapshots of old data must not replace others.
             let client = connect_to_current_member(context, &login).await?;
             reject_corrupt(&client).await?;
@@ -99,7 +99,7 @@ impl Backup {
             save_with(&client, &directory.join(&name), keep).await?;
             Ok(name)
         };
-        let name = self.retry.run(attempt).await?;
+        let name = self.retry.run(context, attempt).await?;
         let path = directory.join(&name);
         print_line(&format!("Snapshot saved at {}", path.display()))?;
         // A concurrent job may have replaced the snapshot by a later one.
@@ -147,7 +147,7 @@ impl Backup {
         let login = context.global.login()?;
         let open_store = || self.key.open(url).map_err(Failure::arguments);
         let stop = watch::Sender::new(());
-        let attempt = async || {
+        let attempt = async |context: &CommandContext| {
             // An invalid URL is reported before an unreachable cluster.
             let store = open_store()?;
             let current = connect_to_current_member(context, &login).await?;
@@ -165,7 +165,7 @@ impl Backup {
         tokio::select! {
             biased;
             result = upload::stop_on_signal(&stop), if self.continuous => result,
-            result = self.retry.run(attempt) => result,
+            result = self.retry.run(context, attempt) => result,
         }
     }
 }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
+use super::CommandContext;
 use crate::{failure::Failure, flags::duration};
 
 /// Pause between two attempts.
@@ -19,20 +20,28 @@ pub struct RetryFlag {
 
 impl RetryFlag {
     /// Repeats an attempt until it succeeds or the time is over. Prints each new reason once.
-    pub async fn run<T>(
+    ///
+    /// Each attempt begins with the next endpoint, because a member without a quorum still accepts
+    /// connections.
+    pub(super) async fn run<T>(
         &self,
-        attempt: impl AsyncFn() -> Result<T, Failure>,
+        context: &CommandContext,
+        attempt: impl AsyncFn(&CommandContext) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
+        let mut context = context.clone();
         let start = Instant::now();
         let mut last_reason = String::new();
         loop {
-            let failure = match attempt().await {
+            let failure = match attempt(&context).await {
                 Err(failure) if start.elapsed() < self.retry_for => failure,
                 result => return result,
             };
             if failure.reason() != last_reason {
                 last_reason = failure.reason();
                 eprintln!("Warning: {last_reason}; retrying");
+            }
+            if !context.global.endpoints.is_empty() {
+                context.global.endpoints.rotate_left(1);
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

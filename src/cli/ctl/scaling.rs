@@ -44,7 +44,7 @@ pub struct DropMembers {
 impl DropMembers {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
-        let attempt = async || {
+        let attempt = async |context: &CommandContext| {
             let client = context.global.connect_with_deadline(&login).await?;
             // A process on one of the hosts may be waiting for the place of a learner.
             if self.remove_all(context, &client).await? {
@@ -54,13 +54,13 @@ impl DropMembers {
             Ok::<(), Failure>(())
         };
         if self.if_resolvable && !self.is_any_host_resolvable().await {
-            if let Err(failure) = attempt().await {
+            if let Err(failure) = attempt(context).await {
                 let reason = failure.reason();
                 eprintln!("Warning: {reason}; ignored, because none of the hosts has an address");
             }
             return Ok(());
         }
-        self.retry.run(attempt).await
+        self.retry.run(context, attempt).await
     }
 
     async fn is_any_host_resolvable(&self) -> bool {

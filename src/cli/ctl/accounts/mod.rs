@@ -57,8 +57,8 @@ impl ApplyAccounts {
             .map_err(|error| error.to_string())
             .and_then(|text| Accounts::parse(&text, directory))
             .map_err(|reason| Failure::arguments(format!("{}: {reason}", self.file.display())))?;
-        let attempt = async || self.apply(context, &accounts).await;
-        self.retry.run(attempt).await?;
+        let attempt = async |context: &CommandContext| self.apply(context, &accounts).await;
+        self.retry.run(context, attempt).await?;
         print_line("Users and roles match the file, and authentication is enabled")
     }
 
