@@ -37,8 +37,9 @@ pub struct Roster {
     version: u64,
     /// Members that have applied their own removal.
     left: BTreeSet<MemberId>,
-    /// Promoted learners that have not been checked yet.
-    pub promoted: Vec<MemberId>,
+    /// Promoted learners that have not been checked yet, each with the index of its promotion or a
+    /// later applied one.
+    pub promoted: Vec<(MemberId, u64)>,
 }
 
 impl Roster {
@@ -169,7 +170,9 @@ impl Roster {
                 let votes = |id| cluster.get(id).is_some_and(|listed| !listed.learner);
                 let learners = self.cluster.members().filter(|listed| listed.learner);
                 let promoted = learners.map(|listed| listed.id).filter(|id| votes(*id));
-                self.promoted.extend(promoted);
+                let change = last_change(node, None, EntryId::ZERO);
+                let index = change.map_or(applied, |id| id.index.min(applied)).get();
+                self.promoted.extend(promoted.map(|id| (id, index)));
                 self.cluster = found.clone();
                 self.version += 1;
             }

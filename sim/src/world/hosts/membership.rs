@@ -125,8 +125,8 @@ impl Hosts {
         removed.filter(known_peers).collect()
     }
 
-    /// Returns the members that were promoted since the last call.
-    pub fn take_promotions(&mut self) -> impl IntoIterator<Item = MemberId> + use<> {
+    /// Returns the members that were promoted since the last call, with the index of the change.
+    pub fn take_promotions(&mut self) -> Vec<(MemberId, u64)> {
         std::mem::take(&mut self.observer.roster.promoted)
     }
 

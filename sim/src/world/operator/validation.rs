@@ -180,8 +180,7 @@ fn has_become_valid(hosts: &Hosts, what: InvalidChange, taken: Option<&Member>) 
 
 /// Checks that promoted learners had most of the log.
 pub(super) fn check_promotions(env: &mut Environment, hosts: &mut Hosts) {
-    let applied = hosts.observer().committed().get();
-    for id in hosts.take_promotions() {
+    for (id, applied) in hosts.take_promotions() {
         let own = hosts.observer().durable_of(id).index.get();
         if own * 100 < applied.saturating_sub(COMMITTED_SINCE) * READY_PERCENT {
             let message = format!("{id:x?} has {own} entries of {applied}, and votes");
