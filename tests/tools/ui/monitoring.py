@@ -94,7 +94,9 @@ def panels():
             row = panel["title"]
             continue
         expressions = [target["expr"] for target in panel["targets"]]
-        filled = {"$job": JOB, "$instance": ".*", "$__rate_interval": "20s"}
+        for selector in re.findall(r"\{[^}]*\}", " ".join(expressions)):
+            assert 'namespace="$namespace"' in selector, f"{selector} mixes namespaces"
+        filled = {"$job": JOB, "$namespace": "default", "$instance": ".*", "$__rate_interval": "20s"}
         for name, value in filled.items():
             expressions = [expression.replace(name, value) for expression in expressions]
         yield row, panel["title"], expressions
