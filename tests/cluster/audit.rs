@@ -201,3 +201,29 @@ fn a_blocked_audit_log_does_not_prevent_a_stop() {
     }
     assert!(member.terminate(TIMEOUT).success());
 }
+
+/// Goal: a failed write is reported with its file. Method: a pipe loses its only reader.
+#[test]
+fn a_failed_write_is_reported() {
+    let home = tempfile::tempdir().unwrap();
+    let pipe = home.path().join("audit");
+    let created = std::process::Command::new("mkfifo").arg(&pipe).status();
+    assert!(created.unwrap().success());
+    let reader = fs::File::options().read(true).write(true).open(&pipe);
+    let member = Server::single(&[&format!("--audit-log={}", pipe.display())]);
+    drop(reader.unwrap());
+    member.client().put("a", "1").unwrap();
+    member.wait_log(&format!("cannot write log {}: ", pipe.display()), TIMEOUT);
+}
+
+/// Goal: a failed rotation is reported. Method: the file name is too long for a timestamp.
+#[test]
+fn a_failed_rotation_is_reported() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("a".repeat(250));
+    fs::write(&path, vec![b'\n'; 1 << 20]).unwrap();
+    let audit = format!("--audit-log={}", path.display());
+    let member = Server::single(&[&audit, r#"--log-rotation-config-json={"maxsize":1}"#]);
+    member.client().put("a", "1").unwrap();
+    member.wait_log(&format!("cannot rotate log {}: ", path.display()), TIMEOUT);
+}

@@ -313,13 +313,21 @@ fn write_lines(commands: &Receiver<WriterCommand>, mut sinks: Vec<LogSink>) {
     // A write that has failed may have left part of a line.
     let mut has_failed = vec![false; sinks.len()];
     while let Ok(command) = commands.recv() {
-        // Write errors are ignored, because a failing log output must not stop the member.
+        // A failing log output must not stop the member.
         match command {
             WriterCommand::Line(text) => {
                 let mut is_written = false;
                 for (sink, has_failed) in sinks.iter_mut().zip(&mut has_failed) {
-                    let begun = !*has_failed || sink.writer.write_all(b"\n").is_ok();
-                    *has_failed = !begun || sink.writer.write_all(text.as_bytes()).is_err();
+                    let separator: &[u8] = if *has_failed { b"\n" } else { b"" };
+                    let begun = sink.writer.write_all(separator);
+                    let written = begun.and_then(|()| sink.writer.write_all(text.as_bytes()));
+                    if let Err(error) = &written
+                        && !*has_failed
+                        && let LogOutput::File(path) | LogOutput::Rotated(path, _) = &sink.output
+                    {
+                        warn_on_stderr(&format!("cannot write log {path}: {error}"));
+                    }
+                    *has_failed = written.is_err();
                     is_written |= !*has_failed;
                 }
                 // Falls back to standard error, so that the reason of a shutdown is visible even if
@@ -341,6 +349,15 @@ fn write_lines(commands: &Receiver<WriterCommand>, mut sinks: Vec<LogSink>) {
             }
         }
     }
+}
+
+/// Writes a warning about a log file to standard error, because the file may not accept it.
+#[track_caller]
+pub(super) fn warn_on_stderr(message: &str) {
+    let (mut text, format, level) = (String::new(), LogFormat::Json, LogLevel::Warn);
+    let (wall, caller) = (Clock::wall(), Caller::here());
+    render(&mut text, format, wall, level, caller, message, &[]);
+    let _ = io::stderr().write_all(text.as_bytes());
 }
 
 fn rank(level: LogLevel) -> u8 {

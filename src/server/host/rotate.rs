@@ -22,6 +22,8 @@ use std::{
 use chrono::{DateTime, Local, NaiveDateTime, TimeDelta, Utc};
 use flate2::{Compression, write::GzEncoder};
 
+use super::log::warn_on_stderr;
+
 const MEGABYTE: u64 = 1024 * 1024;
 const MEGABYTES_DEFAULT: u64 = 100;
 const TIMESTAMP_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
@@ -62,6 +64,8 @@ pub(super) struct RotatingFile {
     bytes_max: u64,
     file: File,
     bytes: u64,
+    /// Whether the last rotation has failed.
+    has_failed: bool,
     /// Thread that removes and compresses old files. At most one runs at a time. Files it misses
     /// are handled after the next rotation.
     cleanup_thread: Option<JoinHandle<()>>,
@@ -82,6 +86,7 @@ impl RotatingFile {
             bytes_max,
             file,
             bytes,
+            has_failed: false,
             cleanup_thread: None,
         })
     }
@@ -161,7 +166,14 @@ impl Write for RotatingFile {
         if self.bytes > 0 && self.bytes + length > self.bytes_max {
             // If the rotation fails, the line is appended to the current file, so that it is not
             // lost.
-            let _ = self.rotate_file();
+            let rotated = self.rotate_file();
+            if let (Err(error), false) = (&rotated, self.has_failed) {
+                let path = self.path.display();
+                warn_on_stderr(&format!(
+                    "cannot rotate log {path}: {error}; it grows until it can be renamed"
+                ));
+            }
+            self.has_failed = rotated.is_err();
         }
         self.file.write_all(bytes)?;
         self.bytes += length;
