@@ -207,6 +207,27 @@ fn a_client_reports_an_incomplete_backup_at_its_stop() {
     assert_eq!(tool.terminate().code(), Some(5), "{}", tool.printed());
 }
 
+/// Goal: a client reports each snapshot once, and no recovery while snapshots fail. Method: their
+/// folder is a dangling link, and the stop uploads a segment.
+#[test]
+fn a_segment_does_not_end_a_failure_of_snapshots() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", home.path().display());
+    let timeline = home.path().join("00000001");
+    fs::create_dir(&timeline).unwrap();
+    std::os::unix::fs::symlink("absent/folder", timeline.join("snapshots")).unwrap();
+    let server = Server::single(&[]);
+    let endpoints = format!("--endpoints={}", server.endpoint());
+    let command = [&*endpoints, "snapshot", "backup", &url, "--continuous"];
+    let mut tool = Tool::start(&[&command[..], &["--backup-interval=1s"]].concat());
+    tool.wait_line("; retrying", TIMEOUT);
+    put(&server.client(), "a", "1");
+    tool.terminate();
+    let printed = tool.printed();
+    assert_eq!(printed.matches("Snapshot of").count(), 1, "{printed}");
+    assert!(!printed.contains("accepts files again"), "{printed}");
+}
+
 /// Lease id and TTL that `slow_lease_relay` finds in responses. Its varint is `ff ff ff 7f`.
 const SLOW_LEASE: i64 = 0x0fff_ffff;
 

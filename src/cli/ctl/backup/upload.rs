@@ -56,7 +56,7 @@ pub(super) async fn upload_once(
     store: BackupStore,
     settings: UploadSettings,
 ) -> Result<(), Failure> {
-    let mut host = ClientHost::new(client).await?;
+    let mut host = ClientHost::new(client, settings.interval).await?;
     let (state, revision) = download(client).await?;
     let index = LogIndex::new(revision.cast_unsigned());
     (host.journal.writer(Clock::wall)).on_state(index, 0, revision);
@@ -89,7 +89,7 @@ pub(super) async fn upload_continuously(
     settings: UploadSettings,
     mut stop: watch::Receiver<()>,
 ) -> Result<(), Failure> {
-    let host = ClientHost::new(client).await?;
+    let host = ClientHost::new(client, settings.interval).await?;
     let mut feed = ChangeFeed::start(client, &host.journal).await?;
     let mut stopping = pin!(async {
         // The sender outlives the attempt.
@@ -161,12 +161,15 @@ struct ClientHost {
     /// Latest error, until an upload succeeds.
     last_error: RefCell<Option<BackupError>>,
     warned_at: Cell<Option<Instant>>,
+    snapshot_interval: Duration,
+    /// Time of the last reported snapshot, in milliseconds since 1970.
+    snapshot_ms: Cell<u64>,
     /// Notified of an error that ends the command.
     failed: Notify,
 }
 
 impl ClientHost {
-    async fn new(client: &Client) -> Result<Self, Failure> {
+    async fn new(client: &Client, snapshot_interval: Duration) -> Result<Self, Failure> {
         Ok(Self {
             client: client.clone(),
             cluster: ClusterId::new(current_header(client).await?.cluster_id),
@@ -180,6 +183,8 @@ impl ClientHost {
             has_uploaded: Cell::new(false),
             last_error: RefCell::new(None),
             warned_at: Cell::new(None),
+            snapshot_interval,
+            snapshot_ms: Cell::new(0),
             failed: Notify::new(),
         })
     }
@@ -216,6 +221,12 @@ impl ClientHost {
                  revision {revision} was downloaded; nothing was written"
             ))),
             Err(status) => Err(BackupError::Local(status.message().to_owned())),
+        }
+    }
+
+    fn on_recovery(&self) {
+        if self.warned_at.take().is_some() {
+            eprintln!("The target accepts files again");
         }
     }
 
@@ -310,13 +321,23 @@ impl BackupHost for &ClientHost {
                 format!("Began timeline {timeline} with {start}")
             }
             UploadEvent::CaughtUp { to, .. } => format!("Caught up to {to}"),
-            UploadEvent::Snapshot(at) => format!("Snapshot of {at}"),
+            // The maintenance of a timeline begins with a report of its newest snapshot.
+            UploadEvent::Snapshot(at) if at.time_ms == self.snapshot_ms.get() => return,
+            UploadEvent::Snapshot(at) => {
+                self.snapshot_ms.set(at.time_ms);
+                self.on_recovery();
+                format!("Snapshot of {at}")
+            }
             UploadEvent::Deleted(files) => format!("Deleted {files} expired files"),
             UploadEvent::Failed(error) => return self.on_failure(error),
             UploadEvent::Uploaded(_) => {
                 self.has_uploaded.set(true);
-                if self.warned_at.take().is_some() {
-                    eprintln!("The target accepts files again");
+                // While a snapshot is overdue, a segment does not show that the failure has ended.
+                let age_ms = Clock::wall()
+                    .as_millis()
+                    .saturating_sub(self.snapshot_ms.get());
+                if Duration::from_millis(age_ms) < self.snapshot_interval {
+                    self.on_recovery();
                 }
                 return drop(self.last_error.take());
             }
