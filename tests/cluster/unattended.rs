@@ -240,6 +240,9 @@ fn backups_keep_the_newest_snapshots() {
 fn only_the_data_of_a_dropped_member_is_discarded() {
     let mut cluster = Cluster::builder(1).start();
     let endpoint = cluster.members[0].endpoint();
+    for _ in 0..10 {
+        cluster.members[0].client().put("key", "value").unwrap();
+    }
     let mut second = cluster.joining_member();
     let plan = second.plan_mut();
     let url = format!("http://localhost:{}", plan.peer_port);
@@ -268,7 +271,17 @@ fn only_the_data_of_a_dropped_member_is_discarded() {
     other.kill();
     let unreachable = [&command[..], &["--command-timeout=100ms"]].concat();
     assert!(succeed(&other.endpoint(), &unreachable).contains("Kept"));
-    assert!(directory.exists());
+    let first = &mut cluster.members[0];
+    let intact = first.plan().data_dir.clone();
+    for data_dir in [intact.with_extension("empty"), intact] {
+        assert!(directory.exists());
+        first.kill();
+        first.plan_mut().data_dir = data_dir;
+        first.start();
+        if first.client().get("key").unwrap().is_none() {
+            assert!(succeed(&endpoint, &command).contains("the cluster has lost data"));
+        }
+    }
     assert!(succeed(&endpoint, &command).contains("Moved"));
     assert!(!directory.exists() && directory.with_extension("removed").exists());
 }

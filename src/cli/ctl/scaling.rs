@@ -13,7 +13,7 @@ use std::{
 use clap::Args;
 use fated_client::Client;
 use fated_proto::etcdserverpb::{
-    Member, MemberListRequest, MemberListResponse, MemberRemoveRequest,
+    Member, MemberListRequest, MemberListResponse, MemberRemoveRequest, StatusRequest,
 };
 use fated_server::startup::data_dir::has_member;
 use http::Uri;
@@ -114,10 +114,13 @@ impl DiscardData {
         let login = context.global.login()?;
         let list = async {
             let client = context.global.connect_with_deadline(&login).await?;
-            list_members(context, &client).await
+            let list = list_members(context, &client).await?;
+            // After that read, the member has every entry that was committed before.
+            let status = context.call(&client, StatusRequest {}).await;
+            Ok::<_, Failure>((list, status.map_or(u64::MAX, |status| status.raft_index)))
         };
         let reason = match list.await {
-            Ok(list) => self.reason_to_keep(&list),
+            Ok((list, committed)) => self.reason_to_keep(&list, committed),
             Err(failure) => Some(failure.reason()),
         };
         if let Some(reason) = reason {
@@ -131,7 +134,7 @@ impl DiscardData {
         ))
     }
 
-    fn reason_to_keep(&self, list: &MemberListResponse) -> Option<String> {
+    fn reason_to_keep(&self, list: &MemberListResponse, committed: u64) -> Option<String> {
         if list.members.iter().any(|member| member.name == self.name) {
             return Some(format!("the cluster has a member {}", self.name));
         }
@@ -140,8 +143,8 @@ impl DiscardData {
             wal_dir: None,
         };
         let stored = OfflineMember::open(&dirs, LOCK_TIMEOUT);
-        let (cluster, id) = match stored.map(|member| member.log) {
-            Ok(Some(log)) => log.header,
+        let ((cluster, id), own_committed) = match stored.map(|member| member.log) {
+            Ok(Some(log)) => (log.header, log.hard_state.commit.get()),
             Ok(None) => return Some("it has no log".to_owned()),
             Err(reason) => return Some(reason),
         };
@@ -149,6 +152,13 @@ impl DiscardData {
             return Some(format!(
                 "it belongs to another cluster, {:x}",
                 cluster.get()
+            ));
+        }
+        // A cluster that was founded again with the same flags has the same id.
+        if own_committed > committed {
+            return Some(format!(
+                "it has entry {own_committed}, but the cluster has only {committed}, so the \
+                 cluster has lost data"
             ));
         }
         let is_listed = list.members.iter().any(|member| member.id == id.get());
