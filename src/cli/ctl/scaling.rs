@@ -116,8 +116,8 @@ impl DiscardData {
             let client = context.global.connect_with_deadline(&login).await?;
             let list = list_members(context, &client).await?;
             // After that read, the member has every entry that was committed before.
-            let status = context.call(&client, StatusRequest {}).await;
-            Ok::<_, Failure>((list, status.map_or(u64::MAX, |status| status.raft_index)))
+            let status = context.call(&client, StatusRequest {}).await?;
+            Ok::<_, Failure>((list, status.raft_index))
         };
         let reason = match list.await {
             Ok((list, committed)) => self.reason_to_keep(&list, committed),
