@@ -196,16 +196,24 @@ fn an_export_does_not_omit_entries_that_may_be_committed() {
 /// Goal: the entries of a learner do not count as committed because its cluster has one voter.
 #[test]
 fn a_learner_of_a_single_voter_keeps_its_open_entries_in_the_log() {
-    let builder = Cluster::builder(1).flag("--backend-batch-interval=1h");
-    let mut cluster = builder.start();
-    cluster.add_member(true);
-    cluster.settle();
-    // The log records the commit of an entry with a later write.
-    cluster.members[0].client().put("k", "v").unwrap();
-    cluster.settle();
-    cluster.kill_all();
-    let dir = &cluster.members[1].plan().data_dir;
-    run(dir, FATEDUTL, "snapshot export out.db --data-dir .").assert_failure("has later entries");
+    // The log usually records the commit of an entry with a later write. A learner that lags
+    // receives both at once, and its export is then complete.
+    for _ in 0..10 {
+        let builder = Cluster::builder(1).flag("--backend-batch-interval=1h");
+        let mut cluster = builder.start();
+        cluster.add_member(true);
+        cluster.settle();
+        cluster.members[0].client().put("k", "v").unwrap();
+        cluster.settle();
+        cluster.kill_all();
+        let dir = &cluster.members[1].plan().data_dir;
+        let exit = run(dir, FATEDUTL, "snapshot export out.db --data-dir .");
+        if exit.code != 0 {
+            return exit.assert_failure("has later entries");
+        }
+        exit.assert_success("it holds revision 2");
+    }
+    panic!("each export applied the last entry of the learner");
 }
 
 /// Goal: a command applies no uncommitted entry to a store that lacks the addition of a voter.
