@@ -97,12 +97,15 @@ fn unwritable_file_systems_have_distinct_errors() {
     }
 }
 
-/// Fills the disk and leaves `free` bytes.
+/// Fills the disk until at most `free` bytes are left. It never takes that space in the meantime,
+/// because a running member would exit if it committed or prepared a segment then.
 fn fill(path: &Path, free: u64) -> File {
     let mut ballast = File::create(path).unwrap();
-    while ballast.write_all(&[b'x'; 65536]).is_ok() {}
-    let bytes = ballast.metadata().unwrap().len();
-    ballast.set_len(bytes.saturating_sub(free)).unwrap();
+    let free_bytes = || {
+        let stats = rustix::fs::statvfs(path).unwrap();
+        stats.f_bavail * stats.f_frsize
+    };
+    while free_bytes() > free && ballast.write_all(&[b'x'; 65536]).is_ok() {}
     ballast
 }
 
