@@ -153,16 +153,32 @@ fn a_missing_log_does_not_drop_a_received_snapshot() {
     let builder = Cluster::builder(3).flag("--snapshot-count=3");
     let mut cluster = builder.flag("--snapshot-catchup-entries=1").start();
     let behind = cluster.follower();
-    let client = cluster.members[cluster.leader()].client();
     let member = &mut cluster.members[behind];
     let recorded = || member_files(member, "identity.json").pop();
     wait_for(TIMEOUT, recorded).expect("the member records its identity");
     member.kill();
-    for _ in 0..15 {
-        client.put("key", "value").unwrap();
+    let others = [1, 2].map(|step| &cluster.members[(behind + step) % 3]);
+    let client = others[0].client();
+    client.put("key", "value").unwrap();
+    let missed = client.status().unwrap().raft_index;
+    let compacted = |other: &Server| -> Option<u64> {
+        let log = other.log().whole();
+        let (_, rest) = log.rsplit_once(r#"compacted Raft logs","compact-index":""#)?;
+        rest.split('"').next()?.parse().ok()
+    };
+    // A leader postpones compactions for a time if the member has needed a snapshot at its start.
+    let revision = wait_for(TIMEOUT, || {
+        let revision = client.put("key", "value").unwrap().header?.revision;
+        let is_done = others.iter().all(|other| compacted(other) >= Some(missed));
+        is_done.then_some(revision)
+    });
+    let revision = revision.expect("both possible leaders discard the missed entry");
+    // A snapshot has only the entries that are applied and committed to the store.
+    for client in others.map(Server::client) {
+        client.get("key").unwrap();
+        client.defragment().unwrap();
     }
-    // The log is compacted only after a commit of the store.
-    client.defragment().unwrap();
+    let member = &mut cluster.members[behind];
     let failpoint = "raftBeforeApplySnap=panic".into();
     (member.plan_mut().variables).push(("GOFAIL_FAILPOINTS".into(), failpoint));
     member.spawn();
@@ -179,7 +195,8 @@ fn a_missing_log_does_not_drop_a_received_snapshot() {
     salvage.args(["salvage", "s.db", "--data-dir=.", "--wal-dir=log"]);
     let output = salvage.current_dir(&dir).output().unwrap();
     let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert!(printed.contains("it holds revision 16"), "{printed}");
+    let expected = format!("it holds revision {revision}\n");
+    assert!(printed.contains(&expected), "{printed}");
     assert!(doctor(&["--wal-dir=log"]));
 }
 
