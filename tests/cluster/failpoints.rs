@@ -10,8 +10,13 @@ use std::{
 use fated::pb::etcdserverpb::RangeRequest;
 
 use crate::support::{
-    Client, Server, TIMEOUT, cluster::SLOW_ELECTIONS, eventually, permit::Permit, ports::free_port,
-    server::MemberPlan, wait_for,
+    Client, Server, TIMEOUT,
+    cluster::SLOW_ELECTIONS,
+    eventually,
+    permit::Permit,
+    ports::free_port,
+    server::{MemberPlan, http_get},
+    wait_for,
 };
 
 /// A member whose failpoints can be set over HTTP.
@@ -156,9 +161,14 @@ fn a_blocked_member_exits_after_one_signal() {
     let permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
     let mut member = FailpointMember::cluster(1, home.path(), &[]).remove(0);
-    let client = member.client().with_timeout(Duration::from_secs(3));
+    let client = member.client().with_timeout(Duration::from_millis(500));
     member.set("beforeApplyOneEntryNormal", "sleep(600000)");
-    client.put("k", "v").unwrap_err();
+    let address = format!("127.0.0.1:{}", member.port);
+    eventually("the member reaches the failpoint", || {
+        client.put("k", "v").unwrap_err();
+        let count = http_get(&address, "/beforeApplyOneEntryNormal/count");
+        count.ends_with("\n1").then_some(())
+    });
     // The member uses no processor from here on.
     drop(permit);
     assert_eq!(member.server.terminate(TIMEOUT).code(), Some(1));
