@@ -11,7 +11,7 @@ use serde_json::Value;
 use tonic::{Code, Status};
 
 use super::tls::users::{code, enable_users, log_in, with_token};
-use crate::support::{Client, Server, TIMEOUT, wait_for};
+use crate::support::{Client, Server, TIMEOUT, eventually, wait_for};
 
 /// Goal: each call is a line with its user and its result, and without values, passwords or tokens.
 /// The last lines are written before the member exits.
@@ -212,8 +212,12 @@ fn a_failed_write_is_reported() {
     let reader = fs::File::options().read(true).write(true).open(&pipe);
     let member = Server::single(&[&format!("--audit-log={}", pipe.display())]);
     drop(reader.unwrap());
-    member.client().put("a", "1").unwrap();
-    member.wait_log(&format!("cannot write log {}: ", pipe.display()), TIMEOUT);
+    let warning = format!("cannot write log {}: ", pipe.display());
+    // A child process of another test holds a copy of the reader until its `exec`.
+    eventually("the failed write is reported", || {
+        member.client().put("a", "1").unwrap();
+        member.log().find(0, &warning)
+    });
 }
 
 /// Goal: a failed rotation is reported. Method: the file name is too long for a timestamp.
