@@ -116,6 +116,41 @@ fn an_observer_resumes_after_a_compaction() {
     observer.wait_line("first candidate", TIMEOUT);
 }
 
+/// Goal: a mirror of a prefix without changes survives an outage after a compaction.
+#[test]
+fn an_idle_mirror_resumes_after_a_compaction() {
+    let mut server = Server::single(&[]);
+    // `Server::single` would wait for a second permit.
+    let home = tempfile::tempdir().unwrap();
+    let mut copy = Server::new(MemberPlan::new("copy", home.path(), &[]));
+    copy.start();
+    let (from, to) = (server.endpoint(), copy.endpoint());
+    let _mirror = Tool::start(&[
+        "--endpoints",
+        &from,
+        "--dial-timeout=60s",
+        "make-mirror",
+        "--prefix=p/",
+        &to,
+    ]);
+    let watches = || server.metric("etcd_debugging_mvcc_watcher_total");
+    eventually("the watch", || (watches() == 1).then_some(()));
+    for value in ["1", "2"] {
+        server.client().put("other", value).unwrap();
+    }
+    server.client().compact(3).unwrap();
+    // The second request shows that the mirror has received the response to the first.
+    let requests = || server.metric("grpc_server_msg_received_total");
+    let expected = requests() + 2;
+    eventually("two progress requests", || {
+        (requests() >= expected).then_some(())
+    });
+    server.kill();
+    server.start();
+    server.client().put("p/a", "1").unwrap();
+    eventually("the copy", || copy.client().get("p/a").ok()?);
+}
+
 /// Goal: a login without a quorum ends with the timeout of the command, and names its cause.
 #[test]
 fn a_login_without_a_quorum_times_out() {

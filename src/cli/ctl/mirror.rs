@@ -181,11 +181,11 @@ impl MakeMirror {
             key: first,
             range_end: end,
             start_revision: revision + 1,
-            // Without changes, the revision for a resumed watch would be compacted.
+            // A server may drop a progress request, and etcd's proxy drops all of them.
             progress_notify: true,
             ..Default::default()
         };
-        let mut events = ResumableWatch::new(from, create, false);
+        let mut events = ResumableWatch::new(from, create, false).with_progress();
         self.follow((&mut events, cluster), to, total).await
     }
 

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use fated_client::{Client, DialError, OutageReport, normalize_status};
+use fated_core::kernel::WatchId;
 use fated_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
     watch_request::RequestUnion,
@@ -18,6 +19,9 @@ use tonic::{Code, Status, Streaming};
 /// Pause before a lost watch is requested again. Each further failure extends it by the same time.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Time without a response before progress is requested. It is shorter than the three election
+/// timeouts after which a member without a leader ends the stream.
+const PROGRESS_DELAY: Duration = Duration::from_millis(500);
 
 /// Stream of watch responses that survives the loss of connections.
 pub struct ResumableWatch {
@@ -27,6 +31,8 @@ pub struct ResumableWatch {
     needs_leader: bool,
     /// Whether a resumed watch begins with the last revision that was returned.
     repeats_last: bool,
+    /// Whether an idle watch requests progress notifications.
+    requests_progress: bool,
     stream: Option<(
         mpsc::UnboundedSender<WatchRequest>,
         Streaming<WatchResponse>,
@@ -48,6 +54,7 @@ impl ResumableWatch {
             create,
             needs_leader,
             repeats_last: false,
+            requests_progress: false,
             stream: None,
             token: 0,
             channel: 0,
@@ -60,6 +67,13 @@ impl ResumableWatch {
     /// cluster with another history.
     pub(super) fn with_repetition(mut self) -> Self {
         self.repeats_last = true;
+        self
+    }
+
+    /// Requests progress notifications while the watch is idle, and returns them too. Otherwise it
+    /// resumes after its last event, which may be compacted.
+    pub(super) fn with_progress(mut self) -> Self {
+        self.requests_progress = true;
         self
     }
 
@@ -84,10 +98,14 @@ impl ResumableWatch {
                 }
                 continue;
             }
-            let Some((_, responses)) = &mut self.stream else {
+            let Some((requests, responses)) = &mut self.stream else {
                 continue;
             };
-            let response = responses.message().await.map_err(normalize_status);
+            let response = match self.requests_progress {
+                true => receive_with_progress(requests, responses).await,
+                false => responses.message().await,
+            };
+            let response = response.map_err(normalize_status);
             if response.is_ok() {
                 self.failures = 0;
                 self.outage.on_success();
@@ -168,6 +186,25 @@ impl ResumableWatch {
         tokio::time::sleep((RETRY_DELAY * self.failures).min(RETRY_DELAY_MAX)).await;
         Ok(())
     }
+}
+
+/// Returns the next response, and requests a progress notification if none arrives in time.
+///
+/// Drops a requested notification that arrives after another response, because early releases of
+/// etcd 3.4 and 3.5 send it ahead of queued events.
+async fn receive_with_progress(
+    requests: &mpsc::UnboundedSender<WatchRequest>,
+    responses: &mut Streaming<WatchResponse>,
+) -> Result<Option<WatchResponse>, Status> {
+    while let Ok(received) = tokio::time::timeout(PROGRESS_DELAY, responses.message()).await {
+        match received? {
+            Some(response) if response.watch_id == WatchId::STREAM.get() && !response.canceled => {}
+            response => return Ok(response),
+        }
+    }
+    let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+    let _ = requests.send(request.into()); // the stream may have ended
+    responses.message().await
 }
 
 /// Returns true if the cause of a failure may be temporary.

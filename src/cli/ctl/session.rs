@@ -511,7 +511,9 @@ async fn observe(
         };
         let key = leader.key.clone();
         print_leader(context, header, leader)?;
-        let mut events = watch(&session.client, key, Bytes::new(), header.revision + 1);
+        let events = watch(&session.client, key, Bytes::new(), header.revision + 1);
+        // A cancelled watch would print the same leader again.
+        let mut events = events.with_progress();
         'leader: loop {
             let response = events.next().await?;
             if response.canceled {
