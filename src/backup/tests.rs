@@ -272,6 +272,18 @@ fn an_emptied_cluster_does_not_replace_its_backup() {
     }
 }
 
+/// Goal: a client that stops before its first upload can see that the backup is complete.
+#[test]
+fn a_client_reports_the_end_of_a_continued_timeline() {
+    let mut old = TestCluster::with(1, |settings| settings.is_external = true);
+    old.wait(2000);
+    let end = catalog(&old.objects).ranges().next().unwrap().end();
+    // The old cluster has no writes, so the new one has the same history.
+    let mut new = old.emptied(|settings| settings.is_external = true);
+    new.wait(2000);
+    assert_eq!(new.first_restorable(), Some(end));
+}
+
 #[test]
 fn two_clusters_with_one_id_keep_their_own_timelines() {
     let mut first = TestCluster::new(1);

@@ -228,6 +228,8 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let mut tail = self.open().await?;
         if !self.is_history_checked.get() {
             tail = self.bridge(tail).await?;
+            // The role may end before the session uploads anything.
+            self.host.report(UploadEvent::Restorable(tail.end));
         }
         let mut uploaded_at: Option<Instant> = None;
         while self.next_timeline.get() != 0 {

@@ -212,6 +212,7 @@ struct TestHost {
     jumps_ms: Cell<i64>,
     role: Cell<BackupRole>,
     events: RefCell<Vec<UploadEvent>>,
+    first_restorable: Cell<Option<crate::Moment>>,
 }
 
 impl BackupHost for Rc<TestHost> {
@@ -264,7 +265,10 @@ impl BackupHost for Rc<TestHost> {
     }
 
     fn report(&self, event: UploadEvent) {
-        if !matches!(event, UploadEvent::Restorable(_)) {
+        if let UploadEvent::Restorable(at) = event {
+            let first = self.first_restorable.get().unwrap_or(at);
+            self.first_restorable.set(Some(first));
+        } else {
             self.events.borrow_mut().push(event);
         }
     }
@@ -340,6 +344,7 @@ impl TestCluster {
             jumps_ms: Cell::new(0),
             role: Cell::new(BackupRole::Active),
             events: RefCell::default(),
+            first_restorable: Cell::new(None),
         });
         let mut settings = UploadSettings::new(Duration::from_secs(10), Duration::ZERO);
         settings.file_bytes = 400;
@@ -381,6 +386,10 @@ impl TestCluster {
 
     pub fn count(&self, is_counted: impl Fn(&&UploadEvent) -> bool) -> usize {
         self.host.events.borrow().iter().filter(is_counted).count()
+    }
+
+    pub fn first_restorable(&self) -> Option<crate::Moment> {
+        self.host.first_restorable.get()
     }
 
     pub fn current(&self) -> StateSummary {
