@@ -178,8 +178,8 @@ fn a_client_keeps_a_continuous_backup() {
     );
 }
 
-/// Goal: a signal ends a client with an error if the backup may lack changes, also while it
-/// repeats its attempts.
+/// Goal: a signal ends a client with an error while it repeats its attempts, and with a warning
+/// if the cluster has stopped first.
 #[test]
 fn a_client_reports_an_incomplete_backup_at_its_stop() {
     let home = tempfile::tempdir().unwrap();
@@ -204,7 +204,8 @@ fn a_client_reports_an_incomplete_backup_at_its_stop() {
     let mut tool = start("backup", "--retry-for=0s");
     tool.wait_line("Began timeline 1", TIMEOUT);
     server.kill();
-    assert_eq!(tool.terminate().code(), Some(5), "{}", tool.printed());
+    assert!(tool.terminate().success(), "{}", tool.printed());
+    assert!(tool.printed().contains("may lack its last changes"));
 }
 
 /// Goal: a client reports each snapshot once, and no recovery while snapshots fail. Method: their

@@ -82,7 +82,7 @@ pub(super) async fn stop_on_signal(stop: &watch::Sender<()>) -> Result<(), Failu
 }
 
 /// Uploads every change until `stop` changes, or an error occurs that only an operator resolves.
-/// Succeeds only if the backup has all revisions from before the stop.
+/// Fails if the backup lacks a revision that is known at the stop.
 pub(super) async fn upload_continuously(
     client: &Client,
     open_store: impl Fn() -> Result<BackupStore, Failure>,
@@ -111,11 +111,7 @@ pub(super) async fn upload_continuously(
     match (host.last_error.take(), host.required_index.get()) {
         (Some(error), _) => Err(Failure::error(error)),
         (None, Some(index)) if index <= host.restorable_index.get() => Ok(()),
-        (None, Some(_)) => Err(Failure::interrupted(INCOMPLETE_TEXT)),
-        (None, None) => Err(Failure::interrupted(
-            "the last changes could not be read from the cluster, so the backup may lack them; \
-             `fatedutl backup list` shows its end",
-        )),
+        (None, _) => Err(Failure::interrupted(INCOMPLETE_TEXT)),
     }
 }
 
@@ -152,7 +148,7 @@ struct ClientHost {
     continued_at: Cell<i64>,
     clock: Clock,
     is_stopping: Cell<bool>,
-    /// Last entry of the journal at the stop, if the cluster has confirmed that it is current.
+    /// Highest revision that is known at the stop.
     required_index: Cell<Option<u64>>,
     /// Last entry that the running uploader has reported as restorable.
     restorable_index: Cell<u64>,
@@ -191,9 +187,19 @@ impl ClientHost {
 
     /// Waits a limited time for the watch to catch up, and then lets the uploader end.
     async fn begin_stop(&self) {
-        if self.confirm().await {
-            self.required_index.set(Some(self.journal.last_index()));
+        let mut required = self.journal.last_index();
+        match tokio::time::timeout(CONFIRM_TIME_MAX, current_header(&self.client)).await {
+            Ok(Ok(header)) => {
+                required = header.revision.cast_unsigned();
+                self.reaches(header.revision, CONFIRM_TIME_MAX).await;
+            }
+            // The shutdown of a machine often stops the cluster first, which is no failure.
+            Ok(Err(_)) | Err(_) => eprintln!(
+                "Warning: the cluster does not respond, so the backup may lack its last changes; \
+                 `fatedutl backup list` shows the end of the backup"
+            ),
         }
+        self.required_index.set(Some(required));
         self.is_stopping.set(true);
     }
 
