@@ -22,6 +22,7 @@ use fated_proto::{
 };
 use http::uri::PathAndQuery;
 use prost::Message;
+use tokio::runtime::Handle;
 use tokio_stream::Stream;
 use tonic::{
     Code, Request, Status, Streaming, client::Grpc, metadata::AsciiMetadataValue,
@@ -45,6 +46,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct Client {
     channel: Arc<Mutex<NumberedChannel>>,
+    /// Runtime of the tasks of all channels. That of a caller may end before the client.
+    runtime: Handle,
     options: Arc<ClientOptions>,
     dialer: Arc<Dialer>,
     credentials: Arc<LoginState>,
@@ -85,6 +88,7 @@ impl Client {
                 channel: dialer.channel(options),
                 number: 0,
             })),
+            runtime: Handle::current(),
             options: Arc::new(options.clone()),
             dialer,
             credentials: Arc::new(LoginState::new(&options.login)?),
@@ -207,6 +211,7 @@ impl Client {
     pub fn replace_channel(&self, failed_channel: u64) {
         let mut current = self.current_channel();
         if current.number == failed_channel {
+            let _entered = self.runtime.enter();
             current.channel = self.dialer.channel(&self.options);
             current.number += 1;
         }
@@ -348,4 +353,22 @@ fn with_token<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {
         request.metadata_mut().insert("token", token);
     }
     request
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Goal: a new channel does not depend on the runtime of the call that has failed. Method: this
+    /// thread has none. The test opens no connection.
+    #[test]
+    fn a_new_channel_uses_the_runtime_of_the_client() {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
+        let options = ClientOptions::new(["http://127.0.0.1:1"]);
+        let client = runtime.block_on(async { Client::connect_lazy(&options).unwrap() });
+        client.replace_channel(0);
+        assert_eq!(client.channel_number(), 1);
+    }
 }
