@@ -235,6 +235,21 @@ fn retention_keeps_its_period_and_the_last_state() {
     );
 }
 
+#[test]
+fn a_long_retention_expires_weekly_snapshots() {
+    let mut cluster = TestCluster::with(1, |settings| {
+        settings.retention = Duration::from_secs(30 * 24 * 3600);
+    });
+    for week in 0..8 {
+        cluster.work(30);
+        if week < 4 {
+            restored(&cluster.objects, Revision(2)).unwrap();
+        }
+        cluster.jump_days(7);
+    }
+    restored(&cluster.objects, Revision(2)).unwrap_err();
+}
+
 /// Goal: a clock that is a year ahead deletes no recent moment, and the timeline with its times
 /// expires after the clock is corrected.
 #[test]

@@ -32,7 +32,9 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let ends = earlier.iter().map(|range| range.end().time_ms);
         let times = snapshots.iter().map(|at| at.moment.time_ms).chain(ends);
         let now_ms = self.host.wall().as_millis();
-        let step_max = self.settings.interval.max(IDLE_INTERVAL);
+        // Single runs have no interval, and their pauses are usually long if the retention is.
+        let step_max = self.settings.interval.max(self.settings.retention / 3);
+        let step_max = step_max.max(IDLE_INTERVAL);
         let step_ms_max = u64::try_from(step_max.as_millis()).unwrap_or(u64::MAX);
         let limit_ms = retention_limit(&times.collect(), now_ms, retention_ms, step_ms_max);
         // The state at the limit is restored from the last snapshot before it.
