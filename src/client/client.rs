@@ -53,6 +53,8 @@ pub struct Client {
     credentials: Arc<LoginState>,
     /// Whether calls wait for a connection without limit, with warnings.
     wait_for_ready: bool,
+    /// Name of a metadata entry that is sent with each unary call.
+    marker: Option<&'static str>,
 }
 
 /// Channel for new calls, with the number of its predecessors.
@@ -93,6 +95,7 @@ impl Client {
             dialer,
             credentials: Arc::new(LoginState::new(&options.login)?),
             wait_for_ready: false,
+            marker: None,
         })
     }
 
@@ -100,6 +103,14 @@ impl Client {
     #[must_use]
     pub fn wait_for_ready(mut self) -> Self {
         self.wait_for_ready = true;
+        self
+    }
+
+    /// Adds the metadata entry `name: true` to unary calls. The name must be in lower case.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_marker(mut self, name: &'static str) -> Self {
+        self.marker = Some(name);
         self
     }
 
@@ -188,11 +199,12 @@ impl Client {
         let path = PathAndQuery::from_static(Q::PATH);
         let codec = ProstCodec::<Q, Q::Response>::default();
         let channel = self.channel_number();
-        let response = self
-            .grpc()
-            .await?
-            .unary(with_token(request, token), path, codec)
-            .await;
+        let mut request = with_token(request, token);
+        if let Some(name) = self.marker {
+            let value = AsciiMetadataValue::from_static("true");
+            request.metadata_mut().insert(name, value);
+        }
+        let response = self.grpc().await?.unary(request, path, codec).await;
         if response.as_ref().is_err_and(is_member_failure) {
             self.replace_channel(channel);
         }

@@ -163,11 +163,9 @@ fn a_corrupt_cluster_is_not_backed_up() {
     succeed(&server.endpoint(), &["snapshot", "save", path_text(&file)]);
 }
 
-/// Goal: a download with wrong bytes replaces no snapshot. Method: a relay changes a stored value.
-#[test]
-fn a_damaged_download_is_not_saved() {
-    let server = Server::single(&[]);
-    server.client().put("k", "x".repeat(1000)).unwrap();
+/// Starts a relay for one connection, which makes `text` invalid UTF-8 in responses. Returns its
+/// address.
+fn damaging_relay(server: &Server, text: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let relay = listener.local_addr().unwrap().to_string();
     let mut member = TcpStream::connect(server.endpoint().trim_start_matches("http://")).unwrap();
@@ -178,13 +176,25 @@ fn a_damaged_download_is_not_saved() {
         let mut buffer = [0; 65536];
         while let count @ 1.. = member.read(&mut buffer)? {
             let bytes = &mut buffer[..count];
-            if let Some(at) = bytes.windows(16).position(|it| it == [b'x'; 16]) {
-                bytes[at] = b'y';
+            if let Some(at) = bytes
+                .windows(text.len())
+                .position(|it| it == text.as_bytes())
+            {
+                bytes[at] = 0xff;
             }
             client.write_all(bytes)?;
         }
         Ok(())
     });
+    relay
+}
+
+/// Goal: a download with wrong bytes replaces no snapshot. Method: a relay changes a stored value.
+#[test]
+fn a_damaged_download_is_not_saved() {
+    let server = Server::single(&[]);
+    server.client().put("k", "x".repeat(1000)).unwrap();
+    let relay = damaging_relay(&server, "x".repeat(16));
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
     fs::write(&file, "earlier").unwrap();
@@ -271,17 +281,29 @@ fn only_the_data_of_a_dropped_member_is_discarded() {
     other.kill();
     let unreachable = [&command[..], &["--command-timeout=100ms"]].concat();
     assert!(succeed(&other.endpoint(), &unreachable).contains("Kept"));
+    // The member list arrives, but the status cannot be decoded.
     let first = &mut cluster.members[0];
+    let status = first.client().status().unwrap();
+    let relay = damaging_relay(first, status.version);
+    let output = succeed(&relay, &command);
+    assert!(
+        output.contains("Kept") && output.contains("StatusResponse"),
+        "{output}"
+    );
+
     let intact = first.plan().data_dir.clone();
-    for data_dir in [intact.with_extension("empty"), intact] {
-        assert!(directory.exists());
-        first.kill();
-        first.plan_mut().data_dir = data_dir;
-        first.start();
-        if first.client().get("key").unwrap().is_none() {
-            assert!(succeed(&endpoint, &command).contains("the cluster has lost data"));
-        }
+    first.kill();
+    first.plan_mut().data_dir = intact.with_extension("empty");
+    first.start();
+    assert!(succeed(&endpoint, &command).contains("the cluster has lost data"));
+    let client = first.client();
+    for _ in 0..status.raft_index {
+        client.put("key", "other").unwrap();
     }
+    assert!(succeed(&endpoint, &command).contains("founded again"));
+    first.kill();
+    first.plan_mut().data_dir = intact;
+    first.start();
     assert!(succeed(&endpoint, &command).contains("Moved"));
     assert!(!directory.exists() && directory.with_extension("removed").exists());
 }

@@ -2,7 +2,7 @@
 //! cluster, and grows it again on the same volumes.
 //!
 //! Both act only on a linearizable list of members. Invariant: the data of a member is moved only
-//! if its own cluster no longer lists it.
+//! if its own cluster no longer lists it, and has the same history and at least as many entries.
 
 use std::{
     fs, io,
@@ -18,7 +18,7 @@ use fated_proto::etcdserverpb::{
 use fated_server::startup::data_dir::has_member;
 use http::Uri;
 
-use super::{CommandContext, print::print_line, retry::RetryFlag};
+use super::{CommandContext, connect::with_command_timeout, print::print_line, retry::RetryFlag};
 use crate::{
     failure::Failure,
     utl::offline::{MemberDirs, OfflineMember},
@@ -28,6 +28,8 @@ use crate::{
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time within which a process that waits to join is added, once the cluster has a place for it.
 const JOIN_DELAY: Duration = Duration::from_secs(3);
+/// Metadata with which a call of `Status` requests the id of the history, and receives it.
+const HISTORY_HEADER: &str = "fated-history";
 
 #[derive(Args, Clone, Debug)]
 pub struct DropMembers {
@@ -116,11 +118,15 @@ impl DiscardData {
             let client = context.global.connect_with_deadline(&login).await?;
             let list = list_members(context, &client).await?;
             // After that read, the member has every entry that was committed before.
-            let status = context.call(&client, StatusRequest {}).await?;
-            Ok::<_, Failure>((list, status.raft_index))
+            let client = client.with_marker(HISTORY_HEADER);
+            let status = client.call_with_metadata(StatusRequest {});
+            let status = with_command_timeout(&context.global, &client, status).await?;
+            let history = status.metadata().get(HISTORY_HEADER);
+            let history = history.and_then(|id| id.to_str().ok()?.parse::<u64>().ok());
+            Ok::<_, Failure>((list, status.get_ref().raft_index, history))
         };
         let reason = match list.await {
-            Ok((list, committed)) => self.reason_to_keep(&list, committed),
+            Ok((list, committed, history)) => self.reason_to_keep(&list, committed, history),
             Err(failure) => Some(failure.reason()),
         };
         if let Some(reason) = reason {
@@ -134,7 +140,13 @@ impl DiscardData {
         ))
     }
 
-    fn reason_to_keep(&self, list: &MemberListResponse, committed: u64) -> Option<String> {
+    /// `history` is `None` if an earlier version has founded the cluster or has sent the status.
+    fn reason_to_keep(
+        &self,
+        list: &MemberListResponse,
+        committed: u64,
+        history: Option<u64>,
+    ) -> Option<String> {
         if list.members.iter().any(|member| member.name == self.name) {
             return Some(format!("the cluster has a member {}", self.name));
         }
@@ -142,24 +154,34 @@ impl DiscardData {
             data_dir: fated_server::startup::takeover::member_dir(&self.data_dir),
             wal_dir: None,
         };
-        let stored = OfflineMember::open(&dirs, LOCK_TIMEOUT);
-        let ((cluster, id), own_committed) = match stored.map(|member| member.log) {
-            Ok(Some(log)) => (log.header, log.hard_state.commit.get()),
-            Ok(None) => return Some("it has no log".to_owned()),
+        let stored = match OfflineMember::open(&dirs, LOCK_TIMEOUT) {
+            Ok(stored) => stored,
             Err(reason) => return Some(reason),
         };
+        let Some(log) = &stored.log else {
+            return Some("it has no log".to_owned());
+        };
+        let ((cluster, id), own_committed) = (log.header, log.hard_state.commit.get());
         if list.header.map(|header| header.cluster_id) != Some(cluster.get()) {
             return Some(format!(
                 "it belongs to another cluster, {:x}",
                 cluster.get()
             ));
         }
-        // A cluster that was founded again with the same flags has the same id.
+        // This also detects a rollback of the cluster, which keeps the id of its history.
         if own_committed > committed {
             return Some(format!(
                 "it has entry {own_committed}, but the cluster has only {committed}, so the \
                  cluster has lost data"
             ));
+        }
+        // A cluster that was founded again with the same flags has the same cluster id.
+        if history.is_some() && own_committed > 0 {
+            match stored.state() {
+                Ok(own) if own.history_id() == history => {}
+                Ok(_) => return Some("the cluster was founded again without its data".to_owned()),
+                Err(fault) => return Some(fault.to_string()),
+            }
         }
         let is_listed = list.members.iter().any(|member| member.id == id.get());
         is_listed.then(|| format!("the cluster has its member {:x}", id.get()))

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{Node, mail::Mail};
+use super::{HISTORY_METRIC, Node, mail::Mail};
 use crate::{
     backend::Backend,
     kernel::{
@@ -73,6 +73,9 @@ impl<B: Backend> Node<B> {
         let revision = self.applier.machine().auth().revision();
         let help = "The revision of users and roles.";
         report.gauge("etcd_debugging_auth_revision", revision, help);
+        let history = self.applier.machine().history_id().unwrap_or(0);
+        let help = "Random id that differs if the cluster is founded again, rounded; 0 is none.";
+        report.gauge(HISTORY_METRIC, history, help);
         let labels = vec![("server_id", format!("{:x}", self.member.get()))];
         let help = "1 for the id of this member.";
         report.add("etcd_server_id", labels, MetricValue::Gauge(1), help);

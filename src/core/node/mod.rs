@@ -97,6 +97,9 @@ use crate::{
 /// Name of the metric whose values a host keeps for [`Node::with_peer_progress`]. Its label is the
 /// hexadecimal id of the member.
 pub const PEER_APPLIED_METRIC: &str = "fated_network_peer_applied_index";
+/// Name of the gauge with the id of the history, or 0 if the state has none.
+#[doc(hidden)]
+pub const HISTORY_METRIC: &str = "fated_server_history_id";
 
 /// One member of the cluster, without clock, threads, files or sockets.
 ///

@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use fated_core::{
     apply::export::{Export, Layout, raised_cursor, raised_revision},
     kernel::{ApiError, Credentials, Request, Response, SnapshotId, StoreCursor},
+    node::HISTORY_METRIC,
 };
 use fated_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -45,7 +46,15 @@ impl Maintenance for CoreService {
     }
 
     async fn status(&self, incoming: Incoming<StatusRequest>) -> GrpcResult<StatusResponse> {
+        // The id is read first, so that a stop of the core fails the call instead of omitting it.
+        let history = match incoming.metadata().contains_key("fated-history") {
+            true => self.handle.gauge(HISTORY_METRIC).await,
+            false => None,
+        };
         let mut response = grpc_response!(self.call(incoming, Request::Status).await, Status)?;
+        if let Some(id) = history.filter(|id| *id != 0) {
+            response.metadata_mut().insert("fated-history", id.into());
+        }
         // The message has only etcd's fields, so fated's own version is sent as metadata.
         for (name, value) in [
             ("fated-version", FATED_VERSION),
