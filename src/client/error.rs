@@ -84,14 +84,9 @@ pub fn is_unprocessed(status: &Status) -> bool {
 
 /// Returns true if the member is connected but may be unable to serve calls that others serve.
 pub(crate) fn is_member_failure(status: &Status) -> bool {
-    // The texts of all timeouts begin with that of `Timeout`.
-    let errors = [
-        ApiError::Timeout,
-        ApiError::NoLeader,
-        ApiError::Corrupt,
-        ApiError::NotSupportedForLearner,
-    ];
-    (errors.iter()).any(|error| status.message().starts_with(error.text()))
+    // etcd has further timeouts, whose texts begin with that of `Timeout`.
+    let mut failures = ApiError::ALL.iter().filter(|it| it.is_member_failure());
+    failures.any(|error| status.message().starts_with(error.text()))
 }
 
 pub(crate) fn sources(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {

@@ -103,17 +103,7 @@ impl UpstreamError {
     pub fn is_member_failure(self) -> bool {
         match self {
             Self::Unreachable | Self::Lost => true,
-            Self::Said(error) => matches!(
-                error,
-                ApiError::NoLeader
-                    | ApiError::Stopped
-                    | ApiError::Timeout
-                    | ApiError::TimeoutDueToLeaderFail
-                    | ApiError::TimeoutDueToConnectionLost
-                    | ApiError::TimeoutWaitAppliedIndex
-                    | ApiError::Corrupt
-                    | ApiError::NotSupportedForLearner
-            ),
+            Self::Said(error) => error.is_member_failure(),
         }
     }
 }

@@ -166,6 +166,25 @@ api_errors! {
     65 UnknownMethod "etcdserver: unknown method"
 }
 
+impl ApiError {
+    /// Returns true if the member that has sent this error may be unable to serve calls that other
+    /// members serve. The failed call may have taken effect.
+    #[doc(hidden)]
+    pub const fn is_member_failure(self) -> bool {
+        matches!(
+            self,
+            Self::NoLeader
+                | Self::Stopped
+                | Self::Timeout
+                | Self::TimeoutDueToLeaderFail
+                | Self::TimeoutDueToConnectionLost
+                | Self::TimeoutWaitAppliedIndex
+                | Self::Corrupt
+                | Self::NotSupportedForLearner
+        )
+    }
+}
+
 impl fmt::Display for ApiError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.text())
