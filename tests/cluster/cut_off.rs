@@ -14,6 +14,28 @@ fn calls_skip_a_learner() {
     assert_eq!(code, 0, "{output}");
 }
 
+/// Goal: a write and a linearizable read skip a first endpoint without a quorum, and a serializable
+/// read does not. Method: a separate member stands for the rest of the cluster.
+#[test]
+fn a_command_selects_an_endpoint_with_a_quorum() {
+    let mut cluster = Cluster::builder(2).start();
+    let home = tempfile::tempdir().unwrap();
+    let mut healthy = Server::new(MemberPlan::new("healthy", home.path(), &[]));
+    healthy.start();
+    cluster.members[0].client().put("a", "stale").unwrap();
+    cluster.members[1].kill();
+    let endpoints = [cluster.members[0].endpoint(), healthy.endpoint()].join(",");
+    let global = ["--endpoints", &endpoints, "--command-timeout=15s"];
+    for (command, expected) in [
+        (["put", "a", "current"], "OK"),
+        (["get", "a", "--consistency=l"], "current"),
+        (["get", "a", "--consistency=s"], "stale"),
+    ] {
+        let (code, output) = Tool::run(&[&global[..], &command[..]].concat());
+        assert!(code == 0 && output.contains(expected), "{output}");
+    }
+}
+
 /// Goal: `--retry-for` leaves a first endpoint without a quorum. Method: a separate member stands
 /// for the rest of the cluster, and the command timeout is shorter than the member's own.
 #[test]

@@ -1,6 +1,10 @@
 //! Creates clients from the global flags, with the exit codes of `etcdctl` for failures.
 
+use std::time::Duration;
+
 use fated_client::{Client, ClientError, ClientOptions, Login};
+use fated_proto::etcdserverpb::MemberListRequest;
+use futures_util::future::select_all;
 use tonic::Status;
 
 use super::{global::Global, password};
@@ -9,6 +13,8 @@ use crate::{
     flags::{TlsFileFlags, client_options},
 };
 
+/// Delay between the probes of two endpoints. A member with a quorum usually replies sooner.
+const PROBE_DELAY: Duration = Duration::from_millis(500);
 const LOGIN_TIMEOUT_ADVICE: &str = "the login did not finish in time, and it needs a quorum; check \
     /health of the members, or raise --command-timeout. Without a quorum, replace --user by the \
     client certificate of a user, or read /metrics";
@@ -23,9 +29,37 @@ impl Global {
         }
     }
 
+    /// Connects and logs in. Of several endpoints, selects one that serves a linearizable read.
+    ///
+    /// A member without a quorum accepts a write and does not reply, and the write cannot be
+    /// repeated elsewhere, so the selection precedes the command. If no probe succeeds within
+    /// `--command-timeout`, the command is sent anyway, because it may not need a quorum.
+    pub async fn connect(&self, login: &Login) -> Result<Client, Failure> {
+        if self.endpoints.len() < 2 {
+            return self.connect_without_probe(login).await;
+        }
+        let probes = (0..self.endpoints.len()).map(|first| Box::pin(self.probe(first, login)));
+        select_all(probes).await.0
+    }
+
+    /// Connects after `first` delays, beginning with that endpoint, and waits for a quorum.
+    async fn probe(&self, first: usize, login: &Login) -> Result<Client, Failure> {
+        for _ in 0..first {
+            tokio::time::sleep(PROBE_DELAY).await;
+        }
+        let mut flags = self.clone();
+        flags.endpoints.rotate_left(first);
+        let client = flags.connect_without_probe(login).await?;
+        // After a failure of the member, the client moves on by itself. Other errors, such as a
+        // missing login, are left to the command.
+        let read = client.call(MemberListRequest { linearizable: true });
+        let _ = tokio::time::timeout(self.command_timeout, read).await;
+        Ok(client)
+    }
+
     /// Connects to any of the endpoints and logs in, within `--dial-timeout` and twice
     /// `--command-timeout`.
-    pub async fn connect(&self, login: &Login) -> Result<Client, Failure> {
+    pub async fn connect_without_probe(&self, login: &Login) -> Result<Client, Failure> {
         let limit = self.command_timeout.saturating_mul(2);
         let limit = limit.saturating_add(self.dial_timeout);
         match tokio::time::timeout(limit, self.connect_retrying_login(login)).await {

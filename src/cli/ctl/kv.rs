@@ -182,7 +182,7 @@ impl Get {
 
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let request = self.request()?;
-        let client = context.connect().await?;
+        let client = context.connect_for_read(request.serializable).await?;
         let response = match self.stream {
             true => {
                 with_command_timeout(&context.global, &client, range_stream(&client, request))

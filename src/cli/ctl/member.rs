@@ -162,7 +162,7 @@ impl Member {
             }
             Self::List { consistency } => {
                 let linearizable = !is_serializable(&consistency)?;
-                let client = context.connect().await?;
+                let client = context.connect_for_read(!linearizable).await?;
                 let request = MemberListRequest { linearizable };
                 let response = context.call(&client, request).await?;
                 context.printer.print(&MemberList(response))

@@ -35,7 +35,7 @@ type MemberReport = (String, Result<SlowCallReport, String>);
 impl Why {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
-        let client = context.global.connect(&login).await?;
+        let client = context.global.connect_without_probe(&login).await?;
         let list = context.call(&client, MemberListRequest::default()).await?;
         let requests = list.members.iter().map(|member| async {
             let report = self.fetch(context, &login, member);

@@ -63,7 +63,7 @@ pub struct Top {
 impl Top {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
-        let client = context.global.connect(&login).await?;
+        let client = context.global.connect_without_probe(&login).await?;
         let members = MemberSampler::start(context, login, client.clone()).await?;
         let keyspace = KeyspaceSampler::new(client, context.global.command_timeout);
         let mut screen = TopScreen::new(Bytes::from(self.prefix.clone()));
