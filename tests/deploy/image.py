@@ -106,7 +106,8 @@ def pull(base, rootfs, cache):
     passwd = "".join(f"{name}:x:{id}:{id}:{name}:{home}:/sbin/nologin\n" for name, (id, home) in users)
     (rootfs / "etc/passwd").write_text(passwd)
     (rootfs / "etc/group").write_text("".join(f"{name}:x:{id}:\n" for name, (id, _) in users))
-    (rootfs / "etc/nsswitch.conf").write_text("hosts: files dns\n")
+    # The containers have no name server, so `dns` would report each unknown name as an outage.
+    (rootfs / "etc/nsswitch.conf").write_text("hosts: files\n")
     for name, (id, home) in users:
         if home != "/nonexistent":
             make_folder(rootfs, home, id, id)

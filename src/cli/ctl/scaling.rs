@@ -24,6 +24,15 @@ use crate::{
     utl::offline::{MemberDirs, OfflineMember},
 };
 
+/// Texts of glibc, musl and macOS for a name without an address. The standard library does not
+/// return the code of a failed lookup.
+const NO_ADDRESS_TEXTS: [&str; 5] = [
+    "Name or service not known",
+    "No address associated with",
+    "Name does not resolve",
+    "Name has no usable address",
+    "nodename nor servname provided",
+];
 /// Time to wait for the lock of a data directory, which a stopping member may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time within which a process that waits to join is added, once the cluster has a place for it.
@@ -36,7 +45,7 @@ pub struct DropMembers {
     /// Hosts of the members' peer URLs, in the order of removal
     #[arg(value_name = "HOST", required = true)]
     hosts: Vec<String>,
-    /// Succeed without a cluster if none of the hosts has an address
+    /// Succeed without a cluster if the resolver replies that none of the hosts has an address
     #[arg(long)]
     if_resolvable: bool,
     #[command(flatten)]
@@ -55,7 +64,7 @@ impl DropMembers {
             }
             Ok::<(), Failure>(())
         };
-        if self.if_resolvable && !self.is_any_host_resolvable().await {
+        if self.if_resolvable && self.are_all_hosts_absent().await {
             if let Err(failure) = attempt(context).await {
                 let reason = failure.reason();
                 eprintln!("Warning: {reason}; ignored, because none of the hosts has an address");
@@ -65,13 +74,19 @@ impl DropMembers {
         self.retry.run(context, attempt).await
     }
 
-    async fn is_any_host_resolvable(&self) -> bool {
+    /// Returns true if no host has an address. A host whose lookup fails may have one.
+    async fn are_all_hosts_absent(&self) -> bool {
         for host in &self.hosts {
-            if tokio::net::lookup_host((host.as_str(), 0)).await.is_ok() {
-                return true;
+            match tokio::net::lookup_host((host.as_str(), 0)).await {
+                Ok(_) => return false,
+                Err(error) if is_missing_address(&error) => {}
+                Err(error) => {
+                    eprintln!("Warning: cannot resolve {host}, so it may have a member: {error}");
+                    return false;
+                }
             }
         }
-        false
+        true
     }
 
     /// Returns true if one of the removed members was a learner.
@@ -196,6 +211,12 @@ async fn list_members(
     context.call(client, request).await
 }
 
+/// Returns true if a lookup has shown that the name has no address.
+fn is_missing_address(error: &io::Error) -> bool {
+    let text = error.to_string();
+    NO_ADDRESS_TEXTS.iter().any(|known| text.contains(*known))
+}
+
 /// Returns true if a peer URL of the member has this host.
 fn has_host(member: &Member, host: &str) -> bool {
     let urls = member.peer_ur_ls.iter();
@@ -222,6 +243,20 @@ fn set_aside(directory: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_outage_of_dns_is_no_missing_address() {
+        for (cause, is_missing) in [
+            ("Name or service not known", true),
+            ("No address associated with hostname", true),
+            ("Temporary failure in name resolution", false),
+            ("Non-recoverable failure in name resolution", false),
+            ("Try again", false),
+        ] {
+            let error = io::Error::other(format!("failed to lookup address information: {cause}"));
+            assert_eq!(is_missing_address(&error), is_missing, "{cause}");
+        }
+    }
 
     #[test]
     fn hosts_match_completely() {
