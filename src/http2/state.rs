@@ -7,6 +7,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    iter,
     sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll, Waker},
 };
@@ -34,6 +35,10 @@ const HALF_CLOSED_MAX: usize = 1024;
 
 /// Maximum size in bytes of data that is sent before the waiting data of other streams.
 const PRIORITY_BYTES_MAX: usize = 1024;
+
+/// Number of streams with large data that are woken together. Their data fills at least a quarter
+/// of the output queue, and tokio runs their tasks between two steps of a busy core (61 tasks).
+const WAKE_BATCH_STREAMS: usize = 32;
 
 /// Minimum queue length at which ended streams are removed.
 const PRUNE_LENGTH_MIN: usize = 64;
@@ -80,8 +85,10 @@ pub(super) struct ConnectionState<P: CallPlan> {
     pub stream_bytes: usize,
     /// Streams that wait for space in `out` or in `window`, to send at most `PRIORITY_BYTES_MAX`.
     blocked_small: VecDeque<u32>,
-    /// Streams that wait to send more.
-    blocked_large: VecDeque<u32>,
+    /// Streams that wait to send more, by `Http2Stream::ticket`.
+    blocked_large: BTreeMap<u64, u32>,
+    /// Counter from which streams take their tickets.
+    last_ticket: u64,
     /// Calls deferred because the client does not read its responses.
     pub deferred: DeferredCalls,
     /// Number of calls started since other tasks last ran.
@@ -118,7 +125,10 @@ pub(super) struct Http2Stream<P: CallPlan> {
     pub memory: StreamMemory,
     /// Waker of the task that sends the response.
     sender: Option<Waker>,
+    /// Whether the stream is in `blocked_small`.
     is_waiting: bool,
+    /// Position in `blocked_large`. The stream keeps it until it has sent data.
+    ticket: Option<u64>,
     /// Task that serves the stream.
     pub task: Option<AbortHandle>,
     /// Size in bytes of the headers that belong to this call only.
@@ -158,6 +168,7 @@ impl<P: CallPlan> Http2Stream<P> {
             memory: StreamMemory::default(),
             sender: None,
             is_waiting: false,
+            ticket: None,
             task: None,
             header_bytes: 0,
             is_fast_path: false,
@@ -212,7 +223,8 @@ impl<P: CallPlan> ConnectionState<P> {
             unread_bytes: 0,
             stream_bytes: 0,
             blocked_small: VecDeque::new(),
-            blocked_large: VecDeque::new(),
+            blocked_large: BTreeMap::new(),
+            last_ticket: 0,
             deferred: DeferredCalls::new(deferred),
             calls_started: 0,
             stalled: 0,
@@ -244,19 +256,21 @@ impl<P: CallPlan> ConnectionState<P> {
         self.out.len() < limits::CLIENT_UNSENT_BYTES_MAX
     }
 
-    /// Wakes all streams that wait for space or for the connection window, those with little data
-    /// first. The first of the others may take all the space, so their order rotates.
+    /// Wakes streams that wait for space or for the connection window: all with little data, and a
+    /// batch of the others, in the order in which they began to wait. The first of those may take
+    /// all the space, so waking thousands for each write would only delay the next one.
     pub fn wake_waiting(&mut self) {
-        if self.blocked_large.len() > 1 {
-            self.blocked_large.rotate_left(1);
-        }
-        while let Some(stream) =
-            (self.blocked_small.pop_front()).or_else(|| self.blocked_large.pop_front())
-        {
-            if let Some(stream) = self.streams.get_mut(&stream) {
+        let large = iter::from_fn(|| self.blocked_large.pop_first()).map(|(_, id)| id);
+        let small = self.blocked_small.drain(..);
+        for id in small.chain(large.take(WAKE_BATCH_STREAMS)) {
+            if let Some(stream) = self.streams.get_mut(&id) {
                 stream.is_waiting = false;
                 stream.wake_sender();
             }
+        }
+        // The driver wakes the next batch if space is left, even if this one sends nothing.
+        if !self.blocked_large.is_empty() {
+            self.wake_driver();
         }
     }
 
@@ -286,11 +300,12 @@ impl<P: CallPlan> ConnectionState<P> {
         if stream.is_fast_path && !std::mem::replace(&mut stream.is_stalled, true) {
             self.stalled += 1;
         }
-        if !std::mem::replace(&mut stream.is_waiting, true) {
-            let blocked = match bytes <= PRIORITY_BYTES_MAX {
-                true => &mut self.blocked_small,
-                false => &mut self.blocked_large,
-            };
+        if bytes > PRIORITY_BYTES_MAX {
+            self.last_ticket += 1;
+            let ticket = *stream.ticket.get_or_insert(self.last_ticket);
+            self.blocked_large.insert(ticket, id);
+        } else if !std::mem::replace(&mut stream.is_waiting, true) {
+            let blocked = &mut self.blocked_small;
             blocked.push_back(id);
             // Without this, a client that opens no window could start and reset streams without
             // limit.
@@ -345,6 +360,9 @@ impl<P: CallPlan> ConnectionState<P> {
         self.window -= bytes;
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.window -= bytes;
+            if let Some(ticket) = stream.ticket.take() {
+                self.blocked_large.remove(&ticket);
+            }
         }
         self.sent_since_ping = true;
         let flags = if end_stream { frame::END_STREAM } else { 0 };
@@ -467,6 +485,9 @@ impl<P: CallPlan> ConnectionState<P> {
     fn release_stream(&mut self, mut stream: Box<Http2Stream<P>>) {
         stream.wake_reader();
         stream.wake_sender();
+        if let Some(ticket) = stream.ticket {
+            self.blocked_large.remove(&ticket);
+        }
         self.release_deferred(&mut stream);
         self.stalled -= usize::from(stream.is_stalled);
         self.unread_bytes -= stream.unread_bytes;
@@ -519,7 +540,20 @@ impl<P: CallPlan> ConnectionState<P> {
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        sync::atomic::{AtomicUsize, Ordering},
+        task::Wake,
+    };
+
     use super::*;
+
+    struct WakeCounter(AtomicUsize);
+
+    impl Wake for WakeCounter {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 
     /// Goal: streams that a client starts and resets leave no state behind, whatever they were
     /// waiting for.
@@ -533,10 +567,49 @@ mod tests {
             state
                 .streams
                 .insert(id, Box::new(Http2Stream::new(inbound, 100, None)));
-            assert!(state.poll_send_capacity(id, 10, &mut cx).is_pending());
+            for bytes in [10, 10_000] {
+                assert!(state.poll_send_capacity(id, bytes, &mut cx).is_pending());
+            }
             state.reset(id, ErrorCode::Refused);
         }
         assert!(state.blocked_small.len() <= PRUNE_LENGTH_MIN + 1);
+        assert!(state.blocked_large.is_empty());
         assert!(state.half_closed.len() <= HALF_CLOSED_MAX);
+    }
+
+    /// Goal: space for one stream wakes few of many, and the streams send in turn. Method: each
+    /// stream always has more data, and the window opens for one frame at a time.
+    #[test]
+    fn many_waiting_streams_are_woken_in_batches() {
+        let mut state: ConnectionState<String> = ConnectionState::new(DeferredBytes::default());
+        state.window = 0;
+        let mut cx = Context::from_waker(Waker::noop());
+        let data = Bytes::from_static(&[0; 2000]);
+        let ids = Vec::from_iter((1..400).step_by(2));
+        for &id in &ids {
+            let stream = Http2Stream::new(RequestSink::Discard, 1 << 20, None);
+            state.streams.insert(id, Box::new(stream));
+            assert!(state.poll_send_capacity(id, 2000, &mut cx).is_pending());
+        }
+        let driver = Arc::new(WakeCounter(AtomicUsize::new(0)));
+        state.set_driver_waker(&Waker::from(Arc::clone(&driver)));
+        let mut senders = Vec::new();
+        for round in 0..ids.len() {
+            state.window = 2000;
+            state.out.clear();
+            state.wake_waiting();
+            let mut woken = ids.clone();
+            woken.rotate_left(round);
+            woken.retain(|id| state.streams[id].sender.is_none());
+            assert!(woken.len() <= ids.len() / 4, "{} woken", woken.len());
+            assert_eq!(driver.0.load(Ordering::Relaxed), round + 1);
+            for id in woken {
+                while state.poll_send_capacity(id, 2000, &mut cx).is_ready() {
+                    state.put_data(id, data.clone(), false);
+                    senders.push(id);
+                }
+            }
+        }
+        assert_eq!(senders, ids);
     }
 }
