@@ -142,7 +142,7 @@ pub(crate) fn join_cluster(
                         retry_log.on_rejection(&reason);
                     }
                     JoinOutcome::Unreachable(reason) => {
-                        retry_log.on_no_response(&format!("{url}: {reason}"))?
+                        retry_log.log_reason(&format!("{url}: {reason}"));
                     }
                 }
             }
@@ -150,6 +150,7 @@ pub(crate) fn join_cluster(
             if !has_quorum && let Some(slot) = find_in_local_lists(members, own_id).await {
                 return Ok(slot);
             }
+            retry_log.check_timeout()?;
             tokio::time::sleep(RETRY_DELAY).await;
         }
     })
@@ -186,13 +187,14 @@ pub(crate) fn list_members(
                     Ok((_, running)) => return Ok(running),
                     Err(MemberListError::Rejected(reason)) => return Err(Fault::State(reason)),
                     Err(MemberListError::Unreachable(reason)) => {
-                        retry_log.on_no_response(&format!("{url}: {reason}"))?
+                        retry_log.log_reason(&format!("{url}: {reason}"));
                     }
                 }
             }
             if let Some(slot) = find_in_local_lists(members, |_| Some(member)).await {
                 return Ok(slot.running);
             }
+            retry_log.check_timeout()?;
             tokio::time::sleep(RETRY_DELAY).await;
         }
     })
@@ -229,8 +231,12 @@ impl<'a> JoinRetryLog<'a> {
         self.log_reason(reason);
     }
 
-    fn on_no_response(&mut self, reason: &str) -> Result<(), Fault> {
-        if self.last_response.elapsed() > TIMEOUT {
+    /// Fails if no member has responded in time. Called only after a round and its local lists,
+    /// because the calls to a few members without a quorum can together exceed the timeout.
+    fn check_timeout(&self) -> Result<(), Fault> {
+        if let Some((reason, _)) = &self.last_warning
+            && self.last_response.elapsed() > TIMEOUT
+        {
             return Err(Fault::State(format!(
                 "cannot join: no member answers at the URLs of --join ({reason}); start a member \
                  of the cluster, or give client URLs of members that run. If the cluster has no \
@@ -238,7 +244,6 @@ impl<'a> JoinRetryLog<'a> {
                  and --initial-cluster-state=existing"
             )));
         }
-        self.log_reason(reason);
         Ok(())
     }
 
