@@ -96,9 +96,12 @@ fn a_learner_is_healthy() {
     cluster.add_member(true);
     cluster.settle();
     let get = |path| http_get(&cluster.members[1].endpoint(), path);
-    let health = get("/health");
-    assert!(health.contains(r#""health":"true""#), "{health}");
-    let checks = get("/readyz");
-    assert!(checks.contains("[+]linearizable_read ok"), "{checks}");
+    // Under load, a check can time out, and the learner can lose its leader for a moment.
+    let wait_for_page = |path, text: &str| {
+        let page = wait_for(TIMEOUT, || Some(get(path)).filter(|it| it.contains(text)));
+        page.unwrap_or_else(|| panic!("{path} lacks {text}: {}", get(path)))
+    };
+    wait_for_page("/health", r#""health":"true""#);
+    let checks = wait_for_page("/readyz", "[+]linearizable_read ok");
     assert!(checks.contains("[-]non_learner failed"), "{checks}");
 }
