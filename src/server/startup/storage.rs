@@ -26,6 +26,9 @@ const LOW_SPACE_BYTES: u64 = 128 << 20;
 /// Divisor for the share of the free space that may be lost beside pinned snapshots even below
 /// `LOW_SPACE_BYTES`, so that a member with a nearly full disk can still provide a backup.
 const TOLERATED_LOSS_SHARE: u64 = 8;
+/// Divisor for the share of the free space at a release that later snapshots must leave free. A few
+/// more attempts fit above it.
+const RESERVED_SHARE: u64 = 2;
 
 /// Backend of the server.
 pub(crate) type Store = Lmdb;
@@ -94,7 +97,7 @@ pub(crate) fn io_queues(
         backend: Box::new(CommitWorker {
             executor: io_queues.clone(),
             uploads: pins.clone(),
-            free_bytes_max: 0,
+            budget: PinBudget::default(),
             log: log.clone(),
         }),
         snapshot: Box::new(StoreWorker(io_queues)),
@@ -142,6 +145,38 @@ fn growth_bytes(store: &Store) -> Option<u64> {
     Some(free_bytes(store.dir())?.min(unused_map_bytes))
 }
 
+/// Limits the free space that is lost while snapshots are pinned.
+#[derive(Default)]
+struct PinBudget {
+    /// Most free space at a commit since the last one without pinned snapshots.
+    free_bytes_max: u64,
+    /// Free space below which no snapshot stays pinned across a commit. A release does not shrink
+    /// the file, so repeated attempts would otherwise fill the disk.
+    reserved_bytes: u64,
+}
+
+impl PinBudget {
+    fn on_unpinned(&mut self) {
+        self.free_bytes_max = 0;
+    }
+
+    /// Records the free space before a commit. Returns true if the snapshots must be released.
+    fn on_pinned(&mut self, free_bytes: u64) -> bool {
+        self.free_bytes_max = self.free_bytes_max.max(free_bytes);
+        if free_bytes >= LOW_SPACE_BYTES {
+            self.reserved_bytes = 0;
+            return false;
+        }
+        let tolerated = self.free_bytes_max / TOLERATED_LOSS_SHARE;
+        if free_bytes >= self.reserved_bytes && self.free_bytes_max - free_bytes <= tolerated {
+            return false;
+        }
+        self.reserved_bytes = self.reserved_bytes.max(free_bytes / RESERVED_SHARE);
+        self.on_unpinned();
+        true
+    }
+}
+
 /// Runs the backend queue, and releases pinned snapshots before they fill the disk.
 ///
 /// A pinned snapshot keeps commits from reusing pages, and keeps a replaced file on the disk. The
@@ -149,27 +184,23 @@ fn growth_bytes(store: &Store) -> Option<u64> {
 struct CommitWorker {
     executor: Executor<Store>,
     uploads: UploadPins,
-    /// Most free space at a commit since the last one without pinned snapshots.
-    free_bytes_max: u64,
+    budget: PinBudget,
     log: Log,
 }
 
 impl CommitWorker {
     fn maybe_release_snapshots(&mut self) -> Result<(), DiskError> {
         if !self.executor.has_pinned_snapshots() && self.uploads.released.is_closed() {
-            self.free_bytes_max = 0;
+            self.budget.on_unpinned();
             return Ok(());
         }
         // The commit reports a file system that has failed.
         let Some(free) = growth_bytes(self.executor.backend()) else {
             return Ok(());
         };
-        self.free_bytes_max = self.free_bytes_max.max(free);
-        let tolerated = self.free_bytes_max / TOLERATED_LOSS_SHARE;
-        if free >= LOW_SPACE_BYTES || self.free_bytes_max - free <= tolerated {
+        if !self.budget.on_pinned(free) {
             return Ok(());
         }
-        self.free_bytes_max = 0;
         let message = "the disk is nearly full, so snapshot downloads and transfers are \
                        cancelled; free space on this file system, enlarge it, or raise ulimit -v";
         self.log.warn(message, &[("free-bytes", json!(free))]);
@@ -208,6 +239,25 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
+
+    /// Goal: any number of stalled downloads leaves a reserve, which ends when space is freed.
+    /// Method: each commit beside a pinned snapshot takes 1 MiB.
+    #[test]
+    fn repeated_attempts_leave_a_reserve() {
+        let (mut budget, mut free_mib) = (PinBudget::default(), 80_u64);
+        for _ in 0..100 {
+            while !budget.on_pinned(free_mib << 20) {
+                free_mib = free_mib.checked_sub(1).expect("the disk has space");
+            }
+            budget.on_unpinned();
+        }
+        // The first release is at 69 MiB.
+        assert_eq!(free_mib, 34);
+        for free_bytes in [40 << 20, LOW_SPACE_BYTES, 10 << 20] {
+            assert!(!budget.on_pinned(free_bytes), "{free_bytes}");
+            budget.on_unpinned();
+        }
+    }
 
     /// Goal: an upload counts as pinned until it ends, and a release ends it.
     #[test]
