@@ -235,6 +235,24 @@ fn retention_keeps_its_period_and_the_last_state() {
     );
 }
 
+/// Goal: the retention applies although a compaction overtakes the snapshot of every timeline.
+/// Method: each snapshot stalls for 15 seconds, in which the journal overflows.
+#[test]
+fn retention_deletes_timelines_without_segments() {
+    let mut cluster = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(20));
+    for folder in ["1/parts", "2/parts", "3/parts", "4/parts"] {
+        cluster.objects.set_stalled(Some(folder));
+        (0..30).for_each(|_| cluster.put(1000));
+        cluster.compact();
+    }
+    let found = catalog(&cluster.objects);
+    let ranges = found
+        .ranges()
+        .map(|range| (range.timeline(), range.segment_count()));
+    assert_eq!(ranges.collect::<Vec<_>>(), [(3, 0)]);
+    restored(&cluster.objects, Latest).unwrap();
+}
+
 #[test]
 fn a_long_retention_expires_weekly_snapshots() {
     let mut cluster = TestCluster::with(1, |settings| {

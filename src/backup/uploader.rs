@@ -94,6 +94,8 @@ pub struct Uploader<H, S> {
     pin_limit: Option<AssertUnwindSafe<Box<dyn PinLimit>>>,
     /// Last file of the timeline, once it is known to belong to the history of this cluster.
     tail: Cell<Option<FileHeader>>,
+    /// First snapshot of a new timeline, until the maintenance takes it.
+    first_snapshot: Cell<Option<FileHeader>>,
     /// Entry of a snapshot that waits for the segments to reach it.
     awaited_index: Cell<u64>,
     /// Whether the object store has been seen to reject a second creation of a file.
@@ -147,6 +149,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             settings,
             pin_limit: None,
             tail: Cell::new(None),
+            first_snapshot: Cell::new(None),
             awaited_index: Cell::new(0),
             is_probed: Cell::new(false),
             next_timeline: Cell::new(0),
@@ -473,6 +476,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         self.publish(&layout::first_snapshot(timeline), &header, &[])
             .await?;
         self.next_timeline.set(timeline + 1);
+        self.first_snapshot.set(Some(header));
         self.is_history_checked.set(true);
         self.host.report(UploadEvent::Began {
             timeline,

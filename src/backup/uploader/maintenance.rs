@@ -9,7 +9,7 @@ use fated_core::kernel::Instant;
 
 use super::Uploader;
 use crate::{
-    BackupError, BackupHost, Moment, ObjectStore, UploadEvent,
+    BackupError, BackupHost, BackupRole, Moment, ObjectStore, UploadEvent,
     catalog::{ListScope, Timeline},
     file::{FileHeader, FileKind},
     layout,
@@ -39,8 +39,16 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         loop {
             let pause = self.settings.period / 4 * (1 << failures);
             self.host.sleep(pause).await;
+            let first_snapshot = self.first_snapshot.take();
             let Some(tail) = self.tail.get() else {
                 state = None;
+                // There is never a tail if a compaction overtakes each first snapshot.
+                if let Some(snapshot) = first_snapshot
+                    && self.host.role().await == BackupRole::Active
+                    && let Err(error) = self.maintain_once(snapshot).await
+                {
+                    self.host.report(UploadEvent::Failed(error));
+                }
                 continue;
             };
             match self.maintain_timeline(&mut state, tail).await {
