@@ -349,6 +349,22 @@ fn retention_keeps_the_files_before_a_damaged_snapshot() {
     }
 }
 
+/// Goal: an earlier timeline that cannot be read is reported, and the current one is still pruned.
+#[test]
+fn retention_continues_beside_an_archived_timeline() {
+    let mut old = TestCluster::new(1);
+    old.work(20);
+    let mut new = old.emptied(|settings| settings.retention = Duration::from_secs(20));
+    new.work(2);
+    new.objects.archive("00000001/");
+    let archived_ms = new.now_ms();
+    new.work(100);
+    let current = complete(Catalog::load(&new.objects, Some(2))).unwrap();
+    assert!(current.ranges().next().unwrap().start.time_ms > archived_ms);
+    let failure = UploadEvent::Failed(BackupError::Storage("archived".to_owned()));
+    assert!(new.count(|event| **event == failure) > 0);
+}
+
 /// Goal: a cleanup by age, which removes the first file of a timeline, causes no older restore.
 #[test]
 fn a_timeline_without_its_first_file_is_found() {

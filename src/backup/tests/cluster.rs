@@ -103,6 +103,8 @@ struct StoredObjects {
     is_down: bool,
     /// Folder in which the creation of a file does not end.
     stalled: Option<&'static str>,
+    /// Folder whose files are listed, but cannot be read.
+    archived: Option<&'static str>,
     ignores_conditions: bool,
     requests: u64,
 }
@@ -148,6 +150,10 @@ impl MemoryObjects {
         self.0.borrow_mut().stalled = folder;
     }
 
+    pub fn archive(&self, folder: &'static str) {
+        self.0.borrow_mut().archived = Some(folder);
+    }
+
     pub fn clear(&self) {
         self.0.borrow_mut().files.clear();
     }
@@ -188,6 +194,10 @@ impl ObjectStore for MemoryObjects {
     }
 
     async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
+        let archived = self.0.borrow().archived;
+        if archived.is_some_and(|folder| name.starts_with(folder)) {
+            return Err(BackupError::Storage("archived".to_owned()));
+        }
         self.request(|stored| stored.files.get(name).cloned())
     }
 

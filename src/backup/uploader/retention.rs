@@ -19,6 +19,9 @@ use crate::{
 
 impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     /// Applies the retention. `verified` is a snapshot that was read back, and is kept.
+    ///
+    /// An earlier timeline that cannot be read or deleted does not keep the files of the others.
+    /// Its error is returned at the end.
     pub(super) async fn prune(&self, verified: &FileHeader) -> Result<(), BackupError> {
         let retention_ms = self.settings.retention.as_millis() as u64;
         if retention_ms == 0 {
@@ -28,7 +31,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let names = self.store.list(&layout::folder(own, SNAPSHOTS), "").await?;
         let parse = |name: &String| SnapshotName::parse(own, name);
         let snapshots: Vec<_> = names.iter().filter_map(parse).collect();
-        let earlier = self.last_ranges_before(own).await?;
+        let (earlier, mut result) = self.last_ranges_before(own).await?;
         let ends = earlier.iter().map(|range| range.end().time_ms);
         let times = snapshots.iter().map(|at| at.moment.time_ms).chain(ends);
         let now_ms = self.host.wall().as_millis();
@@ -56,14 +59,14 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             let is_ahead = is_same_history && end.index > verified.end.index;
             // An abandoned history may be the only copy of the data that this cluster has lost.
             if is_expired && !is_ahead && !range.is_abandoned_by(verified) {
-                deleted += self.delete_before(number, u64::MAX).await? + 1;
-                self.store.delete(&[layout::first_snapshot(number)]).await?;
+                let count = self.delete_timeline(number).await;
+                result = result.and(count.map(|count| deleted += count));
             }
         }
         if deleted > 0 {
             self.host.report(UploadEvent::Deleted(deleted));
         }
-        Ok(())
+        result
     }
 
     /// Reads back the snapshot that is about to become the oldest one. If it is damaged, the
@@ -83,16 +86,28 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     }
 
     /// Returns the last range of each earlier timeline. Omits those that cannot be read, so that
-    /// they are kept.
-    async fn last_ranges_before(&self, own: u64) -> Result<Vec<RestorableRange>, BackupError> {
+    /// they are kept, and returns the first error of the object store with the ranges.
+    async fn last_ranges_before(
+        &self,
+        own: u64,
+    ) -> Result<(Vec<RestorableRange>, Result<(), BackupError>), BackupError> {
         let (numbers, mut ranges) = (Timeline::numbers(&self.store).await?, Vec::new());
+        let mut result = Ok(());
         for number in numbers.into_iter().filter(|number| *number < own) {
             match Timeline::load(&self.store, number, ListScope::Recent).await {
                 Err(BackupError::Key(_) | BackupError::Format { .. }) => {}
-                loaded => ranges.extend(loaded?.ranges.pop()),
+                Err(error) => result = result.and(Err(error)),
+                Ok(mut timeline) => ranges.extend(timeline.ranges.pop()),
             }
         }
-        Ok(ranges)
+        Ok((ranges, result))
+    }
+
+    /// Deletes all files of a timeline. Returns their number.
+    async fn delete_timeline(&self, number: u64) -> Result<usize, BackupError> {
+        let deleted = self.delete_before(number, u64::MAX).await?;
+        self.store.delete(&[layout::first_snapshot(number)]).await?;
+        Ok(deleted + 1)
     }
 
     /// Deletes the files that a snapshot with this sequence number replaces. Returns their number.
