@@ -155,8 +155,8 @@ impl Backup {
                 // This client moves to another endpoint when its member fails.
                 true => {
                     let client = context.global.connect(&login).await?;
-                    upload::upload_continuously(&client, open_store, settings, stop.subscribe())
-                        .await
+                    let (timeout, stop) = (context.global.command_timeout, stop.subscribe());
+                    upload::upload_continuously(&client, open_store, settings, timeout, stop).await
                 }
                 false => upload::upload_once(&current, store, settings).await,
             }

@@ -23,6 +23,7 @@ use fated_core::{
 };
 use fated_lmdb::{Lmdb, LmdbSnapshot};
 use fated_objects::BackupStore;
+use fated_proto::etcdserverpb::ResponseHeader;
 use fated_server::host::clock::Clock;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -56,7 +57,7 @@ pub(super) async fn upload_once(
     store: BackupStore,
     settings: UploadSettings,
 ) -> Result<(), Failure> {
-    let mut host = ClientHost::new(client, settings.interval).await?;
+    let mut host = ClientHost::new(client, current_header(client).await?, settings.interval);
     let (state, revision) = download(client).await?;
     let index = LogIndex::new(revision.cast_unsigned());
     (host.journal.writer(Clock::wall)).on_state(index, 0, revision);
@@ -87,9 +88,11 @@ pub(super) async fn upload_continuously(
     client: &Client,
     open_store: impl Fn() -> Result<BackupStore, Failure>,
     settings: UploadSettings,
+    command_timeout: Duration,
     mut stop: watch::Receiver<()>,
 ) -> Result<(), Failure> {
-    let host = ClientHost::new(client, settings.interval).await?;
+    let mut host = ClientHost::new(client, current_header(client).await?, settings.interval);
+    host.command_timeout = command_timeout;
     let mut feed = ChangeFeed::start(client, &host.journal).await?;
     let mut stopping = pin!(async {
         // The sender outlives the attempt.
@@ -147,6 +150,8 @@ struct ClientHost {
     /// Last revision of the backup when this command began to continue it.
     continued_at: Cell<i64>,
     clock: Clock,
+    /// Value of `--command-timeout`. Zero in a single run, which confirms nothing.
+    command_timeout: Duration,
     is_stopping: Cell<bool>,
     /// Highest revision that is known at the stop.
     required_index: Cell<Option<u64>>,
@@ -165,14 +170,15 @@ struct ClientHost {
 }
 
 impl ClientHost {
-    async fn new(client: &Client, snapshot_interval: Duration) -> Result<Self, Failure> {
-        Ok(Self {
+    fn new(client: &Client, header: ResponseHeader, snapshot_interval: Duration) -> Self {
+        Self {
             client: client.clone(),
-            cluster: ClusterId::new(current_header(client).await?.cluster_id),
+            cluster: ClusterId::new(header.cluster_id),
             journal: Journal::new(Journal::BYTES_MAX),
             only_state: None,
             continued_at: Cell::new(0),
             clock: Clock::start(),
+            command_timeout: Duration::ZERO,
             is_stopping: Cell::new(false),
             required_index: Cell::new(None),
             restorable_index: Cell::new(0),
@@ -182,7 +188,17 @@ impl ClientHost {
             snapshot_interval,
             snapshot_ms: Cell::new(0),
             failed: Notify::new(),
-        })
+        }
+    }
+
+    /// Returns the time for each step of a confirmation. The uploader needs one at its start and
+    /// after an error. Otherwise, a long wait would only hold back the changes that were received.
+    fn confirm_time_max(&self) -> Duration {
+        let is_required = !self.has_uploaded.get() || self.last_error.borrow().is_some();
+        match is_required && !self.is_stopping.get() {
+            true => self.command_timeout.max(CONFIRM_TIME_MAX),
+            false => CONFIRM_TIME_MAX,
+        }
     }
 
     /// Waits a limited time for the watch to catch up, and then lets the uploader end.
@@ -271,8 +287,9 @@ impl BackupHost for &ClientHost {
             // The state was downloaded after a linearizable read.
             return true;
         }
-        match tokio::time::timeout(CONFIRM_TIME_MAX, current_header(&self.client)).await {
-            Ok(Ok(header)) => self.reaches(header.revision, CONFIRM_TIME_MAX).await,
+        let limit = self.confirm_time_max();
+        match tokio::time::timeout(limit, current_header(&self.client)).await {
+            Ok(Ok(header)) => self.reaches(header.revision, limit).await,
             Ok(Err(_)) | Err(_) => false,
         }
     }
@@ -354,5 +371,29 @@ impl BackupHost for &ClientHost {
         };
         // A closed output is no reason to end the backup.
         let _ = print_line(&line);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_client::ClientOptions;
+
+    use super::*;
+
+    /// Goal: `--command-timeout` applies at the start and after an error, but delays neither a
+    /// running upload nor the stop. The client never connects.
+    #[tokio::test]
+    async fn a_required_confirmation_has_the_command_timeout() {
+        let client = Client::connect_lazy(&ClientOptions::new(["http://127.0.0.1:1"])).unwrap();
+        let mut host = ClientHost::new(&client, ResponseHeader::default(), Duration::ZERO);
+        host.command_timeout = Duration::from_secs(60);
+        let host = &host;
+        assert_eq!(host.confirm_time_max(), host.command_timeout);
+        host.report(UploadEvent::Uploaded(1));
+        assert_eq!(host.confirm_time_max(), CONFIRM_TIME_MAX);
+        host.report(UploadEvent::Failed(BackupError::Storage("down".to_owned())));
+        assert_eq!(host.confirm_time_max(), host.command_timeout);
+        host.is_stopping.set(true);
+        assert_eq!(host.confirm_time_max(), CONFIRM_TIME_MAX);
     }
 }
