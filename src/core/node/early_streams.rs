@@ -5,9 +5,12 @@
 //! takes longer than the call timeout, the stream ends with an error, so that the client tries
 //! another member.
 //!
-//! Invariant: `streams` and `requests` have the same streams.
+//! Invariant: `streams`, `deadlines` and `requests` have the same streams.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{
     held_requests::HeldRequests,
@@ -20,6 +23,8 @@ use crate::kernel::{ApiError, Context, Credentials, Event, Instant, StreamId};
 #[derive(Debug)]
 pub(super) struct EarlyStreams {
     streams: BTreeMap<StreamId, EarlyStream>,
+    /// The same streams by deadline, because each step reads the earliest one.
+    deadlines: BTreeSet<(Instant, StreamId)>,
     requests: HeldRequests,
     timeout: Duration,
 }
@@ -35,6 +40,7 @@ impl EarlyStreams {
     pub(super) fn new(timeout: Duration) -> Self {
         Self {
             streams: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
             requests: HeldRequests::default(),
             timeout,
         }
@@ -60,6 +66,7 @@ impl EarlyStreams {
                     credentials,
                     deadline: cx.now.after(self.timeout),
                 };
+                self.deadlines.insert((early.deadline, stream));
                 self.streams.insert(stream, early);
                 self.requests.open(stream);
             }
@@ -69,11 +76,11 @@ impl EarlyStreams {
                 if self.requests.contains(stream)
                     && let Some(ended) = self.requests.push(stream, item, ApiError::Timeout, cx)
                 {
-                    self.streams.remove(&ended);
+                    self.remove(ended);
                 }
             }
             Event::StreamClosed { stream } if self.streams.contains_key(&stream) => {
-                self.streams.remove(&stream);
+                self.remove(stream);
                 self.requests.take(stream);
             }
             Event::StreamCredit { .. } => {}
@@ -90,10 +97,16 @@ impl EarlyStreams {
         None
     }
 
+    fn remove(&mut self, stream: StreamId) {
+        let early = self.streams.remove(&stream).expect("the stream is held");
+        self.deadlines.remove(&(early.deadline, stream));
+    }
+
     /// Passes all streams to the watch actor once the member serves. Returns true if there were
     /// any.
     pub(super) fn release(&mut self, cx: &mut Context<'_, Mail>) -> bool {
         let streams = std::mem::take(&mut self.streams);
+        self.deadlines.clear();
         let any = !streams.is_empty();
         for (stream, early) in streams {
             let credentials = early.credentials;
@@ -110,17 +123,15 @@ impl EarlyStreams {
 
     /// Returns the earliest deadline of a held stream.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.streams.values().map(|early| early.deadline).min()
+        self.deadlines.first().map(|(at, _)| *at)
     }
 
     /// Ends the streams whose deadline has passed.
     pub(super) fn on_deadline(&mut self, cx: &mut Context<'_, Mail>) {
-        let expired = |(stream, early): (&StreamId, &EarlyStream)| {
-            (early.deadline <= cx.now).then_some(*stream)
-        };
-        let expired: Vec<StreamId> = self.streams.iter().filter_map(expired).collect();
-        for stream in expired {
-            self.streams.remove(&stream);
+        while let Some((at, stream)) = self.deadlines.first().copied()
+            && at <= cx.now
+        {
+            self.remove(stream);
             self.requests.end(stream, ApiError::Timeout, cx);
         }
     }
@@ -128,6 +139,39 @@ impl EarlyStreams {
     /// Asserts every invariant.
     pub(super) fn check(&self) {
         assert_eq!(self.streams.len(), self.requests.len());
+        assert_eq!(self.streams.len(), self.deadlines.len());
         self.requests.check();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::Outbox;
+
+    /// Goal: streams expire in the order of their arrival, and a closed one leaves no deadline.
+    #[test]
+    fn streams_expire_in_the_order_of_their_arrival() {
+        let mut early = EarlyStreams::new(Duration::from_nanos(10));
+        let opened = |number| Event::StreamOpened {
+            stream: StreamId::new(number),
+            credentials: Credentials::default(),
+        };
+        let stream = StreamId::new(3);
+        let closed = Event::StreamClosed { stream };
+        for (at, event) in (0..).zip([opened(3), opened(2), opened(1), closed]) {
+            Outbox::of(Instant::from_nanos(at), |cx| {
+                assert!(early.intercept(event, true, cx).is_none());
+            });
+        }
+        for (at, number) in [(11, 2), (12, 1)] {
+            let at = Instant::from_nanos(at);
+            assert_eq!(early.deadline(), Some(at));
+            let outbox = Outbox::of(at, |cx| early.on_deadline(cx));
+            assert_eq!(outbox.effects.len(), 1);
+            assert!(!early.requests.contains(StreamId::new(number)));
+            early.check();
+        }
+        assert_eq!(early.deadline(), None);
     }
 }
