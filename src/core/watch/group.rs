@@ -6,6 +6,7 @@
 //! Invariant: contains exactly the watches whose position is `Synced`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use bytes::Bytes;
 use fated_proto::mvccpb::Event;
@@ -78,6 +79,18 @@ impl SyncedWatches {
         watches
     }
 
+    /// Returns the started watches on any key from `first` to `last`, whatever their filters are.
+    pub fn overlapping(&self, [first, last]: [&[u8]; 2]) -> Vec<WatchKey> {
+        let mut watches: Vec<WatchKey> = Vec::new();
+        for WatcherGroup { keys, ranges } in self.groups.values() {
+            let later = keys.range::<[u8], _>((Bound::Included(first), Bound::Unbounded));
+            let within = later.take_while(|(key, _)| key[..] <= *last);
+            watches.extend(within.flat_map(|(_, single)| single));
+            ranges.visit([first, last], &mut |watch| watches.push(watch));
+        }
+        watches
+    }
+
     /// Asserts the invariants of the groups. Returns the number of watches.
     pub fn check(&self) -> usize {
         self.groups.values().map(WatcherGroup::check).sum::<usize>() + self.future.len()
@@ -129,7 +142,7 @@ impl WatcherGroup {
         if let Some(watches) = self.keys.get(key) {
             watches.iter().for_each(|watch| on_match(*watch));
         }
-        self.ranges.visit(key, on_match);
+        self.ranges.visit([key, key], on_match);
     }
 
     /// Appends each watch on any of these sorted and distinct keys once.

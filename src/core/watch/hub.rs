@@ -202,9 +202,14 @@ impl Hub {
         }
         self.synced.start_due(revision);
         if events.is_empty() {
-            let bounds = store.key_bounds(revision);
-            let is_changed = |span: &WatchSpan| bounds.is_none_or(|keys| span.overlaps(keys));
-            self.fell_behind += self.rewind_synced_watches(revision - 1, is_changed);
+            let Some(bounds) = store.key_bounds(revision) else {
+                self.fell_behind += self.rewind_synced_watches(revision - 1);
+                return Ok(());
+            };
+            for watch in self.synced.overlapping(bounds) {
+                self.fall_behind(watch);
+                self.update_ready(watch.stream);
+            }
             return Ok(());
         }
         if events.len() > self.large.small_events_max {
@@ -254,12 +259,12 @@ impl Hub {
         let old = mem::replace(&mut self.revision, revision);
         assert!(revision >= old, "an installed snapshot is never older");
         self.compact_revision = max(self.compact_revision, store.compact_revision());
-        self.set_back += self.rewind_synced_watches(old, |_| true);
+        self.set_back += self.rewind_synced_watches(old);
     }
 
-    /// Makes the selected synced watches read the revisions after `old` from the history. Returns
-    /// their number.
-    fn rewind_synced_watches(&mut self, old: i64, select: impl Fn(&WatchSpan) -> bool) -> u64 {
+    /// Makes the synced watches read the revisions after `old` from the history. Returns their
+    /// number.
+    fn rewind_synced_watches(&mut self, old: i64) -> u64 {
         let mut count = 0;
         for (stream, found) in &mut self.streams {
             for (id, watcher) in &mut found.watches {
@@ -267,7 +272,7 @@ impl Hub {
                     continue;
                 };
                 let next = from.max(old + 1);
-                if next <= self.revision && select(&watcher.span) {
+                if next <= self.revision {
                     let watch = WatchKey {
                         stream: *stream,
                         id: *id,

@@ -44,9 +44,9 @@ impl IntervalTree {
         self.root = remove(self.root.take(), start, end, watch);
     }
 
-    /// Calls `on_match` for each watch whose range contains the key.
-    pub fn visit(&self, key: &[u8], on_match: &mut dyn FnMut(WatchKey)) {
-        visit(self.root.as_deref(), key, on_match);
+    /// Calls `on_match` for each watch whose range has a key within the inclusive bounds.
+    pub fn visit(&self, bounds: [&[u8]; 2], on_match: &mut dyn FnMut(WatchKey)) {
+        visit(self.root.as_deref(), bounds, on_match);
     }
 
     /// Appends each watch whose range contains any of these sorted keys.
@@ -194,17 +194,18 @@ fn rotate_right(mut node: Box<IntervalNode>) -> Box<IntervalNode> {
     top
 }
 
-fn visit(tree: Option<&IntervalNode>, key: &[u8], on_match: &mut dyn FnMut(WatchKey)) {
-    let Some(node) = tree.filter(|node| node.end_max.is_after(key)) else {
+fn visit(tree: Option<&IntervalNode>, bounds: [&[u8]; 2], on_match: &mut dyn FnMut(WatchKey)) {
+    let [first, last] = bounds;
+    let Some(node) = tree.filter(|node| node.end_max.is_after(first)) else {
         return;
     };
-    visit(node.left.as_deref(), key, on_match);
-    if node.start[..] <= *key {
-        let passed = node.start[..] == *key && mutant!("range-watch-misses-its-first-key");
-        if node.end.is_after(key) && !passed {
+    visit(node.left.as_deref(), bounds, on_match);
+    if node.start[..] <= *last {
+        let passed = node.start[..] == *last && mutant!("range-watch-misses-its-first-key");
+        if node.end.is_after(first) && !passed {
             node.watches.iter().for_each(|watch| on_match(*watch));
         }
-        visit(node.right.as_deref(), key, on_match);
+        visit(node.right.as_deref(), bounds, on_match);
     }
 }
 
@@ -277,10 +278,11 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(128))]
 
         /// Goal: the tree finds the same watches as a linear scan. Method: random changes, then a
-        /// lookup of every key.
+        /// lookup of one or several keys from every key on.
         #[test]
         fn finds_what_a_scan_finds(
             steps in prop::collection::vec((0..12_u8, 0..12_u8, 0..4_i64), 0..80),
+            width in 0..3_u8,
         ) {
             let mut tree = IntervalTree::default();
             let mut naive = BTreeSet::new();
@@ -296,9 +298,9 @@ mod tests {
             }
             for key in 0..13_u8 {
                 let mut found = Vec::new();
-                tree.visit(&[key], &mut |watch| found.push(watch.id.get()));
+                tree.visit([&[key], &[key + width]], &mut |watch| found.push(watch.id.get()));
                 let hit = |range: &&(u8, u8, i64)| {
-                    range.0 <= key && (range.1 == 0 || key < range.1)
+                    range.0 <= key + width && (range.1 == 0 || key < range.1)
                 };
                 let mut expected: Vec<i64> =
                     naive.iter().filter(hit).map(|range| range.2).collect();

@@ -68,14 +68,6 @@ impl WatchSpan {
         }
     }
 
-    /// Returns true if the span has a key from `first` to `last`, both included.
-    pub fn overlaps(&self, [first, last]: [&[u8]; 2]) -> bool {
-        match self {
-            Self::Key(key) => (first..=last).contains(&&key[..]),
-            Self::Range { start, end } => start[..] <= *last && end.is_after(first),
-        }
-    }
-
     /// Returns the size of the keys in bytes.
     pub fn bytes(&self) -> usize {
         match self {
