@@ -25,8 +25,8 @@
 //!   with the number of streams, in [`CallService::poll_memory`].
 //! - Unread request data occupies only the window of its stream, so a call that waits never blocks
 //!   the data of another call (RFC 9113 section 5.2.2).
-//! - Small messages, such as lease renewals, are sent before large ones that wait. Those are sent
-//!   in the order in which they began to wait.
+//! - Small messages, such as lease renewals, are sent before large ones that wait. Each kind is
+//!   sent in the order in which its streams began to wait.
 //! - All other ready tasks run between two reads of one connection.
 
 mod deferred;

@@ -7,7 +7,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    iter,
     sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll, Waker},
 };
@@ -36,12 +35,20 @@ const HALF_CLOSED_MAX: usize = 1024;
 /// Maximum size in bytes of data that is sent before the waiting data of other streams.
 const PRIORITY_BYTES_MAX: usize = 1024;
 
-/// Number of streams with large data that are woken together. Their data fills at least a quarter
-/// of the output queue, and tokio runs their tasks between two steps of a busy core (61 tasks).
-const WAKE_BATCH_STREAMS: usize = 32;
+/// Bytes of waiting data whose streams are woken together, a quarter of the output queue. A stream
+/// counts at most `PRIORITY_BYTES_MAX`, so tokio runs the tasks of a batch with large data between
+/// two steps of a busy core (61 tasks).
+const WAKE_BATCH_BYTES: usize = 32 * PRIORITY_BYTES_MAX;
 
-/// Minimum queue length at which ended streams are removed.
-const PRUNE_LENGTH_MIN: usize = 64;
+/// Kind of output that a stream waits to send. Earlier variants are sent first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum SendPriority {
+    /// Headers, trailers or an empty frame, which need no window.
+    NoData,
+    /// At most `PRIORITY_BYTES_MAX` of data.
+    SmallData,
+    LargeData,
+}
 
 /// Shared state of one connection. Clones refer to the same state.
 #[derive(Debug)]
@@ -83,10 +90,9 @@ pub(super) struct ConnectionState<P: CallPlan> {
     pub unread_bytes: usize,
     /// Sum of `Http2Stream::memory` over all streams.
     pub stream_bytes: usize,
-    /// Streams that wait for space in `out` or in `window`, to send at most `PRIORITY_BYTES_MAX`.
-    blocked_small: VecDeque<u32>,
-    /// Streams that wait to send more, by `Http2Stream::ticket`.
-    blocked_large: BTreeMap<u64, u32>,
+    /// Streams that wait for space in `out` or in `window`, by `Http2Stream::ticket`, with the
+    /// bytes of their data.
+    blocked: BTreeMap<(SendPriority, u64), (u32, usize)>,
     /// Counter from which streams take their tickets.
     last_ticket: u64,
     /// Calls deferred because the client does not read its responses.
@@ -125,10 +131,8 @@ pub(super) struct Http2Stream<P: CallPlan> {
     pub memory: StreamMemory,
     /// Waker of the task that sends the response.
     sender: Option<Waker>,
-    /// Whether the stream is in `blocked_small`.
-    is_waiting: bool,
-    /// Position in `blocked_large`. The stream keeps it until it has sent data.
-    ticket: Option<u64>,
+    /// Position in `blocked`. The stream keeps the number until it has sent data.
+    ticket: Option<(SendPriority, u64)>,
     /// Task that serves the stream.
     pub task: Option<AbortHandle>,
     /// Size in bytes of the headers that belong to this call only.
@@ -167,7 +171,6 @@ impl<P: CallPlan> Http2Stream<P> {
             unread_bytes: 0,
             memory: StreamMemory::default(),
             sender: None,
-            is_waiting: false,
             ticket: None,
             task: None,
             header_bytes: 0,
@@ -222,8 +225,7 @@ impl<P: CallPlan> ConnectionState<P> {
             pending_credit: 0,
             unread_bytes: 0,
             stream_bytes: 0,
-            blocked_small: VecDeque::new(),
-            blocked_large: BTreeMap::new(),
+            blocked: BTreeMap::new(),
             last_ticket: 0,
             deferred: DeferredCalls::new(deferred),
             calls_started: 0,
@@ -256,20 +258,21 @@ impl<P: CallPlan> ConnectionState<P> {
         self.out.len() < limits::CLIENT_UNSENT_BYTES_MAX
     }
 
-    /// Wakes streams that wait for space or for the connection window: all with little data, and a
-    /// batch of the others, in the order in which they began to wait. The first of those may take
-    /// all the space, so waking thousands for each write would only delay the next one.
+    /// Wakes streams that wait for space or for the connection window: all without data, and a
+    /// batch of the others, by priority and then in the order in which they began to wait. The
+    /// first may take all the space, so waking thousands for each write would only delay the next.
     pub fn wake_waiting(&mut self) {
-        let large = iter::from_fn(|| self.blocked_large.pop_first()).map(|(_, id)| id);
-        let small = self.blocked_small.drain(..);
-        for id in small.chain(large.take(WAKE_BATCH_STREAMS)) {
+        let mut batch_bytes = 0;
+        while batch_bytes < WAKE_BATCH_BYTES
+            && let Some((_, (id, bytes))) = self.blocked.pop_first()
+        {
+            batch_bytes += bytes.min(PRIORITY_BYTES_MAX);
             if let Some(stream) = self.streams.get_mut(&id) {
-                stream.is_waiting = false;
                 stream.wake_sender();
             }
         }
         // The driver wakes the next batch if space is left, even if this one sends nothing.
-        if !self.blocked_large.is_empty() {
+        if !self.blocked.is_empty() {
             self.wake_driver();
         }
     }
@@ -300,19 +303,17 @@ impl<P: CallPlan> ConnectionState<P> {
         if stream.is_fast_path && !std::mem::replace(&mut stream.is_stalled, true) {
             self.stalled += 1;
         }
-        if bytes > PRIORITY_BYTES_MAX {
-            self.last_ticket += 1;
-            let ticket = *stream.ticket.get_or_insert(self.last_ticket);
-            self.blocked_large.insert(ticket, id);
-        } else if !std::mem::replace(&mut stream.is_waiting, true) {
-            let blocked = &mut self.blocked_small;
-            blocked.push_back(id);
-            // Without this, a client that opens no window could start and reset streams without
-            // limit.
-            if blocked.len() > 2 * self.streams.len() + PRUNE_LENGTH_MIN {
-                blocked.retain(|id| self.streams.contains_key(id));
-            }
+        let priority = match bytes {
+            0 => SendPriority::NoData,
+            1..=PRIORITY_BYTES_MAX => SendPriority::SmallData,
+            _ => SendPriority::LargeData,
+        };
+        self.last_ticket += 1;
+        let number = stream.ticket.map_or(self.last_ticket, |(_, number)| number);
+        if let Some(previous) = stream.ticket.replace((priority, number)) {
+            self.blocked.remove(&previous);
         }
+        self.blocked.insert((priority, number), (id, bytes));
         Poll::Pending
     }
 
@@ -361,7 +362,7 @@ impl<P: CallPlan> ConnectionState<P> {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.window -= bytes;
             if let Some(ticket) = stream.ticket.take() {
-                self.blocked_large.remove(&ticket);
+                self.blocked.remove(&ticket);
             }
         }
         self.sent_since_ping = true;
@@ -486,7 +487,7 @@ impl<P: CallPlan> ConnectionState<P> {
         stream.wake_reader();
         stream.wake_sender();
         if let Some(ticket) = stream.ticket {
-            self.blocked_large.remove(&ticket);
+            self.blocked.remove(&ticket);
         }
         self.release_deferred(&mut stream);
         self.stalled -= usize::from(stream.is_stalled);
@@ -572,8 +573,7 @@ mod tests {
             }
             state.reset(id, ErrorCode::Refused);
         }
-        assert!(state.blocked_small.len() <= PRUNE_LENGTH_MIN + 1);
-        assert!(state.blocked_large.is_empty());
+        assert!(state.blocked.is_empty());
         assert!(state.half_closed.len() <= HALF_CLOSED_MAX);
     }
 
@@ -581,21 +581,26 @@ mod tests {
     /// stream always has more data, and the window opens for one frame at a time.
     #[test]
     fn many_waiting_streams_are_woken_in_batches() {
+        check_wake_batches(900);
+        check_wake_batches(2000);
+    }
+
+    fn check_wake_batches(bytes: usize) {
         let mut state: ConnectionState<String> = ConnectionState::new(DeferredBytes::default());
         state.window = 0;
         let mut cx = Context::from_waker(Waker::noop());
-        let data = Bytes::from_static(&[0; 2000]);
+        let data = Bytes::from(vec![0; bytes]);
         let ids = Vec::from_iter((1..400).step_by(2));
         for &id in &ids {
             let stream = Http2Stream::new(RequestSink::Discard, 1 << 20, None);
             state.streams.insert(id, Box::new(stream));
-            assert!(state.poll_send_capacity(id, 2000, &mut cx).is_pending());
+            assert!(state.poll_send_capacity(id, bytes, &mut cx).is_pending());
         }
         let driver = Arc::new(WakeCounter(AtomicUsize::new(0)));
         state.set_driver_waker(&Waker::from(Arc::clone(&driver)));
         let mut senders = Vec::new();
         for round in 0..ids.len() {
-            state.window = 2000;
+            state.window = i64::try_from(bytes).unwrap();
             state.out.clear();
             state.wake_waiting();
             let mut woken = ids.clone();
@@ -604,12 +609,33 @@ mod tests {
             assert!(woken.len() <= ids.len() / 4, "{} woken", woken.len());
             assert_eq!(driver.0.load(Ordering::Relaxed), round + 1);
             for id in woken {
-                while state.poll_send_capacity(id, 2000, &mut cx).is_ready() {
+                while state.poll_send_capacity(id, bytes, &mut cx).is_ready() {
                     state.put_data(id, data.clone(), false);
                     senders.push(id);
                 }
             }
         }
         assert_eq!(senders, ids);
+    }
+
+    /// Goal: trailers need no window, so they never wait behind data that does.
+    #[test]
+    fn all_streams_without_data_are_woken() {
+        let mut state: ConnectionState<String> = ConnectionState::new(DeferredBytes::default());
+        state.window = 0;
+        let unsent = vec![0; limits::CLIENT_UNSENT_BYTES_MAX];
+        state.out.put(Bytes::from(unsent));
+        let mut cx = Context::from_waker(Waker::noop());
+        for (ids, bytes) in [(1..200, 900), (201..400, 0)] {
+            for id in ids.step_by(2) {
+                let stream = Http2Stream::new(RequestSink::Discard, 1 << 20, None);
+                state.streams.insert(id, Box::new(stream));
+                assert!(state.poll_send_capacity(id, bytes, &mut cx).is_pending());
+            }
+        }
+        state.out.clear();
+        state.wake_waiting();
+        let mut without_data = state.streams.range(201..);
+        assert!(without_data.all(|(_, stream)| stream.sender.is_none()));
     }
 }
