@@ -35,7 +35,7 @@ pub(super) struct ClientStream {
     /// Encoded size of `waiting`.
     pub waiting_bytes: usize,
     /// Pending progress request: the sources that have not responded, and the lowest revision so
-    /// far.
+    /// far. The set is empty while the request waits to be repeated.
     pub progress: Option<(BTreeSet<StreamId>, i64)>,
 }
 

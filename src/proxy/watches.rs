@@ -150,7 +150,6 @@ impl ProxyWatches {
                     .expect("the entry was found above");
                 let ended = stream.ended.remove(&watch);
                 let found = stream.watches.remove(&watch);
-                let progress_pending = stream.progress.is_some();
                 if let Some(source) = found.as_ref().and_then(|found| found.source) {
                     self.sources.leave(source, (id, watch), out);
                 }
@@ -162,15 +161,10 @@ impl ProxyWatches {
                     };
                     self.send(id, canceled, out);
                 }
-                if progress_pending {
-                    self.request_progress(id, out);
-                }
+                self.restart_progress(id, out.now);
             }
-            // Each request goes to all sources. Those of a burst are merged by their rounded time.
             Some(RequestUnion::ProgressRequest(_)) if self.streams[&id].progress.is_some() => {
-                let at = out.now.as_nanos() + 1;
-                let at = at.next_multiple_of(PROGRESS_RETRY_DELAY.as_nanos() as u64);
-                self.progress_retries.insert((Instant::from_nanos(at), id));
+                self.schedule_progress(id, out.now);
             }
             Some(RequestUnion::ProgressRequest(_)) => self.request_progress(id, out),
             None => {}
@@ -377,7 +371,7 @@ impl ProxyWatches {
             self.deliver(id, parts, out);
         }
         while let Some((stays, ended)) = self.sources.merge(id, out) {
-            self.on_merged(stays, &ended, out);
+            self.on_merged(stays, &ended, out.now);
         }
         self.resume_deferred(endpoints, out);
     }
@@ -388,8 +382,7 @@ impl ProxyWatches {
         Some((source.credentials.clone(), source.topic.key.clone()))
     }
 
-    fn on_merged(&mut self, stays: StreamId, ended: &WatchSource, out: &mut StepOutput<'_>) {
-        let mut progress_streams = BTreeSet::new();
+    fn on_merged(&mut self, stays: StreamId, ended: &WatchSource, now: Instant) {
         for (stream, watch) in &ended.watches {
             let stream_id = *stream;
             let stream = self
@@ -402,13 +395,26 @@ impl ProxyWatches {
                 .expect("sources refer to open watches");
             watch.source = Some(stays);
             watch.next = watch.next.max(ended.next);
-            if stream.progress.is_some() {
-                progress_streams.insert(stream_id);
-            }
+            self.restart_progress(stream_id, now);
         }
-        progress_streams
-            .into_iter()
-            .for_each(|stream| self.request_progress(stream, out));
+    }
+
+    /// Repeats the pending progress request of a stream, if any, because its sources have changed.
+    fn restart_progress(&mut self, id: StreamId, now: Instant) {
+        if let Some(stream) = self.streams.get_mut(&id)
+            && let Some((waiting, _)) = &mut stream.progress
+        {
+            // Only the repeated request is answered.
+            waiting.clear();
+            self.schedule_progress(id, now);
+        }
+    }
+
+    /// Requests the progress of a stream after a pause. Each request goes to all its sources, so
+    /// those of a burst are merged by their rounded time.
+    fn schedule_progress(&mut self, id: StreamId, now: Instant) {
+        let at = (now.as_nanos() + 1).next_multiple_of(PROGRESS_RETRY_DELAY.as_nanos() as u64);
+        self.progress_retries.insert((Instant::from_nanos(at), id));
     }
 
     /// Sends events to all watches of a source.

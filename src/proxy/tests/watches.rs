@@ -1,5 +1,7 @@
 //! Tests how the watches of clients share the watches at members.
 
+use fated_proto::etcdserverpb::WatchCancelRequest;
+
 use super::*;
 
 #[test]
@@ -108,6 +110,32 @@ fn a_burst_of_progress_requests_is_merged() {
     assert_eq!(sent, 1);
     assert_eq!(delivered(tried.watch_event(source, progress(9))).len(), 1);
     assert_eq!(tried.wait(20).len(), 1);
+    assert_eq!(delivered(tried.watch_event(source, progress(9))).len(), 1);
+}
+
+/// Goal: a burst of cancellations repeats a pending progress request once, and it is answered.
+#[test]
+fn cancellations_repeat_a_progress_request_once() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 0))[0];
+    tried.watch_event(source, created(9));
+    for key in 1..=50 {
+        let create = RequestUnion::CreateRequest(WatchCreateRequest {
+            key: Bytes::from(vec![key]),
+            ..WatchCreateRequest::default()
+        });
+        let (other, _) = opened(&tried.request(1, create))[0];
+        tried.watch_event(other, created(9));
+    }
+    tried.request(1, RequestUnion::ProgressRequest(WatchProgressRequest {}));
+    let mut effects = Vec::new();
+    for watch_id in 1..=50 {
+        let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id });
+        effects.extend(tried.request(1, cancel));
+    }
+    effects.extend(tried.wait(20));
+    effects.retain(|effect| matches!(effect, ProxyEffect::Progress { .. }));
+    assert_eq!(effects.len(), 1);
     assert_eq!(delivered(tried.watch_event(source, progress(9))).len(), 1);
 }
 
