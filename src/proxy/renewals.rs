@@ -15,6 +15,8 @@ pub(super) type RenewalKey = (Option<TokenDigest>, i64);
 #[derive(Debug, Default)]
 pub(super) struct Renewals {
     open: BTreeMap<RenewalKey, RenewalCalls>,
+    /// Key of each call in `open`.
+    by_call: BTreeMap<CallId, RenewalKey>,
     /// Number of keep-alives answered by the renewal for another one.
     pub joined: u64,
 }
@@ -31,6 +33,7 @@ impl Renewals {
     /// Adds a keep-alive. Returns true if a renewal must be sent to a member.
     pub fn add(&mut self, key: RenewalKey, call: CallId) -> bool {
         let is_first = !self.open.contains_key(&key);
+        self.by_call.insert(call, key);
         let renewal = self.open.entry(key).or_default();
         match is_first {
             true => renewal.in_flight.push(call),
@@ -41,7 +44,9 @@ impl Renewals {
 
     /// Removes a cancelled call.
     pub fn cancel(&mut self, call: CallId) {
-        for renewal in self.open.values_mut() {
+        if let Some(key) = self.by_call.remove(&call)
+            && let Some(renewal) = self.open.get_mut(&key)
+        {
             renewal.in_flight.retain(|item| *item != call);
             renewal.next.retain(|item| *item != call);
         }
@@ -54,6 +59,9 @@ impl Renewals {
             return (Vec::new(), false);
         };
         let answered = std::mem::take(&mut renewal.in_flight);
+        for call in &answered {
+            self.by_call.remove(call);
+        }
         self.joined += answered.len().saturating_sub(1) as u64;
         let more = !renewal.next.is_empty();
         if more {
@@ -81,5 +89,6 @@ mod tests {
         assert_eq!(renewals.on_response(key), (vec![call(2)], false));
         assert!(renewals.add(key, call(5)));
         assert_eq!(renewals.joined, 0);
+        assert!(renewals.by_call.keys().eq(&[call(4), call(5)]));
     }
 }
