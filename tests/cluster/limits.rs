@@ -11,7 +11,12 @@ use fated::pb::etcdserverpb::{
 use fated_core::kernel::{ApiError, limits};
 use prost::Message;
 
-use crate::support::{client::Client, cluster::Cluster, random::Random, server::Server};
+use crate::support::{
+    client::Client,
+    cluster::{Cluster, SLOW_ELECTIONS},
+    random::Random,
+    server::Server,
+};
 
 const MIB: usize = 1 << 20;
 const SMALL_KEYS: usize = 2000;
@@ -163,9 +168,9 @@ fn requests_at_the_limits_leave_all_members_running() {
     println!("FATED_SEED={seed}");
     let mut random = Random::new(seed);
     // The backend commits rarely, so a restart applies the requests again. A slow step must not
-    // cause an election.
+    // cause an election or a timeout.
     let mut cluster = (Cluster::builder(3).flag("--backend-batch-interval=1h"))
-        .flag("--election-timeout=4000")
+        .flag(SLOW_ELECTIONS)
         .flag("--heartbeat-interval=100")
         .start();
     let receiver = random.index(3);
@@ -228,7 +233,8 @@ fn requests_at_the_limits_leave_all_members_running() {
 /// Goal: more large transactions than a member admits at once are delayed, not rejected.
 #[test]
 fn concurrent_large_transactions_are_all_served() {
-    let server = Server::single(&[]);
+    // The request timeout grows with the election timeout.
+    let server = Server::single(&[SLOW_ELECTIONS]);
     let client = server.client();
     client.put("large", vec![b'v'; MIB]).unwrap();
     let calls = (0..16).map(|number| {
