@@ -104,7 +104,7 @@ impl MetricHistory {
         loop {
             // Without the counters of the core, a sample would look like a restart.
             if let Some(core) = endpoints::core_metrics(&handle).await {
-                let text = handle.instruments().text(&core);
+                let text = handle.instruments().partial_text(&core);
                 handle.metric_history().add(&text, Instant::now());
             }
             tokio::time::sleep(SAMPLE_INTERVAL).await;

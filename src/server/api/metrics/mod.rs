@@ -19,6 +19,7 @@ use std::{
 
 use prometheus::{
     Encoder, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, TextEncoder, core::Collector,
+    proto::MetricFamily,
 };
 
 pub(crate) use self::{
@@ -58,6 +59,8 @@ pub struct ApiMetrics {
 
 struct MetricsInner {
     registry: Registry,
+    /// Registry of the first API thread's [`RpcMetrics`], which are most of all series.
+    rpc_registry: Registry,
     /// Registries of the API threads after the first.
     thread_registries: Mutex<Vec<Registry>>,
     detail: MetricsLevel,
@@ -108,7 +111,8 @@ impl ApiMetrics {
             .const_label("commit", crate::config::FATED_COMMIT);
         let own_build = prometheus::IntGauge::with_opts(own_build);
         register(&registry, own_build.expect("valid metric and label names")).set(1);
-        let rpcs = RpcMetrics::new(&registry, detail);
+        let rpc_registry = Registry::new();
+        let rpcs = RpcMetrics::new(&rpc_registry, detail);
         let watch = WatchMetrics::new(&registry);
         let gauge = |name: &str, help: &str| {
             let gauge = prometheus::IntGauge::new(name, help);
@@ -131,6 +135,7 @@ impl ApiMetrics {
             health: HealthMetrics::new(&registry),
             build: register(&registry, build.expect("valid metric and label names")),
             registry,
+            rpc_registry,
             stalled,
             disconnect_callback: OnceLock::new(),
         };
@@ -219,7 +224,16 @@ impl ApiMetrics {
 
     /// Returns all metrics in text format. `core` contains the current metrics of the core.
     pub(crate) fn text(&self, core: &[Metric]) -> String {
-        let mut families = self.shared.registry.gather();
+        self.encode(self.shared.rpc_registry.gather(), core)
+    }
+
+    /// Like [`Self::text`], but much cheaper, and the series of [`RpcMetrics`] are incomplete.
+    pub(crate) fn partial_text(&self, core: &[Metric]) -> String {
+        self.encode(Vec::new(), core)
+    }
+
+    fn encode(&self, mut families: Vec<MetricFamily>, core: &[Metric]) -> String {
+        families.extend(self.shared.registry.gather());
         let threads = self.thread_registries().clone();
         for registry in threads {
             families::add_thread(&mut families, registry.gather());
