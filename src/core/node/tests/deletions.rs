@@ -20,11 +20,19 @@ impl TestCluster {
         self.run_until("ready", Self::all_ready);
         let grant = rpc::LeaseGrantRequest { id: 7, ttl: 60 };
         self.call(at, Request::LeaseGrant(grant)).unwrap();
-        let calls = Vec::from_iter((0..KEYS).map(|number| {
+        // All puts share one step, because the check after each step visits every pending call.
+        let puts = (0..KEYS).map(|number| {
+            self.calls += 1;
             let put = put(&format!("k{number:04}"), "v");
-            self.send(at, Request::Put(rpc::PutRequest { lease: 7, ..put }))
-        }));
-        let last = *calls.last().unwrap();
+            Event::Call {
+                call: CallId::new(self.calls),
+                credentials: Credentials::default(),
+                request: Request::Put(rpc::PutRequest { lease: 7, ..put }),
+            }
+        });
+        let puts = Vec::from_iter(puts);
+        self.step(at, puts);
+        let last = CallId::new(self.calls);
         self.run_until("the puts", |world| world.replies.contains_key(&last));
         let call = self.send(at, request);
         self.run_until("the first slice", |world| world.is_deleting(at));
