@@ -263,7 +263,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::api::metrics::ApiMetrics;
 
     proptest! {
         /// Goal: a connection is evicted exactly when the sum exceeds the limit and it is the
@@ -272,7 +271,8 @@ mod tests {
         fn the_largest_connection_is_evicted(
             changes in prop::collection::vec((0..8usize, 0..6 * STEP_BYTES), 0..60),
         ) {
-            let memory = ClientMemory::new(ApiMetrics::default().memory_gauges());
+            let [used, limit] = ["used", "limit"].map(|name| IntGauge::new(name, name).unwrap());
+            let memory = ClientMemory::new(MemoryGauges { used, limit });
             memory.set_limit(20 * STEP_BYTES as u64);
             let accounts = [(); 4].map(|()| memory.open_account());
             let charges = Vec::from_iter((0..8).map(|at| accounts[at / 2].charge()));
