@@ -5,6 +5,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
     process::Command,
+    sync::LazyLock,
     time::Duration,
 };
 
@@ -25,6 +26,11 @@ use crate::{
 
 /// Returns the server binary of the test build. A separate `cargo build` would recompile much.
 fn fated() -> PathBuf {
+    static BINARY: LazyLock<PathBuf> = LazyLock::new(build_fated);
+    BINARY.clone()
+}
+
+fn build_fated() -> PathBuf {
     let cargo = std::env::var_os("CARGO").expect("cargo runs the tests");
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     let built = Command::new(cargo)
