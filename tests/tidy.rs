@@ -153,6 +153,21 @@ fn unsafe_code_is_confined() {
 }
 
 #[test]
+fn assertions_run_in_every_build() {
+    let mut violations = Vec::new();
+    for source in sources("src/").chain(sources("sim/")) {
+        for name in ["debug_assert!", "debug_assert_eq!", "debug_assert_ne!"] {
+            violations.extend(source.words(name).map(|at| source.location(at)));
+        }
+    }
+    assert_none(
+        "A debug assertion does not run in the simulator, nor in tests of the core and the server.",
+        "Use `assert!`, or the method `check` for a costly invariant.",
+        &violations,
+    );
+}
+
+#[test]
 fn pem_files_have_one_reader() {
     let mut violations = Vec::new();
     for source in sources("src/") {

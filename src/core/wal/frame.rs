@@ -69,7 +69,7 @@ pub(super) fn seal(buffer: &mut Vec<u8>, cursor: FramePosition) -> FramePosition
         blanks: blank_sectors(&buffer[SECTOR..]),
     };
     let chain = header.encode(buffer);
-    debug_assert_eq!(FrameHeader::decode(buffer), Some((header, chain)));
+    assert_eq!(FrameHeader::decode(buffer), Some((header, chain)));
     FramePosition {
         offset: end,
         chain,
