@@ -44,10 +44,10 @@ const WAKE_BATCH_BYTES: usize = 32 * PRIORITY_BYTES_MAX;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum SendPriority {
     /// Headers, trailers or an empty frame, which need no window.
-    NoData,
+    Headers,
     /// At most `PRIORITY_BYTES_MAX` of data.
-    SmallData,
-    LargeData,
+    Small,
+    Large,
 }
 
 /// Shared state of one connection. Clones refer to the same state.
@@ -304,9 +304,9 @@ impl<P: CallPlan> ConnectionState<P> {
             self.stalled += 1;
         }
         let priority = match bytes {
-            0 => SendPriority::NoData,
-            1..=PRIORITY_BYTES_MAX => SendPriority::SmallData,
-            _ => SendPriority::LargeData,
+            0 => SendPriority::Headers,
+            1..=PRIORITY_BYTES_MAX => SendPriority::Small,
+            _ => SendPriority::Large,
         };
         self.last_ticket += 1;
         let number = stream.ticket.map_or(self.last_ticket, |(_, number)| number);
