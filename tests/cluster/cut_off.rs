@@ -36,6 +36,19 @@ fn a_command_selects_an_endpoint_with_a_quorum() {
     }
 }
 
+/// Goal: the connections of `check` do not each wait for a probe. Method: an existing key ends the
+/// command before its load.
+#[test]
+fn a_check_sends_no_probes() {
+    let server = Server::single(&[]);
+    server.client().put("a/1", "1").unwrap();
+    let endpoints = format!("--endpoints={0},{0}", server.endpoint());
+    let (_, output) = Tool::run(&[&endpoints, "check", "perf", "--prefix=a/"]);
+    assert!(output.contains("has keys"), "{output}");
+    let probes = r#"grpc_server_started_total{grpc_method="MemberList""#;
+    assert_eq!(server.metric(probes), 0);
+}
+
 /// Goal: `--retry-for` leaves a first endpoint without a quorum. Method: a separate member stands
 /// for the rest of the cluster, and the command timeout is shorter than the member's own.
 #[test]

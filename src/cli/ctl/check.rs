@@ -112,7 +112,8 @@ async fn clients(
     let login = context.global.login()?;
     let mut clients = Vec::with_capacity(number);
     for _ in 0..number {
-        clients.push(context.global.connect(&login).await?);
+        // The delays of up to 1,000 probes would add up to minutes.
+        clients.push(context.global.connect_without_probe(&login).await?);
     }
     let (key, range_end) = with_prefix(Bytes::copy_from_slice(prefix.as_bytes()));
     let request = RangeRequest {
