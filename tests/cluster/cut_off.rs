@@ -25,7 +25,9 @@ fn a_command_selects_an_endpoint_with_a_quorum() {
     cluster.members[0].client().put("a", "stale").unwrap();
     cluster.members[1].kill();
     let endpoints = [cluster.members[0].endpoint(), healthy.endpoint()].join(",");
-    let global = ["--endpoints", &endpoints, "--command-timeout=15s"];
+    let endpoints = format!("--endpoints={endpoints}");
+    // After a dial timeout, the serializable read would also go to the second endpoint.
+    let global = [&*endpoints, "--command-timeout=15s", "--dial-timeout=15s"];
     for (command, expected) in [
         (["put", "a", "current"], "OK"),
         (["get", "a", "--consistency=l"], "current"),
