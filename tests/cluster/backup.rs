@@ -178,8 +178,8 @@ fn a_client_keeps_a_continuous_backup() {
     );
 }
 
-/// Goal: a signal ends a client with an error while it repeats its attempts, and with a warning
-/// if the cluster has stopped first.
+/// Goal: a signal ends a client with an error while it repeats its attempts or its member hangs,
+/// and with a warning if the cluster has stopped first.
 #[test]
 fn a_client_reports_an_incomplete_backup_at_its_stop() {
     let home = tempfile::tempdir().unwrap();
@@ -201,8 +201,11 @@ fn a_client_reports_an_incomplete_backup_at_its_stop() {
     retrying.wait_line("; retrying", TIMEOUT);
     assert_eq!(retrying.terminate().code(), Some(5));
 
-    let mut tool = start("backup", "--retry-for=0s");
+    let [mut early, mut tool] = ["early", "backup"].map(|path| start(path, "--retry-for=0s"));
+    early.wait_line("Began timeline 1", TIMEOUT);
     tool.wait_line("Began timeline 1", TIMEOUT);
+    server.pause();
+    assert_eq!(early.terminate().code(), Some(5), "{}", early.printed());
     server.kill();
     assert!(tool.terminate().success(), "{}", tool.printed());
     assert!(tool.printed().contains("may lack its last changes"));

@@ -14,7 +14,7 @@ use fated_backup::{
     BackupError, BackupHost, BackupRole, Journal, PinnedState, UploadEvent, UploadSettings,
     Uploader,
 };
-use fated_client::Client;
+use fated_client::{Client, ClientError};
 use fated_core::{
     apply::import::Import,
     backend::{Backend, View, WriteObserver},
@@ -83,7 +83,7 @@ pub(super) async fn stop_on_signal(stop: &watch::Sender<()>) -> Result<(), Failu
 }
 
 /// Uploads every change until `stop` changes, or an error occurs that only an operator resolves.
-/// Fails if the backup lacks a revision that is known at the stop.
+/// Fails if the backup may lack a revision from before the stop, unless the cluster has stopped.
 pub(super) async fn upload_continuously(
     client: &Client,
     open_store: impl Fn() -> Result<BackupStore, Failure>,
@@ -114,7 +114,11 @@ pub(super) async fn upload_continuously(
     match (host.last_error.take(), host.required_index.get()) {
         (Some(error), _) => Err(Failure::error(error)),
         (None, Some(index)) if index <= host.restorable_index.get() => Ok(()),
-        (None, _) => Err(Failure::interrupted(INCOMPLETE_TEXT)),
+        (None, Some(_)) => Err(Failure::interrupted(INCOMPLETE_TEXT)),
+        (None, None) => Err(Failure::interrupted(
+            "the last changes could not be read from the cluster, so the backup may lack them; \
+             `fatedutl backup list` shows its end",
+        )),
     }
 }
 
@@ -153,7 +157,7 @@ struct ClientHost {
     /// Value of `--command-timeout`. Zero in a single run, which confirms nothing.
     command_timeout: Duration,
     is_stopping: Cell<bool>,
-    /// Highest revision that is known at the stop.
+    /// Revision of the cluster at the stop, or the last received one if the cluster has stopped.
     required_index: Cell<Option<u64>>,
     /// Last entry that the running uploader has reported as restorable.
     restorable_index: Cell<u64>,
@@ -203,19 +207,25 @@ impl ClientHost {
 
     /// Waits a limited time for the watch to catch up, and then lets the uploader end.
     async fn begin_stop(&self) {
-        let mut required = self.journal.last_index();
-        match tokio::time::timeout(CONFIRM_TIME_MAX, current_header(&self.client)).await {
-            Ok(Ok(header)) => {
-                required = header.revision.cast_unsigned();
-                self.reaches(header.revision, CONFIRM_TIME_MAX).await;
+        let read = async {
+            loop {
+                match current_header(&self.client).await {
+                    Ok(header) => return header.revision,
+                    Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+                }
             }
+        };
+        if let Ok(revision) = tokio::time::timeout(CONFIRM_TIME_MAX, read).await {
+            self.required_index.set(Some(revision.cast_unsigned()));
+            self.reaches(revision, CONFIRM_TIME_MAX).await;
+        } else if let ClientError::Unreachable(_) = self.client.timeout_error() {
             // The shutdown of a machine often stops the cluster first, which is no failure.
-            Ok(Err(_)) | Err(_) => eprintln!(
-                "Warning: the cluster does not respond, so the backup may lack its last changes; \
-                 `fatedutl backup list` shows the end of the backup"
-            ),
+            eprintln!(
+                "Warning: no endpoint accepts a connection, so the backup may lack its last \
+                 changes; `fatedutl backup list` shows the end of the backup"
+            );
+            self.required_index.set(Some(self.journal.last_index()));
         }
-        self.required_index.set(Some(required));
         self.is_stopping.set(true);
     }
 
