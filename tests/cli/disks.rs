@@ -146,9 +146,8 @@ fn a_full_disk_costs_no_acknowledged_write() {
         let line = server.wait_log("no space is left", TIMEOUT);
         assert!(line.contains(&*disk.to_string_lossy()), "{line}");
         assert!(!line.contains("replace the disk"), "{line}");
-        // Reads need no additional disk space.
-        drop(filled);
-        fs::remove_file(&ballast).unwrap();
+        // A removed file would keep its space while a child of another test has its descriptor.
+        filled.set_len(0).unwrap();
         server.start();
         let client = server.client();
         let kept =
@@ -237,7 +236,7 @@ fn lack_of_space_for_a_copy_is_reported() {
     plan.join = Some(first.endpoint());
     plan.prefix = mounts.prefix();
     let ballast = mounts.path(&disk.join("ballast"));
-    drop(fill(&ballast, 40_000_000));
+    let filled = fill(&ballast, 40_000_000);
     let mut second = Server::new(plan);
     second.spawn();
     assert_eq!(second.wait_exit(TIMEOUT).code(), Some(1));
@@ -246,7 +245,7 @@ fn lack_of_space_for_a_copy_is_reported() {
     let left = names(&mounts.path(&second.plan().data_dir.join("member")));
     let is_staged = |name: &String| name.starts_with("stage-");
     assert!(!left.iter().any(is_staged), "{left:?}");
-    fs::remove_file(&ballast).unwrap();
+    filled.set_len(0).unwrap();
     second.start();
     let kept = || second.client().get("k39").ok().flatten();
     assert!(wait_for(TIMEOUT, kept).is_some());
