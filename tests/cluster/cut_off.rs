@@ -32,6 +32,7 @@ fn a_command_selects_an_endpoint_with_a_quorum() {
         (["put", "a", "current"], "OK"),
         (["get", "a", "--consistency=l"], "current"),
         (["get", "a", "--consistency=s"], "stale"),
+        (["member", "drop", "absent"], ""),
     ] {
         let (code, output) = Tool::run(&[&global[..], &command[..]].concat());
         assert!(code == 0 && output.contains(expected), "{output}");
@@ -52,7 +53,7 @@ fn a_check_sends_no_probes() {
 }
 
 /// Goal: `--retry-for` leaves a first endpoint without a quorum. Method: a separate member stands
-/// for the rest of the cluster, and the command timeout is shorter than the member's own.
+/// for the rest of the cluster, and the first attempt times out before it probes that member.
 #[test]
 fn a_repeated_command_tries_the_next_endpoint() {
     let mut cluster = Cluster::builder(2).start();
@@ -60,7 +61,11 @@ fn a_repeated_command_tries_the_next_endpoint() {
     let mut healthy = Server::new(MemberPlan::new("healthy", home.path(), &[]));
     healthy.start();
     cluster.members[1].kill();
-    let endpoints = [cluster.members[0].endpoint(), healthy.endpoint()].join(",");
+    let endpoints = format!(
+        "{0},{0},{1}",
+        cluster.members[0].endpoint(),
+        healthy.endpoint()
+    );
     let global = ["--endpoints", &endpoints, "--command-timeout=1s"];
     let command = ["member", "drop", "absent", "--retry-for=15s"];
     let (code, output) = Tool::run(&[&global[..], &command[..]].concat());

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fated_client::{Client, ClientError, ClientOptions, Login};
-use fated_proto::etcdserverpb::MemberListRequest;
+use fated_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
 use futures_util::future::select_all;
 use tonic::Status;
 
@@ -44,17 +44,27 @@ impl Global {
 
     /// Connects after `first` delays, beginning with that endpoint, and waits for a quorum.
     async fn probe(&self, first: usize, login: &Login) -> Result<Client, Failure> {
+        let mut delay = PROBE_DELAY;
+        if login.name_and_password().is_some() {
+            // Each login hashes a password, so the probes are spread over the whole timeout.
+            delay = delay.max(self.command_timeout / self.endpoints.len() as u32);
+        }
         for _ in 0..first {
-            tokio::time::sleep(PROBE_DELAY).await;
+            tokio::time::sleep(delay).await;
         }
         let mut flags = self.clone();
         flags.endpoints.rotate_left(first);
         let client = flags.connect_without_probe(login).await?;
         // After a failure of the member, the client moves on by itself. Other errors, such as a
         // missing login, are left to the command.
-        let read = client.call(MemberListRequest { linearizable: true });
-        let _ = tokio::time::timeout(self.command_timeout, read).await;
+        let _ = self.list_members(&client).await;
         Ok(client)
+    }
+
+    /// Lists the members with a linearizable read, which succeeds only at a member with a quorum.
+    pub async fn list_members(&self, client: &Client) -> Result<MemberListResponse, Failure> {
+        let read = client.call(MemberListRequest { linearizable: true });
+        with_command_timeout(self, client, read).await
     }
 
     /// Connects to any of the endpoints and logs in, within `--dial-timeout` and twice
@@ -85,13 +95,11 @@ impl Global {
         })
     }
 
-    /// Connects and logs in, with `--command-timeout` for each of both steps.
+    /// Like [`Self::connect`], but fails after twice `--command-timeout`, with exit code 1.
     pub async fn connect_with_deadline(&self, login: &Login) -> Result<Client, Failure> {
         let limit = self.command_timeout.saturating_mul(2);
-        match tokio::time::timeout(limit, self.connect_retrying_login(login)).await {
-            Ok(result) => result,
-            Err(_) => Err(ClientError::Timeout.into()),
-        }
+        let connected = tokio::time::timeout(limit, self.connect(login)).await;
+        connected.map_err(|_| ClientError::Timeout)?
     }
 
     /// Connects to the given endpoint instead of those of the flags.

@@ -21,8 +21,8 @@ pub struct RetryFlag {
 impl RetryFlag {
     /// Repeats an attempt until it succeeds or the time is over. Prints each new reason once.
     ///
-    /// Each attempt begins with the next endpoint, because a member without a quorum still accepts
-    /// connections.
+    /// Each attempt begins with the next endpoint, because the probes of an attempt may not reach
+    /// the last one within a short `--command-timeout`.
     pub(super) async fn run<T>(
         &self,
         context: &CommandContext,

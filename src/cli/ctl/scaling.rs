@@ -12,9 +12,7 @@ use std::{
 
 use clap::Args;
 use fated_client::Client;
-use fated_proto::etcdserverpb::{
-    Member, MemberListRequest, MemberListResponse, MemberRemoveRequest, StatusRequest,
-};
+use fated_proto::etcdserverpb::{Member, MemberListResponse, MemberRemoveRequest, StatusRequest};
 use fated_server::startup::data_dir::has_member;
 use http::Uri;
 
@@ -91,7 +89,7 @@ impl DropMembers {
 
     /// Returns true if one of the removed members was a learner.
     async fn remove_all(&self, context: &CommandContext, client: &Client) -> Result<bool, Failure> {
-        let members = list_members(context, client).await?.members;
+        let members = context.global.list_members(client).await?.members;
         let is_dropped = |member: &Member| self.hosts.iter().any(|host| has_host(member, host));
         let mut voters = members.iter().filter(|member| !member.is_learner);
         if voters.all(is_dropped) {
@@ -131,7 +129,7 @@ impl DiscardData {
         let login = context.global.login()?;
         let list = async {
             let client = context.global.connect_with_deadline(&login).await?;
-            let list = list_members(context, &client).await?;
+            let list = context.global.list_members(&client).await?;
             // After that read, the member has every entry that was committed before.
             let client = client.with_marker(HISTORY_HEADER);
             let status = client.call_with_metadata(StatusRequest {});
@@ -201,14 +199,6 @@ impl DiscardData {
         let is_listed = list.members.iter().any(|member| member.id == id.get());
         is_listed.then(|| format!("the cluster has its member {:x}", id.get()))
     }
-}
-
-async fn list_members(
-    context: &CommandContext,
-    client: &Client,
-) -> Result<MemberListResponse, Failure> {
-    let request = MemberListRequest { linearizable: true };
-    context.call(client, request).await
 }
 
 /// Returns true if a lookup has shown that the name has no address.

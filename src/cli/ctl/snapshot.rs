@@ -9,7 +9,7 @@ use std::{
 
 use clap::Subcommand;
 use fated_client::{Client, Login};
-use fated_proto::etcdserverpb::{MemberListRequest, SnapshotRequest, StatusRequest};
+use fated_proto::etcdserverpb::{SnapshotRequest, StatusRequest};
 use futures_util::future::join_all;
 use sha2::{Digest, Sha256};
 
@@ -89,8 +89,7 @@ pub(super) async fn connect_to_current_member(
             ..context.global.clone()
         };
         let client = flags.connect_with_deadline(login).await?;
-        let request = MemberListRequest { linearizable: true };
-        let header = context.call(&client, request).await?.header;
+        let header = flags.list_members(&client).await?.header;
         Ok::<_, Failure>((client, header.unwrap_or_default().cluster_id))
     };
     let endpoints = &context.global.endpoints;
