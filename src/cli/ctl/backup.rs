@@ -151,14 +151,15 @@ impl Backup {
             // An invalid URL is reported before an unreachable cluster.
             let store = open_store()?;
             let current = connect_to_current_member(context, &login).await?;
+            let timeout = context.global.command_timeout;
             match self.continuous {
                 // This client moves to another endpoint when its member fails.
                 true => {
                     let client = context.global.connect(&login).await?;
-                    let (timeout, stop) = (context.global.command_timeout, stop.subscribe());
+                    let stop = stop.subscribe();
                     upload::upload_continuously(&client, open_store, settings, timeout, stop).await
                 }
-                false => upload::upload_once(&current, store, settings).await,
+                false => upload::upload_once(&current, store, settings, timeout).await,
             }
         };
         // A signal also ends the repetition. Its handlers are installed before the first attempt.

@@ -56,8 +56,10 @@ pub(super) async fn upload_once(
     client: &Client,
     store: BackupStore,
     settings: UploadSettings,
+    command_timeout: Duration,
 ) -> Result<(), Failure> {
-    let mut host = ClientHost::new(client, current_header(client).await?, settings.interval);
+    let header = current_header(client).await?;
+    let mut host = ClientHost::new(client, header, settings.interval, command_timeout);
     let (state, revision) = download(client).await?;
     let index = LogIndex::new(revision.cast_unsigned());
     (host.journal.writer(Clock::wall)).on_state(index, 0, revision);
@@ -91,8 +93,8 @@ pub(super) async fn upload_continuously(
     command_timeout: Duration,
     mut stop: watch::Receiver<()>,
 ) -> Result<(), Failure> {
-    let mut host = ClientHost::new(client, current_header(client).await?, settings.interval);
-    host.command_timeout = command_timeout;
+    let header = current_header(client).await?;
+    let host = ClientHost::new(client, header, settings.interval, command_timeout);
     let mut feed = ChangeFeed::start(client, &host.journal).await?;
     let mut stopping = pin!(async {
         // The sender outlives the attempt.
@@ -154,7 +156,6 @@ struct ClientHost {
     /// Last revision of the backup when this command began to continue it.
     continued_at: Cell<i64>,
     clock: Clock,
-    /// Value of `--command-timeout`. Zero in a single run, which confirms nothing.
     command_timeout: Duration,
     is_stopping: Cell<bool>,
     /// Revision of the cluster at the stop, or the last received one if the cluster has stopped.
@@ -174,7 +175,12 @@ struct ClientHost {
 }
 
 impl ClientHost {
-    fn new(client: &Client, header: ResponseHeader, snapshot_interval: Duration) -> Self {
+    fn new(
+        client: &Client,
+        header: ResponseHeader,
+        snapshot_interval: Duration,
+        command_timeout: Duration,
+    ) -> Self {
         Self {
             client: client.clone(),
             cluster: ClusterId::new(header.cluster_id),
@@ -182,7 +188,7 @@ impl ClientHost {
             only_state: None,
             continued_at: Cell::new(0),
             clock: Clock::start(),
-            command_timeout: Duration::ZERO,
+            command_timeout,
             is_stopping: Cell::new(false),
             required_index: Cell::new(None),
             restorable_index: Cell::new(0),
@@ -395,9 +401,8 @@ mod tests {
     #[tokio::test]
     async fn a_required_confirmation_has_the_command_timeout() {
         let client = Client::connect_lazy(&ClientOptions::new(["http://127.0.0.1:1"])).unwrap();
-        let mut host = ClientHost::new(&client, ResponseHeader::default(), Duration::ZERO);
-        host.command_timeout = Duration::from_secs(60);
-        let host = &host;
+        let timeout = Duration::from_secs(60);
+        let host = &ClientHost::new(&client, ResponseHeader::default(), Duration::ZERO, timeout);
         assert_eq!(host.confirm_time_max(), host.command_timeout);
         host.report(UploadEvent::Uploaded(1));
         assert_eq!(host.confirm_time_max(), CONFIRM_TIME_MAX);
