@@ -13,7 +13,7 @@ use std::{
 use clap::Args;
 use fated_client::Client;
 use fated_proto::etcdserverpb::{Member, MemberListResponse, MemberRemoveRequest, StatusRequest};
-use fated_server::startup::data_dir::has_member;
+use fated_server::{api::HISTORY_HEADER, startup::data_dir::has_member};
 use http::Uri;
 
 use super::{CommandContext, connect::with_command_timeout, print::print_line, retry::RetryFlag};
@@ -35,8 +35,6 @@ const NO_ADDRESS_TEXTS: [&str; 5] = [
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time within which a process that waits to join is added, once the cluster has a place for it.
 const JOIN_DELAY: Duration = Duration::from_secs(3);
-/// Metadata with which a call of `Status` requests the id of the history, and receives it.
-const HISTORY_HEADER: &str = "fated-history";
 
 #[derive(Args, Clone, Debug)]
 pub struct DropMembers {
@@ -153,7 +151,8 @@ impl DiscardData {
         ))
     }
 
-    /// `history` is `None` if an earlier version has founded the cluster or has sent the status.
+    /// `history` is `None` if an earlier version has founded the cluster or has sent the status, or
+    /// if the endpoint is a `grpc-proxy`.
     fn reason_to_keep(
         &self,
         list: &MemberListResponse,

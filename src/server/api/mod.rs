@@ -68,3 +68,7 @@ pub use self::{
 pub use slow::recent::{SlowCallGroup, SlowCallReport};
 
 pub use fated_tls::ClientCertificate;
+
+/// Metadata with which a call of `Status` requests the id of the history, and receives it.
+#[doc(hidden)]
+pub const HISTORY_HEADER: &str = "fated-history";

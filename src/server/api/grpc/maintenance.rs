@@ -22,7 +22,7 @@ use super::{
     CoreService, GrpcResult, MessageSender, Stream, grpc_response, stream, wrap_if_invalid,
 };
 use crate::{
-    api::{Handle, shares::SharedPermits, status, unsent::stall_error},
+    api::{HISTORY_HEADER, Handle, shares::SharedPermits, status, unsent::stall_error},
     config::{FATED_COMMIT, FATED_VERSION},
 };
 
@@ -46,14 +46,15 @@ impl Maintenance for CoreService {
     }
 
     async fn status(&self, incoming: Incoming<StatusRequest>) -> GrpcResult<StatusResponse> {
-        // The id is read first, so that a stop of the core fails the call instead of omitting it.
-        let history = match incoming.metadata().contains_key("fated-history") {
+        // `Response::Status` has no field for the id. The read of the gauge fails only after the
+        // core has stopped, and comes first, so the call then fails instead of omitting the id.
+        let history = match incoming.metadata().contains_key(HISTORY_HEADER) {
             true => self.handle.gauge(HISTORY_METRIC).await,
             false => None,
         };
         let mut response = grpc_response!(self.call(incoming, Request::Status).await, Status)?;
         if let Some(id) = history.filter(|id| *id != 0) {
-            response.metadata_mut().insert("fated-history", id.into());
+            response.metadata_mut().insert(HISTORY_HEADER, id.into());
         }
         // The message has only etcd's fields, so fated's own version is sent as metadata.
         for (name, value) in [
