@@ -156,8 +156,12 @@ struct PinBudget {
 }
 
 impl PinBudget {
-    fn on_unpinned(&mut self) {
+    /// Records a commit without pinned snapshots. Reads the free space only while a reserve is set.
+    fn on_unpinned(&mut self, free_bytes: impl FnOnce() -> Option<u64>) {
         self.free_bytes_max = 0;
+        if self.reserved_bytes > 0 && free_bytes().is_some_and(|free| free >= LOW_SPACE_BYTES) {
+            self.reserved_bytes = 0;
+        }
     }
 
     /// Records the free space before a commit. Returns true if the snapshots must be released.
@@ -172,7 +176,7 @@ impl PinBudget {
             return false;
         }
         self.reserved_bytes = self.reserved_bytes.max(free_bytes / RESERVED_SHARE);
-        self.on_unpinned();
+        self.free_bytes_max = 0;
         true
     }
 }
@@ -191,7 +195,8 @@ struct CommitWorker {
 impl CommitWorker {
     fn maybe_release_snapshots(&mut self) -> Result<(), DiskError> {
         if !self.executor.has_pinned_snapshots() && self.uploads.released.is_closed() {
-            self.budget.on_unpinned();
+            let store = self.executor.backend();
+            self.budget.on_unpinned(|| growth_bytes(store));
             return Ok(());
         }
         // The commit reports a file system that has failed.
@@ -249,14 +254,18 @@ mod tests {
             while !budget.on_pinned(free_mib << 20) {
                 free_mib = free_mib.checked_sub(1).expect("the disk has space");
             }
-            budget.on_unpinned();
+            budget.on_unpinned(|| Some(free_mib << 20));
         }
         // The first release is at 69 MiB.
         assert_eq!(free_mib, 34);
         for free_bytes in [40 << 20, LOW_SPACE_BYTES, 10 << 20] {
             assert!(!budget.on_pinned(free_bytes), "{free_bytes}");
-            budget.on_unpinned();
+            budget.on_unpinned(|| Some(free_bytes));
         }
+        // The reserve also ends if nothing is pinned while the space is free.
+        assert!(!budget.on_pinned(80 << 20) && budget.on_pinned(60 << 20));
+        budget.on_unpinned(|| Some(LOW_SPACE_BYTES));
+        assert!(!budget.on_pinned(10 << 20));
     }
 
     /// Goal: an upload counts as pinned until it ends, and a release ends it.
