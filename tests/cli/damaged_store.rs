@@ -174,6 +174,7 @@ fn a_start_converts_data_format_1() {
     utl(dir, "doctor --data-dir m").assert_success("1, without checksums");
     let server = start(dir, "m");
     server.wait_log("converted the store to data format 2", WAIT_TIMEOUT);
+    assert_eq!(server.metric("fated_store_without_checksums"), 0);
     assert_eq!(value(&server, "key").as_deref(), Some("value"));
     stop(server);
     utl(dir, "doctor --data-dir m").assert_success("2, all checksums");
@@ -228,6 +229,7 @@ fn a_member_without_space_keeps_data_format_1() {
     });
     server.start();
     server.wait_log("cannot convert the store to data format 2", WAIT_TIMEOUT);
+    assert_eq!(server.metric("fated_store_without_checksums"), 1);
     server.client().put("other", "1").unwrap();
     assert_eq!(value(&server, "key").as_deref(), Some("value"));
     stop(server);

@@ -14,6 +14,7 @@ use std::{
 };
 
 use fated_core::kernel::{DiskOp, MemberId};
+use fated_lmdb::DataFormat;
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry, core::Collector,
     exponential_buckets,
@@ -42,6 +43,7 @@ struct HostCollectors {
     /// Start of the first part of the running defragmentation, relative to `start_time`.
     defragmentation: Mutex<Option<Duration>>,
     seal: Histogram,
+    without_checksums: IntGauge,
     sent: IntCounterVec,
     received: IntCounterVec,
     send_failures: IntCounterVec,
@@ -125,10 +127,6 @@ impl Metrics {
             "Latency of syncing snapshot files. Always empty, because fated has none.",
             (0.001, 14),
         );
-        let bytes = IntGauge::new(
-            "etcd_disk_wal_write_bytes_total",
-            "Bytes written to the log.",
-        );
         let collectors = HostCollectors {
             start_time: Instant::now(),
             write_start: AtomicU64::new(0),
@@ -145,7 +143,11 @@ impl Metrics {
                 "Latency of WAL fsync calls.",
                 (0.001, 14),
             ),
-            wal_bytes: register(registry, bytes.expect("the metric name is valid")),
+            wal_bytes: gauge(
+                registry,
+                "etcd_disk_wal_write_bytes_total",
+                "Bytes written to the log.",
+            ),
             commit: histogram(
                 registry,
                 "etcd_disk_backend_commit_duration_seconds",
@@ -170,6 +172,11 @@ impl Metrics {
                 "etcd_snap_db_fsync_duration_seconds",
                 "Latency of syncing a received snapshot.",
                 (0.001, 14),
+            ),
+            without_checksums: gauge(
+                registry,
+                "fated_store_without_checksums",
+                "1 if the store has data format 1, whose records have no checksums, else 0.",
             ),
             sent: peers(
                 "etcd_network_peer_sent_bytes_total",
@@ -208,6 +215,12 @@ impl Metrics {
             failures: counter(&self.collectors.send_failures),
             delay: self.load().send_delay.clone(),
         }
+    }
+
+    /// Records the data format of the live store.
+    pub(crate) fn set_data_format(&self, format: DataFormat) {
+        let is_plain = format == DataFormat::Plain;
+        self.collectors.without_checksums.set(i64::from(is_plain));
     }
 
     /// Records a write to the log.
@@ -308,6 +321,11 @@ pub(crate) fn register<C: Collector + Clone + 'static>(registry: &Registry, coll
     let registered = registry.register(Box::new(collector.clone()));
     registered.expect("each metric is registered once");
     collector
+}
+
+fn gauge(registry: &Registry, name: &str, help: &str) -> IntGauge {
+    let gauge = IntGauge::new(name, help);
+    register(registry, gauge.expect("the metric name is valid"))
 }
 
 #[cfg(test)]

@@ -86,6 +86,7 @@ pub(crate) fn io_queues(
     metrics: &Metrics,
     log: &Log,
 ) -> (IoWorkers, UploadPins) {
+    metrics.set_data_format(store.data_format());
     let io_queues = Executor::new(store.clone());
     let pins = UploadPins {
         released: watch::Sender::new(false),
@@ -98,6 +99,7 @@ pub(crate) fn io_queues(
             executor: io_queues.clone(),
             uploads: pins.clone(),
             budget: PinBudget::default(),
+            metrics: metrics.clone(),
             log: log.clone(),
         }),
         snapshot: Box::new(StoreWorker(io_queues)),
@@ -189,6 +191,7 @@ struct CommitWorker {
     executor: Executor<Store>,
     uploads: UploadPins,
     budget: PinBudget,
+    metrics: Metrics,
     log: Log,
 }
 
@@ -220,7 +223,11 @@ impl IoWorker for CommitWorker {
         if matches!(op, DiskOp::Commit { .. }) {
             self.maybe_release_snapshots()?;
         }
-        self.executor.execute(&op)
+        let outcome = self.executor.execute(&op);
+        // A snapshot replaces the store by one with checksums, here or during the boot.
+        let format = self.executor.backend().data_format();
+        self.metrics.set_data_format(format);
+        outcome
     }
 }
 
