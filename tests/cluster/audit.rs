@@ -218,6 +218,9 @@ fn a_failed_write_is_reported() {
         member.client().put("a", "1").unwrap();
         member.log().find(0, &warning)
     });
+    eventually("the lost line is counted", || {
+        (member.metric("fated_audit_lost_lines_total") > 0).then_some(())
+    });
 }
 
 /// Goal: a failed rotation is reported. Method: the file name is too long for a timestamp.

@@ -21,6 +21,7 @@ use fated_proto::etcdserverpb::{
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op,
     watch_request::RequestUnion,
 };
+use prometheus::IntCounter;
 use prost::Message;
 use serde_json::{Value, json};
 
@@ -42,6 +43,8 @@ pub struct AuditLog {
     queue: Mutex<AuditQueue>,
     not_empty: Condvar,
     watches: Mutex<BTreeMap<StreamId, PendingWatches>>,
+    /// Metric of dropped calls. `add` increments it, because the writer may be blocked.
+    lost: Option<IntCounter>,
 }
 
 #[derive(Default, Debug)]
@@ -143,6 +146,14 @@ struct Success {
 }
 
 impl AuditLog {
+    /// Creates a queue that counts the calls that it drops in `lost`.
+    pub(crate) fn with_counter(lost: IntCounter) -> Self {
+        Self {
+            lost: Some(lost),
+            ..Self::default()
+        }
+    }
+
     /// Starts to record a call. Returns `None` for internal requests, for logins, which `on_login`
     /// records, and for all but the first chunk of a range.
     pub(super) fn begin(
@@ -247,6 +258,9 @@ impl AuditLog {
         let mut queue = self.queue();
         if queue.records.len() == CALLS_MAX || queue.bytes + bytes > BYTES_MAX {
             queue.dropped += 1;
+            if let Some(lost) = &self.lost {
+                lost.inc();
+            }
             return;
         }
         queue.bytes += bytes;
@@ -555,6 +569,17 @@ mod tests {
             key: key.into(),
             value: "secret".into(),
             ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_dropped_call_is_counted_before_it_is_collected() {
+        let lost = IntCounter::new("lost", "help").unwrap();
+        let audit = AuditLog::with_counter(lost.clone());
+        audit.queue().bytes = BYTES_MAX - 3;
+        for expected in [0, 1] {
+            audit.on_login(&client(), "ann".to_owned(), None);
+            assert_eq!(lost.get(), expected);
         }
     }
 

@@ -23,6 +23,7 @@ use fated_core::kernel::{
     effect::{Caller, LogLevel, LogLine},
     redact::redact,
 };
+use prometheus::IntCounter;
 use serde_json::Value;
 
 use super::{
@@ -81,11 +82,16 @@ pub struct RecordWriter(SyncSender<WriterCommand>);
 impl RecordWriter {
     /// Opens the file and starts the writer thread.
     pub fn open(output: &LogOutput) -> io::Result<Self> {
+        Self::with_counter(output, None)
+    }
+
+    /// Like `open`, and counts the lines of each failed write in `lost`.
+    pub(crate) fn with_counter(output: &LogOutput, lost: Option<IntCounter>) -> io::Result<Self> {
         let sinks = vec![LogSink::open(output)?];
         let (lines, commands) = sync_channel(RECORDS_QUEUED_MAX);
         thread::Builder::new()
             .name("records".to_owned())
-            .spawn(move || write_lines(&commands, sinks))
+            .spawn(move || write_lines(&commands, sinks, lost))
             .map_err(super::thread_limit::spawn_error)?;
         Ok(Self(lines))
     }
@@ -134,7 +140,7 @@ impl Log {
         let (lines, commands) = sync_channel(LINES_QUEUED_MAX);
         thread::Builder::new()
             .name("log".to_owned())
-            .spawn(move || write_lines(&commands, sinks))
+            .spawn(move || write_lines(&commands, sinks, None))
             .map_err(super::thread_limit::spawn_error)?;
         Ok(Self {
             rank_min: Arc::new(AtomicU8::new(rank(level_min))),
@@ -309,7 +315,11 @@ fn open_error(path: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot open log {path}: {error}"))
 }
 
-fn write_lines(commands: &Receiver<WriterCommand>, mut sinks: Vec<LogSink>) {
+fn write_lines(
+    commands: &Receiver<WriterCommand>,
+    mut sinks: Vec<LogSink>,
+    lost: Option<IntCounter>,
+) {
     // A write that has failed may have left part of a line.
     let mut has_failed = vec![false; sinks.len()];
     while let Ok(command) = commands.recv() {
@@ -333,6 +343,9 @@ fn write_lines(commands: &Receiver<WriterCommand>, mut sinks: Vec<LogSink>) {
                 // Falls back to standard error, so that the reason of a shutdown is visible even if
                 // the disk of the log is full.
                 if !is_written {
+                    if let Some(lost) = &lost {
+                        lost.inc_by(text.lines().count() as u64);
+                    }
                     let _ = io::stderr().write_all(text.as_bytes());
                 }
             }

@@ -16,6 +16,7 @@ use fated_core::kernel::{
     WallTime,
 };
 use fated_http2::ResponseSink;
+use prometheus::IntCounter;
 use serde_json::json;
 
 use crate::{
@@ -50,11 +51,17 @@ pub(crate) struct AuditWriter {
 }
 
 impl AuditWriter {
-    /// Starts the thread. From now on, all connections record their calls.
-    pub fn start(handle: &Handle, output: &LogOutput, log: &Log) -> io::Result<Self> {
-        let records = RecordWriter::open(output)?;
+    /// Starts the thread. From now on, all connections record their calls. `lost` counts the lines
+    /// that do not reach the output.
+    pub fn start(
+        handle: &Handle,
+        output: &LogOutput,
+        lost: IntCounter,
+        log: &Log,
+    ) -> io::Result<Self> {
+        let records = RecordWriter::with_counter(output, Some(lost.clone()))?;
         log.reopen_with(records.clone());
-        let audit = Arc::new(AuditLog::default());
+        let audit = Arc::new(AuditLog::with_counter(lost));
         handle.set_audit_log(Arc::clone(&audit));
         let users = UserCache {
             handle: handle.clone(),

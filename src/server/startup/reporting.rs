@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use fated_core::kernel::{Fault, WallTime, effect::LogLevel};
-use prometheus::Registry;
+use prometheus::{IntCounter, Registry};
 use serde_json::{Value, json};
 
 use super::audit::AuditWriter;
@@ -20,6 +20,7 @@ use crate::{
     host::{
         clock::Clock,
         log::{Log, timestamp},
+        metrics::register,
         repeat_limiter::RepeatLimiter,
     },
 };
@@ -52,9 +53,14 @@ pub(crate) fn start(
     if let Some(tracing) = &settings.tracing {
         trace(handle, tracing, log)?;
     }
+    let lost = IntCounter::new(
+        "fated_audit_lost_lines_total",
+        "Lines of the audit log that were dropped, or were part of a failed write.",
+    );
+    let lost = register(registry, lost.expect("the metric name is valid"));
     let audit = settings.audit.as_ref();
     let audit = audit
-        .map(|output| AuditWriter::start(handle, output, log))
+        .map(|output| AuditWriter::start(handle, output, lost, log))
         .transpose();
     let audit = audit.map_err(|error| Fault::State(format!("cannot open --audit-log: {error}")))?;
     Ok((audit, timeline))
