@@ -34,8 +34,12 @@ impl ProxyProcess {
         Self { process, port }
     }
 
+    pub fn endpoint(&self) -> String {
+        format!("http://127.0.0.1:{}", self.port)
+    }
+
     pub fn client(&self) -> Client {
-        Client::new(&format!("http://127.0.0.1:{}", self.port))
+        Client::new(&self.endpoint())
     }
 }
 

@@ -274,6 +274,12 @@ fn only_the_data_of_a_dropped_member_is_discarded() {
     assert_eq!(members.len(), 1);
     second.wait_exit(TIMEOUT);
 
+    let flags = ["--advertise-client-url=127.0.0.1:1"];
+    let proxy = super::proxied::ProxyProcess::start("grpc-proxy", &cluster, &flags);
+    let output = succeed(&proxy.endpoint(), &command);
+    assert!(output.contains("lists proxies"), "{output}");
+    drop(proxy);
+
     let mut other = cluster.joining_member();
     other.plan_mut().join = None;
     other.start();

@@ -87,7 +87,7 @@ impl DropMembers {
 
     /// Returns true if one of the removed members was a learner.
     async fn remove_all(&self, context: &CommandContext, client: &Client) -> Result<bool, Failure> {
-        let members = context.global.list_members(client).await?.members;
+        let members = list_peers(context, client).await?.members;
         let is_dropped = |member: &Member| self.hosts.iter().any(|host| has_host(member, host));
         let mut voters = members.iter().filter(|member| !member.is_learner);
         if voters.all(is_dropped) {
@@ -127,7 +127,7 @@ impl DiscardData {
         let login = context.global.login()?;
         let list = async {
             let client = context.global.connect_with_deadline(&login).await?;
-            let list = context.global.list_members(&client).await?;
+            let list = list_peers(context, &client).await?;
             // After that read, the member has every entry that was committed before.
             let client = client.with_marker(HISTORY_HEADER);
             let status = client.call_with_metadata(StatusRequest {});
@@ -198,6 +198,20 @@ impl DiscardData {
         let is_listed = list.members.iter().any(|member| member.id == id.get());
         is_listed.then(|| format!("the cluster has its member {:x}", id.get()))
     }
+}
+
+/// Lists the members. Rejects the list of a proxy, in which every member would seem removed.
+async fn list_peers(
+    context: &CommandContext,
+    client: &Client,
+) -> Result<MemberListResponse, Failure> {
+    let list = context.global.list_members(client).await?;
+    if list.members.iter().all(|it| it.peer_ur_ls.is_empty()) {
+        return Err(Failure::error(
+            "the endpoint lists proxies instead of members; use the endpoint of a member",
+        ));
+    }
+    Ok(list)
 }
 
 /// Returns true if a lookup has shown that the name has no address.
