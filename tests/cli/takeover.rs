@@ -176,6 +176,9 @@ fn a_damaged_store_changes_nothing() {
     assert_no_start(member.plan().clone(), "the file is damaged");
     utl("doctor", &dir).assert_failure("the file is damaged");
     assert_eq!(names(&dir), ["member"]);
+    fs::create_dir_all(dir.join("fated/backups")).unwrap();
+    assert_no_start(member.plan().clone(), "the file is damaged");
+    assert_eq!(names(&dir.join("fated")), ["backups"]);
 }
 
 /// Goal: a member that lags is switched first and the writes of the others are kept, although

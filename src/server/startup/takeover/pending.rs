@@ -265,7 +265,7 @@ impl PendingTakeover {
         }
     }
 
-    /// Converts the data on another thread, unless that is done. Leaves no file if it fails.
+    /// Converts the data on another thread, unless that is done. Removes its files if it fails.
     async fn convert(&mut self, log: &Log) -> Result<(), Fault> {
         let Some(mut directory) = self.directory.take() else {
             return Ok(());
@@ -284,8 +284,12 @@ impl PendingTakeover {
         let converted = spawn_blocking(convert).await;
         let converted = converted.expect("the conversion does not panic");
         if converted.is_err() && self.discard_files().is_ok() {
-            // The error of the conversion is the one to report.
-            let _ = fs::remove_dir_all(&self.config.data_dir);
+            // The error of the conversion is the one to report. The folder may have existed before,
+            // with other files, or as a mount point or a symbolic link.
+            let folder = &self.config.data_dir;
+            let _ = fs::remove_dir_all(folder.join("member"));
+            let _ = fs::remove_file(folder.join("LOCK"));
+            let _ = fs::remove_dir(folder);
         }
         let (revision, store) = converted?;
         self.store = Some(store);
