@@ -118,6 +118,8 @@ fn a_single_member_is_taken_over() {
     let to_etcd = format!("to-etcd {}", back.display());
     utl(&to_etcd, &dir).assert_success("at revision 3");
     utl(&to_etcd, &dir).assert_failure("is not empty");
+    // This path passes the check for an empty directory, as does that of a concurrent run.
+    utl(&format!("{to_etcd}/missing/.."), &dir).assert_failure("cannot create");
     fs::remove_dir_all(dir.join("member")).unwrap();
     fs::rename(back.join("member"), dir.join("member")).unwrap();
     assert_no_start(member.plan().clone(), "etcd has used this directory again");

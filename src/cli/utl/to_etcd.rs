@@ -3,10 +3,10 @@
 //! Invariant: the log is written last. Without it, the output is not that of a member of etcd.
 
 use std::{
-    fs::{self, OpenOptions},
+    fs::{self, DirBuilder, OpenOptions},
     io::{self, Write},
     ops::RangeInclusive,
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -64,11 +64,12 @@ fn version(text: &str) -> Result<Version, String> {
 impl ToEtcd {
     /// Writes the directory. Removes its files on failure.
     pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
+        let mut member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        // Another run may have written the output while this one waited for the lock.
         let dirs = [Some(&self.output), self.output_wal_dir.as_ref()];
         dirs.into_iter()
             .flatten()
             .try_for_each(|dir| require_empty(dir))?;
-        let mut member = OfflineMember::open(&self.dirs, lock_timeout)?;
         reject_lost_writes(&self.dirs.data_dir).map_err(|fault| fault.to_string())?;
         self.dirs.recorded_loss().map_or(Ok(()), Err)?;
         let recorded = || version(&etcd_version(&self.dirs.data_dir)?).ok();
@@ -100,10 +101,15 @@ impl ToEtcd {
         let revision = machine.store().revision();
         let output = EtcdOutput::new(machine, log, version).map_err(|error| error.to_string())?;
         let paths = EtcdPaths::new(&self.output, self.output_wal_dir.as_deref());
+        create_private(&self.output).map_err(|error| error.to_string())?;
+        // Only the run that creates this folder may write or remove its files.
+        let member_dir = self.output.join("member");
+        let created = DirBuilder::new().mode(0o700).create(&member_dir);
+        created.map_err(|error| format!("cannot create {}: {error}", member_dir.display()))?;
         let written = write(&member, &output, &paths);
         if written.is_err() {
             // The directories were empty, and incomplete files are useless.
-            let _ = fs::remove_dir_all(self.output.join("member"));
+            let _ = fs::remove_dir_all(&member_dir);
             for (path, _) in output.files(&paths) {
                 let _ = fs::remove_file(&path);
                 let _ = fs::remove_file(path.with_extension("tmp"));
