@@ -84,6 +84,16 @@ fn a_restore_accepts_mounted_volumes() {
     restore(dir, "--data-dir d --wal-dir d/member/wal").assert_success("restored");
     assert_no_start(plan_in(dir, "d/member", &[]), "give its parent");
     restore(dir, "--data-dir e --wal-dir log").assert_failure("wal-dir \"log\" not empty");
+    fs::create_dir(dir.join("used")).unwrap();
+    let used = fs::File::open(dir.join("used")).unwrap();
+    used.lock().unwrap();
+    restore(dir, "--data-dir e --wal-dir used").assert_failure("already uses the log");
+    // The volumes of these links are not mounted.
+    for (link, wal_dir) in [("link", "link"), ("e/member", "e/wal")] {
+        std::os::unix::fs::symlink("unmounted/volume", dir.join(link)).unwrap();
+        restore(dir, &format!("--data-dir e --wal-dir {wal_dir}")).assert_failure(link);
+        assert!(dir.join(link).is_symlink());
+    }
 }
 
 /// Goal: the log that remains on its own volume does not undo a restore.

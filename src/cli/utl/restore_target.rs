@@ -35,35 +35,45 @@ impl RestoreTarget {
         let root = absolute(data_dir)?;
         let member_dir = root.join("member");
         let log_dir = absolute(wal_dir.unwrap_or(&member_dir.join("wal")))?;
-        let is_repeated = has_incomplete_restore(&root)?;
         let staging_dir = root.join(RESTORE_FOLDER);
-        // A log elsewhere may be that of another member.
-        let has_own_log = is_repeated && log_dir.starts_with(&root);
-        let is_replaced = |path: &Path| {
-            (is_repeated && path == staging_dir) || (has_own_log && is_log_file(path, &log_dir))
-        };
-        let dirs = [&*member_dir, &log_dir];
-        for (flag, given, dir) in [
-            ("data-dir", data_dir, &root),
-            ("wal-dir", wal_dir.unwrap_or(&log_dir), &log_dir),
-        ] {
-            let cause = match find_other_file(dir, &dirs, &is_replaced) {
-                Ok(None) => continue,
-                Ok(Some(path)) => format!("it holds {}", path.display()),
-                Err(error) => error.to_string(),
+        let check_unused = || -> Result<bool, Fault> {
+            let is_repeated = has_incomplete_restore(&root)?;
+            // A log elsewhere may be that of another member.
+            let has_own_log = is_repeated && log_dir.starts_with(&root);
+            let is_replaced = |path: &Path| {
+                (is_repeated && path == staging_dir) || (has_own_log && is_log_file(path, &log_dir))
             };
-            return Err(Fault::State(format!(
-                "{flag} {given:?} not empty or could not be read: {cause}; choose another one, or \
-                 move away what it holds"
-            )));
-        }
+            let dirs = [&*member_dir, &log_dir];
+            for (flag, given, dir) in [
+                ("data-dir", data_dir, &root),
+                ("wal-dir", wal_dir.unwrap_or(&log_dir), &log_dir),
+            ] {
+                let cause = match find_other_file(dir, &dirs, &is_replaced) {
+                    Ok(None) => continue,
+                    Ok(Some(path)) => format!("it holds {}", path.display()),
+                    Err(error) => error.to_string(),
+                };
+                return Err(Fault::State(format!(
+                    "{flag} {given:?} not empty or could not be read: {cause}; choose another one, \
+                     or move away what it holds"
+                )));
+            }
+            Ok(is_repeated)
+        };
+        // A rejected directory gets no lock file.
+        check_unused()?;
         let lock_file = root.join("LOCK");
         let paths = [&log_dir, &member_dir, &lock_file].map(|path| path.ancestors());
-        let missing = paths.into_iter().flatten().filter(|path| !path.exists());
+        let is_missing = |path: &&Path| !path.exists() && !path.is_symlink();
+        let missing = paths.into_iter().flatten().filter(is_missing);
         let mut created: Vec<PathBuf> = missing.map(Path::to_owned).collect();
         created.sort_unstable_by(|left, right| right.cmp(left));
         create_private(&root)?;
-        let _lock = DirLock::acquire(&root)?;
+        let mut lock = DirLock::acquire(&root)?;
+        // Another restore may have completed since the first check.
+        let is_repeated = check_unused()?;
+        create_private(&log_dir)?;
+        lock.lock_log(&log_dir)?;
         if is_repeated {
             remove_log(&log_dir)?;
             for path in entries(&staging_dir).map_err(to_fault(&staging_dir))? {
@@ -76,7 +86,7 @@ impl RestoreTarget {
             data_dir: root,
             wal_dir: log_dir,
             created,
-            _lock,
+            _lock: lock,
         })
     }
 
