@@ -124,6 +124,7 @@ fn the_last_snapshot_before_a_loss_of_data_is_kept() {
     let name = "snapshot-20200101T000000Z.db";
     let saved = fs::canonicalize(home.path().join("latest.db")).unwrap();
     fs::rename(saved, home.path().join(name)).unwrap();
+    fs::write(home.path().join("snapshot-20200102T000000Z.db"), "damaged").unwrap();
     drop(server);
     let empty = Server::single(&[]);
     let kept = home.path().join(format!("kept-{name}"));
@@ -131,7 +132,7 @@ fn the_last_snapshot_before_a_loss_of_data_is_kept() {
     assert_ne!(run(&empty.endpoint(), &backup).0, 0);
     fs::remove_dir(&kept).unwrap();
     let names = fs::read_dir(home.path()).unwrap().count();
-    assert_eq!(names, 2, "only the old snapshot and the link exist");
+    assert_eq!(names, 3, "only the old snapshots and the link exist");
     let (_, closed) = io::pipe().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_fatedctl"));
     command.args(["--endpoints", &empty.endpoint(), "--command-timeout=15s"]);

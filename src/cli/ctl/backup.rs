@@ -174,12 +174,11 @@ impl Backup {
 /// Renames the previous snapshot if the new one has a lower revision, so that it is never deleted.
 /// The cluster may have lost its data. The new one is still in the file `part`.
 fn keep_before_setback(directory: &Path, name: &str, part: &Path) -> io::Result<()> {
-    let mut names = file_names(directory)?.into_iter();
-    let Some(previous) = names.rfind(|other| is_snapshot_name(other) && other.as_str() < name)
-    else {
-        return Ok(());
-    };
-    if let Some(before) = status::revision(&directory.join(&previous))
+    let names = file_names(directory)?.into_iter().rev();
+    let mut older = names.filter(|other| is_snapshot_name(other) && other.as_str() < name);
+    // A snapshot that is damaged, or belongs to another user, must not hide the fall.
+    let with_revision = |other: String| Some((status::revision(&directory.join(&other))?, other));
+    if let Some((before, previous)) = older.find_map(with_revision)
         && let Some(now) = status::revision(part)
         && now < before
     {
