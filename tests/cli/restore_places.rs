@@ -130,7 +130,8 @@ fn a_restored_store_does_not_start_with_another_log_directory() {
     assert_restored(plan_in(dir, "new", &[]));
 }
 
-/// Goal: two commands never write into one snapshot. Method: holds the lock of the first one.
+/// Goal: two commands never write into one snapshot or temporary store. Method: holds the lock of
+/// the first one, and leaves its store.
 #[test]
 fn a_snapshot_that_is_being_written_is_left_unchanged() {
     let home = tempfile::tempdir().unwrap();
@@ -146,6 +147,10 @@ fn a_snapshot_that_is_being_written_is_left_unchanged() {
     first.unlock().unwrap();
     export().assert_success("saved");
     run(dir, FATEDUTL, "snapshot restore x.db --data-dir e").assert_success("restored");
+    fs::rename(dir.join("e/member"), dir.join("x.db.hashing")).unwrap();
+    let before = names(dir);
+    run(dir, FATEDUTL, "hashkv x.db").assert_success(", 2, ");
+    assert_eq!(names(dir), before);
 }
 
 /// Goal: no member starts from an interrupted restore, and the same command completes it. Method:

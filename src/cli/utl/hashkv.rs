@@ -1,7 +1,6 @@
 //! `hashkv`: computes the hash that members compare, for a snapshot or a stopped member.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -12,14 +11,15 @@ use fated_core::{
     mvcc::HashResult,
 };
 use fated_lmdb::Lmdb;
-use fated_server::host::wal::create_private;
 
 use super::{
     ReportFormat,
+    etcd_dir::temporary_store,
     etcd_log::{EtcdLogFlags, FileUse},
-    file::{self, SnapshotFile},
+    export::directory_of,
+    file,
     offline::{MemberDirs, OfflineMember},
-    restore::for_each_batch,
+    restore::import_file,
 };
 use crate::table::table;
 
@@ -80,32 +80,13 @@ impl HashKv {
     fn hash_file(&self, filename: &Path) -> Result<HashResult, String> {
         let snapshot = file::open(filename, false)?;
         self.etcd_log.check(filename, FileUse::Inspect)?;
-        let mut temporary = filename.as_os_str().to_owned();
-        temporary.push(".hashing");
-        let temporary = PathBuf::from(temporary);
         let text = |error: &dyn std::fmt::Display| error.to_string();
-        let hash = || {
-            create_private(&temporary).map_err(|error| text(&error))?;
-            let store = Lmdb::open(&temporary).map_err(|error| text(&error))?;
-            let mut import = Import::new(&store);
-            match snapshot {
-                SnapshotFile::Etcd(mut reader) => {
-                    let read = import.read(&mut reader);
-                    read.map_err(|error| format!("{}: {error}", filename.display()))?;
-                }
-                SnapshotFile::Stream(file, bytes) => for_each_batch(file, bytes, &mut |batch| {
-                    import.add(&batch).map_err(|error| text(&error))
-                })?,
-            }
-            import.finish(0).map_err(|error| text(&error))?;
-            let machine = StateMachine::load(store, 1).map_err(|error| text(&error))?;
-            self.hash_store(&machine)
-        };
-        let hash = hash();
-        let removed = fs::remove_dir_all(&temporary);
-        let hash = hash?;
-        removed.map_err(|error| format!("{}: {error}", temporary.display()))?;
-        Ok(hash)
+        let (_scratch, store) = temporary_store(directory_of(filename))?;
+        let mut import = Import::new(&store);
+        import_file(&mut import, snapshot, filename)?;
+        import.finish(0).map_err(|error| text(&error))?;
+        let machine = StateMachine::load(store, 1).map_err(|error| text(&error))?;
+        self.hash_store(&machine)
     }
 }
 
