@@ -255,3 +255,19 @@ fn lack_of_space_for_a_copy_is_reported() {
     assert_eq!(refused.code(), tonic::Code::ResourceExhausted, "{refused}");
     assert!(second.client().get("k1").unwrap().is_some());
 }
+
+/// Goal: a failed write leaves no incomplete key, which the next run would refuse to replace.
+#[test]
+fn a_key_is_created_after_a_failed_write() {
+    let home = tempfile::tempdir().unwrap();
+    for line in ["certificates", "backup key backup.key"] {
+        let succeeds = |limit: &str| {
+            let script = format!("trap '' XFSZ; {limit} exec \"$0\" {line}");
+            let mut command = std::process::Command::new("sh");
+            command.args(["-c", &script, super::programs::FATEDUTL]);
+            let output = command.current_dir(home.path()).output().unwrap();
+            output.status.success()
+        };
+        assert!(!succeeds("ulimit -f 0;") && succeeds(""), "{line}");
+    }
+}

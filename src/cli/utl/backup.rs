@@ -2,9 +2,6 @@
 //! backup for `snapshot restore` and `fatedctl revert`.
 
 use std::{
-    fs::OpenOptions,
-    io::Write,
-    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -19,7 +16,7 @@ use fated_objects::{BackupKeys, BackupStore, BackupUrl};
 use indicatif::ProgressBar;
 use serde_json::json;
 
-use super::{ReportFormat, export::directory_of};
+use super::{ReportFormat, certificates::create_key_file, export::directory_of};
 use crate::{progress, table::table};
 
 /// Time between two lines of progress if standard error is no terminal.
@@ -126,9 +123,7 @@ impl BackupCommand {
 }
 
 fn create_key(path: &Path) -> Result<(), String> {
-    let (text, mut options) = (BackupKeys::generate(), OpenOptions::new());
-    let file = options.write(true).create_new(true).mode(0o600).open(path);
-    let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and(file.sync_all()));
+    let written = create_key_file(path, BackupKeys::generate().as_bytes());
     written.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
     sync_path(directory_of(path)).map_err(|error| error.to_string())?;
     println!(

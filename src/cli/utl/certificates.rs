@@ -7,10 +7,10 @@
 mod secret;
 
 use std::{
-    fs::{self, OpenOptions, Permissions},
+    fs::{self, Permissions},
     io::{self, Write},
     net::IpAddr,
-    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -103,6 +103,9 @@ impl Certificates {
     pub fn run(&self) -> Result<(), String> {
         self.hosts.iter().try_for_each(|host| check_host(host))?;
         fs::create_dir_all(&self.dir).map_err(|error| path_error(&self.dir, &error))?;
+        // Concurrent calls would share temporary files, and drop each other's hosts. Network file
+        // systems may be unable to lock a directory.
+        let _lock = fs::File::open(&self.dir).and_then(|dir| dir.lock().map(|()| dir));
         match self.secret.as_deref().map(Secret::open).transpose()? {
             Some(mut secret) => {
                 secret.unpack(&self.dir)?;
@@ -195,7 +198,7 @@ impl Ca {
             (false, true) => {
                 return Err(format!(
                     "{} exists without its ca.crt: restore that file, or give another --dir for a \
-                     new CA",
+                     new CA. If the call that created the key was interrupted, delete the key",
                     key_path.display()
                 ));
             }
@@ -339,7 +342,7 @@ fn key(path: &Path) -> Result<KeyPair, String> {
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let key = KeyPair::generate().map_err(certificate_error)?;
-            let written = create(path, key.serialize_pem().as_bytes());
+            let written = create_key_file(path, key.serialize_pem().as_bytes());
             written.map_err(|error| path_error(path, &error))?;
             Ok(key)
         }
@@ -347,13 +350,13 @@ fn key(path: &Path) -> Result<KeyPair, String> {
     }
 }
 
-/// Creates a file that only its owner can read. Fails if the file exists.
-fn create(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    let options = options.write(true).create_new(true).mode(0o600);
-    let mut file = options.open(path)?;
+/// Creates a file that only its owner can read, atomically. Fails if the file exists.
+pub(super) fn create_key_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(directory_of(path))?;
     file.write_all(content)?;
-    file.sync_all()
+    file.as_file().sync_all()?;
+    file.persist_noclobber(path)?;
+    Ok(())
 }
 
 /// Replaces a certificate atomically, because members may read it at the same time.

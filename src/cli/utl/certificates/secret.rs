@@ -82,7 +82,8 @@ impl Secret {
             }
             let content = BASE64_STANDARD.decode(content.as_str().unwrap_or_default());
             let content = content.map_err(|error| format!("{name}: {error}"))?;
-            super::create(&path, &content).map_err(|error| super::path_error(&path, &error))?;
+            super::create_key_file(&path, &content)
+                .map_err(|error| super::path_error(&path, &error))?;
         }
         Ok(())
     }

@@ -106,6 +106,20 @@ fn members_and_clients_trust_each_other() {
     }
 }
 
+#[test]
+fn concurrent_calls_keep_all_hosts() {
+    let home = tempfile::tempdir().unwrap();
+    let (dir, hosts) = (home.path(), ["m1", "m2", "m3"]);
+    thread::scope(|scope| {
+        for host in hosts {
+            scope.spawn(move || make(dir, &[host], None).unwrap());
+        }
+    });
+    for host in hosts {
+        handshake(dir, host, "client", "server").unwrap();
+    }
+}
+
 /// Goal: the CA of another program works, too, even if its subject and key identifier are encoded
 /// differently from ours.
 #[test]
