@@ -57,7 +57,9 @@ pub fn unfinished_name(name: &str) -> String {
 /// of power can remove.
 pub fn remove_unfinished<F: LogFiles>(files: &mut F) -> Result<(), F::Stop> {
     for name in files.names()? {
-        if name.ends_with(UNFINISHED_SUFFIX) {
+        // The directory may hold the files of other programs.
+        let finished = name.strip_suffix(UNFINISHED_SUFFIX);
+        if finished.and_then(parse_segment_name).is_some() {
             files.remove(&name)?;
         }
     }

@@ -492,10 +492,11 @@ mod tests {
         fs::write(home.path().join("0000000000000001.wal.tmp"), b"half").unwrap();
         fs::write(home.path().join("README"), b"mine").unwrap();
         fs::write(home.path().join("1.wal"), b"not ours").unwrap();
+        fs::write(home.path().join("0.tmp"), b"of etcd").unwrap();
         let dir = WalDir::open(home.path(), true).unwrap();
         assert_eq!(read_log(&mut dir.files()).unwrap().snapshot(), None);
         let mut left = names(home.path()).unwrap();
         left.sort();
-        assert_eq!(left, ["1.wal", "README"]);
+        assert_eq!(left, ["0.tmp", "1.wal", "README"]);
     }
 }
