@@ -382,8 +382,25 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Lists a backup, or only one timeline of it.
+    /// Lists a backup, or only one timeline of it. Fails if the target refuses a timeline, because
+    /// any of them may have the requested state.
     pub async fn load(store: &impl ObjectStore, only: Option<u64>) -> Result<Self, BackupError> {
+        let (catalog, refusals) = Self::load_readable(store, only).await?;
+        match refusals.last() {
+            None => Ok(catalog),
+            Some(refusal) if catalog.ranges().next().is_some() => Err(BackupError::Storage(
+                format!("{refusal}; make it readable, or select another one with --timeline"),
+            )),
+            Some(refusal) => Err(refusal.clone()),
+        }
+    }
+
+    /// Like [`Self::load`], but leaves out the timelines that the target refuses, such as archived
+    /// ones, and returns an error for each. The catalog is not suitable for a restore then.
+    pub async fn load_readable(
+        store: &impl ObjectStore,
+        only: Option<u64>,
+    ) -> Result<(Self, Vec<BackupError>), BackupError> {
         let mut numbers = Timeline::numbers(store).await?;
         if let Some(only) = only {
             let exists = numbers.contains(&only)
@@ -399,7 +416,7 @@ impl Catalog {
             let nearest = None;
             return Err(BackupError::Unrestorable { reason, nearest });
         };
-        let mut timelines = Vec::new();
+        let (mut timelines, mut refusals) = (Vec::new(), Vec::new());
         for number in numbers {
             timelines.push(match Timeline::load(store, number, ListScope::All).await {
                 // An earlier cluster may have had another key.
@@ -411,10 +428,15 @@ impl Catalog {
                     listed_sequence: 0,
                     ranges: Vec::new(),
                 },
+                Err(BackupError::Storage(cause)) => {
+                    let text = format!("timeline {number} cannot be read: {cause}");
+                    refusals.push(BackupError::Storage(text));
+                    continue;
+                }
                 loaded => loaded?,
             });
         }
-        Ok(Self { timelines })
+        Ok((Self { timelines }, refusals))
     }
 
     /// Reads every file, and leaves the damaged ones out of the ranges. Calls `on_file` after each

@@ -365,9 +365,8 @@ fn retention_continues_beside_an_archived_timeline() {
     assert!(new.count(|event| **event == failure) > 0);
 }
 
-/// Goal: a cleanup by age, which removes the first file of a timeline, causes no older restore.
-#[test]
-fn a_timeline_without_its_first_file_is_found() {
+/// Returns a cluster whose backup has a second timeline after a gap.
+fn cluster_after_gap() -> TestCluster {
     let mut cluster = TestCluster::new(1);
     cluster.work(5);
     cluster.objects.set_down(true);
@@ -375,6 +374,27 @@ fn a_timeline_without_its_first_file_is_found() {
     cluster.compact();
     cluster.objects.set_down(false);
     cluster.work(40);
+    cluster
+}
+
+#[test]
+fn an_unreadable_timeline_hides_no_other_one() {
+    let objects = cluster_after_gap().objects;
+    objects.archive("00000001/");
+    let (found, refusals) = complete(Catalog::load_readable(&objects, None)).unwrap();
+    assert!(found.ranges().map(|range| range.timeline()).eq([2]));
+    assert_eq!(refusals.len(), 1);
+    assert_eq!(
+        restored(&objects, Latest).unwrap_err().to_string(),
+        "timeline 1 cannot be read: archived; make it readable, or select another one with \
+         --timeline"
+    );
+}
+
+/// Goal: a cleanup by age, which removes the first file of a timeline, causes no older restore.
+#[test]
+fn a_timeline_without_its_first_file_is_found() {
+    let mut cluster = cluster_after_gap();
     let objects = (cluster.objects).filtered(|name| name != "timelines/00000002");
     assert_eq!(restored(&objects, Latest).unwrap().0, cluster.current());
     assert_eq!(catalog(&objects).damage().count(), 1);

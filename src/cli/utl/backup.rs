@@ -89,6 +89,7 @@ impl KeyFlag {
 
 impl BackupCommand {
     /// Runs the command. `verify` fails if a file is damaged, and `list` warns of those it notices.
+    /// Both fail after their output if it lacks a timeline.
     pub(super) fn run(&self, format: ReportFormat) -> Result<(), String> {
         let (location, verifies) = match self {
             Self::List(location) => (location, false),
@@ -96,7 +97,7 @@ impl BackupCommand {
             Self::Key { file } => return create_key(file),
         };
         let store = location.key.open(&location.url)?;
-        let mut catalog = block_on(Catalog::load(&store, None))?;
+        let (mut catalog, refusals) = block_on(Catalog::load_readable(&store, None))?;
         if verifies {
             let count =
                 |range: &RestorableRange| range.snapshot_count() as u64 + range.segment_count();
@@ -108,6 +109,9 @@ impl BackupCommand {
         print!("{}", ranges_text(&catalog, format));
         for damage in catalog.damage() {
             eprintln!("Warning: {damage}");
+        }
+        if !refusals.is_empty() {
+            return Err(Vec::from_iter(refusals.iter().map(BackupError::to_string)).join("; "));
         }
         match (verifies, catalog.damage().count()) {
             (false, _) => {}
