@@ -391,6 +391,18 @@ fn an_unreadable_timeline_hides_no_other_one() {
     );
 }
 
+#[test]
+fn a_restored_cluster_begins_its_backup_beside_an_archived_timeline() {
+    let old = cluster_after_gap();
+    old.objects.archive("00000001/");
+    for (id, from, count) in [(2, None, 0), (3, Some(Revision(2)), 1)] {
+        let mut new = TestCluster::start(id, old.objects.clone(), from, old.now_ms());
+        new.wait(2000);
+        let began = new.count(|event| matches!(event, UploadEvent::Began { .. }));
+        assert_eq!(began, count);
+    }
+}
+
 /// Goal: a cleanup by age, which removes the first file of a timeline, causes no older restore.
 #[test]
 fn a_timeline_without_its_first_file_is_found() {

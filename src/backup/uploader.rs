@@ -303,11 +303,18 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         }
         self.next_timeline.set(next);
         let (own, mut clusters, mut ended) = (self.host.cluster(), Vec::new(), None);
-        let mut unreadable = None;
+        let (mut unreadable, mut refusal) = (None, None);
         for number in numbers.iter().rev() {
             let timeline = match Timeline::load(&self.store, *number, ListScope::Recent).await {
                 // An earlier cluster may have had another key.
                 Err(BackupError::Key(_)) if !clusters.is_empty() => continue,
+                // A restored cluster needs none of the timelines before that of its origin.
+                Err(error @ BackupError::Storage(_))
+                    if !clusters.is_empty() && !clusters.contains(&own) =>
+                {
+                    refusal = Some(error);
+                    break;
+                }
                 loaded => loaded?,
             };
             let Some(last) = timeline.ranges.last().map(|range| range.last) else {
@@ -344,7 +351,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             && !clusters.iter().any(|id| *id == own || Some(*id) == origin)
             && !self.settings.accepts_other_cluster
         {
-            return Err(BackupError::OtherCluster { found, own });
+            return Err(refusal.unwrap_or(BackupError::OtherCluster { found, own }));
         }
         self.begin_timeline(pinned, ended).await
     }
