@@ -39,6 +39,9 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which the watch waits for one of the other calls, and pauses after an error.
 const CALL_TIME_MAX: Duration = Duration::from_secs(2);
+/// Time for the read of the revision after a compaction. No change arrives until it succeeds, so
+/// the limit must suffice for a slow cluster.
+const RESTART_TIME_MAX: Duration = Duration::from_secs(60);
 /// Time after which a list of the leases is requested again. It suffices for 30 MB at 50 kB/s.
 const LIST_TIME_MAX: Duration = Duration::from_secs(600);
 /// Pause after a list, as a multiple of its duration. It leaves most of a slow link to the watch.
@@ -71,7 +74,7 @@ pub(super) struct ChangeFeed {
     saved_leases: BTreeSet<i64>,
     /// Leases that the backup may have, from this journal or from a snapshot.
     known_leases: BTreeSet<i64>,
-    /// Leases of keys whose read has failed. Each check repeats it.
+    /// Leases of keys whose read has failed, or was put off after a failure. Each check reads them.
     unread_leases: BTreeSet<i64>,
     /// The running request for the list of the leases, if any.
     listing: JoinSet<Option<BTreeSet<i64>>>,
@@ -85,6 +88,10 @@ impl ChangeFeed {
     pub async fn start(client: &Client, journal: &Journal) -> Result<Self, Failure> {
         let header = current_header(client).await?;
         reject_namespace(client).await?;
+        Ok(Self::new(client, journal, header))
+    }
+
+    fn new(client: &Client, journal: &Journal, header: ResponseHeader) -> Self {
         let mut feed = Self {
             client: client.clone(),
             writer: journal.writer(Clock::wall),
@@ -99,7 +106,7 @@ impl ChangeFeed {
             removable_leases: BTreeSet::new(),
         };
         feed.restart_at(header.revision);
-        Ok(feed)
+        feed
     }
 
     /// Fills the journal until it starts anew, because the cluster may have another history, or
@@ -153,7 +160,7 @@ impl ChangeFeed {
                 return Ok(None);
             }
             if response.compact_revision != 0 {
-                let header = limited(current_header(&self.client)).await;
+                let header = limited(RESTART_TIME_MAX, current_header(&self.client)).await;
                 return Ok(header.map(|header| header.revision));
             }
             if response.canceled {
@@ -189,7 +196,7 @@ impl ChangeFeed {
 
     /// Updates the leases. Returns the revision of the cluster if it was set back.
     async fn check(&mut self) -> Result<Option<i64>, Failure> {
-        let Some(header) = limited(current_header(&self.client)).await else {
+        let Some(header) = limited(CALL_TIME_MAX, current_header(&self.client)).await else {
             return Ok(None);
         };
         self.check_cluster(header)?;
@@ -239,7 +246,12 @@ impl ChangeFeed {
                     ..KeyValue::default()
                 };
             } else if pair.lease != 0 && !self.saved_leases.contains(&pair.lease) {
-                self.save_lease(pair.lease).await;
+                if self.unread_leases.is_empty() {
+                    self.save_lease(pair.lease).await;
+                } else {
+                    // A timeout for each key would let the watch fall behind without limit.
+                    self.unread_leases.insert(pair.lease);
+                }
             }
             self.removable_leases.remove(&pair.lease);
             (self.writer).on_write(Bucket::Key, &key, Some(&pair.encode_to_vec()));
@@ -252,7 +264,7 @@ impl ChangeFeed {
     /// Adds a lease. A restore substitutes one that has ended already, or that cannot be read.
     async fn save_lease(&mut self, id: i64) {
         let request = LeaseTimeToLiveRequest { id, keys: false };
-        let Some(response) = limited(self.client.call(request)).await else {
+        let Some(response) = limited(CALL_TIME_MAX, self.client.call(request)).await else {
             self.unread_leases.insert(id);
             return;
         };
@@ -276,12 +288,42 @@ impl ChangeFeed {
 /// because no other list is requested while this task runs.
 async fn list_leases(client: Client) -> Option<BTreeSet<i64>> {
     let (started_at, call) = (Instant::now(), client.call(LeaseLeasesRequest {}));
-    let list = tokio::time::timeout(LIST_TIME_MAX, call).await.ok()?.ok()?;
+    let list = limited(LIST_TIME_MAX, call).await?;
     tokio::time::sleep(started_at.elapsed() * LIST_PAUSE_FACTOR).await;
     Some(list.leases.iter().map(|lease| lease.id).collect())
 }
 
 /// Returns the response of a call, or `None` if it fails or takes too long.
-async fn limited<T>(call: impl Future<Output = Result<T, Status>>) -> Option<T> {
-    tokio::time::timeout(CALL_TIME_MAX, call).await.ok()?.ok()
+async fn limited<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Option<T> {
+    tokio::time::timeout(limit, call).await.ok()?.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use fated_client::ClientOptions;
+
+    use super::*;
+
+    /// Goal: after a failed read of a lease, no key waits for another one. The listener is silent.
+    #[tokio::test]
+    async fn keys_do_not_wait_for_leases_after_a_failed_read() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let client = Client::connect_lazy(&ClientOptions::new([endpoint])).unwrap();
+        let journal = Journal::new(Journal::BYTES_MAX);
+        let mut feed = ChangeFeed::new(&client, &journal, ResponseHeader::default());
+        feed.unread_leases.insert(1);
+        let events = [1, 2].map(|lease| Event {
+            kv: Some(KeyValue {
+                lease,
+                ..KeyValue::default()
+            }),
+            ..Event::default()
+        });
+        let added = tokio::time::timeout(Duration::ZERO, feed.add(1, &events)).await;
+        assert!(matches!(added, Ok(Ok(()))));
+        assert_eq!(feed.unread_leases, BTreeSet::from([1, 2]));
+    }
 }
