@@ -262,8 +262,9 @@ impl ClientHost {
         }
     }
 
+    /// Ends the last warning if a file was uploaded since the last error.
     fn on_recovery(&self) {
-        if self.warned_at.take().is_some() {
+        if self.last_error.borrow().is_none() && self.warned_at.take().is_some() {
             eprintln!("The target accepts files again");
         }
     }
@@ -371,6 +372,9 @@ impl BackupHost for &ClientHost {
             UploadEvent::Failed(error) => return self.on_failure(error),
             UploadEvent::Uploaded(_) => {
                 self.has_uploaded.set(true);
+                return drop(self.last_error.take());
+            }
+            UploadEvent::Restorable(at) => {
                 // While a snapshot is overdue, a segment does not show that the failure has ended.
                 let age_ms = Clock::wall()
                     .as_millis()
@@ -378,9 +382,8 @@ impl BackupHost for &ClientHost {
                 if Duration::from_millis(age_ms) < self.snapshot_interval {
                     self.on_recovery();
                 }
-                return drop(self.last_error.take());
+                return self.restorable_index.set(at.index);
             }
-            UploadEvent::Restorable(at) => return self.restorable_index.set(at.index),
             UploadEvent::Continued { .. } | UploadEvent::Active(_) | UploadEvent::Verified(_) => {
                 return;
             }

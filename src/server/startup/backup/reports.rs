@@ -29,8 +29,10 @@ pub(super) struct BackupReports {
     gaps: IntCounter,
     url: Value,
     log: Log,
-    /// Time of the last log line about a failure, until an upload succeeds.
+    /// Time of the last log line about a failure, until the backup has recovered.
     failure_logged_at: Cell<Option<Instant>>,
+    /// Whether a file was created since the last failure. It may be a part that is deleted again.
+    has_uploaded: Cell<bool>,
 }
 
 impl BackupReports {
@@ -84,6 +86,7 @@ impl BackupReports {
             url: json!(settings.map(|settings| settings.url.to_string())),
             log: log.clone(),
             failure_logged_at: Cell::new(None),
+            has_uploaded: Cell::new(false),
         }
     }
 
@@ -132,14 +135,15 @@ impl BackupReports {
             UploadEvent::Restorable(at) => {
                 self.restorable_time.set(seconds(at));
                 self.restorable_revision.set(at.revision as f64);
-            }
-            UploadEvent::Uploaded(bytes) => {
-                self.bytes.inc_by(bytes as u64);
-                if self.failure_logged_at.take().is_some() {
+                if self.has_uploaded.get() && self.failure_logged_at.take().is_some() {
                     let fields = [("url", self.url.clone())];
                     self.log
                         .info("the target of the backup accepts files again", &fields);
                 }
+            }
+            UploadEvent::Uploaded(bytes) => {
+                self.bytes.inc_by(bytes as u64);
+                self.has_uploaded.set(true);
             }
             UploadEvent::Snapshot(at) => {
                 if self.snapshot_time.get() != seconds(at) {
@@ -159,6 +163,7 @@ impl BackupReports {
 
     fn on_failure(&self, error: &BackupError, now: Instant) {
         self.failures.inc();
+        self.has_uploaded.set(false);
         let fields = [
             ("url", self.url.clone()),
             ("error", json!(error.to_string())),
@@ -174,5 +179,30 @@ impl BackupReports {
             self.log
                 .error("the backup has failed, and is tried again", &fields);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_core::kernel::effect::LogLevel;
+
+    use super::*;
+    use crate::host::log::LogFormat;
+
+    #[test]
+    fn a_recovery_needs_an_upload_and_a_restorable_moment() {
+        let log = Log::open(LogLevel::Error, LogFormat::Json, &[]).unwrap();
+        let reports = BackupReports::new(&Registry::new(), None, &log);
+        let failed = UploadEvent::Failed(BackupError::Storage("full".to_owned()));
+        let (part, restorable) = (
+            UploadEvent::Uploaded(1),
+            UploadEvent::Restorable(Moment::default()),
+        );
+        for event in [&failed, &part, &failed, &restorable, &part] {
+            reports.on_event(event.clone(), Instant::ZERO);
+            assert!(reports.failure_logged_at.get().is_some(), "{event:?}");
+        }
+        reports.on_event(restorable, Instant::ZERO);
+        assert!(reports.failure_logged_at.get().is_none());
     }
 }
