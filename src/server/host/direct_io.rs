@@ -107,9 +107,11 @@ impl IoMode {
         Ok(buffer[..read].to_vec())
     }
 
-    /// Creates a file, or truncates an existing one.
+    /// Creates a file that only its owner can access, or truncates an existing one.
     pub(super) fn create(self, path: &Path) -> io::Result<OutputFile> {
-        self.output(OpenOptions::new().create(true).truncate(true), path)
+        // The log contains values and password hashes, and an existing `--wal-dir` may be public.
+        let mut options = OpenOptions::new();
+        self.output(options.create(true).truncate(true).mode(0o600), path)
     }
 
     /// Opens an existing file for writing.
@@ -233,6 +235,8 @@ fn aligned(memory: &mut Vec<u8>, bytes: usize) -> &mut [u8] {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
+
     use super::*;
 
     /// Goal: the file contains the written bytes, whatever the alignment of the source memory.
@@ -270,6 +274,14 @@ mod tests {
         output.write_zeros(600 * SECTOR_BYTES as u64).unwrap();
         expected[..600 * SECTOR_BYTES].fill(0);
         assert_eq!(fs::read(&path).unwrap(), expected);
+    }
+
+    #[test]
+    fn only_the_owner_can_access_a_new_file() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("segment");
+        IoMode::Cached.create(&path).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
     }
 
     #[test]
