@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::Write,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -104,7 +105,14 @@ fn a_report_never_replaces_a_history() {
     );
     assert_eq!(check(path, &["a", "a", "a", "--report", "b"], b"").0, 128);
     assert_eq!(check(path, &["a", "--report", "missing/b"], b"").0, 2);
+    fs::set_permissions(path.join("a"), fs::Permissions::from_mode(0o600)).unwrap();
     assert_eq!(check(path, &["a", "a", "--report", "b"], b"").0, 1);
+    let mode = fs::metadata(path.join("b")).unwrap().permissions().mode();
+    assert_eq!(
+        mode & 0o777,
+        0o600,
+        "the report is as private as its history"
+    );
     assert!(
         fs::read(path.join("b"))
             .unwrap()

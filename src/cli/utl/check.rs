@@ -4,9 +4,9 @@
 //! Only the report needs memory in proportion to the length of the file.
 
 use std::{
-    fs::File,
+    fs::{File, OpenOptions},
     io::{self, BufRead, BufReader, Seek, Write},
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -84,8 +84,8 @@ impl CheckCommand {
             timelines.extend(timeline);
         }
         if let Some(path) = self.report.as_ref().filter(|_| code != FILE_ERROR_CODE) {
-            let written =
-                File::create(path).and_then(|file| fated_report::write_html(&timelines, file));
+            let file = self.create_report(path);
+            let written = file.and_then(|file| fated_report::write_html(&timelines, file));
             written.map_err(|error| Failure {
                 code: FILE_ERROR_CODE,
                 ..Failure::error(format!("cannot write {}: {error}", path.display()))
@@ -96,6 +96,16 @@ impl CheckCommand {
             0 => Ok(()),
             code => Err(Failure::silent(code)),
         }
+    }
+
+    /// Creates or empties the report. A new one gives group and others no more access than the
+    /// histories do, because it contains their values.
+    fn create_report(&self, path: &Path) -> io::Result<File> {
+        let histories = self.files.iter().filter_map(|file| file.metadata().ok());
+        let mode = histories.fold(0o666, |mode, history| mode & history.mode());
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(true);
+        options.mode(mode | 0o600).open(path)
     }
 
     /// Rejects a report of more than two histories, or one that would replace a history.
