@@ -25,7 +25,7 @@ use serde_json::json;
 use super::{
     boot::{INITIAL_TIMEOUT, JOIN_TIMEOUT},
     cluster_info::{self, IS_FORCED, PeerAccess},
-    identity::replace_file,
+    identity::{read_marker, replace_file},
     repair::salvage_advice,
 };
 use crate::{config::ServerConfig, host::log::Log};
@@ -66,9 +66,9 @@ pub(super) fn reject_recorded(config: &ServerConfig, log: &Log) -> Result<(), Fa
             false => Fault::Removed,
         });
     }
-    match fs::read_to_string(marker(data_dir, OUTDATED)) {
-        Ok(text) if !is_forced => Err(Fault::State(format!("an earlier run found that {text}"))),
-        Ok(_) | Err(_) => Ok(()),
+    match recorded_exclusion(data_dir) {
+        Some(text) if !is_forced => Err(Fault::State(text)),
+        Some(_) | None => Ok(()),
     }
 }
 
@@ -82,7 +82,8 @@ pub fn recorded_exclusion(data_dir: &Path) -> Option<String> {
             "the cluster has removed this member, as {path} records"
         ));
     }
-    let text = fs::read_to_string(marker(data_dir, OUTDATED)).ok()?;
+    let text = read_marker(&marker(data_dir, OUTDATED))?
+        .unwrap_or_else(|error| format!("these data are outdated; cannot read why ({error})"));
     Some(format!("an earlier run found that {text}"))
 }
 

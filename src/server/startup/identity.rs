@@ -116,6 +116,14 @@ pub(super) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("member/identity.json")
 }
 
+/// Reads a marker file. Returns `None` only if it is missing: an unreadable one still counts.
+pub(super) fn read_marker(path: &Path) -> Option<Result<String, DiskError>> {
+    match fs::read(path) {
+        Ok(text) => Some(Ok(String::from_utf8_lossy(&text).into_owned())),
+        Err(error) => path.exists().then(|| Err(disk_error(path, &error))),
+    }
+}
+
 /// Writes a file atomically and durably.
 pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), DiskError> {
     // The quarantine and the periodic update may write the same file at the same time.

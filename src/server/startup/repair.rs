@@ -29,7 +29,7 @@ use serde_json::json;
 use super::{
     cluster_info::{self, PeerAccess},
     data_dir::{has_segments, names},
-    identity::{MemberIdentity, check_log_owner, replace_file},
+    identity::{MemberIdentity, check_log_owner, read_marker, replace_file},
 };
 use crate::{
     config::ServerConfig,
@@ -45,6 +45,8 @@ pub(super) const LOG_PREFIX: &str = "log: ";
 pub(super) const REPLACED: &str = "a replaced directory";
 /// Part of the reason of a member that has a store, and no segment in the directory of its log.
 pub(super) const NO_LOG: &str = "the data directory holds a store but no log";
+/// Part of the reason that replaces an unreadable one, which may have been the loss of writes.
+const UNREADABLE: &str = "the reason of the damage is unreadable";
 /// Start of the names of the directories with damaged files.
 const ASIDE_PREFIX: &str = "damaged-";
 /// Maximum number of those directories.
@@ -64,6 +66,12 @@ const RECORDED_REPAIRS_MAX: usize = 1000;
 
 fn marker(data_dir: &Path) -> PathBuf {
     data_dir.join("member/DAMAGED")
+}
+
+/// Returns the reason in the marker, or `None` if the member is not marked.
+fn marked_reason(data_dir: &Path) -> Option<String> {
+    let reason = read_marker(&marker(data_dir))?;
+    Some(reason.unwrap_or_else(|error| format!("{LOG_PREFIX}{UNREADABLE}: {error}")))
 }
 
 /// Writes the marker, unless it exists.
@@ -86,9 +94,9 @@ pub(super) fn unmark(data_dir: &Path) -> Result<(), DiskError> {
 /// Returns a description if the member was marked for the loss of its last writes, or for a state
 /// that differs from the majority's. Its files pass all other checks.
 pub fn lost_writes(data_dir: &Path) -> Option<String> {
-    let reason = fs::read_to_string(marker(data_dir)).ok()?;
+    let reason = marked_reason(data_dir)?;
     let text = format!("the last run found damage that may include acknowledged writes ({reason})");
-    let mut causes = [LOST_WRITES, REPLACED, STATE_DIFFERS].into_iter();
+    let mut causes = [LOST_WRITES, REPLACED, STATE_DIFFERS, UNREADABLE].into_iter();
     causes.any(|cause| reason.contains(cause)).then_some(text)
 }
 
@@ -161,7 +169,7 @@ pub(super) fn save_findings(
 ) -> Fault {
     // `quarantine` reports a directory that cannot be written.
     let _ = identity.map(|identity| identity.store(data_dir));
-    let finding = fs::read_to_string(marker(data_dir)).ok();
+    let finding = marked_reason(data_dir);
     let cause = finding.clone().unwrap_or_else(|| fault.to_string());
     if !cause.starts_with(LOG_PREFIX)
         && let Err(error) = wal.verify(&mut |_| ControlFlow::Continue(()))
@@ -222,10 +230,9 @@ pub(super) fn discard_if_marked(
     access: PeerAccess<'_>,
     log: &Log,
 ) -> Result<Option<Remains>, Fault> {
-    let Ok(reason) = fs::read(marker(&config.data_dir)) else {
+    let Some(reason) = marked_reason(&config.data_dir) else {
         return Ok(None);
     };
-    let reason = String::from_utf8_lossy(&reason);
     // The volume of the log may have been mounted late. The start then checks the files again.
     let has_log_again =
         || reason.contains(NO_LOG) && has_segments(&config.wal_dir).unwrap_or(false);
@@ -407,6 +414,20 @@ fn tree_bytes(path: &Path, is_counted: fn(&Path) -> bool) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::startup::duplicates::recorded_exclusion;
+
+    /// Method: a directory in place of a marker makes its read fail, also for root.
+    #[test]
+    fn unreadable_markers_are_not_ignored() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path();
+        assert!(reject_lost_writes(dir).is_ok() && recorded_exclusion(dir).is_none());
+        for name in ["member/DAMAGED", "member/OUTDATED"] {
+            fs::create_dir_all(dir.join(name)).unwrap();
+        }
+        assert!(reject_lost_writes(dir).is_err());
+        assert!(recorded_exclusion(dir).is_some());
+    }
 
     #[test]
     fn the_advice_for_a_full_disk_names_the_files_on_the_volume_of_the_log() {
