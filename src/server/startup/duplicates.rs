@@ -19,7 +19,7 @@ use fated_core::{
     membership::Cluster,
     node::{NodeConfig, OUTDATED_PREFIX},
 };
-use fated_lmdb::disk_error;
+use fated_lmdb::{disk_error, sync_path};
 use serde_json::json;
 
 use super::{
@@ -194,7 +194,9 @@ pub(super) fn check_force(
     replace_file(&path, &ids.join("\n"))?;
     let outdated = marker(&config.data_dir, OUTDATED);
     match fs::remove_file(&outdated) {
+        // After a loss of power, the marker would reject the writes of the forced cluster too.
+        Ok(()) => Ok(sync_path(&config.data_dir.join("member"))?),
         Err(error) if outdated.exists() => Err(disk_error(&outdated, &error).into()),
-        Ok(()) | Err(_) => Ok(()),
+        Err(_) => Ok(()),
     }
 }
