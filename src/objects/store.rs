@@ -187,11 +187,15 @@ impl StoreAccess {
     async fn create(self: Arc<Self>, name: String, content: Bytes) -> Result<bool, BackupError> {
         if let Some(directory) = self.url.directory() {
             // The files contain all values, and the hashes of passwords.
-            let create = || {
+            let create = move || {
+                let missing = directory.ancestors().take_while(|it| !it.exists()).count();
                 DirBuilder::new()
                     .recursive(true)
                     .mode(0o700)
-                    .create(directory)
+                    .create(&directory)?;
+                // The write syncs only the parents of the directories that it creates itself.
+                let mut parents = directory.ancestors().skip(1).take(missing);
+                parents.try_for_each(|parent| fs::File::open(parent)?.sync_all())
             };
             // The write reports a directory that is still missing.
             let _ = tokio::task::spawn_blocking(create).await;

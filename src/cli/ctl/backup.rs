@@ -13,7 +13,7 @@ use chrono::{NaiveDateTime, Utc};
 use clap::{Args, value_parser};
 use fated_backup::UploadSettings;
 use fated_objects::BackupUrl;
-use fated_server::config::files::reject_url;
+use fated_server::{config::files::reject_url, host::wal::create_durable};
 use tokio::sync::watch;
 
 use super::{
@@ -85,7 +85,7 @@ impl Backup {
         }
         let to_failure =
             |error: io::Error| Failure::error(format!("{}: {error}", directory.display()));
-        fs::create_dir_all(directory).map_err(to_failure)?;
+        create_durable(directory, 0o777).map_err(to_failure)?;
         delete_partial_files(directory).map_err(to_failure)?;
         let login = context.global.login()?;
         let attempt = async |context: &CommandContext| {

@@ -17,6 +17,7 @@ use std::{
 
 use clap::{Args, value_parser};
 use fated_lmdb::sync_path;
+use fated_server::host::wal::create_durable;
 use fated_tls::{
     generate::{DAY, certificate_error, names, params},
     key::diagnose,
@@ -102,7 +103,7 @@ impl Certificates {
     /// Creates missing files and reissues the certificates.
     pub fn run(&self) -> Result<(), String> {
         self.hosts.iter().try_for_each(|host| check_host(host))?;
-        fs::create_dir_all(&self.dir).map_err(|error| path_error(&self.dir, &error))?;
+        create_durable(&self.dir, 0o777).map_err(|error| path_error(&self.dir, &error))?;
         // Concurrent calls would share temporary files, and drop each other's hosts. Network file
         // systems may be unable to lock a directory.
         let _lock = fs::File::open(&self.dir).and_then(|dir| dir.lock().map(|()| dir));

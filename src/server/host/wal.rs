@@ -374,19 +374,19 @@ impl IoWorker for SegmentWorker {
 
 /// Creates a directory that only its owner can access, and its parents.
 pub fn create_private(path: &Path) -> Result<(), DiskError> {
+    create_durable(path, 0o700).map_err(|error| disk_error(path, &error))
+}
+
+/// Creates a directory and its parents durably, with `mode` less the umask.
+pub fn create_durable(path: &Path, mode: u32) -> io::Result<()> {
     let missing = path.ancestors().take_while(|path| !path.exists());
     let missing: Vec<&Path> = missing.filter(|path| path.file_name().is_some()).collect();
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .map_err(|error| disk_error(path, &error))?;
+    DirBuilder::new().recursive(true).mode(mode).create(path)?;
     // A new directory is durable after its parent directory has been synced.
-    for directory in missing {
-        match directory.parent() {
-            Some(parent) if parent.as_os_str().is_empty() => sync_path(Path::new("."))?,
-            Some(parent) => sync_path(parent)?,
-            None => {}
+    for parent in missing.into_iter().filter_map(Path::parent) {
+        match parent.as_os_str().is_empty() {
+            true => File::open(".")?.sync_all()?,
+            false => File::open(parent)?.sync_all()?,
         }
     }
     Ok(())
@@ -433,6 +433,8 @@ fn names(path: &Path) -> Result<Vec<String>, DiskError> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
+
     use bytes::Bytes;
     use fated_core::wal::read_log;
 
@@ -484,6 +486,18 @@ mod tests {
         left.sort_unstable();
         assert_eq!(left, [segment_name(third), segment_name(SegmentId::new(4))]);
         assert!(writer.run(prepare(9)).is_err(), "a wrong queue is refused");
+    }
+
+    /// Goal: other users can still read the certificates and backups of the tools.
+    #[test]
+    fn only_private_directories_exclude_other_users() {
+        let home = tempfile::tempdir().unwrap();
+        let [plain, durable, private] = ["a/x", "b/x", "c/x"].map(|name| home.path().join(name));
+        fs::create_dir_all(&plain).unwrap();
+        create_durable(&durable, 0o777).unwrap();
+        create_private(&private).unwrap();
+        let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
+        assert_eq!((mode(&durable), mode(&private)), (mode(&plain), 0o700));
     }
 
     #[test]
