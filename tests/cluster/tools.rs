@@ -151,6 +151,20 @@ fn an_idle_mirror_resumes_after_a_compaction() {
     eventually("the copy", || copy.client().get("p/a").ok()?);
 }
 
+/// Goal: a mirror does not overwrite its own source.
+#[test]
+fn a_mirror_into_its_source_is_rejected() {
+    let server = Server::single(&[]);
+    server.client().put("p/a", "1").unwrap();
+    let endpoint = server.endpoint();
+    for flag in ["--prefix=", "--prefix=p/", "--dest-prefix=copy/"] {
+        let (code, text) = Tool::run(&["--endpoints", &endpoint, "make-mirror", flag, &endpoint]);
+        assert!(code == 128 && text.contains("the same cluster"), "{text}");
+    }
+    let keys = server.client().prefix("p/", false).unwrap();
+    assert_eq!(keys.header.unwrap().revision, 2);
+}
+
 /// Goal: a login without a quorum ends with the timeout of the command, and names its cause.
 #[test]
 fn a_login_without_a_quorum_times_out() {

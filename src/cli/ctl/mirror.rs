@@ -13,15 +13,16 @@ use clap::Args;
 use fated_client::{Client, Login};
 use fated_proto::{
     etcdserverpb::{
-        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-        request_op::Request,
+        DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+        MemberListRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+        WatchCreateRequest, request_op::Request,
     },
     mvccpb::event::EventType,
 };
 
 use super::{
-    CommandContext, connect::read_login, global::Global, print::print_line, range::with_prefix,
-    resumable_watch::ResumableWatch,
+    CommandContext, connect::read_login, endpoint::reject_namespace, global::Global,
+    print::print_line, range::with_prefix, resumable_watch::ResumableWatch,
 };
 use crate::{failure::Failure, flags::number};
 
@@ -116,6 +117,12 @@ impl MakeMirror {
             .await?
             .wait_for_ready();
         let from = context.connect().await?.wait_for_ready();
+        if self.copies_own_writes(&from, &to).await {
+            let text = "the destination is within the mirrored keys of the same cluster";
+            return Err(Failure::arguments(text).with_advice(
+                "name the source in --endpoints, or give a --dest-prefix outside of --prefix",
+            ));
+        }
         let total = Arc::new(AtomicU64::new(0));
         let counter = Arc::clone(&total);
         let report = tokio::spawn(async move {
@@ -129,6 +136,16 @@ impl MakeMirror {
         let result = self.copy(&from, &to, &total).await;
         report.abort();
         result
+    }
+
+    /// Returns true if the mirror would write to its own source, and so repeat old values and
+    /// deletions without end. Returns false if a call fails, because some require the role root.
+    async fn copies_own_writes(&self, from: &Client, to: &Client) -> bool {
+        let prefix = Bytes::copy_from_slice(self.prefix.as_bytes());
+        self.destination_key(&prefix).starts_with(&prefix)
+            && matches!(is_one_cluster(from, to).await, Ok(true))
+            && has_plain_keys(from).await
+            && has_plain_keys(to).await
     }
 
     /// Returns the name of a key in the other cluster.
@@ -242,6 +259,32 @@ impl MakeMirror {
             }
         }
     }
+}
+
+/// Returns true if both clients reach the same cluster. Two clusters with equal flags have equal
+/// ids, so a new lease distinguishes them.
+pub(super) async fn is_one_cluster(from: &Client, to: &Client) -> Result<bool, Failure> {
+    if cluster_id(from).await? != cluster_id(to).await? {
+        return Ok(false);
+    }
+    let id = to.call(LeaseGrantRequest { ttl: 60, id: 0 }).await?.id;
+    let found = from.call(LeaseTimeToLiveRequest { id, keys: false });
+    let is_shared = found.await?.granted_ttl > 0;
+    to.call(LeaseRevokeRequest { id }).await?;
+    Ok(is_shared)
+}
+
+async fn cluster_id(client: &Client) -> Result<Option<u64>, Failure> {
+    let status = client.call(StatusRequest {}).await?;
+    Ok(status.header.map(|header| header.cluster_id))
+}
+
+/// Returns false if the endpoint may have a namespace. etcd's proxy does not report one, but lists
+/// itself without peer URLs.
+async fn has_plain_keys(client: &Client) -> bool {
+    let list = client.call(MemberListRequest::default()).await;
+    list.is_ok_and(|list| list.members.iter().any(|it| !it.peer_ur_ls.is_empty()))
+        && reject_namespace(client).await.is_ok()
 }
 
 async fn send(to: &Client, success: Vec<RequestOp>) -> Result<(), Failure> {

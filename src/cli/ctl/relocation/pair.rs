@@ -5,14 +5,13 @@
 use fated_client::Client;
 use fated_proto::{
     etcdserverpb::{
-        AlarmMember, AlarmRequest, CompactionRequest, HashKvRequest, HashKvResponse,
-        LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeRequest, StatusRequest,
+        AlarmMember, AlarmRequest, CompactionRequest, HashKvRequest, HashKvResponse, RangeRequest,
     },
     mvccpb::KeyValue,
 };
 
 use super::revision;
-use crate::failure::Failure;
+use crate::{ctl::mirror::is_one_cluster, failure::Failure};
 
 /// Number of keys that are compared before the new cluster is compacted.
 const SAMPLE_KEYS: i64 = 500;
@@ -30,11 +29,6 @@ pub(super) async fn alarms(client: &Client) -> Result<Vec<AlarmMember>, Failure>
 
 async fn hash(client: &Client, revision: i64) -> Result<HashKvResponse, Failure> {
     Ok(client.call(HashKvRequest { revision }).await?)
-}
-
-async fn cluster_id(client: &Client) -> Result<Option<u64>, Failure> {
-    let status = client.call(StatusRequest {}).await?;
-    Ok(status.header.map(|header| header.cluster_id))
 }
 
 /// Returns the first keys at a revision, with their revisions and versions.
@@ -78,7 +72,7 @@ impl ClusterPair {
                  move does; check --from and --to, or clear it with fatedctl alarm disarm",
             ));
         }
-        if self.is_one_cluster().await? {
+        if is_one_cluster(&self.from, &self.to).await? {
             return Err(Failure::error("--from and --to are the same cluster"));
         }
         self.compare(start_revision).await?;
@@ -94,18 +88,6 @@ impl ClusterPair {
                  there, or another client writes to it"
             ))),
         }
-    }
-
-    /// Two clusters with equal flags have equal ids, so a new lease distinguishes them.
-    async fn is_one_cluster(&self) -> Result<bool, Failure> {
-        if cluster_id(&self.from).await? != cluster_id(&self.to).await? {
-            return Ok(false);
-        }
-        let id = self.to.call(LeaseGrantRequest { ttl: 60, id: 0 }).await?.id;
-        let found = self.from.call(LeaseTimeToLiveRequest { id, keys: false });
-        let is_shared = found.await?.granted_ttl > 0;
-        self.to.call(LeaseRevokeRequest { id }).await?;
-        Ok(is_shared)
     }
 
     /// Compares the hashes of both histories up to a revision.
