@@ -247,7 +247,12 @@ fn a_move_between_the_wrong_clusters_changes_nothing() {
     );
     assert!(restore(&file, new.plan(), &[]).status.success());
     new.start();
+    // A run that still follows must end at the cutover of another one.
+    let (from, to) = (old.endpoint(), new.endpoint());
+    let mut forgotten = Tool::start(&["move", "--from", &from, "--to", &to]);
+    forgotten.wait_line("following", TIMEOUT);
     assert_eq!(run(&old, &new).0, 0);
+    assert_eq!(forgotten.wait_exit().code(), Some(1));
     assert_fails(run(&new, &old), "has an alarm");
     // Like the expiry of a lease, a deletion passes the alarm. It must not reach the new cluster.
     assert_eq!(ctl(&old, &["del", "old"]).0, 0);

@@ -22,7 +22,8 @@ use std::{
 use clap::Args;
 use fated_client::Client;
 use fated_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, AuthStatusRequest, RangeRequest, alarm_request::AlarmAction,
+    AlarmMember, AlarmRequest, AlarmType, AuthStatusRequest, RangeRequest,
+    alarm_request::AlarmAction,
 };
 use indicatif::ProgressBar;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -96,20 +97,24 @@ async fn auth_state(client: &Client) -> Result<(bool, u64), Failure> {
     Ok((status.enabled, status.auth_revision))
 }
 
+/// Fails if the old cluster has the alarm of a cutover. Its leases expire then, and a replay would
+/// delete their keys in the new cluster, where clients renew them.
+fn reject_earlier_cutover(raised: &[AlarmMember]) -> Result<(), Failure> {
+    if raised.iter().any(|it| it.member_id == FENCE_MEMBER_ID) {
+        let failure = Failure::error("the old cluster has the alarm of an earlier cutover");
+        return Err(failure.with_advice(
+            "if clients use the new cluster, the move is complete already: stop the old one. \
+             Otherwise clear the alarm with fatedctl alarm disarm, and run this command again",
+        ));
+    }
+    Ok(())
+}
+
 impl Move {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
         let from = context.global.connect_endpoint(&self.from, &login).await?;
-        // Leases expire in the old cluster after a cutover. A second replay would delete their keys
-        // in the new one, where clients renew them.
-        let raised = alarms(&from).await?;
-        if raised.iter().any(|it| it.member_id == FENCE_MEMBER_ID) {
-            let failure = Failure::error("the old cluster has the alarm of an earlier cutover");
-            return Err(failure.with_advice(
-                "if clients use the new cluster, the move is complete already: stop the old one. \
-                 Otherwise clear the alarm with fatedctl alarm disarm, and run this command again",
-            ));
-        }
+        reject_earlier_cutover(&alarms(&from).await?)?;
         let clusters = match self.try_connect(context).await? {
             Some(to) => ClusterPair { from, to },
             None => {
@@ -161,6 +166,8 @@ impl Move {
         if auth_state(&clusters.to).await? != initial_auth {
             return Err(Failure::error(AUTH_CHANGED_TEXT));
         }
+        // Another run of this command may cut over at any time.
+        reject_earlier_cutover(&alarms(&clusters.from).await?)?;
         let leases = LeaseMirror::load(&clusters.from, &clusters.to).await?;
         let mut replay = Replay::new(&clusters.from, &clusters.to, leases, start_revision);
         let progress = replay.progress();
@@ -175,6 +182,7 @@ impl Move {
             return Err(Failure::error(AUTH_CHANGED_TEXT));
         }
         let earlier = alarms(&clusters.from).await?;
+        reject_earlier_cutover(&earlier)?;
         fence(&clusters.from, AlarmAction::Activate).await?;
         let cutover = async {
             tokio::select! {
@@ -205,12 +213,9 @@ impl Move {
                 self.to, self.from
             )),
             Err(failure) => {
-                // The alarm of a completed move must stay, because clients may use the new cluster.
-                if !earlier.iter().any(|it| it.member_id == FENCE_MEMBER_ID) {
-                    fence(&clusters.from, AlarmAction::Deactivate)
-                        .await
-                        .inspect_err(|_| eprintln!("Warning: no cutover: {}", failure.reason()))?;
-                }
+                fence(&clusters.from, AlarmAction::Deactivate)
+                    .await
+                    .inspect_err(|_| eprintln!("Warning: no cutover: {}", failure.reason()))?;
                 Err(failure.with_advice(match earlier.is_empty() {
                     true => "the old cluster continues to serve clients",
                     false => "the old cluster keeps the alarm that it had before, and rejects puts",
@@ -244,6 +249,8 @@ impl Move {
                     None => is_open = false,
                 },
                 () = tokio::time::sleep(POLL_INTERVAL) => {
+                    // The client does not repeat this call after a change of the leader.
+                    reject_earlier_cutover(&alarms(from).await.unwrap_or_default())?;
                     let newest = revision(from).await?;
                     let written = progress.written();
                     bar.set_position(written.unsigned_abs());
