@@ -153,7 +153,7 @@ impl Tokens {
     /// Returns the expiry of a token with this last recorded use. Members report uses only every
     /// quarter of the TTL, so the actual last use can be that much later.
     fn expiry(&self, last_use: Instant) -> Instant {
-        last_use.after(self.time_to_live + self.time_to_live / 4)
+        last_use.after(self.time_to_live.saturating_add(self.time_to_live / 4))
     }
 
     /// Returns the time at which `on_deadline` is due.
@@ -293,6 +293,16 @@ mod tests {
             assert_eq!(tokens.unreported.len(), reports);
             tokens.check();
         }
+    }
+
+    /// Goal: the largest `--auth-token-ttl` does not end the member at the first login.
+    #[test]
+    fn the_longest_ttl_does_not_overflow() {
+        let machine = StateMachine::load(Memory::default(), 1).unwrap();
+        let mut tokens = Tokens::new(&NodeConfig::default(), machine.auth());
+        tokens.time_to_live = Duration::from_secs(u64::MAX);
+        tokens.set_used(TokenDigest::new([7; TokenDigest::BYTES]), Instant::ZERO);
+        assert_eq!(tokens.deadline(), Some(Instant::ZERO.after(Duration::MAX)));
     }
 
     /// Goal: a lost report lets no token expire early, and its repetitions end.
