@@ -36,6 +36,10 @@ impl SnapshotName {
     /// Parses a name in the folder of a timeline's snapshots.
     pub fn parse(timeline: u64, file: &str) -> Option<Self> {
         let [sequence, index, revision, time_ms, _] = numbers(file)?;
+        // With another width, the order of the listing is not that of the sequences.
+        if file.get(..13)? != format!("{sequence:012}-") {
+            return None;
+        }
         let moment = Moment {
             index,
             revision: revision.try_into().ok()?,

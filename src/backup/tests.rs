@@ -568,6 +568,14 @@ fn the_stored_example_is_restored() {
 }
 
 #[test]
+fn a_foreign_name_of_five_numbers_is_ignored() {
+    let objects = MemoryObjects::from_text(&format!("00000001/snapshots/1-99-1-1-1 00\n{STORED}"));
+    let expired = ["segments/000000000001", "segments/000000000002"];
+    let objects = objects.filtered(|name| !expired.iter().any(|it| name.ends_with(*it)));
+    assert_eq!(catalog(&objects).ranges().count(), 1);
+}
+
+#[test]
 fn times_need_a_zone() {
     assert_eq!(parse_time("1970-01-01T02:00:01.5+02:00"), Ok(1500));
     assert_eq!(parse_time(&time_text(START_MS + 7)), Ok(START_MS + 7));
