@@ -23,7 +23,11 @@ mod supervised;
 mod takeover;
 mod text_files;
 
-use std::process::{Command, Output};
+use std::{
+    net::Shutdown,
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    process::{Command, Output},
+};
 
 fn fated(arguments: &[&str], variables: &[(&str, &str)]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_fated"));
@@ -65,6 +69,39 @@ fn help_goes_to_standard_output_and_a_wrong_flag_to_standard_error() {
     assert_eq!(wrong.status.code(), Some(2));
     assert!(text(&wrong.stderr).starts_with("flag provided but not defined: -no-such-flag\n"));
     assert!(wrong.stdout.is_empty());
+}
+
+/// Goal: a reader that has exited, such as `head`, causes no panic and changes no exit code.
+#[test]
+fn closed_outputs_keep_the_exit_code() {
+    for (program, arguments, code) in [
+        (env!("CARGO_BIN_EXE_fated"), "--no-such-flag", 2),
+        (env!("CARGO_BIN_EXE_fated"), "gateway strat", 1),
+        (env!("CARGO_BIN_EXE_fatedctl"), "no-such-command", 1),
+        (env!("CARGO_BIN_EXE_fatedutl"), "no-such-command", 1),
+        (env!("CARGO_BIN_EXE_fatedutl"), "version", 0),
+        (env!("CARGO_BIN_EXE_fatedutl"), "completion bash", 0),
+    ] {
+        let (closed, _peer) = UnixStream::pair().unwrap();
+        // Unlike the reader of a pipe, this state cannot be kept open by the child of another test.
+        closed.shutdown(Shutdown::Write).unwrap();
+        let output = || OwnedFd::from(closed.try_clone().unwrap());
+        let mut command = Command::new(program);
+        command.args(arguments.split(' ')).env_clear();
+        let status = command.stdout(output()).stderr(output()).status().unwrap();
+        assert_eq!(status.code(), Some(code), "{program} {arguments}");
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn an_output_on_a_full_disk_is_an_error() {
+    let full = std::fs::File::options().write(true).open("/dev/full");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
+    command.arg("version").env_clear().stdout(full.unwrap());
+    let output = command.output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(text(&output.stderr).contains("cannot write the output"));
 }
 
 /// An invalid configuration gives exit code 1, one clear line, and no files.

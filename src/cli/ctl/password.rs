@@ -18,7 +18,7 @@ pub fn prompt_password(prompt: &str) -> Result<String, Failure> {
         tcsetattr(&stdin, OptionalActions::Flush, &without_echo).map_err(io::Error::from)?;
         let read = input::read_line();
         tcsetattr(&stdin, OptionalActions::Flush, &original).map_err(io::Error::from)?;
-        eprintln!();
+        eprint!("\n");
         read?
     } else {
         input::read_line()?

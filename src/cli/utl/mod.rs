@@ -43,6 +43,7 @@ use self::{
 use crate::{
     failure::Failure,
     flags::{as_etcdctl, error_text},
+    output,
     subcommands::CommandLine,
 };
 
@@ -227,7 +228,7 @@ fn parse() -> Result<UtlArguments, ExitCode> {
     parsed.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             print!("{error}");
-            ExitCode::SUCCESS
+            exit_code(Ok(()))
         }
         kind => {
             let (text, code) = match kind {
@@ -302,8 +303,10 @@ pub fn main() -> ExitCode {
         Command::Log(log) => log.run(timeout),
         Command::Store(records) => records.run(timeout),
         Command::Completion { shell } => {
-            let mut out = std::io::stdout();
+            // The generator panics if a write fails.
+            let mut out = Vec::new();
             clap_complete::generate(shell, &mut UtlArguments::command(), "fatedutl", &mut out);
+            print!("{}", String::from_utf8_lossy(&out));
             Ok(())
         }
         Command::Man { directory } => clap_mangen::generate_to(UtlArguments::command(), &directory)
@@ -323,7 +326,7 @@ pub fn main() -> ExitCode {
 
 /// Prints the error and returns the exit code of the process.
 fn exit_code(result: Result<(), Failure>) -> ExitCode {
-    let Err(failure) = result else {
+    let Err(failure) = result.and(output::stdout_result()) else {
         return ExitCode::SUCCESS;
     };
     if let Some(text) = &failure.text {

@@ -31,7 +31,7 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
             return ExitCode::SUCCESS;
         }
         Err(EarlyExit::Usage(text)) => {
-            eprint!("{}", redact(&text));
+            let _ = write!(std::io::stderr(), "{}", redact(&text));
             return ExitCode::from(2);
         }
         Err(EarlyExit::Fatal(text)) => return report_early_error(&text),
@@ -65,6 +65,6 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
 
 /// Prints an error that occurs before the log is open.
 fn report_early_error(text: &str) -> ExitCode {
-    eprintln!("fated: {}", redact(text));
+    let _ = writeln!(std::io::stderr(), "fated: {}", redact(text));
     ExitCode::FAILURE
 }

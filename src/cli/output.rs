@@ -1,0 +1,61 @@
+//! Replaces the printing macros of the standard library in this crate, because those panic if a
+//! write fails, for example after the terminal or the reader of a pipe has closed.
+//!
+//! A command continues after such a failure, so that it is not cut off between two changes.
+
+use std::{
+    fmt::Arguments,
+    io::{self, ErrorKind, Write},
+    sync::OnceLock,
+};
+
+use crate::failure::Failure;
+
+/// First error of standard output, other than a closed pipe.
+static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
+
+macro_rules! print {
+    ($($argument:tt)+) => {{
+        $crate::output::to_stdout(format_args!($($argument)+), "");
+    }};
+}
+
+macro_rules! println {
+    ($($argument:tt)+) => {{
+        $crate::output::to_stdout(format_args!($($argument)+), "\n");
+    }};
+}
+
+macro_rules! eprint {
+    ($($argument:tt)+) => {{
+        $crate::output::to_stderr(format_args!($($argument)+), "");
+    }};
+}
+
+macro_rules! eprintln {
+    ($($argument:tt)+) => {{
+        $crate::output::to_stderr(format_args!($($argument)+), "\n");
+    }};
+}
+
+/// Writes to standard output, and keeps an error for `stdout_result`.
+pub(crate) fn to_stdout(text: Arguments<'_>, end: &str) {
+    if let Err(error) = write!(io::stdout(), "{text}{end}")
+        && error.kind() != ErrorKind::BrokenPipe
+    {
+        let _ = STDOUT_ERROR.set(error);
+    }
+}
+
+/// Writes to standard error, and ignores an error.
+pub(crate) fn to_stderr(text: Arguments<'_>, end: &str) {
+    let _ = write!(io::stderr(), "{text}{end}");
+}
+
+/// Fails if a part of the output is lost, unless its reader has closed the pipe.
+pub(crate) fn stdout_result() -> Result<(), Failure> {
+    match STDOUT_ERROR.get() {
+        Some(error) => Err(Failure::error(format!("cannot write the output: {error}"))),
+        None => Ok(()),
+    }
+}
