@@ -22,7 +22,7 @@ use fated_proto::{
 };
 use http::uri::PathAndQuery;
 use prost::Message;
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::oneshot};
 use tokio_stream::Stream;
 use tonic::{
     Code, Request, Status, Streaming, client::Grpc, metadata::AsciiMetadataValue,
@@ -256,19 +256,38 @@ impl Client {
 
     /// Replaces the rejected token, unless another call has done so. Returns false if the login
     /// has no password.
+    ///
+    /// The login runs in a task. A caller with a short timeout would otherwise restart it each
+    /// time, and a caller that is not polled would hold the lock that all others need.
     async fn renew_token(&self, rejected_token: u64) -> Result<bool, Status> {
         let Some((name, password)) = self.credentials.login.name_and_password() else {
             return Ok(false);
         };
-        let _guard = self.credentials.renewal.lock().await;
-        if self.token_number() != rejected_token {
-            return Ok(true);
-        }
         let request = AuthenticateRequest {
             name: name.to_owned(),
             password: password.to_owned(),
         };
+        let (client, (caller, result)) = (self.clone(), oneshot::channel::<Result<(), Status>>());
+        self.runtime.spawn(async move {
+            let result = client.log_in(request, rejected_token, &caller).await;
+            let _ = caller.send(result); // the call may have been cancelled
+        });
+        let stopped = |_| Status::cancelled("the runtime of the client has stopped");
+        result.await.map_err(stopped)?.map(|()| true)
+    }
+
+    /// Requests a token and stores it. Begins no further attempt once the caller is cancelled.
+    async fn log_in(
+        &self,
+        request: AuthenticateRequest,
+        rejected_token: u64,
+        caller: &oneshot::Sender<Result<(), Status>>,
+    ) -> Result<(), Status> {
+        let _guard = self.credentials.renewal.lock().await;
         for retries_left in (0..=RETRIES_MAX).rev() {
+            if self.token_number() != rejected_token || caller.is_closed() {
+                break;
+            }
             let response = self.attempt(request.clone(), None).await;
             match response.map(tonic::Response::into_inner) {
                 Ok(AuthenticateResponse { token, .. }) => {
@@ -289,7 +308,7 @@ impl Client {
                 Err(status) => return Err(status),
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Sends a request and returns the stream of its responses.
@@ -382,5 +401,42 @@ mod tests {
         let client = runtime.block_on(async { Client::connect_lazy(&options).unwrap() });
         client.replace_channel(0);
         assert_eq!(client.channel_number(), 1);
+    }
+
+    /// Goal: a login completes although its caller is no longer polled, or is cancelled. Method:
+    /// the server replies only to the first request, and only after that moment.
+    #[tokio::test]
+    async fn a_login_does_not_depend_on_its_caller() {
+        const TIMEOUT: Duration = Duration::from_secs(60);
+        for is_cancelled in [false, true] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let mut options = ClientOptions::new([listener.local_addr().unwrap().to_string()]);
+            let (name, password) = ("root".to_owned(), "secret".to_owned());
+            options.login = crate::Login::Password { name, password };
+            options.dial_timeout = TIMEOUT;
+            let client = Client::connect_lazy(&options).unwrap();
+            let accept = async {
+                let (socket, _) = listener.accept().await.unwrap();
+                let mut connection = h2::server::handshake(socket).await.unwrap();
+                let call = connection.accept().await.unwrap().unwrap();
+                (connection, call)
+            };
+            let mut first = Box::pin(client.renew_token(0));
+            let (mut connection, (_request, mut reply)) = tokio::select! {
+                accepted = accept => accepted,
+                result = &mut first => panic!("the login has ended: {result:?}"),
+            };
+            if is_cancelled {
+                drop(first);
+            }
+            let status = Status::failed_precondition("etcdserver: authentication is not enabled");
+            reply.send_response(status.into_http::<()>(), true).unwrap();
+            tokio::select! {
+                result = client.renew_token(0) => assert!(result.unwrap()),
+                _ = connection.accept() => panic!("the login was started anew"),
+                () = tokio::time::sleep(TIMEOUT) => panic!("the first caller holds the lock"),
+            }
+            assert_eq!(client.token_number(), 1);
+        }
     }
 }
