@@ -18,6 +18,8 @@ mod maintenance;
 mod member;
 mod metrics;
 mod mirror;
+#[cfg(test)]
+mod mock;
 mod password;
 mod print;
 mod range;

@@ -12,6 +12,7 @@ use fated_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
     watch_request::RequestUnion,
 };
+use futures_util::stream::{BoxStream, unfold};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -85,8 +86,20 @@ impl ResumableWatch {
         }
     }
 
+    /// Returns the results of [`Self::next`] as a stream, for a caller that often cancels its wait.
+    /// The stream keeps an unfinished connection attempt, login or pause. It never ends.
+    pub(super) fn into_stream(self) -> BoxStream<'static, Result<WatchResponse, Status>> {
+        Box::pin(unfold(self, |mut watch: Self| async move {
+            let response = watch.next().await;
+            Some((response, watch))
+        }))
+    }
+
     /// Returns the next response, except for the confirmation that the watch was created. A
     /// response with `canceled` is the last one.
+    ///
+    /// Cancelling the call loses no event, but the next call repeats an unfinished attempt to
+    /// open the watch. Use [`Self::into_stream`] beside a timer.
     pub async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
             if self.stream.is_none() {
@@ -110,6 +123,10 @@ impl ResumableWatch {
                 self.failures = 0;
                 self.outage.on_success();
             }
+            // The server keeps this stream open, and the login below may be cancelled.
+            if matches!(&response, Ok(Some(response)) if response.canceled) {
+                self.stream = None;
+            }
             match response {
                 Ok(Some(response)) if response.created && !response.canceled => {
                     // A resumed watch also returns the events from now on.
@@ -117,9 +134,7 @@ impl ResumableWatch {
                         self.create.start_revision = header.revision + 1;
                     }
                 }
-                Ok(Some(response)) if response.canceled && self.log_in(&response).await? => {
-                    self.stream = None;
-                }
+                Ok(Some(response)) if response.canceled && self.log_in(&response).await? => {}
                 Ok(Some(response)) => {
                     if let (false, Some(header)) = (response.canceled, response.header) {
                         let last = response.events.last().and_then(|event| event.kv.as_ref());
@@ -223,5 +238,62 @@ pub fn cancel_reason(response: &WatchResponse) -> String {
         }
         "" => "etcdserver: mvcc: required revision is a future revision".to_owned(),
         reason => reason.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use fated_client::{ClientOptions, Login};
+    use futures_util::{FutureExt, StreamExt};
+    use prost::Message;
+    use tokio::sync::Notify;
+
+    use super::*;
+    use crate::ctl::mock::with_server;
+
+    #[tokio::test]
+    async fn a_stream_opens_although_each_wait_is_cancelled() {
+        let test = async |options: ClientOptions| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let watch = ResumableWatch::new(&client, WatchCreateRequest::default(), false);
+            let mut responses = watch.into_stream();
+            while !matches!(responses.next().now_or_never(), Some(Some(Ok(_)))) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        with_server(Duration::ZERO, |_: &str| Ok(Vec::new()), test).await;
+    }
+
+    /// Goal: after a cancelled login, the next call does not wait on a stream without a watch.
+    #[tokio::test]
+    async fn a_rejected_stream_is_dropped_before_the_login() {
+        let login = Arc::new(Notify::new());
+        let notify = Arc::clone(&login);
+        let respond = move |path: &str| {
+            if path.ends_with("/Authenticate") {
+                notify.notify_one();
+                return Err(Status::unavailable("etcdserver: no leader"));
+            }
+            let rejection = WatchResponse {
+                canceled: true,
+                cancel_reason: "etcdserver: invalid auth token".into(),
+                ..Default::default()
+            };
+            Ok(rejection.encode_to_vec())
+        };
+        let test = async |mut options: ClientOptions| {
+            let (name, password) = ("root".to_owned(), "secret".to_owned());
+            options.login = Login::Password { name, password };
+            let client = Client::connect_lazy(&options).unwrap();
+            let mut watch = ResumableWatch::new(&client, WatchCreateRequest::default(), false);
+            tokio::select! {
+                () = login.notified() => {}
+                response = watch.next() => panic!("the watch has returned {response:?}"),
+            }
+            assert!(watch.stream.is_none());
+        };
+        with_server(Duration::ZERO, respond, test).await;
     }
 }

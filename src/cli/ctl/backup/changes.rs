@@ -23,6 +23,7 @@ use fated_proto::{
     mvccpb::{Event, KeyValue, event::EventType},
 };
 use fated_server::host::clock::Clock;
+use futures_util::StreamExt;
 use prost::Message;
 use tokio::{task::JoinSet, time::Instant};
 use tonic::Status;
@@ -138,12 +139,13 @@ impl ChangeFeed {
             start_revision: self.revision.max(self.compacted),
             ..Default::default()
         };
-        let mut watch = ResumableWatch::new(&self.client, create, false).with_repetition();
+        let watch = ResumableWatch::new(&self.client, create, false).with_repetition();
+        let mut responses = watch.into_stream();
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let response = tokio::select! {
-                response = watch.next() => response,
+                Some(response) = responses.next() => response,
                 Some(Ok(Some(current))) = self.listing.join_next() => {
                     self.remove_ended_leases(current);
                     continue;

@@ -20,13 +20,16 @@ use fated_client::Client;
 use fated_proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, TxnResponse,
-        WatchCreateRequest,
+        WatchCreateRequest, WatchResponse,
         compare::{CompareResult, CompareTarget, TargetUnion},
         request_op::Request,
     },
     mvccpb::{Event, event::EventType},
 };
-use futures_util::{StreamExt, stream::FuturesOrdered};
+use futures_util::{
+    StreamExt,
+    stream::{BoxStream, FuturesOrdered},
+};
 use tonic::{Code, Status};
 
 use super::{leases::LeaseMirror, revision};
@@ -75,7 +78,7 @@ struct PendingRevision {
 /// Replays the revisions of the old cluster in the new one.
 pub struct Replay {
     to: Client,
-    events: ResumableWatch,
+    events: BoxStream<'static, Result<WatchResponse, Status>>,
     leases: LeaseMirror,
     progress: ReplayProgress,
     /// Revisions without a confirmation by the new cluster, in order.
@@ -109,7 +112,7 @@ impl Replay {
         };
         Self {
             to: to.clone(),
-            events: ResumableWatch::new(from, create, true),
+            events: ResumableWatch::new(from, create, true).into_stream(),
             leases,
             progress: ReplayProgress {
                 written: Arc::new(AtomicI64::new(written)),
@@ -177,7 +180,7 @@ impl Replay {
                         self.sync_progress().await?;
                     }
                 }
-                response = self.events.next(), if self.pending.len() < PENDING_MAX => {
+                Some(response) = self.events.next(), if self.pending.len() < PENDING_MAX => {
                     let response = response?;
                     if response.canceled {
                         let reason = cancel_reason(&response);
