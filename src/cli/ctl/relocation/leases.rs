@@ -7,6 +7,7 @@ use std::{
 };
 
 use fated_client::Client;
+use fated_core::kernel::ApiError;
 use fated_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
@@ -63,7 +64,12 @@ impl LeaseMirror {
             ttl => ttl,
         };
         let request = LeaseGrantRequest { id, ttl };
-        self.to.call(request).await?;
+        // The cutover cancels the replay, possibly between an earlier grant and its response.
+        if let Err(status) = self.to.call(request).await
+            && status.message() != ApiError::LeaseExist.text()
+        {
+            return Err(status.into());
+        }
         self.mirrored.insert(id, (ttl, Instant::now()));
         Ok(())
     }
@@ -130,5 +136,28 @@ impl LeaseMirror {
         }
         let all: Vec<i64> = self.mirrored.keys().copied().collect();
         self.renew_leases(&all).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_client::ClientOptions;
+
+    use super::*;
+    use crate::ctl::mock::with_server;
+
+    #[tokio::test]
+    async fn the_lease_of_a_cancelled_grant_is_mirrored() {
+        let respond = |path: &str| match path.ends_with("/LeaseGrant") {
+            true => Err(Status::failed_precondition(ApiError::LeaseExist.text())),
+            false => Ok(Vec::new()),
+        };
+        let test = async |options: ClientOptions| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let mut leases = LeaseMirror::load(&client, &client).await.unwrap();
+            leases.ensure(7).await.unwrap();
+            assert!(leases.mirrored.contains_key(&7));
+        };
+        with_server(Duration::ZERO, respond, test).await;
     }
 }
