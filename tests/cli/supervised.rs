@@ -45,6 +45,8 @@ fn a_supervisor_is_notified_of_the_state() {
     let mut server = supervised_server(home.path(), &address, &[("WATCHDOG_USEC", "400000")]);
     server.plan_mut().flags = vec![format!("--log-outputs=stderr,{}", log.display())];
     server.spawn();
+    let first = eventually("the start suspends the watchdog", || receive(&socket));
+    assert_eq!(first, "WATCHDOG_USEC=0");
     assert!(state(&socket).contains("READY=1"));
     server
         .client()

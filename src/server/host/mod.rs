@@ -246,6 +246,7 @@ impl TokioHost {
         }
         for event in events {
             self.links.on_handover(event);
+            self.watchdog.on_event(event);
         }
         self.inline_writes.begin_step(events);
         (self.step_start, self.is_stepping) = (now, true);
@@ -335,6 +336,7 @@ impl Host for TokioHost {
     }
 
     fn execute(&mut self, effect: Effect) {
+        self.watchdog.on_effect(&effect);
         if let Some((ticket, op)) = self.inline_writes.on_effect(&effect) {
             self.submit(ticket, op);
         }

@@ -20,6 +20,7 @@ use std::{
     time::Duration,
 };
 
+use fated_core::kernel::{DiskOp, Effect, Event, Ticket};
 use tokio::time::Instant;
 
 /// Time limit for sending a notification if the supervisor does not read.
@@ -100,6 +101,14 @@ impl Supervisor {
         }
     }
 
+    /// Stops the watchdog until the next notification of the event loop.
+    pub(crate) fn suspend_watchdog(&self) {
+        if self.watchdog.is_some() {
+            // After an error, the usual interval applies.
+            let _ = self.notify("WATCHDOG_USEC=0");
+        }
+    }
+
     /// Sets the text shown by `systemctl status`.
     pub fn status(&self, text: &str) {
         let line = text.replace('\n', " ");
@@ -160,13 +169,40 @@ fn address(text: &[u8]) -> io::Result<SocketAddr> {
 pub(super) struct Watchdog {
     supervisor: Supervisor,
     due: Option<Instant>,
+    /// Whether the next notification must set the interval again.
+    is_suspended: bool,
+    /// Ticket of the last installation of a snapshot.
+    install: Option<Ticket>,
 }
 
 impl Watchdog {
     /// Creates the watchdog. It sends nothing if the supervisor has no watchdog interval.
     pub(super) fn new(supervisor: Supervisor) -> Self {
         let due = supervisor.watchdog.map(|_| Instant::now());
-        Self { supervisor, due }
+        Self {
+            supervisor,
+            due,
+            is_suspended: true,
+            install: None,
+        }
+    }
+
+    /// Records the start of the installation of a snapshot.
+    pub(super) fn on_effect(&mut self, effect: &Effect) {
+        if let Effect::Disk { ticket, op } = effect
+            && matches!(op, DiskOp::StageInstall { .. })
+        {
+            self.install = Some(*ticket);
+        }
+    }
+
+    /// Suspends the watchdog for the step that loads an installed snapshot. This step reads the
+    /// whole store, which can take many minutes.
+    pub(super) fn on_event(&mut self, event: &Event) {
+        if matches!(event, Event::DiskDone { ticket, .. } if self.install == Some(*ticket)) {
+            self.supervisor.suspend_watchdog();
+            self.is_suspended = true;
+        }
     }
 
     /// Sends a notification if it is due. Returns the time of the next one, or `None` if the
@@ -176,8 +212,13 @@ impl Watchdog {
         let now = Instant::now();
         if now >= due {
             if let Some(sockets) = &self.supervisor.sockets {
+                let ping = match self.is_suspended {
+                    true => format!("WATCHDOG=1\nWATCHDOG_USEC={}", interval.as_micros()),
+                    false => "WATCHDOG=1".to_owned(),
+                };
                 // If this notification is lost, the next one is still in time.
-                let _ = sockets.pings.send_to_addr(b"WATCHDOG=1", &sockets.address);
+                let sent = (sockets.pings).send_to_addr(ping.as_bytes(), &sockets.address);
+                self.is_suspended &= sent.is_err();
             }
             self.due = Some(now + interval / 2);
         }
@@ -193,4 +234,43 @@ fn monotonic_micros() -> Option<u64> {
     let (seconds, hundredths) = text.split_whitespace().next()?.split_once('.')?;
     let hundredths: u64 = hundredths.parse().ok()?;
     Some(seconds.parse::<u64>().ok()? * 1_000_000 + (hundredths + 1) * 10_000)
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_core::kernel::{DiskOutcome, SnapshotId};
+
+    use super::*;
+
+    #[test]
+    fn the_watchdog_is_suspended_while_a_snapshot_is_loaded() {
+        let home = tempfile::tempdir().unwrap();
+        let socket = UnixDatagram::bind(home.path().join("notify")).unwrap();
+        socket.set_nonblocking(true).unwrap();
+        let sockets = NotifySockets::new(socket.local_addr().unwrap()).unwrap();
+        let mut watchdog = Watchdog::new(Supervisor {
+            sockets: Some(Arc::new(sockets)),
+            // Every notification is due at once.
+            watchdog: Some(Duration::ZERO),
+            address_error: None,
+        });
+        let receive = || {
+            let mut buffer = [0; 64];
+            let length = socket.recv(&mut buffer).unwrap();
+            String::from_utf8_lossy(&buffer[..length]).into_owned()
+        };
+        let (ticket, id) = (Ticket::new(2), SnapshotId::new(1));
+        let op = DiskOp::StageInstall { id };
+        watchdog.on_effect(&Effect::Disk { ticket, op });
+        for number in 0..4 {
+            let (ticket, outcome) = (Ticket::new(number), Ok(DiskOutcome::Done));
+            watchdog.on_event(&Event::DiskDone { ticket, outcome });
+            if number == 2 {
+                assert_eq!(receive(), "WATCHDOG_USEC=0");
+            }
+            watchdog.maybe_notify();
+            let sets_interval = receive().starts_with("WATCHDOG=1\nWATCHDOG_USEC=");
+            assert_eq!(sets_interval, [0, 2].contains(&number));
+        }
+    }
 }

@@ -18,6 +18,8 @@ use crate::{
 
 /// Runs the program. Reports its state to the supervisor.
 pub fn main(supervisor: &Supervisor) -> ExitCode {
+    // After a restart for a repair, the watchdog of the previous run would limit the start.
+    supervisor.suspend_watchdog();
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let arguments = std::env::args_os()
