@@ -37,6 +37,8 @@ def kubeadm_runs(bench, folder):
     main = pod["spec"]["containers"][0]
     startup = main["startupProbe"] | patch["spec"]["containers"][0]["startupProbe"]
     assert startup["failureThreshold"] * startup["periodSeconds"] >= 24 * 3600, "a refill may take hours"
+    liveness = main["livenessProbe"] | patch["spec"]["containers"][0]["livenessProbe"]
+    assert liveness["failureThreshold"] * liveness["periodSeconds"] >= 1800, "a snapshot loads for minutes"
     assert main["image"] == f"{local['imageRepository']}/etcd:{local['imageTag']}", main["image"]
     address = pod["metadata"]["annotations"]["kubeadm.kubernetes.io/etcd.advertise-client-urls"]
     address = re.search(r"//([\d.]+):", address)[1]

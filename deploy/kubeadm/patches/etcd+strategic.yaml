@@ -12,6 +12,9 @@ spec:
       # the transfer of a snapshot, and both begin again after a restart.
       startupProbe:
         failureThreshold: 8640
+      # Allows half an hour. A member does not respond while it reads a whole snapshot from the leader.
+      livenessProbe:
+        failureThreshold: 180
       # For a continuous backup, enable these lines on every control plane node. The pod can read
       # /etc/kubernetes/pki/etcd, so put the key of `fatedutl backup key` and the credentials there.
       # env:

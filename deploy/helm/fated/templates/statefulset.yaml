@@ -161,11 +161,12 @@ spec:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
             failureThreshold: 17280
+          # Allows half an hour. A member does not respond while it reads a whole snapshot from the leader.
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 10
-            failureThreshold: 6
+            failureThreshold: 180
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5
