@@ -51,8 +51,15 @@ fn a_member_with_a_damaged_log_waits_for_the_others_and_is_refilled() {
         .iter_mut()
         .for_each(|other| other.kill());
 
-    cluster.members[0].spawn();
-    cluster.members[0].wait_log("waits for another voter to copy from", TIMEOUT);
+    // Under systemd, a reload does not end the wait.
+    let member = &mut cluster.members[0];
+    let socket = member.plan().data_dir.join("notify").display().to_string();
+    let variable = ("NOTIFY_SOCKET".into(), socket);
+    member.plan_mut().variables.push(variable);
+    member.spawn();
+    member.plan_mut().variables.pop();
+    member.wait_log("waits for another voter to copy from", TIMEOUT);
+    member.signal("HUP");
     assert_eq!(member_files(&cluster.members[0], "store-").len(), 1);
     cluster.members[1].spawn();
     cluster.members[0].wait_log(MOVED, TIMEOUT);

@@ -102,11 +102,20 @@ pub fn ignore_unused() -> io::Result<()> {
         SignalKind::io(),
     ];
     let numbers = IGNORED_SIGNAL_NUMBERS.chain(platform::platform_signals());
+    ignore(named.into_iter().chain(numbers.map(SignalKind::from_raw)))
+}
+
+/// Ignores SIGHUP until [`listen`] handles it. systemd does not restart a running service that this
+/// signal has ended, and a member counts as running while it restarts for a repair.
+pub(crate) fn ignore_early_reloads() -> io::Result<()> {
+    ignore([SignalKind::hangup()].into_iter())
+}
+
+fn ignore(mut kinds: impl Iterator<Item = SignalKind>) -> io::Result<()> {
     // Installing a handler requires a runtime. The handler remains after the runtime has been
     // dropped.
     let runtime = Builder::new_current_thread().enable_io().build()?;
     let _context = runtime.enter();
-    let mut kinds = named.into_iter().chain(numbers.map(SignalKind::from_raw));
     kinds.try_for_each(|kind| signal(kind).map(drop))
 }
 

@@ -13,13 +13,17 @@ use crate::{
         logging::open_log,
     },
     embedded::Lifecycle,
-    host::supervisor::Supervisor,
+    host::{signal, supervisor::Supervisor},
 };
 
 /// Runs the program. Reports its state to the supervisor.
 pub fn main(supervisor: &Supervisor) -> ExitCode {
     // After a restart for a repair, the watchdog of the previous run would limit the start.
     supervisor.suspend_watchdog();
+    if supervisor.is_present() {
+        // `signal::listen` reports a handler that cannot be installed.
+        let _ = signal::ignore_early_reloads();
+    }
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let arguments = std::env::args_os()
