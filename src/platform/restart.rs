@@ -16,7 +16,7 @@ use std::{
     ptr,
     sync::{
         OnceLock,
-        atomic::{AtomicPtr, Ordering},
+        atomic::{AtomicBool, AtomicPtr, Ordering},
     },
 };
 
@@ -27,6 +27,7 @@ pub(crate) const CRASHES_VARIABLE: &str = "_FATED_STORE_CRASHES";
 const DESCRIPTORS_MAX: c_int = 65_536;
 
 static LAUNCH: OnceLock<Launch> = OnceLock::new();
+static IS_CANCELED: AtomicBool = AtomicBool::new(false);
 
 /// The state with which the process was started. The lists of C strings end with null pointers.
 struct Launch {
@@ -72,6 +73,11 @@ pub fn is_prepared() -> bool {
     LAUNCH.get().is_some()
 }
 
+/// Makes all later restarts fail. A new run would not continue a stop that a signal has begun.
+pub fn cancel() {
+    IS_CANCELED.store(true, Ordering::SeqCst);
+}
+
 /// Runs the program again. Returns only if that failed or nothing was prepared. Async-signal-safe.
 ///
 /// The new run inherits the priority of the calling thread, which should be the main thread.
@@ -89,6 +95,9 @@ pub(crate) fn exec_with(variable: *const c_char) -> io::Error {
     for descriptor in (3..DESCRIPTORS_MAX).filter(|number| !launch.descriptors.contains(number)) {
         // SAFETY: the flag has no effect before `execve`. The call fails for an unused number.
         unsafe { libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC) };
+    }
+    if IS_CANCELED.load(Ordering::SeqCst) {
+        return io::ErrorKind::Interrupted.into();
     }
     // SAFETY: the mask is initialized. A signal handler runs with blocked signals, which would stay
     // blocked in the new run.

@@ -65,6 +65,22 @@ fn a_crash_in_the_store_restarts_the_process() {
 }
 
 #[test]
+fn a_stopping_process_is_not_restarted() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = run_child(dir.path(), |dir| {
+        restart::prepare();
+        install(Some(&dir.join("DAMAGED")));
+        restart::cancel();
+        let _access = StoreAccess::begin();
+        read_truncated_map();
+    });
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{text}");
+    assert_eq!(text.matches("the store is damaged").count(), 1);
+    assert!(dir.path().join("DAMAGED").exists());
+}
+
+#[test]
 fn a_panic_in_the_store_ends_a_tool_with_a_message() {
     let dir = tempfile::tempdir().unwrap();
     let output = run_child(dir.path(), |_| {

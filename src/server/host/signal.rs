@@ -67,6 +67,7 @@ async fn supervise_stop(
     supervisor: &Supervisor,
 ) {
     let fields = [("signal", json!(next_signal(&mut signals).await))];
+    platform::restart::cancel();
     supervisor.stopping();
     log.info("received signal; shutting down", &fields);
     // Fails if the event loop has ended. Then the process is already exiting.
