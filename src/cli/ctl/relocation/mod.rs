@@ -39,7 +39,7 @@ use super::{
 };
 use crate::{failure::Failure, progress};
 
-/// Timeout of each attempt to connect to the new cluster, and interval of progress updates.
+/// Pause between attempts to connect to the new cluster, and interval of progress updates.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without changes before the clusters are compared.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
@@ -115,7 +115,7 @@ impl Move {
         let login = context.global.login()?;
         let from = context.global.connect_endpoint(&self.from, &login).await?;
         reject_earlier_cutover(&alarms(&from).await?)?;
-        let clusters = match self.try_connect(context).await? {
+        let clusters = match self.try_connect(&context.global).await? {
             Some(to) => ClusterPair { from, to },
             None => {
                 let version = snapshot::save(&from, &self.snapshot).await?;
@@ -128,7 +128,7 @@ impl Move {
                     self.to
                 ))?;
                 loop {
-                    if let Some(to) = self.try_connect(context).await? {
+                    if let Some(to) = self.try_connect(&context.global).await? {
                         break ClusterPair { from, to };
                     }
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -144,11 +144,12 @@ impl Move {
         self.follow(&clusters, start_revision, limit).await
     }
 
-    /// Returns a client of the new cluster, or `None` if that does not respond.
-    async fn try_connect(&self, context: &CommandContext) -> Result<Option<Client>, Failure> {
+    /// Returns a client of the new cluster, or `None` if that does not respond within
+    /// `--dial-timeout`.
+    async fn try_connect(&self, global: &Global) -> Result<Option<Client>, Failure> {
         let flags = Global {
-            command_timeout: POLL_INTERVAL,
-            ..context.global.clone()
+            command_timeout: global.dial_timeout.max(POLL_INTERVAL),
+            ..global.clone()
         };
         match self.destination_flags.clone().open(&self.to, &flags).await {
             Err(failure) if failure.reason().contains("authentication failed") => Err(failure),
@@ -314,7 +315,30 @@ async fn wait_until_equal(
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+    use fated_client::ClientOptions;
+
     use super::*;
+    use crate::ctl::mock::with_server;
+
+    #[derive(Parser)]
+    struct MoveLine {
+        #[command(flatten)]
+        global: Global,
+        #[command(flatten)]
+        flags: Move,
+    }
+
+    #[tokio::test]
+    async fn a_slow_connection_to_the_new_cluster_has_the_dial_timeout() {
+        let test = async |options: ClientOptions| {
+            let to = format!("--to={}", options.endpoints[0]);
+            let words = ["move", "--from=unused", to.as_str(), "--dial-timeout=60s"];
+            let MoveLine { global, flags } = MoveLine::try_parse_from(words).unwrap();
+            assert!(flags.try_connect(&global).await.unwrap().is_some());
+        };
+        with_server(2 * POLL_INTERVAL, |_: &str| Ok(Vec::new()), test).await;
+    }
 
     /// Goal: clusters whose hashes take minutes can be cut over, also after they have grown.
     #[test]
