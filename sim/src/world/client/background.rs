@@ -3,9 +3,13 @@
 //!
 //! Invariant: any fault of a member's disk or process restarts the time limits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use fated_core::{kernel::LogIndex, node::Node, raft::ProgressState};
+use fated_core::{
+    kernel::{LogIndex, MemberId},
+    node::Node,
+    raft::ProgressState,
+};
 
 use crate::{
     device::store::Store,
@@ -45,6 +49,8 @@ struct BackgroundProgress {
     /// Applied index when the log was last truncated, or could be kept for a lagging member. It may
     /// be from an earlier run of the member.
     truncated_at: LogIndex,
+    /// Members that this one has sent a snapshot to.
+    receivers: BTreeSet<MemberId>,
     /// Last log index in the store. `stored_at` is the time since which it has been unchanged while
     /// later entries are applied.
     stored: LogIndex,
@@ -72,7 +78,7 @@ impl PendingBackgroundWork {
         let is_truncated = std::mem::replace(&mut background.first, first) < first;
         let is_truncated = is_truncated && background.boot == boot;
         background.truncations += u64::from(is_truncated);
-        if is_truncated || has_lagging_peer(env, node) {
+        if has_lagging_peer(env, node, &mut background.receivers) || is_truncated {
             background.truncated_at = applied;
         }
         if background.boot == boot && now < background.seen_at + POLL_NANOS {
@@ -118,12 +124,22 @@ impl PendingBackgroundWork {
     }
 }
 
-/// Returns true if the node leads a reachable member for which it may have to keep its log.
-fn has_lagging_peer(env: &Environment, node: &Node<Store>) -> bool {
+/// Returns true if the node leads a member for which it may have to keep its log: one that is
+/// reachable, or has received a snapshot and can continue from the log.
+fn has_lagging_peer(
+    env: &Environment,
+    node: &Node<Store>,
+    receivers: &mut BTreeSet<MemberId>,
+) -> bool {
     let kept = env.plan.cluster.catchup_entries + EXTRA_LOG_ENTRIES_MAX / 10;
-    node.raft().progress().any(|(_, view)| {
+    let sending =
+        (node.raft().progress()).filter(|(_, view)| view.state == ProgressState::Snapshot);
+    receivers.extend(sending.map(|(id, _)| id));
+    node.raft().progress().any(|(id, view)| {
         let is_reachable = view.state != ProgressState::Probe || view.recent_active;
-        is_reachable && view.matched.forward(kept) < node.machine().applied_index()
+        let has_snapshot = receivers.contains(&id) && view.matched >= node.raft().first().index;
+        (is_reachable || has_snapshot)
+            && view.matched.forward(kept) < node.machine().applied_index()
     })
 }
 

@@ -35,7 +35,9 @@ impl LogRetention {
         self.receivers.retain(|receiver| {
             raft.progress().any(|(id, view)| {
                 let is_reachable = view.state != ProgressState::Probe || view.recent_active;
-                id == *receiver && is_reachable && view.matched < index
+                // A member is silent while it loads the snapshot, for minutes if that is large.
+                let has_snapshot = view.matched >= raft.first().index;
+                id == *receiver && (is_reachable || has_snapshot) && view.matched < index
             })
         });
         let counted = self.postponed.max(raft.first().index);

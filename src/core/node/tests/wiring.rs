@@ -197,6 +197,25 @@ fn the_log_is_kept_for_the_receiver_of_a_snapshot() {
     assert!(raft.first().index.distance_to(raft.last().index) < 15);
 }
 
+/// Goal: a member that is silent after the transfer, as during a long load, needs no second one.
+#[test]
+fn the_log_is_kept_for_a_silent_receiver_of_a_snapshot() {
+    let (mut world, leader) = stalled_transfer(2_000_000_000);
+    write_thirty_times(&mut world, leader);
+    world.run_until("the snapshot is accepted", |world| {
+        let raft = world.members[leader].node.as_ref().expect("it runs").raft();
+        (raft.progress()).all(|(_, view)| view.matched >= raft.first().index)
+    });
+    let behind = (leader + 1) % 3;
+    world.kill(behind);
+    let until = world.now + 5_000_000_000;
+    world.run_until("it is inactive", |world| world.now >= until);
+    write_thirty_times(&mut world, leader);
+    world.boot(behind);
+    world.run_until("caught up", |world| world.state_hashes().len() == 1);
+    assert_eq!(snapshots_sent(&world), 1);
+}
+
 /// Goal: a transfer that does not end cannot make the log of the leader grow without limit.
 #[test]
 fn the_log_for_the_receiver_of_a_snapshot_is_limited() {
