@@ -108,9 +108,13 @@ pub fn comparison(line: &str) -> Result<Compare, Failure> {
             let rest = rest.trim_start();
             let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
             result = &rest[..end];
-            value = unquote(rest[end..].trim_start())
-                .ok()
-                .map(|(value, _)| value);
+            if let Ok((read, rest)) = unquote(rest[end..].trim_start()) {
+                // Other text is ignored, as in etcdctl. A lost condition would permit a write.
+                if rest.contains("(\"") && !rest.trim_start().starts_with('#') {
+                    return Err(malformed(" (write each comparison on its own line)"));
+                }
+                value = Some(read);
+            }
         }
     }
     let value = value.ok_or_else(|| {
@@ -203,6 +207,7 @@ mod tests {
             r#"mod("a") >= "0""#,
             r#"size("a") > "0""#,
             r#"ver("a") > "x""#,
+            r#"mod("a") = "1" && mod("b") = "2""#,
             r#"mod(""#,
             "val(\"é",
         ] {
