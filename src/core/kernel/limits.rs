@@ -48,8 +48,8 @@ pub const APPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const APPLY_GAP_ENTRIES_MAX: u64 = 5000;
 
 /// Bytes of entries applied since the last snapshot record after which the log is compacted early.
-/// Also the maximum that is retained for slow members, and once more for those that catch up by a
-/// snapshot.
+/// Also the maximum that is retained for slow members, and once more per 2 GiB of the store for
+/// those that catch up by a snapshot.
 pub const LOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Size of one WAL segment. The next segment is created before the current one is full.
 pub const SEGMENT_BYTES: u64 = 8 * 1024 * 1024;

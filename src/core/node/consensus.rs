@@ -111,6 +111,11 @@ impl Consensus {
         &mut self.raft
     }
 
+    /// Sets the used bytes of the store, which scale the log that is kept for a snapshot.
+    pub(super) fn set_store_bytes(&mut self, bytes: u64) {
+        self.retention.store_bytes = bytes;
+    }
+
     /// Returns the latest member removal that no quorum has acknowledged.
     pub(super) fn unacknowledged_removal(&self) -> Option<LogIndex> {
         self.unacknowledged_removal

@@ -330,6 +330,10 @@ impl<B: Backend> Node<B> {
                     self.refill
                         .check_heartbeat(message, self.consensus.raft_mut());
                 }
+                if matches!(input, ConsensusInput::Compact { .. }) {
+                    let bytes = self.applier.backend_used_bytes();
+                    self.consensus.set_store_bytes(bytes);
+                }
                 self.consensus.on_input(input, cx);
             }
             Mail::Refill(input) => {

@@ -71,6 +71,8 @@ struct TestCluster {
     /// queue.
     defragmentation_nanos: u64,
     busy_until: BTreeMap<usize, u64>,
+    /// Bytes that are added to the used size that a backend reports.
+    extra_store_bytes: u64,
     /// Time before which no operation on these I/O queues completes.
     stalled_until: BTreeMap<(usize, IoQueue), u64>,
     /// If set, collects the operations of `IoQueue::Read` with their members instead of running
@@ -128,6 +130,7 @@ impl TestCluster {
             wall_behind: BTreeMap::new(),
             defragmentation_nanos: 3 * DISK_NANOS,
             busy_until: BTreeMap::new(),
+            extra_store_bytes: 0,
             stalled_until: BTreeMap::new(),
             held_reads: None,
         };
@@ -288,7 +291,13 @@ impl TestCluster {
                 disk.segments.retain(|segment, _| segment >= before);
                 Ok(DiskOutcome::Done)
             }
-            op => disk.executor.as_mut().expect("booted").execute(op),
+            op => {
+                let mut outcome = disk.executor.as_mut().expect("booted").execute(op);
+                if let Ok(DiskOutcome::Backend(size)) = &mut outcome {
+                    size.used_bytes += self.extra_store_bytes;
+                }
+                outcome
+            }
         }
     }
 

@@ -3,7 +3,8 @@
 //! Such a member needs all entries after its snapshot. If the leader compacted them during the
 //! transfer, the member would need one snapshot after the other for as long as clients write.
 //!
-//! Invariant: at most `LOG_BYTES_MAX` bytes of entries are kept beyond a requested compaction.
+//! Invariant: beyond a requested compaction, at most `LOG_BYTES_MAX` bytes of entries are kept for
+//! each `STORE_UNIT_BYTES` of the store. A smaller store counts as one unit.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +13,11 @@ use crate::{
     kernel::{LogIndex, MemberId},
     raft::{Entry, ProgressState, Raft},
 };
+
+/// Size of the store for which `LOG_BYTES_MAX` are kept. The transfer and the load of a snapshot
+/// take time in proportion to the store, so no fixed limit suits all sizes. At 125 MB/s, this ratio
+/// covers writes of up to about 2 MB/s.
+const STORE_UNIT_BYTES: u64 = 2 << 30;
 
 /// Members for which the leader postpones the compaction of its log.
 #[derive(Debug, Default)]
@@ -22,6 +28,8 @@ pub(super) struct LogRetention {
     postponed: LogIndex,
     /// Size in memory of the entries that they would have removed.
     bytes: u64,
+    /// Used bytes of the store. Set before each call of `postpones`.
+    pub store_bytes: u64,
 }
 
 impl LogRetention {
@@ -47,7 +55,8 @@ impl LogRetention {
             self.bytes += entries.iter().map(size).sum::<u64>();
             self.postponed = index;
         }
-        if self.receivers.is_empty() || self.bytes > bound!(limits::LOG_BYTES_MAX) {
+        let units = (self.store_bytes / STORE_UNIT_BYTES).max(1);
+        if self.receivers.is_empty() || self.bytes > units * bound!(limits::LOG_BYTES_MAX) {
             *self = Self::default();
             return false;
         }

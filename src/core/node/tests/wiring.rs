@@ -169,6 +169,7 @@ fn stalled_transfer(nanos: u64) -> (TestCluster, usize) {
         snapshot_count: 5,
         catchup_entries: 2,
         batch_operations_max: 1,
+        quota_bytes: 1 << 40,
         ..NodeConfig::default()
     };
     let mut world = TestCluster::new(3, config);
@@ -216,21 +217,31 @@ fn the_log_is_kept_for_a_silent_receiver_of_a_snapshot() {
     assert_eq!(snapshots_sent(&world), 1);
 }
 
-/// Goal: a transfer that does not end cannot make the log of the leader grow without limit.
-#[test]
-fn the_log_for_the_receiver_of_a_snapshot_is_limited() {
+/// Returns the MiB that clients write during a transfer until the leader compacts its log, at most
+/// 80.
+fn mebibytes_kept(extra_store_bytes: u64) -> u64 {
     let (mut world, leader) = stalled_transfer(20_000_000_000);
+    world.extra_store_bytes = extra_store_bytes;
     let first = |world: &TestCluster| {
         let node = world.members[leader].node.as_ref();
         node.expect("it runs").raft().first().index
     };
     let (kept, value) = (first(&world), "x".repeat(1 << 20));
     let mut mebibytes = 0;
-    while first(&world) == kept && mebibytes < 100 {
+    while first(&world) == kept && mebibytes < 80 {
         world.put(leader, "a", &value).expect("written");
         mebibytes += 1;
     }
+    mebibytes
+}
+
+/// Goal: a transfer that does not end cannot make the log of the leader grow without limit. The
+/// limit grows with the store, because the duration of a transfer does.
+#[test]
+fn the_log_for_the_receiver_of_a_snapshot_is_limited() {
+    let mebibytes = mebibytes_kept(0);
     assert!((64..80).contains(&mebibytes), "{mebibytes} MiB were kept");
+    assert_eq!(mebibytes_kept(4 << 30), 80);
 }
 
 #[test]
