@@ -101,6 +101,7 @@ pub(super) fn boot_locked(
     let access = PeerAccess {
         tls: tls.peers.as_ref(),
         source,
+        extra_time: cluster_info::extra_time(&config.node),
     };
     let member_dir = config.data_dir.join("member");
     create_private(&config.wal_dir)?;

@@ -20,6 +20,7 @@ use fated_core::{
     },
     kernel::MemberId,
     membership::Member,
+    node::NodeConfig,
 };
 use fated_net::Dialer;
 use fated_proto::etcdserverpb::MemberListResponse;
@@ -46,6 +47,19 @@ pub(crate) struct PeerAccess<'a> {
     pub tls: Option<&'a Tls>,
     /// Source address of connections. The system chooses it if this is `None`.
     pub source: Option<IpAddr>,
+    /// Time that is added to each timeout. See [`extra_time`].
+    pub extra_time: Duration,
+}
+
+/// Returns the time that an inquiry may take in addition if members are far apart.
+///
+/// Operators set the heartbeat interval to the round trip. A long election timeout alone does not
+/// count, because initial members that start together wait for the whole timeout.
+pub(super) fn extra_time(node: &NodeConfig) -> Duration {
+    let excess = node
+        .heartbeat
+        .saturating_sub(NodeConfig::default().heartbeat);
+    excess.saturating_mul(10).min(node.election)
 }
 
 /// Sends requests to all URLs concurrently. Returns the successful responses in the order of the
@@ -99,6 +113,7 @@ pub(super) fn inquire(url: &str, access: PeerAccess<'_>, timeout: Duration) -> I
         ),
         false => (None, timeout),
     };
+    let timeout = timeout + access.extra_time;
     let host = address.host();
     let text = |error: std::io::Error| error.to_string();
     match address.target {
@@ -172,4 +187,36 @@ fn exchange<S: Read + Write>(mut stream: S) -> Result<InquiryResult, std::io::Er
         let cluster = response.cluster;
         Ok((RunningCluster { cluster, members }, response.sender))
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_long_heartbeat_interval_extends_an_inquiry() {
+        let mut node = NodeConfig {
+            election: Duration::from_secs(50),
+            ..NodeConfig::default()
+        };
+        assert_eq!(extra_time(&node), Duration::ZERO);
+        node.heartbeat = Duration::from_secs(10);
+        assert_eq!(extra_time(&node), node.election);
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        thread::spawn(move || {
+            let (mut socket, _) = listener.accept().unwrap();
+            socket.read_exact(&mut [0; HANDSHAKE_BYTES]).unwrap();
+            thread::sleep(Duration::from_millis(100));
+            socket.write_all(&starting_reply()).unwrap();
+        });
+        let access = PeerAccess {
+            extra_time: extra_time(&node),
+            ..PeerAccess::default()
+        };
+        let reply = inquire(&url, access, Duration::from_millis(1));
+        assert_eq!(reply.err().as_deref(), Some(IS_FORCED));
+    }
 }

@@ -47,6 +47,7 @@ pub(super) struct InitialPeers {
     others: Vec<InitialMember>,
     may_return: bool,
     is_fallback: bool,
+    extra_time: Duration,
 }
 
 impl InitialPeers {
@@ -60,6 +61,7 @@ impl InitialPeers {
             others,
             may_return: config.settings.auto_repair,
             is_fallback: config.join_options.is_fallback,
+            extra_time: cluster_info::extra_time(&config.node),
         })
     }
 
@@ -144,10 +146,13 @@ impl InitialPeers {
             }
             let shared = shared.clone();
             let check = tokio::task::spawn_blocking(move || {
-                let tls = shared.1.as_ref();
-                shared
-                    .0
-                    .belongs_elsewhere(shared.0.cluster, PeerAccess { tls, source })
+                let (peers, tls) = &*shared;
+                let access = PeerAccess {
+                    tls: tls.as_ref(),
+                    source,
+                    extra_time: peers.extra_time,
+                };
+                peers.belongs_elsewhere(peers.cluster, access)
             });
             if check.await.is_ok_and(|is_elsewhere| is_elsewhere) && !is_ready() {
                 break;
