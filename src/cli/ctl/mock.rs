@@ -3,6 +3,7 @@
 use std::{convert::Infallible, future::ready, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
+use clap::Parser;
 use fated_client::ClientOptions;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -12,7 +13,22 @@ use tonic::{
     transport::{Server, server::TcpIncoming},
 };
 
+use super::{CommandContext, CtlArguments, print::Printer};
+
 const TEST_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Returns the context of a command for the server of [`with_server`].
+pub(super) fn context(options: &ClientOptions) -> CommandContext {
+    let mut global = CtlArguments::try_parse_from(["fatedctl"]).unwrap().global;
+    global.endpoints.clone_from(&options.endpoints);
+    (global.dial_timeout, global.command_timeout) = (TEST_TIME_MAX, TEST_TIME_MAX);
+    CommandContext {
+        printer: Printer::new(&global).unwrap(),
+        global,
+        has_command_timeout: false,
+        is_etcdctl: false,
+    }
+}
 
 /// Runs a test against a server that is silent for `delay`. It then replies to each call with the
 /// encoded message or the error that `respond` returns for its path.

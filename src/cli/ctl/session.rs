@@ -111,30 +111,38 @@ impl Session {
     }
 
     /// Creates the key of this participant and waits until it is the oldest one. Returns it with
-    /// the response of reading it. `recipe` is the prefix of etcd's error texts.
+    /// the response of reading it. `recipe` is the prefix of etcd's error texts. Deletes the key
+    /// and fails if `interrupted` completes first.
     async fn acquire(
         &mut self,
         recipe: &str,
         prefix: &Bytes,
         value: Bytes,
+        interrupted: impl Future<Output = ()>,
     ) -> Result<(ParticipantKey, RangeResponse), Failure> {
         let mut participant = self.create_key(prefix, value).await?;
         let text = format!("{recipe}: session is expired");
+        let client = &self.client;
+        let wait = async {
+            let has_waited = wait_for_predecessors(client, prefix, &participant).await?;
+            Ok::<_, Failure>((has_waited, get(client, &participant.key).await?))
+        };
+        // Signal handlers stay installed, so a signal is lost if its branch is dropped unread.
         let result = tokio::select! {
-            result = wait_for_predecessors(&self.client, prefix, &participant) => result,
+            biased;
+            () = interrupted => Err(Failure::error("context canceled")),
+            result = wait => result,
             cause = wait_for_loss(&self.client, &mut self.renewal, &participant) => {
                 return Err(Failure::error(text).with_advice(cause));
             }
-            () = termination_signal() => Err(Failure::error("context canceled")),
         };
-        let has_waited = match result {
-            Ok(has_waited) => has_waited,
+        let (has_waited, own) = match result {
+            Ok(acquired) => acquired,
             Err(failure) => {
                 self.delete_key(&participant).await?;
                 return Err(failure);
             }
         };
-        let own = get(&self.client, &participant.key).await?;
         if !participant.is_in(&own) {
             return Err(Failure::error(text).with_advice(KEY_DELETED));
         }
@@ -379,7 +387,8 @@ impl Lock {
         };
         let mut session = Session::new(context, self.ttl).await?;
         let prefix: Bytes = [&bytes(name)[..], b"/"].concat().into();
-        let (participant, own) = session.acquire("mutex", &prefix, Bytes::new()).await?;
+        let acquired = session.acquire("mutex", &prefix, Bytes::new(), termination_signal());
+        let (participant, own) = acquired.await?;
         if command.is_empty() {
             context.printer.print(&own)?;
             return session.hold(&participant, "session expired").await;
@@ -457,7 +466,8 @@ async fn campaign(
     prefix: &Bytes,
     proposal: Bytes,
 ) -> Result<(), Failure> {
-    let (participant, own) = session.acquire("elect", prefix, proposal).await?;
+    let acquired = session.acquire("elect", prefix, proposal, termination_signal());
+    let (participant, own) = acquired.await?;
     context.printer.print(&own)?;
     session.hold(&participant, "elect: session expired").await
 }
@@ -540,4 +550,47 @@ fn print_leader(
         kvs: vec![leader],
         ..Default::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_client::ClientOptions;
+    use tokio::sync::watch::Sender;
+    use tonic::Status;
+
+    use super::*;
+    use crate::ctl::mock::{context, with_server};
+
+    /// Goal: a signal ends the read of the own key. Method: the first read finds no predecessor.
+    /// All others are repeated, and the signal arrives after a few of them.
+    #[tokio::test]
+    async fn a_signal_ends_the_read_of_the_own_key() {
+        let reads = Sender::new(0_u32);
+        let mut seen = reads.subscribe();
+        let respond = move |path: &str| {
+            if path.ends_with("/Range") {
+                reads.send_modify(|count| *count += 1);
+                if *reads.borrow() > 1 {
+                    return Err(Status::unavailable("etcdserver: no leader"));
+                }
+            }
+            Ok(Vec::new())
+        };
+        let test = async move |options: ClientOptions| {
+            let mut session = Session {
+                context: context(&options),
+                client: Client::connect_lazy(&options).unwrap(),
+                lease: 1,
+                renewal: tokio::spawn(std::future::pending()),
+            };
+            let interrupted = async {
+                seen.wait_for(|count| *count > 3).await.unwrap();
+            };
+            let prefix = Bytes::from_static(b"a/");
+            let acquired = session.acquire("mutex", &prefix, Bytes::new(), interrupted);
+            let reason = acquired.await.err().map(|failure| failure.reason());
+            assert_eq!(reason.as_deref(), Some("context canceled"));
+        };
+        with_server(Duration::ZERO, respond, test).await;
+    }
 }
