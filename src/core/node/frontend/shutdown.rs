@@ -18,6 +18,8 @@ use crate::kernel::{ApiError, CallId, Instant, LogIndex, Response};
 /// Time without a call after which a terminated member halts. Covers the pause between two calls
 /// that the API layer makes for one request.
 const IDLE_TIME: Duration = Duration::from_millis(10);
+/// Longest grace period after a signal. The host ends the process with an error after 29 s.
+const TERMINATION_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// A call and the result that is held back for it.
 pub(super) type DeferredResponse = (CallId, Result<Response, ApiError>);
@@ -67,7 +69,7 @@ impl Shutdown {
     /// Starts the grace period after a signal.
     pub fn on_terminate(&mut self, now: Instant) {
         self.terminate_at
-            .get_or_insert(now.after(self.grace_period));
+            .get_or_insert(now.after(self.grace_period.min(TERMINATION_TIME_MAX)));
         self.on_activity(now);
     }
 
@@ -147,5 +149,19 @@ impl Shutdown {
             OwnRemoval::Confirmed { halt_at } => Some(halt_at),
             OwnRemoval::None | OwnRemoval::Unconfirmed { .. } => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_election_timeout_does_not_outlast_the_stop() {
+        let mut shutdown = Shutdown::new(Duration::from_secs(50));
+        shutdown.on_terminate(Instant::ZERO);
+        shutdown.set_needs_successor(true);
+        assert!(!shutdown.must_halt(false, Instant::ZERO.after(IDLE_TIME)));
+        assert!(shutdown.must_halt(false, Instant::ZERO.after(TERMINATION_TIME_MAX)));
     }
 }
