@@ -164,6 +164,13 @@ fn a_missing_log_does_not_drop_a_received_snapshot() {
     let recorded = || member_files(member, "identity.json").pop();
     wait_for(TIMEOUT, recorded).expect("the member records its identity");
     member.kill();
+    // A leader keeps its log for a member that has needed a snapshot at its start.
+    for step in [1, 2] {
+        let other = &mut cluster.members[(behind + step) % 3];
+        if other.log().whole().contains("sending database snapshot") {
+            other.restart();
+        }
+    }
     let others = [1, 2].map(|step| &cluster.members[(behind + step) % 3]);
     let client = others[0].client();
     client.put("key", "value").unwrap();
@@ -173,7 +180,6 @@ fn a_missing_log_does_not_drop_a_received_snapshot() {
         let (_, rest) = log.rsplit_once(r#"compacted Raft logs","compact-index":""#)?;
         rest.split('"').next()?.parse().ok()
     };
-    // A leader postpones compactions for a time if the member has needed a snapshot at its start.
     let revision = wait_for(TIMEOUT, || {
         let revision = client.put("key", "value").unwrap().header?.revision;
         let is_done = others.iter().all(|other| compacted(other) >= Some(missed));
