@@ -332,6 +332,8 @@ def kubeadm(machines: Machines, options: argparse.Namespace) -> None:
         pod = yaml.safe_load(machines.run("m1", "cat /etc/kubernetes/etcd-fated.yaml"))
         probe = pod["spec"]["containers"][0]["startupProbe"]
         assert probe["failureThreshold"] * probe["periodSeconds"] >= 24 * 3600, "a start may take hours"
+        probe = pod["spec"]["containers"][0]["livenessProbe"]
+        assert probe["failureThreshold"] * probe["periodSeconds"] >= 1800, "a snapshot loads for minutes"
         for heading, program in (("Switch the nodes", "fated"), ("Return the nodes to etcd", "etcd")):
             writers.across(machines, heading, program)
             written = {one[2] for one in writers.acknowledged}
