@@ -9,9 +9,10 @@ use std::{
 
 use clap::Subcommand;
 use fated_client::{Client, Login};
-use fated_proto::etcdserverpb::{SnapshotRequest, StatusRequest};
+use fated_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse, StatusRequest};
 use futures_util::future::join_all;
 use sha2::{Digest, Sha256};
+use tonic::{Status, Streaming};
 
 use super::{CommandContext, backup::Backup, global::Global, print::print_line};
 use crate::{
@@ -23,6 +24,8 @@ use crate::{
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
 const SECTOR_BYTES: u64 = 512;
 const HASH_BYTES: u64 = 32;
+/// Logins for one download. On a busy member, a short-lived token can expire before its first use.
+const LOGINS_MAX: usize = 5;
 
 /// Manages etcd node snapshots
 #[derive(Subcommand, Clone, Debug)]
@@ -136,6 +139,19 @@ pub(super) async fn reject_corrupt(client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Starts a download. Logs in again if the token has expired, which the client does by itself only
+/// for calls with a single response.
+async fn request_snapshot(client: &Client) -> Result<Streaming<SnapshotResponse>, Status> {
+    for _ in 0..LOGINS_MAX {
+        let token = client.token_number();
+        match client.server_streaming(SnapshotRequest {}).await {
+            Err(status) if client.reauthenticate(token, status.message()).await? => {}
+            result => return result,
+        }
+    }
+    client.server_streaming(SnapshotRequest {}).await
+}
+
 /// Saves a snapshot to a temporary file and renames that when it is complete. Returns the version
 /// of the server.
 pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
@@ -158,7 +174,7 @@ pub(super) async fn save_with(
     };
     let partial = PartialFile::create(&part).map_err(|error| to_failure("open", &error))?;
     let mut file = &partial.file;
-    let mut parts = client.server_streaming(SnapshotRequest {}).await?;
+    let mut parts = request_snapshot(client).await?;
     let mut version = String::new();
     let mut bytes = 0;
     // The last bytes stay in `tail` and are not hashed, because they may be the checksum.
