@@ -25,7 +25,7 @@ use serde_json::json;
 use super::{
     boot::{INITIAL_TIMEOUT, JOIN_TIMEOUT},
     cluster_info::{self, IS_FORCED, PeerAccess},
-    identity::{read_marker, replace_file},
+    identity::{read_marker, replace_file, write_marker},
     repair::salvage_advice,
 };
 use crate::{config::ServerConfig, host::log::Log};
@@ -47,7 +47,7 @@ pub(super) fn record_fault(data_dir: &Path, fault: &Fault, log: &Log) {
         Fault::State(text) if text.starts_with(OUTDATED_PREFIX) => (OUTDATED, text.as_str()),
         Fault::Disk(_) | Fault::Log(_) | Fault::State(_) | Fault::Stopped => return,
     };
-    if let Err(error) = replace_file(&marker(data_dir, name), text) {
+    if let Err(error) = write_marker(&marker(data_dir, name), text) {
         let message = "cannot record that this member must not start again";
         log.warn(message, &[("error", json!(error.to_string()))]);
     }

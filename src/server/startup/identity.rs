@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::Write,
+    io::{self, Write},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Mutex,
@@ -119,9 +119,23 @@ pub(super) fn path(data_dir: &Path) -> PathBuf {
 /// Reads a marker file. Returns `None` only if it is missing: an unreadable one still counts.
 pub(super) fn read_marker(path: &Path) -> Option<Result<String, DiskError>> {
     match fs::read(path) {
+        Ok(text) if text == [0] => Some(Err(disk_error(path, &io::Error::other("no text")))),
         Ok(text) => Some(Ok(String::from_utf8_lossy(&text).into_owned())),
         Err(error) => path.exists().then(|| Err(disk_error(path, &error))),
     }
+}
+
+/// Writes a marker file. If that fails, tries to leave one that needs no block of a full disk: a
+/// hole of one byte, which counts as unreadable.
+pub(super) fn write_marker(path: &Path, text: &str) -> Result<(), DiskError> {
+    replace_file(path, text).or_else(|error| {
+        let created = File::create_new(path).and_then(|file| {
+            file.set_len(1)?;
+            file.sync_all()
+        });
+        created.map_err(|_| error)?;
+        sync_path(path.parent().expect("a marker is in a directory"))
+    })
 }
 
 /// Writes a file atomically and durably.

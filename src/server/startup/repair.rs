@@ -29,7 +29,7 @@ use serde_json::json;
 use super::{
     cluster_info::{self, PeerAccess},
     data_dir::{has_segments, names},
-    identity::{MemberIdentity, check_log_owner, read_marker, replace_file},
+    identity::{MemberIdentity, check_log_owner, read_marker, replace_file, write_marker},
 };
 use crate::{
     config::ServerConfig,
@@ -78,6 +78,7 @@ fn marked_reason(data_dir: &Path) -> Option<String> {
 pub(crate) fn mark(data_dir: &Path, reason: &str) -> Result<(), DiskError> {
     match marker(data_dir).exists() {
         true => Ok(()),
+        false if is_undetectable(reason) => write_marker(&marker(data_dir), reason),
         false => replace_file(&marker(data_dir), reason),
     }
 }
@@ -96,8 +97,13 @@ pub(super) fn unmark(data_dir: &Path) -> Result<(), DiskError> {
 pub fn lost_writes(data_dir: &Path) -> Option<String> {
     let reason = marked_reason(data_dir)?;
     let text = format!("the last run found damage that may include acknowledged writes ({reason})");
+    is_undetectable(&reason).then_some(text)
+}
+
+/// Returns true if a start cannot detect this damage without the marker.
+fn is_undetectable(reason: &str) -> bool {
     let mut causes = [LOST_WRITES, REPLACED, STATE_DIFFERS, UNREADABLE].into_iter();
-    causes.any(|cause| reason.contains(cause)).then_some(text)
+    causes.any(|cause| reason.contains(cause))
 }
 
 /// Rejects a member that has lost its last writes and cannot be repaired.
@@ -427,6 +433,17 @@ mod tests {
         }
         assert!(reject_lost_writes(dir).is_err());
         assert!(recorded_exclusion(dir).is_some());
+    }
+
+    /// Method: a directory in place of the temporary file makes the write of the reason fail.
+    #[test]
+    fn lost_writes_are_marked_without_space_for_the_reason() {
+        let home = tempfile::tempdir().unwrap();
+        fs::create_dir_all(home.path().join("member/DAMAGED.tmp")).unwrap();
+        assert!(mark(home.path(), "a wrong checksum").is_err());
+        assert!(reject_lost_writes(home.path()).is_ok());
+        mark(home.path(), LOST_WRITES).unwrap();
+        assert!(reject_lost_writes(home.path()).is_err());
     }
 
     #[test]
