@@ -295,7 +295,9 @@ async fn streams_keep_their_deadline() {
     let created = lines.next().await.expect("a line");
     assert_eq!(created["result"]["created"], true);
     let end = lines.next().await.expect("a line");
-    assert_eq!(end["error"]["code"], 4, "{end}");
+    for (field, value) in [("code", 4), ("grpc_code", 4), ("http_code", 504)] {
+        assert_eq!(end["error"][field], value, "{end}");
+    }
     assert_eq!(lines.next().await, None);
     let (status, _, text) = fetch(&server.address(), query("soon")).await;
     let expected =

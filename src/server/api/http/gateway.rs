@@ -356,7 +356,11 @@ fn line(message: &[u8]) -> Bytes {
 }
 
 fn error_line(status: &Status) -> Bytes {
-    let error = json!({ "error": status_json(status) });
+    let mut error = status_json(status);
+    // Clients of etcd up to 3.5 read these. Without them, Patroni demotes its primary at once.
+    error["grpc_code"] = json!(status.code() as i32);
+    error["http_code"] = json!(http_code(status.code()).as_u16());
+    let error = json!({ "error": error });
     format!("{error}\n").into()
 }
 

@@ -3,7 +3,8 @@ compared.
 
 etcd before 3.6 has an older gateway. If the reference is such an etcd, `as_newer` converts its
 responses to those of the newer gateway. The field `error`, which repeats `message` for older
-clients, may be missing on either side. Everything else must be equal.
+clients, may be missing on either side, and so may `grpc_code` and `http_code` in the error of a
+stream. Everything else must be equal.
 """
 
 import base64
@@ -68,6 +69,10 @@ def canonical(line, quiet):
             answer.pop("error", None)
         if quiet:
             answer.pop("message", None)
+    error = answer.get("error") if isinstance(answer, dict) else None
+    if isinstance(error, dict) and error.get("grpc_code") == error.get("code"):
+        error.pop("grpc_code", None)
+        error.pop("http_code", None)
     text = json.dumps(answer, sort_keys=True, separators=(",", ":"))
     return re.sub(NUMBERS, r'"\1":"<number>"', text)
 
