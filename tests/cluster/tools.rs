@@ -182,8 +182,8 @@ fn a_login_without_a_quorum_times_out() {
     }
 }
 
-/// `fatedctl move` succeeds even if the token of the old cluster expires while the command waits
-/// for the new cluster.
+/// `fatedctl move` succeeds even if the token of the old cluster expires while the command dials
+/// the new cluster before the snapshot, and while it waits for it afterwards.
 #[test]
 fn a_move_replaces_an_expired_token() {
     let flags = [TOKEN_TTL, "--bcrypt-cost=4"];
@@ -199,6 +199,7 @@ fn a_move_replaces_an_expired_token() {
     let mut moving = Tool::start(&[
         "move",
         "--yes",
+        "--dial-timeout=4s",
         &snapshot,
         &format!("--user={root}"),
         &format!("--dest-user={root}"),

@@ -139,17 +139,24 @@ pub(super) async fn reject_corrupt(client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Starts a download. Logs in again if the token has expired, which the client does by itself only
-/// for calls with a single response.
-async fn request_snapshot(client: &Client) -> Result<Streaming<SnapshotResponse>, Status> {
+/// Starts a download. Returns its first part and the stream of the others. Logs in again if the
+/// token has expired, which the client does by itself only for calls with a single response.
+async fn request_snapshot(
+    client: &Client,
+) -> Result<(Option<SnapshotResponse>, Streaming<SnapshotResponse>), Status> {
+    let request = || async {
+        let mut parts = client.server_streaming(SnapshotRequest {}).await?;
+        // fated rejects a token only after the headers of the response.
+        Ok::<_, Status>((parts.message().await?, parts))
+    };
     for _ in 0..LOGINS_MAX {
         let token = client.token_number();
-        match client.server_streaming(SnapshotRequest {}).await {
+        match request().await {
             Err(status) if client.reauthenticate(token, status.message()).await? => {}
             result => return result,
         }
     }
-    client.server_streaming(SnapshotRequest {}).await
+    request().await
 }
 
 /// Saves a snapshot to a temporary file and renames that when it is complete. Returns the version
@@ -174,13 +181,13 @@ pub(super) async fn save_with(
     };
     let partial = PartialFile::create(&part).map_err(|error| to_failure("open", &error))?;
     let mut file = &partial.file;
-    let mut parts = request_snapshot(client).await?;
+    let (mut received, mut parts) = request_snapshot(client).await?;
     let mut version = String::new();
     let mut bytes = 0;
     // The last bytes stay in `tail` and are not hashed, because they may be the checksum.
     let (mut digest, mut tail) = (Sha256::new(), Vec::<u8>::new());
     let mut bar = None;
-    while let Some(next) = parts.message().await? {
+    while let Some(next) = received {
         let size = next.blob.len() as u64;
         let bar =
             bar.get_or_insert_with(|| progress::bytes("saving", Some(size + next.remaining_bytes)));
@@ -194,6 +201,7 @@ pub(super) async fn save_with(
         if !next.version.is_empty() {
             version = next.version;
         }
+        received = parts.message().await?;
     }
     if let Some(bar) = bar {
         bar.finish_and_clear();
