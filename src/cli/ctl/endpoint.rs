@@ -5,8 +5,8 @@ use std::time::Instant;
 use clap::{Args, Subcommand};
 use fated_client::{Client, Login};
 use fated_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MemberListRequest, RangeRequest,
-    StatusRequest, StatusResponse,
+    AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MemberListRequest,
+    MemberListResponse, RangeRequest, StatusRequest, StatusResponse,
 };
 use tonic::{Code, Status};
 
@@ -195,6 +195,11 @@ pub(super) async fn status_and_build(
     let build = text("fated-version").zip(text("fated-commit"));
     let build = build.map(|(version, commit)| FatedBuild { version, commit });
     Ok((response.into_inner(), build))
+}
+
+/// Returns true if a member list is that of a proxy, whose entries have no peer URLs.
+pub(super) fn lists_proxies(list: &MemberListResponse) -> bool {
+    list.members.iter().all(|it| it.peer_ur_ls.is_empty())
 }
 
 /// Rejects a proxy with a namespace, whose keys have other names than those in a backup.

@@ -21,8 +21,13 @@ use fated_proto::{
 };
 
 use super::{
-    CommandContext, connect::read_login, endpoint::reject_namespace, global::Global,
-    print::print_line, range::with_prefix, resumable_watch::ResumableWatch,
+    CommandContext,
+    connect::read_login,
+    endpoint::{lists_proxies, reject_namespace},
+    global::Global,
+    print::print_line,
+    range::with_prefix,
+    resumable_watch::ResumableWatch,
 };
 use crate::{failure::Failure, flags::number};
 
@@ -283,8 +288,7 @@ async fn cluster_id(client: &Client) -> Result<Option<u64>, Failure> {
 /// itself without peer URLs.
 async fn has_plain_keys(client: &Client) -> bool {
     let list = client.call(MemberListRequest::default()).await;
-    list.is_ok_and(|list| list.members.iter().any(|it| !it.peer_ur_ls.is_empty()))
-        && reject_namespace(client).await.is_ok()
+    list.is_ok_and(|list| !lists_proxies(&list)) && reject_namespace(client).await.is_ok()
 }
 
 async fn send(to: &Client, success: Vec<RequestOp>) -> Result<(), Failure> {

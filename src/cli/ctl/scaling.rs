@@ -16,7 +16,10 @@ use fated_proto::etcdserverpb::{Member, MemberListResponse, MemberRemoveRequest,
 use fated_server::{api::HISTORY_HEADER, startup::data_dir::has_member};
 use http::Uri;
 
-use super::{CommandContext, connect::with_command_timeout, print::print_line, retry::RetryFlag};
+use super::{
+    CommandContext, connect::with_command_timeout, endpoint::lists_proxies, print::print_line,
+    retry::RetryFlag,
+};
 use crate::{
     failure::Failure,
     utl::offline::{MemberDirs, OfflineMember},
@@ -206,7 +209,7 @@ async fn list_peers(
     client: &Client,
 ) -> Result<MemberListResponse, Failure> {
     let list = context.global.list_members(client).await?;
-    if list.members.iter().all(|it| it.peer_ur_ls.is_empty()) {
+    if lists_proxies(&list) {
         return Err(Failure::error(
             "the endpoint lists proxies instead of members; use the endpoint of a member",
         ));
