@@ -3,7 +3,8 @@
 //! Workers see only committed batches. A hash that covers uncommitted writes therefore makes the
 //! open batch due and waits for its commit.
 //!
-//! Invariant: only the first task has an operation at the workers.
+//! Invariant: only the first task has an operation at the workers. A worker cannot be interrupted,
+//! so the next task also waits for the operation of a call that has ended.
 
 use std::collections::VecDeque;
 
@@ -24,6 +25,8 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct HashQueue {
     tasks: VecDeque<HashTask>,
+    /// Ticket of the latest operation, whose task may have ended.
+    last_ticket: Option<Ticket>,
 }
 
 /// One `HashKV` or `Hash` call.
@@ -111,7 +114,8 @@ impl<B: Backend> Applier<B> {
     pub(super) fn can_continue_hash(&self) -> bool {
         let is_ready = |task: &HashTask| {
             let committed_batches = self.batch_count - self.commits.len() as u64;
-            task.ticket.is_none() && task.batch <= committed_batches
+            let is_reading = (self.hashes.last_ticket).is_some_and(|it| self.reads.contains(it));
+            !is_reading && task.batch <= committed_batches
         };
         self.install.is_none() && self.hashes.tasks.front().is_some_and(is_ready)
     }
@@ -148,7 +152,8 @@ impl<B: Backend> Applier<B> {
                 }
             },
         };
-        self.hashes.tasks[0].ticket = Some(self.submit_read(read, cx));
+        self.hashes.last_ticket = Some(self.submit_read(read, cx));
+        self.hashes.tasks[0].ticket = self.hashes.last_ticket;
         Ok(())
     }
 

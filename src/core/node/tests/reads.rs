@@ -474,6 +474,20 @@ fn a_hash_waits_for_the_commit() {
     assert_eq!((response.hash, response.header.unwrap().revision), expected);
 }
 
+/// Goal: a client that repeats `Hash` after each timeout cannot fill the queue of the workers.
+#[test]
+fn a_hash_waits_for_the_read_of_a_cancelled_one() {
+    let mut world = filled(1, NodeConfig::default());
+    let request = Request::Hash(rpc::HashRequest {});
+    let call = world.send_and_hold(0, request.clone());
+    world.step(0, vec![Event::Cancel { call }]);
+    let next = world.send(0, request);
+    world.run_for(SECOND);
+    assert_eq!(world.held_reads.as_ref().unwrap().len(), 1);
+    world.release_reads();
+    assert!(world.response(next).is_ok());
+}
+
 /// Goal: every page has the count of its revision, although keys are created and deleted between
 /// the pages, and a page that skips keys or begins after the end is counted correctly.
 #[test]
