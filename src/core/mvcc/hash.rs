@@ -19,8 +19,8 @@
 //! reads every value during a compaction anyway, there is also none for a long history.
 //!
 //! The hash is computed in slices. Writes between slices do not change the history up to the hashed
-//! revision. A new compaction does, so the hash is then restarted with the new compact revision.
-//! Compactions and offline tools use [`HashKv`]. Calls of clients use `workers`.
+//! revision. A new compaction does, so [`HashKv`] then restarts with the new compact revision.
+//! Compactions and offline tools use it. Calls of clients use `workers`, which delay the removals.
 
 pub(super) mod workers;
 

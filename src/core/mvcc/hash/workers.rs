@@ -5,7 +5,8 @@
 //! records in slices and skip the old ones that are not listed.
 //!
 //! Invariant: a compaction to the compact revision of the walk removes no record that counts, so it
-//! may run at any time. After a later compaction, [`HashWalk::refresh`] restarts the walk.
+//! may run at any time. A later compaction restarts a walk that has not begun. Otherwise it must
+//! remove nothing until the walk ends: see [`HashWalk::delays_compaction`].
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -39,6 +40,8 @@ pub(crate) struct HashWalk {
     /// First key that is not listed yet, or `None` once the list is complete.
     next_key: Option<Vec<u8>>,
     state: HistoryHash,
+    /// Whether `refresh` was called, which fixes the compact revision.
+    has_begun: bool,
 }
 
 impl HashWalk {
@@ -77,6 +80,7 @@ impl HashWalk {
                 bytes_max: part.bytes_max.saturating_mul(PARTS_PER_SLICE),
             },
             origin,
+            has_begun: false,
         }
     }
 
@@ -85,27 +89,24 @@ impl HashWalk {
         self.origin.revision
     }
 
-    /// Returns true if a compaction has invalidated the work so far.
-    pub fn is_outdated(&self, store: &Store) -> bool {
-        let HashKv {
-            requested,
-            compacted,
-            ..
-        } = self.origin;
-        store.hashed(requested).is_some() || store.compact_revision_for_hash(requested) != compacted
+    /// Returns true if a compaction would remove records that the walk still needs.
+    pub fn delays_compaction(&self, store: &Store) -> bool {
+        self.has_begun && self.origin.compacted < store.compacted
     }
 
-    /// Restarts the walk if it is outdated. Returns the result if it is known. Must be called
-    /// before `list_part` and `next_slice`, in the same step.
+    /// Begins the walk with the current compact revision, unless it has begun. Returns the result
+    /// if it is known. Must be called before `list_part` and `next_slice`, in the same step.
     pub fn refresh(&mut self, store: &Store) -> Result<Option<HashResult>, ReadError> {
         if let Some(hashed) = store.hashed(self.origin.requested) {
             return Ok(Some(hashed));
         }
-        if self.is_outdated(store) {
+        let compacted = store.compact_revision_for_hash(self.origin.requested);
+        if !self.has_begun && compacted != self.origin.compacted {
             let origin = HashKv::new(store, self.origin.requested, self.origin.revision)?;
             *self = Self::from_origin(store, origin, self.part);
         }
-        // A worker cannot check this, because a later compaction may have removed the records.
+        self.has_begun = true;
+        // A worker cannot check this, because only the store has the counts.
         if self.state.next.is_none() && self.state.revision > 0 {
             let state = &self.state;
             let listed: usize = state.kept.iter().map(Vec::len).sum();

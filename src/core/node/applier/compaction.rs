@@ -64,12 +64,12 @@ impl<B: Backend> Applier<B> {
     }
 
     /// Returns the time of the next slice. Returns `None` if the slice has to wait for a commit,
-    /// for an installation, or for a range that still reads the revisions to be removed.
+    /// for an installation, or for a range or hash that still reads the revisions to be removed.
     pub(super) fn slice_at(&self) -> Option<Instant> {
         let at = self.compaction_at?;
         let store = self.machine.store();
         let is_read = self.ranges.reads_below(store.readable_from());
-        if is_read || self.install.is_some() {
+        if is_read || self.hashes.delays_compaction(store) || self.install.is_some() {
             return None;
         }
         if self.removals.quarters < quarters_max(self.size.used_bytes) {

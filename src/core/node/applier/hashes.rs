@@ -17,7 +17,7 @@ use crate::{
     kernel::{
         ApiError, CallId, Context, DiskError, Fault, Instant, ReadOp, ReadOutcome, Response, Ticket,
     },
-    mvcc::HashWalk,
+    mvcc::{HashWalk, Store},
     node::mail::FrontendInput,
 };
 
@@ -49,6 +49,12 @@ impl HashQueue {
 
     pub fn waits_for(&self, ticket: Ticket) -> bool {
         self.ticket() == Some(ticket)
+    }
+
+    /// Returns true if the hash in progress needs records that a compaction would remove.
+    pub fn delays_compaction(&self, store: &Store) -> bool {
+        let history = self.tasks.front().and_then(|task| task.history.as_ref());
+        history.is_some_and(|(_, walk)| walk.delays_compaction(store))
     }
 
     pub fn remove(&mut self, call: CallId) {
@@ -166,7 +172,6 @@ impl<B: Backend> Applier<B> {
         let task = &mut self.hashes.tasks[0];
         task.ticket = None;
         match (&mut task.history, outcome?) {
-            // If a compaction has outdated the slice, `continue_hash` restarts the walk.
             (Some((_, walk)), ReadOutcome::HistoryHash(state)) => walk.on_slice(state),
             (None, ReadOutcome::BucketsHash { hash, revision }) => {
                 let header = header(revision);

@@ -488,6 +488,31 @@ fn a_hash_waits_for_the_read_of_a_cancelled_one() {
     assert!(world.response(next).is_ok());
 }
 
+/// Goal: as in etcd, `HashKV` returns the hash of its start, although all keys are overwritten and
+/// compacted while it waits for a worker. The compaction ends afterwards.
+#[test]
+fn a_hash_keeps_its_compact_revision() {
+    let mut world = filled(1, NodeConfig::default());
+    world.compact_all(0, true);
+    let machine = world.state_machine(0);
+    let mut hash = machine.store().hash_kv(0).unwrap();
+    let expected = hash.step(machine.store(), machine.view(), usize::MAX);
+    let expected = expected.unwrap().unwrap();
+    let call = world.send_and_hold(0, Request::HashKv(rpc::HashKvRequest { revision: 0 }));
+    world.overwrite(0, "new");
+    world.compact_all(0, false);
+    world.run_for(SECOND);
+    world.release_reads();
+    let Ok(Response::HashKv(response)) = world.response(call) else {
+        panic!("the hash has failed");
+    };
+    assert_eq!(response.hash, expected.hash);
+    assert_eq!(response.compact_revision, expected.compact_revision);
+    world.run_until("the compaction", |world| {
+        !world.state_machine(0).store().compaction_running()
+    });
+}
+
 /// Goal: every page has the count of its revision, although keys are created and deleted between
 /// the pages, and a page that skips keys or begins after the end is counted correctly.
 #[test]
