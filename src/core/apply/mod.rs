@@ -150,8 +150,10 @@ impl<B: Backend> StateMachine<B> {
         })
     }
 
-    /// Reloads the state from the backend after a snapshot was installed.
+    /// Reloads the state from the backend after a snapshot was installed. After an error, the state
+    /// must not be used.
     pub fn reload(&mut self) -> Result<(), Fault> {
+        self.store.drop_index();
         let view = View::new(self.view.backend().clone())?;
         let observer = self.view.observer.take();
         *self = Self::from_view(view, self.min_ttl_seconds)?;

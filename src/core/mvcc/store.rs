@@ -115,6 +115,11 @@ impl Store {
         Ok((store, loader.leases))
     }
 
+    /// Frees the index of a store that is being replaced, so that only one index is in memory.
+    pub(crate) fn drop_index(&mut self) {
+        self.index = Index::default();
+    }
+
     /// Returns the current revision. An empty store has revision 1.
     pub fn revision(&self) -> i64 {
         self.revision

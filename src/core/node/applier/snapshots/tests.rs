@@ -9,7 +9,7 @@ use prost::Message;
 use super::*;
 use crate::{
     apply::StateMachine,
-    backend::Memory,
+    backend::{Bucket, Memory},
     kernel::{
         BackendSize, CallId, DiskError, DiskErrorKind, DiskOutcome, EntryId, Instant, LogIndex,
         Outbox, ReadOp, Term, Ticket,
@@ -187,6 +187,17 @@ fn the_replaced_file_is_removed_again_after_its_last_read() {
     );
     let outbox = fixture.input(ApplierInput::Done { ticket, outcome });
     assert!(removes_replaced_file(&outbox));
+}
+
+/// Goal: a member never holds two indexes. Method: a damaged record stops the load of the new one.
+#[test]
+fn the_old_index_is_freed_before_the_new_one_is_loaded() {
+    let mut machine = StateMachine::load(Memory::default(), 1).unwrap();
+    machine.apply(&put(1), NOW).unwrap();
+    machine.view.put(Bucket::Key, "damaged".into(), "v".into());
+    machine.commit_now().unwrap();
+    assert!(machine.reload().is_err());
+    assert!(machine.store().meta(b"a").is_none());
 }
 
 #[test]
