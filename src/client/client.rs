@@ -61,6 +61,9 @@ pub struct Client {
 struct NumberedChannel {
     channel: Channel,
     number: u64,
+    /// Held while a new token is requested, so that concurrent calls request only one. Each channel
+    /// has its own, because a login at a frozen member lasts until the keep-alive fails.
+    login_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Debug for Client {
@@ -89,6 +92,7 @@ impl Client {
             channel: Arc::new(Mutex::new(NumberedChannel {
                 channel: dialer.channel(options),
                 number: 0,
+                login_lock: Arc::default(),
             })),
             runtime: Handle::current(),
             options: Arc::new(options.clone()),
@@ -226,6 +230,7 @@ impl Client {
             let _entered = self.runtime.enter();
             current.channel = self.dialer.channel(&self.options);
             current.number += 1;
+            current.login_lock = Arc::default();
         }
     }
 
@@ -283,7 +288,8 @@ impl Client {
         rejected_token: u64,
         caller: &oneshot::Sender<Result<(), Status>>,
     ) -> Result<(), Status> {
-        let _guard = self.credentials.renewal.lock().await;
+        let login_lock = Arc::clone(&self.current_channel().login_lock);
+        let _guard = login_lock.lock().await;
         for retries_left in (0..=RETRIES_MAX).rev() {
             if self.token_number() != rejected_token || caller.is_closed() {
                 break;
@@ -388,6 +394,8 @@ fn with_token<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpListener;
+
     use super::*;
 
     /// Goal: a new channel does not depend on the runtime of the call that has failed. Method: this
@@ -403,18 +411,47 @@ mod tests {
         assert_eq!(client.channel_number(), 1);
     }
 
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// Returns a listener, and a client of it that has a password.
+    async fn client_with_password() -> (TcpListener, Client) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut options = ClientOptions::new([listener.local_addr().unwrap().to_string()]);
+        let (name, password) = ("root".to_owned(), "secret".to_owned());
+        options.login = crate::Login::Password { name, password };
+        options.dial_timeout = TIMEOUT;
+        options.keepalive_timeout = 2 * TIMEOUT;
+        (listener, Client::connect_lazy(&options).unwrap())
+    }
+
+    /// Goal: a login at a frozen member does not delay one at the next member. Method: the server
+    /// never replies, and must receive a login on each channel.
+    #[tokio::test]
+    async fn a_login_does_not_wait_for_one_on_a_replaced_channel() {
+        let (listener, client) = client_with_password().await;
+        let mut unanswered = Vec::new();
+        for channel in 0..2 {
+            let accept = async {
+                let (socket, _) = listener.accept().await.unwrap();
+                let mut connection = h2::server::handshake(socket).await.unwrap();
+                let call = connection.accept().await.unwrap().unwrap();
+                (connection, call)
+            };
+            tokio::select! {
+                accepted = accept => unanswered.push(accepted),
+                result = client.renew_token(0) => panic!("the login has ended: {result:?}"),
+                () = tokio::time::sleep(TIMEOUT) => panic!("the first login holds the lock"),
+            }
+            client.replace_channel(channel);
+        }
+    }
+
     /// Goal: a login completes although its caller is no longer polled, or is cancelled. Method:
     /// the server replies only to the first request, and only after that moment.
     #[tokio::test]
     async fn a_login_does_not_depend_on_its_caller() {
-        const TIMEOUT: Duration = Duration::from_secs(60);
         for is_cancelled in [false, true] {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let mut options = ClientOptions::new([listener.local_addr().unwrap().to_string()]);
-            let (name, password) = ("root".to_owned(), "secret".to_owned());
-            options.login = crate::Login::Password { name, password };
-            options.dial_timeout = TIMEOUT;
-            let client = Client::connect_lazy(&options).unwrap();
+            let (listener, client) = client_with_password().await;
             let accept = async {
                 let (socket, _) = listener.accept().await.unwrap();
                 let mut connection = h2::server::handshake(socket).await.unwrap();

@@ -70,8 +70,6 @@ pub struct ClientToken {
 pub struct LoginState {
     pub login: Login,
     token: Mutex<ClientToken>,
-    /// Held while a new token is requested, so that concurrent calls request only one.
-    pub renewal: tokio::sync::Mutex<()>,
 }
 
 impl LoginState {
@@ -89,7 +87,6 @@ impl LoginState {
         Ok(Self {
             login: login.clone(),
             token: Mutex::new(token),
-            renewal: tokio::sync::Mutex::default(),
         })
     }
 
