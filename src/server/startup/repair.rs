@@ -8,6 +8,7 @@
 //! - No file is moved before another voter with data has responded.
 //! - The marker is removed after all files are moved. Segments are moved oldest first, so a
 //!   repeated repair finds the end of the log or no log.
+//! - The marker names the target before a file is moved, so a repeated repair continues there.
 
 use std::{
     fs, io,
@@ -28,7 +29,7 @@ use serde_json::json;
 
 use super::{
     cluster_info::{self, PeerAccess},
-    data_dir::{has_segments, names},
+    data_dir::{has_segments, has_store, names},
     identity::{MemberIdentity, check_log_owner, read_marker, replace_file, write_marker},
 };
 use crate::{
@@ -47,6 +48,8 @@ pub(super) const REPLACED: &str = "a replaced directory";
 pub(super) const NO_LOG: &str = "the data directory holds a store but no log";
 /// Part of the reason that replaces an unreadable one, which may have been the loss of writes.
 const UNREADABLE: &str = "the reason of the damage is unreadable";
+/// Separates the reason in a marker from the name of the directory to which the files move.
+const TARGET_SEPARATOR: &str = "; the files move to ";
 /// Start of the names of the directories with damaged files.
 const ASIDE_PREFIX: &str = "damaged-";
 /// Maximum number of those directories.
@@ -272,7 +275,7 @@ pub(super) fn discard_if_marked(
     let excess = identity.repairs.len().saturating_sub(RECORDED_REPAIRS_MAX);
     identity.repairs.drain(..excess);
     identity.store(&config.data_dir)?;
-    let aside = move_aside(config, &aside_name(&config.data_dir.join("member"), now)?)?;
+    let aside = move_aside(config, &record_target(&config.data_dir, &reason, now)?)?;
     // `fatedutl salvage` reports damage that only the marker shows. The repair does not need it.
     let _ = mark(&aside, &reason);
     unmark(&config.data_dir)?;
@@ -335,7 +338,24 @@ fn wait_for_source(identity: &MemberIdentity, access: PeerAccess<'_>, marker: &P
     }
 }
 
-/// Moves store and log to a new directory that has the layout of a data directory, and returns it.
+/// Returns the name of the directory for the damaged files, which it records in the marker.
+fn record_target(data_dir: &Path, reason: &str, now: Duration) -> Result<String, Fault> {
+    let member = data_dir.join("member");
+    if let Some((_, name)) = reason.rsplit_once(TARGET_SEPARATOR)
+        && let Some((_, aside)) = aside_dirs(&member)?.first()
+        && aside.ends_with(name)
+        // A start without a repair may have created a store with the name of the moved one.
+        && !(has_store(&member)? && has_store(&aside.join("member"))?)
+    {
+        return Ok(name.to_owned());
+    }
+    let name = aside_name(&member, now)?;
+    let text = format!("{reason}{TARGET_SEPARATOR}{name}");
+    replace_file(&marker(data_dir), &text)?;
+    Ok(name)
+}
+
+/// Moves store and log to a directory that has the layout of a data directory, and returns it.
 /// A log on another file system stays in its own directory.
 fn move_aside(config: &ServerConfig, name: &str) -> Result<PathBuf, Fault> {
     let member = config.data_dir.join("member");
@@ -444,6 +464,31 @@ mod tests {
         assert!(reject_lost_writes(home.path()).is_ok());
         mark(home.path(), LOST_WRITES).unwrap();
         assert!(reject_lost_writes(home.path()).is_err());
+    }
+
+    #[test]
+    fn an_interrupted_move_continues_in_its_directory() {
+        let home = tempfile::tempdir().unwrap();
+        let (dir, member) = (home.path(), home.path().join("member"));
+        let create_store = || fs::create_dir_all(member.join("store-0000000000000001")).unwrap();
+        let move_store = || {
+            let name = record_target(dir, &marked_reason(dir).unwrap(), Duration::ZERO).unwrap();
+            let to = member.join(&name).join("member");
+            move_files(&member, &to, |name| name.starts_with("store-")).unwrap();
+            name
+        };
+        create_store();
+        mark(dir, LOST_WRITES).unwrap();
+        let first = move_store();
+        assert_eq!(move_store(), first);
+        assert!(lost_writes(dir).is_some());
+        // Neither another store nor a later repair uses that directory.
+        create_store();
+        let second = move_store();
+        assert_ne!(second, first);
+        unmark(dir).unwrap();
+        mark(dir, LOST_WRITES).unwrap();
+        assert_ne!(move_store(), second);
     }
 
     #[test]
