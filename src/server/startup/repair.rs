@@ -12,7 +12,7 @@
 
 use std::{
     fs, io,
-    ops::ControlFlow,
+    ops::{ControlFlow, Range},
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant, SystemTime},
@@ -52,6 +52,9 @@ const UNREADABLE: &str = "the reason of the damage is unreadable";
 const TARGET_SEPARATOR: &str = "; the files move to ";
 /// Start of the names of the directories with damaged files.
 const ASIDE_PREFIX: &str = "damaged-";
+/// Times in those names: milliseconds with 13 digits. Other numbers, such as a counter or a date,
+/// belong to directories of the operator.
+const ASIDE_TIMES: Range<u128> = 1_000_000_000_000..10_000_000_000_000;
 /// Maximum number of those directories.
 const ASIDE_MAX: usize = 3;
 /// Maximum size of those directories together, apart from those that `remove_excess` keeps.
@@ -382,10 +385,8 @@ fn move_files(from: &Path, to: &Path, is_moved: impl Fn(&str) -> bool) -> Result
 /// Returns the directories with damaged files by their times in milliseconds, the newest first.
 fn aside_dirs(dir: &Path) -> Result<Vec<(u128, PathBuf)>, Fault> {
     let parse = |name: &String| {
-        Some((
-            name.strip_prefix(ASIDE_PREFIX)?.parse().ok()?,
-            dir.join(name),
-        ))
+        let at: u128 = name.strip_prefix(ASIDE_PREFIX)?.parse().ok()?;
+        ASIDE_TIMES.contains(&at).then(|| (at, dir.join(name)))
     };
     let mut dirs: Vec<_> = names(dir)?.iter().filter_map(parse).collect();
     dirs.sort_unstable_by(|one, other| other.cmp(one));
@@ -397,7 +398,7 @@ fn aside_dirs(dir: &Path) -> Result<Vec<(u128, PathBuf)>, Fault> {
 fn aside_name(dir: &Path, now: Duration) -> Result<String, Fault> {
     let next = aside_dirs(dir)?
         .first()
-        .map_or(0, |(at, _)| at.saturating_add(1));
+        .map_or(ASIDE_TIMES.start, |(at, _)| at + 1);
     Ok(format!("{ASIDE_PREFIX}{}", now.as_millis().max(next)))
 }
 
@@ -441,6 +442,10 @@ fn tree_bytes(path: &Path, is_counted: fn(&Path) -> bool) -> u64 {
 mod tests {
     use super::*;
     use crate::startup::duplicates::recorded_exclusion;
+
+    fn aside(at: u128) -> String {
+        format!("{ASIDE_PREFIX}{}", ASIDE_TIMES.start + at)
+    }
 
     /// Method: a directory in place of a marker makes its read fail, also for root.
     #[test]
@@ -496,8 +501,8 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let wal_dir = home.path().join("log");
         assert_eq!(space_advice(home.path(), &wal_dir), "");
-        fs::create_dir_all(wal_dir.join("damaged-1")).unwrap();
-        assert!(space_advice(home.path(), &wal_dir).contains("log/damaged-1"));
+        fs::create_dir_all(wal_dir.join(aside(1))).unwrap();
+        assert!(space_advice(home.path(), &wal_dir).contains(&format!("log/{}", aside(1))));
     }
 
     #[test]
@@ -519,7 +524,7 @@ mod tests {
                 (member, "1.wal", 1 << 23),
                 (wal_dir, "1.wal", 1 << 23),
             ] {
-                let aside = dir.join(format!("damaged-{at}"));
+                let aside = dir.join(aside(at));
                 fs::create_dir_all(&aside).unwrap();
                 let file = fs::File::create(aside.join(name)).unwrap();
                 file.set_len(bytes).unwrap();
@@ -527,36 +532,36 @@ mod tests {
         }
         for dir in [member, wal_dir] {
             remove_excess(dir, newest_whole(member).unwrap()).unwrap();
-            assert!(dir.join("damaged-1").exists());
+            assert!(dir.join(aside(1)).exists());
         }
     }
 
     #[test]
     fn damaged_files_are_limited_in_number_and_size() {
         let home = tempfile::tempdir().unwrap();
-        let add = |name: &str, bytes| {
+        let others = ["damaged-1", "damaged-20260131120000", "store-1"];
+        for name in others {
             fs::create_dir(home.path().join(name)).unwrap();
-            let file = fs::File::create(home.path().join(name).join("data.mdb")).unwrap();
+        }
+        let add = |at: u128, bytes: u64| {
+            let dir = home.path().join(aside(at));
+            fs::create_dir(&dir).unwrap();
+            let file = fs::File::create(dir.join("data.mdb")).unwrap();
             file.set_len(bytes).unwrap();
             remove_excess(home.path(), newest_whole(home.path()).unwrap()).unwrap();
-            names(home.path()).unwrap().join(" ")
+            assert!(others.iter().all(|name| home.path().join(name).exists()));
+            Vec::from_iter((1..=at).filter(|at| home.path().join(aside(*at)).exists()))
         };
-        for name in ["store-1", "damaged-1", "damaged-2", "damaged-3"] {
-            add(name, 1);
+        for at in 1..=3 {
+            add(at, 1);
         }
-        assert_eq!(add("damaged-4", 1), "damaged-2 damaged-3 damaged-4 store-1");
-        assert_eq!(add("damaged-5", ASIDE_BYTES_MAX + 1), "damaged-5 store-1");
+        assert_eq!(add(4, 1), [2, 3, 4]);
+        assert_eq!(add(5, ASIDE_BYTES_MAX + 1), [5]);
         // Repairs before the refill must not remove the only real store.
-        assert_eq!(add("damaged-6", 0), "damaged-5 damaged-6 store-1");
-        assert_eq!(add("damaged-7", 9), "damaged-5 damaged-6 damaged-7 store-1");
-        assert_eq!(
-            add("damaged-8", 0),
-            "damaged-5 damaged-6 damaged-7 damaged-8 store-1"
-        );
-        assert_eq!(add("damaged-10", ASIDE_BYTES_MAX + 1), "damaged-10 store-1");
-        assert_eq!(
-            aside_name(home.path(), Duration::ZERO).unwrap(),
-            "damaged-11"
-        );
+        assert_eq!(add(6, 0), [5, 6]);
+        assert_eq!(add(7, 9), [5, 6, 7]);
+        assert_eq!(add(8, 0), [5, 6, 7, 8]);
+        assert_eq!(add(10, ASIDE_BYTES_MAX + 1), [10]);
+        assert_eq!(aside_name(home.path(), Duration::ZERO).unwrap(), aside(11));
     }
 }
