@@ -81,6 +81,13 @@ fn a_restore_accepts_mounted_volumes() {
         restore(dir, &flags).assert_failure("not empty");
         assert_restored(plan_in(dir, data_dir, &[format!("--wal-dir={wal_dir}")]));
     }
+    // A store cannot be renamed to another file system.
+    let volume = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+    let volume = volume.unwrap();
+    fs::create_dir(dir.join("f")).unwrap();
+    std::os::unix::fs::symlink(volume.path(), dir.join("f/member")).unwrap();
+    restore(dir, "--data-dir f --wal-dir f/wal").assert_success("restored");
+    assert_eq!(names(volume.path()), ["store-0000000000000001"]);
     restore(dir, "--data-dir d --wal-dir d/member/wal").assert_success("restored");
     assert_no_start(plan_in(dir, "d/member", &[]), "give its parent");
     restore(dir, "--data-dir e --wal-dir log").assert_failure("wal-dir \"log\" not empty");
@@ -165,13 +172,17 @@ fn an_interrupted_restore_is_repeated() {
     for folder in [
         "early/restoring",
         "late/restoring",
+        "late/member/restoring",
         "old/restoring/member/wal",
     ] {
         fs::create_dir_all(dir.join(folder)).unwrap();
     }
-    let staged = dir.join("late/restoring").join(store);
+    let staged = dir.join("late/member/restoring").join(store);
     fs::rename(dir.join("late/member").join(store), staged).unwrap();
-    assert_no_start(plan_in(dir, "late/restoring", &[]), "give its parent");
+    assert_no_start(
+        plan_in(dir, "late/member/restoring", &[]),
+        "give its parent",
+    );
     for data_dir in ["early", "late", "old"] {
         assert_no_start(plan_in(dir, data_dir, &[]), "snapshot restore again");
         run(dir, FATEDUTL, &format!("doctor --data-dir {data_dir}")).assert_failure("interrupted");

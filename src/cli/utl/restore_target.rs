@@ -1,8 +1,8 @@
 //! The directories that a restore writes to.
 //!
-//! The store is built in the folder [`RESTORE_FOLDER`] of the data directory, which may be a mount
-//! point. The rename of the store into `member` completes the restore. Until then, the folder
-//! prevents the start of a member, and the next restore replaces it.
+//! The store is built in the folder [`RESTORE_FOLDER`] of `member`, which may be a mount point. The
+//! rename of the store into `member` completes the restore. Until then, a folder of the same name
+//! in the data directory prevents the start of a member, and the next restore replaces both.
 //!
 //! Invariant: only files of a restore are removed.
 
@@ -35,13 +35,14 @@ impl RestoreTarget {
         let root = absolute(data_dir)?;
         let member_dir = root.join("member");
         let log_dir = absolute(wal_dir.unwrap_or(&member_dir.join("wal")))?;
-        let staging_dir = root.join(RESTORE_FOLDER);
+        let folders = [&root, &member_dir].map(|dir| dir.join(RESTORE_FOLDER));
         let check_unused = || -> Result<bool, Fault> {
             let is_repeated = has_incomplete_restore(&root)?;
             // A log elsewhere may be that of another member.
             let has_own_log = is_repeated && log_dir.starts_with(&root);
             let is_replaced = |path: &Path| {
-                (is_repeated && path == staging_dir) || (has_own_log && is_log_file(path, &log_dir))
+                (is_repeated && folders.iter().any(|folder| folder == path))
+                    || (has_own_log && is_log_file(path, &log_dir))
             };
             let dirs = [&*member_dir, &log_dir];
             for (flag, given, dir) in [
@@ -74,14 +75,20 @@ impl RestoreTarget {
         let is_repeated = check_unused()?;
         create_private(&log_dir)?;
         lock.lock_log(&log_dir)?;
+        create_private(&member_dir)?;
         if is_repeated {
             remove_log(&log_dir)?;
-            for path in entries(&staging_dir).map_err(to_fault(&staging_dir))? {
-                let removed = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
-                removed.map_err(to_fault(&path))?;
+            // Earlier versions built the store in the first folder.
+            for folder in &folders {
+                for path in entries(folder).map_err(to_fault(folder))? {
+                    let removed = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
+                    removed.map_err(to_fault(&path))?;
+                }
             }
         }
-        create_private(&staging_dir)?;
+        for folder in &folders {
+            create_private(folder)?;
+        }
         Ok(Self {
             data_dir: root,
             wal_dir: log_dir,
@@ -92,19 +99,20 @@ impl RestoreTarget {
 
     /// Returns the directory in which the store is built.
     pub fn staging_dir(&self) -> PathBuf {
-        self.data_dir.join(RESTORE_FOLDER)
+        self.data_dir.join("member").join(RESTORE_FOLDER)
     }
 
     /// Moves the closed store into its place, durably. The log must exist.
     pub fn complete(&self) -> Result<(), Fault> {
         let (staging_dir, member_dir) = (self.staging_dir(), self.data_dir.join("member"));
-        create_private(&member_dir)?;
         for path in entries(&staging_dir).map_err(to_fault(&staging_dir))? {
             let target = member_dir.join(path.file_name().unwrap_or_default());
             fs::rename(&path, &target).map_err(to_fault(&target))?;
         }
         sync_path(&member_dir)?;
-        fs::remove_dir(&staging_dir).map_err(to_fault(&staging_dir))?;
+        for folder in [staging_dir, self.data_dir.join(RESTORE_FOLDER)] {
+            fs::remove_dir(&folder).map_err(to_fault(&folder))?;
+        }
         // A restore may run as another user than the member, which then could not open this file.
         let lock_file = self.data_dir.join("LOCK");
         fs::remove_file(&lock_file).map_err(to_fault(&lock_file))?;
@@ -115,8 +123,11 @@ impl RestoreTarget {
     /// incomplete.
     pub fn discard(self) {
         let is_incomplete = has_incomplete_restore(&self.data_dir).unwrap_or_default();
-        if is_incomplete && remove_log(&self.wal_dir).is_ok() {
-            let _ = fs::remove_dir_all(self.staging_dir());
+        if is_incomplete
+            && remove_log(&self.wal_dir).is_ok()
+            && fs::remove_dir_all(self.staging_dir()).is_ok()
+        {
+            let _ = fs::remove_dir(self.data_dir.join(RESTORE_FOLDER));
             for path in &self.created {
                 let _ = fs::remove_dir(path).or_else(|_| fs::remove_file(path));
             }

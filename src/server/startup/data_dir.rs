@@ -20,7 +20,7 @@ pub use super::{
 };
 use crate::{config::ServerConfig, host::log::Log};
 
-/// Folder of the data directory in which `fatedutl snapshot restore` builds the store.
+/// Folder of the data directory that marks a restore, and of `member` in which it builds the store.
 pub const RESTORE_FOLDER: &str = "restoring";
 /// Files that identify the stores of other programs. Most of these have directories as well.
 const FOREIGN_STORE_FILES: [&str; 8] = [
@@ -121,7 +121,7 @@ pub(crate) fn find_restored_default(name: &str, log: &Log) -> Option<PathBuf> {
 /// Returns true if a restore into the directory has begun and has not moved its store into place.
 pub fn has_incomplete_restore(dir: &Path) -> Result<bool, Fault> {
     let folder = dir.join(RESTORE_FOLDER);
-    // Earlier versions built the folder `member` there. Other names belong to a user's folder.
+    // Earlier versions built the store or `member` there. Other names belong to a user's folder.
     let is_own = |name: &String| {
         name.starts_with("store-") || ["fresh", "member", "trial.tmp"].contains(&name.as_str())
     };
