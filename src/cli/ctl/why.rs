@@ -91,7 +91,8 @@ impl Why {
             limit = report.limit_seconds.max(limit);
             has_prefixes &= report.has_prefixes;
         }
-        let (limit, since) = (Duration::from_secs_f64(limit), self.since);
+        let limit = Duration::try_from_secs_f64(limit).unwrap_or(Duration::MAX);
+        let since = self.since;
         let calls: u64 = groups.iter().map(|(_, group)| group.calls).sum();
         if calls == 0 {
             return format!("No call took longer than {limit:?} in the last {since:?}.\n");
@@ -154,5 +155,21 @@ fn name_of(member: &Member) -> String {
     match member.name.is_empty() {
         true => format!("{:x}", member.id),
         false => member.name.escape_debug().to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_beyond_all_durations_is_summarized() {
+        let report = SlowCallReport {
+            limit_seconds: 1e300,
+            ..SlowCallReport::default()
+        };
+        let (since, rows) = (Duration::ZERO, 1);
+        let text = Why { since, rows }.summary(&[(String::new(), Ok(report))], &[]);
+        assert!(text.starts_with("No call took longer"), "{text}");
     }
 }
