@@ -130,7 +130,8 @@ impl Secret {
 /// Returns the body of a successful response, or the error message of the API.
 fn success_body((status, response): (u16, Value)) -> Result<Value, String> {
     match status {
-        200..300 => Ok(response),
+        200..300 if response.is_object() => Ok(response),
+        200..300 => Err("the response of Kubernetes is not a JSON object".to_owned()),
         _ => {
             let reason = response["message"].as_str().unwrap_or("no reason given");
             Err(format!("Kubernetes returned status {status}: {reason}"))

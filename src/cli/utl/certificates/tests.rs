@@ -259,6 +259,7 @@ fn a_secret_of_kubernetes_is_made_and_renewed() {
         "HTTP/1.0 404 Not Found\r\n\r\n{}",
         "HTTP/1.0 201 Created\r\n\r\n{}",
         "HTTP/1.0 403 Forbidden\r\n\r\n{\"message\": \"secrets is forbidden\"}",
+        "HTTP/1.0 200 OK\r\n\r\n[]",
     ];
     let (port, requests) = kubernetes(account, answers.map(str::to_owned).to_vec());
     let open = |port| Secret::open_at("127.0.0.1".to_owned(), port, account, "tls");
@@ -268,6 +269,7 @@ fn a_secret_of_kubernetes_is_made_and_renewed() {
     secret.pack(dir).unwrap();
     let refused = open(port).err().unwrap();
     assert!(refused.contains("403: secrets is forbidden"), "{refused}");
+    assert!(open(port).err().unwrap().contains("not a JSON object"));
     let received = requests.recv().unwrap();
     assert!(received.starts_with("GET /api/v1/namespaces/blue/secrets/tls HTTP/1.0\r\n"));
     assert!(received.contains("Authorization: Bearer secret-token\r\n"));
