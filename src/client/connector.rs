@@ -56,8 +56,9 @@ impl Connector {
         endpoint.connect_with_connector_lazy(service_fn(move |uri| self.clone().open_uri(uri)))
     }
 
-    pub(crate) fn has_tls(&self) -> bool {
-        self.tls.is_some()
+    /// Returns the TLS configuration, if there is one.
+    pub(crate) fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
     }
 
     async fn open_uri(self, uri: Uri) -> io::Result<TokioIo<Box<dyn Socket>>> {

@@ -79,10 +79,18 @@ impl Dialer {
         })
     }
 
+    /// Makes reloads reject a client certificate that has a common name.
+    #[doc(hidden)]
+    pub fn forbid_common_name(&self) {
+        if let Some(tls) = self.connector.tls() {
+            tls.forbid_common_name();
+        }
+    }
+
     /// Returns a dialer for another endpoint, with the same TLS files.
     pub fn for_endpoint(&self, endpoint: &str) -> Result<Self, String> {
         let target = Target::parse(endpoint, self.is_secure)?;
-        if target.is_secure && !self.connector.has_tls() {
+        if target.is_secure && self.connector.tls().is_none() {
             return Err(format!(
                 "{endpoint}: TLS is not configured because no initial endpoint uses it"
             ));

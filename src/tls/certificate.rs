@@ -107,7 +107,13 @@ pub fn check_no_common_name(path: &Path) -> Result<(), String> {
     let file = fs::read(path).map_err(|error| error_text(&error))?;
     let found = PemFile::read(&file).certificates();
     let found = found.map_err(|error| error_text(&error))?;
-    let parsed = parse(&found[0]).map_err(|_| error_text(&"the first certificate is damaged"))?;
+    reject_common_name(&found[0], path)
+}
+
+/// Returns an error if the first certificate of the file at `path` has a common name.
+pub(super) fn reject_common_name(leaf: &CertificateDer<'_>, path: &Path) -> Result<(), String> {
+    let parsed =
+        parse(leaf).map_err(|_| format!("{}: the first certificate is damaged", path.display()))?;
     match ClientCertificate::from_x509(&parsed).common_name {
         name if name.is_empty() => Ok(()),
         name => Err(format!(

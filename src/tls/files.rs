@@ -10,7 +10,7 @@ use rustls::{
 use x509_parser::{prelude::FromDer, revocation_list::CertificateRevocationList};
 
 use super::{
-    certificate::{parse, serial},
+    certificate::{parse, reject_common_name, serial},
     key::signing_key,
     pem::PemFile,
 };
@@ -97,6 +97,13 @@ pub fn certified_key(files: &[FileContent]) -> Result<LoadResult<Arc<CertifiedKe
     }
     let value = Arc::new(CertifiedKey::new(chain, signer));
     Ok(LoadResult { value, ignored })
+}
+
+/// Like [`certified_key`], but fails if the certificate has a common name.
+pub fn anonymous_key(files: &[FileContent]) -> Result<LoadResult<Arc<CertifiedKey>>, String> {
+    let loaded = certified_key(files)?;
+    reject_common_name(&loaded.value.cert[0], &files[0].path)?;
+    Ok(loaded)
 }
 
 /// Loads CA certificates.

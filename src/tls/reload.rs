@@ -24,7 +24,8 @@ pub type Loader<T> = fn(&[FileContent]) -> Result<LoadResult<T>, String>;
 #[derive(Debug)]
 pub struct Reloadable<T> {
     paths: Vec<PathBuf>,
-    read: Loader<T>,
+    /// Loader for the next change.
+    pub read: Loader<T>,
     /// Current value.
     pub value: T,
     /// Damaged parts that were ignored when the files were first loaded, each with its reason.

@@ -19,7 +19,7 @@ use super::{
     ciphers,
     connections::ConnectionRegistry,
     expiry,
-    files::{RevokedSerials, authorities, certified_key, revoked},
+    files::{RevokedSerials, anonymous_key, authorities, certified_key, revoked},
     generate::DAY,
     origin::{OriginCache, ReverseLookup},
     reload::{ReloadOutcome, Reloadable},
@@ -220,6 +220,16 @@ impl Tls {
         self.0.thread.stop();
         if let Some(watcher) = self.0.watcher.get() {
             watcher.stop();
+        }
+    }
+
+    /// Makes reloads reject a certificate for outgoing connections that has a common name. See
+    /// [`check_no_common_name`](crate::check_no_common_name).
+    #[doc(hidden)]
+    pub fn forbid_common_name(&self) {
+        let mut files = self.0.files.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(client) = &mut files.client {
+            client.read = anonymous_key;
         }
     }
 
@@ -484,12 +494,53 @@ fn spawn_error(error: io::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::{env, process::Command};
+    use std::{env, fs, process::Command};
 
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
     use super::*;
     use crate::SelfSignedCertificate;
+
+    fn open(settings: TlsSettings) -> Result<Tls, String> {
+        let log: LogCallback = Arc::new(|_, _, _| {});
+        Tls::open(TrafficKind::Members, settings, |_| Ok(Vec::new()), log)
+    }
+
+    fn self_signed(dir: &tempfile::TempDir) -> SelfSignedCertificate {
+        SelfSignedCertificate {
+            directory: dir.path().to_owned(),
+            hosts: vec!["localhost".to_owned()],
+            years: 1,
+        }
+    }
+
+    /// Goal: a renewed certificate does not make the clients of a proxy act as a user.
+    #[test]
+    fn a_forbidden_common_name_is_not_reloaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let made = self_signed(&dir);
+        made.renew().unwrap();
+        let settings = TlsSettings {
+            client: Some(made.files()),
+            ..TlsSettings::default()
+        };
+        let tls = open(settings).unwrap();
+        tls.forbid_common_name();
+        let reloaded = || {
+            tls.0.reload();
+            tls.0.current().client_key.clone().unwrap().cert.clone()
+        };
+        let first = reloaded();
+        // The default subject of `rcgen` has a common name.
+        let key = rcgen::KeyPair::generate().unwrap();
+        let named = rcgen::CertificateParams::default().self_signed(&key);
+        fs::write(made.files().key, key.serialize_pem()).unwrap();
+        fs::write(made.files().certificate, named.unwrap().pem()).unwrap();
+        assert_eq!(reloaded(), first);
+        fs::remove_file(made.files().certificate).unwrap();
+        made.renew().unwrap();
+        assert_ne!(reloaded(), first);
+    }
 
     /// Goal: a lack of descriptors counts neither as a system without CAs nor as a damaged
     /// certificate. Method: the test runs again in a child process, which lowers its limit.
@@ -503,15 +554,9 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        let made = SelfSignedCertificate {
-            directory: dir.path().to_owned(),
-            hosts: vec!["localhost".to_owned()],
-            years: 1,
-        };
+        let made = self_signed(&dir);
         made.renew().unwrap();
-        let (party, settings) = (TrafficKind::Members, TlsSettings::default());
-        let log: LogCallback = Arc::new(|_, _, _| {});
-        let tls = Tls::open(party, settings, |_| Ok(Vec::new()), log).unwrap();
+        let tls = open(TlsSettings::default()).unwrap();
         let (limit, current) = (getrlimit(Resource::Nofile), Some(3));
         let lowered = Rlimit { current, ..limit };
         setrlimit(Resource::Nofile, lowered).unwrap();

@@ -148,6 +148,7 @@ impl GrpcProxyFlags {
             .client_options(&found)
             .map_err(|failure| failure.reason())?;
         let dialer = Dialer::new(&options).map_err(|error| error.to_string())?;
+        dialer.forbid_common_name();
         let tls = self.tls.open(&self.listen_addr, &self.data_dir, log)?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
