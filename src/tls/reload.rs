@@ -1,7 +1,8 @@
 //! Values loaded from files that are reloaded when the files change.
 //!
 //! Invariants: a changed file replaces a value only if its whole content is valid, because it may
-//! be partly written. Invalid content is reported once and has no other effect.
+//! be partly written. Only the damage of the current value is tolerated. Invalid content is
+//! reported once and has no other effect.
 
 use std::{
     fs,
@@ -28,7 +29,7 @@ pub struct Reloadable<T> {
     pub read: Loader<T>,
     /// Current value.
     pub value: T,
-    /// Damaged parts that were ignored when the files were first loaded, each with its reason.
+    /// Damaged parts that were ignored when the value was loaded, each with its reason.
     pub ignored: Vec<String>,
     /// Hash of the content from which the value was loaded.
     hash: u64,
@@ -111,13 +112,15 @@ impl<T> Reloadable<T> {
             return ReloadOutcome::Unchanged;
         }
         let read = contents.and_then(|contents| (self.read)(&contents));
-        let validated = read.and_then(|mut loaded| match loaded.ignored.pop() {
-            Some(reason) => Err(reason),
-            None => Ok(loaded.value),
+        let validated = read.and_then(|loaded| {
+            let is_new = |reason: &&String| !self.ignored.contains(*reason);
+            let damage = loaded.ignored.iter().find(is_new).cloned();
+            damage.map_or(Ok(loaded), Err)
         });
         match validated {
-            Ok(value) => {
+            Ok(LoadResult { value, ignored }) => {
                 self.value = value;
+                self.ignored = ignored;
                 self.hash = found;
                 self.invalid = None;
                 ReloadOutcome::Reloaded
@@ -194,7 +197,8 @@ mod tests {
 
     fn text(files: &[FileContent]) -> Result<LoadResult<String>, String> {
         let value = String::from_utf8_lossy(&files[0].bytes).into_owned();
-        let ignored = value.contains("damage").then(|| value.clone());
+        let ignored = value.lines().find(|line| line.contains("damage"));
+        let ignored = ignored.map(str::to_owned);
         match value.starts_with("bad") {
             true => Err(value),
             false => Ok(LoadResult {
@@ -204,7 +208,7 @@ mod tests {
         }
     }
 
-    /// Goal: at startup, damaged parts of a file are ignored. Later, a file with damaged parts is
+    /// Goal: at startup, damaged parts of a file are ignored. Later, a file with new damage is
     /// not loaded, because it may be partly written.
     #[test]
     fn a_damaged_part_counts_only_at_first() {
@@ -220,8 +224,11 @@ mod tests {
             ReloadOutcome::Invalid("b, damage".to_owned())
         );
         assert_eq!(watched.value, "a, damage");
-        fs::write(&path, "b").unwrap();
-        assert_eq!(watched.reload(), ReloadOutcome::Reloaded);
+        for text in ["a, damage\nappended", "b"] {
+            fs::write(&path, text).unwrap();
+            assert_eq!(watched.reload(), ReloadOutcome::Reloaded);
+        }
+        assert!(watched.ignored.is_empty());
     }
 
     /// Goal: a file that could not be read is read again, although its metadata are unchanged.
