@@ -180,8 +180,9 @@ impl Tls {
         log: LogCallback,
     ) -> Result<Self, String> {
         let report = TlsLog::new(log);
-        renew(&settings, &report)?;
-        let files = TlsFiles::open(&settings)?;
+        // If the previous certificate is usable, `reload` repeats a failed renewal and reports it.
+        let renewal = renew(&settings, &report);
+        let files = TlsFiles::open(&settings).map_err(|reason| renewal.err().unwrap_or(reason))?;
         for reason in files.ignored() {
             let message = "ignored a damaged part of a TLS file";
             report.warn(message, &[("error", json!(reason))]);
@@ -540,6 +541,23 @@ mod tests {
         fs::remove_file(made.files().certificate).unwrap();
         made.renew().unwrap();
         assert_ne!(reloaded(), first);
+    }
+
+    /// Goal: a failed renewal prevents the start only if there is no certificate.
+    #[test]
+    fn a_failed_renewal_keeps_the_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut made = self_signed(&dir);
+        made.years = 0;
+        made.renew().unwrap();
+        fs::create_dir(dir.path().join("key.new")).unwrap();
+        let settings = TlsSettings {
+            own_made: Some(made.clone()),
+            ..TlsSettings::default()
+        };
+        assert!(open(settings.clone()).is_ok());
+        fs::remove_file(made.files().key).unwrap();
+        assert!(open(settings).unwrap_err().starts_with("cannot write"));
     }
 
     /// Goal: a lack of descriptors counts neither as a system without CAs nor as a damaged
