@@ -22,7 +22,8 @@ spec:
   commonName: {{ $name }}-ca
   secretName: {{ $name }}-ca
   duration: 87600h
-  privateKey: {algorithm: ECDSA, size: 256}
+  # With a new key, the renewed CA would not verify the certificates in use.
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: {{ $name }}-own, kind: Issuer}
 ---
 apiVersion: cert-manager.io/v1
