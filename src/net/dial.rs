@@ -16,11 +16,11 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::{
-    net::{TcpSocket, TcpStream, lookup_host},
+    net::{TcpSocket, TcpStream},
     time::{Instant, timeout, timeout_at},
 };
 
-use super::{ProxyRules, address::split, prepare};
+use super::{ProxyRules, address::split, lookup::lookup, prepare};
 
 /// Time from the start of one attempt to the start of the next, concurrent one. Equals that of Go.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(300);
@@ -131,15 +131,7 @@ impl Dialer {
         if let Some(host) = literal {
             return Ok(vec![SocketAddr::new(host, port)]);
         }
-        let mut lookups = FuturesUnordered::new();
-        loop {
-            lookups.push(lookup_host((host.to_owned(), port)));
-            // Packets of the lookup can be lost, too.
-            let interval = self.resend.unwrap_or(self.limit);
-            if let Ok(Some(resolved)) = timeout(interval, lookups.next()).await {
-                return resolved.map(Iterator::collect);
-            }
-        }
+        lookup(host, port, self.resend.unwrap_or(self.limit)).await
     }
 }
 

@@ -15,6 +15,7 @@ mod address;
 mod deprecated;
 mod dial;
 mod listen;
+mod lookup;
 mod socket;
 mod tunnel;
 
