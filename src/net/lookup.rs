@@ -21,6 +21,15 @@ const LOOKUPS_MAX: u32 = 32;
 /// Pause before a further lookup of an address, for each one that is running. A resolver that hangs
 /// for 30 s still receives one every one or two seconds, so its recovery is detected soon.
 const PAUSE_PER_LOOKUP: Duration = Duration::from_millis(50);
+/// Texts of glibc, musl and macOS for a name without an address. The standard library does not
+/// return the code of a failed lookup.
+const NO_ADDRESS_TEXTS: [&str; 5] = [
+    "Name or service not known",
+    "No address associated with",
+    "Name does not resolve",
+    "Name has no usable address",
+    "nodename nor servname provided",
+];
 
 type HostPort = (String, u16);
 type LookupResult = io::Result<Vec<SocketAddr>>;
@@ -48,6 +57,11 @@ pub(crate) async fn lookup(host: &str, port: u16, interval: Duration) -> LookupR
             return result;
         }
     }
+}
+
+/// Returns true if the error of a lookup shows that the name has no address.
+pub fn is_missing_address(error: &str) -> bool {
+    NO_ADDRESS_TEXTS.iter().any(|known| error.contains(*known))
 }
 
 /// Returns a receiver for the next result, and starts a lookup if the limits allow it.
@@ -97,6 +111,20 @@ fn publish(address: &HostPort, result: &LookupResult) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_outage_of_dns_is_no_missing_address() {
+        for (cause, is_missing) in [
+            ("Name or service not known", true),
+            ("No address associated with hostname", true),
+            ("Temporary failure in name resolution", false),
+            ("Non-recoverable failure in name resolution", false),
+            ("Try again", false),
+        ] {
+            let error = format!("failed to lookup address information: {cause}");
+            assert_eq!(is_missing_address(&error), is_missing, "{cause}");
+        }
+    }
 
     #[test]
     fn dials_share_the_lookups_of_a_slow_resolver() {

@@ -12,6 +12,7 @@ use std::{
 
 use clap::Args;
 use fated_client::Client;
+use fated_net::is_missing_address;
 use fated_proto::etcdserverpb::{Member, MemberListResponse, MemberRemoveRequest, StatusRequest};
 use fated_server::{api::HISTORY_HEADER, startup::data_dir::has_member};
 use http::Uri;
@@ -25,15 +26,6 @@ use crate::{
     utl::offline::{MemberDirs, OfflineMember},
 };
 
-/// Texts of glibc, musl and macOS for a name without an address. The standard library does not
-/// return the code of a failed lookup.
-const NO_ADDRESS_TEXTS: [&str; 5] = [
-    "Name or service not known",
-    "No address associated with",
-    "Name does not resolve",
-    "Name has no usable address",
-    "nodename nor servname provided",
-];
 /// Time to wait for the lock of a data directory, which a stopping member may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time within which a process that waits to join is added, once the cluster has a place for it.
@@ -78,7 +70,7 @@ impl DropMembers {
         for host in &self.hosts {
             match tokio::net::lookup_host((host.as_str(), 0)).await {
                 Ok(_) => return false,
-                Err(error) if is_missing_address(&error) => {}
+                Err(error) if is_missing_address(&error.to_string()) => {}
                 Err(error) => {
                     eprintln!("Warning: cannot resolve {host}, so it may have a member: {error}");
                     return false;
@@ -217,12 +209,6 @@ async fn list_peers(
     Ok(list)
 }
 
-/// Returns true if a lookup has shown that the name has no address.
-fn is_missing_address(error: &io::Error) -> bool {
-    let text = error.to_string();
-    NO_ADDRESS_TEXTS.iter().any(|known| text.contains(*known))
-}
-
 /// Returns true if a peer URL of the member has this host.
 fn has_host(member: &Member, host: &str) -> bool {
     let urls = member.peer_ur_ls.iter();
@@ -249,20 +235,6 @@ fn set_aside(directory: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_outage_of_dns_is_no_missing_address() {
-        for (cause, is_missing) in [
-            ("Name or service not known", true),
-            ("No address associated with hostname", true),
-            ("Temporary failure in name resolution", false),
-            ("Non-recoverable failure in name resolution", false),
-            ("Try again", false),
-        ] {
-            let error = io::Error::other(format!("failed to lookup address information: {cause}"));
-            assert_eq!(is_missing_address(&error), is_missing, "{cause}");
-        }
-    }
 
     #[test]
     fn hosts_match_completely() {

@@ -9,7 +9,7 @@ use fated_core::{
 use super::{discovery, srv};
 use crate::{
     config::{ClusterState, ServerConfig, bootstrap::Bootstrap, single_member_cluster, urls::Url},
-    host::log::Log,
+    host::{dns::resolve_address, log::Log},
 };
 
 /// Returns the configuration with the initial members of any source in `initial_cluster`.
@@ -29,6 +29,7 @@ pub(crate) fn resolve(config: &ServerConfig, log: &Log) -> Result<ServerConfig, 
                 resolver,
                 name,
                 advertised: &config.advertise_peer,
+                resolve_address,
             };
             let members = srv::initial_cluster(&settings, log).map_err(Fault::State)?;
             // The other members use the name in the DNS record of this one.

@@ -3,14 +3,14 @@
 //!
 //! These functions block, so they must not run on the event loop.
 
+use std::net::SocketAddr;
+
+use fated_net::is_missing_address;
 use serde_json::json;
 
 use crate::{
     config::urls::Url,
-    host::{
-        dns::{DnsClient, resolve_address},
-        log::Log,
-    },
+    host::{dns::DnsClient, log::Log},
 };
 
 /// Settings for finding the initial members.
@@ -25,6 +25,8 @@ pub(crate) struct SrvQuery<'a> {
     pub name: &'a str,
     /// Value of `--initial-advertise-peer-urls`.
     pub advertised: &'a [Url],
+    /// Resolves `host:port`.
+    pub resolve_address: fn(&str) -> Result<Vec<SocketAddr>, String>,
 }
 
 /// Returns the members as `name=url,name=url`. This one has its name, and the others have numbers.
@@ -37,7 +39,7 @@ pub(crate) fn initial_cluster(query: &SrvQuery<'_>, log: &Log) -> Result<String,
             "" => service.to_owned(),
             suffix => format!("{service}-{suffix}"),
         };
-        let found = lookup_members(query, scheme, &service, &resolver);
+        let found = lookup_members(query, scheme, &service, &resolver, log);
         let error = found.as_ref().err().cloned();
         log.info(
             &format!("get cluster for {service} SRV"),
@@ -112,12 +114,13 @@ fn lookup_members(
     scheme: &str,
     service: &str,
     resolver: &DnsClient,
+    log: &Log,
 ) -> Result<Vec<String>, String> {
     let query_error =
         |reason: String| format!("error querying DNS SRV records for _{service} {reason}");
     let mut local_addresses = Vec::new();
     for url in query.advertised {
-        for address in resolve_address(&url.address).map_err(query_error)? {
+        for address in (query.resolve_address)(&url.address).map_err(query_error)? {
             local_addresses.push((address, url));
         }
     }
@@ -127,11 +130,17 @@ fn lookup_members(
     let mut number = 0;
     for record in resolver.lookup(&question).map_err(query_error)? {
         let target = format!("{}:{}", record.host, record.port);
-        let found = match resolve_address(&target) {
+        let found = match (query.resolve_address)(&target) {
             Ok(found) => found,
             Err(reason) => {
-                last_error = Some(reason);
-                continue;
+                let message = "cannot resolve the target of an SRV record";
+                log.warn(message, &[("error", json!(reason))]);
+                if is_missing_address(&reason) {
+                    last_error = Some(reason);
+                    continue;
+                }
+                // Without the target, this member would found another cluster than the others.
+                Vec::new()
             }
         };
         let local = local_addresses
@@ -167,7 +176,7 @@ mod tests {
 
     use super::*;
     use crate::host::{
-        dns::tests::name_server,
+        dns::{resolve_address, tests::name_server},
         log::{LogFormat, LogOutput},
     };
 
@@ -179,6 +188,11 @@ mod tests {
             resolver,
             name: "me",
             advertised: &[Url::parse(advertised).unwrap()],
+            resolve_address: |at| match at {
+                "failing:1" => Err("Temporary failure in name resolution".to_owned()),
+                "missing:1" => Err("Name or service not known".to_owned()),
+                _ => resolve_address(at),
+            },
         };
         initial_cluster(&query, &log)
     }
@@ -189,6 +203,8 @@ mod tests {
             ("localhost", 1001),
             ("127.0.0.1", 1002),
             ("localhost", 1003),
+            ("failing", 1),
+            ("missing", 1),
         ];
         let resolver = name_server(vec![
             ("_etcd-server._tcp.example.com", records),
@@ -197,7 +213,8 @@ mod tests {
         ]);
         assert_eq!(
             found(&resolver, "", "http://127.0.0.1:1002").unwrap(),
-            "me=http://127.0.0.1:1002,0=http://localhost:1001,1=http://localhost:1003"
+            "me=http://127.0.0.1:1002,0=http://failing:1,1=http://localhost:1001,\
+             2=http://localhost:1003"
         );
         // This member is identified by its address, not by its name.
         assert_eq!(
