@@ -164,10 +164,10 @@ fn snapshots_sent(world: &TestCluster) -> usize {
 
 /// Returns a cluster and its leader, which sends a snapshot. The log of the receiver stalls for
 /// `nanos`, so the snapshot is not acknowledged before.
-fn stalled_transfer(nanos: u64) -> (TestCluster, usize) {
+fn stalled_transfer(nanos: u64, catchup_entries: u64) -> (TestCluster, usize) {
     let config = NodeConfig {
         snapshot_count: 5,
-        catchup_entries: 2,
+        catchup_entries,
         batch_operations_max: 1,
         quota_bytes: 1 << 40,
         ..NodeConfig::default()
@@ -189,7 +189,7 @@ fn stalled_transfer(nanos: u64) -> (TestCluster, usize) {
 /// transfer.
 #[test]
 fn the_log_is_kept_for_the_receiver_of_a_snapshot() {
-    let (mut world, leader) = stalled_transfer(2_000_000_000);
+    let (mut world, leader) = stalled_transfer(2_000_000_000, 2);
     write_thirty_times(&mut world, leader);
     world.run_until("caught up", |world| world.state_hashes().len() == 1);
     assert_eq!(snapshots_sent(&world), 1);
@@ -201,26 +201,31 @@ fn the_log_is_kept_for_the_receiver_of_a_snapshot() {
 /// Goal: a member that is silent after the transfer, as during a long load, needs no second one.
 #[test]
 fn the_log_is_kept_for_a_silent_receiver_of_a_snapshot() {
-    let (mut world, leader) = stalled_transfer(2_000_000_000);
-    write_thirty_times(&mut world, leader);
-    world.run_until("the snapshot is accepted", |world| {
-        let raft = world.members[leader].node.as_ref().expect("it runs").raft();
-        (raft.progress()).all(|(_, view)| view.matched >= raft.first().index)
-    });
-    let behind = (leader + 1) % 3;
-    world.kill(behind);
-    let until = world.now + 5_000_000_000;
-    world.run_until("it is inactive", |world| world.now >= until);
-    write_thirty_times(&mut world, leader);
-    world.boot(behind);
-    world.run_until("caught up", |world| world.state_hashes().len() == 1);
-    assert_eq!(snapshots_sent(&world), 1);
+    // In the second case, the next compaction removes no entry that the member needs.
+    for (catchup_entries, writes_meanwhile) in [(2, true), (10, false)] {
+        let (mut world, leader) = stalled_transfer(2_000_000_000, catchup_entries);
+        if writes_meanwhile {
+            write_thirty_times(&mut world, leader);
+        }
+        world.run_until("the snapshot is accepted", |world| {
+            let raft = world.members[leader].node.as_ref().expect("it runs").raft();
+            (raft.progress()).all(|(_, view)| view.matched >= raft.first().index)
+        });
+        let behind = (leader + 1) % 3;
+        world.kill(behind);
+        let until = world.now + 5_000_000_000;
+        world.run_until("it is inactive", |world| world.now >= until);
+        write_thirty_times(&mut world, leader);
+        world.boot(behind);
+        world.run_until("caught up", |world| world.state_hashes().len() == 1);
+        assert_eq!(snapshots_sent(&world), 1, "{catchup_entries}");
+    }
 }
 
 /// Returns the MiB that clients write during a transfer until the leader compacts its log, at most
 /// 80.
 fn mebibytes_kept(extra_store_bytes: u64) -> u64 {
-    let (mut world, leader) = stalled_transfer(20_000_000_000);
+    let (mut world, leader) = stalled_transfer(20_000_000_000, 2);
     world.extra_store_bytes = extra_store_bytes;
     let first = |world: &TestCluster| {
         let node = world.members[leader].node.as_ref();
