@@ -9,8 +9,8 @@
 //! only a failed read of the file can stop such a thread, which raises `SIGBUS`. This signal
 //! therefore counts in every thread that has ever accessed the store.
 //!
-//! Invariants: other crashes, and signals from other processes, reach the previous handler. The
-//! number of consecutive restarts is limited.
+//! Invariants: other crashes, the abort after a failed allocation of mimalloc, and signals from
+//! other processes reach the previous handler. The number of consecutive restarts is limited.
 
 use std::{
     cell::Cell,

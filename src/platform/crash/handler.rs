@@ -85,7 +85,17 @@ pub fn install(marker: Option<&Path>) {
             libc::sigaction(signal, &action, ptr::null_mut());
         }
     }
+    // SAFETY: the callback allocates nothing, ignores its argument and can run on any thread.
+    unsafe { libmimalloc_sys::mi_register_error(Some(on_allocator_error), ptr::null_mut()) };
     IS_INSTALLED.store(true, Ordering::Relaxed);
+}
+
+/// Ends the thread's access to the store if an allocation fails. The abort that follows would
+/// otherwise count as damage, and a repair would discard intact data.
+extern "C" fn on_allocator_error(code: c_int, _argument: *mut c_void) {
+    if code == libc::ENOMEM {
+        IS_IN_STORE.set(None);
+    }
 }
 
 fn texts(signal: &str, is_server: bool) -> (String, String) {

@@ -106,3 +106,18 @@ fn other_crashes_are_not_reported_as_damage() {
     assert_eq!(output.status.signal(), Some(libc::SIGABRT));
     assert!(!dir.path().join("DAMAGED").exists());
 }
+
+#[test]
+fn a_lack_of_memory_is_not_reported_as_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = run_child(dir.path(), |dir| {
+        install(Some(&dir.join("DAMAGED")));
+        let _access = StoreAccess::begin();
+        // SAFETY: the call has no preconditions.
+        let memory = unsafe { libmimalloc_sys::mi_malloc(isize::MAX as usize / 8) };
+        assert!(memory.is_null());
+        process::abort();
+    });
+    assert_eq!(output.status.signal(), Some(libc::SIGABRT));
+    assert!(!dir.path().join("DAMAGED").exists());
+}
