@@ -30,6 +30,9 @@ pub(super) const RESTARTS_MAX: u32 = 4;
 /// Time after which a run no longer counts as the consequence of earlier crashes. Longer than the
 /// start with the largest store.
 const STABLE_AFTER: Duration = Duration::from_secs(600);
+/// Time in milliseconds that the message may wait for space in a full pipe. Equals the wait of the
+/// server's log at an exit.
+const STDERR_TIMEOUT_MILLIS: c_int = 1000;
 
 static PLAN: OnceLock<CrashPlan> = OnceLock::new();
 /// Set by the first thread that reports a crash.
@@ -148,7 +151,15 @@ impl CrashPlan {
     /// would pass its lower priority on to the next run.
     fn report(&self, position: usize) {
         let (reason, line) = &self.texts[position];
-        write(libc::STDERR_FILENO, line);
+        let mut stderr = libc::pollfd {
+            fd: libc::STDERR_FILENO,
+            events: libc::POLLOUT,
+            revents: 0,
+        };
+        // SAFETY: the pointer is that of one entry.
+        if unsafe { libc::poll(&mut stderr, 1, STDERR_TIMEOUT_MILLIS) } != 0 {
+            write(stderr.fd, line);
+        }
         let Some(marker) = &self.marker else { exit() };
         let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_APPEND | libc::O_CLOEXEC;
         // SAFETY: the path is a C string.

@@ -2,7 +2,11 @@
 
 use std::{
     env, fs,
-    os::unix::process::ExitStatusExt,
+    io::Write,
+    os::{
+        fd::AsRawFd,
+        unix::{net::UnixStream, process::ExitStatusExt},
+    },
     path::{Path, PathBuf},
     process::{self, Command, Output},
     thread,
@@ -120,4 +124,22 @@ fn a_lack_of_memory_is_not_reported_as_damage() {
     });
     assert_eq!(output.status.signal(), Some(libc::SIGABRT));
     assert!(!dir.path().join("DAMAGED").exists());
+}
+
+#[test]
+fn a_full_standard_error_does_not_block_the_report() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = run_child(dir.path(), |dir| {
+        install(Some(&dir.join("DAMAGED")));
+        let (mut full, _unread) = UnixStream::pair().unwrap();
+        full.set_nonblocking(true).unwrap();
+        while full.write(&[0; 1024]).is_ok() {}
+        full.set_nonblocking(false).unwrap();
+        // SAFETY: the call only replaces a descriptor that no value owns.
+        unsafe { libc::dup2(full.as_raw_fd(), libc::STDERR_FILENO) };
+        let _access = StoreAccess::begin();
+        read_truncated_map();
+    });
+    assert_eq!(output.status.code(), Some(1));
+    assert!(dir.path().join("DAMAGED").exists());
 }
