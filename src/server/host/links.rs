@@ -337,10 +337,11 @@ async fn accept(registry: Arc<LinkRegistry>, mut listener: PeerListener) {
         let (mut socket, from) = match listener.accept(limits).await {
             Ok(accepted) => accepted,
             Err(error) => {
-                let fields = [("error", json!(error.to_string()))];
-                registry
-                    .log
-                    .warn("cannot accept a peer connection", &fields);
+                let reason = error.to_string();
+                if registry.rejections.is_due(&reason, Instant::now()) {
+                    let message = "cannot accept a peer connection";
+                    registry.log.warn(message, &[("error", json!(reason))]);
+                }
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
