@@ -10,7 +10,7 @@ use fated_server::host::{
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    // SAFETY: no other thread exists yet. This precedes the first allocation.
+    // SAFETY: no other thread exists yet.
     unsafe { fated_platform::conserve_address_space() };
     let command = std::env::args_os().nth(1);
     let is_chaos = command.as_ref().is_some_and(|command| command == "chaos");

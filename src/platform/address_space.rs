@@ -2,6 +2,8 @@
 //!
 //! By default, mimalloc reserves 1 GiB at a time, and glibc 64 MiB for each thread that calls
 //! `malloc`. Under `ulimit -v`, the memory maps of the store need that space.
+//!
+//! The standard library may allocate before `main`. The first reservation then still has 1 GiB.
 
 use std::ffi::c_long;
 
