@@ -60,9 +60,10 @@ fn salvage_saves_the_intact_records_and_names_the_others() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path();
     let server = start(dir, "m");
+    server.client().grant(600, 7).unwrap();
+    server.client().put("a", "old-a").unwrap();
+    ctl(dir, &server, "put b old-b --lease 7").assert_success("OK");
     for (key, value) in [
-        ("a", "old-a"),
-        ("b", "old-b"),
         ("a", "new-a"),
         ("b", "new-b"),
         ("c", "new-c"),
@@ -70,6 +71,7 @@ fn salvage_saves_the_intact_records_and_names_the_others() {
     ] {
         server.client().put(key, value).unwrap();
     }
+    server.client().revoke(7).unwrap();
     stop_and_commit(dir, server);
     // The store of this copy lacks the next write, as after a crash.
     let before = fs::read(data_file(dir)).unwrap();
@@ -90,6 +92,7 @@ fn salvage_saves_the_intact_records_and_names_the_others() {
     doctor.assert_failure("fatedutl salvage");
     let salvage = utl(dir, "salvage rest.db --data-dir m");
     salvage.assert_success("outdated: key \"b\" has its value of revision 3");
+    salvage.assert_success("lost: lease 7 of key \"b\"");
     salvage.assert_success("lost: key \"c\"");
     salvage.assert_success("table key lacks 3 of its records");
     assert!(

@@ -83,7 +83,8 @@ impl Salvage {
             }
             remove_history(&store, history, &damage).map_err(text)?;
         }
-        if is_incomplete(Bucket::Lease) {
+        // An outdated record of a key may name a lease that has ended since.
+        if is_incomplete(Bucket::Lease) || is_incomplete(Bucket::Key) {
             detach_lost_leases(&store).map_err(text)?;
         }
         print_incomplete_tables(&report, &store);
