@@ -54,8 +54,8 @@ pub struct Export {
     bucket: Option<Bucket>,
     /// Raised revision that is not written yet, as the key of a record.
     raised: Option<Bytes>,
-    /// Revision of the last compaction, encoded as a record key. Empty if none.
-    compacted: Bytes,
+    /// Records of the last compaction. They differ while it runs, and a restored store resumes it.
+    compactions: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Cluster that the records belong to. A restored cluster differs from it by its id.
     cluster: ClusterId,
 }
@@ -77,7 +77,7 @@ impl Export {
             writer,
             bucket: Some(Bucket::Key),
             raised: (raised > 0).then(|| mvcc::compaction_record(raised)),
-            compacted: Bytes::new(),
+            compactions: BTreeMap::new(),
             cluster: ClusterId::ZERO,
         }
     }
@@ -109,13 +109,7 @@ impl Export {
             let id = self.cluster.get().to_be_bytes();
             meta.insert(Bucket::SAVED_FROM_KEY.to_vec(), id.to_vec());
         }
-        if !self.compacted.is_empty() {
-            // Both records hold the same revision, so that a restored store has no compaction left
-            // to finish.
-            for name in COMPACTIONS {
-                meta.insert(name.to_vec(), self.compacted.to_vec());
-            }
-        }
+        meta.append(&mut self.compactions);
         for (bucket, records) in &records {
             self.writer.begin(bucket);
             for (key, value) in records {
@@ -145,8 +139,8 @@ impl Export {
                 &lease
             }
             Bucket::Meta => {
-                if COMPACTIONS.contains(&&key[..]) && *value > self.compacted {
-                    self.compacted = value.clone();
+                if COMPACTIONS.contains(&&key[..]) {
+                    self.compactions.insert(key.to_vec(), value.to_vec());
                 }
                 return;
             }
@@ -164,5 +158,40 @@ impl Export {
             self.bucket = Some(bucket);
         }
         self.writer.put(key, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        apply::import::Import,
+        backend::{Backend, Memory, View, WriteBatch, stream::read_chunk},
+        bolt::Reader,
+    };
+
+    #[test]
+    fn an_unfinished_compaction_continues_after_a_restore() {
+        let (saved, restored) = (Memory::default(), Memory::default());
+        let mut batch = WriteBatch::default();
+        for (name, revision) in [(mvcc::FINISHED_KEY, 3), (mvcc::SCHEDULED_KEY, 5)] {
+            batch.put(Bucket::Meta, name.into(), mvcc::compaction_record(revision));
+        }
+        saved.commit(&batch).unwrap();
+        let (chunk, _) = read_chunk(&saved.snapshot().unwrap(), None, 1 << 20).unwrap();
+        let pass = |mut export: Export| {
+            let start = export.add(&chunk).unwrap();
+            let (layout, rest) = export.finish();
+            (layout, [start, rest].concat())
+        };
+        let (layout, _) = pass(Export::measuring(0));
+        let (_, file) = pass(Export::writing(layout, 0));
+        let mut reader = Reader::open(&file[..], file.len() as u64).unwrap();
+        let mut import = Import::new(&restored);
+        import.read(&mut reader).unwrap();
+        import.finish(0).unwrap();
+        let store = mvcc::Store::load(&View::new(restored).unwrap()).unwrap();
+        assert_eq!(store.compact_revision(), 5);
+        assert_eq!(store.compaction_finished(), 3);
     }
 }
