@@ -137,7 +137,8 @@ fn a_lost_cluster_is_restored_and_continues_its_backup() {
     assert_fails(utl(&verify), "000000000001 is damaged");
 }
 
-/// Goal: a client keeps a backup with exact history and with the leases of its keys.
+/// Goal: a client keeps a backup with exact history and with the leases of its keys. A
+/// member that is restored from its snapshot file continues it.
 #[test]
 fn a_client_keeps_a_continuous_backup() {
     let home = tempfile::tempdir().unwrap();
@@ -167,7 +168,10 @@ fn a_client_keeps_a_continuous_backup() {
         utl(&["snapshot", "restore", &file, "--to-revision=2"]),
         "need the URL",
     );
-    let restored = restored_member(&file, &[]);
+    let mut restored = Server::prepare_single(&[&format!("--backup-url={url}")]);
+    let output = restore(Path::new(&file), restored.plan(), &[]);
+    assert!(output.status.success(), "{output:?}");
+    restored.start();
     assert_eq!(
         hash(restored.client().hash_kv(0).unwrap()),
         hash(client.hash_kv(0).unwrap())
@@ -176,6 +180,7 @@ fn a_client_keeps_a_continuous_backup() {
         restored.client().time_to_live(lease).unwrap().granted_ttl,
         600
     );
+    await_revision(&[&url], put(&restored.client(), "b", "1"));
 }
 
 /// Goal: a signal ends a client with an error while it repeats its attempts or its member hangs,

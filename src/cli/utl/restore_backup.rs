@@ -7,8 +7,9 @@ use fated_backup::{
     Catalog, RestoreAgreement, RestorePlan, RestoreTarget, RestoredState, time_text,
 };
 use fated_core::{
-    backend::Backend,
+    backend::{Backend, Bucket, WriteBatch},
     kernel::{ClusterId, MemberId},
+    membership::CLUSTER_ID,
 };
 use fated_lmdb::Lmdb;
 use fated_objects::{BackupStore, BackupUrl};
@@ -123,8 +124,13 @@ impl BackupRestore {
         let scratch = tempfile::tempdir_in(export::directory_of(file));
         let scratch = scratch.map_err(|error| failed(&error))?;
         let store = Lmdb::open(scratch.path()).map_err(|error| failed(&error))?;
-        let revision = self.fill(&store, bump)?.moment.revision + bump;
+        let restored = self.fill(&store, bump)?;
+        // The export copies this id, so that a cluster restored from the file continues the backup.
+        let id = restored.backup.saved_from.get().to_be_bytes();
+        let mut batch = WriteBatch::default();
+        batch.put(Bucket::Cluster, CLUSTER_ID.into(), id.to_vec().into());
+        store.commit(&batch).map_err(|error| failed(&error))?;
         let state = store.snapshot().map_err(|error| failed(&error))?;
-        export::save(&state, file, revision)
+        export::save(&state, file, restored.moment.revision + bump)
     }
 }

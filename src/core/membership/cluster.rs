@@ -24,7 +24,8 @@ use crate::{
     mutant,
 };
 
-const CLUSTER_ID: &[u8] = b"clusterId";
+/// Key of the cluster id in bucket `Cluster`: 8 bytes, big-endian.
+pub const CLUSTER_ID: &[u8] = b"clusterId";
 const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 const JOINT: &[u8] = b"joint";
 const DOWNGRADE: &[u8] = b"downgrade";

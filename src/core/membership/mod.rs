@@ -22,7 +22,7 @@ mod tests;
 mod url;
 pub(crate) mod version;
 
-pub use cluster::{Cluster, recorded_id};
+pub use cluster::{CLUSTER_ID, Cluster, recorded_id};
 pub use initial::{
     BootstrapError, InitialCluster, assign_ids, initial_members, parse_initial_cluster,
     verify_advertised, verify_local,
