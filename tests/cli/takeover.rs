@@ -71,7 +71,9 @@ fn a_single_member_is_taken_over() {
     assert_no_start(member.plan().clone(), "--from-etcd");
     utl("dry-run --max-wals=9", &dir).assert_success("no effect    --max-wals");
     utl("dry-run --frobnicate", &dir).assert_failure("unsupported setting");
-    utl("doctor", &dir).assert_success("leases       1");
+    let doctor = utl("doctor", &dir);
+    doctor.assert_success("leases       1");
+    doctor.assert_success("last entry   term ");
     let restore = format!("snapshot restore {}", dir.display());
     utl(&restore, &dir.with_extension("restored")).assert_success("restored revision 2");
     assert_eq!(names(&dir), ["member"]);

@@ -149,6 +149,7 @@ fn a_torn_tail_is_not_forgotten_in_a_second_crash() {
     let output = doctor.arg(&member.plan().data_dir).output().unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
     assert!(printed.contains("members that may have it"), "{printed}");
+    assert!(printed.contains("last entry   term "), "{printed}");
     cluster.members.iter_mut().for_each(Server::spawn);
     assert_refilled(&cluster.members[0]);
 }

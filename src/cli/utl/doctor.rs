@@ -160,6 +160,8 @@ fn examine_etcd(paths: &EtcdPaths) -> Result<(), String> {
         etcd.term, etcd.commit
     );
     findings.add_fact("log", log);
+    let term = etcd.last.term;
+    findings.add_fact("last entry", format_args!("term {term}, index {last}"));
     if etcd.is_torn {
         findings.add_fact("torn end", "the last write, which was not acknowledged");
     }
@@ -195,6 +197,8 @@ fn log(findings: &mut Findings, log: Option<&RecoveredLog>) {
             log.hard_state.commit
         ),
     );
+    let (term, index) = (last.term, last.index);
+    findings.add_fact("last entry", format_args!("term {term}, index {index}"));
     if let Some(reason) = super::offline::missing_writes(Some(log), last) {
         let advice = format!("Writes may be missing: {reason}. Start it with the other members.");
         findings.advice.push(advice);
