@@ -218,13 +218,13 @@ async fn perf(context: &CommandContext, load: &LoadFlags, prefix: &str) -> Resul
     let statistics = tokio::select! {
         statistics = send(&clients, requests, &bar) => statistics,
         _ = tokio::signal::ctrl_c() => {
-            delete_test_keys(&clients[0], prefix, load).await?;
+            attempt_cleanup(&clients[0], prefix, load).await?;
             return Err(Failure::silent(130));
         }
     };
     source.abort();
     bar.finish_and_clear();
-    delete_test_keys(&clients[0], prefix, load).await?;
+    attempt_cleanup(&clients[0], prefix, load).await?;
     if load.auto_defrag {
         defragment(context).await?;
     }
@@ -287,29 +287,33 @@ fn print_put_errors(statistics: &PutStatistics) -> Result<bool, Failure> {
     Ok(false)
 }
 
-async fn delete_test_keys(client: &Client, prefix: &str, load: &LoadFlags) -> Result<(), Failure> {
+/// Cleans up after `check perf`. As in `etcdctl`, a failed deletion does not change its result.
+async fn attempt_cleanup(client: &Client, prefix: &str, load: &LoadFlags) -> Result<(), Failure> {
+    match delete_test_keys(client, prefix).await {
+        Ok(revision) => auto_compact(client, revision, load).await,
+        Err(failure) => print_line(&format!(
+            "FAIL: Cleanup failed during key deletion: ERROR({})",
+            failure.reason()
+        )),
+    }
+}
+
+/// Returns the revision of the deletion.
+async fn delete_test_keys(client: &Client, prefix: &str) -> Result<i64, Failure> {
     let (key, range_end) = with_prefix(Bytes::copy_from_slice(prefix.as_bytes()));
     let request = DeleteRangeRequest {
         key,
         range_end,
         ..Default::default()
     };
-    let deleted = timeout(CLEANUP_TIME, client.call(request)).await;
-    let revision = match deleted {
-        Ok(Ok(deleted)) => deleted.header.map_or(0, |header| header.revision),
-        Ok(Err(status)) => {
-            let reason = crate::failure::status_text(&status);
-            return print_line(&format!(
-                "FAIL: Cleanup failed during key deletion: ERROR({reason})"
-            ));
-        }
-        Err(_) => {
-            let reason = "context deadline exceeded";
-            return print_line(&format!(
-                "FAIL: Cleanup failed during key deletion: ERROR({reason})"
-            ));
-        }
-    };
+    match timeout(CLEANUP_TIME, client.call(request)).await {
+        Ok(Ok(deleted)) => Ok(deleted.header.map_or(0, |header| header.revision)),
+        Ok(Err(status)) => Err(Failure::error(crate::failure::status_text(&status))),
+        Err(_) => Err(Failure::error("context deadline exceeded")),
+    }
+}
+
+async fn auto_compact(client: &Client, revision: i64, load: &LoadFlags) -> Result<(), Failure> {
     if load.auto_compact {
         print_line(&format!("Compacting with revision {revision}"))?;
         let request = CompactionRequest {
@@ -383,7 +387,8 @@ async fn datascale(
     let statistics = send(&clients, requests, &bar).await;
     bar.finish_and_clear();
     let after = measure("after").await?;
-    delete_test_keys(&clients[0], prefix, load).await?;
+    let revision = delete_test_keys(&clients[0], prefix).await?;
+    auto_compact(&clients[0], revision, load).await?;
     if load.auto_defrag {
         defragment(context).await?;
     }
@@ -403,4 +408,31 @@ async fn memory(client: &Client) -> Result<f64, String> {
         .value(MEMORY_METRIC)
         .ok_or_else(|| format!("could not find: {MEMORY_METRIC}"))?;
     value.map_err(|error| format!("parse error: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use fated_client::ClientOptions;
+
+    use super::*;
+
+    /// Goal: a failed deletion is an error, except for `check perf`. Method: the request exceeds
+    /// the size limit of the client.
+    #[tokio::test]
+    async fn a_failed_deletion_is_an_error() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let client = Client::connect_lazy(&ClientOptions::new([endpoint])).unwrap();
+        let prefix = "p".repeat(2 << 20);
+        let deleted = delete_test_keys(&client, &prefix).await;
+        assert!(deleted.is_err_and(|failure| failure.code == 1));
+        let load = LoadFlags {
+            load: String::new(),
+            auto_compact: true,
+            auto_defrag: false,
+        };
+        assert!(attempt_cleanup(&client, &prefix, &load).await.is_ok());
+    }
 }
