@@ -131,7 +131,12 @@ impl Dialer {
         if let Some(host) = literal {
             return Ok(vec![SocketAddr::new(host, port)]);
         }
-        lookup(host, port, self.resend.unwrap_or(self.limit)).await
+        // A URL has `%25` before the zone of an IPv6 address, and the resolver expects `%`.
+        let host = match host.split_once("%25") {
+            Some((ip, zone)) if !zone.is_empty() => format!("{ip}%{zone}"),
+            Some(_) | None => host.to_owned(),
+        };
+        lookup(&host, port, self.resend.unwrap_or(self.limit)).await
     }
 }
 
@@ -288,6 +293,16 @@ mod tests {
 
     fn addresses(texts: &[&str]) -> Vec<SocketAddr> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    #[tokio::test]
+    async fn the_zone_of_a_url_is_decoded() {
+        let dialer = Dialer::with_timeout(Duration::from_secs(60));
+        for (zone, index) in [("%251", 1), ("%1", 1), ("%25", 25)] {
+            let resolved = dialer.resolve(&format!("[fe80::1{zone}]:1")).await;
+            let expected = format!("[fe80::1%{index}]:1");
+            assert_eq!(resolved.unwrap(), addresses(&[expected.as_str()]));
+        }
     }
 
     #[test]

@@ -104,7 +104,22 @@ impl Tls {
 }
 
 fn parse_server_name(host: &str) -> io::Result<ServerName<'static>> {
-    ServerName::try_from(host.to_owned()).map_err(|error| {
+    // A certificate names an IPv6 address without its zone.
+    let zoned = host.split_once('%').filter(|(ip, _)| ip.contains(':'));
+    let name = zoned.map_or(host, |(ip, _)| ip);
+    ServerName::try_from(name.to_owned()).map_err(|error| {
         io::Error::other(format!("{host:?} is not a valid TLS server name: {error}"))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_name_has_no_zone() {
+        let name = |host| parse_server_name(host).ok();
+        assert_eq!(name("fe80::1%25eth0"), Some(name("fe80::1").unwrap()));
+        assert_eq!(name("a.example%25eth0"), None);
+    }
 }

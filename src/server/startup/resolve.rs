@@ -96,7 +96,9 @@ impl<'a> PeerUrlResolver<'a> {
     }
 
     fn addresses(&mut self, url: &str, host: &str) -> Result<BTreeSet<IpAddr>, String> {
-        if let Ok(address) = host.parse::<IpAddr>() {
+        // The results of lookups have no IPv6 zones either.
+        let bare = host.split_once('%').map_or(host, |(ip, _)| ip);
+        if let Ok(address) = bare.parse::<IpAddr>() {
             return Ok(BTreeSet::from([address.to_canonical()]));
         }
         if let Some(cache) = self.cache.get(host) {
@@ -212,6 +214,7 @@ mod tests {
             (&["http://unknown:1"][..], &["http://unknown:1"][..]),
             (&["http://node-1:1"], &["http://10.0.0.1:1"]),
             (&["http://node-1:1"], &["http://[fe80::1]:1"]),
+            (&["http://node-1:1"], &["http://[fe80::1%25eth0]:1"]),
             (&["http://node-1:1"], &["http://one:1"]),
             (&["http://[0:0::1]:1"], &["http://[::1]:1"]),
             (
