@@ -26,7 +26,7 @@ const COPIED: &str = "Cargo.toml Cargo.lock proto src sim tests examples/src";
 /// Integration tests that use only the core. The copy builds them as tests of its package.
 const CORE_TESTS: &[(&str, &str)] = &[("raft", "tests/raft/mod.rs"), ("wal", "tests/wal.rs")];
 const SIM_FLAGS: &str = "--config=build.rustflags=['--cfg','madsim','--cfg','tokio_unstable']";
-const SIM_ARGUMENTS: &[&str] = &["--profile=sim", "--package=fated-sim", SIM_FLAGS];
+const SIM_ARGUMENTS: &[&str] = &["--profile=sim", "--package=fated-sim-cli", SIM_FLAGS];
 
 /// Copy of the repository.
 pub struct Workspace {

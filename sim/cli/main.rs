@@ -1,11 +1,11 @@
 //! Command-line entry point of the simulator. See `docs/simulator.md`.
 
 #[cfg(madsim)]
-mod cli;
+mod commands;
 
 #[cfg(madsim)]
 fn main() -> std::process::ExitCode {
-    cli::main()
+    commands::main()
 }
 
 #[cfg(not(madsim))]
