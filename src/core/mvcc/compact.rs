@@ -84,7 +84,7 @@ const WALKS_MAX: usize = 64;
 /// Running compaction, made up of one or more walks over the index.
 #[derive(Debug)]
 pub(super) struct CompactionPass {
-    target: i64,
+    pub(super) target: i64,
     /// Last revision covered by this walk. Records of later revisions that the sample has collected
     /// wait for a later walk.
     limit: i64,

@@ -5,8 +5,8 @@
 //! records in slices and skip the old ones that are not listed.
 //!
 //! Invariant: a compaction to the compact revision of the walk removes no record that counts, so it
-//! may run at any time. A later compaction restarts a walk that has not begun. Otherwise it must
-//! remove nothing until the walk ends: see [`HashWalk::delays_compaction`].
+//! may run at any time. A later compaction must remove nothing until the walk ends, unless it
+//! restarts the walk. At most one walk delays a pass: see [`HashWalk::delays_compaction`].
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -40,8 +40,8 @@ pub(crate) struct HashWalk {
     /// First key that is not listed yet, or `None` once the list is complete.
     next_key: Option<Vec<u8>>,
     state: HistoryHash,
-    /// Whether `refresh` was called, which fixes the compact revision.
-    has_begun: bool,
+    /// Whether the compact revision is final. Otherwise a compaction restarts the walk.
+    is_fixed: bool,
 }
 
 impl HashWalk {
@@ -80,7 +80,7 @@ impl HashWalk {
                 bytes_max: part.bytes_max.saturating_mul(PARTS_PER_SLICE),
             },
             origin,
-            has_begun: false,
+            is_fixed: false,
         }
     }
 
@@ -89,23 +89,27 @@ impl HashWalk {
         self.origin.revision
     }
 
-    /// Returns true if a compaction would remove records that the walk still needs.
+    /// Returns true if the running pass would remove records that the walk still needs. This never
+    /// holds for a walk that begins during the pass, so overlapping calls cannot keep it waiting.
     pub fn delays_compaction(&self, store: &Store) -> bool {
-        self.has_begun && self.origin.compacted < store.compacted
+        let target = store.pass.as_ref().map(|pass| pass.target);
+        self.is_fixed && target > Some(self.origin.compacted)
     }
 
-    /// Begins the walk with the current compact revision, unless it has begun. Returns the result
-    /// if it is known. Must be called before `list_part` and `next_slice`, in the same step.
+    /// Restarts the walk after a compaction, unless it is fixed. Returns the result if it is known.
+    /// Must be called before `list_part` and `next_slice`, in the same step.
     pub fn refresh(&mut self, store: &Store) -> Result<Option<HashResult>, ReadError> {
         if let Some(hashed) = store.hashed(self.origin.requested) {
             return Ok(Some(hashed));
         }
         let compacted = store.compact_revision_for_hash(self.origin.requested);
-        if !self.has_begun && compacted != self.origin.compacted {
+        if !self.is_fixed && compacted != self.origin.compacted {
             let origin = HashKv::new(store, self.origin.requested, self.origin.revision)?;
             *self = Self::from_origin(store, origin, self.part);
         }
-        self.has_begun = true;
+        // While a compaction hashes this revision, the walk has the previous compact revision. The
+        // compaction then provides the result, or abandons its hash, which restarts the walk.
+        self.is_fixed |= compacted == store.compacted;
         // A worker cannot check this, because only the store has the counts.
         if self.state.next.is_none() && self.state.revision > 0 {
             let state = &self.state;

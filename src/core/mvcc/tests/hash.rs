@@ -31,7 +31,10 @@ fn hash_on_workers(store: &Store, view: &View<Memory>, revision: i64, keys: usiz
         keys_max: keys,
         bytes_max: 1,
     };
-    let mut walk = HashWalk::new(store, revision, part).unwrap();
+    finish_walk(store, view, HashWalk::new(store, revision, part).unwrap())
+}
+
+fn finish_walk(store: &Store, view: &View<Memory>, mut walk: HashWalk) -> HashResult {
     loop {
         if let Some(result) = walk.refresh(store).unwrap() {
             return result;
@@ -242,6 +245,35 @@ fn a_compaction_changes_nothing_about_its_own_revision() {
     for (at, _) in &known[..2] {
         assert_eq!(world.store.hash_kv(*at).err(), Some(ReadError::Compacted));
     }
+}
+
+// Goal: overlapping calls cannot keep a pass from ending, whether they hash its revision or a later
+// compaction waits. The next pass waits for them.
+#[test]
+fn a_walk_does_not_delay_an_earlier_compaction() {
+    let mut world = StoreFixture::new();
+    etcd_puts(&mut world, 0, 30);
+    let before = naive_hash(&world.model, 20);
+    world.compact(20);
+    let expected = naive_hash(&world.model, world.model.revision());
+    let part = PartLimits {
+        keys_max: 2,
+        bytes_max: 1,
+    };
+    let [own, current] = [20, 0].map(|revision| {
+        let mut walk = HashWalk::new(&world.store, revision, part).unwrap();
+        assert_eq!(walk.refresh(&world.store), Ok(None));
+        walk
+    });
+    world.compact(25);
+    while world.store.compaction_finished() < 20 {
+        assert!(!own.delays_compaction(&world.store));
+        assert!(!current.delays_compaction(&world.store));
+        world.slice(2);
+    }
+    assert!(current.delays_compaction(&world.store));
+    assert_eq!(finish_walk(&world.store, &world.view, own), before);
+    assert_eq!(finish_walk(&world.store, &world.view, current), expected);
 }
 
 // Goal: the hash also stays the same if the compacted revision deleted the last key. etcd's hash
