@@ -110,6 +110,47 @@ fn salvage_saves_the_intact_records_and_names_the_others() {
     ctl(dir, &server, "get a --rev 4").assert_failure("compacted");
 }
 
+/// Goal: after a loss in any table, the log is applied, authentication stays enabled, root exists,
+/// and a logged write that fails is named.
+#[test]
+fn salvage_replaces_the_records_that_the_log_and_a_restore_need() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    for line in [
+        "user add root:pw",
+        "user grant-role root root",
+        "user add lost-user:pw",
+        "user grant-role lost-user root",
+        "auth enable",
+    ] {
+        ctl(dir, &server, line).assert_success("");
+    }
+    stop_and_commit(dir, server);
+    let before = fs::read(data_file(dir)).unwrap();
+    let server = start(dir, "m");
+    ctl(dir, &server, "--user lost-user:pw put a 1").assert_success("OK");
+    ctl(dir, &server, "--user root:pw put b 1").assert_success("OK");
+    stop(server);
+    fs::write(data_file(dir), before).unwrap();
+    // The last two are the records of root and of the member.
+    for text in ["authEnabled", "lost-user", "\n\x04root\x12", "default"] {
+        change_text(dir, text);
+    }
+    let salvage = utl(dir, "salvage s.db --data-dir m");
+    for line in [
+        "table members lacks 1",
+        "lost: whether authentication is enabled",
+        "lost: user \"root\"",
+        "; check key \"a\"",
+        "authentication is enabled in the file",
+        "it holds revision 2",
+    ] {
+        salvage.assert_success(line);
+    }
+}
+
 /// Goal: a read of a truncated file does not end the member with a signal. It restarts, finds the
 /// damage without LMDB, and exits with a message.
 #[test]
@@ -174,6 +215,11 @@ fn a_start_converts_data_format_1() {
     utl(dir, "hashkv m").assert_success(&hash);
     utl(dir, "defrag --data-dir m").assert_success("finished");
     utl(dir, "salvage plain.db --data-dir m").assert_success("go undetected");
+    let intact = fs::read(data_file(dir)).unwrap();
+    // The version of the key, and the length of its value.
+    change_text(dir, "\x20\x01\x2a\x05");
+    utl(dir, "salvage plain.db --data-dir m").assert_success("table key may differ");
+    fs::write(data_file(dir), intact).unwrap();
     utl(dir, "doctor --data-dir m").assert_success("1, without checksums");
     let server = start(dir, "m");
     server.wait_log("converted the store to data format 2", WAIT_TIMEOUT);

@@ -248,6 +248,7 @@ fn a_log_is_not_applied_without_its_store() {
         exit
     };
     salvage().assert_success("only the writes of the log");
+    salvage().assert_success("it holds revision 4");
     // This creates an empty store.
     run(dir, FATEDUTL, "doctor --data-dir .").assert_failure("a log but no store");
     salvage().assert_success("only the writes of the log");

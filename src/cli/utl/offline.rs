@@ -11,12 +11,12 @@ use clap::{
     builder::{PathBufValueParser, TypedValueParser},
 };
 use fated_core::{
-    apply::StateMachine,
+    apply::{AppliedEntry, StateMachine},
     backend::{Backend, ReadSnapshot, View},
     kernel::{self, EntryId, Fault},
     membership::Cluster,
     node::boot::{finish_recovery, is_sole_voter},
-    raft::Amnesia,
+    raft::{Amnesia, Entry},
     wal::{RecoveredLog, Recovery, read_log},
 };
 use fated_lmdb::Lmdb;
@@ -158,7 +158,7 @@ impl OfflineMember {
             let text = "the data directory holds a log but no store";
             return Err(Fault::Log(text.to_owned()));
         }
-        replay(&self.store, self.log.as_ref())
+        replay(&self.store, self.log.as_ref(), |_, _| {})
     }
 
     /// Returns the reason why the store may lack acknowledged writes, if there is one.
@@ -219,7 +219,11 @@ pub(super) fn lacks_members(store: &Lmdb) -> bool {
 /// Applies all entries that the log records as committed to a store. Later entries are committed
 /// too, as long as this member has been the only voter since the last entry of the store. A learner
 /// may have entries that the only voter has lost before its own write was durable.
-pub fn replay(store: &Lmdb, log: Option<&RecoveredLog>) -> Result<StateMachine<Lmdb>, Fault> {
+pub fn replay(
+    store: &Lmdb,
+    log: Option<&RecoveredLog>,
+    mut on_applied: impl FnMut(&Entry, &AppliedEntry),
+) -> Result<StateMachine<Lmdb>, Fault> {
     let mut machine = StateMachine::load(store.clone(), 1)?;
     let Some(log) = log else {
         return Ok(machine);
@@ -232,7 +236,7 @@ pub fn replay(store: &Lmdb, log: Option<&RecoveredLog>) -> Result<StateMachine<L
         if !is_alone && entry.id.index > log.hard_state.commit {
             break;
         }
-        machine.apply(entry, kernel::Instant::ZERO)?;
+        on_applied(entry, &machine.apply(entry, kernel::Instant::ZERO)?);
         if (at + 1) % ENTRIES_PER_COMMIT == 0 {
             machine.commit_now()?;
         }

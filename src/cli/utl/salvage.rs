@@ -4,6 +4,9 @@
 //! applied. A history with gaps would give watches and reads of earlier revisions wrong results, so
 //! after a loss only the newest record of each key is kept, and the rest counts as compacted.
 
+mod auth;
+mod replay;
+
 use std::{
     collections::BTreeMap,
     ops::{ControlFlow, RangeInclusive},
@@ -88,11 +91,15 @@ impl Salvage {
             detach_lost_leases(&store).map_err(text)?;
         }
         print_incomplete_tables(&report, &store);
+        if let Err(error) = auth::replace_lost_records(&store, &report) {
+            println!("warning: users and roles cannot be read: {error}");
+        }
+        let is_lost = report.position.is_none() || offline::lacks_members(&store);
         if let Err(reason) = self.apply_log(&store, &report) {
             println!("warning: the last writes may be missing, and their keys outdated: {reason}");
         }
-        let is_lost = report.position.is_none() || offline::lacks_members(&store);
         let view = View::new(store).map_err(text)?;
+        auth::print_state(&view, &report);
         let revision = mvcc::Store::load(&view).map_err(text)?.revision();
         if revision == 1 && is_lost {
             let earlier_files = salvage_advice(&self.dirs.data_dir);
@@ -106,26 +113,33 @@ impl Salvage {
     /// Applies the committed entries that the store lacks. Returns the reason if some may be
     /// missing.
     fn apply_log(&self, store: &Lmdb, report: &StoreReport) -> Result<(), String> {
-        let is_data = |(bucket, _): &(Bucket, _)| matches!(bucket, Bucket::Key | Bucket::Lease);
-        let position = report
+        let (applied, _) = report
             .position
-            .filter(|_| report.incomplete.iter().all(is_data));
-        let (applied, _) = position.ok_or("the log cannot be applied without the lost records")?;
+            .ok_or("the log cannot be applied without the state record")?;
         let log = self.dirs.read_own_log(Some(store), false);
         let log = log.and_then(|log| Ok(log.finish(applied)?));
         let log = log.map_err(|fault| explain_missing_log(&self.dirs.log(), fault).to_string())?;
         let was_empty = offline::lacks_members(store);
-        let machine = offline::replay(store, log.as_ref()).map_err(|fault| fault.to_string())?;
+        if let Some(log) = &log {
+            replay::replace_lost_members(store, report, log)?;
+        }
+        let machine = offline::replay(store, log.as_ref(), |entry, outcome| {
+            if !report.incomplete.is_empty() {
+                replay::print_if_uncertain(entry, outcome);
+            }
+        });
+        let machine = machine.map_err(|fault| fault.to_string())?;
         if machine.applied() != applied && was_empty {
             println!(
                 "warning: the store was lost, so the file has only the writes of the log; if the \
-                 cluster was restored, it lacks the restored data"
+                 cluster was restored, it lacks the restored data, users and authentication"
             );
         }
         if machine.applied() != applied && !report.incomplete.is_empty() {
             println!(
                 "warning: the entries of the log after index {} were applied without the lost \
-                 records, so their conditions may have had other results",
+                 records, so their results and revisions may differ from those that clients \
+                 received; restore with --bump-revision and --mark-compacted",
                 applied.index
             );
         }
@@ -164,7 +178,7 @@ fn inspect_current(
 fn copy_records(dirs: &MemberDirs, store: &Lmdb) -> Result<(StoreReport, StoreDamage), DiskError> {
     let (mut damage, mut batch, mut written) =
         (StoreDamage::default(), WriteBatch::default(), Ok(()));
-    let report = inspect_current(dirs, &mut |item| {
+    let mut report = inspect_current(dirs, &mut |item| {
         damage.add(item);
         if let (StoreItem::Record(bucket, key @ [_, ..], value), Ok(())) = (item, &written) {
             batch.put(
@@ -180,6 +194,14 @@ fn copy_records(dirs: &MemberDirs, store: &Lmdb) -> Result<(StoreReport, StoreDa
     written?;
     (batch.consistent, batch.state_hash) = report.position.unwrap_or((EntryId::ZERO, 0));
     store.commit(&batch)?;
+    // Without checksums, only a load detects a changed record.
+    if report.format == Some(DataFormat::Plain)
+        && (report.incomplete.iter()).all(|(bucket, _)| *bucket != Bucket::Key)
+        && let Err(error) = mvcc::Store::load(&View::new(store.clone())?)
+    {
+        damage.others.push(error.to_string());
+        report.incomplete.push((Bucket::Key, None));
+    }
     Ok((report, damage))
 }
 
@@ -240,11 +262,13 @@ fn remove_history(
 impl IntactHistory {
     fn read(store: &Lmdb) -> Result<Self, DiskError> {
         let view = View::new(store.clone())?;
-        let compacted = view.find(Bucket::Meta, mvcc::SCHEDULED_KEY)?;
-        let mut history = Self {
-            revision: compacted.map_or(Ok(1), mvcc::compaction_of)?.max(1),
-            ..Self::default()
-        };
+        let mut history = Self::default();
+        // After a restore with a raised revision, only these marks have the current revision.
+        for name in [mvcc::SCHEDULED_KEY, mvcc::FINISHED_KEY, mvcc::RAISED_KEY] {
+            let mark = view.find(Bucket::Meta, name)?;
+            let revision = mark.map_or(Ok(1), mvcc::compaction_of)?;
+            history.revision = history.revision.max(revision).max(1);
+        }
         view.range(Bucket::Key, b"", None, &mut |stored_key, record| {
             history.add(Bytes::copy_from_slice(stored_key), record);
             ControlFlow::Continue(())
