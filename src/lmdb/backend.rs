@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    fs::OpenOptions,
+    fs::{self, File, OpenOptions},
     ops::ControlFlow,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
@@ -16,6 +16,7 @@ use fated_core::{
 use fated_platform as platform;
 use fated_platform::{crash::StoreAccess, failpoint};
 use heed::{Env, EnvFlags, EnvOpenOptions, WithoutTls};
+use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 #[cfg(test)]
 use super::tests;
@@ -548,6 +549,7 @@ fn open_env(
     durability: Durability,
     map_size: MapSize,
 ) -> Result<Env<WithoutTls>, DiskError> {
+    remove_held_lock_file(dir)?;
     reserve_lock_file(dir)?;
     let _access = StoreAccess::begin();
     let mut map_bytes = map_size.preferred;
@@ -577,6 +579,17 @@ fn open_env(
             }
             Err(error) => return Err(environment::error(dir, error)),
         }
+    }
+}
+
+/// Removes LMDB's lock file if another process, such as `mdb_dump`, holds a lock on it. LMDB would
+/// then keep the content of the file, whose transaction id is outdated because of `detach_map`, and
+/// the next commit would damage the store.
+fn remove_held_lock_file(dir: &Path) -> Result<(), DiskError> {
+    let (path, exclusive) = (dir.join(LOCK_FILE), Flock::from(FlockType::WriteLock));
+    match File::open(&path).map(|file| fcntl_getlk(file, &exclusive)) {
+        Ok(Ok(Some(_))) => fs::remove_file(&path).map_err(|error| disk_error(&path, &error)),
+        Ok(_) | Err(_) => Ok(()),
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::{fs, os::unix::fs::FileExt, path::PathBuf, process::Command};
 
+use rustix::fs::{FlockOperation, fcntl_lock};
+
 use crate::support::{Cluster, Server, TIMEOUT, wait_for};
 
 const MOVED: &str = "moved the damaged files aside";
@@ -324,6 +326,21 @@ fn a_survivor_and_a_second_history_ignore_each_other() {
     cluster.members[0].resume();
     cluster.members.iter().for_each(assert_refilled);
     cluster.assert_same_hash();
+}
+
+/// Method: locks all of `lock.mdb` during a restart. A reader of LMDB locks its first byte.
+#[test]
+fn another_reader_of_the_store_causes_no_damage() {
+    let mut member = Server::single(&[]);
+    member.client().put("key", "value").unwrap();
+    member.terminate(TIMEOUT);
+    let lock_file = fs::File::open(member_files(&member, "store-")[0].join("lock.mdb")).unwrap();
+    fcntl_lock(&lock_file, FlockOperation::LockShared).unwrap();
+    member.start();
+    member.client().put("key", "later").unwrap();
+    assert!(member.terminate(TIMEOUT).success());
+    member.start();
+    assert_eq!(member.client().get("key").unwrap(), Some("later".into()));
 }
 
 #[test]
