@@ -284,9 +284,9 @@ pub(super) fn discard_if_marked(
     unmark(&config.data_dir)?;
     let message = "moved the damaged files aside; copying the data from the other members";
     log.warn(message, &[fields[0].clone(), ("path", json!(aside))]);
-    let whole = newest_whole(&config.data_dir.join("member"))?;
+    let whole = whole_stores(&config.data_dir.join("member"))?;
     for dir in [config.data_dir.join("member"), config.wal_dir.clone()] {
-        remove_excess(&dir, whole)?;
+        remove_excess(&dir, &whole)?;
     }
     Ok(Some(remains))
 }
@@ -402,25 +402,28 @@ fn aside_name(dir: &Path, now: Duration) -> Result<String, Fault> {
     Ok(format!("{ASIDE_PREFIX}{}", now.as_millis().max(next)))
 }
 
-/// Returns the time of the newest directory with damaged files whose store has at least half the
-/// size of the largest. A repair that is interrupted or repeated before the refill moves aside an
+/// Returns the times of the directories with damaged files whose store has more than twice the size
+/// of each newer one in the result. A repair that is repeated before the refill moves aside an
 /// empty store or none. Segments do not count, because an empty log has them at their full size.
-fn newest_whole(member: &Path) -> Result<Option<u128>, Fault> {
-    let store_bytes = |dir: &Path| tree_bytes(dir, |file| file.ends_with("data.mdb"));
-    let dirs = aside_dirs(member)?;
-    let sizes = Vec::from_iter(dirs.iter().map(|(at, dir)| (*at, store_bytes(dir))));
-    let largest = sizes.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-    let whole = sizes.iter().find(|(_, bytes)| *bytes >= largest / 2);
-    Ok(whole.map(|(at, _)| *at))
+fn whole_stores(member: &Path) -> Result<Vec<u128>, Fault> {
+    let (mut times, mut largest) = (Vec::new(), 0);
+    for (at, dir) in aside_dirs(member)? {
+        let bytes = tree_bytes(&dir, |file| file.ends_with("data.mdb"));
+        if bytes / 2 > largest {
+            times.push(at);
+            largest = bytes;
+        }
+    }
+    Ok(times)
 }
 
 /// Removes the oldest directories with damaged files that exceed the limits. Keeps the newest one,
-/// and the one with the time `whole`.
-fn remove_excess(dir: &Path, whole: Option<u128>) -> Result<(), Fault> {
+/// and those with the times in `whole`.
+fn remove_excess(dir: &Path, whole: &[u128]) -> Result<(), Fault> {
     let mut bytes = 0;
     for (newer, (at, path)) in aside_dirs(dir)?.iter().enumerate() {
         bytes += tree_bytes(path, |_| true);
-        if newer > 0 && Some(*at) != whole && (newer >= ASIDE_MAX || bytes > ASIDE_BYTES_MAX) {
+        if newer > 0 && !whole.contains(at) && (newer >= ASIDE_MAX || bytes > ASIDE_BYTES_MAX) {
             fs::remove_dir_all(path).map_err(|error| disk_error(path, &error))?;
         }
     }
@@ -531,7 +534,7 @@ mod tests {
             }
         }
         for dir in [member, wal_dir] {
-            remove_excess(dir, newest_whole(member).unwrap()).unwrap();
+            remove_excess(dir, &whole_stores(member).unwrap()).unwrap();
             assert!(dir.join(aside(1)).exists());
         }
     }
@@ -548,7 +551,7 @@ mod tests {
             fs::create_dir(&dir).unwrap();
             let file = fs::File::create(dir.join("data.mdb")).unwrap();
             file.set_len(bytes).unwrap();
-            remove_excess(home.path(), newest_whole(home.path()).unwrap()).unwrap();
+            remove_excess(home.path(), &whole_stores(home.path()).unwrap()).unwrap();
             assert!(others.iter().all(|name| home.path().join(name).exists()));
             Vec::from_iter((1..=at).filter(|at| home.path().join(aside(*at)).exists()))
         };
@@ -563,5 +566,10 @@ mod tests {
         assert_eq!(add(8, 0), [5, 6, 7, 8]);
         assert_eq!(add(10, ASIDE_BYTES_MAX + 1), [10]);
         assert_eq!(aside_name(home.path(), Duration::ZERO).unwrap(), aside(11));
+        // Nor does the larger store of an earlier repair displace it.
+        for (at, bytes) in [(11, 100), (12, 9), (13, 9)] {
+            add(at, bytes);
+        }
+        assert_eq!(add(14, 9), [10, 11, 12, 13, 14]);
     }
 }
