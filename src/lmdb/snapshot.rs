@@ -166,7 +166,7 @@ impl LmdbSnapshot {
         });
         let stop = self.walk(bucket, from, None, |key, record| {
             // The next iteration starts with a record that ends this one.
-            visit(key, record.value)?;
+            StoreAccess::suspend(|| visit(key, record.value))?;
             scan.digest.add(record.checksum);
             key.clone_into(&mut scan.next);
             scan.next.push(0);
@@ -272,8 +272,10 @@ impl ReadSnapshot for LmdbSnapshot {
         if to.is_none() && self.state.digest.is_some() {
             return self.scan(bucket, from, visit);
         }
-        self.walk(bucket, from, to, |key, record| visit(key, record.value))
-            .map(drop)
+        self.walk(bucket, from, to, |key, record| {
+            StoreAccess::suspend(|| visit(key, record.value))
+        })
+        .map(drop)
     }
 
     fn consistent(&self) -> Result<EntryId, DiskError> {

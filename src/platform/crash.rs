@@ -53,6 +53,18 @@ impl StoreAccess {
             thread_bound: PhantomData,
         }
     }
+
+    /// Runs code outside of the thread's access. That code may read only values that have passed
+    /// their checksum, so its panic is a bug and no damage.
+    #[inline]
+    pub fn suspend<T>(code: impl FnOnce() -> T) -> T {
+        compiler_fence(Ordering::SeqCst);
+        let outer = IS_IN_STORE.replace(Some(false));
+        let result = code();
+        IS_IN_STORE.set(outer);
+        compiler_fence(Ordering::SeqCst);
+        result
+    }
 }
 
 impl Drop for StoreAccess {

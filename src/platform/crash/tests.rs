@@ -112,6 +112,18 @@ fn other_crashes_are_not_reported_as_damage() {
 }
 
 #[test]
+fn a_panic_in_a_suspended_access_is_not_reported_as_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = run_child(dir.path(), |dir| {
+        install(Some(&dir.join("DAMAGED")));
+        let _access = StoreAccess::begin();
+        StoreAccess::suspend::<()>(|| panic!("a bug"));
+    });
+    assert_eq!(output.status.signal(), Some(libc::SIGABRT));
+    assert!(!dir.path().join("DAMAGED").exists());
+}
+
+#[test]
 fn a_lack_of_memory_is_not_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let output = run_child(dir.path(), |dir| {
