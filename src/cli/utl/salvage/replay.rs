@@ -92,11 +92,9 @@ pub fn print_if_uncertain(entry: &Entry, applied: &AppliedEntry) {
         Ok(_) if writes.is_conditional && !writes.keys.is_empty() => "has comparisons".to_owned(),
         Ok(_) => return,
     };
-    print!("uncertain: entry {} ({op}) {reason}", applied.id.index);
-    for keys in &writes.keys {
-        print!("; check {keys}");
-    }
-    println!();
+    let keys = String::from_iter(writes.keys.iter().map(|keys| format!("; check {keys}")));
+    let index = applied.id.index;
+    println!("uncertain: entry {index} ({op}) {reason}{keys}");
 }
 
 /// The writes in all branches of a command.
