@@ -3,6 +3,7 @@
 use std::{
     fs::{File, OpenOptions, TryLockError},
     io::ErrorKind,
+    os::unix::fs::MetadataExt,
     path::Path,
 };
 
@@ -14,6 +15,8 @@ use fated_lmdb::disk_error;
 #[derive(Debug)]
 pub struct DirLock {
     file: File,
+    /// The folder of the store, if it exists. Its lock remains if an operator deletes `LOCK`.
+    member_dir: Option<File>,
     log_dir: Option<File>,
 }
 
@@ -29,9 +32,17 @@ impl DirLock {
             _ => Err(error),
         });
         let file = file.map_err(|error| Fault::Disk(disk_error(&path, &error)))?;
-        match file.try_lock() {
+        let member_dir = File::open(directory.join("member")).ok();
+        let lock_member_dir = |()| match member_dir.as_ref().map(File::try_lock) {
+            Some(Err(TryLockError::WouldBlock)) => Err(TryLockError::WouldBlock),
+            // Network file systems cannot lock a directory.
+            Some(Ok(()) | Err(TryLockError::Error(_))) | None => Ok(()),
+        };
+        let locked = file.try_lock().and_then(lock_member_dir);
+        match locked {
             Ok(()) => Ok(Self {
                 file,
+                member_dir,
                 log_dir: None,
             }),
             Err(TryLockError::WouldBlock) => Err(Fault::State(format!(
@@ -48,6 +59,11 @@ impl DirLock {
     pub fn lock_log(&mut self, directory: &Path) -> Result<(), Fault> {
         // The directory itself is locked, because it may be the data directory with its `LOCK`.
         let file = File::open(directory).map_err(|error| disk_error(directory, &error))?;
+        let id = |file: &File| file.metadata().ok().map(|it| (it.dev(), it.ino()));
+        let member_id = self.member_dir.as_ref().and_then(id);
+        if member_id.is_some() && member_id == id(&file) {
+            return Ok(());
+        }
         // Other errors occur on network file systems, which cannot lock a directory.
         if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
             return Err(Fault::State(format!(
@@ -66,8 +82,8 @@ impl Drop for DirLock {
         // Closing is not sufficient in a program that embeds a member: a child process holds
         // copies of all descriptors until its `exec`, and the lock lasts until the last is closed.
         let _ = self.file.unlock();
-        if let Some(log_dir) = &self.log_dir {
-            let _ = log_dir.unlock();
+        for dir in self.member_dir.iter().chain(&self.log_dir) {
+            let _ = dir.unlock();
         }
     }
 }
@@ -82,6 +98,19 @@ mod tests {
         let first = DirLock::acquire(home.path()).unwrap();
         let refused = DirLock::acquire(home.path()).unwrap_err().to_string();
         assert!(refused.contains("another process"), "{refused}");
+        drop(first);
+        DirLock::acquire(home.path()).unwrap();
+    }
+
+    #[test]
+    fn the_lock_outlasts_its_file() {
+        let home = tempfile::tempdir().unwrap();
+        let member = home.path().join("member");
+        std::fs::create_dir(&member).unwrap();
+        let mut first = DirLock::acquire(home.path()).unwrap();
+        first.lock_log(&member).expect("the log may be there too");
+        std::fs::remove_file(home.path().join("LOCK")).unwrap();
+        DirLock::acquire(home.path()).unwrap_err();
         drop(first);
         DirLock::acquire(home.path()).unwrap();
     }
