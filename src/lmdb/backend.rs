@@ -93,6 +93,13 @@ impl Lmdb {
         let map_size = MapSize::for_process(quota_bytes);
         let layout = DirectoryLayout::open(dir)?;
         let scan = layout.scan()?;
+        let live = scan.generation.map(|generation| layout.store(generation));
+        let sealed = scan.sealed.map(|id| layout.sealed(id));
+        // `open_store` reports a store that is no directory.
+        for store in live.iter().chain(&sealed).filter(|store| store.is_dir()) {
+            layout::unshare_file(store, layout::DATA_FILE);
+            layout::sync_path(store)?;
+        }
         let (generation, store) = match scan.generation {
             // Opens the store before anything is removed. Opening fails if this process already has
             // the store open, and then the other directories are still in use.

@@ -5,7 +5,7 @@ use std::{
     ffi::OsStr,
     fs::{self, File},
     io,
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{MetadataExt, OpenOptionsExt, fchown},
     path::{Path, PathBuf},
 };
 
@@ -13,7 +13,7 @@ use std::{
 use super::call_recorder::{FileCall, record_call};
 use fated_core::kernel::{DiskError, SnapshotId};
 
-use super::{held::HeldDirectory, os_error::disk_error};
+use super::{defragmentation::check_free_space, held::HeldDirectory, os_error::disk_error};
 
 /// Name of LMDB's data file.
 pub const DATA_FILE: &str = "data.mdb";
@@ -188,6 +188,38 @@ pub fn truncate_gradually(path: &Path) -> Result<(), DiskError> {
             .try_for_each(|left| file.set_len(left * TRUNCATE_STEP_BYTES))
     };
     in_slices().map_err(|error| disk_error(path, &error))
+}
+
+/// Replaces a closed file that has other hard links, as after `cp -al`, by a copy. Writes would
+/// otherwise also change the other data directory, whose member may be running. The caller must
+/// sync the directory before a write, also if an earlier process has replaced the file.
+///
+/// Keeps the file if it cannot be copied, so that a full or read-only disk can still be opened.
+#[doc(hidden)]
+pub fn unshare_file(dir: &Path, name: &str) {
+    let (path, temporary) = (dir.join(name), dir.join(format!("{name}.tmp")));
+    let Ok(original) = fs::symlink_metadata(&path) else {
+        return;
+    };
+    if !original.is_file() || original.nlink() <= 1 {
+        return;
+    }
+    let replace = || -> io::Result<()> {
+        let mut options = File::options();
+        options.write(true).create_new(true).mode(0o600);
+        let mut copy = options.open(&temporary)?;
+        io::copy(&mut File::open(&path)?, &mut copy)?;
+        // A tool may run as root. Other users can keep only the group.
+        let _ = fchown(&copy, None, Some(original.gid()));
+        let _ = fchown(&copy, Some(original.uid()), None);
+        copy.set_permissions(original.permissions())?;
+        copy.sync_all()?;
+        fs::rename(&temporary, &path)
+    };
+    let _ = fs::remove_file(&temporary);
+    if check_free_space(dir, original.len()).is_ok() && replace().is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
 }
 
 /// Syncs the data file of a closed store and its directory.

@@ -57,7 +57,7 @@ mod verify;
 pub use backend::Lmdb;
 pub use checksum::DataFormat;
 pub use held::HeldDirectory;
-pub use layout::sync_path;
+pub use layout::{sync_path, unshare_file};
 pub use os_error::disk_error;
 pub use snapshot::LmdbSnapshot;
 pub use verify::{StoreItem, StoreReport, Verified, inspect, inspect_sealed};

@@ -581,3 +581,15 @@ fn a_store_cannot_be_opened_twice() {
     drop(lmdb);
     Lmdb::open(dir.path()).unwrap();
 }
+
+#[test]
+fn commits_do_not_change_a_hard_link_of_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(Lmdb::open(dir.path()).unwrap());
+    let file = dir.path().join("store-0000000000000001").join(DATA_FILE);
+    let link = dir.path().join("link");
+    fs::hard_link(&file, &link).unwrap();
+    let before = fs::read(&link).unwrap();
+    Lmdb::open(dir.path()).unwrap().commit(&batch(1)).unwrap();
+    assert!(fs::read(&link).unwrap() == before && fs::read(&file).unwrap() != before);
+}

@@ -29,7 +29,7 @@ use fated_core::{
         segment_name, unfinished_name,
     },
 };
-use fated_lmdb::{HeldDirectory, disk_error, sync_path};
+use fated_lmdb::{HeldDirectory, disk_error, sync_path, unshare_file};
 use fated_platform::failpoint;
 use rustix::io::Errno;
 
@@ -67,7 +67,8 @@ struct LogBounds {
 }
 
 impl WalDir {
-    /// Opens or creates the directory, and removes incomplete segments.
+    /// Opens or creates the directory, copies segments that have other hard links, and removes
+    /// incomplete ones.
     pub fn open(path: &Path, fsync: bool) -> Result<Self, Fault> {
         create_private(path)?;
         let mut dir = Self {
@@ -77,6 +78,10 @@ impl WalDir {
             io_mode: IoMode::Cached,
             bounds: Arc::default(),
         };
+        for segment in segments(path)? {
+            unshare_file(path, &segment_name(segment));
+        }
+        // Also syncs the names of the copies.
         remove_unfinished(&mut dir.files())?;
         // Direct I/O has no benefit without syncs, because writes do not wait for the disk.
         if fsync {
@@ -486,6 +491,20 @@ mod tests {
         left.sort_unstable();
         assert_eq!(left, [segment_name(third), segment_name(SegmentId::new(4))]);
         assert!(writer.run(prepare(9)).is_err(), "a wrong queue is refused");
+    }
+
+    #[test]
+    fn writes_do_not_change_a_hard_link_of_a_segment() {
+        let home = tempfile::tempdir().unwrap();
+        let link = home.path().join("link");
+        let file = home.path().join(segment_name(SegmentId::new(1)));
+        fs::write(&file, [1; 1024]).unwrap();
+        fs::hard_link(&file, &link).unwrap();
+        let dir = WalDir::open(home.path(), false).unwrap();
+        let mut writer = WalWriter::new(dir, Metrics::default());
+        writer.run(write(1, 512, &[7; 512])).unwrap();
+        assert_eq!(fs::read(&link).unwrap(), [1; 1024]);
+        assert_eq!(fs::read(&file).unwrap(), [[1; 512], [7; 512]].concat());
     }
 
     /// Goal: other users can still read the certificates and backups of the tools.
