@@ -349,6 +349,20 @@ fn retention_keeps_the_files_before_a_damaged_snapshot() {
     }
 }
 
+/// Goal: the retention does not rely on a snapshot that was damaged after it was read back.
+#[test]
+fn an_idle_cluster_replaces_its_damaged_snapshot() {
+    let mut cluster = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(60));
+    cluster.work(3);
+    cluster.wait(20_000);
+    let names = cluster.objects.names();
+    let snapshot = names.iter().rfind(|name| name.contains("snapshots"));
+    cluster.objects.damage(snapshot.unwrap());
+    cluster.wait(100_000);
+    let found = restored(&cluster.objects, Latest).unwrap().0;
+    assert_eq!(found, cluster.current());
+}
+
 /// Goal: an earlier timeline that cannot be read is reported, and the current one is still pruned.
 #[test]
 fn retention_continues_beside_an_archived_timeline() {

@@ -28,7 +28,7 @@ struct MaintenanceState {
     snapshot: Option<FileHeader>,
     /// Last segment that was read back, and when. `None` until the snapshot was.
     verified: Option<(u64, Instant)>,
-    /// Time at which the retention was last applied.
+    /// Time at which the retention was applied. `None` while it is due.
     pruned_at: Option<Instant>,
 }
 
@@ -85,15 +85,18 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
                 pruned_at: None,
             }),
         };
+        let (now, interval) = (self.host.now(), self.settings.interval);
+        if state.pruned_at.is_some_and(|at| now.since(at) >= interval) {
+            // The retention relies on the newest snapshot, which an idle cluster keeps for a day.
+            (state.verified, state.pruned_at) = (None, None);
+        }
         let verified = self.verify(state, &tail).await;
         if let Err(BackupError::Damaged { .. }) = verified {
             state.snapshot = None;
         }
         verified?;
         if let Some(snapshot) = state.snapshot {
-            let age = |at| self.host.now().since(at);
-            let interval = self.settings.interval;
-            if state.pruned_at.is_none_or(|at| age(at) >= interval) {
+            if state.pruned_at.is_none() {
                 // A failure must not hold up the snapshots.
                 state.pruned_at = Some(self.host.now());
                 self.prune(&snapshot).await?;
