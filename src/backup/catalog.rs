@@ -283,10 +283,24 @@ impl Timeline {
         }
     }
 
+    /// Like [`Self::note_damage`], but also leaves out a file that cannot be decrypted.
+    fn note_unusable<T>(
+        &mut self,
+        result: Result<T, BackupError>,
+    ) -> Result<Option<T>, BackupError> {
+        match result {
+            Err(error @ BackupError::Key(_)) => {
+                self.note(error);
+                Ok(None)
+            }
+            result => self.note_damage(result),
+        }
+    }
+
     fn note(&mut self, error: BackupError) {
         let name = |error: &BackupError| match error {
-            BackupError::Damaged { name, .. } => Some(name.clone()),
-            _ => None,
+            BackupError::Damaged { name, .. } => name.clone(),
+            other => other.to_string(),
         };
         if self.damage.iter().all(|known| name(known) != name(&error)) {
             self.damage.push(error);
@@ -348,7 +362,7 @@ impl Timeline {
         for snapshot in std::mem::take(&mut self.snapshots) {
             let name = snapshot.name.clone();
             let checked = async { BackupFile::read(store, name).await?.verify(store).await };
-            if self.note_damage(checked.await)?.is_some() {
+            if self.note_unusable(checked.await)?.is_some() {
                 self.snapshots.push(snapshot);
             }
             on_file();
@@ -365,7 +379,7 @@ impl Timeline {
                 let header = file.header;
                 file.verify(store).await.map(|()| header)
             };
-            previous = self.note_damage(checked.await)?;
+            previous = self.note_unusable(checked.await)?;
             if previous.is_none() {
                 self.segments.remove(sequence);
             }

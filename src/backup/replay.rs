@@ -81,7 +81,7 @@ pub async fn restore<B: Backend>(
                 replay.run(store, &base, plan, &mut on_progress).await?;
                 return replay.finish(&base, bump, skipped);
             }
-            Err(error @ BackupError::Damaged { .. }) => skipped.push(error),
+            Err(error @ (BackupError::Damaged { .. } | BackupError::Key(_))) => skipped.push(error),
             Err(error) => return Err(error),
         }
         remove_records(backend)?;

@@ -169,6 +169,23 @@ fn damage_and_an_emptied_target_are_answered_with_a_snapshot() {
 }
 
 #[test]
+fn a_snapshot_that_cannot_be_decrypted_is_skipped_and_replaced() {
+    let mut cluster = TestCluster::new(1);
+    cluster.work(3);
+    cluster.wait(20_000);
+    let (objects, names) = (cluster.objects.clone(), cluster.objects.names());
+    objects.lock(names.iter().rfind(|name| name.contains("parts")).unwrap());
+    let mut verified = catalog(&objects);
+    complete(verified.verify(&objects, || {})).unwrap();
+    assert_eq!(verified.damage().count(), 1);
+    let (found, state) = restored(&objects, Latest).unwrap();
+    assert_eq!((found, state.skipped.len()), (cluster.current(), 1));
+    cluster.wait(20_000);
+    cluster.work(1);
+    assert!(restored(&objects, Latest).unwrap().1.skipped.is_empty());
+}
+
+#[test]
 fn the_number_of_a_lost_timeline_is_not_used_again() {
     let mut cluster = TestCluster::with(1, |settings| settings.interval = Duration::MAX);
     cluster.work(5);

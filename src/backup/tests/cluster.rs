@@ -105,6 +105,8 @@ struct StoredObjects {
     stalled: Option<&'static str>,
     /// Folder whose files are listed, but cannot be read.
     archived: Option<&'static str>,
+    /// File that cannot be decrypted.
+    locked: Option<String>,
     ignores_conditions: bool,
     requests: u64,
 }
@@ -154,6 +156,10 @@ impl MemoryObjects {
         self.0.borrow_mut().archived = Some(folder);
     }
 
+    pub fn lock(&self, name: &str) {
+        self.0.borrow_mut().locked = Some(name.to_owned());
+    }
+
     pub fn clear(&self) {
         self.0.borrow_mut().files.clear();
     }
@@ -194,6 +200,9 @@ impl ObjectStore for MemoryObjects {
     }
 
     async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
+        if self.0.borrow().locked.as_deref() == Some(name) {
+            return Err(BackupError::Key(format!("{name} has another key")));
+        }
         let archived = self.0.borrow().archived;
         if archived.is_some_and(|folder| name.starts_with(folder)) {
             return Err(BackupError::Storage("archived".to_owned()));

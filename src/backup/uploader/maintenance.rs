@@ -91,7 +91,8 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             (state.verified, state.pruned_at) = (None, None);
         }
         let verified = self.verify(state, &tail).await;
-        if let Err(BackupError::Damaged { .. }) = verified {
+        // A damaged header of an encrypted file cannot be distinguished from another key.
+        if let Err(BackupError::Damaged { .. } | BackupError::Key(_)) = verified {
             state.snapshot = None;
         }
         verified?;
@@ -124,7 +125,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         };
         self.host.report(UploadEvent::Snapshot(snapshot.moment));
         match BackupFile::read(&self.store, snapshot.name).await {
-            Err(error @ BackupError::Damaged { .. }) => {
+            Err(error @ (BackupError::Damaged { .. } | BackupError::Key(_))) => {
                 self.host.report(UploadEvent::Failed(error));
                 Ok(None)
             }
