@@ -359,10 +359,16 @@ impl Timeline {
         store: &impl ObjectStore,
         on_file: &mut impl FnMut(),
     ) -> Result<(), BackupError> {
+        let mut states = Vec::<Moment>::new();
         for snapshot in std::mem::take(&mut self.snapshots) {
             let name = snapshot.name.clone();
-            let checked = async { BackupFile::read(store, name).await?.verify(store).await };
-            if self.note_unusable(checked.await)?.is_some() {
+            let checked = async {
+                let file = BackupFile::read(store, name).await?;
+                let end = file.header.end;
+                file.verify(store).await.map(|()| end)
+            };
+            if let Some(end) = self.note_unusable(checked.await)? {
+                states.push(end);
                 self.snapshots.push(snapshot);
             }
             on_file();
@@ -376,6 +382,7 @@ impl Timeline {
             let checked = async {
                 let file = file?;
                 before.map_or(Ok(()), |before| file.check_follows(&before.end))?;
+                states.iter().try_for_each(|at| file.check_history(at))?;
                 let header = file.header;
                 file.verify(store).await.map(|()| header)
             };

@@ -68,6 +68,18 @@ impl BackupFile {
         }
     }
 
+    /// Returns an error if this segment starts at the entry of a snapshot, but with another state.
+    pub fn check_history(&self, snapshot: &Moment) -> Result<(), BackupError> {
+        let start = &self.header.start;
+        match start.index != snapshot.index || start.state_hash == snapshot.state_hash {
+            true => Ok(()),
+            false => Err(BackupError::damaged(
+                &self.name,
+                format_args!("it has another history than the snapshot of {snapshot}"),
+            )),
+        }
+    }
+
     /// Checks the changes of a segment or snapshot and of its parts. A segment must have every
     /// revision between its start and its end.
     pub async fn verify(mut self, store: &impl ObjectStore) -> Result<(), BackupError> {

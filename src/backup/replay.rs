@@ -209,6 +209,7 @@ impl<'b, B: Backend> Replay<'b, B> {
             let replayed = async {
                 let file = file?;
                 previous.map_or(Ok(()), |end| file.check_follows(&end))?;
+                file.check_history(&base.end)?;
                 let header = file.header;
                 if header.cluster != base.cluster || header.start.index > self.at.index {
                     return Err(file.invalid());

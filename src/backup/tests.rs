@@ -9,7 +9,7 @@ use fated_core::kernel::{ClusterId, MemberId, WallTime};
 
 use self::cluster::{MemoryObjects, START_MS, TestCluster, complete, restored};
 use crate::{
-    BackupError, BackupRole, Catalog, RestoreAgreement,
+    BackupError, BackupRole, Catalog, ObjectStore, RestoreAgreement,
     RestoreTarget::{Latest, Revision, Time},
     UploadEvent, parse_time, time_text,
 };
@@ -183,6 +183,30 @@ fn a_snapshot_that_cannot_be_decrypted_is_skipped_and_replaced() {
     cluster.wait(20_000);
     cluster.work(1);
     assert!(restored(&objects, Latest).unwrap().1.skipped.is_empty());
+}
+
+#[test]
+fn the_segments_of_another_cluster_with_the_same_id_are_rejected() {
+    let [own, other] = [1, 2].map(|size| {
+        let mut cluster = TestCluster::new(1);
+        (0..2).for_each(|_| cluster.put(size));
+        cluster.wait(5000);
+        cluster.objects
+    });
+    let mixed = own.filtered(|name| !name.contains("segments"));
+    for name in other
+        .names()
+        .iter()
+        .filter(|name| name.contains("segments"))
+    {
+        let content = complete(other.get(name)).unwrap().unwrap();
+        complete(mixed.create(name, content)).unwrap();
+    }
+    let error = restored(&mixed, Latest).unwrap_err().to_string();
+    assert!(error.contains("another history"), "{error}");
+    let mut verified = catalog(&mixed);
+    complete(verified.verify(&mixed, || {})).unwrap();
+    assert!(verified.damage().next().is_some());
 }
 
 #[test]
