@@ -203,8 +203,16 @@ impl<'b, B: Backend> Replay<'b, B> {
         let names = sequences.map(|sequence| layout::segment(plan.timeline, sequence));
         let (mut files, mut previous) = (read_files(store, names), None);
         while !self.has_reached_target(previous)
-            && let Some(file) = files.next().await
+            && let Some(mut file) = files.next().await
         {
+            // A first segment that ends at the snapshot is not needed.
+            if previous.is_none()
+                && matches!(file, Err(BackupError::Damaged { .. } | BackupError::Key(_)))
+                && let Some(Ok(next)) = files.next().await
+                && next.header.start.index == base.end.index
+            {
+                file = Ok(next);
+            }
             let nearest = Some((plan.timeline, self.at));
             let replayed = async {
                 let file = file?;
@@ -218,7 +226,10 @@ impl<'b, B: Backend> Replay<'b, B> {
             };
             let (header, flow) = replayed.await.map_err(|error| match error {
                 BackupError::Damaged { .. } => BackupError::Unrestorable {
-                    reason: error.to_string(),
+                    reason: format!(
+                        "{error}; move it away, and `fatedutl backup list` shows what can be \
+                         restored without it"
+                    ),
                     nearest,
                 },
                 error => error,

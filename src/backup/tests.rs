@@ -209,6 +209,26 @@ fn the_segments_of_another_cluster_with_the_same_id_are_rejected() {
     assert!(verified.damage().next().is_some());
 }
 
+/// Method: the second put waits for its upload when the snapshot is due.
+#[test]
+fn the_segment_that_ends_at_a_snapshot_is_not_needed() {
+    let mut cluster = TestCluster::new(1);
+    cluster.wait(8000);
+    for pause_ms in [0, 3000, 5000] {
+        cluster.put(1);
+        cluster.wait(pause_ms);
+    }
+    let sequence = catalog(&cluster.objects).ranges().next().unwrap().snapshots[1].sequence;
+    let name = crate::layout::segment(1, sequence + 1);
+    cluster.objects.damage(&name);
+    for objects in [
+        &cluster.objects,
+        &cluster.objects.filtered(|other| other != name),
+    ] {
+        assert_eq!(restored(objects, Latest).unwrap().0, cluster.current());
+    }
+}
+
 #[test]
 fn the_number_of_a_lost_timeline_is_not_used_again() {
     let mut cluster = TestCluster::with(1, |settings| settings.interval = Duration::MAX);
