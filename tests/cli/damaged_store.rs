@@ -151,6 +151,30 @@ fn salvage_replaces_the_records_that_the_log_and_a_restore_need() {
     }
 }
 
+/// Goal: the segments of the log after a lost one are applied if they continue the store.
+#[test]
+fn salvage_applies_the_intact_segments_of_the_log() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    // These fill the first segment.
+    for _ in 0..10 {
+        server.client().put("large", vec![b'v'; 1 << 20]).unwrap();
+    }
+    stop_and_commit(dir, server);
+    let before = fs::read(data_file(dir)).unwrap();
+    let server = start(dir, "m");
+    server.client().put("last", "1").unwrap();
+    stop(server);
+    fs::write(data_file(dir), before).unwrap();
+    fs::remove_file(dir.join("m/member/wal/0000000000000001.wal")).unwrap();
+    utl(dir, "snapshot export e.db --data-dir m").assert_failure("fatedutl salvage");
+    let salvage = utl(dir, "salvage s.db --data-dir m");
+    salvage.assert_success("the file is missing; its intact files were applied");
+    salvage.assert_success("it holds revision 12");
+}
+
 /// Goal: a read of a truncated file does not end the member with a signal. It restarts, finds the
 /// damage without LMDB, and exits with a message.
 #[test]

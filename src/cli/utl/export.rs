@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 
 use super::{
     file::{PartialFile, partial_path},
-    offline::{MemberDirs, OfflineMember},
+    offline::{MemberDirs, OfflineMember, lock_member},
 };
 use crate::progress;
 
@@ -40,7 +40,10 @@ impl Export {
     /// Writes the file. On failure, an existing file remains unchanged.
     pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
         partial_path(&self.filename)?;
-        let member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        let lock = lock_member(&self.dirs, lock_timeout)?;
+        let member = OfflineMember::open_locked(&self.dirs, lock).map_err(|error| {
+            format!("{error}; if files are damaged, `fatedutl salvage` saves the intact records")
+        })?;
         let machine = member.state().map_err(|fault| fault.to_string())?;
         let revision = machine.store().revision();
         // A restored member has data before its first entry.

@@ -6,6 +6,7 @@
 
 mod auth;
 mod replay;
+mod segments;
 
 use std::{
     collections::BTreeMap,
@@ -117,8 +118,16 @@ impl Salvage {
             .position
             .ok_or("the log cannot be applied without the state record")?;
         let log = self.dirs.read_own_log(Some(store), false);
-        let log = log.and_then(|log| Ok(log.finish(applied)?));
-        let log = log.map_err(|fault| explain_missing_log(&self.dirs.log(), fault).to_string())?;
+        let (log, damage) = match log.and_then(|log| Ok(log.finish(applied)?)) {
+            Ok(log) => (log, None),
+            Err(fault) => {
+                let reason = explain_missing_log(&self.dirs.log(), fault).to_string();
+                let Some(part) = segments::read_intact_part(&self.dirs, store, applied) else {
+                    return Err(reason);
+                };
+                (Some(part), Some(reason))
+            }
+        };
         let was_empty = offline::lacks_members(store);
         if let Some(log) = &log {
             replay::replace_lost_members(store, report, log)?;
@@ -143,8 +152,10 @@ impl Salvage {
                 applied.index
             );
         }
-        self.dirs
-            .recorded_loss()
+        let last = machine.applied().index;
+        damage
+            .map(|reason| format!("{reason}; its intact files were applied up to entry {last}"))
+            .or_else(|| self.dirs.recorded_loss())
             .or_else(|| offline::missing_writes(log.as_ref(), machine.applied()))
             .map_or(Ok(()), Err)
     }

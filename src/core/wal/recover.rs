@@ -249,6 +249,14 @@ impl Recovery {
         Ok(Some(self.recovered(header, cursor)))
     }
 
+    /// Like [`Self::finish`], but accepts the loss of earlier segments that no snapshot record
+    /// covers. The result can bring a backend up to date, but a member must not start with it.
+    #[doc(hidden)]
+    pub fn finish_part(mut self, backend: EntryId) -> Result<Option<RecoveredLog>, LogFault> {
+        self.missing = None;
+        self.finish(backend)
+    }
+
     fn recovered(self, header: (ClusterId, MemberId), cursor: FramePosition) -> RecoveredLog {
         let (first, last) = (self.outline.first(), self.outline.last());
         let count = self.entries.len() as u64;
