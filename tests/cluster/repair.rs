@@ -216,6 +216,20 @@ fn a_missing_log_does_not_drop_a_received_snapshot() {
     assert!(doctor(&["--wal-dir=log"]));
 }
 
+/// Deletes the store of a stopped member, and checks the revision that its log alone restores.
+fn assert_log_is_salvaged(member: &Server, revision: i64) {
+    for store in member_files(member, "store-") {
+        fs::remove_dir_all(store).unwrap();
+    }
+    let mut salvage = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
+    salvage.args(["salvage", "s.db", "--data-dir=."]);
+    let dir = &member.plan().data_dir;
+    let output = salvage.current_dir(dir).output().unwrap();
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let expected = format!("it holds revision {revision}\n");
+    assert!(printed.contains(&expected), "{printed}");
+}
+
 #[test]
 fn a_member_that_lost_its_volume_returns_under_its_id() {
     let mut cluster = Cluster::builder(3).start();
@@ -224,12 +238,24 @@ fn a_member_that_lost_its_volume_returns_under_its_id() {
     cluster.members.push(joined);
     cluster.members[3].start();
     cluster.members[3].wait_log("this member was promoted to a voter", TIMEOUT);
+    cluster.settle();
+    let mut revision = 0;
+    for client in cluster.clients() {
+        let response = client.put("key", "value").unwrap();
+        revision = response.header.unwrap().revision;
+    }
+    // A log records the commit of an entry only with the next one.
+    cluster.members[0].client().grant(600, 1).unwrap();
     // An initial member, whose flags do not list the fourth one, and a member with `--join`.
     for at in [cluster.leader(), 3] {
         cluster.settle();
         let member = &mut cluster.members[at];
         let before = id(member);
         member.kill();
+        // The log of a member that has started from a snapshot lacks the first entries.
+        if !member.log().whole().contains("receiving database snapshot") {
+            assert_log_is_salvaged(member, revision);
+        }
         fs::remove_dir_all(&member.plan().data_dir).unwrap();
         member.spawn();
         member.wait_log("this member has run before and has no data", TIMEOUT);
