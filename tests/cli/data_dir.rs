@@ -211,3 +211,32 @@ fn the_log_of_another_member_is_rejected() {
     owner.start();
     assert!(owner.client().get("key").unwrap().is_some());
 }
+
+/// Goal: a changed `--wal-dir` needs the newest log, also while the store lacks the last writes.
+#[test]
+fn a_log_that_was_left_behind_is_rejected() {
+    let home = tempfile::tempdir().unwrap();
+    let mut server = Server::single(&[]);
+    let member = server.plan().data_dir.join("member");
+    let moved = vec![
+        format!("--wal-dir={}", home.path().display()),
+        "--backend-batch-interval=1h".to_owned(),
+    ];
+    server.kill();
+    for entry in fs::read_dir(member.join("wal")).unwrap() {
+        let entry = entry.unwrap();
+        fs::copy(entry.path(), home.path().join(entry.file_name())).unwrap();
+    }
+    server.plan_mut().flags = moved.clone();
+    server.start();
+    server.client().put("key", "value").unwrap();
+    server.kill();
+    server.plan_mut().flags.clear();
+    server.spawn();
+    assert_eq!(server.wait_exit(TIMEOUT).code(), Some(1));
+    server.wait_log("the newest log of this member is in", TIMEOUT);
+    assert!(!member.join("DAMAGED").exists());
+    server.plan_mut().flags = moved;
+    server.start();
+    assert!(server.client().get("key").unwrap().is_some());
+}

@@ -27,7 +27,7 @@ use super::{
     duplicates,
     fallback::{InitialPeers, StartPath},
     identity::{MemberIdentity, check_log_owner},
-    join, repair,
+    join, log_location, repair,
     resolve::PeerUrlResolver,
     start::thread_error,
     storage::{self, Store, UploadPins},
@@ -113,6 +113,7 @@ pub(super) fn boot_locked(
         }
     }
     duplicates::reject_recorded(config, log)?;
+    log_location::check(config)?;
     let identify = || identify_member(config, tls, access, &wal, log);
     let identified = match identify()? {
         Some(identified) => identified,
@@ -145,6 +146,7 @@ pub(super) fn boot_locked(
         node = node.with_remains(remains);
     }
     repair::unmark(&config.data_dir)?;
+    log_location::record(config, log);
     // Each record has been read once, and most of them will not be needed soon.
     store.release_map_pages();
     let identity = MemberIdentity::load(&config.data_dir).unwrap_or_default();

@@ -15,6 +15,7 @@ mod gauges;
 mod identity;
 mod join;
 mod listen;
+mod log_location;
 mod process;
 mod repair;
 mod reporting;
