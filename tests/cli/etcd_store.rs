@@ -184,12 +184,15 @@ fn an_export_does_not_omit_entries_that_may_be_committed() {
         let data_dir = member.plan().data_dir.display();
         let export = format!("snapshot export out.db --data-dir {data_dir}");
         let exit = run(home.path(), FATEDUTL, &export);
+        let complete = format!("revision {}", put.header.unwrap().revision);
         match exit.code {
-            0 => exit.assert_success(&format!("revision {}", put.header.unwrap().revision)),
+            0 => exit.assert_success(&complete),
             _ => exit.assert_failure("the log has later entries"),
         }
         let allowed = format!("{export} --allow-missing-writes");
         run(home.path(), FATEDUTL, &allowed).assert_success("Snapshot saved");
+        let salvage = format!("salvage out.db --data-dir {data_dir}");
+        run(home.path(), FATEDUTL, &salvage).assert_success(&complete);
     }
 }
 

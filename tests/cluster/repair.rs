@@ -244,8 +244,6 @@ fn a_member_that_lost_its_volume_returns_under_its_id() {
         let response = client.put("key", "value").unwrap();
         revision = response.header.unwrap().revision;
     }
-    // A log records the commit of an entry only with the next one.
-    cluster.members[0].client().grant(600, 1).unwrap();
     // An initial member, whose flags do not list the fourth one, and a member with `--join`.
     for at in [cluster.leader(), 3] {
         cluster.settle();

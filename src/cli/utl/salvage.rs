@@ -1,8 +1,8 @@
 //! `salvage`: saves the intact records of a damaged store as a snapshot, and lists what is lost.
 //!
-//! The records are copied to a temporary store, to which the committed entries of the log are
-//! applied. A history with gaps would give watches and reads of earlier revisions wrong results, so
-//! after a loss only the newest record of each key is kept, and the rest counts as compacted.
+//! The records are copied to a temporary store, to which the entries of the log are applied. A
+//! history with gaps would give watches and reads of earlier revisions wrong results, so after a
+//! loss only the newest record of each key is kept, and the rest counts as compacted.
 
 mod auth;
 mod replay;
@@ -111,14 +111,13 @@ impl Salvage {
         export::save(view.base(), &self.filename, revision)
     }
 
-    /// Applies the committed entries that the store lacks. Returns the reason if some may be
-    /// missing.
+    /// Applies the entries that the store lacks. Returns the reason if some may be missing.
     fn apply_log(&self, store: &Lmdb, report: &StoreReport) -> Result<(), String> {
         let (applied, _) = report
             .position
             .ok_or("the log cannot be applied without the state record")?;
         let log = self.dirs.read_own_log(Some(store), false);
-        let (log, damage) = match log.and_then(|log| Ok(log.finish(applied)?)) {
+        let (mut log, damage) = match log.and_then(|log| Ok(log.finish(applied)?)) {
             Ok(log) => (log, None),
             Err(fault) => {
                 let reason = explain_missing_log(&self.dirs.log(), fault).to_string();
@@ -129,8 +128,11 @@ impl Salvage {
             }
         };
         let was_empty = offline::lacks_members(store);
-        if let Some(log) = &log {
+        if let Some(log) = &mut log {
             replay::replace_lost_members(store, report, log)?;
+            // A log records a commit only with a later write, so any entry may be acknowledged.
+            let last = log.entries.last().map(|entry| entry.id.index);
+            log.hard_state.commit = last.unwrap_or(log.hard_state.commit);
         }
         let machine = offline::replay(store, log.as_ref(), |entry, outcome| {
             if !report.incomplete.is_empty() {
