@@ -175,6 +175,8 @@ impl Session {
         let mut process = Command::new(&command[0]);
         // SIGKILL cannot be forwarded, and the lock expires after it.
         fated_platform::terminate_with_parent(process.as_std_mut());
+        // Installs the handler. A SIGHUP would otherwise end this process until it is forwarded.
+        let _hangup = signal(SignalKind::hangup());
         let spawned = process
             .args(&command[1..])
             .env("ETCD_LOCK_KEY", &*key)
