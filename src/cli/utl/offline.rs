@@ -112,7 +112,11 @@ impl MemberDirs {
         store: Option<&Lmdb>,
         syncs: bool,
     ) -> Result<Recovery, Fault> {
-        let recovery = read_log(&mut WalDir::open(&self.log(), syncs)?.files())?;
+        let dir = match syncs {
+            true => WalDir::open(&self.log(), true)?,
+            false => WalDir::open_shared(&self.log(), false)?,
+        };
+        let recovery = read_log(&mut dir.files())?;
         check_log_owner((&self.data_dir, store), (&self.log(), &recovery))?;
         Ok(recovery)
     }

@@ -71,6 +71,16 @@ impl WalDir {
     /// incomplete ones.
     pub fn open(path: &Path, fsync: bool) -> Result<Self, Fault> {
         create_private(path)?;
+        for segment in segments(path)? {
+            unshare_file(path, &segment_name(segment));
+        }
+        Self::open_shared(path, fsync)
+    }
+
+    /// Like [`Self::open`], but keeps hard links, so the caller must not write to the segments.
+    #[doc(hidden)]
+    pub fn open_shared(path: &Path, fsync: bool) -> Result<Self, Fault> {
+        create_private(path)?;
         let mut dir = Self {
             path: path.to_owned(),
             held: HeldDirectory::open(path)?,
@@ -78,10 +88,7 @@ impl WalDir {
             io_mode: IoMode::Cached,
             bounds: Arc::default(),
         };
-        for segment in segments(path)? {
-            unshare_file(path, &segment_name(segment));
-        }
-        // Also syncs the names of the copies.
+        // Also syncs the names of the copies that `open` has made.
         remove_unfinished(&mut dir.files())?;
         // Direct I/O has no benefit without syncs, because writes do not wait for the disk.
         if fsync {
@@ -500,6 +507,9 @@ mod tests {
         let file = home.path().join(segment_name(SegmentId::new(1)));
         fs::write(&file, [1; 1024]).unwrap();
         fs::hard_link(&file, &link).unwrap();
+        WalDir::open_shared(home.path(), false).unwrap();
+        let links = std::os::unix::fs::MetadataExt::nlink(&file.metadata().unwrap());
+        assert_eq!(links, 2, "a reader copies nothing");
         let dir = WalDir::open(home.path(), false).unwrap();
         let mut writer = WalWriter::new(dir, Metrics::default());
         writer.run(write(1, 512, &[7; 512])).unwrap();
