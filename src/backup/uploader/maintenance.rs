@@ -87,8 +87,12 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         };
         let (now, interval) = (self.host.now(), self.settings.interval);
         if state.pruned_at.is_some_and(|at| now.since(at) >= interval) {
-            // The retention relies on the newest snapshot, which an idle cluster keeps for a day.
-            (state.verified, state.pruned_at) = (None, None);
+            state.pruned_at = None;
+            // A short retention keeps only the newest snapshot of an idle cluster.
+            let retention = self.settings.retention;
+            if !retention.is_zero() && retention < 2 * IDLE_INTERVAL {
+                state.verified = None;
+            }
         }
         let verified = self.verify(state, &tail).await;
         // A damaged header of an encrypted file cannot be distinguished from another key.
