@@ -38,6 +38,12 @@ impl BackupError {
             reason: reason.to_string(),
         }
     }
+
+    /// Returns true if a file is damaged or cannot be decrypted. A damaged header of an encrypted
+    /// file cannot be distinguished from another key.
+    pub(crate) fn is_unusable_file(&self) -> bool {
+        matches!(self, Self::Damaged { .. } | Self::Key(_))
+    }
 }
 
 impl From<DiskError> for BackupError {

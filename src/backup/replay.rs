@@ -81,7 +81,7 @@ pub async fn restore<B: Backend>(
                 replay.run(store, &base, plan, &mut on_progress).await?;
                 return replay.finish(&base, bump, skipped);
             }
-            Err(error @ (BackupError::Damaged { .. } | BackupError::Key(_))) => skipped.push(error),
+            Err(error) if error.is_unusable_file() => skipped.push(error),
             Err(error) => return Err(error),
         }
         remove_records(backend)?;
@@ -207,7 +207,7 @@ impl<'b, B: Backend> Replay<'b, B> {
         {
             // A first segment that ends at the snapshot is not needed.
             if previous.is_none()
-                && matches!(file, Err(BackupError::Damaged { .. } | BackupError::Key(_)))
+                && file.as_ref().is_err_and(BackupError::is_unusable_file)
                 && let Some(Ok(next)) = files.next().await
                 && next.header.start.index == base.end.index
             {

@@ -95,8 +95,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             }
         }
         let verified = self.verify(state, &tail).await;
-        // A damaged header of an encrypted file cannot be distinguished from another key.
-        if let Err(BackupError::Damaged { .. } | BackupError::Key(_)) = verified {
+        if verified.as_ref().is_err_and(BackupError::is_unusable_file) {
             state.snapshot = None;
         }
         verified?;
@@ -129,7 +128,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         };
         self.host.report(UploadEvent::Snapshot(snapshot.moment));
         match BackupFile::read(&self.store, snapshot.name).await {
-            Err(error @ (BackupError::Damaged { .. } | BackupError::Key(_))) => {
+            Err(error) if error.is_unusable_file() => {
                 self.host.report(UploadEvent::Failed(error));
                 Ok(None)
             }
