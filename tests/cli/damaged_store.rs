@@ -261,6 +261,8 @@ fn a_read_only_disk_is_salvaged() {
     let server = start(dir, "m");
     server.client().put("key", "value").unwrap();
     stop(server);
+    // The stop may have interrupted the creation of a segment.
+    fs::write(dir.join("m/member/wal/0000000000000009.wal.tmp"), "").unwrap();
     let script = "mount --bind \"$0\" \"$0\" && mount -o remount,bind,ro \"$0\"";
     let (test, member) = ("a_read_only_disk_is_salvaged", dir.join("m"));
     let Some(namespace) = MountNamespace::new(test, script, &[member.to_str().unwrap()]) else {

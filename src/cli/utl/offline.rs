@@ -114,7 +114,7 @@ impl MemberDirs {
     ) -> Result<Recovery, Fault> {
         let dir = match syncs {
             true => WalDir::open(&self.log(), true)?,
-            false => WalDir::open_shared(&self.log(), false)?,
+            false => WalDir::open_for_reading(&self.log())?,
         };
         let recovery = read_log(&mut dir.files())?;
         check_log_owner((&self.data_dir, store), (&self.log(), &recovery))?;

@@ -70,31 +70,31 @@ impl WalDir {
     /// Opens or creates the directory, copies segments that have other hard links, and removes
     /// incomplete ones.
     pub fn open(path: &Path, fsync: bool) -> Result<Self, Fault> {
-        create_private(path)?;
+        let mut dir = Self::open_for_reading(path)?;
+        dir.fsync = fsync;
         for segment in segments(path)? {
             unshare_file(path, &segment_name(segment));
         }
-        Self::open_shared(path, fsync)
-    }
-
-    /// Like [`Self::open`], but keeps hard links, so the caller must not write to the segments.
-    #[doc(hidden)]
-    pub fn open_shared(path: &Path, fsync: bool) -> Result<Self, Fault> {
-        create_private(path)?;
-        let mut dir = Self {
-            path: path.to_owned(),
-            held: HeldDirectory::open(path)?,
-            fsync,
-            io_mode: IoMode::Cached,
-            bounds: Arc::default(),
-        };
-        // Also syncs the names of the copies that `open` has made.
+        // Also syncs the names of the copies.
         remove_unfinished(&mut dir.files())?;
         // Direct I/O has no benefit without syncs, because writes do not wait for the disk.
         if fsync {
             dir.io_mode = io_mode_of(path)?;
         }
         Ok(dir)
+    }
+
+    /// Opens or creates the directory, and changes none of its files.
+    #[doc(hidden)]
+    pub fn open_for_reading(path: &Path) -> Result<Self, Fault> {
+        create_private(path)?;
+        Ok(Self {
+            path: path.to_owned(),
+            held: HeldDirectory::open(path)?,
+            fsync: false,
+            io_mode: IoMode::Cached,
+            bounds: Arc::default(),
+        })
     }
 
     /// Returns an interface to the segments for reading the log at startup.
@@ -507,7 +507,7 @@ mod tests {
         let file = home.path().join(segment_name(SegmentId::new(1)));
         fs::write(&file, [1; 1024]).unwrap();
         fs::hard_link(&file, &link).unwrap();
-        WalDir::open_shared(home.path(), false).unwrap();
+        WalDir::open_for_reading(home.path()).unwrap();
         let links = std::os::unix::fs::MetadataExt::nlink(&file.metadata().unwrap());
         assert_eq!(links, 2, "a reader copies nothing");
         let dir = WalDir::open(home.path(), false).unwrap();

@@ -11,7 +11,7 @@ use crate::utl::offline::MemberDirs;
 
 /// Returns the consecutive intact segments that contain `applied`, the last entry of the store.
 pub fn read_intact_part(dirs: &MemberDirs, store: &Lmdb, applied: EntryId) -> Option<RecoveredLog> {
-    let dir = WalDir::open_shared(&dirs.log(), false).ok()?;
+    let dir = WalDir::open_for_reading(&dirs.log()).ok()?;
     let names = dir.files().names().ok()?;
     let mut ids = Vec::from_iter(names.iter().filter_map(|name| parse_segment_name(name)));
     ids.sort_unstable();
