@@ -168,9 +168,10 @@ fn damage_and_an_emptied_target_are_answered_with_a_snapshot() {
     );
 }
 
+/// Method: a short retention makes the uploader read its snapshot again.
 #[test]
 fn a_snapshot_that_cannot_be_decrypted_is_skipped_and_replaced() {
-    let mut cluster = TestCluster::new(1);
+    let mut cluster = TestCluster::with(1, |it| it.retention = Duration::from_secs(3600));
     cluster.work(3);
     cluster.wait(20_000);
     let (objects, names) = (cluster.objects.clone(), cluster.objects.names());
