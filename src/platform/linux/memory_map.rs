@@ -161,8 +161,11 @@ no line of a kernel
         };
         let path = dir.path().join("store-0000000000000001").join("data.mdb");
         for _ in 0..2 {
-            assert_eq!(read(), 6_000_000);
-            assert!(resident_bytes(&path) >= 6_000_000);
+            // The system may reclaim pages during a read.
+            assert!((0..10).any(|_| {
+                assert_eq!(read(), 6_000_000);
+                resident_bytes(&path) >= 6_000_000
+            }));
             lmdb.release_map_pages();
             assert_eq!(resident_bytes(&path), 0);
         }
