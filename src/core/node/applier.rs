@@ -346,9 +346,13 @@ impl<B: Backend> Applier<B> {
         let is_range = matches!(request, Request::Range(_) | Request::RangeChunk(_));
         let result = match request {
             Request::HashKv(request) => {
-                return self.start_hash(call, Some(request.revision), cx.now, cx);
+                self.hashes.push(call, Some(request.revision), cx.now);
+                return Ok(());
             }
-            Request::Hash(_) => return self.start_hash(call, None, cx.now, cx),
+            Request::Hash(_) => {
+                self.hashes.push(call, None, cx.now);
+                return Ok(());
+            }
             Request::LeaseKeepAlive(request) => {
                 self.on_keep_alive(call, request.id, cx);
                 return Ok(());

@@ -79,8 +79,10 @@ impl HashWalk {
                 records_max: part.keys_max.saturating_mul(PARTS_PER_SLICE),
                 bytes_max: part.bytes_max.saturating_mul(PARTS_PER_SLICE),
             },
+            // While a compaction hashes this revision, the walk has the previous compact revision.
+            // The compaction then provides the result, or abandons it, which restarts the walk.
+            is_fixed: compacted == store.compacted,
             origin,
-            is_fixed: false,
         }
     }
 
@@ -107,9 +109,6 @@ impl HashWalk {
             let origin = HashKv::new(store, self.origin.requested, self.origin.revision)?;
             *self = Self::from_origin(store, origin, self.part);
         }
-        // While a compaction hashes this revision, the walk has the previous compact revision. The
-        // compaction then provides the result, or abandons its hash, which restarts the walk.
-        self.is_fixed |= compacted == store.compacted;
         // A worker cannot check this, because only the store has the counts.
         if self.state.next.is_none() && self.state.revision > 0 {
             let state = &self.state;

@@ -260,11 +260,7 @@ fn a_walk_does_not_delay_an_earlier_compaction() {
         keys_max: 2,
         bytes_max: 1,
     };
-    let [own, current] = [20, 0].map(|revision| {
-        let mut walk = HashWalk::new(&world.store, revision, part).unwrap();
-        assert_eq!(walk.refresh(&world.store), Ok(None));
-        walk
-    });
+    let [own, current] = [20, 0].map(|at| HashWalk::new(&world.store, at, part).unwrap());
     world.compact(25);
     while world.store.compaction_finished() < 20 {
         assert!(!own.delays_compaction(&world.store));

@@ -17,7 +17,7 @@ use crate::{
     kernel::{
         ApiError, CallId, Context, DiskError, Fault, Instant, ReadOp, ReadOutcome, Response, Ticket,
     },
-    mvcc::{HashWalk, Store},
+    mvcc::{HashWalk, ReadError, Store},
     node::mail::FrontendInput,
 };
 
@@ -25,116 +25,109 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct HashQueue {
     tasks: VecDeque<HashTask>,
+    /// Progress of the first task, if it has begun.
+    running: Option<RunningHash>,
     /// Ticket of the latest operation, whose task may have ended.
     last_ticket: Option<Ticket>,
 }
 
 /// One `HashKV` or `Hash` call.
 #[derive(Debug)]
-pub(super) struct HashTask {
+struct HashTask {
     call: CallId,
     started_at: Instant,
-    /// Requested revision and progress of `HashKV`. `None` for `Hash`.
-    history: Option<(i64, HashWalk)>,
+    /// Requested revision of `HashKV`. `None` for `Hash`.
+    revision: Option<i64>,
+}
+
+#[derive(Debug)]
+struct RunningHash {
+    /// Progress of `HashKV`. `None` for `Hash`.
+    walk: Option<HashWalk>,
     /// Number of the batch that must be committed before a worker reads.
     batch: u64,
-    ticket: Option<Ticket>,
 }
 
 impl HashQueue {
-    /// Returns the ticket of the operation in progress.
-    pub fn ticket(&self) -> Option<Ticket> {
-        self.tasks.front()?.ticket
+    /// Queues `HashKV` of a revision, or `Hash` if there is none.
+    pub fn push(&mut self, call: CallId, revision: Option<i64>, started_at: Instant) {
+        self.tasks.push_back(HashTask {
+            call,
+            started_at,
+            revision,
+        });
     }
 
+    /// Returns true if the result of this operation belongs to the running hash.
     pub fn waits_for(&self, ticket: Ticket) -> bool {
-        self.ticket() == Some(ticket)
+        self.running.is_some() && self.last_ticket == Some(ticket)
     }
 
     /// Returns true if the hash in progress needs records that a compaction would remove.
     pub fn delays_compaction(&self, store: &Store) -> bool {
-        let history = self.tasks.front().and_then(|task| task.history.as_ref());
-        history.is_some_and(|(_, walk)| walk.delays_compaction(store))
+        let walk = self.running.as_ref().and_then(|it| it.walk.as_ref());
+        walk.is_some_and(|walk| walk.delays_compaction(store))
     }
 
     pub fn remove(&mut self, call: CallId) {
+        if self.tasks.front().is_some_and(|task| task.call == call) {
+            self.running = None;
+        }
         self.tasks.retain(|task| task.call != call);
     }
 
-    pub fn into_tasks(self) -> VecDeque<HashTask> {
-        self.tasks
+    /// Discards the progress of the first task, which then begins again.
+    pub fn restart(&mut self) {
+        self.running = None;
     }
 }
 
 impl<B: Backend> Applier<B> {
-    /// Queues `HashKV` of a revision, or `Hash` if there is none.
-    pub(super) fn start_hash(
-        &mut self,
-        call: CallId,
-        revision: Option<i64>,
-        started_at: Instant,
-        cx: &mut Context<'_, Mail>,
-    ) -> Result<(), Fault> {
+    /// Selects the state to hash. This happens only when a task is the first one: a compaction
+    /// may pass the revision that was current when the call arrived.
+    fn begin_hash(&mut self, now: Instant) -> Result<RunningHash, ReadError> {
         let (store, part) = (self.machine.store(), self.ranges.part_limits());
-        let start = |revision| Ok((revision, HashWalk::new(store, revision, part)?));
-        let history = match split_error(revision.map(start).transpose())? {
-            Ok(history) => history,
-            Err(error) => {
-                let result = Err(error);
-                cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
-                return Ok(());
-            }
-        };
-        let is_committed = history
-            .as_ref()
-            .is_some_and(|(_, walk)| walk.revision() <= self.committed_revision);
-        let batch = if is_committed {
+        let start = |revision| HashWalk::new(store, revision, part);
+        let walk = self.hashes.tasks[0].revision.map(start).transpose()?;
+        let is_committed = |walk: &HashWalk| walk.revision() <= self.committed_revision;
+        let batch = if walk.as_ref().is_some_and(is_committed) {
             0
         } else if self.machine.view().is_open_batch_empty() {
             self.batch_count
         } else {
-            self.commit_at = Some(cx.now);
+            self.commit_at = Some(now);
             self.batch_count + 1
         };
-        self.hashes.tasks.push_back(HashTask {
-            call,
-            started_at,
-            history,
-            batch,
-            ticket: None,
-        });
-        Ok(())
-    }
-
-    /// Queues a hash again from its beginning.
-    pub(super) fn restart_hash(
-        &mut self,
-        task: HashTask,
-        cx: &mut Context<'_, Mail>,
-    ) -> Result<(), Fault> {
-        let revision = task.history.map(|(requested, _)| requested);
-        self.start_hash(task.call, revision, task.started_at, cx)
+        Ok(RunningHash { walk, batch })
     }
 
     /// Returns true if `continue_hash` has work.
     pub(super) fn can_continue_hash(&self) -> bool {
-        let is_ready = |task: &HashTask| {
-            let committed_batches = self.batch_count - self.commits.len() as u64;
-            let is_reading = (self.hashes.last_ticket).is_some_and(|it| self.reads.contains(it));
-            !is_reading && task.batch <= committed_batches
-        };
-        self.install.is_none() && self.hashes.tasks.front().is_some_and(is_ready)
+        let hashes = &self.hashes;
+        let committed_batches = self.batch_count - self.commits.len() as u64;
+        self.install.is_none()
+            && !hashes.tasks.is_empty()
+            && !hashes.last_ticket.is_some_and(|it| self.reads.contains(it))
+            && (hashes.running.as_ref()).is_none_or(|it| it.batch <= committed_batches)
     }
 
-    /// Advances the first hash: lists one part of the index, submits a slice, or responds.
+    /// Advances the first hash: begins it, lists one part of the index, submits a slice, or
+    /// responds.
     pub(super) fn continue_hash(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
         if !self.can_continue_hash() {
             return Ok(());
         }
+        let Some(running) = &mut self.hashes.running else {
+            match split_error(self.begin_hash(cx.now).map_err(ApplyError::from))? {
+                Ok(running) => self.hashes.running = Some(running),
+                Err(error) => self.finish_hash(Err(error), cx),
+            }
+            return Ok(());
+        };
         let store = self.machine.store();
-        let read = match &mut self.hashes.tasks[0].history {
+        let read = match &mut running.walk {
             None => ReadOp::HashBuckets,
-            Some((_, walk)) => match split_error(walk.refresh(store).map_err(ApplyError::from))? {
+            Some(walk) => match split_error(walk.refresh(store).map_err(ApplyError::from))? {
                 Ok(None) => {
                     walk.list_part(store);
                     if walk.is_listing() {
@@ -159,7 +152,6 @@ impl<B: Backend> Applier<B> {
             },
         };
         self.hashes.last_ticket = Some(self.submit_read(read, cx));
-        self.hashes.tasks[0].ticket = self.hashes.last_ticket;
         Ok(())
     }
 
@@ -169,10 +161,9 @@ impl<B: Backend> Applier<B> {
         outcome: Result<ReadOutcome, DiskError>,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
-        let task = &mut self.hashes.tasks[0];
-        task.ticket = None;
-        match (&mut task.history, outcome?) {
-            (Some((_, walk)), ReadOutcome::HistoryHash(state)) => walk.on_slice(state),
+        let running = self.hashes.running.as_mut().expect("a hash is in progress");
+        match (&mut running.walk, outcome?) {
+            (Some(walk), ReadOutcome::HistoryHash(state)) => walk.on_slice(state),
             (None, ReadOutcome::BucketsHash { hash, revision }) => {
                 let header = header(revision);
                 self.finish_hash(Ok(Response::Hash(HashResponse { header, hash })), cx);
@@ -188,9 +179,10 @@ impl<B: Backend> Applier<B> {
             .tasks
             .pop_front()
             .expect("a hash is in progress");
+        self.hashes.running = None;
         if result.is_ok() {
             let duration = cx.now.since(task.started_at);
-            match task.history {
+            match task.revision {
                 Some(_) => self.metrics.on_history_hashed(duration),
                 None => self.metrics.on_buckets_hashed(duration),
             }

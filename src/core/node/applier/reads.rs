@@ -5,9 +5,9 @@
 //! restart after an installation, with new tickets. Any other result is dropped, even an error,
 //! because the records of that read may have been removed or replaced.
 //!
-//! Invariant: each ticket of a task is in `ReadsInFlight`.
+//! Invariant: each ticket of a range is in `ReadsInFlight`.
 
-use std::{collections::BTreeSet, mem, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::{Applier, Mail};
 use crate::{
@@ -92,15 +92,13 @@ impl<B: Backend> Applier<B> {
 
     /// Restarts all tasks, because the state was replaced.
     pub(super) fn restart_reads(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
-        for task in mem::take(&mut self.hashes).into_tasks() {
-            self.restart_hash(task, cx)?;
-        }
+        self.hashes.restart();
         self.restart_ranges(cx)
     }
 
     /// Asserts that no task waits for an operation that has completed.
     pub(super) fn check_reads(&self) {
-        let mut tickets = self.ranges.tickets().chain(self.hashes.ticket());
+        let mut tickets = self.ranges.tickets();
         assert!(
             self.install.is_some() || tickets.all(|ticket| self.reads.contains(ticket)),
             "a read waits for an operation that has completed"

@@ -513,6 +513,24 @@ fn a_hash_keeps_its_compact_revision() {
     });
 }
 
+/// Goal: `HashKV` of the current revision succeeds, although a compaction passes the revision of
+/// its arrival while it waits for another hash.
+#[test]
+fn a_queued_hash_selects_its_revision_when_it_begins() {
+    let mut world = filled(1, NodeConfig::default());
+    let request = Request::HashKv(rpc::HashKvRequest { revision: 0 });
+    world.send_and_hold(0, request.clone());
+    let queued = world.send(0, request);
+    world.overwrite(0, "new");
+    world.compact_all(0, false);
+    world.release_reads();
+    let Ok(Response::HashKv(response)) = world.response(queued) else {
+        panic!("the hash has failed");
+    };
+    let revision = world.state_machine(0).store().revision();
+    assert_eq!(response.hash_revision, revision);
+}
+
 /// Goal: every page has the count of its revision, although keys are created and deleted between
 /// the pages, and a page that skips keys or begins after the end is counted correctly.
 #[test]
