@@ -312,11 +312,10 @@ impl Timeline {
         let mut first = 0;
         while let Some(oldest) = self.snapshots.get(first).cloned() {
             let mut last = oldest.sequence;
-            // A first segment that ends at the snapshot is not needed.
             if !self.segments.contains(&(last + 1)) && self.segments.contains(&(last + 2)) {
                 let [lost, next] = [1, 2].map(|step| layout::segment(self.number, last + step));
                 let next = BackupFile::read(store, next).await;
-                if next.is_ok_and(|file| file.header.start.index == oldest.moment.index) {
+                if next.is_ok_and(|file| file.starts_at(&oldest.moment)) {
                     self.note(BackupError::damaged(&lost, "it is missing"));
                     last += 2;
                 }

@@ -68,10 +68,15 @@ impl BackupFile {
         }
     }
 
+    /// Returns true if this segment starts at the entry of a snapshot. A restore from that snapshot
+    /// does not need the segment before it, so catalog and replay skip an unusable first one.
+    pub fn starts_at(&self, snapshot: &Moment) -> bool {
+        self.header.start.index == snapshot.index
+    }
+
     /// Returns an error if this segment starts at the entry of a snapshot, but with another state.
     pub fn check_history(&self, snapshot: &Moment) -> Result<(), BackupError> {
-        let start = &self.header.start;
-        match start.index != snapshot.index || start.state_hash == snapshot.state_hash {
+        match !self.starts_at(snapshot) || self.header.start.state_hash == snapshot.state_hash {
             true => Ok(()),
             false => Err(BackupError::damaged(
                 &self.name,

@@ -205,11 +205,10 @@ impl<'b, B: Backend> Replay<'b, B> {
         while !self.has_reached_target(previous)
             && let Some(mut file) = files.next().await
         {
-            // A first segment that ends at the snapshot is not needed.
             if previous.is_none()
                 && file.as_ref().is_err_and(BackupError::is_unusable_file)
                 && let Some(Ok(next)) = files.next().await
-                && next.header.start.index == base.end.index
+                && next.starts_at(&base.end)
             {
                 file = Ok(next);
             }
