@@ -425,7 +425,8 @@ pub(super) fn wrong_queue_error(queue: &str, op: &DiskOp) -> DiskError {
 }
 
 /// Returns the segments in the directory, in order.
-fn segments(path: &Path) -> Result<Vec<SegmentId>, DiskError> {
+#[doc(hidden)]
+pub fn segments(path: &Path) -> Result<Vec<SegmentId>, DiskError> {
     let names = names(path)?.into_iter();
     let mut segments: Vec<_> = names.filter_map(|name| parse_segment_name(&name)).collect();
     segments.sort_unstable();

@@ -7,19 +7,21 @@
 //! Invariant: only the content of the two logs causes a rejection, so an outdated file is harmless.
 
 use std::{
-    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
 };
 
 use fated_core::{
     kernel::Fault,
-    wal::{Recovery, parse_segment_name, segment_name},
+    wal::{Recovery, segment_name},
 };
 use serde_json::json;
 
-use super::{data_dir::names, identity::replace_file};
-use crate::{config::ServerConfig, host::log::Log};
+use super::identity::replace_file;
+use crate::{
+    config::ServerConfig,
+    host::{log::Log, wal::segments},
+};
 
 const LOCATION_FILE: &str = "member/log-location";
 
@@ -78,10 +80,8 @@ fn canonical(path: &Path) -> PathBuf {
 
 /// Reads a log without writing to its directory, which another process may use by now.
 fn read_unchanged(dir: &Path) -> Option<Recovery> {
-    let names = names(dir).ok()?;
-    let segments = names.iter().filter_map(|name| parse_segment_name(name));
     let mut recovery = Recovery::new();
-    for segment in BTreeSet::from_iter(segments) {
+    for segment in segments(dir).ok()? {
         let content = fs::read(dir.join(segment_name(segment))).ok()?;
         recovery.verify(segment, &content).ok()?;
     }

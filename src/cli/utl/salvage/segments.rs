@@ -2,19 +2,20 @@
 
 use fated_core::{
     kernel::{EntryId, SegmentId},
-    wal::{LogFiles, RecoveredLog, Recovery, parse_segment_name},
+    wal::{LogFiles, RecoveredLog, Recovery},
 };
 use fated_lmdb::Lmdb;
-use fated_server::{host::wal::WalDir, startup::data_dir::check_log_owner};
+use fated_server::{
+    host::wal::{WalDir, segments},
+    startup::data_dir::check_log_owner,
+};
 
 use crate::utl::offline::MemberDirs;
 
 /// Returns the consecutive intact segments that contain `applied`, the last entry of the store.
 pub fn read_intact_part(dirs: &MemberDirs, store: &Lmdb, applied: EntryId) -> Option<RecoveredLog> {
     let dir = WalDir::open_for_reading(&dirs.log()).ok()?;
-    let names = dir.files().names().ok()?;
-    let mut ids = Vec::from_iter(names.iter().filter_map(|name| parse_segment_name(name)));
-    ids.sort_unstable();
+    let ids = segments(&dirs.log()).ok()?;
     let (mut rest, mut found) = (ids.as_slice(), None);
     while !rest.is_empty() {
         // A recovery that has met damage cannot be finished, so the intact segments are read again.
