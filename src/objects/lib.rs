@@ -14,5 +14,5 @@ mod store;
 mod url;
 
 pub use keys::BackupKeys;
-pub use store::BackupStore;
+pub use store::{BackupStore, create_durable};
 pub use url::BackupUrl;

@@ -5,7 +5,8 @@
 
 use std::{
     fmt,
-    fs::{self, DirBuilder},
+    fs::{self, DirBuilder, File},
+    io,
     mem::ManuallyDrop,
     os::unix::fs::DirBuilderExt,
     sync::{Arc, Mutex},
@@ -187,16 +188,7 @@ impl StoreAccess {
     async fn create(self: Arc<Self>, name: String, content: Bytes) -> Result<bool, BackupError> {
         if let Some(directory) = self.url.directory() {
             // The files contain all values, and the hashes of passwords.
-            let create = move || {
-                let missing = directory.ancestors().take_while(|it| !it.exists()).count();
-                DirBuilder::new()
-                    .recursive(true)
-                    .mode(0o700)
-                    .create(&directory)?;
-                // The write syncs only the parents of the directories that it creates itself.
-                let mut parents = directory.ancestors().skip(1).take(missing);
-                parents.try_for_each(|parent| fs::File::open(parent)?.sync_all())
-            };
+            let create = move || create_durable(&directory, 0o700);
             // The write reports a directory that is still missing.
             let _ = tokio::task::spawn_blocking(create).await;
         }
@@ -295,6 +287,21 @@ impl ObjectStore for BackupStore {
         self.run(Arc::clone(&self.shared).delete(names.to_vec()))
             .await
     }
+}
+
+/// Creates a directory and its parents durably, with `mode` less the umask.
+pub fn create_durable(path: &std::path::Path, mode: u32) -> io::Result<()> {
+    let missing = path.ancestors().take_while(|path| !path.exists());
+    let missing: Vec<_> = missing.filter(|path| path.file_name().is_some()).collect();
+    DirBuilder::new().recursive(true).mode(mode).create(path)?;
+    // A new directory is durable after its parent directory has been synced.
+    for parent in missing.into_iter().filter_map(|path| path.parent()) {
+        match parent.as_os_str().is_empty() {
+            true => File::open(".")?.sync_all()?,
+            false => File::open(parent)?.sync_all()?,
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

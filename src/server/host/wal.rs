@@ -8,12 +8,12 @@
 mod verify;
 
 pub(crate) use self::verify::LOST_WRITES;
+pub use fated_objects::create_durable;
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    fs::{self, DirBuilder, File},
+    fs::{self, File},
     io,
-    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard},
     time::Instant,
@@ -387,21 +387,6 @@ impl IoWorker for SegmentWorker {
 /// Creates a directory that only its owner can access, and its parents.
 pub fn create_private(path: &Path) -> Result<(), DiskError> {
     create_durable(path, 0o700).map_err(|error| disk_error(path, &error))
-}
-
-/// Creates a directory and its parents durably, with `mode` less the umask.
-pub fn create_durable(path: &Path, mode: u32) -> io::Result<()> {
-    let missing = path.ancestors().take_while(|path| !path.exists());
-    let missing: Vec<&Path> = missing.filter(|path| path.file_name().is_some()).collect();
-    DirBuilder::new().recursive(true).mode(mode).create(path)?;
-    // A new directory is durable after its parent directory has been synced.
-    for parent in missing.into_iter().filter_map(Path::parent) {
-        match parent.as_os_str().is_empty() {
-            true => File::open(".")?.sync_all()?,
-            false => File::open(parent)?.sync_all()?,
-        }
-    }
-    Ok(())
 }
 
 /// Returns the I/O mode for files in the directory.
