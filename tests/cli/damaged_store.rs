@@ -170,6 +170,9 @@ fn salvage_applies_the_intact_segments_of_the_log() {
     fs::write(data_file(dir), before).unwrap();
     fs::remove_file(dir.join("m/member/wal/0000000000000001.wal")).unwrap();
     utl(dir, "snapshot export e.db --data-dir m").assert_failure("fatedutl salvage");
+    let export = utl(dir, "snapshot export e.db --data-dir m --wal-dir typo");
+    export.assert_failure("correct --wal-dir");
+    assert!(!export.printed.contains("salvage"), "{}", export.printed);
     let salvage = utl(dir, "salvage s.db --data-dir m");
     salvage.assert_success("the file is missing; its intact files were applied");
     salvage.assert_success("it holds revision 12");

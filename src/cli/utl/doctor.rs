@@ -90,7 +90,7 @@ impl Doctor {
         reject_lost_writes(directory).map_err(|fault| {
             format!("{fault}. If the cluster has a healthy member, this one repairs itself instead")
         })?;
-        let member = OfflineMember::open_locked(&self.dirs, lock)?;
+        let member = OfflineMember::open_locked(&self.dirs, lock).map_err(text)?;
         let mut findings = Findings::default();
         if let Some(loss) = self.dirs.recorded_loss() {
             (findings.advice).push(format!("The member does not start: {loss}."));

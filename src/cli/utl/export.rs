@@ -12,8 +12,10 @@ use clap::Args;
 use fated_core::{
     apply::export::{self, ClusterRecords},
     backend::{Backend, ReadSnapshot, stream::read_chunk},
+    kernel::{DiskErrorKind, Fault},
 };
 use fated_lmdb::sync_path;
+use fated_server::host::wal::segments;
 use sha2::{Digest, Sha256};
 
 use super::{
@@ -41,8 +43,17 @@ impl Export {
     pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
         partial_path(&self.filename)?;
         let lock = lock_member(&self.dirs, lock_timeout)?;
-        let member = OfflineMember::open_locked(&self.dirs, lock).map_err(|error| {
-            format!("{error}; if files are damaged, `fatedutl salvage` saves the intact records")
+        let member = OfflineMember::open_locked(&self.dirs, lock).map_err(|fault| {
+            let may_be_damage = match &fault {
+                Fault::Disk(error) if error.kind == DiskErrorKind::Io => true,
+                // A log without segments is more likely elsewhere than lost.
+                Fault::Log(_) => segments(&self.dirs.log()).is_ok_and(|ids| !ids.is_empty()),
+                other => other.is_damage(),
+            };
+            match may_be_damage {
+                true => format!("{fault}; `fatedutl salvage` saves the intact records"),
+                false => fault.to_string(),
+            }
         })?;
         let machine = member.state().map_err(|fault| fault.to_string())?;
         let revision = machine.store().revision();

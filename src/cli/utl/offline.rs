@@ -136,16 +136,15 @@ impl OfflineMember {
     /// Locks and recovers the directory as a start of the member does. Waits up to `lock_timeout`
     /// for another process to release the lock, without limit if it is zero.
     pub fn open(dirs: &MemberDirs, lock_timeout: Duration) -> Result<Self, String> {
-        Self::open_locked(dirs, lock_member(dirs, lock_timeout)?)
+        Self::open_locked(dirs, lock_member(dirs, lock_timeout)?).map_err(|fault| fault.to_string())
     }
 
     /// Recovers a directory that [`lock_member`] has locked.
-    pub fn open_locked(dirs: &MemberDirs, lock: DirLock) -> Result<Self, String> {
-        let text = |fault: Fault| fault.to_string();
-        let store = Lmdb::open(&dirs.store()).map_err(|error| text(error.into()))?;
-        let recovery = dirs.read_own_log(Some(&store), true).map_err(text)?;
+    pub fn open_locked(dirs: &MemberDirs, lock: DirLock) -> Result<Self, Fault> {
+        let store = Lmdb::open(&dirs.store())?;
+        let recovery = dirs.read_own_log(Some(&store), true)?;
         let log = finish_recovery(recovery, &store);
-        let log = log.map_err(|fault| text(explain_missing_log(&dirs.log(), fault)))?;
+        let log = log.map_err(|fault| explain_missing_log(&dirs.log(), fault))?;
         Ok(Self {
             store,
             log,
