@@ -40,7 +40,8 @@ pub(super) fn check(config: &ServerConfig) -> Result<(), Fault> {
     {
         return Err(Fault::State(format!(
             "the newest log of this member is in {}, not in {}; start with the earlier --wal-dir, \
-             or move that log to the new directory in place of the segments there",
+             or move that log to the new directory in place of the segments there. To discard \
+             its newer writes on purpose, rename the earlier directory",
             earlier_dir.display(),
             wal_dir.display()
         )));
