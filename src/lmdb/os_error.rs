@@ -99,10 +99,22 @@ fn cause(path: &Path, error: &io::Error) -> (DiskErrorKind, String) {
                 Refused,
                 "the machine has too many files open; raise its limit (sysctl fs.file-max)",
             ),
+            Some(errno) if is_unsupported(path, errno) => (
+                Refused,
+                "the file system lacks file locks, syncs of directories or another required \
+                 operation; use a local one, such as ext4 or XFS",
+            ),
             Some(_) | None => (Io, ""),
         },
     };
     (kind, remedy.to_owned())
+}
+
+/// Returns true if the file system lacks an operation. For a file, `EINVAL` can also result from a
+/// write at the offset of a damaged page.
+fn is_unsupported(path: &Path, errno: Errno) -> bool {
+    [Errno::NOLCK, Errno::NOSYS, Errno::NOTSUP, Errno::OPNOTSUPP].contains(&errno)
+        || (errno == Errno::INVAL && path.is_dir())
 }
 
 fn ownership_remedy() -> String {
@@ -180,6 +192,8 @@ mod tests {
             (Errno::NOMEM, Refused, "ulimit -v"),
             (Errno::AGAIN, Refused, "--memory-mlock"),
             (Errno::NAMETOOLONG, Refused, "shorter"),
+            (Errno::NOLCK, Refused, "use a local one"),
+            (Errno::INVAL, Refused, "use a local one"),
             (Errno::IO, Io, ""),
             (Errno::NXIO, Io, ""),
         ] {
@@ -188,6 +202,8 @@ mod tests {
             assert!(error.detail.contains(remedy), "{}", error.detail);
             assert!(error.detail.contains(&*root_dir.path().to_string_lossy()));
         }
+        let file = root_dir.path().join("data.mdb");
+        assert_eq!(converted(&file, Errno::INVAL).kind, Io);
     }
 
     #[test]
