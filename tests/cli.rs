@@ -96,12 +96,17 @@ fn closed_outputs_keep_the_exit_code() {
 #[test]
 #[cfg(target_os = "linux")]
 fn an_output_on_a_full_disk_is_an_error() {
-    let full = std::fs::File::options().write(true).open("/dev/full");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
-    command.arg("version").env_clear().stdout(full.unwrap());
-    let output = command.output().unwrap();
-    assert_eq!(output.status.code(), Some(1));
-    assert!(text(&output.stderr).contains("cannot write the output"));
+    for (program, arguments) in [
+        (env!("CARGO_BIN_EXE_fatedutl"), "version"),
+        (env!("CARGO_BIN_EXE_fated"), "gateway --help"),
+    ] {
+        let full = std::fs::File::options().write(true).open("/dev/full");
+        let mut command = Command::new(program);
+        command.args(arguments.split(' ')).env_clear();
+        let output = command.stdout(full.unwrap()).output().unwrap();
+        assert_eq!(output.status.code(), Some(1), "{arguments}");
+        assert!(text(&output.stderr).contains("cannot write the output"));
+    }
 }
 
 /// An invalid configuration gives exit code 1, one clear line, and no files.

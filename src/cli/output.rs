@@ -6,8 +6,11 @@
 use std::{
     fmt::Arguments,
     io::{self, ErrorKind, Write},
+    process::ExitCode,
     sync::OnceLock,
 };
+
+use fated_core::kernel::redact::redact;
 
 use crate::failure::Failure;
 
@@ -38,7 +41,7 @@ macro_rules! eprintln {
     }};
 }
 
-/// Writes to standard output, and keeps an error for `stdout_result`.
+/// Writes to standard output, and keeps an error for `exit_code`.
 pub(crate) fn to_stdout(text: Arguments<'_>, end: &str) {
     if let Err(error) = write!(io::stdout(), "{text}{end}")
         && error.kind() != ErrorKind::BrokenPipe
@@ -52,10 +55,16 @@ pub(crate) fn to_stderr(text: Arguments<'_>, end: &str) {
     let _ = write!(io::stderr(), "{text}{end}");
 }
 
-/// Fails if a part of the output is lost, unless its reader has closed the pipe.
-pub(crate) fn stdout_result() -> Result<(), Failure> {
-    match STDOUT_ERROR.get() {
-        Some(error) => Err(Failure::error(format!("cannot write the output: {error}"))),
-        None => Ok(()),
+/// Prints the error and returns the exit code of the process. A command also fails if a part of its
+/// output is lost, unless the reader has closed the pipe.
+pub(crate) fn exit_code(result: Result<(), Failure>) -> ExitCode {
+    let failure = match (result, STDOUT_ERROR.get()) {
+        (Ok(()), None) => return ExitCode::SUCCESS,
+        (Ok(()), Some(error)) => Failure::error(format!("cannot write the output: {error}")),
+        (Err(failure), _) => failure,
+    };
+    if let Some(text) = &failure.text {
+        to_stderr(format_args!("Error: {}", redact(text)), "\n");
     }
+    ExitCode::from(failure.code)
 }

@@ -25,6 +25,7 @@ use serde_json::json;
 
 use crate::{
     flags::{as_etcdctl, error_text},
+    output::exit_code,
     subcommands::CommandLine,
 };
 
@@ -78,7 +79,7 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
             return match error.kind() {
                 ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
                     print!("{error}");
-                    ExitCode::SUCCESS
+                    exit_code(Ok(()))
                 }
                 kind => {
                     let text = match kind {

@@ -43,7 +43,7 @@ use self::{
 use crate::{
     failure::Failure,
     flags::{as_etcdctl, error_text},
-    output,
+    output::exit_code,
     subcommands::CommandLine,
 };
 
@@ -322,17 +322,6 @@ pub fn main() -> ExitCode {
         }
     };
     exit_code(result.map_err(Failure::error))
-}
-
-/// Prints the error and returns the exit code of the process.
-fn exit_code(result: Result<(), Failure>) -> ExitCode {
-    let Err(failure) = result.and(output::stdout_result()) else {
-        return ExitCode::SUCCESS;
-    };
-    if let Some(text) = &failure.text {
-        eprintln!("Error: {}", redact(text));
-    }
-    ExitCode::from(failure.code)
 }
 
 fn print_status(
