@@ -1,6 +1,6 @@
 //! Arguments that look like paths but name no local file are rejected before anything is created.
 
-use std::{os::unix::fs::FileTypeExt, process::Command};
+use std::{fs, os::unix::fs::FileTypeExt, process::Command};
 
 use super::programs::{
     FATED, FATEDCTL, FATEDUTL, WAIT_TIMEOUT, assert_no_start, ctl, names, plan_in, run,
@@ -71,4 +71,21 @@ fn snapshots_are_saved_to_regular_files() {
     assert!(dir.join("pipe").metadata().unwrap().file_type().is_fifo());
     ctl(dir, &server, "snapshot backup ./a:/b").assert_success("Snapshot saved");
     assert_eq!(names(dir), ["a:", "pipe"]);
+}
+
+#[test]
+fn a_snapshot_does_not_replace_the_files_of_a_member() {
+    let home = tempfile::tempdir().unwrap();
+    let (dir, store) = (home.path(), "a/member/store-0000000000000001");
+    fs::create_dir_all(dir.join(store)).unwrap();
+    fs::write(dir.join(store).join("data.mdb"), "only copy").unwrap();
+    std::os::unix::fs::symlink(store, dir.join("link")).unwrap();
+    let (data, segment) = (format!("{store}/data.mdb"), "log/0000000000000001.wal");
+    for target in [data.as_str(), "link/saved.db", segment] {
+        for command in ["salvage", "snapshot export"] {
+            let line = format!("{command} {target} --data-dir a");
+            run(dir, FATEDUTL, &line).assert_failure("the store or the log of a member");
+        }
+    }
+    assert_eq!(names(&dir.join(store)), ["data.mdb"]);
 }

@@ -10,10 +10,12 @@ use std::{
 use fated_core::{
     backend::stream::MAGIC,
     bolt::{Damage, Reader, Source},
+    wal::parse_segment_name,
 };
 use indicatif::ProgressBar;
 use sha2::{Digest, Sha256};
 
+use super::export::directory_of;
 use crate::{go::file_error, progress};
 
 const DIGEST_BYTES: u64 = 32;
@@ -86,7 +88,8 @@ pub fn has_checksum(length: u64) -> bool {
 }
 
 /// Returns the name under which a snapshot is written before its rename to `path`. Rejects pipes
-/// and devices: the rename would replace them, and their reader would receive nothing.
+/// and devices: the rename would replace them, and their reader would receive nothing. Also
+/// rejects the files of a member.
 pub fn partial_path(path: &Path) -> Result<PathBuf, String> {
     let is_special = path
         .metadata()
@@ -99,9 +102,28 @@ pub fn partial_path(path: &Path) -> Result<PathBuf, String> {
             path.display()
         ));
     }
+    if is_member_file(path) {
+        return Err(format!(
+            "cannot write a snapshot to {}: the path belongs to the store or the log of a member; \
+             give a file outside of the data directory",
+            path.display()
+        ));
+    }
     let mut partial = path.as_os_str().to_owned();
     partial.push(".part");
     Ok(partial.into())
+}
+
+/// Returns true for a segment of a log, and for any path in the folder of a store. A member deletes
+/// that folder with all its files when it replaces the store.
+fn is_member_file(path: &Path) -> bool {
+    let name = |path: &Path| Some(path.file_name()?.to_str()?.to_owned());
+    let is_store = |dir: &Path| {
+        name(dir).is_some_and(|name| name.starts_with("store-")) && dir.join("data.mdb").exists()
+    };
+    let parent = directory_of(path).canonicalize();
+    name(path).is_some_and(|name| parse_segment_name(&name).is_some())
+        || parent.is_ok_and(|parent| parent.ancestors().any(is_store))
 }
 
 /// A locked temporary file, which is removed on drop unless it was renamed. The lock keeps two
