@@ -90,6 +90,8 @@ fn a_restore_accepts_mounted_volumes() {
     assert_eq!(names(volume.path()), ["store-0000000000000001"]);
     restore(dir, "--data-dir d --wal-dir d/member/wal").assert_success("restored");
     assert_no_start(plan_in(dir, "d/member", &[]), "give its parent");
+    let swapped = ["--wal-dir=c".to_owned()];
+    assert_no_start(plan_in(dir, "log", &swapped), "are swapped");
     restore(dir, "--data-dir e --wal-dir log").assert_failure("wal-dir \"log\" not empty");
     fs::create_dir(dir.join("used")).unwrap();
     let used = fs::File::open(dir.join("used")).unwrap();

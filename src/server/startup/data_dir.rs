@@ -75,6 +75,13 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
             dir.display()
         )));
     }
+    if has_segments(dir)? {
+        return Err(Fault::State(format!(
+            "{} is the directory of a log, not a data directory; check whether --data-dir and \
+             --wal-dir are swapped",
+            dir.display()
+        )));
+    }
     if config.settings.data_dir_is_default {
         let etcd_dir = etcd_default_data_dir(&config.node.name);
         if let Some(etcd_path) = find_etcd_data(&etcd_dir)? {
