@@ -1,6 +1,6 @@
 //! A member that starts after a restore serves the restored keys, or it does not start.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use super::programs::{
     Exit, FATEDUTL, WAIT_TIMEOUT, assert_no_start, names, plan_in, run, save_snapshot,
@@ -35,6 +35,20 @@ fn a_start_without_a_data_directory_finds_a_restore_without_one() {
     let mut server = Server::new(plan_in(dir, "", &[]));
     server.spawn();
     server.wait_log("another default directory", WAIT_TIMEOUT);
+}
+
+/// Goal: the member can start after root has inspected its restored directory.
+#[test]
+fn a_new_lock_file_belongs_to_the_owner_of_the_directory() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    save_snapshot(dir);
+    restore(dir, "--data-dir a").assert_success("restored");
+    // Only root can change the owner. For other users, the test passes trivially.
+    let _ = std::os::unix::fs::chown(dir.join("a"), Some(65534), None);
+    assert_eq!(run(dir, FATEDUTL, "log --data-dir a").code, 0);
+    let owner = |path: &str| dir.join(path).metadata().unwrap().uid();
+    assert_eq!(owner("a/LOCK"), owner("a"));
 }
 
 /// Goal: a directory whose store and log a repair has moved aside still counts as a member's.

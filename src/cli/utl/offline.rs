@@ -1,6 +1,8 @@
 //! Access to the data directory of a stopped member.
 
 use std::{
+    fs::File,
+    os::unix::fs::{MetadataExt, fchown},
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -203,6 +205,12 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
             ),
             None => format!("{} holds no member", directory.display()),
         });
+    }
+    // The member could not open a lock file of root. An existing one may be a link to any file.
+    if let Ok(metadata) = directory.metadata()
+        && let Ok(created) = File::create_new(directory.join("LOCK"))
+    {
+        let _ = fchown(&created, Some(metadata.uid()), None);
     }
     let mut lock = lock(directory, lock_timeout).map_err(text)?;
     if dirs.log().is_dir() {
