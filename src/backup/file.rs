@@ -27,6 +27,9 @@ const MAGIC: &[u8] = b"fatedbak";
 const FORMAT: u8 = 1;
 /// Maximum size of a decompressed file. It is several times the largest that an uploader writes.
 const FILE_BYTES_MAX: u64 = 1 << 30;
+/// Highest index, revision and time in a header. It leaves room for additions, and for the writes
+/// after a restore that has raised the revision to its limit, half of `i64::MAX`.
+const MOMENT_MAX: u64 = 3 << 61;
 /// Size of each of the samples that show whether a body can be compressed.
 const SAMPLE_BYTES: usize = 32 << 10;
 const SAMPLES: usize = 4;
@@ -158,13 +161,7 @@ impl FileHeader {
         let kinds = [FileKind::Segment, FileKind::Snapshot, FileKind::Part];
         let kind = content.try_get_u8().ok()?;
         let moment = |content: &mut Bytes| {
-            // Half of the range leaves room for additions.
-            let mut small = || {
-                content
-                    .try_get_u64()
-                    .ok()
-                    .filter(|number| number >> 62 == 0)
-            };
+            let mut small = || content.try_get_u64().ok().filter(|it| *it <= MOMENT_MAX);
             Some(Moment {
                 index: small()?,
                 revision: small()?.cast_signed(),
@@ -206,4 +203,34 @@ fn gzip(pieces: &[&[u8]], level: Compression) -> Vec<u8> {
     let written = pieces.iter().try_for_each(|piece| encoder.write_all(piece));
     let file = written.and_then(|()| encoder.finish());
     file.expect("a write to memory succeeds")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_holds_the_revisions_after_the_highest_bump() {
+        for (revision, is_valid) in [(i64::MAX / 2 + 1_000_000, true), (i64::MAX, false)] {
+            let end = Moment {
+                index: revision.cast_unsigned(),
+                revision,
+                ..Moment::default()
+            };
+            let header = FileHeader {
+                kind: FileKind::Segment,
+                is_external: true,
+                cluster: ClusterId::new(1),
+                timeline: 1,
+                lineage: 1,
+                sequence: 1,
+                upload: 1,
+                parts: 0,
+                start: Moment::default(),
+                end,
+            };
+            let decoded = FileHeader::decode("name", &header.encode(&[])).ok();
+            assert_eq!(decoded.map(|file| file.0), is_valid.then_some(header));
+        }
+    }
 }
