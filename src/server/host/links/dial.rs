@@ -78,6 +78,10 @@ pub(super) async fn dial(
     let mut reason = "the member has no peer URL".to_owned();
     let mut evidence = Vec::new();
     for url in urls {
+        // A missing unix socket fails without a wait, so a long list would block the thread.
+        if !evidence.is_empty() {
+            tokio::task::yield_now().await;
+        }
         let attempt = dial_url(identity, tls, peer, url);
         let attempt = tokio::time::timeout(identity.timeout, attempt).await;
         match attempt.unwrap_or_else(|_| Err("no answer in time".to_owned().into())) {
@@ -138,6 +142,7 @@ mod tests {
         host::wire::{HANDSHAKE_BYTES, absence_cause, is_unanswered},
         kernel::ClusterId,
     };
+    use futures_util::FutureExt;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -192,5 +197,12 @@ mod tests {
         let urls = ["unsupported".to_owned(), closing_url(0, b"").await];
         assert_eq!(evidence(&urls).await, AbsenceEvidence::None);
         assert_eq!(evidence(&[]).await, AbsenceEvidence::None);
+    }
+
+    #[tokio::test]
+    async fn a_dial_yields_between_urls_that_fail_at_once() {
+        let urls = ["unsupported".to_owned(), "unsupported".to_owned()];
+        assert!(evidence(&urls[..1]).now_or_never().is_some());
+        assert!(evidence(&urls).now_or_never().is_none());
     }
 }
