@@ -58,6 +58,6 @@ pub use backend::Lmdb;
 pub use checksum::DataFormat;
 pub use held::HeldDirectory;
 pub use layout::{sync_path, unshare_file};
-pub use os_error::disk_error;
+pub use os_error::{REREAD_PAUSE, disk_error, read_with_retry};
 pub use snapshot::LmdbSnapshot;
 pub use verify::{StoreItem, StoreReport, Verified, inspect, inspect_sealed};

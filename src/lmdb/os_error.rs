@@ -7,6 +7,8 @@ use std::{
     fs::{self, File},
     io::{self, ErrorKind, Write},
     path::Path,
+    thread,
+    time::Duration,
 };
 
 use fated_core::kernel::{DiskError, DiskErrorKind};
@@ -22,6 +24,22 @@ const TRIAL_BYTES: usize = 1024 * 1024;
 const WRITE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Name of the file for trial writes. It can be removed at any time.
 const TRIAL_FILE: &str = "trial.tmp";
+/// Pause before a failed read is repeated. Short, because a stop or a commit may wait for it.
+#[doc(hidden)]
+pub const REREAD_PAUSE: Duration = Duration::from_secs(1);
+
+/// Runs a read, and repeats it once after `EIO`. That error counts as damage, but a failover of the
+/// path to an intact disk causes it too.
+#[doc(hidden)]
+pub fn read_with_retry<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    match read() {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => {
+            thread::sleep(REREAD_PAUSE);
+            read()
+        }
+        result => result,
+    }
+}
 
 /// Converts an I/O error for a file.
 pub fn disk_error(path: &Path, error: &io::Error) -> DiskError {
@@ -174,6 +192,19 @@ mod tests {
 
     fn converted(path: &Path, errno: Errno) -> DiskError {
         disk_error(path, &io::Error::from(errno))
+    }
+
+    #[test]
+    fn only_a_device_error_is_retried_and_only_once() {
+        for (errno, expected) in [(Errno::IO, 2), (Errno::NOENT, 1)] {
+            let mut reads = 0;
+            let result: io::Result<()> = read_with_retry(|| {
+                reads += 1;
+                Err(errno.into())
+            });
+            assert!(result.is_err());
+            assert_eq!(reads, expected);
+        }
     }
 
     #[test]

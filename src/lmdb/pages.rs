@@ -19,13 +19,17 @@ use std::{
     io,
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 use fated_core::kernel::DiskError;
 use fated_platform::UNCACHED;
 use rustix::io::Errno;
 
-use super::{environment::damage_error, os_error::disk_error};
+use super::{
+    environment::damage_error,
+    os_error::{disk_error, read_with_retry},
+};
 
 pub const HEADER_BYTES: usize = 16;
 /// Number of meta pages, which are the first pages of a file.
@@ -62,6 +66,9 @@ pub struct DataFile {
     file: File,
     path: PathBuf,
     pub bytes: u64,
+    /// Whether a read has failed twice. Later reads are not repeated, so that the pauses do not add
+    /// up on a disk with many bad sectors.
+    has_bad_sector: AtomicBool,
 }
 
 /// Aligned memory for reads.
@@ -119,10 +126,15 @@ impl DataFile {
     fn with_flags(path: &Path, flags: i32) -> io::Result<Self> {
         let file = File::options().read(true).custom_flags(flags).open(path)?;
         let (bytes, path) = (file.metadata()?.len(), path.to_owned());
-        Ok(Self { file, path, bytes })
+        Ok(Self {
+            file,
+            path,
+            bytes,
+            has_bad_sector: AtomicBool::new(false),
+        })
     }
 
-    /// Reads whole pages. A sector that the disk cannot read counts as damage.
+    /// Reads whole pages. A sector that the disk cannot read in two attempts counts as damage.
     pub fn read<'b>(
         &self,
         offset: u64,
@@ -144,12 +156,19 @@ impl DataFile {
         }
         let start = buffer.0.as_ptr().addr().wrapping_neg() % alignment;
         let bytes = &mut buffer.0[start..start + length];
-        match self.file.read_exact_at(bytes, offset) {
+        let result = match self.has_bad_sector.load(Ordering::Relaxed) {
+            true => self.file.read_exact_at(bytes, offset),
+            false => read_with_retry(|| self.file.read_exact_at(bytes, offset)),
+        };
+        match result {
             Ok(()) => Ok(bytes),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(truncated()),
-            Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Err(WalkEnd::Damaged(
-                format!("the disk cannot read {length} bytes at offset {offset}: {error}"),
-            )),
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => {
+                self.has_bad_sector.store(true, Ordering::Relaxed);
+                Err(WalkEnd::Damaged(format!(
+                    "the disk cannot read {length} bytes at offset {offset}: {error}"
+                )))
+            }
             Err(error) => Err(WalkEnd::Failed(disk_error(&self.path, &error))),
         }
     }

@@ -54,6 +54,20 @@ fn unread_damage_is_found_in_the_log_and_in_the_store() {
     }
 }
 
+/// Goal: an error of the system counts as damage only if it recurs. Method: a symbolic link to
+/// itself replaces a segment that the member has open.
+#[test]
+fn a_failed_read_is_repeated_before_it_counts_as_damage() {
+    let server = Server::single(&FAST);
+    server.client().put("key", VALUE).unwrap();
+    let segment = member_file(&server, "wal/0000000000000001.wal");
+    let link = member_file(&server, "link");
+    std::os::unix::fs::symlink(&segment, &link).unwrap();
+    fs::rename(link, segment).unwrap();
+    server.wait_log("repeating the scrub", TIMEOUT);
+    server.wait_log(FINDING, TIMEOUT);
+}
+
 /// Goal: a restart does not hide a loss of acknowledged writes that only the scrub can see. Method:
 /// replaces the segment by an earlier copy, while the store has not committed the later write.
 #[test]

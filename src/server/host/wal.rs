@@ -29,7 +29,7 @@ use fated_core::{
         segment_name, unfinished_name,
     },
 };
-use fated_lmdb::{HeldDirectory, disk_error, sync_path, unshare_file};
+use fated_lmdb::{HeldDirectory, disk_error, read_with_retry, sync_path, unshare_file};
 use fated_platform::failpoint;
 use rustix::io::Errno;
 
@@ -223,14 +223,15 @@ impl SegmentFiles<'_> {
         operation(&path).map_err(|error| disk_error(&path, &error).into())
     }
 
-    /// Runs a read. A sector that the disk cannot read is damage, which a repair replaces.
+    /// Runs a read. A sector that the disk cannot read in two attempts is damage.
     fn read_with(
         &self,
         segment: SegmentId,
         read: fn(IoMode, &Path) -> io::Result<Vec<u8>>,
     ) -> Result<Vec<u8>, Fault> {
         let path = self.dir.file(segment);
-        read(self.dir.io_mode, &path).map_err(|error| match Errno::from_io_error(&error) {
+        let result = read_with_retry(|| read(self.dir.io_mode, &path));
+        result.map_err(|error| match Errno::from_io_error(&error) {
             Some(Errno::IO) => Fault::Log(format!("cannot read {}: {error}", path.display())),
             Some(_) | None => disk_error(&path, &error).into(),
         })

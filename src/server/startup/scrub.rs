@@ -6,7 +6,7 @@
 //! `--corrupt-check-time` shortens the interval, and `CompactHashCheck` adds a verification of the
 //! store after compactions. A finding halts the node, which starts the repair.
 //!
-//! Invariant: a stop waits for at most one read.
+//! Invariant: a stop waits for at most one read and its repetition.
 
 mod metrics;
 
@@ -18,7 +18,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use fated_core::kernel::{DiskError, Event, Fault, MemberId, Signal};
+use fated_core::kernel::{DiskError, DiskErrorKind, Event, Fault, MemberId, Signal};
+use fated_lmdb::REREAD_PAUSE;
 use prometheus::Registry;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::UnboundedSender;
@@ -245,10 +246,21 @@ impl ScrubWorker {
             resumed_at = Instant::now();
             flow
         };
-        let result = match part {
+        let mut run = || match part {
             ScrubPart::Log => self.target.wal.verify(&mut pace),
             ScrubPart::Store => self.target.store.verify(&mut pace).map(drop),
         };
+        let mut result = run();
+        // An error of the device shows damage only if it recurs.
+        if let Err(error) = &result
+            && error.kind == DiskErrorKind::Io
+        {
+            let fields = [("error", json!(error.to_string()))];
+            self.log
+                .warn("repeating the scrub after an error of the disk", &fields);
+            self.control.sleep(REREAD_PAUSE)?;
+            result = run();
+        }
         self.control.sleep(Duration::ZERO)?;
         match result {
             Ok(()) => {
