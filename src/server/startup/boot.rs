@@ -129,6 +129,7 @@ pub(super) fn boot_locked(
         node_config,
         remains,
     } = identified;
+    super::data_dir::warn_of_hard_links(config, log);
     let (io_queues, pins) = storage::io_queues(&wal, &store, metrics, log);
     let io_queues = match failpoint::ENABLED {
         true => super::failpoints::io_queues(io_queues),

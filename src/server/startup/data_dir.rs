@@ -6,6 +6,7 @@
 
 use std::{
     fs, io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -93,6 +94,28 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         }
     }
     reject_foreign_data(config, log)
+}
+
+/// Warns if the store or the log still has other hard links after it was opened.
+pub(super) fn warn_of_hard_links(config: &ServerConfig, log: &Log) {
+    let files = linked_files(&config.data_dir.join("member"), &config.wal_dir);
+    if !files.is_empty() {
+        let message = "cannot copy files that have other hard links, so writes damage the other \
+                       directory; free space and restart, or delete that directory";
+        log.warn(message, &[("files", json!(files))]);
+    }
+}
+
+/// Returns the files of stores and the segments that have other hard links.
+fn linked_files(member: &Path, wal_dir: &Path) -> Vec<String> {
+    let mut stores = names(member).unwrap_or_default();
+    stores.retain(|name| name.starts_with("store-") || name.starts_with("sealed-"));
+    let mut segments = names(wal_dir).unwrap_or_default();
+    segments.retain(|name| parse_segment_name(name).is_some());
+    let stores = stores.iter().map(|name| member.join(name).join("data.mdb"));
+    let files = stores.chain(segments.iter().map(|name| wal_dir.join(name)));
+    let linked = files.filter(|path| fs::symlink_metadata(path).is_ok_and(|file| file.nlink() > 1));
+    linked.map(|path| path.display().to_string()).collect()
 }
 
 /// Returns the data directory of a member without `--data-dir`.
@@ -318,4 +341,23 @@ pub(super) fn names(dir: &Path) -> Result<Vec<String>, Fault> {
     }
     names.sort_unstable();
     Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hard_links_of_the_store_and_the_log_are_found() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path();
+        fs::create_dir(dir.join("store-0000000000000001")).unwrap();
+        let files = ["store-0000000000000001/data.mdb", "0000000000000001.wal"];
+        for (linked, name) in files.into_iter().enumerate() {
+            fs::write(dir.join(name), "").unwrap();
+            assert_eq!(linked_files(dir, dir).len(), linked);
+            fs::hard_link(dir.join(name), dir.join(format!("link-{linked}"))).unwrap();
+        }
+        assert_eq!(linked_files(dir, dir).len(), files.len());
+    }
 }
