@@ -6,7 +6,7 @@
 
 use std::{
     cmp::Ordering,
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet},
     ops::ControlFlow,
 };
 
@@ -27,6 +27,9 @@ type Operand<'a> = (i64, &'a [u8]);
 
 const ZERO: Operand<'static> = (0, b"");
 
+/// Lease and value of a key, once its record is read. Each read verifies the whole record.
+type CachedRecord<'a> = Option<(i64, &'a [u8])>;
+
 /// Compared field and relation. `None` stands for a number that the API does not define.
 type Relation = (Option<CompareTarget>, Option<CompareResult>);
 
@@ -44,8 +47,8 @@ pub(super) struct Compares<'a, B: Backend> {
     reader: StoreReader<'a, B>,
     /// Conditions over ranges that at least one key violates.
     violated: BTreeSet<Condition<'a>>,
-    /// Fields that compares of single keys have read from records, each of which may be large.
-    fields: BTreeMap<(&'a [u8], Option<CompareTarget>), Operand<'a>>,
+    /// Records that compares of single keys have read.
+    records: BTreeMap<&'a [u8], CachedRecord<'a>>,
 }
 
 impl<'a, B: Backend> Compares<'a, B> {
@@ -66,7 +69,7 @@ impl<'a, B: Backend> Compares<'a, B> {
         let mut compares = Self {
             reader,
             violated: BTreeSet::new(),
-            fields: BTreeMap::new(),
+            records: BTreeMap::new(),
         };
         let mut open = OpenConditions::new();
         for (position, &(from, begins, condition)) in bounds.iter().enumerate() {
@@ -98,12 +101,10 @@ impl<'a, B: Backend> Compares<'a, B> {
             (None, _) => target != Some(CompareTarget::Value) && condition.accepts(ZERO),
             (Some((key, meta)), KeyRange::One(_)) => condition.accepts(match target {
                 Some(CompareTarget::Value | CompareTarget::Lease) => {
-                    match self.fields.entry((condition.key, target)) {
-                        Entry::Occupied(known) => *known.get(),
-                        Entry::Vacant(new) => *new.insert(field(&self.reader, target, key, meta)?),
-                    }
+                    let record = self.records.entry(condition.key).or_default();
+                    field(&self.reader, target, key, meta, record)?
                 }
-                Some(_) | None => field(&self.reader, target, key, meta)?,
+                Some(_) | None => field(&self.reader, target, key, meta, &mut None)?,
             }),
             (Some(_), KeyRange::Span { .. }) => !self.violated.contains(&condition),
         })
@@ -117,9 +118,9 @@ impl<'a, B: Backend> Compares<'a, B> {
     ) -> Result<(), DiskError> {
         let (reader, mut outcome) = (&self.reader, Ok(()));
         reader.visit(span, |key, meta| {
-            let mut flow = ControlFlow::Break(());
+            let (mut flow, mut record) = (ControlFlow::Break(()), None);
             for ((target, _), group) in open.iter_mut().filter(|(_, group)| !group.is_empty()) {
-                match field(reader, *target, key, meta) {
+                match field(reader, *target, key, meta, &mut record) {
                     Ok(actual) => {
                         while let Some(condition) = find_violated(group, actual) {
                             group.remove(&condition);
@@ -169,13 +170,20 @@ fn field<'a, B: Backend>(
     target: Option<CompareTarget>,
     key: &[u8],
     meta: KeyMeta,
+    record: &mut CachedRecord<'a>,
 ) -> Result<Operand<'a>, DiskError> {
+    let mut read = || -> Result<(i64, &'a [u8]), DiskError> {
+        if let Some(known) = *record {
+            return Ok(known);
+        }
+        Ok(*record.insert(reader.lease_and_value(key, meta)?))
+    };
     Ok(match target {
         Some(CompareTarget::Version) => (meta.version, b""),
         Some(CompareTarget::Create) => (meta.create, b""),
         Some(CompareTarget::Mod) => (meta.modified, b""),
-        Some(CompareTarget::Lease) if meta.has_lease => (reader.lease_and_value(key, meta)?.0, b""),
-        Some(CompareTarget::Value) => (0, reader.lease_and_value(key, meta)?.1),
+        Some(CompareTarget::Lease) if meta.has_lease => (read()?.0, b""),
+        Some(CompareTarget::Value) => (0, read()?.1),
         Some(CompareTarget::Lease) | None => ZERO,
     })
 }

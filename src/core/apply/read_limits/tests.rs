@@ -171,6 +171,30 @@ fn compared_values_count_by_their_size() {
     assert_eq!(keys(CompareTarget::Mod, "large", ""), None);
 }
 
+/// Goal: compares with different relations read each record once, as the estimate assumes.
+#[test]
+fn compares_share_the_read_of_a_record() {
+    let machine = filled();
+    let compare = |result: CompareResult| Compare {
+        result: result as i32,
+        target: CompareTarget::Value as i32,
+        key: "k".into(),
+        range_end: "l".into(),
+        target_union: None,
+    };
+    let request = TxnRequest {
+        compare: vec![
+            compare(CompareResult::Greater),
+            compare(CompareResult::NotEqual),
+        ],
+        ..TxnRequest::default()
+    };
+    let before = machine.view().read_bytes();
+    assert!(machine.checked_path(&request).is_ok());
+    let read = machine.view().read_bytes() - before;
+    assert!((100_000..120_000).contains(&read), "{read}");
+}
+
 /// Returns transactions that each read about 100 kB in another way.
 fn readers_of_all() -> Vec<TxnRequest> {
     let each = |op: fn(String) -> Operation| txn((0..100).map(|n| op(format!("k{n:03}"))));
