@@ -33,7 +33,7 @@ const COMPARED_BYTES_PER_KEY: usize = 256;
 /// Highest number of keys as which the compared records of one request count. They delay further
 /// requests, but no request is rejected for its own.
 pub(crate) const COMPARED_KEYS_MAX: usize = 4 * 1024 * 1024;
-/// Size from which on a value that a put copies counts as if the request contained it.
+/// Total size from which on the values that a request copies count as if it contained them.
 const COPIED_BYTES_MIN: usize = limits::LARGE_REQUEST_BYTES;
 /// Size from which on a record is in `RecordSizes`. A full step verifies smaller ones in 15 ms.
 const CACHED_BYTES_MIN: usize = 64 * 1024;
@@ -175,13 +175,15 @@ impl<B: Backend> StateMachine<B> {
 
     /// Like `copied_bytes`, but does not read the records in `sizes`, and adds large ones to it.
     pub(crate) fn copied_bytes_cached(&self, request: &Request, sizes: &mut RecordSizes) -> usize {
-        if let Request::Txn(txn) = request {
+        let bytes = if let Request::Txn(txn) = request {
             self.copied_by_txn(txn, sizes)
         } else if let Request::Put(put) = request {
             self.copied_by_put(put, sizes)
         } else {
             0
-        }
+        };
+        // The number of calls already limits requests that copy less.
+        if bytes < COPIED_BYTES_MIN { 0 } else { bytes }
     }
 
     fn copied_by_put(&self, put: &PutRequest, sizes: &mut RecordSizes) -> usize {
@@ -203,8 +205,7 @@ impl<B: Backend> StateMachine<B> {
             }
             sizes.insert(meta.revision(), bytes);
         }
-        // The number of calls already limits smaller ones.
-        if bytes < COPIED_BYTES_MIN { 0 } else { bytes }
+        bytes
     }
 
     fn copied_by_txn(&self, txn: &TxnRequest, sizes: &mut RecordSizes) -> usize {

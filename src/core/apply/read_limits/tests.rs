@@ -115,6 +115,24 @@ fn the_size_of_a_copied_value_is_read_once() {
     }
 }
 
+/// Goal: small values count once a transaction copies several of them.
+#[test]
+fn small_copied_values_count_by_their_sum() {
+    let mut machine = filled();
+    for key in ["a", "b"] {
+        apply(&mut machine, Body::Put(put(key, 600)), Callers::new(None));
+    }
+    let keep = |key| {
+        Operation::RequestPut(PutRequest {
+            ignore_value: true,
+            ..put(key, 0)
+        })
+    };
+    assert_eq!(machine.copied_bytes(&Request::Txn(txn([keep("a")]))), 0);
+    let both = Request::Txn(txn([keep("a"), keep("b")]));
+    assert!(machine.copied_bytes(&both) > 1200);
+}
+
 /// Goal: a put that arrives between the slices of an entry does not store the size of the previous
 /// value for the new one.
 #[test]
