@@ -367,6 +367,26 @@ fn an_emptied_cluster_does_not_replace_its_backup() {
     }
 }
 
+/// Goal: a replaced cluster that returns with a gap keeps the backup of the restored one.
+#[test]
+fn retention_keeps_the_timeline_of_a_later_cluster() {
+    let mut old = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(20));
+    old.work(5);
+    let mut new = TestCluster::start(2, old.objects.clone(), Some(Revision(2)), old.now_ms());
+    new.wait(500);
+    new.put(1);
+    new.wait(5000);
+    old.objects.set_down(true);
+    (0..30).for_each(|_| old.put(1000));
+    old.compact();
+    old.objects.set_down(false);
+    old.wait(10_000);
+    old.work(100);
+    let found = catalog(&old.objects);
+    let timelines = Vec::from_iter(found.ranges().map(|range| range.timeline()));
+    assert_eq!(timelines, [2, 3]);
+}
+
 /// Goal: a client that stops before its first upload can see that the backup is complete.
 #[test]
 fn a_client_reports_the_end_of_a_continued_timeline() {

@@ -50,15 +50,20 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         {
             deleted += self.delete_before(own, oldest.sequence).await?;
         }
+        // A cluster that began after this one may have replaced it, so its timelines are kept.
+        let is_own = |range: &RestorableRange| range.last.cluster == verified.cluster;
+        let own_ranges = earlier.iter().filter(|range| is_own(range));
+        let first_own = own_ranges.fold(verified.lineage, |first, it| first.min(it.last.lineage));
         for range in &earlier {
             let (number, end) = (range.timeline(), range.end());
+            let is_successor = !is_own(range) && number > first_own;
             let is_same_history = range.last.lineage == verified.lineage;
             // An end in the future is from a wrong clock. The true end precedes this timeline.
             let is_expired = end.time_ms < limit_ms
                 || (is_same_history && end.time_ms > now_ms && oldest_needed.is_some());
             let is_ahead = is_same_history && end.index > verified.end.index;
             // An abandoned history may be the only copy of the data that this cluster has lost.
-            if is_expired && !is_ahead && !range.is_abandoned_by(verified) {
+            if is_expired && !is_ahead && !is_successor && !range.is_abandoned_by(verified) {
                 let count = self.delete_timeline(number).await;
                 result = result.and(count.map(|count| deleted += count));
             }
