@@ -292,3 +292,23 @@ fn a_forgotten_force_removes_no_member() {
     cluster.members[0].plan_mut().flags.push(FORCE.to_owned());
     cluster.members[0].start();
 }
+
+/// Goal: the flag removes no later member if it has been set since a start without data.
+#[test]
+fn a_force_without_data_removes_no_later_member() {
+    let mut cluster = Cluster::builder(1).start();
+    cluster.members[0].plan_mut().flags.push(FORCE.to_owned());
+    let start_empty = |member: &mut Server| {
+        member.kill();
+        fs::remove_dir_all(&member.plan().data_dir).unwrap();
+        member.start();
+    };
+    start_empty(&mut cluster.members[0]);
+    cluster.members[0].restart();
+    start_empty(&mut cluster.members[0]);
+    grow(&mut cluster);
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+    }
+    assert_exits(&mut cluster.members[0], "is still set");
+}

@@ -243,6 +243,8 @@ fn identify_member(
         if config.node.force_new_cluster {
             log.warn("forcing restart member", &ids(&node_config));
         }
+    } else if config.node.force_new_cluster {
+        duplicates::record_unused_force(&config.data_dir, log)?;
     }
     Ok(Some(IdentifiedMember {
         store,

@@ -8,6 +8,8 @@
 //! | `FORCED.earlier` | the same, after a start without that flag |
 //! | `REMOVED` | nothing; the cluster has removed this member |
 //! | `OUTDATED` | the reason why the cluster has continued without these data |
+//!
+//! `FORCED` is empty if that start had no data, so that the flag had no effect.
 
 use std::{
     fs,
@@ -91,7 +93,7 @@ pub fn recorded_exclusion(data_dir: &Path) -> Option<String> {
 pub(super) fn was_forced(data_dir: &Path) -> bool {
     [FORCED, FORCED_EARLIER]
         .iter()
-        .any(|name| marker(data_dir, name).exists())
+        .any(|name| fs::metadata(marker(data_dir, name)).is_ok_and(|file| file.len() > 0))
 }
 
 /// Rejects a member without data whose id belongs to a process that still runs. Both could vote.
@@ -138,6 +140,14 @@ pub(super) fn reject_copy(
     })
 }
 
+/// Records `--force-new-cluster` at a start without data, so that [`check_force`] rejects the flag
+/// if it is still set when the cluster has other members.
+pub(super) fn record_unused_force(data_dir: &Path, log: &Log) -> Result<(), Fault> {
+    let message = "--force-new-cluster has no effect on a member without data; remove the flag";
+    log.warn(message, &[("data-dir", json!(data_dir))]);
+    Ok(replace_file(&marker(data_dir, FORCED), "")?)
+}
+
 /// Rejects `--force-new-cluster` if it would remove members that are not lost. Both sides would
 /// continue as separate clusters. Without the flag, permits its next use.
 pub(super) fn check_force(
@@ -162,7 +172,8 @@ pub(super) fn check_force(
             salvage_advice(&config.data_dir)
         )));
     }
-    if earlier.is_some_and(|earlier| ids.iter().any(|id| earlier.lines().all(|it| it != id))) {
+    let has_grown = |earlier: String| ids.iter().any(|id| earlier.lines().all(|it| it != id));
+    if ids.len() > 1 && earlier.is_some_and(has_grown) {
         return Err(Fault::State(format!(
             "--force-new-cluster is still set, and would remove the members that were added since \
              its last use; remove the flag, or delete {} if they are lost as well",
