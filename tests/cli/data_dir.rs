@@ -208,6 +208,13 @@ fn the_log_of_another_member_is_rejected() {
         owner.kill();
     }
     assert!(!other.plan().data_dir.join("member/DAMAGED").exists());
+    // A wrong data directory leaves the log unchanged too.
+    let dir = owner.plan().data_dir.clone();
+    owner.plan_mut().data_dir = dir.with_extension("wrong");
+    owner.spawn();
+    assert_eq!(owner.wait_exit(TIMEOUT).code(), Some(1));
+    owner.wait_log("check that --data-dir is correct", TIMEOUT);
+    owner.plan_mut().data_dir = dir;
     owner.start();
     assert!(owner.client().get("key").unwrap().is_some());
 }

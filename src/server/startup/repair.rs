@@ -30,7 +30,7 @@ use serde_json::json;
 use super::{
     cluster_info::{self, PeerAccess},
     data_dir::{has_segments, has_store, names},
-    identity::{MemberIdentity, check_log_owner, read_marker, replace_file, write_marker},
+    identity::{self, MemberIdentity, check_log_owner, read_marker, replace_file, write_marker},
 };
 use crate::{
     config::ServerConfig,
@@ -212,11 +212,16 @@ pub(super) fn quarantine(
             true => String::new(),
             false => format!(" and an empty {}", config.wal_dir.display()),
         };
+        // A log without the identity of its member may be intact, and the only copy of some writes.
+        let path_advice = match log_dir.is_empty() || identity::path(&config.data_dir).exists() {
+            true => "",
+            false => "first check that --data-dir is correct and that its volume is mounted; ",
+        };
         return format!(
-            "{fault}; the files are unchanged, and `fatedutl doctor --data-dir {dir}` lists the \
-             damage. If the cluster has other voters, start with --auto-repair and an empty data \
-             directory{log_dir} to copy their data. Otherwise restore a backup, or save the intact \
-             records with `fatedutl salvage`"
+            "{fault}; {path_advice}the files are unchanged, and `fatedutl doctor --data-dir {dir}` \
+             lists the damage. If the cluster has other voters, start with --auto-repair and an \
+             empty data directory{log_dir} to copy their data. Otherwise restore a backup, or save \
+             the intact records with `fatedutl salvage`"
         );
     }
     if restarts && restart::is_prepared() {
