@@ -87,6 +87,9 @@ fn a_single_member_is_taken_over() {
     for step in ["AfterConversion", "BeforeRecord", "AfterRecord"] {
         crash_at(&mut member, &format!("takeover{step}"));
     }
+    member.start();
+    member.wait_log("--from-etcd is still set", WAIT_TIMEOUT);
+    member.kill();
     set_variables(&mut member, &[]);
     member.start();
     assert!(running.try_lock().is_err(), "etcd could start beside it");

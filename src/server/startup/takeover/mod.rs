@@ -79,6 +79,11 @@ impl<'a> Takeover<'a> {
                         "cannot check whether etcd has used the directory since the takeover";
                     log.warn(message, &[("error", json!(error.to_string()))]);
                 }
+                if config.settings.from_etcd && has_log(&paths) {
+                    let message = "--from-etcd is still set; remove it, or the loss of this folder \
+                                   makes the member serve etcd's outdated files";
+                    log.warn(message, &[("path", json!(own.data_dir))]);
+                }
                 None
             }
             None => {
