@@ -581,13 +581,17 @@ impl Catalog {
         }
         let latest = latest.ok_or_else(|| unrestorable("the backup is empty".to_owned()))?;
         let has_more = |range: &&RestorableRange| {
-            range.is_abandoned_by(&latest.last) && range.end().revision > latest.end().revision
+            // A replaced cluster that runs again may begin a timeline after that of its successor.
+            let is_successor =
+                range.last.cluster != latest.last.cluster && range.timeline() > latest.last.lineage;
+            (is_successor || range.is_abandoned_by(&latest.last))
+                && range.end().revision > latest.end().revision
         };
         if let Some(fuller) = self.ranges().rfind(has_more) {
             return Err(BackupError::Unrestorable {
                 reason: format!(
-                    "timeline {} ends with {}, but timeline {} of the same cluster with {}, so the \
-                     cluster has lost data or was set back; choose one with --timeline, or give \
+                    "timeline {} ends with {}, but timeline {} with {}, so the cluster has lost \
+                     data, or was set back or replaced; choose one with --timeline, or give \
                      --to-revision",
                     latest.timeline(),
                     latest.end(),

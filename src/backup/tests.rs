@@ -374,13 +374,15 @@ fn retention_keeps_the_timeline_of_a_later_cluster() {
     old.work(5);
     let mut new = TestCluster::start(2, old.objects.clone(), Some(Revision(2)), old.now_ms());
     new.wait(500);
-    new.put(1);
+    (0..40).for_each(|_| new.put(1));
     new.wait(5000);
     old.objects.set_down(true);
     (0..30).for_each(|_| old.put(1000));
     old.compact();
     old.objects.set_down(false);
     old.wait(10_000);
+    let error = restored(&old.objects, Latest).unwrap_err().to_string();
+    assert!(error.contains("was set back or replaced"), "{error}");
     old.work(100);
     let found = catalog(&old.objects);
     let timelines = Vec::from_iter(found.ranges().map(|range| range.timeline()));
