@@ -246,9 +246,11 @@ fn rejects_downgrade(cluster: &Cluster, target: &str, error: ApiError) -> bool {
     }
 }
 
-/// Returns the revision that a request reads. For the newest one, it is the earliest possible.
+/// Returns the revision that may fail a request. For the newest one, it is the earliest possible.
 fn revision_of(request: &Request, call: &ReceivedCall) -> Option<i64> {
     let revision = match request {
+        // It selects the newest revision when it begins, and then delays compactions.
+        Request::HashKv(hash) if hash.revision == 0 => return None,
         Request::HashKv(hash) => hash.revision,
         Request::RangeChunk(chunk) => chunk.request.revision,
         Request::Revision(request) => request.revision,
