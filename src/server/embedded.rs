@@ -5,7 +5,7 @@
 
 use std::{
     fmt, io,
-    path::Path,
+    path::{self, Path},
     sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel},
     thread::{self, JoinHandle},
     time::Duration,
@@ -18,7 +18,7 @@ use crate::{
     config::{
         self,
         args::{Args, EarlyExit},
-        logging,
+        files, logging,
     },
     host::{log::Log, signal, supervisor::Supervisor},
     startup::{custom_loop::CustomLoop, start},
@@ -108,11 +108,12 @@ impl Server {
     ) -> Result<Self, ServerError> {
         let flags = config.flags.iter();
         let flags = flags.map(|(name, value)| format!("--{name}={value}"));
-        let args = Args::parse(flags, []).map_err(|stop| match stop {
+        let mut args = Args::parse(flags, []).map_err(|stop| match stop {
             EarlyExit::Print(text) | EarlyExit::Usage(text) | EarlyExit::Fatal(text) => {
                 ServerError(text)
             }
         })?;
+        make_dirs_absolute(&mut args);
         let log = logging::open_log(&args).map_err(ServerError)?;
         let ((start_sender, start_receiver), (ready_sender, ready)) = (channel(), channel());
         let lifecycle = Lifecycle {
@@ -188,6 +189,20 @@ impl Drop for Server {
     }
 }
 
+/// Resolves relative directories. The member opens its files by path, and the program may change
+/// its working directory.
+fn make_dirs_absolute(args: &mut Args) {
+    for flag in ["data-dir", "wal-dir"] {
+        // A URL is rejected later. `absolute` fails for an unset flag.
+        if files::reject_url(args.text(flag)).is_ok()
+            && let Ok(dir) = path::absolute(args.text(flag))
+            && let Some(dir) = dir.to_str()
+        {
+            args.replace(flag, dir.to_owned());
+        }
+    }
+}
+
 fn join_thread(thread: JoinHandle<Result<(), String>>) -> Result<(), ServerError> {
     let result = thread.join();
     let result = result.unwrap_or_else(|_| Err("the member has panicked".to_owned()));
@@ -232,5 +247,29 @@ impl EmbedderChannels {
     /// Reports that the member serves clients.
     pub fn on_ready(&self) {
         let _ = self.ready_sender.send(());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_relative_directories_are_resolved() {
+        let inside = std::env::current_dir().unwrap().join("data");
+        let inside = inside.to_str().unwrap();
+        for (given, expected) in [
+            ("data", inside),
+            ("/d", "/d"),
+            ("", ""),
+            ("s3://d", "s3://d"),
+        ] {
+            for flag in ["data-dir", "wal-dir"] {
+                let mut args = Args::default();
+                args.replace(flag, given.to_owned());
+                make_dirs_absolute(&mut args);
+                assert_eq!(args.text(flag), expected);
+            }
+        }
     }
 }
