@@ -6,6 +6,7 @@ mod channel;
 use std::{
     fmt, io,
     num::NonZero,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicUsize, Ordering},
@@ -14,7 +15,7 @@ use std::{
     thread,
 };
 
-use fated_core::kernel::{DiskError, DiskOp, DiskOutcome, Event, IoQueue, Ticket};
+use fated_core::kernel::{DiskError, DiskErrorKind, DiskOp, DiskOutcome, Event, IoQueue, Ticket};
 use tokio::sync::mpsc::UnboundedSender;
 
 use self::channel::OperationChannel;
@@ -179,7 +180,9 @@ impl QueueWorker {
             Some(error) => Err(DiskError::clone(error)),
             None => self
                 .metrics
-                .measure_disk_op(DiskMeasurement::for_op(&op), || self.inner.run(op)),
+                .measure_disk_op(DiskMeasurement::for_op(&op), || {
+                    run_op(&mut *self.inner, op)
+                }),
         };
         if is_defragment {
             let is_complete = !matches!(outcome, Ok(DiskOutcome::Defragmentation));
@@ -203,6 +206,15 @@ impl fmt::Debug for QueueWorker {
             .field("failed", &self.failure)
             .finish_non_exhaustive()
     }
+}
+
+/// Runs an operation. In a program that unwinds, a panic becomes an error that halts the member,
+/// which would otherwise wait forever for the ticket.
+fn run_op(worker: &mut dyn IoWorker, op: DiskOp) -> Result<DiskOutcome, DiskError> {
+    catch_unwind(AssertUnwindSafe(|| worker.run(op))).unwrap_or_else(|_| {
+        let detail = "a disk operation has panicked, which may be a bug and no fault of the disk";
+        Err(DiskError::new(DiskErrorKind::Io, detail))
+    })
 }
 
 fn start(
@@ -267,7 +279,7 @@ fn start_read_workers(
                     if matches!(&op, DiskOp::Read { read } if read.is_bulk()) {
                         time_slice.maybe_yield();
                     }
-                    let outcome = worker.run(op);
+                    let outcome = run_op(&mut *worker, op);
                     if events.send(Event::DiskDone { ticket, outcome }).is_err() {
                         return; // the event loop has ended
                     }
@@ -289,7 +301,7 @@ mod tests {
         atomic::{AtomicU32, Ordering},
     };
 
-    use fated_core::kernel::{DiskErrorKind, SegmentId};
+    use fated_core::kernel::SegmentId;
     use tokio::sync::mpsc::unbounded_channel;
 
     use super::*;
@@ -376,6 +388,26 @@ mod tests {
             .collect();
         assert_eq!(outcomes, [true, false, false, false]);
         assert_eq!(runs.load(Ordering::Relaxed), 2);
+    }
+
+    struct Panics;
+
+    impl IoWorker for Panics {
+        fn run(&mut self, _op: DiskOp) -> Result<DiskOutcome, DiskError> {
+            panic!("a bug");
+        }
+    }
+
+    #[test]
+    fn a_panic_is_reported_as_a_failure() {
+        let (events, mut done) = unbounded_channel();
+        let queue = start("test", Box::new(Panics), events, Metrics::default()).unwrap();
+        let waker = queue.submit(Ticket::new(1), DiskOp::RemoveReplaced);
+        waker.into_iter().for_each(Waker::wake);
+        let Some(Event::DiskDone { outcome, .. }) = done.blocking_recv() else {
+            panic!("the ticket is not reported");
+        };
+        assert_eq!(outcome.unwrap_err().kind, DiskErrorKind::Io);
     }
 
     /// A worker that counts its operations at the end of a slow write.
