@@ -87,6 +87,8 @@ pub struct Server {
     ready: Receiver<()>,
     is_ready: bool,
     thread: Option<JoinHandle<Result<(), String>>>,
+    /// Result of the thread once it has been joined.
+    result: Result<(), ServerError>,
 }
 
 impl Server {
@@ -132,6 +134,10 @@ impl Server {
                 }
                 start::run(&config, &log, lifecycle)
             });
+            // A program that drops the server does not receive the error.
+            if let Err(text) = &result {
+                log.error(text, &[]);
+            }
             log.flush();
             result
         });
@@ -142,6 +148,7 @@ impl Server {
                 ready,
                 is_ready: false,
                 thread: Some(thread),
+                result: Ok(()),
             }),
             // The thread has ended and dropped the sender.
             Err(_) => Err(join_thread(thread).err().unwrap_or_else(stopped_error)),
@@ -163,9 +170,7 @@ impl Server {
                 "the member is not ready after {limit:?}; check that a quorum of its cluster runs"
             ))),
             Err(RecvTimeoutError::Disconnected) => {
-                let thread = self.thread.take();
-                let result = thread.map_or(Ok(()), join_thread);
-                Err(result.err().unwrap_or_else(stopped_error))
+                Err(self.join().err().unwrap_or_else(stopped_error))
             }
         }
     }
@@ -178,13 +183,20 @@ impl Server {
     fn shut_down(&mut self) -> Result<(), ServerError> {
         // Fails if the member has ended already.
         let _ = self.events.send(Event::Signal(Signal::Terminate));
-        self.thread.take().map_or(Ok(()), join_thread)
+        self.join()
+    }
+
+    fn join(&mut self) -> Result<(), ServerError> {
+        if let Some(thread) = self.thread.take() {
+            self.result = join_thread(thread);
+        }
+        self.result.clone()
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // An error has no receiver here.
+        // The member has logged its error.
         let _ = self.shut_down();
     }
 }

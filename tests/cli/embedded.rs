@@ -80,7 +80,10 @@ fn a_member_with_tls_starts_again_at_once() {
 #[test]
 fn damage_is_returned_to_the_program() {
     let directory = tempfile::tempdir().unwrap();
-    let config = Config::new(directory.path()).set("scrub-interval", "50ms");
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let config = Config::new(directory.path())
+        .set("scrub-interval", "50ms")
+        .set("log-outputs", log.path().display());
     let endpoint = url();
     let mut server = Server::start(&config.client_url(&endpoint).peer_url(&url())).unwrap();
     server.wait_ready(TIMEOUT).unwrap();
@@ -89,8 +92,11 @@ fn damage_is_returned_to_the_program() {
     let address = endpoint.trim_start_matches("http://");
     wait_for(TIMEOUT, || TcpStream::connect(address).err()).expect("the member stops serving");
     assert!(member.join("DAMAGED").exists());
+    wait_for(TIMEOUT, || server.wait_ready(TIMEOUT).err()).expect("the member ends");
     let error = server.stop().unwrap_err().to_string();
     assert!(error.contains("salvage"), "{error}");
+    let logged = || std::fs::read_to_string(log.path()).ok()?.find("salvage");
+    wait_for(TIMEOUT, logged).expect("the error is logged");
 }
 
 /// Goal: invalid settings and a missing quorum are errors, and do not end the program.
