@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use fated_core::kernel::{Event, Signal};
+use fated_core::kernel::{Event, Signal, redact::redact};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
@@ -72,6 +72,13 @@ impl Config {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServerError(String);
 
+impl ServerError {
+    /// Removes secrets from a text that may quote the value of a flag.
+    fn redacted(text: String) -> Self {
+        Self(redact(&text).into_owned())
+    }
+}
+
 impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
@@ -112,11 +119,11 @@ impl Server {
         let flags = flags.map(|(name, value)| format!("--{name}={value}"));
         let mut args = Args::parse(flags, []).map_err(|stop| match stop {
             EarlyExit::Print(text) | EarlyExit::Usage(text) | EarlyExit::Fatal(text) => {
-                ServerError(text)
+                ServerError::redacted(text)
             }
         })?;
         make_dirs_absolute(&mut args);
-        let log = logging::open_log(&args).map_err(ServerError)?;
+        let log = logging::open_log(&args).map_err(ServerError::redacted)?;
         let ((start_sender, start_receiver), (ready_sender, ready)) = (channel(), channel());
         let lifecycle = Lifecycle {
             supervisor: Supervisor::default(),
@@ -218,7 +225,7 @@ fn make_dirs_absolute(args: &mut Args) {
 fn join_thread(thread: JoinHandle<Result<(), String>>) -> Result<(), ServerError> {
     let result = thread.join();
     let result = result.unwrap_or_else(|_| Err("the member has panicked".to_owned()));
-    result.map_err(ServerError)
+    result.map_err(ServerError::redacted)
 }
 
 fn stopped_error() -> ServerError {

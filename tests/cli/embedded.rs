@@ -108,6 +108,8 @@ fn errors_are_returned_to_the_program() {
         ("no-such-flag", "1", "no-such-flag"),
         ("heartbeat-interval", "soon", "heartbeat-interval"),
         ("listen-client-urls", "ftp://127.0.0.1:1", "ftp"),
+        ("heartbeat-interval", "http://u:secret@h", "http://***@h"),
+        ("wal-dir", "s3://u:secret@h/x", "s3://***@h"),
     ] {
         let error = Server::start(&config.clone().set(flag, value)).unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");
