@@ -311,4 +311,8 @@ fn a_force_without_data_removes_no_later_member() {
         member.terminate(TIMEOUT);
     }
     assert_exits(&mut cluster.members[0], "is still set");
+    cluster.members[0].plan_mut().flags.pop();
+    cluster.start_all();
+    let dir = cluster.members[0].plan().data_dir.join("member");
+    assert!(!dir.join("FORCED").exists() && !dir.join("FORCED.earlier").exists());
 }

@@ -244,7 +244,7 @@ fn identify_member(
             log.warn("forcing restart member", &ids(&node_config));
         }
     } else if config.node.force_new_cluster {
-        duplicates::record_unused_force(&config.data_dir, log)?;
+        duplicates::record_unused_force(&config.data_dir, node_config.member, log)?;
     }
     Ok(Some(IdentifiedMember {
         store,

@@ -9,7 +9,8 @@
 //! | `REMOVED` | nothing; the cluster has removed this member |
 //! | `OUTDATED` | the reason why the cluster has continued without these data |
 //!
-//! `FORCED` is empty if that start had no data, so that the flag had no effect.
+//! If that start had no data, the flag had no effect, and `FORCED` has the line `unused` and the
+//! member's own id. Earlier versions reject the flag unless they find that id.
 
 use std::{
     fs,
@@ -17,7 +18,7 @@ use std::{
 };
 
 use fated_core::{
-    kernel::Fault,
+    kernel::{Fault, MemberId},
     membership::Cluster,
     node::{NodeConfig, OUTDATED_PREFIX},
 };
@@ -34,6 +35,7 @@ use crate::{config::ServerConfig, host::log::Log};
 
 const FORCED: &str = "FORCED";
 const FORCED_EARLIER: &str = "FORCED.earlier";
+const UNUSED_LINE: &str = "unused\n";
 const REMOVED: &str = "REMOVED";
 const OUTDATED: &str = "OUTDATED";
 
@@ -93,7 +95,8 @@ pub fn recorded_exclusion(data_dir: &Path) -> Option<String> {
 pub(super) fn was_forced(data_dir: &Path) -> bool {
     [FORCED, FORCED_EARLIER]
         .iter()
-        .any(|name| fs::metadata(marker(data_dir, name)).is_ok_and(|file| file.len() > 0))
+        .filter_map(|name| read_marker(&marker(data_dir, name)))
+        .any(|text| !text.unwrap_or_default().starts_with(UNUSED_LINE))
 }
 
 /// Rejects a member without data whose id belongs to a process that still runs. Both could vote.
@@ -142,10 +145,11 @@ pub(super) fn reject_copy(
 
 /// Records `--force-new-cluster` at a start without data, so that [`check_force`] rejects the flag
 /// if it is still set when the cluster has other members.
-pub(super) fn record_unused_force(data_dir: &Path, log: &Log) -> Result<(), Fault> {
+pub(super) fn record_unused_force(data_dir: &Path, own: MemberId, log: &Log) -> Result<(), Fault> {
     let message = "--force-new-cluster has no effect on a member without data; remove the flag";
     log.warn(message, &[("data-dir", json!(data_dir))]);
-    Ok(replace_file(&marker(data_dir, FORCED), "")?)
+    let text = format!("{UNUSED_LINE}{:x}", own.get());
+    Ok(replace_file(&marker(data_dir, FORCED), &text)?)
 }
 
 /// Rejects `--force-new-cluster` if it would remove members that are not lost. Both sides would
@@ -159,9 +163,13 @@ pub(super) fn check_force(
     let path = marker(&config.data_dir, FORCED);
     let earlier = fs::read_to_string(&path).ok();
     if !node.force_new_cluster {
-        let target = marker(&config.data_dir, FORCED_EARLIER);
-        let renamed = earlier.map_or(Ok(()), |_| fs::rename(&path, target));
-        return Ok(renamed.map_err(|error| disk_error(&path, &error))?);
+        let cleared = match earlier {
+            // Earlier versions would take any `FORCED.earlier` for a real force.
+            Some(text) if text.starts_with(UNUSED_LINE) => fs::remove_file(&path),
+            Some(_) => fs::rename(&path, marker(&config.data_dir, FORCED_EARLIER)),
+            None => Ok(()),
+        };
+        return Ok(cleared.map_err(|error| disk_error(&path, &error))?);
     }
     let ids = Vec::from_iter(cluster.members().map(|it| format!("{:x}", it.id.get())));
     // The node rejects this start too, but only after the marker is written.
@@ -173,7 +181,7 @@ pub(super) fn check_force(
         )));
     }
     let has_grown = |earlier: String| ids.iter().any(|id| earlier.lines().all(|it| it != id));
-    if ids.len() > 1 && earlier.is_some_and(has_grown) {
+    if earlier.is_some_and(has_grown) {
         return Err(Fault::State(format!(
             "--force-new-cluster is still set, and would remove the members that were added since \
              its last use; remove the flag, or delete {} if they are lost as well",
