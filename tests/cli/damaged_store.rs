@@ -173,6 +173,8 @@ fn salvage_applies_the_intact_segments_of_the_log() {
     let export = utl(dir, "snapshot export e.db --data-dir m --wal-dir typo");
     export.assert_failure("correct --wal-dir");
     assert!(!export.printed.contains("salvage"), "{}", export.printed);
+    utl(dir, "salvage t.db --data-dir m --wal-dir typo").assert_success("--wal-dir");
+    assert!(!dir.join("typo").exists());
     let salvage = utl(dir, "salvage s.db --data-dir m");
     salvage.assert_success("the file is missing; its intact files were applied");
     salvage.assert_success("it holds revision 12");

@@ -114,12 +114,14 @@ impl MemberDirs {
         store: Option<&Lmdb>,
         syncs: bool,
     ) -> Result<Recovery, Fault> {
-        let dir = match syncs {
-            true => WalDir::open(&self.log(), true)?,
-            false => WalDir::open_for_reading(&self.log())?,
+        let path = self.log();
+        let recovery = match syncs {
+            // The path may be mistyped, so it is not created.
+            _ if matches!(path.try_exists(), Ok(false)) => Recovery::new(),
+            true => read_log(&mut WalDir::open(&path, true)?.files())?,
+            false => read_log(&mut WalDir::open_for_reading(&path)?.files())?,
         };
-        let recovery = read_log(&mut dir.files())?;
-        check_log_owner((&self.data_dir, store), (&self.log(), &recovery))?;
+        check_log_owner((&self.data_dir, store), (&path, &recovery))?;
         Ok(recovery)
     }
 }

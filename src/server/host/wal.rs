@@ -70,6 +70,7 @@ impl WalDir {
     /// Opens or creates the directory, copies segments that have other hard links, and removes
     /// incomplete ones.
     pub fn open(path: &Path, fsync: bool) -> Result<Self, Fault> {
+        create_private(path)?;
         let mut dir = Self::open_for_reading(path)?;
         dir.fsync = fsync;
         for segment in segments(path)? {
@@ -84,10 +85,9 @@ impl WalDir {
         Ok(dir)
     }
 
-    /// Opens or creates the directory, and changes none of its files.
+    /// Opens an existing directory, and changes none of its files.
     #[doc(hidden)]
     pub fn open_for_reading(path: &Path) -> Result<Self, Fault> {
-        create_private(path)?;
         Ok(Self {
             path: path.to_owned(),
             held: HeldDirectory::open(path)?,
