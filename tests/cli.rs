@@ -76,6 +76,8 @@ fn help_goes_to_standard_output_and_a_wrong_flag_to_standard_error() {
 fn closed_outputs_keep_the_exit_code() {
     for (program, arguments, code) in [
         (env!("CARGO_BIN_EXE_fated"), "--no-such-flag", 2),
+        (env!("CARGO_BIN_EXE_fated"), "--help", 0),
+        (env!("CARGO_BIN_EXE_fated"), "chaos --help", 0),
         (env!("CARGO_BIN_EXE_fated"), "gateway strat", 1),
         (env!("CARGO_BIN_EXE_fatedctl"), "no-such-command", 1),
         (env!("CARGO_BIN_EXE_fatedutl"), "no-such-command", 1),
@@ -96,15 +98,17 @@ fn closed_outputs_keep_the_exit_code() {
 #[test]
 #[cfg(target_os = "linux")]
 fn an_output_on_a_full_disk_is_an_error() {
-    for (program, arguments) in [
-        (env!("CARGO_BIN_EXE_fatedutl"), "version"),
-        (env!("CARGO_BIN_EXE_fated"), "gateway --help"),
+    for (program, arguments, code) in [
+        (env!("CARGO_BIN_EXE_fatedutl"), "version", 1),
+        (env!("CARGO_BIN_EXE_fated"), "--help", 1),
+        (env!("CARGO_BIN_EXE_fated"), "gateway --help", 1),
+        (env!("CARGO_BIN_EXE_fated"), "chaos --help", 125),
     ] {
         let full = std::fs::File::options().write(true).open("/dev/full");
         let mut command = Command::new(program);
         command.args(arguments.split(' ')).env_clear();
         let output = command.stdout(full.unwrap()).output().unwrap();
-        assert_eq!(output.status.code(), Some(1), "{arguments}");
+        assert_eq!(output.status.code(), Some(code), "{arguments}");
         assert!(text(&output.stderr).contains("cannot write the output"));
     }
 }

@@ -71,7 +71,17 @@ pub fn main() -> ExitCode {
     {
         return provider::run_etcd(Path::new(socket), rest);
     }
-    let flags = ChaosFlags::parse_from(&arguments);
+    let flags = match ChaosFlags::try_parse_from(&arguments) {
+        Ok(flags) => flags,
+        Err(error) if error.use_stderr() => error.exit(),
+        Err(help) => match help.print() {
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                print_line(&format!("fated chaos: cannot write the output: {error}"));
+                return ExitCode::from(FAILURE_CODE);
+            }
+            Ok(()) | Err(_) => return ExitCode::SUCCESS,
+        },
+    };
     if let Err(reason) = flags.validate() {
         print_line(&format!("error: {reason}"));
         return ExitCode::from(2);

@@ -1,6 +1,9 @@
 //! Entry point of the `fated` process: reads arguments and variables, and sets the exit code.
 
-use std::{io::Write, process::ExitCode};
+use std::{
+    io::{ErrorKind, Write},
+    process::ExitCode,
+};
 
 use fated_core::kernel::redact::redact;
 use fated_platform::failpoint;
@@ -32,9 +35,12 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
     let args = match Args::parse(arguments, variables) {
         Ok(args) => args,
         Err(EarlyExit::Print(text)) => {
-            // The reader may have closed the pipe.
-            let _ = std::io::stdout().write_all(text.as_bytes());
-            return ExitCode::SUCCESS;
+            return match std::io::stdout().write_all(text.as_bytes()) {
+                Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+                    report_early_error(&format!("cannot write the output: {error}"))
+                }
+                Ok(()) | Err(_) => ExitCode::SUCCESS,
+            };
         }
         Err(EarlyExit::Usage(text)) => {
             let _ = write!(std::io::stderr(), "{}", redact(&text));
