@@ -94,8 +94,9 @@ impl Backup {
             reject_corrupt(&client).await?;
             let name = Utc::now().format(NAME_FORMAT).to_string();
             // Once the new snapshot has its name, a later run detects no fall of the revision.
-            let keep =
-                |part: &Path| keep_before_setback(directory, &name, part).map_err(to_failure);
+            let keep = |part: &Path| {
+                keep_before_setback(directory, &name, part, status::revision).map_err(to_failure)
+            };
             save_with(&client, &directory.join(&name), keep).await?;
             Ok(name)
         };
@@ -171,24 +172,36 @@ impl Backup {
     }
 }
 
-/// Renames the previous snapshot if the new one has a lower revision, so that it is never deleted.
-/// The cluster may have lost its data. The new one is still in the file `part`.
-fn keep_before_setback(directory: &Path, name: &str, part: &Path) -> io::Result<()> {
+/// Renames the previous snapshot if the new one has a lower or unreadable revision, so that it is
+/// never deleted. The cluster may have lost its data. The new one is still in the file `part`.
+fn keep_before_setback(
+    directory: &Path,
+    name: &str,
+    part: &Path,
+    mut read_revision: impl FnMut(&Path) -> Option<i64>,
+) -> io::Result<()> {
+    // After a single failed read, an intact snapshot would count as damaged and be deleted.
+    let mut revision = |path: &Path| read_revision(path).or_else(|| read_revision(path));
     let names = file_names(directory)?.into_iter().rev();
     let mut older = names.filter(|other| is_snapshot_name(other) && other.as_str() < name);
     // A snapshot that is damaged, or belongs to another user, must not hide the fall.
-    let with_revision = |other: String| Some((status::revision(&directory.join(&other))?, other));
-    if let Some((before, previous)) = older.find_map(with_revision)
-        && let Some(now) = status::revision(part)
-        && now < before
-    {
+    let with_revision = |other: String| Some((revision(&directory.join(&other))?, other));
+    let Some((before, previous)) = older.find_map(with_revision) else {
+        return Ok(());
+    };
+    let now = revision(part);
+    if now.is_none_or(|now| now < before) {
         let kept = format!("kept-{previous}");
         fs::rename(directory.join(previous), directory.join(&kept))?;
         fs::File::open(directory)?.sync_all()?;
-        eprintln!(
-            "Warning: the revision has fallen from {before} to {now}, as after a loss of data or a \
-             restore; the previous snapshot remains as {kept} until you delete it"
-        );
+        let cause = match now {
+            Some(now) => format!(
+                "the revision has fallen from {before} to {now}, as after a loss of data or a \
+                 restore"
+            ),
+            None => "the revision of the new snapshot cannot be read".to_owned(),
+        };
+        eprintln!("Warning: {cause}; the previous snapshot remains as {kept} until you delete it");
     }
     Ok(())
 }
@@ -227,4 +240,30 @@ fn link_latest(directory: &Path, name: &str) -> io::Result<()> {
         fs::remove_file(&link)?;
     }
     symlink(name, link)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_read_does_not_hide_a_fall_of_the_revision() {
+        let (previous, name) = (
+            "snapshot-20200101T000000Z.db",
+            "snapshot-20200102T000000Z.db",
+        );
+        // The previous snapshot is read first.
+        for (reads, is_kept) in [
+            ([None, Some(9), Some(1)], true),
+            ([Some(9), None, None], true),
+            ([Some(9), None, Some(9)], false),
+        ] {
+            let home = tempfile::tempdir().unwrap();
+            let dir = home.path();
+            fs::write(dir.join(previous), "").unwrap();
+            let mut results = reads.into_iter();
+            keep_before_setback(dir, name, &dir.join("part"), |_| results.next().unwrap()).unwrap();
+            assert_eq!(dir.join(format!("kept-{previous}")).exists(), is_kept);
+        }
+    }
 }
