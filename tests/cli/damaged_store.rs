@@ -151,6 +151,27 @@ fn salvage_replaces_the_records_that_the_log_and_a_restore_need() {
     }
 }
 
+/// Goal: a lack of space for the entries of the log yields no file without them.
+#[test]
+fn salvage_fails_if_its_temporary_store_is_full() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    stop_and_commit(dir, start(dir, "m"));
+    let before = fs::read(data_file(dir)).unwrap();
+    let server = start(dir, "m");
+    server.client().put("large", vec![b'v'; 1 << 20]).unwrap();
+    stop(server);
+    fs::write(data_file(dir), before).unwrap();
+    let script = "trap '' XFSZ; ulimit -f 1000; exec \"$0\" salvage s.db --data-dir m";
+    let mut command = std::process::Command::new("sh");
+    command.args(["-c", script, FATEDUTL]).current_dir(dir);
+    let output = command.output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(printed.contains("the temporary store"), "{output:?}");
+    assert!(!output.status.success() && !dir.join("s.db").exists());
+}
+
 /// Goal: the segments of the log after a lost one are applied if they continue the store.
 #[test]
 fn salvage_applies_the_intact_segments_of_the_log() {

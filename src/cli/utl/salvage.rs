@@ -19,7 +19,7 @@ use bytes::Bytes;
 use clap::Args;
 use fated_core::{
     backend::{Backend, Bucket, View, WriteBatch},
-    kernel::{DiskError, DiskErrorKind, EntryId},
+    kernel::{DiskError, DiskErrorKind, EntryId, Fault},
     mvcc,
 };
 use fated_lmdb::{DataFormat, Lmdb, StoreItem, StoreReport};
@@ -92,13 +92,14 @@ impl Salvage {
             detach_lost_leases(&store).map_err(text)?;
         }
         print_incomplete_tables(&report, &store);
-        if let Err(error) = auth::replace_lost_records(&store, &report) {
-            println!("warning: users and roles cannot be read: {error}");
-        }
+        let replaced = auth::replace_lost_records(&store, &report).map_err(Fault::Disk);
+        warn_of_damage("users and roles cannot be read", replaced)?;
         let is_lost = report.position.is_none() || offline::lacks_members(&store);
-        if let Err(reason) = self.apply_log(&store, &report) {
-            println!("warning: the last writes may be missing, and their keys outdated: {reason}");
-        }
+        let applied = self.apply_log(&store, &report);
+        warn_of_damage(
+            "the last writes may be missing, and their keys outdated",
+            applied,
+        )?;
         let view = View::new(store).map_err(text)?;
         auth::print_state(&view, &report);
         let revision = mvcc::Store::load(&view).map_err(text)?.revision();
@@ -111,18 +112,20 @@ impl Salvage {
         export::save(view.base(), &self.filename, revision)
     }
 
-    /// Applies the entries that the store lacks. Returns the reason if some may be missing.
-    fn apply_log(&self, store: &Lmdb, report: &StoreReport) -> Result<(), String> {
-        let (applied, _) = report
-            .position
-            .ok_or("the log cannot be applied without the state record")?;
+    /// Applies the entries that the store lacks. Returns the reason if some may be missing. Only
+    /// the temporary store causes a `Fault::Disk`.
+    fn apply_log(&self, store: &Lmdb, report: &StoreReport) -> Result<(), Fault> {
+        let Some((applied, _)) = report.position else {
+            let reason = "the log cannot be applied without the state record";
+            return Err(Fault::State(reason.to_owned()));
+        };
         let log = self.dirs.read_own_log(Some(store), false);
         let (mut log, damage) = match log.and_then(|log| Ok(log.finish(applied)?)) {
             Ok(log) => (log, None),
             Err(fault) => {
                 let reason = explain_missing_log(&self.dirs.log(), fault).to_string();
                 let Some(part) = segments::read_intact_part(&self.dirs, store, applied) else {
-                    return Err(reason);
+                    return Err(Fault::Log(reason));
                 };
                 (Some(part), Some(reason))
             }
@@ -138,8 +141,7 @@ impl Salvage {
             if !report.incomplete.is_empty() {
                 replay::print_if_uncertain(entry, outcome);
             }
-        });
-        let machine = machine.map_err(|fault| fault.to_string())?;
+        })?;
         if machine.applied() != applied && was_empty {
             println!(
                 "warning: the store was lost, so the file has only the writes of the log; if the \
@@ -159,8 +161,22 @@ impl Salvage {
             .map(|reason| format!("{reason}; its intact files were applied up to entry {last}"))
             .or_else(|| self.dirs.recorded_loss())
             .or_else(|| offline::missing_writes(log.as_ref(), machine.applied()))
-            .map_or(Ok(()), Err)
+            .map_or(Ok(()), |reason| Err(Fault::Log(reason)))
     }
+}
+
+/// Prints a warning if damage has ended a step. Fails if the temporary store cannot be used,
+/// because the file would lack records that another run can save.
+fn warn_of_damage(consequence: &str, result: Result<(), Fault>) -> Result<(), String> {
+    use DiskErrorKind::{Full, Io, Refused};
+    match result {
+        Ok(()) => {}
+        Err(Fault::Disk(error)) if matches!(error.kind, Io | Full | Refused) => {
+            return Err(format!("cannot write the temporary store: {error}"));
+        }
+        Err(fault) => println!("warning: {consequence}: {fault}"),
+    }
+    Ok(())
 }
 
 /// Checks the store with which the member would start. That is a received snapshot if the log has

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use fated_core::{
     apply::{AppliedEntry, decode_command},
     backend::{Backend, Bucket, View},
-    kernel::{DiskError, MemberId},
+    kernel::{Fault, MemberId},
     membership::{Cluster, Member},
     raft::{Entry, EntryKind},
     wal::RecoveredLog,
@@ -25,9 +25,8 @@ pub fn replace_lost_members(
     store: &Lmdb,
     report: &StoreReport,
     log: &RecoveredLog,
-) -> Result<(), String> {
-    let text = |error: DiskError| error.to_string();
-    let mut view = View::new(store.clone()).map_err(text)?;
+) -> Result<(), Fault> {
+    let mut view = View::new(store.clone())?;
     let mut tables = report.incomplete.iter();
     if tables.all(|(bucket, _)| *bucket != Bucket::Members)
         && Cluster::load(&view).is_ok_and(|cluster| cluster.members().next().is_some())
@@ -55,7 +54,7 @@ pub fn replace_lost_members(
             keys.push(Bytes::copy_from_slice(key));
             ControlFlow::Continue(())
         });
-        scanned.map_err(text)?;
+        scanned?;
         for key in keys {
             if bucket == Bucket::Members {
                 ids.extend(key.first_chunk().copied().map(u64::from_be_bytes));
@@ -68,10 +67,12 @@ pub fn replace_lost_members(
         peer_urls: vec![format!("http://{id:x}.invalid:2380")],
         ..Member::default()
     });
-    Cluster::default().bootstrap(&mut view, cluster, members.collect())?;
+    Cluster::default()
+        .bootstrap(&mut view, cluster, members.collect())
+        .map_err(Fault::State)?;
     view.cut()
         .map_or(Ok(()), |batch| store.commit(&batch).map(drop))
-        .map_err(text)
+        .map_err(Fault::Disk)
 }
 
 /// Prints an entry that has failed or has comparisons, with the keys that it can write. With the
