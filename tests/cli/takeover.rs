@@ -123,6 +123,7 @@ fn a_single_member_is_taken_over() {
     let to_etcd = format!("to-etcd {}", back.display());
     utl(&to_etcd, &dir).assert_success("at revision 3");
     utl(&to_etcd, &dir).assert_failure("is not empty");
+    utl(&format!("to-etcd {}", record.display()), &dir).assert_failure("cannot list");
     // This path passes the check for an empty directory, as does that of a concurrent run.
     utl(&format!("{to_etcd}/missing/.."), &dir).assert_failure("cannot create");
     fs::remove_dir_all(dir.join("member")).unwrap();

@@ -142,8 +142,16 @@ fn reject_long_names(auth: &AuthStore) -> Result<(), String> {
 }
 
 fn require_empty(dir: &Path) -> Result<(), String> {
-    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    match entries.find(|entry| !is_unrelated_name(&entry.file_name().to_string_lossy())) {
+    let listed = fs::read_dir(dir).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
+    let entries = match listed {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(format!("cannot list {}: {error}", dir.display())),
+    };
+    match entries
+        .iter()
+        .find(|entry| !is_unrelated_name(&entry.file_name().to_string_lossy()))
+    {
         None => Ok(()),
         Some(entry) => Err(format!(
             "{} is not empty: it holds {}; give a new directory",
