@@ -102,21 +102,37 @@ impl RestoreTarget {
         self.data_dir.join("member").join(RESTORE_FOLDER)
     }
 
-    /// Moves the closed store into its place, durably. The log must exist.
+    /// Moves the closed store into its place, durably. The log must exist. On failure, moves it
+    /// back, so that the restore is incomplete and can be repeated.
     pub fn complete(&self) -> Result<(), Fault> {
         let (staging_dir, member_dir) = (self.staging_dir(), self.data_dir.join("member"));
-        for path in entries(&staging_dir).map_err(to_fault(&staging_dir))? {
-            let target = member_dir.join(path.file_name().unwrap_or_default());
-            fs::rename(&path, &target).map_err(to_fault(&target))?;
+        let staged = entries(&staging_dir).map_err(to_fault(&staging_dir))?;
+        let target_of = |path: &Path| member_dir.join(path.file_name().unwrap_or_default());
+        let folders = [staging_dir, self.data_dir.join(RESTORE_FOLDER)];
+        let finish = || -> Result<(), Fault> {
+            for path in &staged {
+                let target = target_of(path);
+                fs::rename(path, &target).map_err(to_fault(&target))?;
+            }
+            sync_path(&member_dir)?;
+            for folder in &folders {
+                fs::remove_dir(folder).map_err(to_fault(folder))?;
+            }
+            sync_path(&self.data_dir)?;
+            // A restore may run as another user than the member, which could not open this file.
+            let lock_file = self.data_dir.join("LOCK");
+            fs::remove_file(&lock_file).map_err(to_fault(&lock_file))?;
+            // The data is durable, and a member may already use it.
+            let _ = sync_path(&self.data_dir);
+            Ok(())
+        };
+        let result = finish();
+        if result.is_err() && folders.iter().all(|folder| create_private(folder).is_ok()) {
+            for path in &staged {
+                let _ = fs::rename(target_of(path), path);
+            }
         }
-        sync_path(&member_dir)?;
-        for folder in [staging_dir, self.data_dir.join(RESTORE_FOLDER)] {
-            fs::remove_dir(&folder).map_err(to_fault(&folder))?;
-        }
-        // A restore may run as another user than the member, which then could not open this file.
-        let lock_file = self.data_dir.join("LOCK");
-        fs::remove_file(&lock_file).map_err(to_fault(&lock_file))?;
-        Ok(sync_path(&self.data_dir)?)
+        result
     }
 
     /// Removes the files of a failed restore. If that fails too, the restore remains marked as
@@ -183,4 +199,22 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 fn to_fault(path: &Path) -> impl FnOnce(io::Error) -> Fault {
     move |error| disk_error(path, &error).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Method: the removal of the lock file, which is the last step, fails because it is missing.
+    #[test]
+    fn a_failure_after_the_rename_leaves_no_member() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("m");
+        let target = RestoreTarget::prepare(&dir, None).unwrap();
+        fs::create_dir(target.staging_dir().join("store-0000000000000001")).unwrap();
+        fs::remove_file(dir.join("LOCK")).unwrap();
+        assert!(target.complete().is_err());
+        target.discard();
+        assert!(!dir.exists());
+    }
 }
