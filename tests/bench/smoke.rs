@@ -97,17 +97,19 @@ async fn every_load_works() {
         .await
         .expect("the server starts");
     for workload in Workload::value_variants() {
-        let done = workload::run(*workload, &spec(), &cluster.endpoints(), &cluster).await;
-        let measurements = done.unwrap_or_else(|error| panic!("{workload:?}: {error}"));
-        assert_eq!(
-            measurement(&measurements, "errors"),
-            Some(0.0),
-            "{workload:?}: {measurements:?}"
-        );
-        assert!(
-            measurement(&measurements, "ops") > Some(0.0),
-            "{workload:?}: {measurements:?}"
-        );
+        let mut spec = spec();
+        loop {
+            let done = workload::run(*workload, &spec, &cluster.endpoints(), &cluster).await;
+            let measurements = done.unwrap_or_else(|error| panic!("{workload:?}: {error}"));
+            let errors = measurement(&measurements, "errors");
+            assert_eq!(errors, Some(0.0), "{workload:?}: {measurements:?}");
+            if measurement(&measurements, "ops") > Some(0.0) {
+                break;
+            }
+            // On a busy machine, one operation can take longer than the run.
+            assert!(spec.seconds < 5.0, "{workload:?}: {measurements:?}");
+            spec.seconds *= 4.0;
+        }
     }
 }
 
