@@ -162,6 +162,20 @@ impl EventBatch {
         Ok(positions.len())
     }
 
+    /// Returns the number of positions whose events have at most `bytes_max` for the watch. Counts
+    /// whole revisions, and the previous values that `count_within` has read.
+    pub fn count_fitting(&self, positions: &[usize], watcher: &Watcher, bytes_max: usize) -> usize {
+        let mut bytes = 0;
+        for item in positions.iter().map(|position| &self.items[*position]) {
+            let previous = item.previous.as_ref().filter(|_| watcher.prev_kv);
+            bytes += previous.map_or(item.bytes, |(_, bytes)| *bytes);
+            if bytes > bytes_max {
+                return positions.partition_point(|it| self.items[*it].revision < item.revision);
+            }
+        }
+        positions.len()
+    }
+
     /// Returns true if the watch needs the previous values of these events of one revision, and
     /// they are too large for one step.
     pub fn is_heavy(

@@ -11,6 +11,9 @@
 //!   furthest behind. They merge into one window and become synced, and the next ones replace them.
 //!   The rotation alone advances each of many watches more slowly than clients write, so none
 //!   would ever become synced.
+//!
+//! While the windows of streams are reduced, catch-up sends smaller responses. A revision that does
+//! not fit into one is left to the module `large`, which shares its responses and has a budget.
 
 use std::cmp::max;
 use std::collections::BTreeMap;
@@ -26,6 +29,12 @@ use super::stream::ControlResponse;
 use super::watcher::{RangeEnd, WatchKey, WatchPosition, WatchSpan};
 use crate::kernel::{DiskError, StreamId, WatchId};
 use crate::mutant;
+
+/// Highest factor by which a slice reads less while windows are reduced.
+const READ_REDUCTION_MAX: usize = 16;
+/// Size of a response while windows are reduced, as a multiple of a read. It leaves space for
+/// previous values.
+const READS_PER_RESPONSE: usize = 4;
 
 /// Order in which the next slice visits the watches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,7 +59,8 @@ pub(super) struct HistoryWindow {
     pub built: BTreeMap<EventSelection, SharedFragments>,
     /// Whether the window has one revision whose previous values were too large for one step.
     pub is_heavy: bool,
-    /// Whether the window has one revision with few events that were too large for one step.
+    /// Whether the window has one revision with few events that were too large for one step, or for
+    /// a reduced response.
     pub has_large_events: bool,
     /// Encoded size of the largest event in bytes if a job has read the window, otherwise zero.
     pub event_bytes_max: usize,
@@ -97,7 +107,9 @@ impl Hub {
                 let (work, end) = self.serve(*watch, next, current, store)?;
                 examined += work;
                 if end == next && is_first {
-                    self.large.maybe_cache(current.heavy_start(), store);
+                    let mut heavy = current.heavy_start();
+                    heavy.has_large_events = self.has_reduced_windows();
+                    self.large.maybe_cache(heavy, store);
                     self.begin_next_slice_with(*watch);
                     return Ok(true);
                 } else if end == next {
@@ -131,6 +143,23 @@ impl Hub {
             false => CatchUpOrder::Rotation,
         };
         Ok(self.needs_catch_up())
+    }
+
+    fn has_reduced_windows(&self) -> bool {
+        self.output.in_flight >= self.settings.windows_bytes_max
+    }
+
+    /// Returns the size of a read while windows are reduced. It depends on the number of streams,
+    /// so that a few stalled ones do not slow down the others.
+    fn reduced_read_bytes(&self) -> usize {
+        let full = self.settings.catchup_bytes;
+        let share = self.settings.windows_bytes_max / self.streams.len() as u64;
+        (share.min(full as u64) as usize).max(full.div_ceil(READ_REDUCTION_MAX))
+    }
+
+    /// Returns the maximum size of a response of catch-up while windows are reduced.
+    pub(super) fn reduced_response_bytes(&self) -> usize {
+        self.reduced_read_bytes().saturating_mul(READS_PER_RESPONSE)
     }
 
     /// Makes a watch the first one after its job, so that no other one replaces the result.
@@ -217,8 +246,11 @@ impl Hub {
         if let Some(window) = self.large.take_cached(from, store) {
             return Ok(Some(window));
         }
-        let (revisions_max, bytes_max) =
-            (self.settings.catchup_revisions, self.settings.catchup_bytes);
+        let revisions_max = self.settings.catchup_revisions;
+        let bytes_max = match self.has_reduced_windows() {
+            true => self.reduced_read_bytes(),
+            false => self.settings.catchup_bytes,
+        };
         let ahead = i64::try_from(revisions_max.max(1)).unwrap_or(i64::MAX);
         let end = from.saturating_add(ahead).min(self.revision + 1);
         let to = match store.first_large(from..end, self.large.small_events_max) {
@@ -239,8 +271,8 @@ impl Hub {
         Ok(Some(HistoryWindow::new(from, end, revisions)))
     }
 
-    /// Sends a watch its events of the window, or only the first revisions if their previous values
-    /// are large. Returns the number of events that were checked, and the next revision of the
+    /// Sends a watch its events of the window, or only the first revisions if the response would be
+    /// too large. Returns the number of events that were checked, and the next revision of the
     /// watch. That is unchanged if it is heavy.
     fn serve(
         &mut self,
@@ -257,18 +289,19 @@ impl Hub {
             let item = &items[*position];
             item.revision >= next && watcher.matches(&item.event)
         });
-        let mut end = window.end;
+        let (batch, mut count) = (&mut window.batch, positions.len());
         if watcher.prev_kv {
             let limits = (self.settings.catchup_bytes, self.large.previous_bytes_max);
-            let batch = &mut window.batch;
-            let count = batch.count_within(&positions, limits, store)?;
-            end = positions
-                .get(count)
-                .map_or(end, |rest| batch.items()[*rest].revision);
-            positions.truncate(count);
+            count = batch.count_within(&positions, limits, store)?;
         }
-        if !positions.is_empty() {
-            self.send_events(watch, &mut window.batch, &positions, store)?;
+        if self.has_reduced_windows() {
+            let bytes_max = self.reduced_response_bytes();
+            count = batch.count_fitting(&positions[..count], watcher, bytes_max);
+        }
+        let rest = positions.get(count);
+        let end = rest.map_or(window.end, |rest| batch.items()[*rest].revision);
+        if count > 0 {
+            self.send_events(watch, batch, &positions[..count], store)?;
         }
         self.advance(watch, end);
         Ok((examined, end))

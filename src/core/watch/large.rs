@@ -7,7 +7,7 @@
 //!
 //! A revision with fewer events takes the same path once a watch finds its previous values too
 //! large for one step. It is then called *heavy*. A revision whose own records are too large for
-//! one step is heavy for every watch that catches up.
+//! one step, or for a response while windows are reduced, is heavy for every watch that catches up.
 //!
 //! A response cannot be smaller than its revision, so the windows of streams do not limit the
 //! memory of large ones. They have a common budget. A stream that needs a new one waits while the
@@ -291,6 +291,14 @@ impl Hub {
                     window.is_heavy = true;
                     return Ok(None);
                 };
+                // A small event does not wait for the budget because of the others in its revision.
+                let bytes: u64 = fragments.iter().map(|(_, bytes)| bytes).sum();
+                if window.has_large_events && bytes > self.reduced_response_bytes() as u64 {
+                    if !self.large.make_space() {
+                        return Ok(None);
+                    }
+                    is_large = true;
+                }
                 if !is_large || fragments.is_empty() {
                     window.built.insert(selection, Arc::clone(&fragments));
                 }

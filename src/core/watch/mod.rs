@@ -11,7 +11,8 @@
 //!   `limits::WATCHES_PER_STREAM_MAX` watches, `HubSettings::key_bytes_max` bytes of keys, and less
 //!   than `HubSettings::window_bytes` of unacknowledged data plus one batch for one watch;
 //! - all streams together: `HubSettings::windows_bytes_max`, plus `HubSettings::window_bytes_min`
-//!   for each stream. The module `large` limits the batches of revisions with many events.
+//!   for each stream. The module `large` limits the batches of revisions with many events, and
+//!   `catchup` reduces the others.
 //!
 //! Invariants:
 //! - Every watch has a revision `next`. All its events before `next` were sent, in order and once.

@@ -156,6 +156,59 @@ fn watches_share_a_large_revision() {
     }
 }
 
+/// Goal: while windows are reduced, watches share the response for one large value, although they
+/// catch up in different slices.
+#[test]
+fn late_watches_share_a_large_value() {
+    let mut fixture = HubFixture::new(HubSettings {
+        catchup_bytes: 8,
+        windows_bytes_max: 0,
+        ..HubSettings::default()
+    });
+    fixture.write(&["k999"], &[]);
+    let mut sent = Vec::new();
+    for stream in 1..=3 {
+        let base = rpc::WatchCreateRequest {
+            start_revision: 2,
+            ..Default::default()
+        };
+        fixture.open(StreamId::new(stream));
+        watch(&mut fixture, stream, stream, base);
+        fixture.catch_up();
+        sent.extend(take_shared(&mut fixture.hub));
+    }
+    assert_eq!(sent.len(), 3);
+    assert!(sent.iter().all(|(_, it)| Arc::ptr_eq(it, &sent[0].1)));
+    assert!(fixture.hub.large.bytes() > 0);
+}
+
+/// Goal: a watch of a small event does not wait for the budget that a large event of the same
+/// revision has used up.
+#[test]
+fn small_event_needs_no_budget() {
+    let mut fixture = HubFixture::new(HubSettings {
+        catchup_bytes: 2000,
+        windows_bytes_max: 0,
+        ..HubSettings::default()
+    });
+    fixture.hub.large.bytes_max = 1;
+    let long = "l".repeat(1000);
+    fixture.write(&["k", &long], &[]);
+    for (stream, key) in [(1, &long[..]), (2, "k")] {
+        let request = rpc::WatchCreateRequest {
+            key: key.to_owned().into(),
+            start_revision: 2,
+            ..Default::default()
+        };
+        fixture.open(StreamId::new(stream));
+        fixture.create(StreamId::new(stream), request);
+        fixture.take();
+        fixture.catch_up();
+        assert_eq!(take_shared(&mut fixture.hub).len(), 1);
+        assert!(!fixture.hub.large.make_space());
+    }
+}
+
 /// Goal: watches that cannot share responses cause a limited amount of work in each step.
 #[test]
 fn different_ranges_are_served_in_slices() {
