@@ -204,7 +204,7 @@ impl Monitors {
         let committed = hosts.observer().committed();
         for at in (0..hosts.len()).filter(|at| hosts.is_active(*at)) {
             let applied = hosts[at].view.applied;
-            let dropped = self.entries.last_empty;
+            let dropped = self.entries.last_drop(hosts[at].id);
             let message = match self.members[at].calls.prompt_call_since(since, dropped) {
                 Some(call) => format!("m{at} has not answered {call}"),
                 None if applied < committed => format!("m{at} applied {applied} of {committed}"),

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 
 use fated_core::{
-    kernel::{Identity, LogIndex, Term},
+    kernel::{Identity, LogIndex, MemberId, Term},
     raft::{Entry, EntryKind},
 };
 use fated_proto::fated::{
     auth::auth_command::Action,
-    command::{Command, command::Body},
+    command::{Command, ConfChangeCommand, command::Body},
 };
 use prost::Message as _;
 
@@ -40,7 +40,9 @@ pub(super) struct EntryMonitor {
     scanned: LogIndex,
     /// Index of the last entry without data. The leader replaces a membership change that it drops
     /// by such an entry.
-    pub last_empty: LogIndex,
+    last_empty: LogIndex,
+    /// Index and proposer of the last membership change.
+    last_change: (LogIndex, u64),
     /// Term of the last entry, and the commit time of its first entry.
     term: (Term, u64),
     /// Arrival times of the calls with each token, while the cluster was settled.
@@ -53,6 +55,15 @@ impl EntryMonitor {
     /// Returns the number of entries after `index` that concern the cluster version.
     pub fn version_entries_after(&self, index: LogIndex) -> usize {
         self.version_entries.len() - self.version_entries.partition_point(|at| *at <= index)
+    }
+
+    /// Returns the last entry that may stand for a dropped membership change of this member. The
+    /// leader appends nothing for one that is forwarded during the change of another member.
+    pub fn last_drop(&self, member: MemberId) -> LogIndex {
+        match self.last_change {
+            (index, proposer) if proposer != member.get() => index.max(self.last_empty),
+            _ => self.last_empty,
+        }
     }
 
     /// Records the identity of a call in a cluster that is settled since `since`.
@@ -102,6 +113,8 @@ impl EntryMonitor {
             self.last_empty = entry.id.index;
         }
         if entry.kind == EntryKind::ConfChange {
+            let change = ConfChangeCommand::decode(entry.data.clone());
+            self.last_change = (entry.id.index, change.map_or(0, |it| it.proposer));
             return;
         }
         let Ok(command) = Command::decode(entry.data.clone()) else {
