@@ -185,7 +185,7 @@ impl Lmdb {
     }
 
     /// Verifies the structure, every checksum and the digest of the live store, as the disk has
-    /// them. Returns `Corrupt` at the first damage, after which commits fail too.
+    /// them. Returns `Corrupt` at the first damage or unreadable page. Damage fails later commits.
     ///
     /// Calls `pace` with the bytes read since its last call. If it breaks, the result covers the
     /// part that was read. Commits continue meanwhile, but reuse no page that they free, so the

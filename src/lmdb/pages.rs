@@ -57,7 +57,7 @@ pub enum WalkEnd {
     Cancelled,
     /// The description of a damage.
     Damaged(String),
-    /// The system has denied a read for another reason than the content of the disk.
+    /// A read has failed, and the walk does not continue behind it.
     Failed(DiskError),
 }
 
@@ -69,6 +69,9 @@ pub struct DataFile {
     /// Whether a read has failed twice. Later reads are not repeated, so that the pauses do not add
     /// up on a disk with many bad sectors.
     has_bad_sector: AtomicBool,
+    /// Whether a walk continues behind an unreadable page. It may then report only the consequence,
+    /// such as an invalid record.
+    pub skips_bad_sectors: bool,
 }
 
 /// Aligned memory for reads.
@@ -131,6 +134,7 @@ impl DataFile {
             path,
             bytes,
             has_bad_sector: AtomicBool::new(false),
+            skips_bad_sectors: false,
         })
     }
 
@@ -165,9 +169,12 @@ impl DataFile {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(truncated()),
             Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => {
                 self.has_bad_sector.store(true, Ordering::Relaxed);
-                Err(WalkEnd::Damaged(format!(
-                    "the disk cannot read {length} bytes at offset {offset}: {error}"
-                )))
+                let text =
+                    format!("the disk cannot read {length} bytes at offset {offset}: {error}");
+                Err(match self.skips_bad_sectors {
+                    true => WalkEnd::Damaged(text),
+                    false => WalkEnd::Failed(damage_error(&self.path, &text)),
+                })
             }
             Err(error) => Err(WalkEnd::Failed(disk_error(&self.path, &error))),
         }

@@ -110,7 +110,8 @@ fn inspect_store(
     visit: &mut dyn FnMut(StoreItem<'_>),
 ) -> Result<StoreReport, DiskError> {
     let path = dir.join(DATA_FILE);
-    let file = DataFile::open(&path)?;
+    let mut file = DataFile::open(&path)?;
+    file.skips_bad_sectors = true;
     let mut visit = |item: StoreItem<'_>| {
         visit(item);
         Ok(())
