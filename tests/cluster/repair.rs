@@ -49,9 +49,16 @@ fn a_member_with_a_damaged_log_waits_for_the_others_and_is_refilled() {
     cluster.settle();
     let before = id(&cluster.members[0]);
     stop_and_damage(&mut cluster.members[0]);
-    cluster.members[1..]
-        .iter_mut()
-        .for_each(|other| other.kill());
+    // After an outage of all disks, only the member with other damage is repaired.
+    for member in &mut cluster.members[1..] {
+        let recorded = || member_files(member, "identity.json").pop();
+        wait_for(TIMEOUT, recorded).expect("the member records its identity");
+        member.kill();
+    }
+    for member in &cluster.members {
+        let marker = member.plan().data_dir.join("member/DAMAGED");
+        fs::write(marker, "log: Input/output error (os error 5)").unwrap();
+    }
 
     // Under systemd, a reload does not end the wait.
     let member = &mut cluster.members[0];
@@ -95,6 +102,7 @@ fn a_member_with_a_damaged_log_waits_for_the_others_and_is_refilled() {
     let aside = member_files(&cluster.members[0], "damaged-");
     assert!(aside[0].join("member/wal/0000000000000001.wal").exists());
     assert!(aside[0].join("member/DAMAGED").exists());
+    assert!(member_files(&cluster.members[2], "damaged-").is_empty());
     cluster.assert_same_hash();
 }
 

@@ -16,6 +16,7 @@ use std::{
 
 use fated_core::kernel::limits;
 use fated_platform::UNCACHED;
+use rustix::io::Errno;
 
 /// Alignment of the offset and length of direct writes.
 const SECTOR_BYTES: usize = 512;
@@ -145,6 +146,26 @@ impl IoMode {
             io_mode: self,
             memory: Vec::new(),
         })
+    }
+}
+
+/// Reads a whole file and discards its content. The page cache does not hide an `EIO` of the disk
+/// if the file system has direct I/O.
+pub(crate) fn check_readable(path: &Path) -> io::Result<()> {
+    let read_all = |io_mode: IoMode| -> io::Result<()> {
+        let (file, mut memory) = (io_mode.open_to_read(path)?, Vec::new());
+        let (length, mut offset) = (file.metadata()?.len(), 0);
+        while offset < length {
+            match file.read_at(aligned(&mut memory, READ_BYTES), offset)? {
+                0 => break,
+                read => offset += read as u64,
+            }
+        }
+        Ok(())
+    };
+    match read_all(IoMode::Direct) {
+        Err(error) if Errno::from_io_error(&error) != Some(Errno::IO) => read_all(IoMode::Cached),
+        result => result,
     }
 }
 

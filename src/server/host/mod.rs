@@ -6,7 +6,7 @@
 //! Invariants: each disk ticket is reported exactly once. The frames of a link arrive in order
 //! between its `LinkUp` and its only `LinkDown`. This module does not interpret their content.
 
-mod direct_io;
+pub(crate) mod direct_io;
 pub(crate) mod dns;
 mod inline_write;
 mod journal_log;

@@ -6,6 +6,9 @@
 //!
 //! Invariants:
 //! - No file is moved before another voter with data has responded.
+//! - An outage of shared storage marks several members at once, and their files may have the only
+//!   copies of a write. So a log that a read error has made unreliable is moved only after a member
+//!   of each quorum has responded. Until then, the member keeps its files if they become readable.
 //! - The marker is removed after all files are moved. Segments are moved oldest first, so a
 //!   repeated repair finds the end of the log or no log.
 //! - The marker names the target before a file is moved, so a repeated repair continues there.
@@ -35,6 +38,7 @@ use super::{
 use crate::{
     config::ServerConfig,
     host::{
+        direct_io::check_readable,
         log::Log,
         wal::{LOST_WRITES, WalDir, create_private},
     },
@@ -63,6 +67,9 @@ const ASIDE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 const INQUIRY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval of the warnings while no member responds.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Time after which an unreadable store is replaced from a single voter, which may lack entries.
+/// Covers the failover of a network volume.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// Number of repairs within an hour that start at once. Each further one waits twice as long.
 const PROMPT_REPAIRS_MAX: usize = 3;
 /// Longest delay of a repair.
@@ -110,6 +117,37 @@ pub fn lost_writes(data_dir: &Path) -> Option<String> {
 fn is_undetectable(reason: &str) -> bool {
     let mut causes = [LOST_WRITES, REPLACED, STATE_DIFFERS, UNREADABLE].into_iter();
     causes.any(|cause| reason.contains(cause))
+}
+
+/// Returns true if an outage of the disk can explain a marker, and its repair has moved no file.
+fn may_be_outage(reason: &str) -> bool {
+    let errors = [
+        "input/output error: ",
+        "(os error 5)",
+        "crashed with SIGBUS",
+    ];
+    // The crash handler leaves an empty marker if its write fails.
+    let is_read_error = reason.is_empty() || errors.iter().any(|error| reason.contains(error));
+    // A start does not detect that the last segment is missing.
+    let lacks_file = reason.contains("(os error 2)");
+    is_read_error && !lacks_file && !is_undetectable(reason) && !reason.contains(TARGET_SEPARATOR)
+}
+
+/// Reads all files that a repair would move.
+fn read_files(data_dir: &Path, wal_dir: &Path) -> Result<(), Fault> {
+    let member = data_dir.join("member");
+    let stores = names(&member)?.into_iter().filter(|name| is_store(name));
+    let stores = stores.map(|name| member.join(name).join("data.mdb"));
+    let segments = names(wal_dir)?.into_iter().filter(|name| is_segment(name));
+    for path in stores.chain(segments.map(|name| wal_dir.join(name))) {
+        // The start reports a store without its file, or removes it if it is obsolete.
+        if let Err(error) = check_readable(&path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(disk_error(&path, &error).into());
+        }
+    }
+    Ok(())
 }
 
 /// Rejects a member that has lost its last writes and cannot be repaired.
@@ -238,8 +276,8 @@ pub(super) fn quarantine(
     format!("{fault}; the next start repairs the member")
 }
 
-/// Moves the files of a marked member aside. Returns what it keeps of its log, or `None` if it is
-/// not marked. Blocks until another voter responds.
+/// Moves the files of a marked member aside. Returns what it keeps of its log, or `None` if it
+/// keeps its files. Blocks until a copy of the data is available.
 pub(super) fn discard_if_marked(
     config: &ServerConfig,
     identity: &mut MemberIdentity,
@@ -269,7 +307,10 @@ pub(super) fn discard_if_marked(
         log.error(&message, &fields);
         thread::sleep(delay);
     }
-    wait_for_source(identity, access, &marker(&config.data_dir), log);
+    if wait_for_copy(config, (identity, &reason), wal, access, log) == GoodCopy::OwnFiles {
+        log.warn("the files are readable again; starting with them", &fields);
+        return Ok(unmark(&config.data_dir).map(|()| None)?);
+    }
     if has_log_again() {
         let text = "the log has appeared in its directory; start the member again";
         return Err(Fault::State(text.to_owned()));
@@ -317,33 +358,90 @@ fn delay(repairs: &[u64], now: u64) -> Duration {
     }
 }
 
-/// Blocks until a voter of the cluster responds that has the data of a time when this member ran.
-fn wait_for_source(identity: &MemberIdentity, access: PeerAccess<'_>, marker: &Path, log: &Log) {
-    let mut warned_at: Option<Instant> = None;
+/// Data with which a marked member continues.
+#[derive(PartialEq, Eq)]
+enum GoodCopy {
+    OwnFiles,
+    OtherVoters,
+}
+
+/// Returns the number of the `others` voters that includes a member of each quorum.
+fn quorum_cover(others: usize) -> usize {
+    (others + 1).div_ceil(2)
+}
+
+/// Blocks until enough voters respond, or until the outage that has marked the member has ended.
+fn wait_for_copy(
+    config: &ServerConfig,
+    (identity, reason): (&MemberIdentity, &str),
+    wal: &WalDir,
+    access: PeerAccess<'_>,
+    log: &Log,
+) -> GoodCopy {
+    let is_outage = may_be_outage(reason);
+    let mut needed = match is_outage {
+        true => quorum_cover(identity.voters.len()),
+        false => 1,
+    };
+    // The end of such a log keeps the member from voting for a candidate that lacks its entries.
+    let has_whole_log = || {
+        !reason.starts_with(LOG_PREFIX)
+            && read_log(&mut wal.files()).is_ok_and(|log| log.remains().last.is_some())
+    };
+    let (started_at, mut warned_at) = (Instant::now(), None::<Instant>);
     loop {
-        let mut reasons = Vec::new();
-        for (_, urls) in &identity.voters {
-            reasons.push(match cluster_info::fetch(urls, access, INQUIRY_TIMEOUT) {
-                Ok(reports) if reports[0].cluster.get() != identity.cluster => {
-                    format!("{}: belongs to another cluster", urls.join(","))
-                }
-                Ok(reports) if reports[0].has_run(MemberId::new(identity.member)) => return,
-                Ok(_) => format!("{}: has no record of this member", urls.join(",")),
-                Err(reason) => reason,
-            });
-        }
+        let Err(mut reasons) = find_sources(identity, access, needed) else {
+            return GoodCopy::OtherVoters;
+        };
         if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            if is_outage {
+                match read_files(&config.data_dir, &config.wal_dir) {
+                    Ok(()) => return GoodCopy::OwnFiles,
+                    Err(fault) => reasons.push(fault.to_string()),
+                }
+                if started_at.elapsed() >= OUTAGE_MAX && has_whole_log() {
+                    needed = 1;
+                }
+            }
             warned_at = Some(Instant::now());
             let message = format!(
                 "this member is damaged and waits for another voter to copy from. If none has \
                  the data, restore a backup, or save the intact records with `fatedutl salvage`. \
                  To try the present files again, remove {} and restart",
-                marker.display()
+                marker(&config.data_dir).display()
             );
-            log.warn(&message, &[("reasons", json!(reasons.join("; ")))]);
+            let fields = [
+                ("reasons", json!(reasons.join("; "))),
+                ("needed-voters", json!(needed)),
+            ];
+            log.warn(&message, &fields);
         }
         thread::sleep(INQUIRY_TIMEOUT);
     }
+}
+
+/// Checks that `needed` voters have the data of a time when this member ran. The error has the
+/// reason for each voter that does not count.
+fn find_sources(
+    identity: &MemberIdentity,
+    access: PeerAccess<'_>,
+    needed: usize,
+) -> Result<(), Vec<String>> {
+    let (mut found, mut reasons) = (0, Vec::new());
+    for (_, urls) in &identity.voters {
+        match cluster_info::fetch(urls, access, INQUIRY_TIMEOUT) {
+            Ok(reports) if reports[0].cluster.get() != identity.cluster => {
+                reasons.push(format!("{}: belongs to another cluster", urls.join(",")));
+            }
+            Ok(reports) if reports[0].has_run(MemberId::new(identity.member)) => found += 1,
+            Ok(_) => reasons.push(format!("{}: has no record of this member", urls.join(","))),
+            Err(reason) => reasons.push(reason),
+        }
+        if found == needed {
+            return Ok(());
+        }
+    }
+    Err(reasons)
 }
 
 /// Returns the name of the directory for the damaged files, which it records in the marker.
@@ -368,12 +466,18 @@ fn record_target(data_dir: &Path, reason: &str, now: Duration) -> Result<String,
 fn move_aside(config: &ServerConfig, name: &str) -> Result<PathBuf, Fault> {
     let member = config.data_dir.join("member");
     let aside = member.join(name);
-    let is_store = |name: &str| name.starts_with("store-") || name.starts_with("sealed-");
     move_files(&member, &aside.join("member"), is_store)?;
-    let is_segment = |name: &str| parse_segment_name(name).is_some();
     move_files(&config.wal_dir, &aside.join("member/wal"), is_segment)
         .or_else(|_| move_files(&config.wal_dir, &config.wal_dir.join(name), is_segment))?;
     Ok(aside)
+}
+
+fn is_store(name: &str) -> bool {
+    name.starts_with("store-") || name.starts_with("sealed-")
+}
+
+fn is_segment(name: &str) -> bool {
+    parse_segment_name(name).is_some()
 }
 
 fn move_files(from: &Path, to: &Path, is_moved: impl Fn(&str) -> bool) -> Result<(), Fault> {
@@ -477,6 +581,40 @@ mod tests {
         assert!(reject_lost_writes(home.path()).is_ok());
         mark(home.path(), LOST_WRITES).unwrap();
         assert!(reject_lost_writes(home.path()).is_err());
+    }
+
+    #[test]
+    fn only_read_errors_count_as_an_outage() {
+        let path = Path::new("1.wal");
+        let failure = |errno: rustix::io::Errno| disk_error(path, &errno.into()).to_string();
+        let reason = failure(rustix::io::Errno::IO);
+        assert!(may_be_outage(&reason) && may_be_outage(&failure(rustix::io::Errno::STALE)));
+        assert!(!may_be_outage("a wrong checksum"));
+        let missing = failure(rustix::io::Errno::NOENT);
+        for finding in [LOST_WRITES, UNREADABLE, TARGET_SEPARATOR, missing.as_str()] {
+            assert!(!may_be_outage(&format!("{reason}; {finding}")));
+        }
+    }
+
+    #[test]
+    fn the_other_voters_of_a_cover_meet_each_quorum() {
+        assert_eq!([1, 2, 3, 4, 6].map(quorum_cover), [1, 2, 2, 3, 4]);
+    }
+
+    /// Method: a symbolic link to itself is unreadable, also for root.
+    #[test]
+    fn an_outage_lasts_until_store_and_log_are_readable() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path();
+        fs::create_dir_all(dir.join("member/store-1")).unwrap();
+        for name in ["member/store-1/data.mdb", "0000000000000001.wal"] {
+            let path = dir.join(name);
+            std::os::unix::fs::symlink(&path, &path).unwrap();
+            assert!(read_files(dir, dir).is_err());
+            fs::remove_file(&path).unwrap();
+            fs::write(&path, "content").unwrap();
+            assert!(read_files(dir, dir).is_ok());
+        }
     }
 
     #[test]
