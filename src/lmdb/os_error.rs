@@ -7,8 +7,9 @@ use std::{
     fs::{self, File},
     io::{self, ErrorKind, Write},
     path::Path,
+    sync::Mutex,
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use fated_core::kernel::{DiskError, DiskErrorKind};
@@ -27,14 +28,23 @@ const TRIAL_FILE: &str = "trial.tmp";
 /// Pause before a failed read is repeated. Short, because a stop or a commit may wait for it.
 #[doc(hidden)]
 pub const REREAD_PAUSE: Duration = Duration::from_secs(1);
+/// Minimum time between those pauses in a process, so that they do not add up over many pages.
+const PAUSE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs a read, and repeats it once after `EIO`. That error counts as damage, but a failover of the
 /// path to an intact disk causes it too.
 #[doc(hidden)]
 pub fn read_with_retry<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    static PAUSED_AT: Mutex<Option<Instant>> = Mutex::new(None);
     match read() {
         Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => {
-            thread::sleep(REREAD_PAUSE);
+            // Concurrent reads wait for the same pause.
+            let mut paused_at = PAUSED_AT.lock().expect("the lock is not poisoned");
+            if paused_at.is_none_or(|at| at.elapsed() >= PAUSE_INTERVAL) {
+                thread::sleep(REREAD_PAUSE);
+                *paused_at = Some(Instant::now());
+            }
+            drop(paused_at);
             read()
         }
         result => result,
@@ -205,6 +215,16 @@ mod tests {
             assert!(result.is_err());
             assert_eq!(reads, expected);
         }
+    }
+
+    #[test]
+    fn reads_that_succeed_on_their_retry_share_a_pause() {
+        let started_at = Instant::now();
+        for page in 0..100 {
+            let mut results = [Err(io::Error::from(Errno::IO)), Ok(page)].into_iter();
+            assert_eq!(read_with_retry(|| results.next().unwrap()).unwrap(), page);
+        }
+        assert!(started_at.elapsed() < REREAD_PAUSE * 100);
     }
 
     #[test]
