@@ -17,7 +17,8 @@ use crate::{
     file::{FileHeader, FileKind},
 };
 
-pub(crate) const TIMELINES: &str = "timelines";
+/// Folder with the first snapshot of each timeline.
+pub const TIMELINES: &str = "timelines";
 pub(crate) const SEGMENTS: &str = "segments";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 pub(crate) const PARTS: &str = "parts";

@@ -41,6 +41,8 @@ pub use catalog::{Catalog, RestorableRange, RestorePlan, RestoreTarget};
 pub use error::BackupError;
 pub use file::{Moment, parse_time, time_text};
 pub use journal::{Journal, JournalWriter};
+#[doc(hidden)]
+pub use layout::TIMELINES;
 pub use port::{BackupHost, BackupRole, ObjectStore, PinLimit, PinnedState, UploadEvent};
 pub use replay::{RestoreProgress, RestoredState, mark_origin, restore};
 pub use uploader::{UploadSettings, Uploader};

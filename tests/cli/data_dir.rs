@@ -42,7 +42,7 @@ fn files(dir: &Path) -> Vec<String> {
 fn no_empty_store_replaces_existing_data() {
     let _permit = Permit::take(1);
     type CreateFiles = fn(&Path);
-    let cases: [(&str, CreateFiles, &str, &str); 11] = [
+    let cases: [(&str, CreateFiles, &str, &str); 12] = [
         (
             "store",
             |dir| write_bolt_page(&dir.join("member/snap/db")),
@@ -110,6 +110,12 @@ fn no_empty_store_replaces_existing_data() {
             |dir| write(&dir.join("dump.rdb"), b"x"),
             "",
             "dump.rdb",
+        ),
+        (
+            "backup",
+            |dir| write(&dir.join("timelines/00000001"), b"x"),
+            "",
+            "continuous backup",
         ),
         ("file", |dir| write_bolt_page(dir), "", "make-mirror"),
     ];

@@ -10,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use fated_backup::TIMELINES;
 use fated_core::{kernel::Fault, wal::parse_segment_name};
 use fated_lmdb::disk_error;
 use serde_json::json;
@@ -80,6 +81,13 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         return Err(Fault::State(format!(
             "{} is the directory of a log, not a data directory; check whether --data-dir and \
              --wal-dir are swapped",
+            dir.display()
+        )));
+    }
+    if has_backup(dir) {
+        return Err(Fault::State(format!(
+            "{} is the folder of a continuous backup, not a data directory; restore it into \
+             another directory with fatedutl snapshot restore",
             dir.display()
         )));
     }
@@ -321,6 +329,12 @@ pub(super) fn has_segments(dir: &Path) -> Result<bool, Fault> {
     Ok(names(dir)?
         .iter()
         .any(|name| parse_segment_name(name).is_some()))
+}
+
+/// Returns true if the directory contains a timeline of a continuous backup.
+fn has_backup(dir: &Path) -> bool {
+    let is_timeline = |name: &String| name.len() == 8 && name.parse::<u64>().is_ok();
+    names(&dir.join(TIMELINES)).is_ok_and(|names| names.iter().any(is_timeline))
 }
 
 /// Returns the sorted names in a directory. Empty if the directory does not exist.
