@@ -324,7 +324,12 @@ impl Lmdb {
         self.crash_point("copy: before the directory")?;
         // A lack of address space shows here, before the switch depends on it.
         let map_size = self.shared.map_size.with_data(used_bytes);
-        create_store(layout.fresh(), map_size, format).map(StoreCopy::new)
+        let copy = create_store(layout.fresh(), map_size, format)?;
+        for name in [layout::DATA_FILE, LOCK_FILE] {
+            layout::copy_owner_and_mode(&source.dir().join(name), &copy.dir().join(name));
+        }
+        layout::copy_owner_and_mode(source.dir(), copy.dir());
+        Ok(StoreCopy::new(copy))
     }
 
     /// Copies a part of the live store. Returns true if the copy is complete and durable.

@@ -209,10 +209,7 @@ pub fn unshare_file(dir: &Path, name: &str) {
         options.write(true).create_new(true).mode(0o600);
         let mut copy = options.open(&temporary)?;
         io::copy(&mut File::open(&path)?, &mut copy)?;
-        // A tool may run as root. Other users can keep only the group.
-        let _ = fchown(&copy, None, Some(original.gid()));
-        let _ = fchown(&copy, Some(original.uid()), None);
-        copy.set_permissions(original.permissions())?;
+        set_owner_and_mode(&copy, &original)?;
         copy.sync_all()?;
         fs::rename(&temporary, &path)
     };
@@ -220,6 +217,29 @@ pub fn unshare_file(dir: &Path, name: &str) {
     if check_free_space(dir, original.len()).is_ok() && replace().is_err() {
         let _ = fs::remove_file(&temporary);
     }
+}
+
+/// Gives a new file or directory the owner and the mode of the one that it replaces, as far as the
+/// process and the file system permit.
+pub fn copy_owner_and_mode(original: &Path, copy: &Path) {
+    let id = |file: fs::Metadata| (file.dev(), file.ino());
+    let apply = || -> io::Result<()> {
+        let file = File::open(copy)?;
+        // The owner of the data directory could make root follow a link to any file.
+        if id(file.metadata()?) == id(fs::symlink_metadata(copy)?) {
+            set_owner_and_mode(&file, &original.metadata()?)?;
+        }
+        Ok(())
+    };
+    let _ = apply();
+}
+
+fn set_owner_and_mode(copy: &File, original: &fs::Metadata) -> io::Result<()> {
+    // A tool may run as root. Other users can keep only the group.
+    let _ = fchown(copy, None, Some(original.gid()));
+    copy.set_permissions(original.permissions())?;
+    let _ = fchown(copy, Some(original.uid()), None);
+    Ok(())
 }
 
 /// Syncs the data file of a closed store and its directory.

@@ -4,6 +4,7 @@ use std::{
     cell::Cell,
     fs,
     ops::ControlFlow,
+    os::unix::fs::{MetadataExt, PermissionsExt, chown},
     path::Path,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
@@ -592,4 +593,26 @@ fn commits_do_not_change_a_hard_link_of_the_store() {
     let before = fs::read(&link).unwrap();
     Lmdb::open(dir.path()).unwrap().commit(&batch(1)).unwrap();
     assert!(fs::read(&link).unwrap() == before && fs::read(&file).unwrap() != before);
+}
+
+#[test]
+fn a_defragmentation_keeps_owners_and_modes() {
+    let dir = tempfile::tempdir().unwrap();
+    let lmdb = Lmdb::open(dir.path()).unwrap();
+    let paths = |generation: u64| {
+        let store = dir.path().join(format!("store-{generation:016}"));
+        [store.join(DATA_FILE), store.join("lock.mdb"), store]
+    };
+    for (path, mode) in paths(1).iter().zip([0o640, 0o660, 0o710]) {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+        // Only root can change the owner.
+        let _ = chown(path, Some(65534), Some(65534));
+    }
+    let access = |generation: u64| {
+        let files = paths(generation).map(|path| path.metadata().unwrap());
+        files.map(|file| (file.uid(), file.gid(), file.mode()))
+    };
+    let before = access(1);
+    lmdb.defragment().unwrap();
+    assert_eq!(access(2), before);
 }
