@@ -123,6 +123,35 @@ fn errors_are_returned_to_the_program() {
     server.stop().unwrap();
 }
 
+/// Goal: a member that has begun to found a second cluster ends with an error, and its next start
+/// returns to the first one.
+#[test]
+fn a_member_of_another_cluster_stops() {
+    let directory = tempfile::tempdir().unwrap();
+    let (clients, peers) = ([url(), url()], [url(), url()]);
+    let [a, b] = [(0, "a"), (1, "b")].map(|(at, name): (usize, &str)| {
+        Config::new(directory.path().join(name))
+            .client_url(&clients[at])
+            .peer_url(&peers[at])
+            .set("name", name)
+            .set("initial-cluster", format!("a={},b={}", peers[0], peers[1]))
+    });
+    let mut servers = [&a, &b].map(|config| Server::start(config).unwrap());
+    for server in &mut servers {
+        server.wait_ready(TIMEOUT).unwrap();
+    }
+    // After this read, `b` has applied the entry in which `a` publishes its name.
+    wait_for(TIMEOUT, || Client::new(&clients[1]).get("key").ok()).expect("a read");
+    drop(servers);
+    std::fs::remove_dir_all(directory.path().join("a")).unwrap();
+    let a = a.set("initial-cluster-token", "other");
+    let a = a.set("join-fallback", &clients[1]);
+    let [mut misplaced, _other] = [&a, &b].map(|config| Server::start(config).unwrap());
+    let error = misplaced.wait_ready(TIMEOUT).unwrap_err().to_string();
+    assert!(error.contains("start it again"), "{error}");
+    Server::start(&a).unwrap().wait_ready(TIMEOUT).unwrap();
+}
+
 /// Goal: a start that fails late leaves no thread that keeps the audit log open.
 #[test]
 fn a_failed_start_closes_the_audit_log() {

@@ -5,15 +5,21 @@
 //! starts with these ids, because no other one has responded, repeats its inquiries until it
 //! serves.
 
-use std::{net::IpAddr, sync::Arc, thread, time::Duration};
+use std::{
+    io,
+    net::IpAddr,
+    sync::{Arc, OnceLock},
+    thread,
+    time::Duration,
+};
 
 use fated_core::{
-    kernel::{ClusterId, Fault},
+    kernel::{ClusterId, Event, Fault, Signal},
     node::{InitialMember, Node},
 };
 use fated_platform::restart;
 use fated_tls::Tls;
-use serde_json::json;
+use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
     admission::{RunningCluster, find_former},
@@ -38,6 +44,20 @@ pub(super) enum StartPath {
     Join,
     /// From the report of a cluster in which it has run.
     Return(AssignedMembership),
+}
+
+/// Fault of a member that belongs to another cluster and cannot restart.
+#[derive(Clone, Default)]
+pub(super) struct RestartFailure(Arc<OnceLock<Fault>>);
+
+impl RestartFailure {
+    /// Returns the reason for the end of a member that has halted with `fault`.
+    pub fn explain(&self, fault: Fault) -> Fault {
+        match self.0.get() {
+            Some(failure) if fault == Fault::Stopped => failure.clone(),
+            Some(_) | None => fault,
+        }
+    }
 }
 
 /// The cluster that the flags define.
@@ -115,26 +135,29 @@ impl InitialPeers {
     }
 
     /// Starts a task that restarts the process if a new member turns out to belong to another
-    /// cluster before it serves.
+    /// cluster before it serves. Stops a member that cannot restart, such as an embedded one.
     pub fn watch(
         config: &ServerConfig,
         node: &Node<Store>,
         access: (Option<Tls>, Option<IpAddr>),
-        (handle, log): (&Handle, &Log),
-    ) {
-        let machine = node.machine();
+        (handle, signals, log): (&Handle, &UnboundedSender<Event>, &Log),
+    ) -> RestartFailure {
+        let (machine, failure) = (node.machine(), RestartFailure::default());
         if let Ok(peers) = Self::new(config)
             && machine.applied_index().is_zero()
             && machine.cluster().id() == peers.cluster
         {
-            tokio::spawn(peers.restart_if_misplaced(access, handle.clone(), log.clone()));
+            let stop = (failure.clone(), signals.clone());
+            tokio::spawn(peers.restart_if_misplaced(access, handle.clone(), stop, log.clone()));
         }
+        failure
     }
 
     async fn restart_if_misplaced(
         self,
         (tls, source): (Option<Tls>, Option<IpAddr>),
         handle: Handle,
+        (failure, signals): (RestartFailure, UnboundedSender<Event>),
         log: Log,
     ) {
         let shared = Arc::new((self, tls));
@@ -161,10 +184,14 @@ impl InitialPeers {
         let message = "this member has run in the cluster at the initial URLs; restarting";
         log.warn(message, &[]);
         log.flush();
-        let error = json!(restart::exec().to_string());
-        log.error(
-            "cannot restart; stop and start this member",
-            &[("error", error)],
-        );
+        let error = restart::exec();
+        // A stop that has already begun cancels the restart.
+        if error.kind() != io::ErrorKind::Interrupted {
+            let _ = failure.0.set(Fault::State(format!(
+                "this member has run in the cluster at the initial URLs, and cannot restart \
+                 ({error}); start it again to return to that cluster"
+            )));
+            let _ = signals.send(Event::Signal(Signal::Terminate));
+        }
     }
 }

@@ -223,7 +223,8 @@ async fn run_member(
     let mut backup = MemberBackup::start(member, config, &handle, &registry, log)?;
     tokio::spawn(dirs.clone().watch(space, queue.0.clone(), log.clone()));
     let identity = identity::maintain(&handle, (config, &dirs), &node_config, booted.repairs, log);
-    InitialPeers::watch(config, &node, (peer_tls.clone(), source), (&handle, log));
+    let access = (peer_tls.clone(), source);
+    let restart = InitialPeers::watch(config, &node, access, (&handle, &signals.0, log));
     let links = Links::open(
         link_identity(&node_config, source),
         peer_tls,
@@ -241,9 +242,8 @@ async fn run_member(
     let (mut api, service, queue) = ApiLayer::start(threads, &handle, queue, &metrics)
         .map_err(|error| thread_error("the API threads", &error))?;
     let servers = serve_clients(service, listeners.clients, &stop);
-    let host = TokioHost::new(queue, io_queues, links, responder, log.clone(), &metrics)
-        .map_err(|error| thread_error("the disk I/O threads", &error))?;
-    let mut host = host
+    let mut host = TokioHost::new(queue, io_queues, links, responder, log.clone(), &metrics)
+        .map_err(|error| thread_error("the disk I/O threads", &error))?
         .with_slow_step_log(config.settings.slow_apply)
         .with_watchdog(supervisor.clone());
     if let Some(run) = custom_loop {
@@ -254,8 +254,8 @@ async fn run_member(
     let (_node, mut host, fault) = api.run(TimedNode::new(node, timeline, &handle), host).await;
     monitor.stop();
     backup.on_halt(&fault);
-    let (fault, identity) = (dirs.explain(fault), identity.borrow().clone());
-    let is_replaced = dirs.check().is_err();
+    let fault = dirs.explain(restart.explain(fault));
+    let (is_replaced, identity) = (dirs.check().is_err(), identity.borrow().clone());
     let has_peers = identity.as_ref().is_some_and(|it| !it.voters.is_empty());
     let restarts = (fault.is_damage() || (is_replaced && has_peers)) && !*stop.borrow();
     notify_halt(&supervisor, restarts);
