@@ -165,6 +165,21 @@ fn a_mirror_into_its_source_is_rejected() {
     assert_eq!(keys.header.unwrap().revision, 2);
 }
 
+#[test]
+fn a_mirror_from_a_future_revision_prints_a_warning() {
+    let server = Server::single(&[]);
+    let endpoint = server.endpoint();
+    let flags = ["--prefix=p/", "--dest-prefix=copy/", "--rev=3", &endpoint];
+    let command = [
+        "--endpoints",
+        &endpoint,
+        "--dial-timeout=60s",
+        "make-mirror",
+    ];
+    let mirror = Tool::start(&[command, flags].concat());
+    mirror.wait_line("the source is at revision 1;", TIMEOUT);
+}
+
 /// Goal: a login without a quorum ends with the timeout of the command, and names its cause.
 #[test]
 fn a_login_without_a_quorum_times_out() {

@@ -168,6 +168,9 @@ impl MakeMirror {
     async fn copy(&self, from: &Client, to: &Client, total: &AtomicU64) -> Result<(), Failure> {
         let mut revision = (self.rev - 1).max(0);
         let (first, end) = with_prefix(Bytes::copy_from_slice(self.prefix.as_bytes()));
+        if revision > 0 {
+            self.warn_of_future_revision(from, first.clone()).await;
+        }
         let mut cluster = None;
         let mut next = (revision == 0).then(|| first.clone());
         while let Some(key) = next.take() {
@@ -209,6 +212,25 @@ impl MakeMirror {
         };
         let mut events = ResumableWatch::new(from, create, false).with_progress();
         self.follow((&mut events, cluster), to, total).await
+    }
+
+    /// Prints a warning if `--rev` skips changes that the source has not made yet. A failed read is
+    /// ignored, because the watch retries or reports its cause.
+    async fn warn_of_future_revision(&self, from: &Client, key: Bytes) {
+        let request = RangeRequest {
+            key,
+            count_only: true,
+            ..Default::default()
+        };
+        if let Ok(response) = from.call(request).await
+            && let Some(header) = response.header
+            && header.revision < self.rev - 1
+        {
+            eprintln!(
+                "Warning: the source is at revision {}; changes before --rev {} are not copied",
+                header.revision, self.rev
+            );
+        }
     }
 
     async fn follow(
