@@ -21,3 +21,5 @@ mod tests;
 
 pub use permissions::Permissions;
 pub use store::{AuthStore, ROOT, User};
+#[doc(hidden)]
+pub use store::{ENABLED_KEY, REVISION_KEY};

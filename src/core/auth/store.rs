@@ -21,8 +21,10 @@ use crate::{
 /// Name of the user and of the role that have all permissions.
 pub const ROOT: &str = "root";
 
-const ENABLED: &[u8] = b"authEnabled";
-const REVISION: &[u8] = b"authRevision";
+/// Key in `Bucket::Auth` that records whether authentication is enabled, as in etcd.
+pub const ENABLED_KEY: &[u8] = b"authEnabled";
+/// Key of the auth revision in `Bucket::Auth`, as in etcd.
+pub const REVISION_KEY: &[u8] = b"authRevision";
 const TOKEN: &[u8] = b"token/";
 /// Maximum number of tokens in a cluster. A login above it removes the oldest token.
 const TOKENS_MAX: usize = 200_000;
@@ -126,9 +128,9 @@ impl AuthStore {
     }
 
     fn load_record(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        if key == ENABLED {
+        if key == ENABLED_KEY {
             self.enabled = value == [1];
-        } else if key == REVISION {
+        } else if key == REVISION_KEY {
             self.revision = u64::from_be_bytes(value.try_into().ok()?);
         } else {
             let digest = TokenDigest::from_slice(key.strip_prefix(TOKEN)?)?;
@@ -212,7 +214,7 @@ impl AuthStore {
             return Err(ApiError::RootRoleNotExist);
         }
         self.enabled = true;
-        self.put(view, Bucket::Auth, ENABLED, Bytes::from_static(&[1]));
+        self.put(view, Bucket::Auth, ENABLED_KEY, Bytes::from_static(&[1]));
         Ok(())
     }
 
@@ -222,7 +224,7 @@ impl AuthStore {
             return;
         }
         self.enabled = false;
-        self.put(view, Bucket::Auth, ENABLED, Bytes::from_static(&[0]));
+        self.put(view, Bucket::Auth, ENABLED_KEY, Bytes::from_static(&[0]));
         let all: Vec<TokenDigest> = self.tokens.keys().copied().collect();
         self.end_tokens(view, &all);
         self.increment_revision(view);
@@ -528,7 +530,7 @@ impl AuthStore {
     fn increment_revision<B: Backend>(&mut self, view: &mut View<B>) {
         self.revision += 1;
         let revision = Bytes::copy_from_slice(&self.revision.to_be_bytes());
-        self.put(view, Bucket::Auth, REVISION, revision);
+        self.put(view, Bucket::Auth, REVISION_KEY, revision);
     }
 
     fn put<B: Backend>(&mut self, view: &mut View<B>, bucket: Bucket, key: &[u8], value: Bytes) {

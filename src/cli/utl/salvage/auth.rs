@@ -2,17 +2,13 @@
 
 use bytes::Bytes;
 use fated_core::{
-    auth::{AuthStore, ROOT},
+    auth::{AuthStore, ENABLED_KEY, REVISION_KEY, ROOT},
     backend::{Backend, Bucket, View, WriteBatch},
     kernel::DiskError,
 };
 use fated_lmdb::{Lmdb, StoreReport};
 use fated_proto::authpb::User;
 use prost::Message;
-
-/// Keys in `Bucket::Auth`, as in etcd.
-const ENABLED_KEY: &[u8] = b"authEnabled";
-const REVISION_KEY: &[u8] = b"authRevision";
 
 fn is_incomplete(report: &StoreReport) -> bool {
     let mut buckets = report.incomplete.iter().map(|(bucket, _)| *bucket);
