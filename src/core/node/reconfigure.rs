@@ -23,7 +23,9 @@ use prost::Message;
 
 use super::NodeConfig;
 use crate::{
-    kernel::{ApiError, CallId, ConfState, Digest, Instant, LogIndex, MemberId, Request, WallTime},
+    kernel::{
+        ApiError, CallId, ConfState, Digest, Instant, LogIndex, MemberId, Request, WallTime, limits,
+    },
     membership::{Cluster, Member, member_id, parse_urls},
     mutant,
     raft::{EntryKind, Raft},
@@ -31,6 +33,9 @@ use crate::{
 
 /// Minimum share of the leader's log that a learner must have to be promoted, in percent.
 const READY_PERCENT: u64 = 90;
+/// Bytes of the peer URLs of all members. A starting member receives the member list in one frame,
+/// which also needs room for its encoding and for the names and client URLs.
+const PEER_URLS_BYTES_MAX: usize = limits::FRAME_BYTES_MAX / 4;
 
 /// Member change requested by a client.
 #[derive(Clone, PartialEq, Debug)]
@@ -145,6 +150,7 @@ impl ReconfigureRules {
                 self.promote(&request, cluster, &connected, matched.as_ref())
             }
         }?;
+        check_urls_size(&command, cluster)?;
         Ok(ConfChangeCommand {
             members_digest: members_digest(&cluster.conf_state()),
             ..command
@@ -304,6 +310,19 @@ fn update(request: &MemberUpdateRequest, cluster: &Cluster) -> Result<ConfChange
         peer_urls: urls,
         ..command(Kind::Update, id)
     })
+}
+
+/// Rejects a change that enlarges the peer URLs of all members beyond their limit.
+fn check_urls_size(change: &ConfChangeCommand, cluster: &Cluster) -> Result<(), ApiError> {
+    let size = |urls: &[String]| urls.iter().map(String::len).sum::<usize>();
+    let stored = |member: &Member| size(&member.peer_urls);
+    let total: usize = cluster.members().map(stored).sum();
+    let replaced = cluster.get(MemberId::new(change.member_id));
+    let growth = size(&change.peer_urls).saturating_sub(replaced.map_or(0, stored));
+    match growth > 0 && total + growth > PEER_URLS_BYTES_MAX {
+        true => Err(ApiError::RequestTooLarge),
+        false => Ok(()),
+    }
 }
 
 /// Returns a new member id, derived from the URLs and the time in seconds. Ids are never reused. If

@@ -404,7 +404,7 @@ async fn accept_handshake(
     if received == DecodedHandshake::Handshake(Handshake::INQUIRY) {
         let members = (registry.directory)().await;
         // The remote process may have closed the connection.
-        if let Some(members) = members
+        if let Some(members) = members.filter(|list| list.len() <= limits::FRAME_BYTES_MAX)
             && wire::write_handshake(&mut socket.writer, &answer)
                 .await
                 .is_ok()

@@ -188,6 +188,30 @@ fn an_update_needs_a_member_and_free_urls() {
 }
 
 #[test]
+fn the_peer_urls_of_all_members_are_limited() {
+    let mut fixture = ChangeFixture::new("vv");
+    let mut check = |stored_bytes, kind, id, bytes| {
+        let mut view = View::new(Memory::default()).unwrap();
+        let stored = vec!["a".repeat(stored_bytes - url(1).len())];
+        let cluster = &mut fixture.cluster;
+        cluster
+            .apply_update(&mut view, MemberId::new(2), stored)
+            .unwrap();
+        let change = ConfChangeCommand {
+            peer_urls: vec!["b".repeat(bytes)],
+            ..command(kind, MemberId::new(id))
+        };
+        check_urls_size(&change, cluster)
+    };
+    let (max, too_large) = (PEER_URLS_BYTES_MAX, Err(ApiError::RequestTooLarge));
+    assert_eq!(check(max - 9, Kind::AddLearner, 3, 9), Ok(()));
+    assert_eq!(check(max - 9, Kind::AddLearner, 3, 10), too_large);
+    // A list that an earlier version has let grow beyond the limit can still be changed.
+    assert_eq!(check(max + 1, Kind::Update, 1, url(1).len()), Ok(()));
+    assert_eq!(fixture.update(1, url(10)).map(drop), too_large);
+}
+
+#[test]
 fn a_proposed_change_yields_its_request_again() {
     let request = |command: ConfChangeCommand| MembershipChange::request_of(command).unwrap();
     let (id, peer_ur_ls) = (2, vec![url(9)]);
