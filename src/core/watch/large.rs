@@ -85,6 +85,8 @@ pub(super) struct LargeRevisions {
     pub job: Option<Box<LargeJob>>,
     cached: Option<CachedRevision>,
     responses: BTreeMap<ResponsesKey, ChargedResponse>,
+    /// Sum of the `bytes` of `responses`.
+    bytes: u64,
     holders: BTreeMap<StreamId, ResponseHolder>,
     /// Streams whose catch-up waits for the budget.
     waiting: BTreeSet<StreamId>,
@@ -128,6 +130,7 @@ impl Default for LargeRevisions {
             job: None,
             cached: None,
             responses: BTreeMap::new(),
+            bytes: 0,
             holders: BTreeMap::new(),
             waiting: BTreeSet::new(),
         }
@@ -161,15 +164,20 @@ impl LargeRevisions {
 
     /// Returns the memory of the large responses in bytes.
     pub fn bytes(&self) -> u64 {
-        self.responses.values().map(|it| it.bytes).sum()
+        self.bytes
     }
 
     /// Returns true if a further response may be built. Frees consumed responses if necessary.
     pub fn make_space(&mut self) -> bool {
         if self.bytes() >= self.bytes_max {
-            self.responses.retain(|_, response| response.holders > 0);
+            self.free_consumed();
         }
         self.bytes() < self.bytes_max
+    }
+
+    fn free_consumed(&mut self) {
+        self.responses.retain(|_, response| response.holders > 0);
+        self.bytes = self.responses.values().map(|it| it.bytes).sum();
     }
 
     /// Returns the responses for a selection whose header has at least this revision.
@@ -185,8 +193,10 @@ impl LargeRevisions {
         self.responses.entry(key).or_insert_with(|| {
             let sizes = fragments.iter();
             let sizes = sizes.map(|(response, bytes)| bytes + overhead_bytes(response));
+            let bytes: u64 = sizes.sum();
+            self.bytes += bytes;
             ChargedResponse {
-                bytes: sizes.sum(),
+                bytes,
                 fragments,
                 holders: 0,
             }
@@ -203,6 +213,8 @@ impl LargeRevisions {
 
     /// Asserts the invariants.
     pub fn check(&self) {
+        let bytes: u64 = self.responses.values().map(|it| it.bytes).sum();
+        assert_eq!(self.bytes, bytes);
         let held = self.holders.values().flat_map(|holder| &holder.responses);
         for (key, response) in &self.responses {
             let count = held.clone().filter(|(own, _)| own == key).count();
@@ -451,6 +463,6 @@ impl Hub {
         for stream in stalled {
             self.end(stream, ApiError::Timeout);
         }
-        self.large.responses.retain(|_, it| it.holders > 0);
+        self.large.free_consumed();
     }
 }
