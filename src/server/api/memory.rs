@@ -77,6 +77,12 @@ impl ClientMemory {
         usize::try_from(self.gauges.limit.get()).unwrap_or(usize::MAX)
     }
 
+    /// Returns true if three quarters of the limit are used. The rest is left for the responses
+    /// that are already built. Takes no lock, because every range calls it.
+    fn is_nearly_full(&self) -> bool {
+        self.gauges.used.get() >= self.gauges.limit.get() / 4 * 3
+    }
+
     /// Returns the bytes that count against the limit.
     pub fn bytes(&self) -> usize {
         self.lock().bytes
@@ -134,10 +140,12 @@ impl Handle {
     }
 
     /// Returns true if the current call may not add a large response. The accounts omit most bytes
-    /// of such responses, so the limit applies to them separately.
+    /// of very large responses, so the limit applies to those separately. Smaller ones count in
+    /// full, and must stop before the limit closes a connection.
     pub(super) fn lacks_response_memory(&self) -> bool {
-        let bytes_max = bound!("unsent bytes", self.client_memory().limit());
-        self.large_reads().unsent().is_overdrawn(bytes_max)
+        let (memory, unsent) = (self.client_memory(), self.large_reads().unsent());
+        unsent.is_overdrawn(bound!("unsent bytes", memory.limit()))
+            || (memory.is_nearly_full() && !unsent.has_space())
     }
 
     /// Returns true if the current call must drop this response.

@@ -353,6 +353,25 @@ pub(super) mod tests {
         }
     }
 
+    /// Goal: responses that count in full for their connections stop further ones before the limit
+    /// closes a connection.
+    #[tokio::test]
+    async fn responses_stop_before_a_connection_is_closed() {
+        use crate::api::{ApiLimits, Handle};
+
+        let (events, _) = tokio::sync::mpsc::unbounded_channel();
+        let handle = Handle::new(events, ApiLimits::default());
+        handle.limit_client_memory(256 << 20);
+        let (memory, budget) = (handle.client_memory(), handle.large_reads().unsent());
+        let shares = [(); 8].map(|()| ClientShare::with_account(Some(memory.open_account())));
+        let hold = |at: usize| budget.hold(&shares[at % 8], parts_of(1)[..2].to_vec());
+        let _earlier = Vec::from_iter((0..95).map(hold));
+        assert!(budget.is_exhausted() && !handle.lacks_response_memory());
+        let _last = hold(95);
+        assert!(handle.lacks_response_memory());
+        assert_eq!(memory.bytes(), 192 << 20);
+    }
+
     /// Goal: frozen connections lose their responses and their waiting reads to a call that waits,
     /// and a slow connection keeps its response.
     #[tokio::test]
