@@ -285,8 +285,8 @@ impl CoreService {
         }
     }
 
-    /// Requests chunks one after the other. Each is requested only when the previous one is queued,
-    /// so a slow client holds at most three chunks in memory.
+    /// Requests chunks one after the other. Each is requested only when the queue has space, so a
+    /// slow client holds at most two chunks in memory.
     async fn send_chunks(
         &self,
         credentials: Credentials,
@@ -320,6 +320,7 @@ impl CoreService {
             if sender.send(stream_message(chunk)).await.is_err() || last {
                 return Ok(());
             }
+            sender.wait_for_space().await;
         }
     }
 
@@ -355,6 +356,7 @@ impl CoreService {
             if sender.send(message).await.is_err() {
                 break;
             }
+            sender.wait_for_space().await;
         }
         Ok(())
     }

@@ -21,7 +21,9 @@ mod watch;
 
 use std::sync::{Arc, LazyLock};
 
+use bytes::Bytes;
 use fated_core::kernel::{ApiError, Credentials, Request, Response, limits};
+use fated_http2::framing;
 use fated_proto as pb;
 use fated_proto::{
     etcdserverpb::{
@@ -33,11 +35,12 @@ use fated_proto::{
     v3electionpb::election_server::ElectionServer,
     v3lockpb::lock_server::LockServer,
 };
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, stream::unfold};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use opentelemetry::{Context, trace::FutureExt};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request as Incoming, Response as Outgoing, Status};
+use tonic::{Request as Incoming, Response as Outgoing, Status, body::Body};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 use super::{
@@ -222,21 +225,41 @@ fn wrap_if_invalid(checked: Result<(), ApiError>, request: Request) -> Request {
     }
 }
 
-/// Queues the messages of a streamed response, and counts them for their connection.
+/// Message of a streamed response. It counts for its connection until the transport takes it.
+type QueuedMessage<T> = Result<(T, MemoryCharge), Status>;
+type MessageReceiver<T> = mpsc::Receiver<QueuedMessage<T>>;
+
+/// Queues the messages of a streamed response.
 struct MessageSender<T> {
-    queue: mpsc::Sender<Result<T, Status>>,
-    charge: Arc<MemoryCharge>,
+    queue: mpsc::Sender<QueuedMessage<T>>,
 }
 
 impl<T: prost::Message> MessageSender<T> {
     /// Waits for space in the queue. Fails if the client has disconnected.
     async fn send(&self, message: T) -> Result<(), ApiError> {
-        // While the connection sends a message, the queue and the task hold further ones.
-        let held_bytes = (STREAM_QUEUE_MAX + 1) * message.encoded_len();
-        self.charge.raise_to_response(held_bytes);
-        let sent = self.queue.send(Ok(message)).await;
+        let charge = MemoryCharge::current();
+        charge.raise_to_response(message.encoded_len());
+        let sent = self.queue.send(Ok((message, charge))).await;
         sent.map_err(|_| ApiError::Canceled)
     }
+
+    /// Waits until the queue has space or the client has disconnected.
+    async fn wait_for_space(&self) {
+        drop(self.queue.reserve().await);
+    }
+}
+
+/// Returns the next frame of a streamed response, and the queue unless the frame is the last one.
+/// The encoder of tonic would keep a buffer of the largest message until the stream ends.
+async fn next_frame<T: prost::Message>(
+    queue: Option<MessageReceiver<T>>,
+) -> Option<(Frame<Bytes>, Option<MessageReceiver<T>>)> {
+    let mut queue = queue?;
+    Some(match queue.recv().await {
+        Some(Ok((message, _))) => (Frame::data(unary::framed(&message)), Some(queue)),
+        Some(Err(status)) => (Frame::trailers(framing::status_trailers(&status)), None),
+        None => (Frame::trailers(framing::ok_trailers()), None),
+    })
 }
 
 /// Runs `work` in a task that sends the messages of a streamed response. The task is dropped when
@@ -248,10 +271,8 @@ where
     W: FnOnce(MessageSender<T>) -> F + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
-    let charge = Arc::new(MemoryCharge::current());
     let message_sender = MessageSender {
         queue: sender.clone(),
-        charge: Arc::clone(&charge),
     };
     let trace_context = Context::current();
     tokio::spawn(super::shares::ClientShare::current().during(async move {
@@ -265,11 +286,10 @@ where
             () = sender.closed() => {}
         }
     }));
-    // The response shares the charge, because the last message stays queued after the task ends.
-    let messages = ReceiverStream::new(receiver).inspect_ok(move |_: &T| {
-        let _ = &charge;
-    });
-    Outgoing::new(Box::pin(messages))
+    let frames = unfold(Some(receiver), next_frame::<T>).fuse();
+    let body = Body::new(StreamBody::new(frames.map(Ok::<_, Status>)));
+    let empty: Stream<T> = Box::pin(tokio_stream::empty());
+    unary::BodyOverride::attach(empty, body)
 }
 
 pub use self::fast::FastPathPlan;

@@ -19,7 +19,7 @@ pub(super) fn reply(message: &impl Message) -> Result<Reply, Status> {
     Ok(Reply::Message(frame_with_length(message, length)))
 }
 
-/// Encodes a small message with its gRPC prefix.
+/// Encodes a message of less than 4 GiB with its gRPC prefix.
 pub(super) fn framed(message: &impl Message) -> Bytes {
     frame_with_length(message, message.encoded_len())
 }

@@ -122,3 +122,23 @@ async fn a_queued_message_counts_for_its_connection() {
     drop(response);
     assert_eq!(memory.bytes(), 0);
 }
+
+/// Goal: a stream that stays open holds nothing of a message that its connection has taken.
+#[tokio::test]
+async fn a_taken_message_does_not_count() {
+    use crate::api::grpc::{MessageSender, stream, unary::BodyOverride};
+
+    let fixture = fixture(ApiLimits::default()).await;
+    let memory = fixture.handle.client_memory();
+    let work = |sender: MessageSender<Bytes>| async move {
+        sender.send(Bytes::from_static(&MEBIBYTE)).await.unwrap();
+        std::future::pending::<Result<(), tonic::Status>>().await
+    };
+    let share = ClientShare::with_account(Some(memory.open_account()));
+    let mut response = share.during(async move { stream(work) }).await;
+    let body = response.extensions_mut().remove::<BodyOverride>();
+    let mut body = body.and_then(BodyOverride::into_body).unwrap();
+    let frame = body.frame().await.unwrap().unwrap();
+    assert!(frame.into_data().unwrap().len() > MEBIBYTE.len());
+    assert_eq!(memory.bytes(), 0);
+}
