@@ -155,10 +155,13 @@ impl<B: Backend> Node<B> {
     }
 
     /// Sets the applied indexes that other members reported to an earlier process of this one. A
-    /// member whose log ends before its index is notified that it has lost writes.
+    /// member whose log ends before its index is notified that it has lost writes. If this member
+    /// has no entries, it votes for no candidate whose log ends before the highest index.
     #[must_use]
     pub fn with_peer_progress(mut self, applied: impl Iterator<Item = (MemberId, u64)>) -> Self {
         self.peers.applied.extend(applied);
+        let highest = self.peers.applied.values().copied().max();
+        self.refill.peer_applied = LogIndex::new(highest.unwrap_or(0));
         self
     }
 

@@ -11,6 +11,10 @@
 //! for example if removed members still run. So the member also waits for each member that it had
 //! at its start, if that report does not list it, or lists it as a learner that may be promoted.
 //!
+//! If a majority has lost its logs, the reports may end before an index that this member has
+//! recorded as applied. A member without entries then raises its bound to that index, so that it
+//! does not help to replace acknowledged writes.
+//!
 //! An empty directory may also belong to a new cluster. Its member therefore accepts the reports of
 //! a quorum after the founding timeout, unless one of them shows that it has run before, or a
 //! member of another cluster runs in place of an initial one. A member with a torn write does the
@@ -69,6 +73,8 @@ pub struct Refill {
     /// Highest index that has shown a loss. If no member has that entry any more, the same evidence
     /// must not stop this member again.
     evidence: LogIndex,
+    /// Highest index that another member has reported as applied to an earlier process of this one.
+    pub(super) peer_applied: LogIndex,
     /// Amnesia in the log.
     recorded: Option<Amnesia>,
 }
@@ -100,6 +106,7 @@ impl Refill {
             round,
             inquiry: None,
             evidence: LogIndex::ZERO,
+            peer_applied: LogIndex::ZERO,
             recorded,
         }
     }
@@ -261,7 +268,23 @@ impl Refill {
                 LogIndex::new(report.promised_index),
             ),
         });
-        let last = last.max().unwrap_or_default();
+        let mut last = last.max().unwrap_or_default();
+        // A member with entries may belong to a cluster that has already continued after a loss.
+        let floor = match raft.last() == EntryId::ZERO && amnesia != Amnesia::LastWrite {
+            true => self.peer_applied,
+            false => LogIndex::ZERO,
+        };
+        let committed = floor.max(self.evidence);
+        if last.index < committed {
+            let message = format!(
+                "acknowledged writes are missing: index {committed} was committed, but the other \
+                 members end at index {}; copy member/damaged-* of all repaired members, which \
+                 may have the only copy",
+                last.index
+            );
+            log(LogLevel::Error, &message, &[], cx);
+        }
+        last.index = last.index.max(floor);
         // The vote for itself excludes a second vote in that term.
         let vote = (!raft.has_bounds()).then_some(own);
         raft.bound_amnesia(term, vote, last);
@@ -371,7 +394,8 @@ impl Refill {
         if raft.last_promised() > raft.last() && raft.leader().is_none() {
             let message = format!(
                 "this member has lost the entries up to index {}, and votes only for a member \
-                 that has them; start all members, or if none has the entries, restart the member \
+                 that has them; start all members, or if none has the entries, save them from \
+                 member/damaged-* with `fatedutl salvage`, or give them up and restart the member \
                  with the most data with --force-new-cluster",
                 raft.last_promised().index
             );

@@ -146,6 +146,41 @@ fn a_member_that_lost_a_write_helps_no_candidate_without_it() {
     }
 }
 
+/// Goal: the member that lacks a write is not elected after both others have lost their logs.
+#[test]
+fn recorded_progress_prevents_a_rollback_by_a_repaired_majority() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(3 * SECOND);
+    let a = world.leader().expect("a leader");
+    let (b, c) = ((a + 1) % 3, (a + 2) % 3);
+    world.kill(c);
+    world.put(a, "paid", "y").expect("written");
+    world.run_for(SECOND);
+    let progress = [a, b].map(|at| {
+        let node = world.members[at].node.as_ref().expect("the member runs");
+        (at, Vec::from_iter(node.peer_progress()))
+    });
+    [a, b].into_iter().for_each(|at| world.kill(at));
+    for at in [a, b] {
+        world.members[at].disk = Disk::default();
+        world.members[at].joined = Some(world.config.initial_members.clone());
+    }
+    // The second round is a restart of all members.
+    for remains in [Some(Remains::default()), None] {
+        for (at, applied) in &progress {
+            world.boot_with(*at, remains);
+            let node = world.members[*at].node.take().expect("the member runs");
+            world.members[*at].node = Some(node.with_peer_progress(applied.iter().copied()));
+        }
+        world.boot(c);
+        world.assert_stays_without_leader(10);
+        (0..3).for_each(|at| world.kill(at));
+    }
+    let mut lines = world.logs.iter();
+    assert!(lines.any(|(_, line)| line.message.starts_with("acknowledged writes are missing")));
+}
+
 #[test]
 fn two_empty_members_wait_for_the_third() {
     let (mut world, [a, b, c]) = with_a_write_on_two(NodeConfig::default());
