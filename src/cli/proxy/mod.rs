@@ -8,7 +8,6 @@ mod probe;
 pub(crate) mod recording;
 mod registration;
 pub(crate) mod upstream;
-mod watch_reader;
 
 use std::{env, ffi::OsStr, process::ExitCode};
 

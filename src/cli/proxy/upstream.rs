@@ -21,6 +21,7 @@ use fated_proto::etcdserverpb::{
 use fated_proxy::{ProxyEvent, UpstreamError};
 use fated_server::api::{
     login::TokenStore,
+    response_reader::ResponseReader,
     status,
     upstream::{FORWARDED_BYTES_MAX, UpstreamMembers},
 };
@@ -38,8 +39,6 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 use tower::ServiceExt;
-
-use super::watch_reader::WatchReader;
 
 /// Header of the forwarded responses of a proxy with a namespace.
 pub(crate) const NAMESPACE_HEADER: &str = "fated-namespace";
@@ -391,7 +390,7 @@ async fn watch(
         Err(error) => return error,
     };
     loop {
-        match responses.message().await {
+        match responses.message::<WatchResponse>().await {
             Ok(Some(response)) => on_response(response),
             Ok(None) => return UpstreamError::Lost,
             Err(status) => return classify_status(&status),
@@ -405,7 +404,7 @@ pub(super) async fn open_watch(
     endpoint: usize,
     credentials: &Credentials,
     request_queue: UnboundedReceiver<WatchRequest>,
-) -> Result<WatchReader, UpstreamError> {
+) -> Result<ResponseReader, UpstreamError> {
     let member = members.get(endpoint).ok_or(UpstreamError::Unreachable)?;
     let request = members.with_token(credentials, UnboundedReceiverStream::new(request_queue));
     let mut request = request.map_err(UpstreamError::Said)?;
@@ -425,7 +424,7 @@ pub(super) async fn open_watch(
     request.headers_mut().extend(metadata.into_headers());
     let response = member.channel.oneshot(request).await;
     let response = response.map_err(|error| classify_status(&Status::from_error(error.into())))?;
-    let reader = WatchReader::new(response, members.options.response_bytes_max).await;
+    let reader = ResponseReader::new(response, members.options.response_bytes_max).await;
     reader.map_err(|status| classify_status(&status))
 }
 

@@ -17,6 +17,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use bytes::Bytes;
 use fated_core::{bound, kernel::Response};
 use futures_util::task::AtomicWaker;
 use prometheus::IntGauge;
@@ -248,6 +249,16 @@ impl MemoryCharge {
         self.raise_to(bytes.min(self.limit().unwrap_or(0) / LARGE_STREAMS_MAX));
     }
 
+    /// Counts a response for the connection of this charge until its last slice is dropped.
+    pub fn count_until_dropped(&self, response: Bytes) -> Bytes {
+        let charge = (self.account.as_ref()).map_or_else(Self::default, MemoryAccount::charge);
+        charge.raise_to_response(response.len());
+        Bytes::from_owner(ChargedResponse {
+            response,
+            _charge: charge,
+        })
+    }
+
     /// Returns the limit for all connections, or `None` if the charge belongs to no connection.
     pub fn limit(&self) -> Option<usize> {
         self.account.as_ref().map(|it| it.memory.limit())
@@ -261,6 +272,18 @@ impl MemoryCharge {
 impl Drop for MemoryCharge {
     fn drop(&mut self) {
         self.set(0);
+    }
+}
+
+/// Buffer that owns its charge.
+struct ChargedResponse {
+    response: Bytes,
+    _charge: MemoryCharge,
+}
+
+impl AsRef<[u8]> for ChargedResponse {
+    fn as_ref(&self) -> &[u8] {
+        &self.response
     }
 }
 

@@ -48,6 +48,8 @@ pub mod metrics;
 #[doc(hidden)]
 pub mod port;
 #[doc(hidden)]
+pub mod response_reader;
+#[doc(hidden)]
 pub mod serve;
 #[doc(hidden)]
 pub mod status;

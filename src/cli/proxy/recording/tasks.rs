@@ -6,7 +6,7 @@ use bytes::Bytes;
 use fated_core::kernel::{
     ApiError, Credentials, RangeChunk, RangeChunkResponse, Request, Response, StreamItem, limits,
 };
-use fated_proto::etcdserverpb::{RangeRequest, WatchRequest};
+use fated_proto::etcdserverpb::{RangeRequest, WatchRequest, WatchResponse};
 use fated_proxy::UpstreamError;
 use fated_record::convert;
 use prost::Message;
@@ -112,7 +112,7 @@ impl RelayTargets {
         };
         let mut sent = 0;
         loop {
-            let response = match responses.message().await {
+            let response = match responses.message::<WatchResponse>().await {
                 Ok(Some(response)) => Box::new(response),
                 Ok(None) => return UpstreamError::Lost,
                 Err(status) => return upstream::classify_status(&status),

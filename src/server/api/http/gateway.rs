@@ -17,13 +17,16 @@ use std::{
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, limits};
 use fated_http2::framing;
-use futures_util::TryStreamExt;
+use futures_util::{
+    StreamExt, TryStreamExt,
+    stream::{BoxStream, try_unfold},
+};
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode,
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version,
     header::{self, Entry},
     uri::PathAndQuery,
 };
-use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
+use http_body_util::{BodyStream, Full, StreamBody};
 use hyper::body::Frame;
 use prost_reflect::MethodDescriptor;
 use serde_json::json;
@@ -32,7 +35,9 @@ use tokio::{
     time::{Sleep, sleep, timeout},
 };
 use tokio_stream::{Stream, wrappers::ReceiverStream};
-use tonic::{Code, Extensions, Status, Streaming, body::Body, client::Grpc, metadata::MetadataMap};
+use tonic::{
+    Code, Extensions, Status, body::Body, client::Grpc, codec::EncodeBody, metadata::MetadataMap,
+};
 
 use super::{
     json::{DynamicCodec, MessageReader},
@@ -40,7 +45,7 @@ use super::{
 };
 use crate::api::{
     client::RemoteClient, estimates::PrefixScanner, grpc::GrpcServices, memory::MemoryCharge,
-    pacer::Pacer, status,
+    pacer::Pacer, response_reader::ResponseReader, status,
 };
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -116,7 +121,10 @@ impl GatewayCall {
         let message = self.single_message(&mut messages).await?;
         // As in etcd, bytes after the message are ignored.
         drop(messages);
-        let (mut grpc, path, codec) = self.parts(None);
+        let mut grpc = Grpc::new(LocalTransport(self.services.clone()))
+            .max_decoding_message_size(usize::MAX)
+            .max_encoding_message_size(usize::MAX);
+        let (path, codec) = (self.path(), DynamicCodec(self.method.output()));
         let reply = grpc.unary(self.request(message), path, codec).await?;
         let (metadata, body, _) = reply.into_parts();
         let mut response = Response::new(Body::new(Full::new(Bytes::from(body))));
@@ -164,25 +172,25 @@ impl GatewayCall {
         self,
         requests: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Response<Body> {
-        // The decoder of the messages keeps its largest buffer.
         let charge = Arc::new(MemoryCharge::current());
-        let (mut grpc, path, codec) = self.parts(Some(Arc::clone(&charge)));
+        charge.set(STREAM_BYTES);
+        let pacer = self.services.handle().large_reads().pacer().clone();
         let mut deadline = self.timeout.map(|timeout| Box::pin(sleep(timeout)));
-        let reply = grpc.streaming(self.request(requests), path, codec).await;
-        let (metadata, mut messages) = match reply {
-            Ok(reply) => {
-                let (metadata, messages, _) = reply.into_parts();
-                (metadata, messages)
-            }
+        let request = self.stream_request(requests);
+        let reply = self.services.call(request).await;
+        let metadata = MetadataMap::from_headers(reply.headers().clone());
+        let reply = reply.map(|body| pace_messages(body, Arc::clone(&charge), pacer));
+        let mut messages = match ResponseReader::new(reply, usize::MAX).await {
+            Ok(reader) => message_lines(reader, DynamicCodec(self.method.output()), charge),
             Err(status) => return stream_error_response(&status),
         };
         // The status code of the response depends on whether the stream begins with an error.
         let first = tokio::select! {
-            first = messages.message() => first,
+            first = messages.try_next() => first,
             () = wait_for_deadline(&mut deadline) => Err(deadline_exceeded()),
         };
         let first = match first {
-            Ok(first) => first.map(|message| line(&message)),
+            Ok(first) => first,
             Err(status) => return stream_error_response(&status),
         };
         let lines = JsonLines {
@@ -190,10 +198,7 @@ impl GatewayCall {
             messages: Some(messages),
             deadline,
         };
-        let lines = StreamBody::new(lines).inspect_frame(move |frame| {
-            charge.raise_to_response(STREAM_BYTES + frame.data_ref().map_or(0, Bytes::len));
-        });
-        let mut response = Response::new(Body::new(lines));
+        let mut response = Response::new(Body::new(StreamBody::new(lines)));
         response.headers_mut().insert(header::CONTENT_TYPE, JSON);
         add_metadata_headers(metadata, response.headers_mut());
         response
@@ -211,34 +216,38 @@ impl GatewayCall {
         tonic::Request::from_parts(self.metadata.clone(), extensions, message)
     }
 
-    fn parts(
+    /// Returns the gRPC request of a stream.
+    fn stream_request(
         &self,
-        stream_charge: Option<Arc<MemoryCharge>>,
-    ) -> (Grpc<LocalTransport>, PathAndQuery, DynamicCodec) {
+        requests: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> Request<Body> {
+        let codec = DynamicCodec(self.method.output());
+        let body = EncodeBody::new_client(codec, requests.map(Ok::<_, Status>), None, None);
+        let mut request = Request::post(self.path())
+            .version(Version::HTTP_2)
+            .header(header::TE, "trailers")
+            .header(header::CONTENT_TYPE, "application/grpc")
+            .extension(Arc::clone(&self.client))
+            .body(Body::new(body))
+            .expect("the path and the headers are valid");
+        let metadata = self.metadata.clone().into_headers();
+        request.headers_mut().extend(metadata);
+        request
+    }
+
+    fn path(&self) -> PathAndQuery {
         let path = format!(
             "/{}/{}",
             self.method.parent_service().full_name(),
             self.method.name()
         );
-        let path = PathAndQuery::try_from(path).expect("service names are valid in a path");
-        let transport = LocalTransport {
-            services: self.services.clone(),
-            stream_charge,
-        };
-        let grpc = Grpc::new(transport)
-            .max_decoding_message_size(usize::MAX)
-            .max_encoding_message_size(usize::MAX);
-        (grpc, path, DynamicCodec(self.method.output()))
+        PathAndQuery::try_from(path).expect("service names are valid in a path")
     }
 }
 
 /// Transport that calls the gRPC services of this process directly.
 #[derive(Clone)]
-struct LocalTransport {
-    services: GrpcServices,
-    /// Memory of the responses. `None` for a unary call.
-    stream_charge: Option<Arc<MemoryCharge>>,
-}
+struct LocalTransport(GrpcServices);
 
 impl tower::Service<Request<Body>> for LocalTransport {
     type Response = Response<Body>;
@@ -250,31 +259,24 @@ impl tower::Service<Request<Body>> for LocalTransport {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (services, charge) = (self.services.clone(), self.stream_charge.clone());
-        let pacer = services.handle().large_reads().pacer().clone();
-        Box::pin(async move {
-            let response = services.call(request).await;
-            Ok(match charge {
-                Some(charge) => response.map(|body| pace_messages(body, charge, pacer)),
-                None => response,
-            })
-        })
+        let services = self.0.clone();
+        Box::pin(async move { Ok(services.call(request).await) })
     }
 }
 
-/// Counts each large message at its prefix, and then waits for the pacer. One event can reach
-/// thousands of streams. They would otherwise all copy and convert it before the core runs again,
-/// and before a connection beyond the memory limit is closed.
+/// Waits for the pacer at the prefix of each large message. One event can reach thousands of
+/// streams. They would otherwise all copy and convert it before the core runs again, and before a
+/// connection beyond the memory limit is closed. A stream that waits holds and counts one frame.
 fn pace_messages(body: Body, charge: Arc<MemoryCharge>, pacer: Pacer) -> Body {
     let mut scanner = PrefixScanner::default();
-    let frames = BodyStream::new(body).and_then(move |frame: Frame<Bytes>| {
+    let frames = BodyStream::new(body).and_then(move |mut frame: Frame<Bytes>| {
         let bytes = frame
             .data_ref()
             .map_or(0, |data| scanner.longest_message(data));
-        let grant = (bytes >= PACED_BYTES_MIN).then(|| {
-            charge.raise_to_response(STREAM_BYTES + bytes);
-            pacer.enqueue()
-        });
+        let grant = (bytes >= PACED_BYTES_MIN).then(|| pacer.enqueue());
+        if grant.is_some() {
+            frame = frame.map_data(|data| charge.count_until_dropped(data));
+        }
         async move {
             if let Some(grant) = grant {
                 // Fails only when the runtime shuts down.
@@ -286,11 +288,29 @@ fn pace_messages(body: Body, charge: Arc<MemoryCharge>, pacer: Pacer) -> Body {
     Body::new(StreamBody::new(frames))
 }
 
+/// Converts each message to a line, which counts until the connection has written it.
+fn message_lines(
+    reader: ResponseReader,
+    codec: DynamicCodec,
+    charge: Arc<MemoryCharge>,
+) -> LineStream {
+    let messages = try_unfold(reader, |mut reader: ResponseReader| async move {
+        let message = reader.encoded().await?;
+        Ok::<_, Status>(message.map(|message| (message, reader)))
+    });
+    Box::pin(messages.map(move |message: Result<Bytes, Status>| {
+        let json = codec.to_json(message?)?;
+        Ok::<_, Status>(charge.count_until_dropped(line(&json)))
+    }))
+}
+
+type LineStream = BoxStream<'static, Result<Bytes, Status>>;
+
 /// Response body with one line of JSON for each message, and a last line for an error.
 struct JsonLines {
     first: Option<Bytes>,
     /// `None` after the end of the stream.
-    messages: Option<Streaming<Vec<u8>>>,
+    messages: Option<LineStream>,
     deadline: Deadline,
 }
 
@@ -304,8 +324,8 @@ impl Stream for JsonLines {
         let Some(messages) = &mut self.messages else {
             return Poll::Ready(None);
         };
-        let line = match Pin::new(messages).poll_next(cx) {
-            Poll::Ready(Some(Ok(message))) => line(&message),
+        let line = match messages.poll_next_unpin(cx) {
+            Poll::Ready(Some(Ok(line))) => line,
             Poll::Ready(Some(Err(status))) => {
                 self.messages = None;
                 error_line(&status)
@@ -463,27 +483,50 @@ fn add_metadata_headers(metadata: MetadataMap, headers: &mut HeaderMap) {
 
 #[cfg(test)]
 mod tests {
+    use fated_proto::etcdserverpb::WatchResponse;
     use futures_util::FutureExt;
+    use prost::Message;
+    use tokio_stream::wrappers::UnboundedReceiverStream;
 
     use super::*;
     use crate::api::{memory::ClientMemory, metrics::ApiMetrics};
 
-    /// Goal: a large message counts before the gateway receives its first byte, and other tasks run
-    /// in between. A small one passes at once.
+    /// Goal: a small message passes at once. Other tasks run before a large one is converted, and
+    /// it counts only while the stream holds its frame or the connection its line.
     #[tokio::test]
-    async fn large_messages_count_before_they_are_converted() {
+    async fn large_messages_count_while_they_are_held() {
+        const MIB: usize = 1 << 20;
         let memory = ClientMemory::new(ApiMetrics::default().memory_gauges());
         let charge = Arc::new(memory.open_account().charge());
-        let begin = |length| {
-            let prefix = framing::encode_prefix(framing::UNCOMPRESSED, length);
-            let body = Body::new(Full::new(Bytes::copy_from_slice(&prefix)));
-            pace_messages(body, Arc::clone(&charge), Pacer::default())
+        let (sender, frames) = mpsc::unbounded_channel::<Result<Frame<Bytes>, Status>>();
+        let body = Body::new(StreamBody::new(UnboundedReceiverStream::new(frames)));
+        let body = pace_messages(body, Arc::clone(&charge), Pacer::default());
+        let reader = ResponseReader::new(Response::new(body), usize::MAX).await;
+        let codec = DynamicCodec(paths::find("/v3/watch").unwrap().output());
+        let mut lines = message_lines(reader.unwrap(), codec, charge);
+        // Sends a message in two frames. The first has `first_bytes` after the prefix.
+        let send = |text_bytes: usize, first_bytes: usize| {
+            let message = WatchResponse {
+                cancel_reason: "a".repeat(text_bytes),
+                ..Default::default()
+            };
+            let prefix = framing::encode_prefix(framing::UNCOMPRESSED, message.encoded_len());
+            let mut rest = Bytes::from([prefix.to_vec(), message.encode_to_vec()].concat());
+            let first = rest.split_to(framing::PREFIX_BYTES + first_bytes);
+            for data in [first, rest] {
+                sender.send(Ok(Frame::data(data))).unwrap();
+            }
         };
-        assert!(begin(100).frame().now_or_never().is_some());
-        let mut large = begin(1 << 20);
-        assert!(large.frame().now_or_never().is_none());
-        assert_eq!(memory.bytes(), STREAM_BYTES + (1 << 20));
-        let received = large.collect().await.unwrap().to_bytes();
-        assert_eq!(received.len(), framing::PREFIX_BYTES);
+        send(100, 0);
+        assert!(lines.next().now_or_never().is_some());
+        for first_bytes in [0, MIB] {
+            send(MIB, first_bytes);
+            assert!(lines.next().now_or_never().is_none());
+            assert_eq!(memory.bytes(), first_bytes);
+            let line = lines.next().await.unwrap().unwrap();
+            assert_eq!(memory.bytes(), MIB);
+            drop(line);
+            assert_eq!(memory.bytes(), 0);
+        }
     }
 }

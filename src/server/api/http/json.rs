@@ -238,6 +238,17 @@ impl ObjectSplitter {
 #[derive(Clone, Debug)]
 pub struct DynamicCodec(pub MessageDescriptor);
 
+impl DynamicCodec {
+    /// Converts an encoded response to JSON.
+    pub fn to_json(&self, message: Bytes) -> Result<Vec<u8>, Status> {
+        let mut json = Vec::new();
+        match response::write(&self.0, message, &mut json) {
+            Ok(()) => Ok(json),
+            Err(error) => Err(Status::internal(error.to_string())),
+        }
+    }
+}
+
 impl Codec for DynamicCodec {
     type Encode = Bytes;
     type Decode = Vec<u8>;
@@ -268,11 +279,7 @@ impl Decoder for DynamicCodec {
     type Error = Status;
 
     fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-        let mut json = Vec::new();
-        match response::write(&self.0, from.copy_to_bytes(from.remaining()), &mut json) {
-            Ok(()) => Ok(Some(json)),
-            Err(error) => Err(Status::internal(error.to_string())),
-        }
+        self.to_json(from.copy_to_bytes(from.remaining())).map(Some)
     }
 }
 

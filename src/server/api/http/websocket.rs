@@ -1,7 +1,7 @@
 //! WebSocket interface of the gateway, for streams in browsers. Messages from the client form the
 //! request body, and each line of the response is sent as a message.
 //!
-//! A line that arrives in pieces is sent as the fragments of one message.
+//! A long line, or one that arrives in pieces, is sent as the fragments of one message.
 //!
 //! Invariants: at most one message is queued in each direction. The call ends when the connection
 //! is closed.
@@ -50,6 +50,8 @@ const VERSION: &str = "13";
 const JSON_FACTOR: usize = 2;
 /// Initial size of the read buffer, which each idle connection keeps.
 const READ_BUFFER_BYTES: usize = 4096;
+/// Maximum size of a fragment. The write buffer keeps the size of the largest one.
+const FRAGMENT_BYTES: usize = 32 * 1024;
 /// Bytes of a client's control frame without its payload.
 const CONTROL_FRAME_BYTES: usize = 6;
 
@@ -263,11 +265,12 @@ async fn call(
     while let Some(Ok(frame)) = body.frame().await {
         let mut data = frame.into_data().unwrap_or_default();
         while !data.is_empty() {
-            let end = data.iter().position(|byte| *byte == b'\n');
-            let piece = data.split_to(end.map_or(data.len(), |end| end + 1));
+            let limit = data.len().min(FRAGMENT_BYTES);
+            let end = data[..limit].iter().position(|byte| *byte == b'\n');
+            let piece = data.split_to(end.map_or(limit, |end| end + 1));
             let piece = piece.slice(..end.unwrap_or(piece.len()));
             // The response of a unary call has no newline.
-            let is_last = end.is_some() || body.is_end_stream();
+            let is_last = end.is_some() || (data.is_empty() && body.is_end_stream());
             let fragment = Fragment::message(piece, OpCode::Data(opcode), is_last);
             if fragments.send(fragment).await.is_err() {
                 return; // The client has disconnected.

@@ -1,25 +1,22 @@
-//! Decodes the responses of a watch stream of a member.
+//! Reads the messages of a streamed gRPC response, for the JSON gateway and the gRPC proxy.
 //!
-//! The buffer of tonic's `Streaming` keeps the size of the largest message until the stream ends,
-//! and a proxy has one stream for each distinct watch: 300 MB for 300 watches of a 1 MB value.
+//! The buffer of tonic's `Streaming` keeps the size of the largest message until the stream ends:
+//! 300 MB for 300 watches of a 1 MB value.
 //!
 //! Invariant: each response has its own allocation, and the reader keeps no reference to it.
 
 use std::mem;
 
 use bytes::Bytes;
-use fated_proto::etcdserverpb::{WatchRequest, WatchResponse};
+use fated_http2::framing::{PREFIX_BYTES, UNCOMPRESSED, read_prefix};
 use http::Response;
 use http_body_util::BodyExt;
 use prost::Message;
 use tonic::{Code, Status, Streaming, body::Body};
 use tonic_prost::ProstCodec;
 
-/// Size of the compression flag and the length in front of each message.
-const PREFIX_BYTES: usize = 5;
-
-/// Reads the responses of one watch stream.
-pub(super) struct WatchReader {
+/// Reads the responses of one stream.
+pub struct ResponseReader {
     body: Body,
     /// Rest of the last frame.
     frame: Bytes,
@@ -28,7 +25,7 @@ pub(super) struct WatchReader {
     message_bytes_max: usize,
 }
 
-impl WatchReader {
+impl ResponseReader {
     /// Creates a reader, unless the headers of the response already end the call.
     pub async fn new(response: Response<Body>, message_bytes_max: usize) -> Result<Self, Status> {
         let (head, body) = response.into_parts();
@@ -37,8 +34,7 @@ impl WatchReader {
         }
         if !head.status.is_success() {
             // tonic converts the HTTP status of an intermediary to a gRPC status.
-            let decoder =
-                ProstCodec::<WatchRequest, WatchResponse>::raw_decoder(Default::default());
+            let decoder = ProstCodec::<(), ()>::raw_decoder(Default::default());
             let mut empty =
                 Streaming::new_response(decoder, Body::empty(), head.status, None, None);
             empty.message().await?;
@@ -52,13 +48,18 @@ impl WatchReader {
     }
 
     /// Returns the next response, or `None` if the stream has ended without an error status.
-    pub async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
+    pub async fn message<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
+        let response = self.encoded().await?.map(M::decode).transpose();
+        response.map_err(|error| Status::internal(error.to_string()))
+    }
+
+    /// Like `message`, but does not decode the response.
+    pub(super) async fn encoded(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             let missing = self.expected_bytes()? - self.received.len();
             if missing == 0 {
                 let message = Bytes::from(mem::take(&mut self.received)).slice(PREFIX_BYTES..);
-                let response = WatchResponse::decode(message).map(Some);
-                return response.map_err(|error| Status::internal(error.to_string()));
+                return Ok(Some(message));
             }
             if self.frame.is_empty() {
                 let Some(frame) = self.body.frame().await.transpose()? else {
@@ -79,15 +80,15 @@ impl WatchReader {
 
     /// Returns the size of the next message with its prefix, or of the prefix until it is complete.
     fn expected_bytes(&self) -> Result<usize, Status> {
-        let Some(&[flag, a, b, c, d]) = self.received.first_chunk::<PREFIX_BYTES>() else {
+        let Some(prefix) = self.received.first_chunk::<PREFIX_BYTES>() else {
             return Ok(PREFIX_BYTES);
         };
-        if flag != 0 {
+        let (flag, length) = read_prefix(prefix);
+        if flag != UNCOMPRESSED {
             return Err(Status::internal(format!(
                 "unexpected compression flag {flag}"
             )));
         }
-        let length = u32::from_be_bytes([a, b, c, d]) as usize;
         if length > self.message_bytes_max {
             let text = format!("a response of {length} bytes is too long; raise --max-recv-bytes");
             return Err(Status::out_of_range(text));
@@ -98,7 +99,10 @@ impl WatchReader {
 
 #[cfg(test)]
 mod tests {
-    use fated_proto::mvccpb::{Event, KeyValue};
+    use fated_proto::{
+        etcdserverpb::WatchResponse,
+        mvccpb::{Event, KeyValue},
+    };
     use http::{HeaderMap, StatusCode};
     use http_body_util::Full;
 
@@ -126,15 +130,17 @@ mod tests {
             Status::aborted("end").add_header(&mut trailers).unwrap();
             let trailers = std::future::ready(Some(Ok(trailers)));
             let body = Body::new(Full::new(stream.slice(cut..)).with_trailers(trailers));
-            let mut reader = WatchReader::new(Response::new(body), length).await.unwrap();
+            let mut reader = ResponseReader::new(Response::new(body), length)
+                .await
+                .unwrap();
             reader.frame = stream.slice(..cut);
             for _ in 0..2 {
-                let response = reader.message().await.unwrap().unwrap();
+                let response: WatchResponse = reader.message().await.unwrap().unwrap();
                 assert_eq!(response, sent);
                 assert!(response.events[0].kv.as_ref().unwrap().value.is_unique());
                 assert_eq!(reader.received.capacity(), 0);
             }
-            assert_eq!(reader.message().await.unwrap_err().code(), Code::Aborted);
+            assert_eq!(reader.encoded().await.unwrap_err().code(), Code::Aborted);
         }
     }
 
@@ -145,13 +151,13 @@ mod tests {
             ([1; 5], Code::Internal),
         ] {
             let body = Body::new(Full::new(Bytes::from(prefix.to_vec())));
-            let mut reader = WatchReader::new(Response::new(body), 8).await.unwrap();
-            assert_eq!(reader.message().await.unwrap_err().code(), code);
+            let mut reader = ResponseReader::new(Response::new(body), 8).await.unwrap();
+            assert_eq!(reader.encoded().await.unwrap_err().code(), code);
         }
         let mut forbidden = Response::new(Body::empty());
         *forbidden.status_mut() = StatusCode::FORBIDDEN;
         for response in [forbidden, Status::permission_denied("").into_http()] {
-            let status = WatchReader::new(response, 8).await.err().unwrap();
+            let status = ResponseReader::new(response, 8).await.err().unwrap();
             assert_eq!(status.code(), Code::PermissionDenied);
         }
     }
