@@ -228,28 +228,30 @@ fn the_late_volume_of_a_cluster_is_not_marked() {
     assert_eq!(value, Some("value".into()));
 }
 
-/// Goal: the mark of a start without the log does not outlast its cause.
+/// Goal: the mark of a start without the log does not outlast its cause, also if a minority runs.
 #[test]
 fn a_log_that_appears_late_is_used() {
-    let mut cluster = Cluster::builder(2).start();
+    let mut cluster = Cluster::builder(3).start();
     cluster.members[0].client().put("key", "value").unwrap();
     for member in &mut cluster.members {
         let identity = member.plan().data_dir.join("member/identity.json");
         wait_for(TIMEOUT, || identity.exists().then_some(())).unwrap();
     }
     cluster.settle();
-    for member in &mut cluster.members {
+    for member in &mut cluster.members[..2] {
         member.terminate(TIMEOUT);
     }
-    for member in &mut cluster.members {
+    for member in &mut cluster.members[..2] {
         let log = member.plan().data_dir.join("member/wal");
         fs::rename(&log, log.with_extension("late")).unwrap();
         member.spawn();
         member.wait_log("waits for another voter", TIMEOUT);
-        member.kill();
-        fs::remove_dir_all(&log).unwrap();
+        fs::rename(&log, log.with_extension("covered")).unwrap();
         fs::rename(log.with_extension("late"), &log).unwrap();
+        assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
+        member.wait_log("was replaced during the start", TIMEOUT);
     }
+    cluster.members[2].kill();
     cluster.start_all();
     let value = cluster.members[1].client().get("key").unwrap();
     assert_eq!(value, Some("value".into()));

@@ -24,6 +24,7 @@ use super::{
     admission::{self, JoiningMember, Placement, RunningCluster, StartRefusal},
     api_layer, bootstrap,
     cluster_info::{self, PeerAccess},
+    displacement::OpenDirectories,
     duplicates,
     fallback::{InitialPeers, StartPath},
     identity::{MemberIdentity, check_log_owner},
@@ -107,6 +108,9 @@ pub(super) fn boot_locked(
     create_private(&config.wal_dir)?;
     lock.lock_log(&config.wal_dir)?;
     let wal = WalDir::open(&config.wal_dir, config.fsync)?;
+    let dirs = OpenDirectories::at_start(&member_dir, &wal)?;
+    // Damage of a covered directory must not mark the data that have taken its place.
+    let explain = |fault: Fault| dirs.check_at_start().err().unwrap_or(fault);
     if config.fsync {
         for directory in [config.data_dir.as_path(), &member_dir] {
             sync_path(directory)?;
@@ -114,7 +118,7 @@ pub(super) fn boot_locked(
     }
     duplicates::reject_recorded(config, log)?;
     log_location::check(config)?;
-    let identify = || identify_member(config, tls, access, &wal, log);
+    let identify = || identify_member(config, tls, access, (&wal, &dirs), log).map_err(explain);
     let identified = match identify()? {
         Some(identified) => identified,
         None => {
@@ -136,7 +140,7 @@ pub(super) fn boot_locked(
         false => io_queues,
     };
     let entropy = Entropy::from_seed(random_seed());
-    let mut node = Node::boot_loaded(&node_config, recovered, loaded, entropy)?;
+    let mut node = Node::boot_loaded(&node_config, recovered, loaded, entropy).map_err(explain)?;
     node.read_pages_in_parallel(api_layer::parallel_calls_min(&config.settings));
     if duplicates::was_forced(&config.data_dir) {
         node = node.with_lost_members();
@@ -146,6 +150,7 @@ pub(super) fn boot_locked(
         log.warn(message, &ids(&node_config));
         node = node.with_remains(remains);
     }
+    dirs.check_at_start()?;
     repair::unmark(&config.data_dir)?;
     log_location::record(config, log);
     // Each record has been read once, and most of them will not be needed soon.
@@ -181,14 +186,17 @@ fn identify_member(
     config: &ServerConfig,
     tls: &LoadedTls,
     access: PeerAccess<'_>,
-    wal: &WalDir,
+    (wal, dirs): (&WalDir, &OpenDirectories),
     log: &Log,
 ) -> Result<Option<IdentifiedMember>, Fault> {
     let mut identity = repair::repairable_identity(config);
     let mut remains = match &mut identity {
-        Some(identity) => repair::discard_if_marked(config, identity, wal, access, log)?,
+        Some(identity) => repair::discard_if_marked(config, identity, (wal, dirs), access, log)?,
         None => repair::reject_lost_writes(&config.data_dir).map(|()| None)?,
     };
+    if identity.is_some() {
+        repair::reject_missing_store(&config.data_dir, &config.wal_dir)?;
+    }
     let (store, recovered, loaded) = read_data(config, wal, log)?;
     let mut node_config = config.node.clone();
     if let Some(stored) = &recovered {

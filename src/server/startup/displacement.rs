@@ -5,7 +5,7 @@
 //!
 //! Invariant: this process changes neither the store nor the log of the other data.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use fated_core::kernel::{Event, Fault, Signal};
 use fated_lmdb::HeldDirectory;
@@ -37,6 +37,19 @@ pub(super) struct OpenDirectories([HeldDirectory; 2]);
 impl OpenDirectories {
     pub fn new(store: &Store, wal: &WalDir) -> Self {
         Self([store.held_dir().clone(), wal.held_dir().clone()])
+    }
+
+    /// Holds the directories before the store is opened.
+    pub fn at_start(member_dir: &Path, wal: &WalDir) -> Result<Self, Fault> {
+        let member = HeldDirectory::open(member_dir)?;
+        Ok(Self([member, wal.held_dir().clone()]))
+    }
+
+    /// Ends a start whose findings and locks belong to a directory that other data have covered.
+    pub fn check_at_start(&self) -> Result<(), Fault> {
+        let text = "the data directory or --wal-dir was replaced during the start, for example by \
+                    a mount; start the member again";
+        self.check().map_err(|_| Fault::State(text.to_owned()))
     }
 
     /// Returns a fault if another store or log has taken the place of this member's.

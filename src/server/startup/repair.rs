@@ -6,9 +6,11 @@
 //!
 //! Invariants:
 //! - No file is moved before another voter with data has responded.
-//! - An outage of shared storage marks several members at once, and their files may have the only
-//!   copies of a write. So a log that a read error has made unreliable is moved only after a member
-//!   of each quorum has responded. Until then, the member keeps its files if they become readable.
+//! - An outage of shared storage or a late mount marks several members at once, and their files may
+//!   have the only copies of a write. So a log that unreadable or absent files have made unreliable
+//!   is moved only after a member of each quorum has responded. Until then, the member keeps its
+//!   files if they return.
+//! - A marker has no effect on a directory that was mounted after the marker was read.
 //! - The marker is removed after all files are moved. Segments are moved oldest first, so a
 //!   repeated repair finds the end of the log or no log.
 //! - The marker names the target before a file is moved, so a repeated repair continues there.
@@ -24,7 +26,7 @@ use std::{
 use fated_core::{
     kernel::{DiskError, Fault, MemberId},
     node::STATE_DIFFERS,
-    wal::{Remains, parse_segment_name, read_log},
+    wal::{Recovery, Remains, parse_segment_name, read_log},
 };
 use fated_lmdb::{disk_error, sync_path};
 use fated_platform::restart;
@@ -33,6 +35,7 @@ use serde_json::json;
 use super::{
     cluster_info::{self, PeerAccess},
     data_dir::{has_segments, has_store, names},
+    displacement::OpenDirectories,
     identity::{self, MemberIdentity, check_log_owner, read_marker, replace_file, write_marker},
 };
 use crate::{
@@ -50,6 +53,8 @@ pub(super) const LOG_PREFIX: &str = "log: ";
 pub(super) const REPLACED: &str = "a replaced directory";
 /// Part of the reason of a member that has a store, and no segment in the directory of its log.
 pub(super) const NO_LOG: &str = "the data directory holds a store but no log";
+/// Part of the reason of a member that has a log, and no directory of a store.
+const NO_STORE: &str = "the member has a log but no store in";
 /// Part of the reason that replaces an unreadable one, which may have been the loss of writes.
 const UNREADABLE: &str = "the reason of the damage is unreadable";
 /// Separates the reason in a marker from the name of the directory to which the files move.
@@ -128,9 +133,51 @@ fn may_be_outage(reason: &str) -> bool {
     ];
     // The crash handler leaves an empty marker if its write fails.
     let is_read_error = reason.is_empty() || errors.iter().any(|error| reason.contains(error));
+    is_read_error && !lacks_files(reason) && may_keep_files(reason)
+}
+
+/// Returns true if a marker names absent files, as on a volume that is not mounted.
+fn lacks_files(reason: &str) -> bool {
+    let causes = [
+        NO_LOG,
+        NO_STORE,
+        "(os error 2)",
+        "data.mdb: the file is missing",
+        "was replaced while this member ran",
+    ];
+    causes.iter().any(|cause| reason.contains(cause))
+}
+
+/// Returns true if a start can judge the files of a marked member, and no file has been moved.
+fn may_keep_files(reason: &str) -> bool {
+    !is_undetectable(reason) && !reason.contains(TARGET_SEPARATOR)
+}
+
+/// Returns true if the files whose absence has marked the member are present again.
+fn has_files_again(data_dir: &Path, wal_dir: &Path, reason: &str) -> bool {
+    let member = data_dir.join("member");
+    let parts = Vec::from_iter(reason.split(['/', ':']));
     // A start does not detect that the last segment is missing.
-    let lacks_file = reason.contains("(os error 2)");
-    is_read_error && !lacks_file && !is_undetectable(reason) && !reason.contains(TARGET_SEPARATOR)
+    let is_present = |pair: &[&str]| match pair[1] {
+        "data.mdb" => member.join(pair[0]).join(pair[1]).exists(),
+        name => !is_segment(name) || wal_dir.join(name).exists(),
+    };
+    lacks_files(reason)
+        && may_keep_files(reason)
+        && has_store(&member).unwrap_or(false)
+        && has_segments(wal_dir).unwrap_or(false)
+        && parts.windows(2).all(is_present)
+}
+
+/// Rejects a log without a store. An empty store in its place would hide that cause.
+pub(super) fn reject_missing_store(data_dir: &Path, wal_dir: &Path) -> Result<(), Fault> {
+    match has_store(&data_dir.join("member"))? || !has_segments(wal_dir)? {
+        true => Ok(()),
+        false => Err(Fault::Log(format!(
+            "{NO_STORE} {}; check that its volume is mounted",
+            data_dir.display()
+        ))),
+    }
 }
 
 /// Reads all files that a repair would move.
@@ -281,17 +328,17 @@ pub(super) fn quarantine(
 pub(super) fn discard_if_marked(
     config: &ServerConfig,
     identity: &mut MemberIdentity,
-    wal: &WalDir,
+    (wal, dirs): (&WalDir, &OpenDirectories),
     access: PeerAccess<'_>,
     log: &Log,
 ) -> Result<Option<Remains>, Fault> {
     let Some(reason) = marked_reason(&config.data_dir) else {
         return Ok(None);
     };
-    // The volume of the log may have been mounted late. The start then checks the files again.
-    let has_log_again =
-        || reason.contains(NO_LOG) && has_segments(&config.wal_dir).unwrap_or(false);
-    if has_log_again() {
+    // The start checks these files again. Files that appear later may be an incomplete copy.
+    let has_files = || has_files_again(&config.data_dir, &config.wal_dir, &reason);
+    if has_files() {
+        dirs.check_at_start()?;
         return Ok(unmark(&config.data_dir).map(|()| None)?);
     }
     let fields = [
@@ -307,15 +354,16 @@ pub(super) fn discard_if_marked(
         log.error(&message, &fields);
         thread::sleep(delay);
     }
-    if wait_for_copy(config, (identity, &reason), wal, access, log) == GoodCopy::OwnFiles {
+    let recovery = wait_for_copy(config, (identity, &reason), (wal, dirs), access, log)?;
+    dirs.check_at_start()?;
+    let Some(recovery) = recovery else {
         log.warn("the files are readable again; starting with them", &fields);
         return Ok(unmark(&config.data_dir).map(|()| None)?);
-    }
-    if has_log_again() {
-        let text = "the log has appeared in its directory; start the member again";
+    };
+    if has_files() {
+        let text = "the missing files have appeared; start the member again";
         return Err(Fault::State(text.to_owned()));
     }
-    let recovery = read_log(&mut wal.files()).unwrap_or_default();
     check_log_owner((&config.data_dir, None), (&config.wal_dir, &recovery))?;
     let mut remains = recovery.remains();
     remains.last.take_if(|_| reason.starts_with(LOG_PREFIX));
@@ -358,50 +406,53 @@ fn delay(repairs: &[u64], now: u64) -> Duration {
     }
 }
 
-/// Data with which a marked member continues.
-#[derive(PartialEq, Eq)]
-enum GoodCopy {
-    OwnFiles,
-    OtherVoters,
-}
-
 /// Returns the number of the `others` voters that includes a member of each quorum.
 fn quorum_cover(others: usize) -> usize {
     (others + 1).div_ceil(2)
 }
 
-/// Blocks until enough voters respond, or until the outage that has marked the member has ended.
+/// Blocks until enough voters respond, and returns what is readable of the log. Returns `None` if
+/// the outage that has marked the member ends first.
 fn wait_for_copy(
     config: &ServerConfig,
     (identity, reason): (&MemberIdentity, &str),
-    wal: &WalDir,
+    (wal, dirs): (&WalDir, &OpenDirectories),
     access: PeerAccess<'_>,
     log: &Log,
-) -> GoodCopy {
-    let is_outage = may_be_outage(reason);
-    let mut needed = match is_outage {
-        true => quorum_cover(identity.voters.len()),
-        false => 1,
-    };
+) -> Result<Option<Recovery>, Fault> {
+    let (is_outage, cover) = (may_be_outage(reason), quorum_cover(identity.voters.len()));
+    let may_be_intact = is_outage || lacks_files(reason) || reason.contains(UNREADABLE);
+    let mut needed = if may_be_intact { cover } else { 1 };
     // The end of such a log keeps the member from voting for a candidate that lacks its entries.
+    // A store on a volume that is not mounted needs this log when it returns.
     let has_whole_log = || {
         !reason.starts_with(LOG_PREFIX)
+            && has_store(&config.data_dir.join("member")).unwrap_or(false)
             && read_log(&mut wal.files()).is_ok_and(|log| log.remains().last.is_some())
     };
+    let may_pass = |fault: &Fault| !fault.is_damage() || may_be_outage(&fault.to_string());
     let (started_at, mut warned_at) = (Instant::now(), None::<Instant>);
     loop {
-        let Err(mut reasons) = find_sources(identity, access, needed) else {
-            return GoodCopy::OtherVoters;
+        dirs.check_at_start()?;
+        let mut reasons = match find_sources(identity, access, needed) {
+            Err(reasons) => reasons,
+            Ok(()) => match read_log(&mut wal.files()) {
+                Err(fault) if needed < cover && may_pass(&fault) => {
+                    needed = cover;
+                    vec![fault.to_string()]
+                }
+                read => return Ok(Some(read.unwrap_or_default())),
+            },
         };
         if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             if is_outage {
                 match read_files(&config.data_dir, &config.wal_dir) {
-                    Ok(()) => return GoodCopy::OwnFiles,
+                    Ok(()) => return Ok(None),
                     Err(fault) => reasons.push(fault.to_string()),
                 }
-                if started_at.elapsed() >= OUTAGE_MAX && has_whole_log() {
-                    needed = 1;
-                }
+            }
+            if needed > 1 && started_at.elapsed() >= OUTAGE_MAX && has_whole_log() {
+                needed = 1;
             }
             warned_at = Some(Instant::now());
             let message = format!(
@@ -594,6 +645,45 @@ mod tests {
         for finding in [LOST_WRITES, UNREADABLE, TARGET_SEPARATOR, missing.as_str()] {
             assert!(!may_be_outage(&format!("{reason}; {finding}")));
         }
+    }
+
+    #[test]
+    fn a_member_keeps_absent_files_that_return() {
+        let home = tempfile::tempdir().unwrap();
+        let (dir, away) = (home.path(), home.path().join("away"));
+        let (store, log) = (dir.join("member/store-0000000000000001"), dir.join("log"));
+        let (file, last) = (store.join("data.mdb"), log.join("0000000000000002.wal"));
+        for path in [&file, &log.join("0000000000000001.wal"), &last] {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "").unwrap();
+        }
+        assert!(reject_missing_store(dir, &log).is_ok());
+        let check = |path: &Path, find: &dyn Fn() -> String| {
+            fs::rename(path, &away).unwrap();
+            let reason = find();
+            assert!(!has_files_again(dir, &log, &reason), "{reason}");
+            fs::rename(&away, path).unwrap();
+            assert!(has_files_again(dir, &log, &reason), "{reason}");
+            for finding in [LOST_WRITES, TARGET_SEPARATOR] {
+                assert!(!has_files_again(dir, &log, &format!("{reason}; {finding}")));
+            }
+        };
+        check(&log, &|| missing_log(&log).to_string());
+        check(&store, &|| {
+            reject_missing_store(dir, &log).unwrap_err().to_string()
+        });
+        check(&file, &|| {
+            format!("{}: the file is missing", file.display())
+        });
+        check(&last, &|| {
+            disk_error(&last, &fs::read(&last).unwrap_err()).to_string()
+        });
+        let held = fated_lmdb::HeldDirectory::open(&log).unwrap();
+        check(&log, &|| {
+            fs::create_dir(&log).unwrap();
+            held.check().unwrap_err().detail
+        });
+        assert!(!has_files_again(dir, &log, "a wrong checksum"));
     }
 
     #[test]
