@@ -28,7 +28,7 @@ use super::{
     duplicates,
     fallback::{InitialPeers, StartPath},
     identity::{MemberIdentity, check_log_owner},
-    join, log_location, repair,
+    join, log_location, outage, repair,
     resolve::PeerUrlResolver,
     start::thread_error,
     storage::{self, Store, UploadPins},
@@ -195,7 +195,7 @@ fn identify_member(
         None => repair::reject_lost_writes(&config.data_dir).map(|()| None)?,
     };
     if identity.is_some() {
-        repair::reject_missing_store(&config.data_dir, &config.wal_dir)?;
+        outage::reject_missing_store(&config.data_dir, &config.wal_dir)?;
     }
     let (store, recovered, loaded) = read_data(config, wal, log)?;
     let mut node_config = config.node.clone();

@@ -16,6 +16,7 @@ mod identity;
 mod join;
 mod listen;
 mod log_location;
+mod outage;
 mod process;
 mod repair;
 mod reporting;

@@ -37,11 +37,11 @@ use super::{
     data_dir::{has_segments, has_store, names},
     displacement::OpenDirectories,
     identity::{self, MemberIdentity, check_log_owner, read_marker, replace_file, write_marker},
+    outage::{has_files_again, lacks_files, may_be_outage, read_files},
 };
 use crate::{
     config::ServerConfig,
     host::{
-        direct_io::check_readable,
         log::Log,
         wal::{LOST_WRITES, WalDir, create_private},
     },
@@ -53,12 +53,10 @@ pub(super) const LOG_PREFIX: &str = "log: ";
 pub(super) const REPLACED: &str = "a replaced directory";
 /// Part of the reason of a member that has a store, and no segment in the directory of its log.
 pub(super) const NO_LOG: &str = "the data directory holds a store but no log";
-/// Part of the reason of a member that has a log, and no directory of a store.
-const NO_STORE: &str = "the member has a log but no store in";
 /// Part of the reason that replaces an unreadable one, which may have been the loss of writes.
-const UNREADABLE: &str = "the reason of the damage is unreadable";
+pub(super) const UNREADABLE: &str = "the reason of the damage is unreadable";
 /// Separates the reason in a marker from the name of the directory to which the files move.
-const TARGET_SEPARATOR: &str = "; the files move to ";
+pub(super) const TARGET_SEPARATOR: &str = "; the files move to ";
 /// Start of the names of the directories with damaged files.
 const ASIDE_PREFIX: &str = "damaged-";
 /// Times in those names: milliseconds with 13 digits. Other numbers, such as a counter or a date,
@@ -119,82 +117,9 @@ pub fn lost_writes(data_dir: &Path) -> Option<String> {
 }
 
 /// Returns true if a start cannot detect this damage without the marker.
-fn is_undetectable(reason: &str) -> bool {
+pub(super) fn is_undetectable(reason: &str) -> bool {
     let mut causes = [LOST_WRITES, REPLACED, STATE_DIFFERS, UNREADABLE].into_iter();
     causes.any(|cause| reason.contains(cause))
-}
-
-/// Returns true if an outage of the disk can explain a marker, and its repair has moved no file.
-fn may_be_outage(reason: &str) -> bool {
-    let errors = [
-        "input/output error: ",
-        "(os error 5)",
-        "crashed with SIGBUS",
-    ];
-    // The crash handler leaves an empty marker if its write fails.
-    let is_read_error = reason.is_empty() || errors.iter().any(|error| reason.contains(error));
-    is_read_error && !lacks_files(reason) && may_keep_files(reason)
-}
-
-/// Returns true if a marker names absent files, as on a volume that is not mounted.
-fn lacks_files(reason: &str) -> bool {
-    let causes = [
-        NO_LOG,
-        NO_STORE,
-        "(os error 2)",
-        "data.mdb: the file is missing",
-        "was replaced while this member ran",
-    ];
-    causes.iter().any(|cause| reason.contains(cause))
-}
-
-/// Returns true if a start can judge the files of a marked member, and no file has been moved.
-fn may_keep_files(reason: &str) -> bool {
-    !is_undetectable(reason) && !reason.contains(TARGET_SEPARATOR)
-}
-
-/// Returns true if the files whose absence has marked the member are present again.
-fn has_files_again(data_dir: &Path, wal_dir: &Path, reason: &str) -> bool {
-    let member = data_dir.join("member");
-    let parts = Vec::from_iter(reason.split(['/', ':']));
-    // A start does not detect that the last segment is missing.
-    let is_present = |pair: &[&str]| match pair[1] {
-        "data.mdb" => member.join(pair[0]).join(pair[1]).exists(),
-        name => !is_segment(name) || wal_dir.join(name).exists(),
-    };
-    lacks_files(reason)
-        && may_keep_files(reason)
-        && has_store(&member).unwrap_or(false)
-        && has_segments(wal_dir).unwrap_or(false)
-        && parts.windows(2).all(is_present)
-}
-
-/// Rejects a log without a store. An empty store in its place would hide that cause.
-pub(super) fn reject_missing_store(data_dir: &Path, wal_dir: &Path) -> Result<(), Fault> {
-    match has_store(&data_dir.join("member"))? || !has_segments(wal_dir)? {
-        true => Ok(()),
-        false => Err(Fault::Log(format!(
-            "{NO_STORE} {}; check that its volume is mounted",
-            data_dir.display()
-        ))),
-    }
-}
-
-/// Reads all files that a repair would move.
-fn read_files(data_dir: &Path, wal_dir: &Path) -> Result<(), Fault> {
-    let member = data_dir.join("member");
-    let stores = names(&member)?.into_iter().filter(|name| is_store(name));
-    let stores = stores.map(|name| member.join(name).join("data.mdb"));
-    let segments = names(wal_dir)?.into_iter().filter(|name| is_segment(name));
-    for path in stores.chain(segments.map(|name| wal_dir.join(name))) {
-        // The start reports a store without its file, or removes it if it is obsolete.
-        if let Err(error) = check_readable(&path)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            return Err(disk_error(&path, &error).into());
-        }
-    }
-    Ok(())
 }
 
 /// Rejects a member that has lost its last writes and cannot be repaired.
@@ -523,11 +448,11 @@ fn move_aside(config: &ServerConfig, name: &str) -> Result<PathBuf, Fault> {
     Ok(aside)
 }
 
-fn is_store(name: &str) -> bool {
+pub(super) fn is_store(name: &str) -> bool {
     name.starts_with("store-") || name.starts_with("sealed-")
 }
 
-fn is_segment(name: &str) -> bool {
+pub(super) fn is_segment(name: &str) -> bool {
     parse_segment_name(name).is_some()
 }
 
@@ -635,76 +560,8 @@ mod tests {
     }
 
     #[test]
-    fn only_read_errors_count_as_an_outage() {
-        let path = Path::new("1.wal");
-        let failure = |errno: rustix::io::Errno| disk_error(path, &errno.into()).to_string();
-        let reason = failure(rustix::io::Errno::IO);
-        assert!(may_be_outage(&reason) && may_be_outage(&failure(rustix::io::Errno::STALE)));
-        assert!(!may_be_outage("a wrong checksum"));
-        let missing = failure(rustix::io::Errno::NOENT);
-        for finding in [LOST_WRITES, UNREADABLE, TARGET_SEPARATOR, missing.as_str()] {
-            assert!(!may_be_outage(&format!("{reason}; {finding}")));
-        }
-    }
-
-    #[test]
-    fn a_member_keeps_absent_files_that_return() {
-        let home = tempfile::tempdir().unwrap();
-        let (dir, away) = (home.path(), home.path().join("away"));
-        let (store, log) = (dir.join("member/store-0000000000000001"), dir.join("log"));
-        let (file, last) = (store.join("data.mdb"), log.join("0000000000000002.wal"));
-        for path in [&file, &log.join("0000000000000001.wal"), &last] {
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, "").unwrap();
-        }
-        assert!(reject_missing_store(dir, &log).is_ok());
-        let check = |path: &Path, find: &dyn Fn() -> String| {
-            fs::rename(path, &away).unwrap();
-            let reason = find();
-            assert!(!has_files_again(dir, &log, &reason), "{reason}");
-            fs::rename(&away, path).unwrap();
-            assert!(has_files_again(dir, &log, &reason), "{reason}");
-            for finding in [LOST_WRITES, TARGET_SEPARATOR] {
-                assert!(!has_files_again(dir, &log, &format!("{reason}; {finding}")));
-            }
-        };
-        check(&log, &|| missing_log(&log).to_string());
-        check(&store, &|| {
-            reject_missing_store(dir, &log).unwrap_err().to_string()
-        });
-        check(&file, &|| {
-            format!("{}: the file is missing", file.display())
-        });
-        check(&last, &|| {
-            disk_error(&last, &fs::read(&last).unwrap_err()).to_string()
-        });
-        let held = fated_lmdb::HeldDirectory::open(&log).unwrap();
-        check(&log, &|| {
-            fs::create_dir(&log).unwrap();
-            held.check().unwrap_err().detail
-        });
-        assert!(!has_files_again(dir, &log, "a wrong checksum"));
-    }
-
-    #[test]
     fn the_other_voters_of_a_cover_meet_each_quorum() {
         assert_eq!([1, 2, 3, 4, 6].map(quorum_cover), [1, 2, 2, 3, 4]);
-    }
-
-    /// Method: a symbolic link to itself is unreadable, also for root.
-    #[test]
-    fn an_outage_lasts_until_store_and_log_are_readable() {
-        let home = tempfile::tempdir().unwrap();
-        let dir = home.path();
-        fs::create_dir_all(dir.join("member/store-1")).unwrap();
-        for name in ["member/store-1/data.mdb", "0000000000000001.wal"] {
-            let path = dir.join(name);
-            std::os::unix::fs::symlink(&path, &path).unwrap();
-            assert!(read_files(dir, dir).is_err());
-            fs::remove_file(&path).unwrap();
-            fs::write(&path, "content").unwrap();
-            assert!(read_files(dir, dir).is_ok());
-        }
     }
 
     #[test]
