@@ -100,7 +100,7 @@ pub(crate) fn fetch(
 }
 
 /// The report of a member with its id, or the reason why there is none.
-type InquiryResult = Result<(RunningCluster, MemberId), String>;
+pub(super) type InquiryResult = Result<(RunningCluster, MemberId), String>;
 
 /// Sends a request to one URL.
 pub(super) fn inquire(url: &str, access: PeerAccess<'_>, timeout: Duration) -> InquiryResult {

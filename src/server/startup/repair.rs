@@ -16,6 +16,7 @@
 //! - The marker names the target before a file is moved, so a repeated repair continues there.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     ops::{ControlFlow, Range},
     path::{Path, PathBuf},
@@ -33,7 +34,7 @@ use fated_platform::restart;
 use serde_json::json;
 
 use super::{
-    cluster_info::{self, PeerAccess},
+    cluster_info::{self, InquiryResult, PeerAccess},
     data_dir::{has_segments, has_store, names},
     displacement::OpenDirectories,
     identity::{self, MemberIdentity, check_log_owner, read_marker, replace_file, write_marker},
@@ -356,10 +357,11 @@ fn wait_for_copy(
             && read_log(&mut wal.files()).is_ok_and(|log| log.remains().last.is_some())
     };
     let may_pass = |fault: &Fault| !fault.is_damage() || may_be_outage(&fault.to_string());
+    let inquire = |url: &str| cluster_info::inquire(url, access, INQUIRY_TIMEOUT);
     let (started_at, mut warned_at) = (Instant::now(), None::<Instant>);
     loop {
         dirs.check_at_start()?;
-        let mut reasons = match find_sources(identity, access, needed) {
+        let mut reasons = match find_sources(identity, needed, inquire) {
             Err(reasons) => reasons,
             Ok(()) => match read_log(&mut wal.files()) {
                 Err(fault) if needed < cover && may_pass(&fault) => {
@@ -396,28 +398,44 @@ fn wait_for_copy(
     }
 }
 
-/// Checks that `needed` voters have the data of a time when this member ran. The error has the
-/// reason for each voter that does not count.
+/// Checks that `needed` voters have the data of a time when this member ran. The recorded voters
+/// may be outdated, so those in the reports count too, and are enough if all of them respond. The
+/// error has the reason for each URL that does not count.
 fn find_sources(
     identity: &MemberIdentity,
-    access: PeerAccess<'_>,
     needed: usize,
+    inquire: impl Fn(&str) -> InquiryResult,
 ) -> Result<(), Vec<String>> {
-    let (mut found, mut reasons) = (0, Vec::new());
-    for (_, urls) in &identity.voters {
-        match cluster_info::fetch(urls, access, INQUIRY_TIMEOUT) {
-            Ok(reports) if reports[0].cluster.get() != identity.cluster => {
-                reasons.push(format!("{}: belongs to another cluster", urls.join(",")));
+    let own = MemberId::new(identity.member);
+    let mut urls = Vec::from_iter(identity.voters.iter().flat_map(|(_, urls)| urls.clone()));
+    let (mut found, mut listed) = (BTreeSet::new(), BTreeSet::new());
+    let (mut next, mut reasons) = (0, Vec::new());
+    while let Some(url) = urls.get(next).cloned() {
+        next += 1;
+        match inquire(&url) {
+            Ok((report, _)) if report.cluster.get() != identity.cluster => {
+                reasons.push(format!("{url}: belongs to another cluster"));
             }
-            Ok(reports) if reports[0].has_run(MemberId::new(identity.member)) => found += 1,
-            Ok(_) => reasons.push(format!("{}: has no record of this member", urls.join(","))),
-            Err(reason) => reasons.push(reason),
+            Ok((report, sender)) if report.has_run(own) => {
+                found.insert(sender);
+                let voters = report.members.into_iter();
+                for mut voter in voters.filter(|it| it.id != own && !it.learner) {
+                    listed.insert(voter.id);
+                    voter.peer_urls.retain(|url| !urls.contains(url));
+                    urls.extend(voter.peer_urls);
+                }
+            }
+            Ok(_) => reasons.push(format!("{url}: has no record of this member")),
+            Err(reason) => reasons.push(format!("{url}: {reason}")),
         }
-        if found == needed {
+        if found.len() == needed {
             return Ok(());
         }
     }
-    Err(reasons)
+    match !found.is_empty() && listed.is_subset(&found) {
+        true => Ok(()),
+        false => Err(reasons),
+    }
 }
 
 /// Returns the name of the directory for the damaged files, which it records in the marker.
@@ -528,8 +546,10 @@ fn tree_bytes(path: &Path, is_counted: fn(&Path) -> bool) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use fated_core::{kernel::ClusterId, membership::Member};
+
     use super::*;
-    use crate::startup::duplicates::recorded_exclusion;
+    use crate::startup::{admission::RunningCluster, duplicates::recorded_exclusion};
 
     fn aside(at: u128) -> String {
         format!("{ASIDE_PREFIX}{}", ASIDE_TIMES.start + at)
@@ -562,6 +582,41 @@ mod tests {
     #[test]
     fn the_other_voters_of_a_cover_meet_each_quorum() {
         assert_eq!([1, 2, 3, 4, 6].map(quorum_cover), [1, 2, 2, 3, 4]);
+    }
+
+    /// Method: member 1 has recorded 2 and 3. The URL of each current voter is given with its id.
+    #[test]
+    fn outdated_voters_do_not_block_a_repair() {
+        let identity = MemberIdentity {
+            cluster: 9,
+            member: 1,
+            voters: vec![(2, vec!["b".to_owned()]), (3, vec!["c".to_owned()])],
+            ..MemberIdentity::default()
+        };
+        let has_sources = |needed: usize, others: &[(u64, &str)], stopped: &str| {
+            let voters = [&[(1, "a")][..], others].concat();
+            let members = Vec::from_iter(voters.iter().map(|(id, url)| Member {
+                id: MemberId::new(*id),
+                peer_urls: vec![(*url).to_owned()],
+                client_urls: vec![String::new()],
+                ..Member::default()
+            }));
+            let inquire = |url: &str| -> InquiryResult {
+                let sender = others.iter().find(|it| it.1 == url && url != stopped);
+                let sender = MemberId::new(sender.ok_or("refused")?.0);
+                let (cluster, members) = (ClusterId::new(9), members.clone());
+                Ok((RunningCluster { cluster, members }, sender))
+            };
+            find_sources(&identity, needed, inquire).is_ok()
+        };
+        // Member 3 is unchanged, moved, replaced at its URL, or replaced at another one.
+        for third in [(3, "c"), (3, "d"), (4, "c"), (4, "d")] {
+            let others = [(2, "b"), third];
+            assert!(has_sources(2, &others, "") && has_sources(1, &others, third.1));
+            assert!(!has_sources(2, &others, third.1) && !has_sources(2, &others, "b"));
+        }
+        // Member 3 is removed.
+        assert!(has_sources(2, &[(2, "b")], "") && !has_sources(2, &[(2, "b")], "b"));
     }
 
     #[test]
