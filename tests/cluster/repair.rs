@@ -224,6 +224,24 @@ fn a_missing_log_does_not_drop_a_received_snapshot() {
     assert!(doctor(&["--wal-dir=log"]));
 }
 
+/// Goal: the reason is not that of an absent log. A member of a cluster would remove such a marker
+/// because its segments exist, and restart forever.
+#[test]
+fn a_blank_log_beside_an_unwritten_store_is_damage() {
+    let mut member = Server::single(&["--backend-batch-interval=1h"]);
+    let recorded = || member_files(&member, "identity.json").pop();
+    wait_for(TIMEOUT, recorded).expect("the member records its identity");
+    member.kill();
+    let dir = member.plan().data_dir.join("member");
+    let segment = dir.join("wal/0000000000000001.wal");
+    let length = segment.metadata().unwrap().len();
+    fs::File::create(&segment).unwrap().set_len(length).unwrap();
+    member.spawn();
+    assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
+    let reason = fs::read_to_string(dir.join("DAMAGED")).unwrap();
+    assert!(!reason.contains("a store but no log"), "{reason}");
+}
+
 /// Deletes the store of a stopped member, and checks the revision that its log alone restores.
 fn assert_log_is_salvaged(member: &Server, revision: i64) {
     for store in member_files(member, "store-") {

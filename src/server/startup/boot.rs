@@ -213,7 +213,8 @@ fn identify_member(
     let has_served = MemberIdentity::load(&config.data_dir).is_some();
     match (&recovered, &identity) {
         (None, _) if has_data && has_served => {
-            return Err(Fault::Log(repair::NO_LOG.to_owned()));
+            let fault = Fault::Log("the log is blank, but this member has run before".to_owned());
+            return Err(repair::explain_missing_log(&config.wal_dir, fault));
         }
         // As a joining member, it would apply the log of another cluster to the restored keys.
         (None, _) if is_restored(&view)? => {
