@@ -4,19 +4,20 @@
 //! its disks. Raft would acknowledge the appends of such a leader without comparing them, and this
 //! member would serve linearizable reads from another history.
 //!
-//! This member also ignores the state hashes of the others, which would have it discard the only
-//! copy of the lost entries. Entries of equal terms and snapshots show no contradiction.
+//! This member then also ignores the state hashes and snapshots of the others, which would replace
+//! the only copy of the lost entries. Entries of equal terms show no contradiction, and neither
+//! does a later snapshot of a later term.
 
 use crate::{
     kernel::{
-        Context, Effect, EntryId, LogIndex, Term,
+        Context, Effect, EntryId, LogIndex, MemberId, Term,
         effect::{Caller, LogLevel, LogLine},
     },
-    node::mail::Mail,
+    node::mail::{ConsensusInput, Mail, SnapshotsInput},
     raft::{Body, Message, Raft},
 };
 
-/// Filters the messages of Raft.
+/// Filters the messages and snapshots of Raft.
 #[derive(Default, Debug)]
 pub(super) struct Divergence {
     /// Term of the last leader that has contradicted this member, and the commit index then.
@@ -42,20 +43,50 @@ impl Divergence {
         let Body::Append { prev, entries, .. } = &message.body else {
             return true;
         };
-        let contradicts = |id: EntryId| {
-            id.index <= raft.committed()
-                && match raft.term_at(id.index) {
-                    Some(term) => term != id.term,
-                    // The entry is compacted, and terms never decrease along a log.
-                    None => id.term > raft.first().term,
-                }
-        };
         let mut ids = entries.iter().map(|entry| entry.id).chain([*prev]);
         // A delayed append of an earlier leader may have entries that were replaced.
-        if message.term < raft.term() || !ids.any(contradicts) {
+        if message.term < raft.term() || !ids.any(|id| contradicts(id, raft)) {
             return true;
         }
-        self.found = Some((message.term, raft.committed()));
+        self.ignore_leader(message.from, message.term, raft, cx);
+        false
+    }
+
+    /// Drops the snapshot of an input if it may belong to another history. Returns true if so.
+    pub fn drops_snapshot(
+        &mut self,
+        input: &ConsensusInput,
+        raft: &Raft,
+        cx: &mut Context<'_, Mail>,
+    ) -> bool {
+        let ConsensusInput::Restore {
+            snapshot,
+            meta,
+            from,
+            term,
+        } = input
+        else {
+            return false;
+        };
+        // Raft rejects the snapshot of an earlier leader.
+        if *term < raft.term() || !(self.persists(raft) || contradicts(meta.id, raft)) {
+            return false;
+        }
+        // Without replies, the leader sends no further snapshot.
+        self.ignore_leader(*from, *term, raft, cx);
+        let snapshot = *snapshot;
+        cx.send(Mail::Snapshots(SnapshotsInput::Stale { snapshot }));
+        true
+    }
+
+    fn ignore_leader(
+        &mut self,
+        from: MemberId,
+        term: Term,
+        raft: &Raft,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        self.found = Some((term, raft.committed()));
         cx.emit(Effect::Log(LogLine {
             level: LogLevel::Error,
             caller: Caller::here(),
@@ -63,8 +94,18 @@ impl Divergence {
                       rollback of a majority; to keep the data of one side, stop all members of \
                       the other, empty their data directories and start them again"
                 .to_owned(),
-            fields: vec![("leader-member-id", format!("{:x}", message.from.get()))],
+            fields: vec![("leader-member-id", format!("{:x}", from.get()))],
         }));
-        false
+    }
+}
+
+/// Returns true if a log with this entry lacks a committed entry of this member. Terms never
+/// decrease along a log.
+fn contradicts(id: EntryId, raft: &Raft) -> bool {
+    match raft.term_at(id.index.min(raft.committed())) {
+        Some(term) if id.index > raft.committed() => id.term < term,
+        Some(term) => id.term != term,
+        // The entry is compacted.
+        None => id.term > raft.first().term,
     }
 }

@@ -323,6 +323,10 @@ impl<B: Backend> Node<B> {
                 cx.send(mail);
             }
             Mail::Consensus(mut input) => {
+                let raft = self.consensus.raft();
+                if self.divergence.drops_snapshot(&input, raft, cx) {
+                    return;
+                }
                 if let ConsensusInput::Step(message) = &mut input {
                     if !self.admits_message(message, cx) {
                         return;

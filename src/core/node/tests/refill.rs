@@ -440,6 +440,60 @@ fn a_majority_that_was_rolled_back_is_not_followed() {
     world.assert_heals();
 }
 
+/// Goal: no snapshot of a majority that was rolled back replaces the lost writes. Method: the third
+/// member returns before the compaction with an earlier term, or after it with a later one.
+#[test]
+fn snapshots_of_a_majority_that_was_rolled_back_are_dropped() {
+    for (elections, early_puts) in [(0, 1), (4, 150)] {
+        let config = NodeConfig {
+            snapshot_count: 50,
+            catchup_entries: 5,
+            ..NodeConfig::default()
+        };
+        let mut world = TestCluster::new(3, config);
+        let write = |world: &mut TestCluster, key: &str, count: usize| {
+            world.run_for(10 * SECOND);
+            for _ in 0..count {
+                world.put(0, key, "y").expect("written");
+            }
+            world.run_for(SECOND);
+        };
+        write(&mut world, "first", 1);
+        let older = [0, 1].map(|at| world.copy_disk(at));
+        for _ in 0..elections {
+            (0..3).for_each(|at| world.kill(at));
+            (0..3).for_each(|at| world.boot(at));
+            world.run_for(5 * SECOND);
+        }
+        write(&mut world, "paid", 20);
+        (0..3).for_each(|at| world.kill(at));
+        for (at, disk) in older.into_iter().enumerate() {
+            world.members[at].disk = disk;
+            world.boot(at);
+        }
+        write(&mut world, "other", early_puts);
+        world.boot(2);
+        write(&mut world, "other", 150);
+        let leader = world.leader().expect("a leader");
+        let target_id = id_of(1 - leader).get();
+        let request = Request::MoveLeader(rpc::MoveLeaderRequest { target_id });
+        world.call(leader, request).expect("moved");
+        world.run_for(10 * SECOND);
+        let is_transfer = |line: &LogLine| line.message == "receiving database snapshot";
+        let transfers = world
+            .logs
+            .iter()
+            .filter(|(at, line)| *at == 2 && is_transfer(line));
+        assert!((1..=3).contains(&transfers.count()));
+        (0..2).for_each(|at| world.kill(at));
+        for at in 0..2 {
+            world.members[at].disk = Disk::default();
+            world.boot(at);
+        }
+        world.assert_heals();
+    }
+}
+
 /// Goal: a copy from before the growth of a cluster does not go on as a cluster of its own.
 #[test]
 fn a_single_voter_halts_when_a_later_member_appears() {
