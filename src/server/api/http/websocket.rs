@@ -7,12 +7,16 @@
 //! is closed.
 
 use std::{
-    pin::pin,
+    future::poll_fn,
+    pin::{Pin, pin},
     sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
-use futures_util::{SinkExt, StreamExt, future::BoxFuture};
+use futures_util::{
+    FutureExt, SinkExt, StreamExt,
+    future::{BoxFuture, Fuse},
+};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::{
@@ -195,12 +199,10 @@ async fn serve_socket(
     let mut ready = services.handle().readiness();
     let (sender, pieces) = mpsc::channel(1);
     let (fragments, mut responses) = mpsc::channel(1);
-    let mut call_future = pin!(call(services, head, pieces, fragments));
-    let mut running = true;
+    let mut call_future = pin!(call(services, head, pieces, fragments).fuse());
     let mut piece: Option<Bytes> = None;
     loop {
         tokio::select! {
-            () = &mut call_future, if running => running = false,
             permit = sender.reserve(), if piece.is_some() => {
                 let piece = piece.take().expect("the branch is guarded");
                 // Fails if the call no longer reads requests.
@@ -223,7 +225,7 @@ async fn serve_socket(
                 }
                 Some(Ok(Message::Close(_)) | Err(_)) | None => return,
             },
-            fragment = responses.recv() => match fragment {
+            fragment = next_fragment(call_future.as_mut(), &mut responses) => match fragment {
                 Some(fragment) => {
                     if socket.send(Message::Frame(fragment)).await.is_err() {
                         return;
@@ -236,6 +238,21 @@ async fn serve_socket(
     }
     // Failing to send the close frame has no consequences.
     let _ = socket.close(None).await;
+}
+
+/// Runs the call until it has queued a fragment. Returns `None` after the last one.
+///
+/// The call is polled before the queue, so that the task does not yield between the fragments of a
+/// line. The pacer would meanwhile let further streams convert their lines, which all take memory.
+async fn next_fragment<T>(
+    mut call: Pin<&mut Fuse<impl Future<Output = ()>>>,
+    queue: &mut mpsc::Receiver<T>,
+) -> Option<T> {
+    poll_fn(|cx| {
+        let _ = call.as_mut().poll(cx); // Its end closes the queue.
+        queue.poll_recv(cx)
+    })
+    .await
 }
 
 async fn stopped(stop: &mut watch::Receiver<bool>, ready: &mut watch::Receiver<bool>) {
@@ -283,6 +300,21 @@ async fn call(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fragments_follow_each_other_without_a_yield() {
+        let (sender, mut queue) = mpsc::channel(1);
+        let call = async move {
+            for fragment in 0..20 {
+                sender.send(fragment).await.unwrap();
+            }
+        };
+        let mut call = pin!(call.fuse());
+        for expected in (0..20).map(Some).chain([None, None]) {
+            let next = next_fragment(call.as_mut(), &mut queue).now_or_never();
+            assert_eq!(next, Some(expected));
+        }
+    }
 
     #[test]
     fn tokens_come_as_a_protocol_or_in_a_cookie() {
