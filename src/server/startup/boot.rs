@@ -320,7 +320,7 @@ fn start_without_data(
             "the member in {} has run before, and its store and log are missing; restore the \
              directory, or empty it to start without data{}",
             config.data_dir.display(),
-            repair::salvage_advice(&config.data_dir)
+            super::aside::salvage_advice(&config.data_dir)
         )));
     }
     let path = match (config.join_options.is_fallback, has_join_urls(config)) {

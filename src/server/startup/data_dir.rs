@@ -16,9 +16,10 @@ use fated_lmdb::disk_error;
 use serde_json::json;
 
 pub use super::{
+    aside::salvage_advice,
     duplicates::recorded_exclusion,
     identity::check_log_owner,
-    repair::{explain_missing_log, lost_writes, reject_lost_writes, salvage_advice},
+    repair::{explain_missing_log, lost_writes, reject_lost_writes},
 };
 use crate::{config::ServerConfig, host::log::Log};
 

@@ -26,10 +26,10 @@ use fated_lmdb::{disk_error, sync_path};
 use serde_json::json;
 
 use super::{
+    aside::salvage_advice,
     boot::{INITIAL_TIMEOUT, JOIN_TIMEOUT},
     cluster_info::{self, IS_FORCED, PeerAccess},
     identity::{read_marker, replace_file, write_marker},
-    repair::salvage_advice,
 };
 use crate::{config::ServerConfig, host::log::Log};
 

@@ -1,6 +1,7 @@
 //! Starts a member from its configuration, and stops it.
 
 mod api_layer;
+mod aside;
 mod audit;
 mod backup;
 pub mod boot;

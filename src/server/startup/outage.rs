@@ -9,8 +9,9 @@ use fated_core::kernel::Fault;
 use fated_lmdb::disk_error;
 
 use super::{
+    aside::{is_segment, is_store},
     data_dir::{has_segments, has_store, names},
-    repair::{NO_LOG, TARGET_SEPARATOR, is_segment, is_store, is_undetectable},
+    repair::{NO_LOG, TARGET_SEPARATOR, is_undetectable},
 };
 use crate::host::direct_io::check_readable;
 

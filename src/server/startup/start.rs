@@ -88,7 +88,7 @@ pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Res
             Ok(())
         }
         Fault::Disk(error) if error.kind == fated_core::kernel::DiskErrorKind::Full => {
-            let advice = repair::space_advice(&config.data_dir, &config.wal_dir);
+            let advice = super::aside::space_advice(&config.data_dir, &config.wal_dir);
             Err(format!("{}{advice}", Fault::Disk(error)))
         }
         fault @ (Fault::Disk(_) | Fault::Log(_) | Fault::State(_)) => Err(fault.to_string()),

@@ -210,7 +210,7 @@ impl GatewayCall {
         Ok(message.unwrap_or_default())
     }
 
-    fn request<T>(&self, message: T) -> tonic::Request<T> {
+    fn request(&self, message: Bytes) -> tonic::Request<Bytes> {
         let mut extensions = Extensions::default();
         extensions.insert(Arc::clone(&self.client));
         tonic::Request::from_parts(self.metadata.clone(), extensions, message)
