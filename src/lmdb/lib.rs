@@ -60,4 +60,4 @@ pub use held::HeldDirectory;
 pub use layout::{sync_path, unshare_file};
 pub use os_error::{REREAD_PAUSE, disk_error, read_with_retry};
 pub use snapshot::LmdbSnapshot;
-pub use verify::{StoreItem, StoreReport, Verified, inspect, inspect_sealed};
+pub use verify::{StoreItem, StoreReport, Verified, inspect, inspect_applied, inspect_sealed};

@@ -8,7 +8,11 @@
 //! lost too, as in a truncated file, these pages include earlier copies. Then only the records of
 //! `Bucket::Key` are used, which never change, and that table counts as incomplete.
 
-use std::{collections::BTreeSet, ops::ControlFlow, path::Path};
+use std::{
+    collections::BTreeSet,
+    ops::ControlFlow,
+    path::{Path, PathBuf},
+};
 
 use fated_core::{
     backend::Bucket,
@@ -85,12 +89,26 @@ type ItemVisitor<'v> = &'v mut dyn FnMut(StoreItem<'_>) -> Result<(), WalkEnd>;
 ///
 /// Returns `Corrupt` only if nothing can be read.
 pub fn inspect(dir: &Path, visit: &mut dyn FnMut(StoreItem<'_>)) -> Result<StoreReport, DiskError> {
+    inspect_store(&live_store(dir)?, CheckDepth::Records, visit)
+}
+
+/// Returns the last applied entry of a store that may be damaged, if that is readable. Reads no
+/// other record, and does not use LMDB.
+#[doc(hidden)]
+pub fn inspect_applied(dir: &Path) -> Option<EntryId> {
+    let report = inspect_store(&live_store(dir).ok()?, CheckDepth::Outline, &mut |_| {}).ok()?;
+    // Without a checksum, damage could produce an entry that no member ever reaches.
+    let is_credible = report.format == Some(DataFormat::Checksummed);
+    Some(report.position.filter(|_| is_credible)?.0)
+}
+
+fn live_store(dir: &Path) -> Result<PathBuf, DiskError> {
     let layout = DirectoryLayout::open(dir)?;
     let Some(generation) = layout.scan()?.generation else {
         let detail = format!("{} has no store", dir.display());
         return Err(DiskError::new(DiskErrorKind::Missing, detail));
     };
-    inspect_store(&layout.store(generation), visit)
+    Ok(layout.store(generation))
 }
 
 /// Runs [`inspect`] on the received snapshot that is not installed yet.
@@ -102,11 +120,12 @@ pub fn inspect_sealed(
     let layout = DirectoryLayout::open(dir)?;
     let absent = || DiskError::new(DiskErrorKind::Missing, "no sealed snapshot".to_owned());
     let id = layout.scan()?.sealed.ok_or_else(absent)?;
-    inspect_store(&layout.sealed(id), visit)
+    inspect_store(&layout.sealed(id), CheckDepth::Records, visit)
 }
 
 fn inspect_store(
     dir: &Path,
+    depth: CheckDepth,
     visit: &mut dyn FnMut(StoreItem<'_>),
 ) -> Result<StoreReport, DiskError> {
     let path = dir.join(DATA_FILE);
@@ -119,11 +138,14 @@ fn inspect_store(
     let run = || {
         let pages = open_pages(file, &mut visit)?;
         let mut check = StoreCheck::new(&pages, &mut visit);
-        check.check_trees(CheckDepth::Records)?;
-        if check.format() == DataFormat::Checksummed && !check.report().incomplete.is_empty() {
+        check.check_trees(depth)?;
+        if depth == CheckDepth::Records
+            && check.format() == DataFormat::Checksummed
+            && !check.report().incomplete.is_empty()
+        {
             check.read_unreached_pages()?;
         }
-        check.check_digests(CheckDepth::Records)?;
+        check.check_digests(depth)?;
         Ok(check.report())
     };
     run().map_err(|end| disk_error_of(&path, end))

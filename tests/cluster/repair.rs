@@ -30,6 +30,14 @@ fn stop_and_damage(member: &mut Server) {
     file.write_all_at(b"damage", 60).unwrap();
 }
 
+/// Waits until the store of a member has all entries that it has applied.
+fn wait_until_stored(member: &Server) {
+    let dir = member.plan().data_dir.join("member");
+    let applied = member.client().status().unwrap().raft_applied_index;
+    let stored = || fated_lmdb::inspect_applied(&dir).filter(|id| id.index.get() >= applied);
+    wait_for(TIMEOUT, stored).expect("the batch is committed");
+}
+
 fn id(member: &Server) -> u64 {
     member.client().status().unwrap().header.unwrap().member_id
 }
@@ -104,6 +112,47 @@ fn a_member_with_a_damaged_log_waits_for_the_others_and_is_refilled() {
     assert!(aside[0].join("member/DAMAGED").exists());
     assert!(member_files(&cluster.members[2], "damaged-").is_empty());
     cluster.assert_same_hash();
+}
+
+/// Goal: the member that lacks the last writes is not elected after both others are repaired.
+/// Method: the damage follows the writes at once, so only the discarded files show them. The first
+/// member keeps a damaged log or only its store, and the second one loses everything.
+#[test]
+fn a_repaired_majority_does_not_give_up_its_last_writes() {
+    for keeps_log in [true, false] {
+        let mut cluster = Cluster::builder(3).start();
+        let recorded = || member_files(&cluster.members[0], "identity.json").pop();
+        wait_for(TIMEOUT, recorded).expect("the member records its identity");
+        cluster.settle();
+        let [first, second, stale] = &mut cluster.members[..] else {
+            unreachable!("three members");
+        };
+        // A repair waits for a member whose data show that the damaged one has run.
+        wait_until_stored(stale);
+        stale.kill();
+        wait_for(TIMEOUT, || first.client().put("key", "value").ok()).expect("a leader");
+        let dir = first.plan().data_dir.join("member");
+        wait_until_stored(first);
+        stop_and_damage(first);
+        match keeps_log {
+            true => fs::write(member_files(first, "store-")[0].join("data.mdb"), "damage"),
+            false => fs::write(dir.join("wal/0000000000000001.wal"), "damage"),
+        }
+        .unwrap();
+        second.kill();
+        fs::remove_dir_all(second.plan().data_dir.join("member")).unwrap();
+
+        stale.spawn();
+        first.spawn();
+        first.wait_log(MOVED, TIMEOUT);
+        first.kill();
+        first.spawn();
+        second.spawn();
+        for member in [first, second] {
+            member.wait_log("votes only for a member that has them", TIMEOUT);
+        }
+        assert_eq!(stale.metric("etcd_server_leader_changes_seen_total"), 0);
+    }
 }
 
 #[test]

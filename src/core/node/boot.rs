@@ -189,6 +189,17 @@ impl<B: Backend> Node<B> {
         self
     }
 
+    /// Sets the last entry that the files of earlier repairs show. `find` runs only if the member
+    /// has no bounds of its loss, so this must follow [`Node::with_remains`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_discarded_entry(mut self, find: impl FnOnce() -> EntryId) -> Self {
+        if self.raft().amnesia() == Some(Amnesia::Total) {
+            self.refill.discarded = find();
+        }
+        self
+    }
+
     /// Serves local reads once the log is replayed, if only the log has the publication of this
     /// member. Its store lacks the publication if it has stopped before the next batch.
     pub(super) fn finish_replay(&mut self, cx: &mut Context<'_, Mail>) {

@@ -11,9 +11,11 @@
 //! for example if removed members still run. So the member also waits for each member that it had
 //! at its start, if that report does not list it, or lists it as a learner that may be promoted.
 //!
-//! If a majority has lost its logs, the reports may end before an index that this member has
-//! recorded as applied. A member without entries then raises its bound to that index, so that it
-//! does not help to replace acknowledged writes.
+//! If a majority has lost its logs, no remaining log may have the last acknowledged writes. A
+//! member without bounds therefore reports the last entry that its discarded files show, and
+//! includes it in its own bound unless each quorum has a reliable report. For the case that these
+//! files are lost too, the bound of a member without entries is at least the index that it has
+//! recorded as applied.
 //!
 //! An empty directory may also belong to a new cluster. Its member therefore accepts the reports of
 //! a quorum after the founding timeout, unless one of them shows that it has run before, or a
@@ -75,6 +77,8 @@ pub struct Refill {
     evidence: LogIndex,
     /// Highest index that another member has reported as applied to an earlier process of this one.
     pub(super) peer_applied: LogIndex,
+    /// Last entry that the discarded files of this member show. Zero once it has bounds.
+    pub(super) discarded: EntryId,
     /// Amnesia in the log.
     recorded: Option<Amnesia>,
 }
@@ -107,6 +111,7 @@ impl Refill {
             inquiry: None,
             evidence: LogIndex::ZERO,
             peer_applied: LogIndex::ZERO,
+            discarded: EntryId::ZERO,
             recorded,
         }
     }
@@ -133,7 +138,8 @@ impl Refill {
         match input {
             RefillInput::Request { from, request } => {
                 raft.report_log_end(from, LogIndex::new(request.last_index));
-                let body = peer_message::Body::Position(position(raft, cluster, from, request));
+                let position = position(raft, cluster, self.discarded, (from, request));
+                let body = peer_message::Body::Position(position);
                 let to = Some(from);
                 cx.send(Mail::Peers(PeersInput::Refill { to, body }));
             }
@@ -259,37 +265,48 @@ impl Refill {
                 !is_learner(*id, report) || (report.has_pending_change && timeout.is_none())
             });
         }
-        // An entry that no report covers is not committed, even if this member had it. After a torn
-        // write, entries that another member has lost do not count, because no log contains them.
-        let last = reports.values().map(|report| match amnesia {
-            Amnesia::LastWrite => last_entry(report),
-            Amnesia::Total | Amnesia::UpTo(_) => EntryId::new(
-                Term::new(report.promised_term),
-                LogIndex::new(report.promised_index),
-            ),
-        });
-        let mut last = last.max().unwrap_or_default();
+        let reports = inquiry.reports.take().unwrap_or_default();
+        inquiry.covered_at = (amnesia == Amnesia::LastWrite).then_some(cx.now);
+        // An entry that the reliable reports of all quorums lack is not committed.
+        let discarded = Some(std::mem::take(&mut self.discarded)).filter(|_| !covers_quorums);
+        let last = self.bound(raft, &reports, discarded, cx);
+        // The vote for itself excludes a second vote in that term.
+        let vote = (!raft.has_bounds()).then_some(own);
+        raft.bound_amnesia(term.max(last.term), vote, last);
+    }
+
+    /// Returns the last entry that may be committed. Logs an error if no log has a committed one.
+    fn bound(
+        &self,
+        raft: &Raft,
+        reports: &BTreeMap<MemberId, Position>,
+        discarded: Option<EntryId>,
+        cx: &mut Context<'_, Mail>,
+    ) -> EntryId {
+        // After a torn write, entries that another member has lost do not count, because no log
+        // contains them.
+        let is_torn = raft.amnesia() == Some(Amnesia::LastWrite);
+        let entry_of = if is_torn { last_entry } else { promised_entry };
+        let entries = reports.values().map(entry_of).chain(discarded);
+        let mut last = entries.max().unwrap_or_default();
         // A member with entries may belong to a cluster that has already continued after a loss.
-        let floor = match raft.last() == EntryId::ZERO && amnesia != Amnesia::LastWrite {
+        let floor = match raft.last() == EntryId::ZERO && !is_torn {
             true => self.peer_applied,
             false => LogIndex::ZERO,
         };
         let committed = floor.max(self.evidence);
-        if last.index < committed {
+        let end = reports.values().map(last_entry).max().unwrap_or_default();
+        if end.index < committed {
             let message = format!(
                 "acknowledged writes are missing: index {committed} was committed, but the other \
                  members end at index {}; copy member/damaged-* of all repaired members, which \
                  may have the only copy",
-                last.index
+                end.index
             );
             log(LogLevel::Error, &message, &[], cx);
         }
         last.index = last.index.max(floor);
-        // The vote for itself excludes a second vote in that term.
-        let vote = (!raft.has_bounds()).then_some(own);
-        raft.bound_amnesia(term, vote, last);
-        inquiry.reports = None;
-        inquiry.covered_at = (amnesia == Amnesia::LastWrite).then_some(cx.now);
+        last
     }
 
     fn request(&self, to: Option<MemberId>, raft: &Raft, cx: &mut Context<'_, Mail>) {
@@ -429,11 +446,20 @@ impl Refill {
             self.inquiry.is_none() || raft.amnesia().is_some(),
             "a member without amnesia requests positions"
         );
+        assert!(
+            self.discarded == EntryId::ZERO || raft.amnesia() == Some(Amnesia::Total),
+            "a member with bounds reports a discarded entry"
+        );
     }
 }
 
-fn position(raft: &Raft, cluster: &Cluster, from: MemberId, request: PositionRequest) -> Position {
-    let (last, promised) = (raft.last(), raft.last_promised());
+fn position(
+    raft: &Raft,
+    cluster: &Cluster,
+    discarded: EntryId,
+    (from, request): (MemberId, PositionRequest),
+) -> Position {
+    let (last, promised) = (raft.last(), raft.last_promised().max(discarded));
     let (round, mut non_voters) = (request.round, request.known);
     non_voters.retain(|id| {
         let id = MemberId::new(*id);
@@ -465,6 +491,13 @@ fn last_entry(report: &Position) -> EntryId {
     EntryId::new(
         Term::new(report.last_term),
         LogIndex::new(report.last_index),
+    )
+}
+
+fn promised_entry(report: &Position) -> EntryId {
+    EntryId::new(
+        Term::new(report.promised_term),
+        LogIndex::new(report.promised_index),
     )
 }
 

@@ -136,6 +136,27 @@ pub(super) fn read(
     }
 }
 
+/// Returns the records of each write that passes its checksums at its own position, whatever
+/// precedes it. The data after a valid header is never taken for a header, because a value may
+/// resemble one.
+pub(super) fn intact_writes(bytes: &[u8], segment: SegmentId) -> impl Iterator<Item = &[u8]> {
+    let mut offset = 0_usize;
+    std::iter::from_fn(move || {
+        loop {
+            let rest = bytes.get(offset..)?;
+            let header = FrameHeader::decode(rest).map(|(header, _)| header);
+            let header = header.filter(|it| (it.segment, it.offset) == (segment, offset as u64));
+            let length = header.map_or(SECTOR, |header| header.write_bytes());
+            offset = offset.saturating_add(length);
+            if let Some((header, content)) = header.zip(rest.get(HEADER_BYTES..length))
+                && checksum(header.previous, content) == header.content
+            {
+                return Some(&content[..header.length as usize]);
+            }
+        }
+    })
+}
+
 /// Marks the zeros that overwrite a torn tail, so that they still count as one. The mark is the
 /// magic number without a header.
 pub(super) fn mark_torn(zeros: &mut [u8]) {

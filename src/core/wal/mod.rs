@@ -83,6 +83,7 @@ mod frame;
 #[doc(hidden)]
 pub mod fuzz;
 mod outline;
+mod readable;
 mod record;
 mod recover;
 mod segment;
@@ -95,6 +96,8 @@ pub use fault::{Finding, LogFault};
 pub use files::{LogFiles, read_log, remove_unfinished, unfinished_name};
 pub use frame::extends_log;
 pub use outline::{Contradiction, Outline};
+#[doc(hidden)]
+pub use readable::last_readable_entry;
 pub use record::{Format, Record};
 pub use recover::{RecoveredLog, Recovery, Remains, TornTail};
 pub use segment::{

@@ -1,4 +1,5 @@
-//! Moves the store and the log of a member to `damaged-TIME`, and limits these directories.
+//! Moves the store and the log of a member to `damaged-TIME`, reads their end there, and limits
+//! these directories.
 //!
 //! Invariant: the newest directory is never removed.
 
@@ -9,11 +10,17 @@ use std::{
     time::Duration,
 };
 
-use fated_core::{kernel::Fault, wal::parse_segment_name};
-use fated_lmdb::{disk_error, sync_path};
+use fated_core::{
+    kernel::{EntryId, Fault},
+    wal::{last_readable_entry, parse_segment_name, segment_name},
+};
+use fated_lmdb::{disk_error, inspect_applied, sync_path};
 
 use super::data_dir::names;
-use crate::{config::ServerConfig, host::wal::create_private};
+use crate::{
+    config::ServerConfig,
+    host::wal::{create_private, segments},
+};
 
 /// Start of the names of the directories with damaged files.
 const ASIDE_PREFIX: &str = "damaged-";
@@ -61,6 +68,29 @@ pub(super) fn move_aside(config: &ServerConfig, name: &str) -> Result<PathBuf, F
     move_files(&config.wal_dir, &aside.join("member/wal"), is_segment)
         .or_else(|_| move_files(&config.wal_dir, &config.wal_dir.join(name), is_segment))?;
     Ok(aside)
+}
+
+/// Returns the last entry that the files of all repairs show. Unreadable ones are skipped.
+pub(super) fn last_discarded_entry(data_dir: &Path, wal_dir: &Path) -> EntryId {
+    // Other directories in `wal_dir` may be from before a restore.
+    let dirs = aside_dirs(&data_dir.join("member")).unwrap_or_default();
+    let entries = dirs.iter().flat_map(|(at, dir)| {
+        [
+            inspect_applied(&dir.join("member")),
+            last_entry_of_log(&dir.join("member/wal")),
+            last_entry_of_log(&wal_dir.join(format!("{ASIDE_PREFIX}{at}"))),
+        ]
+    });
+    entries.flatten().max().unwrap_or_default()
+}
+
+fn last_entry_of_log(dir: &Path) -> Option<EntryId> {
+    let entries = segments(dir)
+        .ok()?
+        .into_iter()
+        .filter_map(|id| last_readable_entry(id, &fs::read(dir.join(segment_name(id))).ok()?));
+    // If the header of the last segment is damaged, its other writes may refer only to old entries.
+    entries.rev().take(2).max()
 }
 
 pub(super) fn is_store(name: &str) -> bool {

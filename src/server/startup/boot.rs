@@ -22,7 +22,9 @@ use serde_json::{Value, json};
 
 use super::{
     admission::{self, JoiningMember, Placement, RunningCluster, StartRefusal},
-    api_layer, bootstrap,
+    api_layer,
+    aside::last_discarded_entry,
+    bootstrap,
     cluster_info::{self, PeerAccess},
     displacement::OpenDirectories,
     duplicates,
@@ -150,6 +152,7 @@ pub(super) fn boot_locked(
         log.warn(message, &ids(&node_config));
         node = node.with_remains(remains);
     }
+    node = node.with_discarded_entry(|| last_discarded_entry(&config.data_dir, &config.wal_dir));
     dirs.check_at_start()?;
     repair::unmark(&config.data_dir)?;
     log_location::record(config, log);

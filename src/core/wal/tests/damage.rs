@@ -13,6 +13,7 @@ use crate::{
     raft::{Amnesia, Entry, HardState},
     wal::{
         Encoder, FIRST_SEGMENT, Finding, Record, RecoveredLog, SECTOR_BYTES, SegmentWrite, frame,
+        last_readable_entry,
     },
 };
 
@@ -73,6 +74,24 @@ fn last_byte(write: &SegmentWrite) -> usize {
         .rposition(|byte| *byte != 0)
         .expect("no write is blank");
     write.offset as usize + last
+}
+
+/// Goal: a changed byte or a cut hides only the writes that it hits.
+#[test]
+fn the_last_entry_is_readable_behind_damage() {
+    let log = sample();
+    let (_, last) = last_write(&log);
+    let bytes = &log.disk.0[&last.segment];
+    for at in 0..bytes.len() {
+        let mut damaged = bytes.clone();
+        damaged[at] ^= 0x10;
+        let is_hit = (last.offset as usize..end_of(&last)).contains(&at);
+        let found = last_readable_entry(last.segment, &damaged);
+        assert_eq!(found, Some(id(2, 24 - u64::from(is_hit))), "byte {at}");
+        let found = last_readable_entry(last.segment, &bytes[..at]);
+        assert_eq!(found == Some(id(2, 24)), at >= end_of(&last), "cut at {at}");
+    }
+    assert_eq!(last_readable_entry(last.segment.next(), bytes), None);
 }
 
 #[test]
