@@ -12,7 +12,12 @@ use std::{
 };
 
 use clap::Args;
-use fated_core::{auth::AuthStore, backend::Backend, membership::Version, raft::Amnesia};
+use fated_core::{
+    auth::AuthStore,
+    backend::Backend,
+    membership::{Cluster, Version},
+    raft::Amnesia,
+};
 use fated_lmdb::sync_path;
 use fated_server::{
     etcd::{EtcdOutput, EtcdPaths},
@@ -98,6 +103,7 @@ impl ToEtcd {
             eprintln!("Warning: {reason}; etcd does not wait, so go back with the others first");
         }
         reject_long_names(machine.auth())?;
+        reject_socket_urls(machine.cluster(), version)?;
         let revision = machine.store().revision();
         let output = EtcdOutput::new(machine, log, version).map_err(|error| error.to_string())?;
         let paths = EtcdPaths::new(&self.output, self.output_wal_dir.as_deref());
@@ -139,6 +145,36 @@ fn reject_long_names(auth: &AuthStore) -> Result<(), String> {
             name.len()
         )),
     }
+}
+
+/// Rejects the peer URLs at which the start of etcd would panic. fated accepts any socket name.
+fn reject_socket_urls(cluster: &Cluster, version: Version) -> Result<(), String> {
+    for member in cluster.members() {
+        if let Some(url) = (member.peer_urls.iter()).find(|url| !is_valid_url(url, version)) {
+            return Err(format!(
+                "this version of etcd cannot parse the peer URL {url:.200}; start the members, \
+                 run `fatedctl member update {:x}` with another one and try again",
+                member.id.get()
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if etcd parses a peer URL that fated has accepted.
+fn is_valid_url(url: &str, version: Version) -> bool {
+    let Some(("unix" | "unixs", name)) = url.split_once("://") else {
+        return true;
+    };
+    let (host, path) = name.split_at(name.find('/').unwrap_or(name.len()));
+    let ipv6 = host.strip_prefix('[').and_then(|it| it.split_once(']'));
+    let host = ipv6.map_or(host, |(_, rest)| rest);
+    let port = host.rsplit_once(':').map(|(_, port)| port);
+    let is_escape = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
+    !host.contains(|it| "%[\\^`{|}".contains(it))
+        && port.is_none_or(|port| port.bytes().all(|byte| byte.is_ascii_digit()))
+        && path.split('%').skip(1).all(is_escape)
+        && (version >= Version::new(3, 5, 0) || (port.is_some() && path.is_empty()))
 }
 
 fn require_empty(dir: &Path) -> Result<(), String> {
@@ -187,4 +223,23 @@ fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temporary, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn socket_urls_must_be_valid_in_the_version_of_etcd() {
+        let verdicts = |url| [4, 5].map(|minor| is_valid_url(url, Version::new(3, minor, 0)));
+        for url in ["https://a:2380", "unix://[::1]:1", "unix://peer:123456"] {
+            assert_eq!(verdicts(url), [true, true], "{url}");
+        }
+        for url in ["unix://peer", "unixs:///run/a%20b:c", "unix://a:1/b"] {
+            assert_eq!(verdicts(url), [false, true], "{url}");
+        }
+        for url in ["unix://a:b", "unix://a|b:1", "unix://%41:1", "unix:///a%2"] {
+            assert_eq!(verdicts(url), [false, false], "{url}");
+        }
+    }
 }
