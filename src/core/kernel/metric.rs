@@ -83,6 +83,10 @@ impl Histogram {
 
     /// Adds a value `times` times.
     pub fn add(&mut self, value: u64, times: u64) {
+        // Each step reports the events that it has not had, too.
+        if times == 0 {
+            return;
+        }
         let bounds = 0..self.scale.bounds;
         let fits = bounds.into_iter().find(|at| value <= self.scale.bound(*at));
         self.counts[fits.unwrap_or(self.scale.bounds)] += times;
