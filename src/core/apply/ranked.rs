@@ -82,7 +82,8 @@ impl<B: Backend> StateMachine<B> {
         let (store, current) = (&self.store, self.store.revision());
         let is_cheap = request.revision <= 0
             && is_ranked(request)
-            && store.count_at(&request.key, &request.range_end, current) <= RANKED_KEYS_MAX;
+            && store.count_at(&request.key, &request.range_end, current)
+                <= crate::bound!("ranked keys_max", RANKED_KEYS_MAX);
         let result = is_cheap.then(|| read_ranked_range((store, &self.view, current), request))?;
         Some(result.map(|result| kv::build_range_response(request, result)))
     }

@@ -183,7 +183,11 @@ impl<B: Backend> StateMachine<B> {
             0
         };
         // The number of calls already limits requests that copy less.
-        if bytes < COPIED_BYTES_MIN { 0 } else { bytes }
+        if bytes < bound!("copied bytes_min", COPIED_BYTES_MIN) {
+            0
+        } else {
+            bytes
+        }
     }
 
     fn copied_by_put(&self, put: &PutRequest, sizes: &mut RecordSizes) -> usize {
@@ -199,8 +203,10 @@ impl<B: Backend> StateMachine<B> {
         let query = kv::span_query(&put.key, b"");
         let bytes = stored_bytes(&self.store.reader(&self.view), &query, usize::MAX);
         // A put of an unfinished entry is in `meta`, but the reader returns the previous record.
-        if bytes >= CACHED_BYTES_MIN && meta.modified <= self.store.revision() {
-            if sizes.len() >= CACHED_SIZES_MAX {
+        if bytes >= bound!("sizes cached_bytes", CACHED_BYTES_MIN)
+            && meta.modified <= self.store.revision()
+        {
+            if sizes.len() >= bound!("sizes cached_max", CACHED_SIZES_MAX) {
                 sizes.clear();
             }
             sizes.insert(meta.revision(), bytes);

@@ -38,18 +38,22 @@ mod planted {
     use std::cell::RefCell;
 
     thread_local! {
+        /// Overrides in the order of the lengths of their names.
         static LIMIT_OVERRIDES: RefCell<Vec<(String, u64)>> = const { RefCell::new(Vec::new()) };
     }
 
     /// Replaces the overrides of the current thread by these.
-    pub fn draw(bounds: Vec<(String, u64)>) {
+    pub fn draw(mut bounds: Vec<(String, u64)>) {
+        bounds.sort_by_key(|(name, _)| name.len());
         LIMIT_OVERRIDES.set(bounds);
     }
 
     /// Returns the override of the limit `name`, or `standard` if there is none.
     pub fn drawn<T: TryFrom<u64>>(name: &'static str, standard: T) -> T {
         LIMIT_OVERRIDES.with_borrow(|bounds| {
-            let found = bounds.iter().find(|(of, _)| of == name);
+            let rest = &bounds[bounds.partition_point(|(of, _)| of.len() < name.len())..];
+            let mut equally_long = rest.iter().take_while(|(of, _)| of.len() == name.len());
+            let found = equally_long.find(|(of, _)| of == name);
             let found = found.and_then(|(_, bound)| T::try_from(*bound).ok());
             found.unwrap_or(standard)
         })

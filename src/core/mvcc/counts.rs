@@ -69,7 +69,9 @@ impl RecordCounts {
 
     /// Adds the size of the record that was counted last.
     pub fn add_bytes(&mut self, bytes: usize) {
-        if self.last_bytes > 0 && self.last_bytes + bytes > SMALL_BYTES_MAX {
+        if self.last_bytes > 0
+            && self.last_bytes + bytes > crate::bound!("history small_bytes", SMALL_BYTES_MAX)
+        {
             self.large.insert(self.last.0);
         }
         self.last_bytes += bytes;

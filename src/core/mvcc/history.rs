@@ -94,13 +94,14 @@ impl Store {
         assert!(main >= self.compacted && count > 0, "the part exists");
         let (first, end) = (RecordKey::put(cursor.next), Revision::floor(main + 1));
         let (first, mut events, mut failed) = (first.encode(), Vec::with_capacity(count), None);
+        let bytes_max = crate::bound!("history part_bytes", PART_BYTES_MAX);
         let mut bytes = 0;
         let mut add = |key: &[u8], value: &[u8]| {
             let key = RecordKey::decode(key)?;
             cursor.next.sub = key.revision.sub.saturating_add(1);
             events.push(event_of(key, record::header(value)?.key, value)?);
             bytes += value.len();
-            Ok::<_, DiskError>(events.len() == count || bytes >= PART_BYTES_MAX)
+            Ok::<_, DiskError>(events.len() == count || bytes >= bytes_max)
         };
         let (first, end) = (first.as_slice(), Some(end.as_slice()));
         view.range(Bucket::Key, first, end, &mut |key, value| {
@@ -113,7 +114,7 @@ impl Store {
         })?;
         failed.map_or(Ok(()), Err)?;
         cursor.left -= events.len();
-        if events.len() < count && bytes < PART_BYTES_MAX {
+        if events.len() < count && bytes < bytes_max {
             let expected = self.counts.within(main..main + 1);
             check_count(main..main + 1, expected, expected as usize - cursor.left)?;
         }

@@ -40,7 +40,7 @@ pub enum KeyRange<'a> {
 
 /// Returns the number of keys as which a key counts in a slice of removals.
 pub(crate) fn key_weight(key: &[u8]) -> usize {
-    1 + key.len() / BYTES_PER_WEIGHT
+    1 + key.len() / crate::bound!("key weight_bytes", BYTES_PER_WEIGHT)
 }
 
 impl Key {

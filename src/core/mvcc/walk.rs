@@ -281,7 +281,7 @@ impl RangeWalk {
             if visited == left {
                 return ControlFlow::Break(());
             }
-            if visited == keys_max || bytes >= PART_KEY_BYTES_MAX {
+            if visited == keys_max || bytes >= crate::bound!("walk key_bytes", PART_KEY_BYTES_MAX) {
                 more = true;
                 return ControlFlow::Break(());
             }

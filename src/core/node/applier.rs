@@ -619,6 +619,27 @@ impl<B: Backend> Applier<B> {
         }
     }
 
+    /// Returns true if the backend has all applied entries, and no read or maintenance is open.
+    pub(super) fn is_idle(&self) -> bool {
+        let is_stored = self.commits.is_empty()
+            && self.commit_at.is_none()
+            && self.open_entry_bytes + self.machine.view().overlay_bytes() == 0;
+        let has_reads = self.waiting_reads.first_index().is_some()
+            || self.has_queued_read()
+            || self.reads.len() > 0
+            || !self.expired_keep_alives.is_empty();
+        let is_compacted = self.compaction_at.is_none()
+            && self.compaction_done.is_none()
+            && !self.machine.store().compaction_running();
+        is_stored
+            && !has_reads
+            && is_compacted
+            && self.install.is_none()
+            && self.ranges.is_idle()
+            && self.hashes.is_idle()
+            && self.defragmentation.is_idle()
+    }
+
     /// Asserts every invariant.
     pub fn check(&self) {
         self.check_reads();

@@ -474,6 +474,15 @@ impl Consensus {
         cx.send(Mail::Snapshots(SnapshotsInput::Role(role)));
     }
 
+    /// Returns true if no change of leader and no installation is in progress.
+    pub(super) fn is_idle(&self) -> bool {
+        self.transfers.is_empty()
+            && self.search.is_none()
+            && self.succession.next_slot.is_none()
+            && self.restored_snapshot.is_none()
+            && self.lagging_since().is_none()
+    }
+
     /// Asserts every invariant.
     pub fn check(&self) {
         self.raft.check();

@@ -486,6 +486,21 @@ impl Frontend {
             .report(&self.member, &self.pending, &self.barrier, report);
     }
 
+    /// Returns true if no call is open or queued, and no timer runs for one.
+    pub(super) fn is_idle(&self) -> bool {
+        let timers = [
+            self.barrier.deadline(),
+            self.forwarder.deadline(),
+            self.proposer.deadline(),
+            self.proposer.resends.deadline(),
+            self.publication.deadline(),
+        ];
+        self.pending.len() == 0
+            && self.queued_calls() == self.pending.ended_weight()
+            && self.forwarder.all().is_empty()
+            && timers.iter().all(Option::is_none)
+    }
+
     /// Asserts every invariant.
     pub fn check(&self) {
         self.pending.check();

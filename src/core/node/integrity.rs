@@ -99,7 +99,7 @@ impl Integrity {
     fn on_applied(&mut self, index: LogIndex, hashes: Vec<u64>, cx: &mut Context<'_, Mail>) {
         self.hashes.extend(hashes);
         self.last = index;
-        while self.hashes.len() > HASH_HISTORY_MAX {
+        while self.hashes.len() > crate::bound!("integrity hashes", HASH_HISTORY_MAX) {
             self.hashes.pop_front();
         }
         let due: Vec<_> = self
@@ -136,7 +136,9 @@ impl Integrity {
         if !self.voters.contains(&from) {
             return;
         }
-        if self.reports.len() >= PENDING_INDEXES_MAX && !self.reports.contains_key(&index) {
+        if self.reports.len() >= crate::bound!("integrity reports", PENDING_INDEXES_MAX)
+            && !self.reports.contains_key(&index)
+        {
             self.reports.pop_first();
         }
         self.reports.entry(index).or_default().insert(from, hash);
@@ -225,14 +227,21 @@ impl Integrity {
         self.corrupt
     }
 
+    /// Returns true if the newest hash is sent, and all earlier reports are settled.
+    pub(super) fn is_idle(&self) -> bool {
+        self.last_broadcast == self.last
+            && self.disputed.is_empty()
+            && self.reports.keys().all(|index| *index == self.last)
+    }
+
     /// Asserts every invariant.
     pub fn check(&self) {
         assert!(
-            (1..=HASH_HISTORY_MAX).contains(&self.hashes.len()),
+            (1..=crate::bound!("integrity hashes", HASH_HISTORY_MAX)).contains(&self.hashes.len()),
             "the history of hashes is empty or too long"
         );
         assert!(
-            self.reports.len() <= PENDING_INDEXES_MAX,
+            self.reports.len() <= crate::bound!("integrity reports", PENDING_INDEXES_MAX),
             "too many indexes have reports"
         );
         assert!(

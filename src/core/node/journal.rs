@@ -296,6 +296,15 @@ impl Journal {
         self.pending_since
     }
 
+    /// Returns true if no record waits, and no disk operation is open.
+    pub(super) fn is_idle(&self) -> bool {
+        self.queue.is_empty()
+            && self.pending_writes.is_empty()
+            && self.pending_segments.is_empty()
+            && self.pending_removal.is_none()
+            && self.pending_since.is_none()
+    }
+
     /// Asserts every invariant.
     pub fn check(&self) {
         self.encoder.check();

@@ -25,6 +25,7 @@ pub(crate) mod force_new_cluster;
 pub mod frontend;
 mod held_requests;
 mod id_map;
+mod idle;
 pub(crate) mod integrity;
 pub(crate) mod journal;
 mod leader_wait;

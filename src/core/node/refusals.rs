@@ -226,6 +226,11 @@ impl Refusals {
         self.numbers.len()
     }
 
+    /// Returns true if no request waits for the current state.
+    pub(super) fn is_idle(&self) -> bool {
+        self.round_end.is_none() && self.numbers.is_empty()
+    }
+
     /// Asserts every invariant.
     pub(super) fn check(&self) {
         assert!(self.round_end.is_some() || self.held.len() + self.stream_requests.len() == 0);

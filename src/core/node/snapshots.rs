@@ -496,6 +496,14 @@ impl Snapshots {
         }
     }
 
+    /// Returns true if no transfer and no disk operation is open.
+    pub(super) fn is_idle(&self) -> bool {
+        self.jobs.is_empty()
+            && self.opening.is_empty()
+            && self.outgoing.is_empty()
+            && self.incoming.is_none()
+    }
+
     /// Asserts every invariant.
     pub fn check(&self) {
         for outgoing in self.outgoing.values() {

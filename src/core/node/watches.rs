@@ -301,6 +301,14 @@ impl Watches {
     /// Asserts every invariant.
     pub fn check(&self) {
         self.hub.check();
+        assert!(
+            self.catch_up_at.is_some() || !self.hub.needs_catch_up(),
+            "a watch is behind, and no catch-up is scheduled"
+        );
+        assert!(
+            self.sweep_at.is_some() || !self.hub.needs_sweep(),
+            "streams wait for memory, and no sweep is scheduled"
+        );
     }
 }
 

@@ -402,6 +402,14 @@ impl Raft {
         }
     }
 
+    /// Returns true if the whole log is applied, and no proposal or transfer is open.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.applied() == self.last().index
+            && self.uncommitted_bytes == 0
+            && self.outbound.is_empty()
+            && self.transferee.is_none()
+    }
+
     /// Asserts the invariants that can be checked on this member alone.
     pub fn check(&self) {
         self.log.check();
@@ -437,8 +445,11 @@ impl Raft {
             self.log.last().term == self.term,
             "a leader begins with an entry"
         );
+        let voters = self.conf.voters.union(&self.conf.voters_outgoing);
+        let mut members = voters.chain(&self.conf.learners);
         assert!(
-            self.progress.keys().eq(&self.conf.members()),
+            self.progress.len() == members.clone().count()
+                && members.all(|id| self.progress.contains_key(id)),
             "progress and configuration name different members"
         );
         for (&id, progress) in &self.progress {

@@ -229,6 +229,10 @@ fn check(tree: Option<&IntervalNode>) -> usize {
         height(&node.left).abs_diff(height(&node.right)) <= 1,
         "siblings are balanced"
     );
+    assert_eq!(
+        node.height,
+        1 + max(height(&node.left), height(&node.right))
+    );
     assert!(left.is_none_or(|left| (&left.start, &left.end) < (&node.start, &node.end)));
     assert!(right.is_none_or(|right| (&right.start, &right.end) > (&node.start, &node.end)));
     assert!(!node.watches.is_empty(), "an empty range is removed");

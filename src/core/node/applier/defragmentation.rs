@@ -65,6 +65,11 @@ impl Defragmentation {
         }
     }
 
+    /// Returns true if no run is in progress, and each replaced file is removed.
+    pub(super) fn is_idle(&self) -> bool {
+        self.run.is_none() && self.removals.is_empty()
+    }
+
     /// Returns true if a defragmentation is in progress, including the pauses between its parts.
     pub(super) fn is_running(&self) -> bool {
         self.run.is_some()

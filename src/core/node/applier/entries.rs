@@ -92,8 +92,9 @@ impl DeletionSlices {
         } else {
             0
         };
-        let weight = count + result_bytes / RESULT_BYTES_PER_KEY;
-        let weight = weight.max(stored_bytes / RESULT_BYTES_PER_KEY);
+        let key_bytes = bound!("apply result_bytes", RESULT_BYTES_PER_KEY);
+        let weight = count + result_bytes / key_bytes;
+        let weight = weight.max(stored_bytes / key_bytes);
         self.deleted = (now, earlier + weight);
     }
 }

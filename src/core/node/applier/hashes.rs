@@ -82,6 +82,13 @@ impl HashQueue {
     }
 }
 
+impl HashQueue {
+    /// Returns true if no hash runs or waits.
+    pub fn is_idle(&self) -> bool {
+        self.tasks.is_empty() && self.running.is_none()
+    }
+}
+
 impl<B: Backend> Applier<B> {
     /// Selects the state to hash. This happens only when a task is the first one: a compaction
     /// may pass the revision that was current when the call arrived.

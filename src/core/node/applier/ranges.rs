@@ -140,6 +140,11 @@ impl RangeScheduler {
         }
     }
 
+    /// Returns true if no range is in progress.
+    pub fn is_idle(&self) -> bool {
+        self.tasks.is_empty()
+    }
+
     pub fn part_limits(&self) -> PartLimits {
         self.part
     }
@@ -191,7 +196,9 @@ impl RangeScheduler {
     fn step_limits(&self) -> PartLimits {
         let mut step = self.first;
         if self.accepts_pages() {
-            step.bytes_max = step.bytes_max.min(STEP_BYTES_MAX);
+            step.bytes_max = step
+                .bytes_max
+                .min(bound!("range step_bytes", STEP_BYTES_MAX));
             if self.calls >= self.parallel_calls_min() {
                 step.keys_max = (step.keys_max).min(bound!("range short_keys", SHORT_LIST_KEYS));
             }

@@ -170,9 +170,13 @@ impl<B: Backend> Applier<B> {
             chunk.after.is_none() && !range.range_end.is_empty() && self.is_long_range(range)
         } else if let Request::LeaseTimeToLive(lease) = request {
             let mut keys = lessor.keys(LeaseId::new(lease.id));
-            lease.keys && keys.nth(SHORT_ITEMS_MAX).is_some()
+            lease.keys
+                && keys
+                    .nth(bound!("step short_items", SHORT_ITEMS_MAX))
+                    .is_some()
         } else {
-            matches!(request, Request::LeaseLeases(_)) && lessor.len() > SHORT_ITEMS_MAX
+            matches!(request, Request::LeaseLeases(_))
+                && lessor.len() > bound!("step short_items", SHORT_ITEMS_MAX)
         }
     }
 
@@ -181,7 +185,8 @@ impl<B: Backend> Applier<B> {
         let store = self.machine.store();
         let count = || store.count_at(&range.key, &range.range_end, store.revision());
         (1..store.revision()).contains(&range.revision)
-            || (!order::is_plain(range) && count() > SHORT_ITEMS_MAX as u64)
+            || (!order::is_plain(range)
+                && count() > bound!("step short_items", SHORT_ITEMS_MAX) as u64)
     }
 }
 

@@ -123,7 +123,11 @@ impl Forwarder {
 
     /// Returns true if an overdue call may be resent, and records the resend.
     pub fn admit_resend(&mut self, id: u64) -> bool {
-        let is_probe = self.calls.range(id..).nth(PROBE_CALLS_MAX).is_none();
+        let is_probe = self
+            .calls
+            .range(id..)
+            .nth(crate::bound!("forward probe_calls", PROBE_CALLS_MAX))
+            .is_none();
         let forwarded = self.calls.get_mut(&id).expect("an overdue call is open");
         let is_admitted = is_probe || forwarded.successor <= self.highest_answered;
         if is_admitted {
