@@ -7,7 +7,7 @@
 //! Invariant: without pending writes, page cache and durable image are equal, except for pages that
 //! a failed sync marked clean.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use fated_core::{
     kernel::{DiskError, DiskErrorKind, Entropy, SegmentId},
@@ -23,7 +23,8 @@ type InodeId = u64;
 /// Log directory of one member.
 #[derive(Clone, Default, Debug)]
 pub struct Disk {
-    inodes: BTreeMap<InodeId, Inode>,
+    /// Copies of a disk share each file until it changes.
+    inodes: BTreeMap<InodeId, Arc<Inode>>,
     names: BTreeMap<String, InodeId>,
     durable_names: BTreeMap<String, InodeId>,
     pending_names: Vec<NameChange>,
@@ -57,7 +58,7 @@ impl Disk {
     pub fn create(&mut self, name: &str) {
         self.next_inode += 1;
         let inode = self.next_inode;
-        self.inodes.insert(inode, Inode::default());
+        self.inodes.insert(inode, Arc::default());
         self.set_name(name, inode);
     }
 
@@ -140,13 +141,15 @@ impl Disk {
 
     /// Returns the content of a file as seen through the page cache.
     pub fn read(&mut self, name: &str) -> Result<Vec<u8>, DiskError> {
-        Ok(self.inode(name)?.cache.clone())
+        let inode = self.names.get(name).ok_or_else(|| not_found(name))?;
+        Ok(self.inodes[inode].cache.clone())
     }
 
     /// Cuts the power: drops the page cache and a random part of everything that is not synced.
     pub fn power_cut(&mut self, entropy: &mut Entropy, counters: &mut Counters) {
         let loss = PowerLoss::draw(entropy);
-        for inode in self.inodes.values_mut() {
+        let is_dirty = |it: &&mut Arc<Inode>| !it.pending.is_empty() || it.cache != it.durable;
+        for inode in self.inodes.values_mut().filter(is_dirty).map(Arc::make_mut) {
             let mut lost_before = false;
             for write in std::mem::take(&mut inode.pending) {
                 let kept = persist_random_part(&mut inode.durable, &write, loss, entropy);
@@ -231,7 +234,7 @@ impl Disk {
             return None;
         }
         let (name, inode) = &written[index(entropy.below(count))];
-        let inode = self.inodes.get_mut(inode).expect("names point to inodes");
+        let inode = Arc::make_mut(self.inodes.get_mut(inode).expect("names point to inodes"));
         let places: Vec<usize> = (0..inode.cache.len())
             .filter(|at| inode.cache[*at] != 0)
             .collect();
@@ -258,7 +261,8 @@ impl Disk {
 
     fn inode(&mut self, name: &str) -> Result<&mut Inode, DiskError> {
         let inode = self.names.get(name).ok_or_else(|| not_found(name))?;
-        Ok(self.inodes.get_mut(inode).expect("names point to inodes"))
+        let inode = self.inodes.get_mut(inode).expect("names point to inodes");
+        Ok(Arc::make_mut(inode))
     }
 
     fn set_name(&mut self, name: &str, inode: InodeId) {

@@ -116,7 +116,7 @@ impl Roster {
         let applied = machine.applied_index();
         let known = self.effective_configurations.get(&node.member());
         let changed = known.is_some_and(|known| known != raft.conf_state());
-        if known != Some(raft.conf_state()) {
+        if changed || known.is_none() {
             let conf = raft.conf_state().clone();
             self.effective_configurations.insert(node.member(), conf);
         }

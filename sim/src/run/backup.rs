@@ -128,12 +128,12 @@ impl Backups {
                 let started = self.start(shared, at, boot, journal.clone());
                 self.uploaders.insert(at, started);
             }
-            let damage = member.store.damage().clone();
-            drop(world);
             if let Some(uploader) = self.uploaders.get_mut(&at)
                 && !is_paused
                 && uploader.timer.due.get() <= now
             {
+                let damage = member.store.damage().clone();
+                drop(world);
                 uploader.timer.due.set(u64::MAX);
                 // In production, a damaged record that the uploader reads halts its member.
                 let divisor = damage.replace(0);
