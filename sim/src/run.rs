@@ -54,6 +54,10 @@ const TIMEOUT_NANOS: u64 = 30_000_000_000;
 /// Maximum number of steps of a run. Stops runs that do not terminate.
 const STEPS_MAX: u64 = 5_000_000;
 
+/// The allocator of the server. In the unoptimized command line, its wrappers would be slow.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
