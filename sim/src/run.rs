@@ -41,6 +41,7 @@ use crate::{
 
 mod agreement;
 mod backup;
+mod damaged_majority;
 mod divergence;
 mod force_new_cluster;
 mod recipes;
@@ -391,6 +392,8 @@ impl Runner {
             self.force_new_cluster(force).await;
         } else if let Some(restore) = &plan.restore_majority {
             self.restore_majority(restore).await;
+        } else if plan.circumstances.damaged_majority {
+            self.damage_majority().await;
         } else if let Some(is_total) = plan.circumstances.divergence {
             self.diverge(is_total).await;
         }
@@ -429,7 +432,7 @@ impl Runner {
             .hit("overload: nothing else was wrong");
     }
 
-    /// Checks that no request occupies space after all clients have stopped.
+    /// Checks that no request occupies space and no actor has work after all clients have stopped.
     async fn check_idle(&self) {
         if !self
             .run_until(self.timeout(), |world| world.hosts.is_idle())

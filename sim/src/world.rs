@@ -213,8 +213,7 @@ impl World {
     /// Ends the checked history, and changes the state hashes that `victim` receives, or with
     /// `is_total` all of them. Returns the run of the victim.
     pub fn diverge(&mut self, victim: usize, is_total: bool) -> u64 {
-        self.history_end = Some(self.current_history_end());
-        self.workload.watchers.stop();
+        self.end_history();
         self.network.divergence = Some((!is_total).then_some(victim));
         self.hosts[victim].expects_halt = !is_total;
         self.hosts.observer_mut(victim).expects_corruption = is_total;
@@ -224,6 +223,12 @@ impl World {
     /// Returns the situations that members have reached, and those in which a fault hit them.
     pub fn take_coverage(&mut self) -> Coverage {
         std::mem::take(&mut self.nemesis.triggers.coverage)
+    }
+
+    /// Ends the checked client history, and stops the watchers.
+    pub fn end_history(&mut self) {
+        self.history_end = Some(self.current_history_end());
+        self.workload.watchers.stop();
     }
 
     /// Returns the current end of the client history and the committed log.

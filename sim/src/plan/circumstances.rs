@@ -49,6 +49,8 @@ pub struct Circumstances {
     pub disarms: bool,
     /// Whether, at the end, the state hash of one voter differs (false), or that of each (true).
     pub divergence: Option<bool>,
+    /// Whether, at the end, all logs with the last writes are damaged.
+    pub damaged_majority: bool,
 }
 
 impl Circumstances {

@@ -24,13 +24,8 @@ const ELECTIONS: u64 = 10;
 impl Runner {
     /// Saves a backup, writes more, and restores a majority.
     pub(super) async fn restore_majority(&self, plan: &RestoreMajority) {
-        let leader = {
-            let mut world = self.shared.world();
-            // The checked client history ends here.
-            world.history_end = Some(world.current_history_end());
-            world.workload.watchers.stop();
-            world.hosts.leader()
-        };
+        self.shared.world().end_history();
+        let leader = self.shared.world().hosts.leader();
         let Some(leader) = leader else { return };
         if !self.write(leader, BEFORE.to_owned()).await {
             return;
@@ -52,7 +47,7 @@ impl Runner {
     }
 
     /// Writes a key through a member. Returns false if that failed.
-    async fn write(&self, at: usize, key: String) -> bool {
+    pub(super) async fn write(&self, at: usize, key: String) -> bool {
         let put = rpc::PutRequest {
             key: key.into(),
             ..rpc::PutRequest::default()

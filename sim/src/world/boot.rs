@@ -8,12 +8,13 @@
 //!   was removed.
 
 use fated_core::{
+    backend::ReadSnapshot,
     host::executor::Executor,
     kernel::{DiskError, Entropy, Fault, SegmentId},
     node::{Node, boot::recover},
     wal::{
-        LogFault, LogFiles, Recovery, Remains, SECTOR_BYTES, parse_segment_name, remove_unfinished,
-        segment_name,
+        LogFault, LogFiles, Recovery, Remains, SECTOR_BYTES, last_readable_entry,
+        parse_segment_name, remove_unfinished, segment_name,
     },
 };
 
@@ -192,6 +193,7 @@ impl World {
         if founded && member.has_identity_file {
             node = node.with_remains(remains);
         }
+        node = node.with_discarded_entry(|| member.discarded.unwrap_or_default());
         if founded {
             self.boot_point(at, CrashPoint::BootFounded)?;
         }
@@ -274,7 +276,12 @@ impl World {
             Some(_) => "repair: begun with the end of the log",
             None => "repair: begun without the log",
         });
-        member.disk = Disk::default();
+        let mut disk = std::mem::take(&mut member.disk);
+        let logged = disk.names().into_iter().filter_map(|name| {
+            last_readable_entry(parse_segment_name(&name)?, &disk.read(&name).ok()?)
+        });
+        let applied = member.store.contents().consistent().ok();
+        member.discarded = logged.chain(applied).chain(member.discarded).max();
         member.store = member.store.after_loss();
         member.log_writes = Default::default();
         (member.remains, member.has_identity_file) = (remains, true);

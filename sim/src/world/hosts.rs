@@ -396,6 +396,7 @@ impl Hosts {
         member.is_leader = line.role == "leader";
         member.state_hash = node.machine().state_hash();
         member.leases = node.machine().lessor().len();
+        member.busy = env.faults_ended().then(|| node.busy_actor()).flatten();
         member.is_corrupt = node.is_corrupt();
         member.has_tokens = node.machine().auth().tokens().next().is_some();
         let view = MemberView {

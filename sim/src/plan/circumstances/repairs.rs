@@ -11,13 +11,13 @@ use crate::plan::{
 /// Enables repairs, and damages a minority of the members repeatedly, also during their repairs.
 pub fn add_repairs(plan: &mut Plan, entropy: &mut Entropy) {
     let members = plan.cluster.members;
-    if members < 3 || plan.membership.force_new_cluster.is_some() || plan.restore_majority.is_some()
-    {
+    if members < 3 {
         return;
     }
     plan.circumstances.repairs = true;
     let has_changes = !plan.membership.has_fixed_members();
     plan.circumstances.inquiries |= has_changes;
+    plan.circumstances.damaged_majority = !has_changes && entropy.fork("majority").one_in(2);
     let (first, victims) = (draw::index(members, entropy), (members - 1) / 2);
     for fault in &mut plan.faults {
         if let FaultKind::Rot { member }

@@ -49,6 +49,20 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("watch previous_bytes", 16, 4 << 10),
     ("ended calls_spare", 1, 2),
     ("LARGE_REQUEST_BYTES", 8, 64),
+    ("ranked keys_max", 1, 32),
+    ("sizes cached_bytes", 1, 1 << 10),
+    ("sizes cached_max", 1, 16),
+    ("copied bytes_min", 1, 256),
+    ("history small_bytes", 16, 4 << 10),
+    ("history part_bytes", 16, 4 << 10),
+    ("key weight_bytes", 2, 64),
+    ("walk key_bytes", 4, 256),
+    ("apply result_bytes", 32, 4 << 10),
+    ("range step_bytes", 16, 4 << 10),
+    ("step short_items", 1, 8),
+    ("forward probe_calls", 2, 8),
+    ("integrity hashes", 64, 512),
+    ("integrity reports", 8, 64),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {
@@ -56,7 +70,7 @@ fn set_bound(plan: &mut Plan, name: &str, value: u64) {
 }
 
 /// Lowers the sizes of pages, batches and pieces, and the limits of the proxy. Plans with the limits of
-/// production keep them, because some checks run only there.
+/// production keep them, so that some seeds run exactly those.
 pub fn lower_internal_sizes(plan: &mut Plan, entropy: &mut Entropy) {
     if plan.overload.is_off() {
         return;

@@ -289,14 +289,17 @@ impl Hosts {
         let mut members = members.filter(|(at, member)| member.up && self.is_active(*at));
         members.all(|(_, member)| {
             let crowd = member.calls.before.unwrap_or_default();
-            crowd.calls == 0 && crowd.proposal_bytes == 0 && crowd.apply_gap == 0
+            crowd.calls == 0
+                && crowd.proposal_bytes == 0
+                && crowd.apply_gap == 0
+                && member.busy.is_none()
         })
     }
 
-    /// Returns the load that each member reported after its last turn.
-    pub fn loads(&self) -> impl Iterator<Item = (usize, InflightLoad)> {
+    /// Returns the load and the busy actor of each member after its last turn.
+    pub fn loads(&self) -> impl Iterator<Item = (usize, InflightLoad, Option<&'static str>)> {
         let members = self.members.iter().enumerate();
-        members.filter_map(|(at, member)| Some((at, member.calls.before?)))
+        members.filter_map(|(at, member)| Some((at, member.calls.before?, member.busy)))
     }
 
     /// Counts the calls that arrive at an overloaded member.

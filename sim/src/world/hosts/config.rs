@@ -92,7 +92,8 @@ impl Hosts {
         // With repairs, every member returns unless the operator replaces it. Otherwise a minority
         // may be lost for good. The timeout loses no acknowledged write of an undamaged member.
         let election = Duration::from_millis(cluster.election_ms);
-        let timeout = Some(election).filter(|_| !env.plan.circumstances.repairs);
+        let repairs = env.plan.circumstances.repairs && member.restored.is_none();
+        let timeout = Some(election).filter(|_| !repairs);
         let mut steps = changes.steps.iter();
         let replaces = steps.any(|step| matches!(step.what, MemberChange::Replace { .. }));
         let mut config = NodeConfig {

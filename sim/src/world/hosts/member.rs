@@ -9,8 +9,8 @@ use fated_core::{
     backend::{Backend, ReadSnapshot},
     host::executor::Executor,
     kernel::{
-        BackendSize, ClusterId, Effect, Entropy, Event, Instant, IoQueue, LogIndex, MemberId,
-        SegmentId,
+        BackendSize, ClusterId, Effect, Entropy, EntryId, Event, Instant, IoQueue, LogIndex,
+        MemberId, SegmentId,
     },
     node::{InitialMember, NodeConfig},
     wal::Remains,
@@ -121,6 +121,8 @@ pub struct SimMember {
     pub identity_peers: Vec<(MemberId, Vec<String>)>,
     /// Remains of the discarded log, for the next start only.
     pub remains: Remains,
+    /// Last entry that the discarded logs and stores show.
+    pub discarded: Option<EntryId>,
     /// Whether the next boot reads one log sector from the wrong location.
     pub misdirect_next_read: bool,
     /// Whether the next log write goes to the wrong location.
@@ -171,6 +173,8 @@ pub struct SimMember {
     pub leases: usize,
     /// Whether its state has a token.
     pub has_tokens: bool,
+    /// Actor that had open work after the last turn. Recorded only after the faults.
+    pub busy: Option<&'static str>,
     /// Whether it has found that its state differs from that of the others.
     pub is_corrupt: bool,
     /// Whether the NOSPACE alarm is set in its state, and the size of its live data in bytes.
@@ -249,6 +253,7 @@ impl SimMember {
         self.known_peers.clear();
         self.identity_peers.clear();
         self.peer_progress.clear();
+        self.discarded = None;
         (self.self_promotes, self.has_identity_file) = (false, false);
         (self.awaits_refill, self.finds_damage) = (false, false);
         (self.is_updated, self.level) = (true, LEVEL_CURRENT);
@@ -328,6 +333,7 @@ pub(super) fn new_member(
         has_identity_file: false,
         identity_peers: Vec::new(),
         remains: Remains::default(),
+        discarded: None,
         receives_snapshot: false,
         sends_snapshot: false,
         misdirect_next_read: false,
@@ -360,6 +366,7 @@ pub(super) fn new_member(
         state_hash: 0,
         leases: 0,
         has_tokens: false,
+        busy: None,
         is_corrupt: false,
         space: (false, 0),
         calls: CallTracker::default(),

@@ -203,6 +203,7 @@ fn lose_disk(
     if env.plan.circumstances.repairs {
         member.has_identity_file &= part != DataDirPart::All;
         member.peer_progress.retain(|_, _| part != DataDirPart::All);
+        member.discarded.take_if(|_| part == DataDirPart::All);
         member.must_reject_log &= part == DataDirPart::Store;
         if part != DataDirPart::Store {
             member.log_writes = Default::default();

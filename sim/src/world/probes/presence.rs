@@ -44,6 +44,15 @@ const START_TIMEOUTS_MAX: u64 = 35;
 const DETECTION_TIMEOUTS_MAX: u64 = 5;
 /// Minimum election timeout for these limits. Shorter timeouts do not speed up recovery.
 const ELECTION_NANOS_MIN: u64 = 1_000_000_000;
+/// Limits with which a member may catch up more slowly than clients write.
+const THROTTLES: [&str; 6] = [
+    "INFLIGHT_APPENDS_MAX",
+    "INFLIGHT_BYTES_MAX",
+    "SNAPSHOT_CHUNK_BYTES",
+    "SNAPSHOT_CHUNKS_INFLIGHT_MAX",
+    "SNAPSHOT_READ_BYTES",
+    "WAL_WRITE_BYTES_MAX",
+];
 
 /// Progress of the checks for recovered and lost members.
 #[derive(Default, Debug)]
@@ -89,10 +98,12 @@ impl Presence {
         network: &Network,
         operator: &Operator,
     ) {
-        if env.faults_ended() || env.plan.overload != OverloadPlan::default() {
+        if env.faults_ended() || env.plan.overload.calls_max < OverloadPlan::default().calls_max {
             return;
         }
-        for at in 0..hosts.len() {
+        let has_limit = |name: &&str| env.plan.overload.bounds.contains_key(*name);
+        let is_throttled = THROTTLES.iter().any(has_limit);
+        for at in (0..hosts.len()).filter(|_| !is_throttled) {
             self.check_recovered_member(env, hosts, network, operator, at);
         }
         for pair in pairs(hosts) {
