@@ -54,6 +54,8 @@ mod work_end;
 const TIMEOUT_NANOS: u64 = 30_000_000_000;
 /// Maximum number of steps of a run. Stops runs that do not terminate.
 const STEPS_MAX: u64 = 5_000_000;
+const SERVES: &str = "a healed cluster serves";
+const CONVERGES: &str = "healed members become equal";
 
 /// The allocator of the server. In the unoptimized command line, its wrappers would be slow.
 #[global_allocator]
@@ -267,6 +269,7 @@ enum PollOutcome {
 
 /// Executes the events of the world one at a time.
 struct Runner {
+    plan: Arc<Plan>,
     shared: WorldHandle,
     handle: Handle,
     time: TimeHandle,
@@ -348,19 +351,32 @@ impl Runner {
     }
 
     fn fail(&self, guarantee: &'static str, message: String) {
-        self.shared
-            .world()
-            .env
-            .fail(Violation::new(guarantee, message));
+        let violation = Violation::new(guarantee, message);
+        self.shared.world().env.fail(violation);
+    }
+
+    fn count(&self, name: &'static str) {
+        self.shared.world().env.counters.hit(name);
+    }
+
+    fn leader(&self) -> Option<usize> {
+        self.shared.world().hosts.leader()
+    }
+
+    /// Runs until `done` returns true, and reports the guarantee if that takes too long.
+    async fn require(&self, guarantee: &'static str, done: impl Fn(&World) -> bool) {
+        if !self.run_until(self.timeout(), done).await {
+            self.fail(guarantee, self.cluster_summary());
+        }
     }
 
     /// Returns the time limit for operations that need consensus, in nanoseconds.
     fn timeout(&self) -> u64 {
-        TIMEOUT_NANOS + 30 * 1_000_000 * self.shared.world().env.plan.cluster.election_ms
+        TIMEOUT_NANOS + 30 * 1_000_000 * self.plan.cluster.election_ms
     }
 
     async fn run_phases(&self) {
-        let plan = self.shared.world().env.plan.clone();
+        let plan = &*self.plan;
         self.shared.world().start_members();
         let initial = plan.cluster.members;
         let serving = move |world: &World| {
@@ -373,14 +389,14 @@ impl Runner {
         self.shared.world().start_fault_phase();
         let term = self.shared.world().hosts.term();
         self.run_until(plan.faults_ms * 1_000_000, |_| false).await;
-        self.check_stable_leader(&plan, term);
+        self.check_stable_leader(plan, term);
         if plan.ends_early {
             self.shared.world().workload.clients.stop();
             return self.await_responses().await;
         }
-        self.check_liveness(&plan).await;
+        self.check_liveness(plan).await;
         self.heal().await;
-        self.stay_quiet(&plan).await;
+        self.stay_quiet(plan).await;
         if plan.last_cut {
             self.shared.world().power_cycle();
             self.converge().await;
@@ -397,7 +413,7 @@ impl Runner {
         } else if let Some(is_total) = plan.circumstances.divergence {
             self.diverge(is_total).await;
         }
-        self.shared.world().env.counters.hit("run: came to its end");
+        self.count("run: came to its end");
     }
 
     /// Lets the healed cluster run without clients, and checks that it still serves afterwards.
@@ -405,11 +421,7 @@ impl Runner {
         let nanos = plan.circumstances.quiet_end_ms * 1_000_000;
         if nanos > 0 {
             self.run_until(nanos, |_| false).await;
-            self.shared
-                .world()
-                .env
-                .counters
-                .hit("quiet: healed cluster ran without clients");
+            self.count("quiet: healed cluster ran without clients");
             self.probe_all().await;
             self.converge().await;
         }
@@ -425,22 +437,14 @@ impl Runner {
             let message = format!("term {before} became {after}: {}", self.cluster_summary());
             self.fail("load alone changes no leader", message);
         }
-        self.shared
-            .world()
-            .env
-            .counters
-            .hit("overload: nothing else was wrong");
+        self.count("overload: nothing else was wrong");
     }
 
     /// Checks that no request occupies space and no actor has work after all clients have stopped.
     async fn check_idle(&self) {
-        if !self
-            .run_until(self.timeout(), |world| world.hosts.is_idle())
-            .await
-        {
-            let world = self.shared.world();
-            let loads: Vec<_> = world.hosts.loads().collect();
-            drop(world);
+        let is_idle = |world: &World| world.hosts.is_idle();
+        if !self.run_until(self.timeout(), is_idle).await {
+            let loads = Vec::from_iter(self.shared.world().hosts.loads());
             let message = format!("no calls are pending, but members count {loads:?}");
             self.fail("a call counts until it ends and no longer", message);
         }
@@ -468,19 +472,9 @@ impl Runner {
             } else if !plan.circumstances.repairs {
                 world.restrict_to_core(&candidates);
             }
-            for at in &candidates {
-                world.start_probe(*at);
-            }
             candidates
         };
-        if !self.run_until(self.timeout(), probes_done).await {
-            let open = self.shared.world().workload.clients.probes_open();
-            let message = format!(
-                "core {core:?}, not served at {open:?}: {}",
-                self.cluster_summary()
-            );
-            self.fail("a healthy majority serves", message);
-        }
+        self.probe("a healthy majority serves", &core).await;
     }
 
     async fn heal(&self) {
@@ -519,23 +513,28 @@ impl Runner {
                 && world.hosts.slots_with_unfinished_change().is_empty()
                 && acknowledged
         };
-        if !self.run_until(self.timeout(), done).await {
-            self.fail("healed members become equal", self.cluster_summary());
-        }
+        self.require(CONVERGES, done).await;
     }
 
     async fn probe_all(&self) {
-        {
-            let mut world = self.shared.world();
-            for at in world.hosts.voters() {
-                world.start_probe(at);
-            }
-        }
-        if !self.run_until(self.timeout(), probes_done).await {
+        let voters = self.shared.world().hosts.voters();
+        self.probe(SERVES, &voters).await;
+    }
+
+    /// Checks that each of these members serves a write and a read.
+    async fn probe(&self, guarantee: &'static str, members: &[usize]) {
+        (members.iter()).for_each(|at| self.shared.world().start_probe(*at));
+        let done = |world: &World| world.workload.clients.probes_done(&world.hosts);
+        if !self.run_until(self.timeout(), done).await {
             let open = self.shared.world().workload.clients.probes_open();
-            let message = format!("not served at {open:?}: {}", self.cluster_summary());
-            self.fail("a healed cluster serves", message);
+            let state = self.cluster_summary();
+            self.fail(guarantee, format!("{open:?} of {members:?} wait: {state}"));
         }
+    }
+
+    /// Sends a request to one member. Returns `None` if it does not respond.
+    async fn request_from(&self, at: usize, request: &Request) -> Option<CallResult> {
+        self.request_from_each(&[at], request).await?.pop()
     }
 
     /// Sends a request to every voter. Returns `None` if one does not respond.
@@ -584,15 +583,17 @@ impl Runner {
             if target(&responses) {
                 return PollOutcome::Matched(responses);
             }
-            let is_over = {
-                let world = self.shared.world();
-                world.env.now() >= limit || world.env.violation().is_some()
-            };
-            if is_over {
+            if self.is_over(limit) {
                 return PollOutcome::Mismatched(responses);
             }
             self.run_until(100_000_000, |_| false).await;
         }
+    }
+
+    /// Returns true at this time or after a violation.
+    fn is_over(&self, limit: u64) -> bool {
+        let world = self.shared.world();
+        world.env.now() >= limit || world.env.violation().is_some()
     }
 
     fn cluster_summary(&self) -> String {
@@ -641,7 +642,9 @@ async fn drive(shared: WorldHandle) {
     let name = |at: usize| format!("m{at}");
     let nodes = (0..count).map(|at| handle.create_node().name(name(at)).build().id());
     let nodes = nodes.collect();
+    let plan = shared.world().env.plan.clone();
     let runner = Runner {
+        plan,
         backups: RefCell::new(backup::Backups::new(&shared)),
         shared,
         time: TimeHandle::current(),
@@ -655,8 +658,4 @@ async fn drive(shared: WorldHandle) {
 /// Returns a seed for a new batch, derived from `salt`.
 pub fn fresh_seed(salt: u64) -> u64 {
     Entropy::from_seed(salt).next_u64() >> 16
-}
-
-fn probes_done(world: &World) -> bool {
-    world.workload.clients.probes_done(&world.hosts)
 }

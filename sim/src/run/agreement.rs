@@ -4,7 +4,7 @@
 use fated_core::kernel::{ApiError, Request, Response};
 use fated_proto::etcdserverpb as rpc;
 
-use super::{CallResult, PollOutcome, Runner};
+use super::{CONVERGES, CallResult, PollOutcome, Runner, SERVES};
 use crate::observe::guarantees::NOTHING_WAITS;
 
 /// Time for all members to apply a membership change of a healed cluster, in nanoseconds.
@@ -20,7 +20,7 @@ impl Runner {
             let applied = self.applied_members();
             let Some(responses) = self.request_member_lists().await else {
                 let message = "no response to MemberList".to_owned();
-                return self.fail("a healed cluster serves", message);
+                return self.fail(SERVES, message);
             };
             if self.applied_members() != applied {
                 self.run_until(SETTLE_NANOS, |_| false).await;
@@ -36,10 +36,7 @@ impl Runner {
             }
             return;
         }
-        self.fail(
-            "healed members become equal",
-            "the member list keeps changing".to_owned(),
-        );
+        self.fail(CONVERGES, "the member list keeps changing".to_owned());
     }
 
     fn applied_members(&self) -> Vec<rpc::Member> {
@@ -101,15 +98,9 @@ impl Runner {
             PollOutcome::Matched(_) => {}
             PollOutcome::Mismatched(all) => {
                 let hashes = Vec::from_iter(all.iter().map(hash));
-                self.fail(
-                    "healed members become equal",
-                    format!("{request:?}: {hashes:?}"),
-                );
+                self.fail(CONVERGES, format!("{request:?}: {hashes:?}"));
             }
-            PollOutcome::TimedOut => self.fail(
-                "a healed cluster serves",
-                format!("no response to {request:?}"),
-            ),
+            PollOutcome::TimedOut => self.fail(SERVES, format!("no response to {request:?}")),
         }
     }
 }

@@ -12,9 +12,7 @@ impl Runner {
     /// Flips a bit in the log of the leader. The rest of its quorum gets the same or is emptied.
     pub(super) async fn damage_majority(&self) {
         let mut quorum = self.shared.world().hosts.voters();
-        let Some(leader) = self.shared.world().hosts.leader() else {
-            return;
-        };
+        let Some(leader) = self.leader() else { return };
         self.shared.world().end_history();
         quorum.sort_by_key(|at| *at != leader);
         for at in quorum.split_off(quorum.len() / 2 + 1) {
@@ -35,9 +33,9 @@ impl Runner {
             (member.disk_damaged, member.has_identity_file) = (true, true);
         }
         self.shared.world().heal_and_restart();
-        let election = 1_000_000 * self.shared.world().env.plan.cluster.election_ms;
+        let election = 1_000_000 * self.plan.cluster.election_ms;
         let nanos = REPAIR_NANOS + ELECTIONS * election;
         self.run_until(nanos, |_| false).await;
-        (self.shared.world().env.counters).hit("repair: majority damaged beside stale members");
+        self.count("repair: majority damaged beside stale members");
     }
 }

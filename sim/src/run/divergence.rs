@@ -55,7 +55,7 @@ impl Runner {
                 self.fail(DIVERGENCE_IS_FOUND, format!("{request:?} does not show it"));
             }
         }
-        self.shared.world().env.counters.hit(match is_total {
+        self.count(match is_total {
             true => "divergence: all voters refused to serve",
             false => "divergence: one voter halted",
         });

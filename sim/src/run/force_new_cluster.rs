@@ -15,13 +15,14 @@ use fated_proto::{
 };
 use prost::Message as _;
 
-use super::{CallResult, PollOutcome, Runner};
+use super::{CallResult, PollOutcome, Runner, restore_majority::keys};
 use crate::{
     observe::Observer,
     plan::membership::ForceNewCluster,
-    world::{World, event::WorldEvent},
+    world::{World, event::WorldEvent, work::requests},
 };
 
+const FORCED_SERVES: &str = "a member that forces a new cluster serves";
 /// Key prefix of the last writes.
 const PREFIX: &str = "forced/";
 
@@ -32,9 +33,7 @@ impl Runner {
             let mut slots = 0..world.hosts.len();
             slots.all(|at| !world.hosts.is_active(at) || !world.hosts.awaits_promotion(at))
         };
-        if !self.run_until(self.timeout(), all).await {
-            self.fail("a member that joins comes to vote", self.cluster_summary());
-        }
+        self.require("a member that joins comes to vote", all).await;
     }
 
     /// Destroys all members but one and forces a new cluster with it.
@@ -99,12 +98,7 @@ impl Runner {
 
     async fn expect_serving(&self, at: usize) {
         let serving = move |world: &World| world.hosts[at].serving;
-        if !self.run_until(self.timeout(), serving).await {
-            self.fail(
-                "a member that forces a new cluster serves",
-                self.cluster_summary(),
-            );
-        }
+        self.require(FORCED_SERVES, serving).await;
     }
 
     /// Checks that the serving member is the only one of its cluster and has lost no data.
@@ -123,26 +117,11 @@ impl Runner {
                 );
             }
         }
-        let range = rpc::RangeRequest {
-            key: PREFIX.into(),
-            range_end: "forced0".into(),
-            ..rpc::RangeRequest::default()
+        let range = requests::read(PREFIX.into(), requests::prefix_range_end(PREFIX));
+        let Some(responses) = self.request_from_voters(&range).await else {
+            return self.fail(FORCED_SERVES, "no response to a read".to_owned());
         };
-        let Some(responses) = self.request_from_voters(&Request::Range(range)).await else {
-            return self.fail(
-                "a member that forces a new cluster serves",
-                "no response to a read".to_owned(),
-            );
-        };
-        let found: Vec<_> = responses
-            .iter()
-            .filter_map(|response| match response {
-                Ok(Response::Range(range)) => Some(&range.kvs),
-                _ => None,
-            })
-            .flatten()
-            .map(|kv| String::from_utf8_lossy(&kv.key).into_owned())
-            .collect();
+        let found = Vec::from_iter(responses.iter().filter_map(keys).flatten());
         if let Some(lost) = kept.iter().find(|key| !found.contains(key)) {
             let message = format!("{lost} was acknowledged and on its disk; found is {found:?}");
             self.fail(
@@ -162,11 +141,8 @@ impl Runner {
             PollOutcome::Matched(responses) | PollOutcome::Mismatched(responses) => Some(responses),
             PollOutcome::TimedOut => None,
         };
-        let may_be_full = {
-            let world = self.shared.world();
-            world.env.plan.cluster.maintenance.quota_bytes > 0
-                && !world.workload.clients.requires_free_space()
-        };
+        let may_be_full = self.plan.cluster.maintenance.quota_bytes > 0
+            && !self.shared.world().workload.clients.requires_free_space();
         let is_valid = match written.as_deref() {
             Some([Ok(Response::Put(_))]) => true,
             Some([Err(ApiError::NoSpace)]) => may_be_full,
@@ -174,7 +150,7 @@ impl Runner {
         };
         if !is_valid {
             let message = format!("a write returned {written:?}");
-            self.fail("a member that forces a new cluster serves", message);
+            self.fail(FORCED_SERVES, message);
         }
         self.compare_members().await;
     }

@@ -11,30 +11,16 @@ use crate::{
 impl Runner {
     /// Checks the remaining keys. Must be called after all leases have expired.
     pub(super) async fn check_recipes(&self) {
-        let call = {
-            let mut world = self.shared.world();
-            let Some(leader) = world.hosts.leader() else {
-                return;
-            };
-            if !world.workload.clients.shared.recipes.has_run_recipes() {
-                return;
-            }
-            // All keys.
-            let everything = requests::read("\0".to_owned(), vec![0]);
-            world.send_call(leader, everything)
-        };
-        let answered = |world: &World| world.hosts.has_response(call);
-        self.run_until(self.timeout(), answered).await;
-        let mut world = self.shared.world();
-        let Some(Ok(Response::Range(range))) = world.hosts.response(call).cloned() else {
+        let is_used = |world: &World| world.workload.clients.shared.recipes.has_run_recipes();
+        let Some(leader) = self.leader().filter(|_| is_used(&self.shared.world())) else {
             return;
         };
-        let left = world
-            .workload
-            .clients
-            .shared
-            .recipes
-            .check_remaining_keys(&range.kvs);
+        let all_keys = requests::read("\0".to_owned(), vec![0]);
+        let Some(Ok(Response::Range(range))) = self.request_from(leader, &all_keys).await else {
+            return;
+        };
+        let mut world = self.shared.world();
+        let left = (world.workload.clients.shared.recipes).check_remaining_keys(&range.kvs);
         if let Some((guarantee, message)) = left {
             world.env.fail(Violation::new(guarantee, message));
         } else {

@@ -25,8 +25,7 @@ impl Runner {
     /// Saves a backup, writes more, and restores a majority.
     pub(super) async fn restore_majority(&self, plan: &RestoreMajority) {
         self.shared.world().end_history();
-        let leader = self.shared.world().hosts.leader();
-        let Some(leader) = leader else { return };
+        let Some(leader) = self.leader() else { return };
         if !self.write(leader, BEFORE.to_owned()).await {
             return;
         }
@@ -52,8 +51,7 @@ impl Runner {
             key: key.into(),
             ..rpc::PutRequest::default()
         };
-        let responses = self.request_from_each(&[at], &Request::Put(put)).await;
-        responses.is_some_and(|responses| responses.iter().all(Result::is_ok))
+        matches!(self.request_from(at, &Request::Put(put)).await, Some(Ok(_)))
     }
 
     async fn check_restored(&self, restored: &[usize], old: &[usize]) {
@@ -61,20 +59,13 @@ impl Runner {
         if !self.run_until(self.timeout(), serve).await {
             return self.fail(GUARANTEE, format!("no service: {}", self.cluster_summary()));
         }
-        let overlap_nanos = {
-            let world = self.shared.world();
-            ELECTIONS * 1_000_000 * world.env.plan.cluster.election_ms
-        };
+        let overlap_nanos = ELECTIONS * 1_000_000 * self.plan.cluster.election_ms;
         self.run_until(overlap_nanos, |_| false).await;
         let first = restored[0];
         let timeout = self.timeout();
         let limit = self.shared.world().env.now() + timeout;
         while !self.write(first, format!("{PREFIX}new")).await {
-            let (now, is_broken) = {
-                let world = self.shared.world();
-                (world.env.now(), world.env.violation().is_some())
-            };
-            if is_broken || now > limit {
+            if self.is_over(limit) {
                 return self.fail(GUARANTEE, format!("no write: {}", self.cluster_summary()));
             }
             self.run_until(100_000_000, |_| false).await;
@@ -110,7 +101,8 @@ impl Runner {
     }
 }
 
-fn keys(response: &CallResult) -> Option<Vec<String>> {
+/// Returns the keys of a successful range.
+pub(super) fn keys(response: &CallResult) -> Option<Vec<String>> {
     let Ok(Response::Range(range)) = response else {
         return None;
     };

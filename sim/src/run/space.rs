@@ -14,24 +14,13 @@ impl Runner {
     /// Compacts the whole history, waits for free space, and checks that every voter accepts a
     /// write.
     pub(super) async fn free_space(&self) {
-        let quota = {
-            let mut world = self.shared.world();
-            let quota = world
-                .env
-                .plan
-                .cluster
-                .maintenance
-                .quota_bytes
-                .cast_unsigned();
-            let Some(leader) = world.hosts.leader().filter(|_| quota > 0) else {
-                return;
-            };
-            let revision = world.hosts[leader].view.revision;
-            let physical = false;
-            let request = rpc::CompactionRequest { revision, physical };
-            world.send_call(leader, Request::Compact(request));
-            quota
+        let quota = self.plan.cluster.maintenance.quota_bytes.cast_unsigned();
+        let Some(leader) = self.leader().filter(|_| quota > 0) else {
+            return;
         };
+        let (revision, physical) = (self.shared.world().hosts[leader].view.revision, false);
+        let request = Request::Compact(rpc::CompactionRequest { revision, physical });
+        self.shared.world().send_call(leader, request);
         let free = quota - quota * FREE_PERCENT / 100;
         let has_space = move |world: &World| {
             let mut voters = world.hosts.voters().into_iter();

@@ -4,7 +4,7 @@
 use fated_core::kernel::{Request, Response};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::downgrade_request::DowngradeAction};
 
-use super::{CallResult, PollOutcome, Runner};
+use super::{CallResult, PollOutcome, Runner, SERVES};
 use crate::world::work::downgrades::{GUARANTEE, cluster_versions};
 
 impl Runner {
@@ -14,26 +14,13 @@ impl Runner {
         if self.await_version(None).await != Some(true) {
             return;
         }
-        {
-            let mut world = self.shared.world();
-            world
-                .env
-                .counters
-                .hit("version: a downgrade came to its end");
-            let Some(leader) = world.hosts.leader() else {
-                return;
-            };
-            let action = DowngradeAction::Cancel as i32;
-            let version = String::new();
-            let request = rpc::DowngradeRequest { action, version };
-            world.send_call(leader, Request::Downgrade(request));
-        }
+        self.count("version: a downgrade came to its end");
+        let Some(leader) = self.leader() else { return };
+        let (action, version) = (DowngradeAction::Cancel as i32, String::new());
+        let request = Request::Downgrade(rpc::DowngradeRequest { action, version });
+        self.shared.world().send_call(leader, request);
         if self.await_version(Some(false)).await.is_some() {
-            let mut world = self.shared.world();
-            world
-                .env
-                .counters
-                .hit("version: raised again behind a downgrade");
+            self.count("version: raised again behind a downgrade");
         }
     }
 
@@ -57,10 +44,7 @@ impl Runner {
                 None
             }
             PollOutcome::TimedOut => {
-                self.fail(
-                    "a healed cluster serves",
-                    "no response to Status".to_owned(),
-                );
+                self.fail(SERVES, "no response to Status".to_owned());
                 None
             }
         }

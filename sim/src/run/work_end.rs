@@ -2,7 +2,7 @@
 
 use fated_core::kernel::{LogIndex, Response};
 
-use super::{Runner, TIMEOUT_NANOS};
+use super::{Runner, SERVES, TIMEOUT_NANOS};
 use crate::{
     observe::{
         Violation,
@@ -15,27 +15,21 @@ impl Runner {
     /// Lets clients continue without faults until the minimum number of requests of the plan is
     /// reached.
     pub(super) async fn finish_scripts(&self) {
-        let minimum = {
-            let mut world = self.shared.world();
-            world.workload.clients.skip_pauses();
-            world.env.plan.operations_min
-        };
+        self.shared.world().workload.clients.skip_pauses();
+        let minimum = self.plan.operations_min;
         let enough = |world: &World| {
             world.workload.clients.history().len() as u64 >= minimum
                 || world.workload.clients.are_done()
         };
         // The time limit includes the election timeout, which is longer in plans with high latency.
         if minimum > 0 && !self.run_until(4 * self.timeout(), enough).await {
-            self.fail(
-                "a healed cluster serves",
-                "client scripts did not finish in time".to_owned(),
-            );
+            self.fail(SERVES, "client scripts did not finish in time".to_owned());
         }
     }
 
     /// Waits until all pending requests are answered or timed out, so that the outcomes are final.
     pub(super) async fn await_responses(&self) {
-        let timeout = self.shared.world().env.plan.timeout_ms * 1_000_000;
+        let timeout = self.plan.timeout_ms * 1_000_000;
         let none_open = |world: &World| world.workload.clients.calls_open() == 0;
         assert!(
             self.run_until(timeout + TIMEOUT_NANOS, none_open).await,
@@ -48,7 +42,7 @@ impl Runner {
     pub(super) async fn finish_api(&self) {
         let is_done = |world: &World| world.workload.api.iter().all(|api| api.is_done());
         if !self.run_until(self.timeout(), is_done).await {
-            return self.fail("a healed cluster serves", "a stop does not end".to_owned());
+            return self.fail(SERVES, "a stop does not end".to_owned());
         }
         match &mut self.shared.world().workload.api {
             Some(api) => api.close(),
@@ -68,7 +62,7 @@ impl Runner {
     /// Checks properties that are only visible at the end: leases and tokens expire, no queue item is
     /// lost, no two clients owned a lock at the same time, and snapshots match a committed state.
     pub(super) async fn check_work(&self) {
-        let has_api = self.shared.world().env.plan.api.is_some();
+        let has_api = self.plan.api.is_some();
         if has_api || self.shared.world().workload.clients.shared.has_leases() {
             let over = |world: &World| {
                 let mut members = (0..world.hosts.len()).filter(|at| world.hosts.is_active(*at));
@@ -118,24 +112,14 @@ impl Runner {
     }
 
     async fn check_queues(&self) {
-        let (call, leader) = {
-            let mut world = self.shared.world();
-            let Some(leader) = world.hosts.leader() else {
-                return;
-            };
-            let prefix = work::queue_prefix();
-            let end = work::requests::prefix_range_end(prefix);
-            let request = work::requests::read(prefix.to_owned(), end);
-            (world.send_call(leader, request), leader)
+        let Some(leader) = self.leader() else { return };
+        let prefix = work::queue_prefix();
+        let request = work::requests::read(prefix.into(), work::requests::prefix_range_end(prefix));
+        let range = match self.request_from(leader, &request).await {
+            Some(Ok(Response::Range(range))) => range,
+            other => return self.fail(SERVES, format!("the queues at m{leader}: {other:?}")),
         };
-        let answered = |world: &World| world.hosts.has_response(call);
-        let in_time = self.run_until(self.timeout(), answered).await;
         let mut world = self.shared.world();
-        let Some(Ok(Response::Range(range))) = world.hosts.response(call).cloned() else {
-            let message = format!("m{leader} did not return the queues (responded: {in_time})");
-            drop(world);
-            return self.fail("a healed cluster serves", message);
-        };
         let keys: Vec<Vec<u8>> = range.kvs.iter().map(|pair| pair.key.to_vec()).collect();
         world.workload.clients.shared.check_queues(&keys);
         if let Some(violation) = world.workload.clients.shared.violation.take() {
