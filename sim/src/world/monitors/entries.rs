@@ -41,8 +41,8 @@ pub(super) struct EntryMonitor {
     /// Index of the last entry without data. The leader replaces a membership change that it drops
     /// by such an entry.
     last_empty: LogIndex,
-    /// Index and proposer of the last membership change.
-    last_change: (LogIndex, u64),
+    /// Index of the last membership change of each proposer.
+    last_changes: BTreeMap<u64, LogIndex>,
     /// Term of the last entry, and the commit time of its first entry.
     term: (Term, u64),
     /// Arrival times of the calls with each token, while the cluster was settled.
@@ -60,10 +60,8 @@ impl EntryMonitor {
     /// Returns the last entry that may stand for a dropped membership change of this member. The
     /// leader appends nothing for one that is forwarded during the change of another member.
     pub fn last_drop(&self, member: MemberId) -> LogIndex {
-        match self.last_change {
-            (index, proposer) if proposer != member.get() => index.max(self.last_empty),
-            _ => self.last_empty,
-        }
+        let others = self.last_changes.iter().filter(|it| *it.0 != member.get());
+        others.map(|it| *it.1).fold(self.last_empty, LogIndex::max)
     }
 
     /// Records the identity of a call in a cluster that is settled since `since`.
@@ -114,7 +112,8 @@ impl EntryMonitor {
         }
         if entry.kind == EntryKind::ConfChange {
             let change = ConfChangeCommand::decode(entry.data.clone());
-            self.last_change = (entry.id.index, change.map_or(0, |it| it.proposer));
+            self.last_changes
+                .insert(change.map_or(0, |it| it.proposer), entry.id.index);
             return;
         }
         let Ok(command) = Command::decode(entry.data.clone()) else {
