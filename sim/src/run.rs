@@ -52,6 +52,8 @@ mod work_end;
 
 /// Virtual time in which healthy members must make progress, in addition to election timeouts.
 const TIMEOUT_NANOS: u64 = 30_000_000_000;
+/// Time for which a member keeps an incomplete snapshot whose sender has ended.
+const STAGED_NANOS_MAX: u64 = 60_000_000_000;
 /// Maximum number of steps of a run. Stops runs that do not terminate.
 const STEPS_MAX: u64 = 5_000_000;
 const SERVES: &str = "a healed cluster serves";
@@ -447,6 +449,15 @@ impl Runner {
             let loads = Vec::from_iter(self.shared.world().hosts.loads());
             let message = format!("no calls are pending, but members count {loads:?}");
             self.fail("a call counts until it ends and no longer", message);
+        }
+        let busy = |world: &World| {
+            let mut active = (0..world.hosts.len()).filter(|at| world.hosts.is_active(*at));
+            active.find_map(|at| Some((at, world.hosts[at].busy?)))
+        };
+        let nanos = self.timeout() + STAGED_NANOS_MAX;
+        if !self.run_until(nanos, |world| busy(world).is_none()).await {
+            let message = format!("member and actor: {:?}", busy(&self.shared.world()));
+            self.fail("actors without calls become idle", message);
         }
     }
 

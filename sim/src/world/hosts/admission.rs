@@ -289,17 +289,14 @@ impl Hosts {
         let mut members = members.filter(|(at, member)| member.up && self.is_active(*at));
         members.all(|(_, member)| {
             let crowd = member.calls.before.unwrap_or_default();
-            crowd.calls == 0
-                && crowd.proposal_bytes == 0
-                && crowd.apply_gap == 0
-                && member.busy.is_none()
+            crowd.calls == 0 && crowd.proposal_bytes == 0 && crowd.apply_gap == 0
         })
     }
 
-    /// Returns the load and the busy actor of each member after its last turn.
-    pub fn loads(&self) -> impl Iterator<Item = (usize, InflightLoad, Option<&'static str>)> {
+    /// Returns the load that each member reported after its last turn.
+    pub fn loads(&self) -> impl Iterator<Item = (usize, InflightLoad)> {
         let members = self.members.iter().enumerate();
-        members.filter_map(|(at, member)| Some((at, member.calls.before?, member.busy)))
+        members.filter_map(|(at, member)| Some((at, member.calls.before?)))
     }
 
     /// Counts the calls that arrive at an overloaded member.
