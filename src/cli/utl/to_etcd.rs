@@ -15,6 +15,7 @@ use clap::Args;
 use fated_core::{
     auth::AuthStore,
     backend::Backend,
+    kernel::redact::redact_url,
     membership::{Cluster, Version},
     raft::Amnesia,
 };
@@ -151,6 +152,7 @@ fn reject_long_names(auth: &AuthStore) -> Result<(), String> {
 fn reject_socket_urls(cluster: &Cluster, version: Version) -> Result<(), String> {
     for member in cluster.members() {
         if let Some(url) = (member.peer_urls.iter()).find(|url| !is_valid_url(url, version)) {
+            let url = redact_url(url);
             return Err(format!(
                 "this version of etcd cannot parse the peer URL {url:.200}; start the members, \
                  run `fatedctl member update {:x}` with another one and try again",

@@ -12,14 +12,14 @@ use std::{
 
 use fated_core::{
     kernel::{EntryId, Fault},
-    wal::{last_readable_entry, parse_segment_name, segment_name},
+    wal::{LogFiles, last_readable_entry, parse_segment_name},
 };
 use fated_lmdb::{disk_error, inspect_applied, sync_path};
 
 use super::data_dir::names;
 use crate::{
     config::ServerConfig,
-    host::wal::{create_private, segments},
+    host::wal::{WalDir, create_private, segments},
 };
 
 /// Start of the names of the directories with damaged files.
@@ -85,10 +85,11 @@ pub(super) fn last_discarded_entry(data_dir: &Path, wal_dir: &Path) -> EntryId {
 }
 
 fn last_entry_of_log(dir: &Path) -> Option<EntryId> {
+    let wal = WalDir::open_for_reading(dir).ok()?;
     let entries = segments(dir)
         .ok()?
         .into_iter()
-        .filter_map(|id| last_readable_entry(id, &fs::read(dir.join(segment_name(id))).ok()?));
+        .filter_map(|id| last_readable_entry(id, &wal.files().read(id).ok()?));
     // If the header of the last segment is damaged, its other writes may refer only to old entries.
     entries.rev().take(2).max()
 }
