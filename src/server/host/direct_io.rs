@@ -27,6 +27,8 @@ const PAGE_BYTES: usize = 4096;
 const READ_BYTES: usize = 2 * 1024 * 1024;
 /// Bytes of one read in the background. Small, because a write to the same file may wait for it.
 const PIECE_BYTES: usize = 64 * 1024;
+/// Number of unreadable pages at which a file is given up. A disk may take seconds for each.
+const BAD_PAGES_MAX: usize = 64;
 
 /// The I/O mode of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -169,6 +171,38 @@ pub(crate) fn check_readable(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Reads a file page by page, with zeros in place of each page that the disk cannot read.
+pub(super) fn read_intact_pages(path: &Path) -> io::Result<Vec<u8>> {
+    // A read through the page cache can fail for the neighbours of a bad page too.
+    let (direct, cached) = (IoMode::Direct.open_to_read(path), File::open(path)?);
+    Ok(read_pages(
+        cached.metadata()?.len(),
+        |page, offset| match direct.as_ref().map(|file| file.read_exact_at(page, offset)) {
+            Ok(Ok(())) => true,
+            Ok(Err(error)) if Errno::from_io_error(&error) == Some(Errno::IO) => false,
+            Ok(Err(_)) | Err(_) => cached.read_exact_at(page, offset).is_ok(),
+        },
+    ))
+}
+
+/// Joins the pages of a file. `read` returns false if it cannot fill the page at an offset.
+fn read_pages(length: u64, mut read: impl FnMut(&mut [u8], u64) -> bool) -> Vec<u8> {
+    let (mut content, mut memory, mut failures) = (Vec::new(), Vec::new(), 0);
+    for offset in (0..length).step_by(PAGE_BYTES) {
+        let left = usize::try_from(length - offset).unwrap_or(usize::MAX);
+        let page = aligned(&mut memory, left.min(PAGE_BYTES));
+        if !read(page, offset) {
+            page.fill(0);
+            failures += 1;
+        }
+        content.extend_from_slice(page);
+        if failures == BAD_PAGES_MAX {
+            break;
+        }
+    }
+    content
+}
+
 impl InputFile {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let direct = IoMode::Direct.open_to_read(path).and_then(|file| {
@@ -259,6 +293,26 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
+
+    /// Goal: a bad page hides only itself, and a failed disk is not read to its end.
+    #[test]
+    fn unreadable_pages_become_zeros() {
+        let found = read_pages(2 * PAGE_BYTES as u64 + 5, |page, offset| {
+            page.fill(1);
+            offset != PAGE_BYTES as u64
+        });
+        assert_eq!(
+            found,
+            [&[1; PAGE_BYTES][..], &[0; PAGE_BYTES], &[1; 5]].concat()
+        );
+        assert_eq!(
+            read_pages(u64::MAX, |_, _| false).len(),
+            BAD_PAGES_MAX * PAGE_BYTES
+        );
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, &found).unwrap();
+        assert_eq!(read_intact_pages(file.path()).unwrap(), found);
+    }
 
     /// Goal: the file contains the written bytes, whatever the alignment of the source memory.
     /// Method: write from one sector to more than `WAL_PIECE_BYTES_MAX` bytes from various

@@ -34,7 +34,7 @@ use fated_platform::failpoint;
 use rustix::io::Errno;
 
 use super::{
-    direct_io::{IoMode, OutputFile},
+    direct_io::{IoMode, OutputFile, read_intact_pages},
     io_queues::IoWorker,
     metrics::Metrics,
 };
@@ -103,6 +103,16 @@ impl WalDir {
             dir: self,
             rewritten: None,
         }
+    }
+
+    /// Reads a segment. If that fails, reports the error and returns the pages that are readable,
+    /// with zeros between them.
+    #[doc(hidden)]
+    pub fn read_damaged(&self, segment: SegmentId, report: impl FnOnce(Fault)) -> Vec<u8> {
+        self.files().read(segment).unwrap_or_else(|fault| {
+            report(fault);
+            read_intact_pages(&self.file(segment)).unwrap_or_default()
+        })
     }
 
     /// Writes the first records of a new log, durably.

@@ -12,14 +12,18 @@ use std::{
 
 use fated_core::{
     kernel::{EntryId, Fault},
-    wal::{LogFiles, last_readable_entry, parse_segment_name},
+    wal::{last_readable_entry, parse_segment_name},
 };
 use fated_lmdb::{disk_error, inspect_applied, sync_path};
+use serde_json::json;
 
 use super::data_dir::names;
 use crate::{
     config::ServerConfig,
-    host::wal::{WalDir, create_private, segments},
+    host::{
+        log::Log,
+        wal::{WalDir, create_private, segments},
+    },
 };
 
 /// Start of the names of the directories with damaged files.
@@ -70,26 +74,30 @@ pub(super) fn move_aside(config: &ServerConfig, name: &str) -> Result<PathBuf, F
     Ok(aside)
 }
 
-/// Returns the last entry that the files of all repairs show. Unreadable ones are skipped.
-pub(super) fn last_discarded_entry(data_dir: &Path, wal_dir: &Path) -> EntryId {
+/// Returns the last entry that the files of all repairs show. Unreadable pages are skipped.
+pub(super) fn last_discarded_entry(config: &ServerConfig, log: &Log) -> EntryId {
     // Other directories in `wal_dir` may be from before a restore.
-    let dirs = aside_dirs(&data_dir.join("member")).unwrap_or_default();
+    let dirs = aside_dirs(&config.data_dir.join("member")).unwrap_or_default();
     let entries = dirs.iter().flat_map(|(at, dir)| {
         [
             inspect_applied(&dir.join("member")),
-            last_entry_of_log(&dir.join("member/wal")),
-            last_entry_of_log(&wal_dir.join(format!("{ASIDE_PREFIX}{at}"))),
+            last_entry_of_log(&dir.join("member/wal"), log),
+            last_entry_of_log(&config.wal_dir.join(format!("{ASIDE_PREFIX}{at}")), log),
         ]
     });
     entries.flatten().max().unwrap_or_default()
 }
 
-fn last_entry_of_log(dir: &Path) -> Option<EntryId> {
+fn last_entry_of_log(dir: &Path, log: &Log) -> Option<EntryId> {
+    let warn = |fault: Fault| {
+        let message = "a discarded log has unreadable parts, so its last entries may be unknown";
+        log.warn(message, &[("error", json!(fault.to_string()))]);
+    };
     let wal = WalDir::open_for_reading(dir).ok()?;
     let entries = segments(dir)
         .ok()?
         .into_iter()
-        .filter_map(|id| last_readable_entry(id, &wal.files().read(id).ok()?));
+        .filter_map(|id| last_readable_entry(id, &wal.read_damaged(id, warn)));
     // If the header of the last segment is damaged, its other writes may refer only to old entries.
     entries.rev().take(2).max()
 }

@@ -152,7 +152,7 @@ pub(super) fn boot_locked(
         log.warn(message, &ids(&node_config));
         node = node.with_remains(remains);
     }
-    node = node.with_discarded_entry(|| last_discarded_entry(&config.data_dir, &config.wal_dir));
+    node = node.with_discarded_entry(|| last_discarded_entry(config, log));
     dirs.check_at_start()?;
     repair::unmark(&config.data_dir)?;
     log_location::record(config, log);
