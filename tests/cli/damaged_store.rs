@@ -197,8 +197,37 @@ fn salvage_applies_the_intact_segments_of_the_log() {
     utl(dir, "salvage t.db --data-dir m --wal-dir typo").assert_success("--wal-dir");
     assert!(!dir.join("typo").exists());
     let salvage = utl(dir, "salvage s.db --data-dir m");
-    salvage.assert_success("the file is missing; its intact files were applied");
+    salvage.assert_success("the file is missing; its intact writes were applied");
     salvage.assert_success("it holds revision 12");
+}
+
+/// Goal: damage in the only segment costs no write that the store lacks, unless it hits one.
+#[test]
+fn salvage_applies_the_intact_writes_of_a_damaged_segment() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("in the store", "1").unwrap();
+    server.client().put("other", "1").unwrap();
+    stop_and_commit(dir, server);
+    let before = fs::read(data_file(dir)).unwrap();
+    let server = start(dir, "m");
+    for key in ["first", "second in the log", "third"] {
+        server.client().put(key, "1").unwrap();
+    }
+    stop(server);
+    fs::write(data_file(dir), before).unwrap();
+    let segment = dir.join("m/member/wal/0000000000000001.wal");
+    for (key, revision) in [("in the store", 6), ("second in the log", 4)] {
+        let mut bytes = fs::read(&segment).unwrap();
+        let at = bytes.windows(key.len()).position(|it| it == key.as_bytes());
+        bytes[at.unwrap()] ^= 1;
+        fs::write(&segment, bytes).unwrap();
+        let salvage = utl(dir, &format!("salvage {revision}.db --data-dir m"));
+        salvage.assert_success(&format!("it holds revision {revision}"));
+        salvage.assert_success("the last writes may be missing");
+    }
 }
 
 /// Goal: a read of a truncated file does not end the member with a signal. It restarts, finds the

@@ -158,7 +158,7 @@ impl Salvage {
         }
         let last = machine.applied().index;
         damage
-            .map(|reason| format!("{reason}; its intact files were applied up to entry {last}"))
+            .map(|reason| format!("{reason}; its intact writes were applied up to entry {last}"))
             .or_else(|| self.dirs.recorded_loss())
             .or_else(|| offline::missing_writes(log.as_ref(), machine.applied()))
             .map_or(Ok(()), |reason| Err(Fault::Log(reason)))

@@ -39,6 +39,15 @@ pub(super) enum FrameRead<'a> {
     Fault(Finding),
 }
 
+/// Write that has passed its checksums.
+pub(super) struct IntactWrite<'a> {
+    pub records: &'a [u8],
+    /// Header checksum of the previous write.
+    pub previous: u32,
+    /// Header checksum of this write.
+    pub own: u32,
+}
+
 /// Returns the size on disk of a write with `record_bytes` bytes of records.
 pub(super) fn write_bytes(record_bytes: u64) -> u64 {
     sector_ceil(HEADER_BYTES as u64 + record_bytes + TRAILER.len() as u64)
@@ -136,22 +145,29 @@ pub(super) fn read(
     }
 }
 
-/// Returns the records of each write that passes its checksums at its own position, whatever
-/// precedes it. The data after a valid header is never taken for a header, because a value may
-/// resemble one.
-pub(super) fn intact_writes(bytes: &[u8], segment: SegmentId) -> impl Iterator<Item = &[u8]> {
+/// Returns each write that passes its checksums at its own position, whatever precedes it. The data
+/// after a valid header is never taken for a header, because a value may resemble one.
+pub(super) fn intact_writes(
+    bytes: &[u8],
+    segment: SegmentId,
+) -> impl Iterator<Item = IntactWrite<'_>> {
     let mut offset = 0_usize;
     std::iter::from_fn(move || {
         loop {
             let rest = bytes.get(offset..)?;
-            let header = FrameHeader::decode(rest).map(|(header, _)| header);
-            let header = header.filter(|it| (it.segment, it.offset) == (segment, offset as u64));
-            let length = header.map_or(SECTOR, |header| header.write_bytes());
+            let header = FrameHeader::decode(rest);
+            let header =
+                header.filter(|(it, _)| (it.segment, it.offset) == (segment, offset as u64));
+            let length = header.map_or(SECTOR, |(header, _)| header.write_bytes());
             offset = offset.saturating_add(length);
-            if let Some((header, content)) = header.zip(rest.get(HEADER_BYTES..length))
+            if let Some(((header, own), content)) = header.zip(rest.get(HEADER_BYTES..length))
                 && checksum(header.previous, content) == header.content
             {
-                return Some(&content[..header.length as usize]);
+                return Some(IntactWrite {
+                    records: &content[..header.length as usize],
+                    previous: header.previous,
+                    own,
+                });
             }
         }
     })

@@ -97,7 +97,7 @@ pub use files::{LogFiles, read_log, remove_unfinished, unfinished_name};
 pub use frame::extends_log;
 pub use outline::{Contradiction, Outline};
 #[doc(hidden)]
-pub use readable::last_readable_entry;
+pub use readable::{LogSalvage, last_readable_entry};
 pub use record::{Format, Record};
 pub use recover::{RecoveredLog, Recovery, Remains, TornTail};
 pub use segment::{

@@ -23,6 +23,14 @@ use crate::{
     raft::{Amnesia, Entry, HardState, SnapshotMeta},
 };
 
+/// Position of a log without a complete write.
+const LOG_START: FramePosition = FramePosition {
+    segment: FIRST_SEGMENT,
+    offset: 0,
+    capacity: 0,
+    chain: 0,
+};
+
 /// State of a log recovery.
 #[derive(Default, Debug)]
 pub struct Recovery {
@@ -112,6 +120,24 @@ impl Recovery {
     /// Starts a recovery.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Returns a recovery without segments, or `None` if the entries cannot follow `previous`.
+    pub(super) fn of_entries(
+        owner: (ClusterId, MemberId),
+        previous: EntryId,
+        entries: Vec<Entry>,
+    ) -> Option<Self> {
+        let mut recovery = Self {
+            identity: Some(owner),
+            outline: Outline::new(previous),
+            cursor: Some(LOG_START),
+            ..Self::default()
+        };
+        for entry in entries {
+            recovery.replay_entry(entry).ok()?;
+        }
+        Some(recovery)
     }
 
     /// Reads the next segment. Segments must be passed in the order of their ids. After an error,
@@ -211,13 +237,7 @@ impl Recovery {
     /// Ends the recovery and compares the log with the last entry applied to the backend. Returns
     /// `None` if the log was never written, as after a crash during the first start of a member.
     pub fn finish(mut self, backend: EntryId) -> Result<Option<RecoveredLog>, LogFault> {
-        let at = FramePosition {
-            segment: FIRST_SEGMENT,
-            offset: 0,
-            capacity: 0,
-            chain: 0,
-        };
-        let cursor = self.cursor.unwrap_or(at);
+        let cursor = self.cursor.unwrap_or(LOG_START);
         let refuse = |finding| Err(fault(cursor.segment, cursor.offset, finding));
         if let Some(missing) = self.missing {
             // Also applies if `first` is zero. In that case no complete write follows the gap.
@@ -252,6 +272,7 @@ impl Recovery {
     /// Like [`Self::finish`], but accepts the loss of earlier segments that no snapshot record
     /// covers. The result can bring a backend up to date, but a member must not start with it.
     #[doc(hidden)]
+    #[deprecated = "`LogSalvage` also reads damaged segments"]
     pub fn finish_part(mut self, backend: EntryId) -> Result<Option<RecoveredLog>, LogFault> {
         self.missing = None;
         self.finish(backend)

@@ -6,6 +6,7 @@ mod damage;
 mod disk;
 mod findings;
 mod model;
+mod salvage;
 mod segments;
 
 /// Goal: only segments before the last begun one are assumed to be durable.
