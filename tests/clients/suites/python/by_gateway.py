@@ -248,7 +248,7 @@ class Kill:
         clients = client_per_member() if DIRECT else []
         self.app.put(self.at + "a", "1")
         self.record = Record(int(self.app.get(self.at + "a", metadata=True)[0][1]["mod_revision"]))
-        lease, lock = self.app.lease(15), self.app.lock("kill", ttl=30)
+        lease, lock = self.app.lease(30), self.app.lock("kill", ttl=30)
         self.app.put(self.at + "kept", "1", lease=lease)
         lock.acquire()
         self.writer = threading.Thread(target=self.write, daemon=True)
@@ -263,7 +263,7 @@ class Kill:
             equal("under 20 seconds", time.monotonic() - killed < 20, True)
 
         def kept(_):
-            equal("renewed", [insist(lease.refresh), insist(lease.ttl) > 10], [15, True])
+            equal("renewed", [insist(lease.refresh), insist(lease.ttl) > 25], [30, True])
             equal("its keys", insist(lease.keys), [(self.at + "kept").encode()])
 
         def locked(_):
