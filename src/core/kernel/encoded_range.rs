@@ -31,12 +31,14 @@ pub struct EncodedRange {
 
 impl EncodedRange {
     /// Returns the number of bytes that an encoded record adds to a part.
+    #[inline]
     pub fn appended_bytes(record: &[u8]) -> usize {
         let length = encoding::encoded_len_varint(record.len() as u64);
         encoding::key_len(RECORDS_TAG) + length + record.len()
     }
 
     /// Appends an encoded record to a part.
+    #[inline]
     pub fn append(part: &mut Vec<u8>, record: &[u8]) {
         encoding::encode_key(RECORDS_TAG, WireType::LengthDelimited, part);
         encoding::encode_varint(record.len() as u64, part);

@@ -81,6 +81,7 @@ impl Writes {
     }
 
     /// Returns the write of a key, or `None` if there is none.
+    #[inline]
     pub fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
         match &self.0 {
             WritesRepr::Rising(pairs, heads) => {

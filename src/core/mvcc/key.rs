@@ -45,6 +45,7 @@ pub(crate) fn key_weight(key: &[u8]) -> usize {
 
 impl Key {
     /// Returns the bytes of the key.
+    #[inline]
     pub fn as_slice(&self) -> &[u8] {
         match self {
             Self::Inline { len, bytes } => &bytes[..usize::from(*len)],

@@ -154,6 +154,7 @@ impl KeyIndex {
     }
 
     /// Returns the metadata at a main revision, or `None` if the key did not exist.
+    #[inline]
     pub fn at(&self, main: i64) -> Option<KeyMeta> {
         match self {
             Self::One { main: at, .. } => (*at <= main).then(|| self.latest()).flatten(),
@@ -172,6 +173,7 @@ impl KeyIndex {
     }
 
     /// Returns the current metadata, or `None` if the key is deleted.
+    #[inline]
     pub fn latest(&self) -> Option<KeyMeta> {
         match self {
             Self::One {

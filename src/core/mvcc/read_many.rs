@@ -49,6 +49,7 @@ impl RecordLookup<'_> {
     }
 
     /// Returns the header of a record, or an error if the record does not match the index entry.
+    #[inline]
     pub fn check<'r>(&self, stored: &'r [u8]) -> Result<RecordHeader<'r>, DiskError> {
         let header = record::header(stored)?;
         let actual = (header.created, header.modified, header.version);

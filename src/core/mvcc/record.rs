@@ -123,42 +123,48 @@ pub(super) fn decode(record: Bytes) -> Result<KeyValue, DiskError> {
 }
 
 /// Decodes a record without a copy.
+#[inline(always)]
 pub(super) fn header(record: &[u8]) -> Result<RecordHeader<'_>, DiskError> {
-    parse(writer::strip_writer(record)).map_err(decode_error)
+    let (mut rest, mut header) = (writer::strip_writer(record), RecordHeader::default());
+    // Fast path for the order in which fields are written.
+    header.key = take_bytes(0x0a, &mut rest).unwrap_or_default();
+    header.created = take_number(0x10, &mut rest).unwrap_or(0);
+    header.modified = take_number(0x18, &mut rest).unwrap_or(0);
+    header.version = take_number(0x20, &mut rest).unwrap_or(0);
+    header.value = take_bytes(0x2a, &mut rest).unwrap_or_default();
+    match rest {
+        [] => Ok(header),
+        _ => parse(rest, header).map_err(decode_error),
+    }
 }
 
-fn parse(mut rest: &[u8]) -> Result<RecordHeader<'_>, DecodeError> {
-    let mut header = RecordHeader::default();
-    while let [tag, behind @ ..] = rest {
-        // Fast path for fields with a one-byte tag and a short encoding. Everything else uses the
-        // general decoder.
-        match (tag, behind) {
-            (0x0a, [len @ 0..0x80, behind @ ..]) if usize::from(*len) <= behind.len() => {
-                (header.key, rest) = behind.split_at(usize::from(*len));
-                continue;
-            }
-            (0x10 | 0x18 | 0x20, _) => {
-                if let Some((number, behind)) = short_varint(behind) {
-                    match tag {
-                        0x10 => header.created = number,
-                        0x18 => header.modified = number,
-                        _ => header.version = number,
-                    }
-                    rest = behind;
-                    continue;
-                }
-            }
-            (0x2a, _) => {
-                if let Some((len, behind)) = short_varint(behind)
-                    && let Ok(len) = usize::try_from(len)
-                    && let Some(fields) = behind.split_at_checked(len)
-                {
-                    (header.value, rest) = fields;
-                    continue;
-                }
-            }
-            (_, _) => {}
-        }
+/// Removes a number from the beginning of `rest` if it has this tag and a short encoding.
+#[inline(always)]
+fn take_number(tag: u8, rest: &mut &[u8]) -> Option<i64> {
+    let (number, behind) = match rest.strip_prefix(&[tag])? {
+        [number @ 0..0x80, behind @ ..] => (i64::from(*number), behind),
+        longer => short_varint(longer)?,
+    };
+    *rest = behind;
+    Some(number)
+}
+
+/// Like `take_number`, for a field with a length.
+#[inline(always)]
+fn take_bytes<'a>(tag: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let mut behind = *rest;
+    let len = usize::try_from(take_number(tag, &mut behind)?).ok()?;
+    let (bytes, behind) = behind.split_at_checked(len)?;
+    *rest = behind;
+    Some(bytes)
+}
+
+/// Adds fields in any order and encoding to a header.
+fn parse<'a>(
+    mut rest: &'a [u8],
+    mut header: RecordHeader<'a>,
+) -> Result<RecordHeader<'a>, DecodeError> {
+    while !rest.is_empty() {
         let (field, wire) = decode_key(&mut rest)?;
         match (field, wire) {
             (1 | 5, WireType::LengthDelimited) => {

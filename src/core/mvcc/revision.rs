@@ -70,6 +70,7 @@ impl RecordKey {
     }
 
     /// Encodes the record key.
+    #[inline]
     pub fn encode(self) -> EncodedKey {
         assert!(self.revision.main >= 0, "a revision is never negative");
         let mut bytes = [TOMBSTONE; MARKED_BYTES];
@@ -113,6 +114,7 @@ impl RecordKey {
 
 impl EncodedKey {
     /// Returns the encoded bytes.
+    #[inline]
     pub fn as_slice(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
