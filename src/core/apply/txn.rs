@@ -13,11 +13,11 @@ use super::{
     compare::Compares,
     divided::{Deletion, WriteSlice},
     kv::{self, header},
-    order, read_limits,
+    read_limits,
 };
 use crate::{
     backend::Backend,
-    kernel::{ApiError, DiskError, EncodedRange, EncodedTxn, Response as Answer},
+    kernel::{ApiError, DiskError, EncodedTxn, Response as Answer},
     mvcc::ReadBudget,
 };
 
@@ -68,53 +68,43 @@ impl<B: Backend> StateMachine<B> {
         request: &TxnRequest,
         budget: &mut ReadBudget,
     ) -> Result<Answer, ApplyError> {
-        let reader = self.store.reader(&self.view);
-        read_limits::estimate_compares(&reader, request, budget);
-        if budget.is_exceeded() {
-            return Err(read_limits::error_of(budget).into());
-        }
-        let mut path = self.checked_path(request)?;
-        let succeeded = path.next_branch();
-        let branch = if succeeded {
-            &request.success
-        } else {
-            &request.failure
-        };
-        let mut answer = empty_response(branch.len());
-        for op in branch {
-            let Some(Request::RequestRange(range)) = &op.request else {
-                unreachable!("a transaction with another operation is not read-only")
-            };
-            kv::range_in_txn(&reader, range, budget, &mut answer)?;
-        }
-        answer.rest.header = header(self.store.revision());
-        answer.rest.succeeded = succeeded;
+        let succeeded = self.choose_ranges(request, budget)?;
+        let answer = self.read_ranges((request, succeeded), [], budget)?;
         Ok(into_response(answer))
     }
 
-    /// Returns the result of the compares and the range, if a transaction of ranges compares single
-    /// keys and then reads one list without filters or an order.
-    pub(crate) fn sole_list<'r>(
+    /// Returns the result of the compares of a transaction of ranges only.
+    pub(crate) fn choose_ranges(
         &self,
-        request: &'r TxnRequest,
-    ) -> Option<(bool, &'r RangeRequest)> {
-        let list = |branch: &'r [RequestOp]| match branch {
-            [only] => match &only.request {
-                Some(Request::RequestRange(range)) if is_plain_list(range) => Some(range),
-                Some(_) | None => None,
-            },
-            _ => None,
-        };
-        let (success, failure) = (list(&request.success), list(&request.failure));
-        let compares_ranges = request.compare.iter().any(|it| !it.range_end.is_empty());
-        if compares_ranges || success.or(failure).is_none() {
-            return None;
+        request: &TxnRequest,
+        budget: &mut ReadBudget,
+    ) -> Result<bool, ApplyError> {
+        read_limits::estimate_compares(&self.store.reader(&self.view), request, budget);
+        if budget.is_exceeded() {
+            return Err(read_limits::error_of(budget).into());
         }
-        // The caller runs a failing transaction as a whole, which reports the error.
-        match self.checked_path(request).ok()?.next_branch() {
-            true => Some((true, success?)),
-            false => Some((false, failure?)),
+        Ok(self.checked_path(request)?.next_branch())
+    }
+
+    /// Reads a branch of ranges. The responses at the ascending positions `omitted` stay empty.
+    pub(crate) fn read_ranges(
+        &self,
+        (request, succeeded): (&TxnRequest, bool),
+        omitted: impl IntoIterator<Item = usize>,
+        budget: &mut ReadBudget,
+    ) -> Result<EncodedTxn, ApplyError> {
+        let (reader, branch) = (self.store.reader(&self.view), ranges(request, succeeded));
+        let mut omitted = omitted.into_iter().peekable();
+        let mut answer = empty_response(branch.len());
+        for (position, range) in branch.enumerate() {
+            match omitted.next_if_eq(&position) {
+                Some(_) => answer.push(ResponseOp { response: None }),
+                None => kv::range_in_txn(&reader, range, budget, &mut answer)?,
+            }
         }
+        answer.rest.header = header(self.store.revision());
+        answer.rest.succeeded = succeeded;
+        Ok(answer)
     }
 
     /// Chooses the branches, then rejects the transaction if an operation in them would fail,
@@ -162,16 +152,21 @@ impl<B: Backend> StateMachine<B> {
     }
 }
 
-fn is_plain_list(range: &RangeRequest) -> bool {
-    !range.range_end.is_empty() && !range.count_only && order::is_plain(range)
-}
-
-/// Returns the response to a transaction for which `sole_list` has returned a range.
-pub(crate) fn list_response(succeeded: bool, list: EncodedRange) -> Answer {
-    let mut answer = empty_response(1);
-    (answer.rest.header, answer.rest.succeeded) = (list.rest.header, succeeded);
-    answer.push_range(list);
-    into_response(answer)
+/// Returns the operations of one branch of a transaction of ranges only.
+pub(crate) fn ranges(
+    txn: &TxnRequest,
+    succeeded: bool,
+) -> impl ExactSizeIterator<Item = &RangeRequest> {
+    let branch = match succeeded {
+        true => &txn.success,
+        false => &txn.failure,
+    };
+    branch.iter().map(|op| {
+        let Some(Request::RequestRange(range)) = &op.request else {
+            unreachable!("a transaction with another operation is not read-only")
+        };
+        range
+    })
 }
 
 fn choose_branches<'a, B: Backend>(
@@ -303,7 +298,7 @@ fn empty_response(responses: usize) -> EncodedTxn {
 }
 
 /// Returns the response in the form that is sent: decoded, unless a range in it is encoded.
-pub(super) fn into_response(answer: EncodedTxn) -> Answer {
+pub(crate) fn into_response(answer: EncodedTxn) -> Answer {
     match answer.is_encoded() {
         true => Answer::EncodedTxn(answer),
         false => Answer::Txn(answer.rest),

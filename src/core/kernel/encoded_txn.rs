@@ -39,6 +39,12 @@ impl EncodedTxn {
         self.records.push(range.parts);
     }
 
+    /// Replaces the response at a position by a range response.
+    pub(crate) fn set_range(&mut self, position: usize, range: EncodedRange) {
+        self.rest.responses[position].response = Some(Operated::ResponseRange(range.rest));
+        self.records[position] = range.parts;
+    }
+
     /// Appends the response to any operation.
     pub fn push(&mut self, response: ResponseOp) {
         self.rest.responses.push(response);

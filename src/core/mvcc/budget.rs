@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Bytes that each record counts in addition to its encoding: the size of a decoded record.
-const RECORD_OVERHEAD_BYTES: usize = 96;
+pub(crate) const RECORD_OVERHEAD_BYTES: usize = 96;
 /// Upper bound for the encoding of a record without its key and value.
 const NUMBERS_BYTES_MAX: usize = 56;
 /// Bytes of an omitted value that take as long as one index entry. The checksum is computed twice:
@@ -42,7 +42,7 @@ pub(crate) struct ReadCost {
 /// Counts the cost of the reads of one request against a limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadBudget {
-    /// Cost so far. Exceeds `max` by at most one pass over the index or one record.
+    /// Cost so far. The work exceeds `max` by at most one leaf of the index or one record.
     pub used: ReadCost,
     max: ReadCost,
     /// Number of keys that `add_compared` may still count in addition to `max`.
@@ -234,7 +234,7 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         let at = self.store.readable(query.revision, self.current)?;
         if !budget.is_exceeded() {
             let (index, range) = (&self.store.index, KeyRange::new(query.key, query.range_end));
-            let keys = index.count_examined(range, at, &mut budget.used.keys);
+            let keys = index.count_within(range, at, budget);
             budget.used.keys += keys as usize * times;
         }
         Ok(())
@@ -270,7 +270,7 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         let at = self.store.readable(query.revision, self.current)?;
         let (index, range) = (&self.store.index, KeyRange::new(query.key, query.range_end));
         if (query.count_only || query.limit > 0) && !budget.is_exceeded() {
-            index.count_examined(range, at, &mut budget.used.keys);
+            index.count_within(range, at, budget);
         }
         if query.count_only || budget.is_exceeded() {
             return Ok(());

@@ -6,6 +6,7 @@
 use std::ops::ControlFlow;
 
 use super::{
+    budget::ReadBudget,
     key::{Key, KeyRange, key_weight},
     key_index::{CompactionWalk, Dump, KeyIndex, KeyMeta, RestoredPut},
     revision::{RecordKey, Revision},
@@ -84,18 +85,19 @@ impl Index {
 
     /// Returns the number of keys of a range that existed at a main revision.
     pub fn count(&self, range: KeyRange<'_>, main: i64) -> u64 {
-        self.count_examined(range, main, &mut 0)
+        let mut budget = ReadBudget::UNLIMITED;
+        self.count_within(range, main, &mut budget)
     }
 
-    /// Like `count`, and adds the number of entries that it examines to `examined`.
-    pub fn count_examined(&self, range: KeyRange<'_>, main: i64, examined: &mut usize) -> u64 {
+    /// Like `count`, but stops with a result that is too low once the budget is exceeded.
+    pub fn count_within(&self, range: KeyRange<'_>, main: i64, budget: &mut ReadBudget) -> u64 {
         match range {
             KeyRange::One(key) => u64::from(self.at(key, main).is_some()),
             // The range is empty if it ends before it begins.
             KeyRange::Span { from, to } if to.is_some_and(|to| to <= from) => 0,
             KeyRange::Span { from, to } => {
                 let from = Some(from);
-                self.keys.count(KeySpan { from, to }, main, examined)
+                self.keys.count(KeySpan { from, to }, main, budget)
             }
         }
     }

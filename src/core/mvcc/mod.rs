@@ -39,7 +39,7 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use budget::{ReadBudget, ReadCost, StoreReader};
+pub(crate) use budget::{RECORD_OVERHEAD_BYTES, ReadBudget, ReadCost, StoreReader};
 pub use compact::{
     CompactError, FINISHED_KEY, QUARTERS_PER_PAGE, RAISED_KEY, SCHEDULED_KEY, SliceLimits,
     SliceResult,

@@ -17,7 +17,7 @@ mod search;
 use std::{hint::black_box, ops::ControlFlow};
 
 use self::search::{Fingerprints, KeyHeads, load};
-use super::{key::Key, key_index::KeyIndex};
+use super::{budget::ReadBudget, key::Key, key_index::KeyIndex};
 use crate::{bound, kernel::order::compare};
 
 /// Maximum number of entries of a leaf and of children of a branch. Small in tests, so that a few
@@ -218,10 +218,10 @@ impl Tree {
         let _ = self.root.visit_mut(from, &mut visit);
     }
 
-    /// Returns the number of keys of a span that existed at a main revision. Adds the number of
-    /// entries that it examines to `examined`.
-    pub fn count(&self, span: KeySpan<'_>, main: i64, examined: &mut usize) -> u64 {
-        self.root.count(span, main, examined)
+    /// Returns the number of keys of a span that existed at a main revision. Adds the entries that
+    /// it examines to the budget. If they exceed it, the count stops and its result is too low.
+    pub fn count(&self, span: KeySpan<'_>, main: i64, budget: &mut ReadBudget) -> u64 {
+        self.root.count(span, main, budget)
     }
 
     /// Asserts every invariant.
@@ -458,11 +458,11 @@ impl TreeNode {
         ControlFlow::Continue(())
     }
 
-    fn count(&self, span: KeySpan<'_>, main: i64, examined: &mut usize) -> u64 {
+    fn count(&self, span: KeySpan<'_>, main: i64, budget: &mut ReadBudget) -> u64 {
         match self {
             Self::Leaf(entries, prints) => {
                 let (start, end) = span.bounds_in(entries, prints);
-                *examined += end - start;
+                budget.used.keys += end - start;
                 let live_keys = entries[start..end]
                     .iter()
                     .filter(|(_, entry)| entry.at(main).is_some());
@@ -471,11 +471,14 @@ impl TreeNode {
             Self::Branch(children, heads) => {
                 let mut count = 0;
                 for (child, within) in span.divide(children, heads) {
+                    if budget.has_too_many_keys() {
+                        break;
+                    }
                     let whole = within.from.is_none() && within.to.is_none();
                     let known = child.summary.changed <= main;
                     count += match whole && known {
                         true => child.summary.live_keys,
-                        false => child.node.count(within, main, examined),
+                        false => child.node.count(within, main, budget),
                     };
                 }
                 count

@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::{
+    budget::ReadBudget,
     key::KeyRange,
     key_index::KeyMeta,
     read::{RangeQuery, ReadError},
@@ -151,12 +152,17 @@ impl RangeWalk {
         }
     }
 
-    /// Counts the keys if `is_within` would, so that neither it nor `finish` counts them again.
-    pub(crate) fn with_count(mut self, keys: usize, store: &Store) -> Self {
-        if self.at == store.revision && !(1..=keys).contains(&self.limit) {
-            self.count = Some(store.count_at(&self.key, &self.range_end, self.at));
+    /// Returns the number of records that the walk reads, and keeps the count of its range for
+    /// `finish`. The walk must not be used if this exceeds the budget.
+    pub(crate) fn count_records(&mut self, store: &Store, budget: &mut ReadBudget) -> usize {
+        let range = KeyRange::new(&self.key, &self.range_end);
+        let count = store.index.count_within(range, self.at, budget);
+        self.count = Some(count);
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        match self.limit {
+            0 => count,
+            limit => count.min(limit),
         }
-        self
     }
 
     /// Returns the allocated size of the parts read so far, in bytes.
@@ -165,7 +171,7 @@ impl RangeWalk {
     }
 
     /// Returns the parts read so far.
-    pub(super) fn parts(&self) -> &[Bytes] {
+    pub(crate) fn parts(&self) -> &[Bytes] {
         &self.parts
     }
 

@@ -21,6 +21,7 @@ mod ranges;
 mod reads;
 mod snapshots;
 mod step_budget;
+mod transactions;
 mod waiting_reads;
 pub mod waste;
 
@@ -42,7 +43,7 @@ use super::{
     ticket::{TicketOwner, Tickets},
 };
 use crate::{
-    apply::{StateMachine, split_error},
+    apply::{StateMachine, read_limits::is_counted_txn, split_error},
     backend::Backend,
     bound,
     kernel::{
@@ -372,15 +373,13 @@ impl<B: Backend> Applier<B> {
             Request::Range(request) if may_be_large_range(&request) => {
                 return self.start_range(call, identity, request, cx);
             }
-            Request::RangeChunk(chunk) if self.ranges.is_large_chunk(&chunk) => {
+            Request::RangeChunk(chunk) if !chunk.request.count_only => {
                 return self.start_chunk(call, identity, chunk, cx);
             }
-            Request::Txn(request) => {
-                let Some(request) = self.start_list_txn(call, identity, request, cx) else {
-                    return Ok(());
-                };
-                self.read_txn(&request, cx.now)
+            Request::Txn(request) if is_counted_txn(&request) => {
+                return self.start_txn(call, identity, request, cx);
             }
+            Request::Txn(request) => self.machine.read_txn(&request),
             request => query::serve(&self.machine, request, cx.now),
         };
         self.reply_to_read(call, split_error(result)?, is_range, cx);

@@ -63,6 +63,9 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("forward probe_calls", 2, 8),
     ("integrity hashes", 64, 512),
     ("integrity reports", 8, 64),
+    ("range short_keys", 1, 2),
+    ("txn step_records", 1, 8),
+    ("txn long_max", 1, 2),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {
@@ -97,11 +100,9 @@ pub fn limit_uncommitted_bytes(plan: &mut Plan, entropy: &mut Entropy) {
 pub fn pace_reads(plan: &mut Plan, entropy: &mut Entropy) {
     if !plan.overload.is_off() {
         set_bound(plan, PACED_KEYS, draw::log_uniform(1, 16, entropy));
-        set_bound(
-            plan,
-            "pacing nanos_per_key",
-            entropy.between(1, 8) * 1_000_000,
-        );
+        let nanos = entropy.between(1, 8) * 1_000_000;
+        set_bound(plan, "pacing nanos_per_key", nanos);
+        set_bound(plan, "txn busy_records", entropy.between(1, 16));
     }
 }
 

@@ -212,12 +212,16 @@ impl WorkloadMix {
         }
     }
 
-    /// Draws a transaction with one list in each branch, which read workers may serve.
+    /// Draws a transaction with only lists, which read workers may serve.
     fn list_txn(&self, entropy: &mut Entropy) -> LargeTxnStep {
+        let [success, failure] = [0, entropy.below(self.keys)].map(|from| {
+            let count = draw::log_uniform(1, 4, entropy);
+            (0..count).map(|_| self.txn_read(from, entropy)).collect()
+        });
         LargeTxnStep {
             compare: vec![self.condition(entropy)],
-            success: vec![self.txn_read(0, entropy)],
-            failure: vec![self.txn_read(entropy.below(self.keys), entropy)],
+            success,
+            failure,
         }
     }
 

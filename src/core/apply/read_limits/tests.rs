@@ -462,3 +462,24 @@ proptest! {
         }
     }
 }
+
+/// Goal: a count at an earlier revision, which visits each key that was created since, stops at the
+/// budget. The pacer could otherwise not limit a burst of them.
+#[test]
+fn a_count_stops_at_its_budget() {
+    let machine = filled();
+    for (count_only, limit) in [(true, 0), (false, 1)] {
+        let request = txn([Operation::RequestRange(RangeRequest {
+            revision: 2,
+            count_only,
+            limit,
+            ..range_of_all()
+        })]);
+        let mut budget = ReadBudget::new(ReadCost {
+            keys: 10,
+            ..cost_max()
+        });
+        machine.read_txn_within(&request, &mut budget).unwrap();
+        assert!((11..20).contains(&budget.used.keys), "{budget:?}");
+    }
+}

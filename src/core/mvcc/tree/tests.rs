@@ -97,13 +97,17 @@ impl TreeWithModel {
         let to_the_end = KeySpan { to: None, ..span };
         if from < to {
             assert_eq!(
-                self.tree.count(span, main, &mut 0),
+                self.tree.count(span, main, &mut { ReadBudget::UNLIMITED }),
                 live_keys.count() as u64
             );
         }
         let model = self.model.range(from..);
         let live_keys = model.filter(|(_, entry)| entry.at(main).is_some()).count();
-        assert_eq!(self.tree.count(to_the_end, main, &mut 0), live_keys as u64);
+        assert_eq!(
+            self.tree
+                .count(to_the_end, main, &mut { ReadBudget::UNLIMITED }),
+            live_keys as u64
+        );
         let mut seen = Vec::new();
         self.tree.visit(span, |key, _| {
             seen.push(key.as_slice()[0]);
@@ -163,7 +167,7 @@ proptest! {
             prop_assert_eq!(found.map(|meta| meta.modified), model.get(key).copied());
             let span = KeySpan { from: Some(key), to: None };
             let later = model.keys().filter(|at| **at >= key).count();
-            prop_assert_eq!(tree.count(span, i64::MAX, &mut 0), later as u64);
+            prop_assert_eq!(tree.count(span, i64::MAX, &mut { ReadBudget::UNLIMITED }), later as u64);
         }
     }
 }

@@ -9,14 +9,12 @@
 
 use std::time::Duration;
 
-use fated_proto::etcdserverpb::TxnRequest;
-
 use super::Applier;
 use crate::{
-    apply::{ApplyError, read_limits, txn},
+    apply::{read_limits, txn},
     backend::Backend,
     bound,
-    kernel::{ApiError, Instant, Request, Response},
+    kernel::{ApiError, Instant, Request},
     mvcc::{ReadBudget, ReadCost},
 };
 
@@ -43,7 +41,7 @@ pub(super) struct ReadPacer {
 impl ReadPacer {
     /// Runs `read` with a budget for the cost that is currently permitted. Returns an error if it
     /// exceeds the budget. Only cheap requests are permitted before `delayed_until`.
-    fn run<T>(
+    pub fn run<T>(
         &mut self,
         now: Instant,
         delayed_until: Instant,
@@ -100,19 +98,6 @@ impl<B: Backend> Applier<B> {
             *request = Request::Invalid(error, Box::new(rejected));
         }
         machine.copied_bytes_cached(request, &mut self.pacer.record_sizes)
-    }
-
-    /// Serves a transaction of ranges only.
-    pub(super) fn read_txn(
-        &mut self,
-        request: &TxnRequest,
-        now: Instant,
-    ) -> Result<Response, ApplyError> {
-        let (machine, until) = (&self.machine, self.step_budget.delayed_until);
-        match read_limits::is_counted_txn(request) {
-            true => (self.pacer).run(now, until, |it| machine.read_txn_within(request, it))?,
-            false => machine.read_txn(request),
-        }
     }
 }
 

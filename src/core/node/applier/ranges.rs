@@ -8,8 +8,7 @@
 //! A page is read in the step, which is fastest for a single client. It goes to the workers if the
 //! core has other calls and the workers have little to do, so that both run in parallel.
 //!
-//! A transaction that only reads one page takes the same path. Other ranges within transactions are
-//! not divided and delay other work, as in etcd.
+//! The lists of a transaction that only reads take the same path; see `transactions`.
 //!
 //! Invariants: all parts of a range are read at the revision of the first one. A compaction does
 //! not remove records that a range in progress still reads. If the collected records exceed
@@ -22,26 +21,20 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated_proto::{
-    etcdserverpb::{RangeRequest, TxnRequest},
-    mvccpb::KeyValue,
-};
+use fated_proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 
 use super::{
     Applier, Mail,
     page_counts::{ListRange, PageCounts},
+    transactions::ListTxn,
 };
 use crate::{
-    apply::{
-        ApplyError,
-        kv::{self, ChunkPlan},
-        order, split_error, txn,
-    },
+    apply::{ApplyError, kv::ChunkPlan, order, split_error},
     backend::Backend,
     bound,
     kernel::{
-        ApiError, CallId, Context, DiskError, Fault, Identity, RangeChunk, ReadOp, ReadOutcome,
-        Request, Response, Ticket, limits,
+        ApiError, CallId, Context, DiskError, EncodedRange, Fault, Identity, RangeChunk, ReadOp,
+        ReadOutcome, Request, Response, Ticket, limits,
         reads::{IndexEntries, RangeSort, RecordsRead},
     },
     mvcc::{PartLimits, RangeWalk},
@@ -53,7 +46,7 @@ use crate::{
 const PARTS_PER_RANGE_MAX: usize = 2;
 /// Keys of a list that are always read in the step. They take about as long as passing the list to
 /// a worker.
-const SHORT_LIST_KEYS: usize = 32;
+pub(super) const SHORT_LIST_KEYS: usize = 32;
 /// Size of the records after which workers continue a page even if the core has no other calls.
 /// Records that are not in the processor's cache take about a millisecond for it.
 const STEP_BYTES_MAX: usize = 384 * 1024;
@@ -102,18 +95,10 @@ struct RangeTask {
 }
 
 #[derive(Debug)]
-enum RangeKind {
+pub(super) enum RangeKind {
     Range(RangeRequest),
     Chunk(Box<(RangeChunk, ChunkPlan)>),
     Txn(Box<ListTxn>),
-}
-
-/// Transaction whose chosen branch is one range.
-#[derive(Debug)]
-struct ListTxn {
-    request: TxnRequest,
-    succeeded: bool,
-    range: RangeRequest,
 }
 
 /// Consecutive keys of a range. Large values need several operations.
@@ -149,18 +134,19 @@ impl RangeScheduler {
         self.part
     }
 
-    /// Returns true if a chunk of a RangeStream is read by the workers. Only a short first chunk is
-    /// not, so that a small stream needs no worker.
-    pub fn is_large_chunk(&self, chunk: &RangeChunk) -> bool {
-        let is_long = chunk.after.is_some() || chunk.keys_max > self.step_limits().keys_max as u64;
-        is_long && !chunk.request.count_only
+    /// Returns the number of transactions in progress that read more than a page.
+    pub fn long_txns(&self) -> usize {
+        let txns = self.tasks.iter().filter_map(RangeTask::txn);
+        txns.filter(|txn| !txn.is_page()).count()
     }
 
     /// Returns true if a range in progress reads records that a compaction to this revision
     /// removes.
     pub fn reads_below(&self, compacted: i64) -> bool {
-        let below = |task: &RangeTask| task.walk.revision() < compacted;
-        self.tasks.iter().any(below)
+        self.tasks.iter().any(|task| {
+            task.walk.revision() < compacted
+                || task.txn().is_some_and(|txn| txn.reads_below(compacted))
+        })
     }
 
     /// Removes the task of an ended call. Many tasks are searched only once for several calls,
@@ -193,7 +179,7 @@ impl RangeScheduler {
     }
 
     /// Returns the size up to which the next range is read in the step.
-    fn step_limits(&self) -> PartLimits {
+    pub fn step_limits(&self) -> PartLimits {
         let mut step = self.first;
         if self.accepts_pages() {
             step.bytes_max = step
@@ -233,9 +219,17 @@ impl RangeTask {
         parts.chain(self.sort)
     }
 
+    fn txn(&self) -> Option<&ListTxn> {
+        match &self.kind {
+            RangeKind::Txn(txn) => Some(txn),
+            RangeKind::Range(_) | RangeKind::Chunk(_) => None,
+        }
+    }
+
     fn bytes(&self) -> usize {
+        let earlier = self.txn().map_or(0, |txn| txn.bytes);
         let parts = self.parts.iter().flat_map(|part| &part.encoded);
-        self.walk.bytes() + parts.map(Bytes::len).sum::<usize>()
+        earlier + self.walk.bytes() + parts.map(Bytes::len).sum::<usize>()
     }
 
     fn can_continue(&self) -> bool {
@@ -257,15 +251,13 @@ impl RangeTask {
         match &self.kind {
             RangeKind::Range(request) => request,
             RangeKind::Chunk(chunk) => &chunk.0.request,
-            RangeKind::Txn(txn) => &txn.range,
+            RangeKind::Txn(txn) => txn.range(),
         }
     }
 
-    /// Ends a chunk early whose records are much larger than those of the previous chunk, from
-    /// which its number of keys was derived.
+    /// Ends a chunk early whose records are much larger than its number of keys assumes.
     fn cut_large_chunk(&mut self) {
-        let is_large =
-            !self.is_read() && self.bytes() > bound!("range chunk_bytes", CHUNK_BYTES_MAX);
+        let is_large = !self.is_read() && self.bytes() > chunk_bytes_max();
         let (RangeKind::Chunk(chunk), true) = (&mut self.kind, is_large) else {
             return;
         };
@@ -367,60 +359,6 @@ impl<B: Backend> Applier<B> {
         Ok(walk)
     }
 
-    /// Starts a transaction of ranges if it reads one page that is too long for the step.
-    /// Otherwise returns it.
-    pub(super) fn start_list_txn(
-        &mut self,
-        call: CallId,
-        identity: Identity,
-        request: TxnRequest,
-        cx: &mut Context<'_, Mail>,
-    ) -> Option<TxnRequest> {
-        let keys_max = self.ranges.step_limits().keys_max;
-        let has_long_pages = keys_max < limits::RANGE_FIRST_KEYS;
-        let list = has_long_pages.then(|| self.machine.sole_list(&request));
-        let Some((succeeded, range)) = list.flatten() else {
-            return Some(request);
-        };
-        let store = self.machine.store();
-        let is_page = |walk: &RangeWalk| {
-            !walk.ends_within(keys_max, store)
-                && walk.ends_within(limits::RANGE_FIRST_KEYS + 1, store)
-        };
-        let walk = self.machine.range_walk(range).ok();
-        let walk = walk.map(|walk| walk.with_count(keys_max, store));
-        let Some(walk) = walk.filter(is_page) else {
-            return Some(request);
-        };
-        let range = range.clone();
-        let txn = ListTxn {
-            request,
-            succeeded,
-            range,
-        };
-        self.add_range(call, identity, RangeKind::Txn(Box::new(txn)), walk, cx);
-        None
-    }
-
-    /// Serves a transaction from the current state, because its list is too large for the workers.
-    fn restart_in_step(
-        &mut self,
-        call: CallId,
-        identity: &Identity,
-        request: &TxnRequest,
-        cx: &mut Context<'_, Mail>,
-    ) -> Result<(), Fault> {
-        let result = match self
-            .machine
-            .admits(identity, &Request::Txn(request.clone()))
-        {
-            Ok(()) => split_error(self.read_txn(request, cx.now))?,
-            Err(error) => Err(error),
-        };
-        self.reply_to_read(call, result, false, cx);
-        Ok(())
-    }
-
     /// Counts the keys of a RangeStream at its first chunk, when that is cheap, and keeps the
     /// result for the last one.
     pub(super) fn count_stream(&mut self, chunk: &RangeChunk) {
@@ -434,7 +372,8 @@ impl<B: Backend> Applier<B> {
         }
     }
 
-    /// Starts a chunk of a RangeStream for which `is_large_chunk` is true.
+    /// Starts a chunk of a RangeStream with records. A small first chunk is completed at once, so
+    /// that a small stream needs no worker.
     pub(super) fn start_chunk(
         &mut self,
         call: CallId,
@@ -443,17 +382,46 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         let plan = self.machine.plan_chunk(&chunk);
-        match split_error(self.machine.range_walk(&plan.request))? {
-            Ok(walk) => {
-                let kind = RangeKind::Chunk(Box::new((chunk, plan)));
-                self.add_range(call, identity, kind, walk, cx);
+        let walk = match split_error(self.machine.range_walk(&plan.request))? {
+            Ok(walk) => walk,
+            Err(error) => {
+                self.reply_to_read(call, Err(error), true, cx);
+                return Ok(());
             }
-            Err(error) => self.reply_to_read(call, Err(error), true, cx),
+        };
+        if chunk.after.is_none() && chunk.keys_max <= self.ranges.step_limits().keys_max as u64 {
+            let (keys_max, bytes_max) = (usize::MAX, chunk_bytes_max());
+            let (mut first, size) = (
+                walk.clone(),
+                PartLimits {
+                    keys_max,
+                    bytes_max,
+                },
+            );
+            if split_error(self.machine.continue_walk(&mut first, size))? == Ok(false) {
+                let records = EncodedRange::records(first.parts().to_vec());
+                let response = self.chunk_response(&chunk, &plan, records);
+                self.reply_to_read(call, Ok(response), true, cx);
+                return Ok(());
+            }
         }
+        let kind = RangeKind::Chunk(Box::new((chunk, plan)));
+        self.add_range(call, identity, kind, walk, cx);
         Ok(())
     }
 
-    fn add_range(
+    fn chunk_response(
+        &mut self,
+        chunk: &RangeChunk,
+        plan: &ChunkPlan,
+        records: Vec<KeyValue>,
+    ) -> Response {
+        let range = list_range(&chunk.request, plan.revision);
+        let count = || (self.ranges.counts).count(self.machine.store(), range, u64::MAX);
+        Response::RangeChunk(plan.response(records, count))
+    }
+
+    pub(super) fn add_range(
         &mut self,
         call: CallId,
         identity: Identity,
@@ -565,10 +533,8 @@ impl<B: Backend> Applier<B> {
                 }
                 task.collect_parts();
                 task.cut_large_chunk();
-                if let RangeKind::Txn(txn) = &task.kind
-                    && task.bytes() > txn_bytes_max()
-                {
-                    self.restart_in_step(task.call, &task.identity, &txn.request, cx)?;
+                if let Some(txn) = task.txn().filter(|txn| task.bytes() > txn.bytes_max()) {
+                    self.end_large_txn(task.call, &task.identity, txn, cx)?;
                 } else if task.bytes() > limits::RANGE_BYTES_MAX {
                     self.reply_to_read(task.call, Err(ApiError::ResponseTooLarge), true, cx);
                 } else if let Some(task) = self.finish_if_read(task, cx) {
@@ -585,8 +551,8 @@ impl<B: Backend> Applier<B> {
         Ok(())
     }
 
-    /// Responds, or submits the sort, if all records are read. Returns the task unless it has
-    /// ended.
+    /// Responds, submits the sort or selects the next list, if all records are read. Returns the
+    /// task unless it has ended.
     fn finish_if_read(
         &mut self,
         mut task: RangeTask,
@@ -597,17 +563,18 @@ impl<B: Backend> Applier<B> {
         }
         // Permissions may have changed since the range started.
         let permitted = self.machine.admits_range(&task.identity, task.request());
-        let result = match (permitted, &task.kind) {
+        let result = match (permitted, &mut task.kind) {
             (Err(error), _) => Err(error),
             (Ok(()), RangeKind::Chunk(chunk)) => {
-                let (chunk, plan) = &**chunk;
-                let range = list_range(&chunk.request, plan.revision);
-                let count = || (self.ranges.counts).count(self.machine.store(), range, u64::MAX);
-                Ok(Response::RangeChunk(plan.response(task.decoded, count)))
+                Ok(self.chunk_response(&chunk.0, &chunk.1, task.decoded))
             }
             (Ok(()), RangeKind::Txn(txn)) => {
-                let list = kv::encoded_response(&txn.range, task.walk.finish(self.machine.store()));
-                Ok(txn::list_response(txn.succeeded, list))
+                if let Some(next) = txn.next_list(task.walk.finish(self.machine.store())) {
+                    task.walk = next;
+                    task.has_more = true;
+                    return Some(task);
+                }
+                Ok(txn.take_response())
             }
             (Ok(()), RangeKind::Range(request)) if order::is_plain(request) => {
                 Ok(self.machine.range_answer(request, task.walk))
@@ -651,10 +618,8 @@ impl<B: Backend> Applier<B> {
     }
 }
 
-/// Returns the size of the records up to which workers read the list of a transaction. Only the
-/// pacer limits the memory of larger responses to concurrent transactions.
-fn txn_bytes_max() -> usize {
-    limits::RANGE_FIRST_BYTES.min(bound!(limits::TXN_READ_BYTES_MAX))
+fn chunk_bytes_max() -> usize {
+    bound!("range chunk_bytes", CHUNK_BYTES_MAX)
 }
 
 fn list_range(request: &RangeRequest, revision: i64) -> ListRange<'_> {

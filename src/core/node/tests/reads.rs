@@ -9,6 +9,8 @@ use crate::{
     mvcc::PartLimits,
 };
 
+mod transactions;
+
 const KEYS: usize = 20;
 
 /// Returns a cluster with `KEYS` keys, in which a range of more than three keys is large.
@@ -184,6 +186,25 @@ fn a_chunk_of_large_records_ends_early() {
     }
     assert!(sizes.iter().all(|size| *size <= 4), "{sizes:?}");
     assert_eq!(sizes.iter().sum::<usize>(), KEYS);
+}
+
+/// Goal: the first chunk has a limited size too, although its few keys would fit into the step.
+#[test]
+fn a_first_chunk_of_large_records_ends_early() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    for (bytes, keys) in [(1000, 10), (1 << 20, 1)] {
+        world.overwrite(0, &"v".repeat(bytes));
+        let chunk = RangeChunk {
+            request: all_keys(),
+            after: None,
+            keys_max: 10,
+        };
+        let Ok(Response::RangeChunk(chunk)) = world.call(0, Request::RangeChunk(chunk)) else {
+            panic!("the chunk has failed");
+        };
+        assert_eq!((chunk.response.kvs.len(), chunk.last), (keys, false));
+    }
 }
 
 /// Goal: a cancelled range does not delay a compaction, and its failed reads are ignored.
@@ -562,71 +583,6 @@ fn later_pages_have_the_count_of_their_revision() {
         };
         world.call(0, Request::DeleteRange(delete)).unwrap();
     }
-}
-
-/// Goal: a transaction of one list returns the branch and the records of its start, although the
-/// compared key and all records are overwritten and compacted while it waits for a worker.
-#[test]
-fn a_list_in_a_transaction_keeps_its_revision() {
-    let list = |limit| rpc::RequestOp {
-        request: Some(rpc::request_op::Request::RequestRange(rpc::RangeRequest {
-            limit,
-            ..all_keys()
-        })),
-    };
-    for (version, succeeded, keys) in [(1, true, KEYS), (2, false, 7)] {
-        let mut world = filled(1, NodeConfig::default());
-        let compare = rpc::Compare {
-            key: "k00".into(),
-            target_union: Some(rpc::compare::TargetUnion::Version(version)),
-            ..Default::default()
-        };
-        let txn = rpc::TxnRequest {
-            compare: vec![compare],
-            success: vec![list(0)],
-            failure: vec![list(7)],
-        };
-        let Response::Txn(expected) = world.state_machine(0).read_txn(&txn).unwrap().joined()
-        else {
-            panic!("not a transaction");
-        };
-        let call = world.send_and_hold(0, Request::Txn(txn));
-        world.overwrite(0, "new");
-        world.compact_all(0, false);
-        world.run_for(SECOND);
-        assert_eq!(world.release_reads(), 0);
-        let Ok(Response::Txn(response)) = world.response(call) else {
-            panic!("the transaction has failed");
-        };
-        assert_eq!(response.succeeded, succeeded);
-        assert_eq!(response.responses, expected.responses);
-        let revision = |txn: &rpc::TxnResponse| txn.header.unwrap().revision;
-        assert_eq!(revision(&response), revision(&expected));
-        assert_eq!(format!("{response:?}").matches("old").count(), keys);
-    }
-}
-
-/// Goal: transactions with large lists cannot bypass the pacer through the workers. Method: of many
-/// concurrent ones, some must be rejected, and the others must be complete.
-#[test]
-fn large_lists_in_transactions_are_paced() {
-    let mut world = filled(1, NodeConfig::default());
-    world.overwrite(0, &"v".repeat(1 << 20));
-    let request = Some(rpc::request_op::Request::RequestRange(all_keys()));
-    let txn = rpc::TxnRequest {
-        success: vec![rpc::RequestOp { request }],
-        ..Default::default()
-    };
-    let calls = [(); 12].map(|()| world.send(0, Request::Txn(txn.clone())));
-    let mut rejected = 0;
-    for call in calls {
-        match world.response(call) {
-            Ok(response) => assert!(matches!(response, Response::Txn(txn)
-                if prost::Message::encoded_len(&txn) > KEYS << 20)),
-            Err(error) => rejected += usize::from(error == ApiError::TooManyRequests),
-        }
-    }
-    assert!((1..12).contains(&rejected), "{rejected} were rejected");
 }
 
 /// Sends copies of a request in one step, and checks that each response has all keys. Returns the

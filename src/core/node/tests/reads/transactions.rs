@@ -1,0 +1,173 @@
+//! Tests of transactions whose lists the workers read.
+
+use rpc::request_op::Request as Operation;
+
+use super::*;
+
+/// Number of keys of which five lists are too long for a step.
+const MANY_KEYS: usize = 1000;
+
+fn txn_of(operations: impl IntoIterator<Item = Operation>) -> rpc::TxnRequest {
+    let op = |request| rpc::RequestOp {
+        request: Some(request),
+    };
+    rpc::TxnRequest {
+        success: operations.into_iter().map(op).collect(),
+        ..Default::default()
+    }
+}
+
+fn lists(count: usize) -> Request {
+    Request::Txn(txn_of(vec![Operation::RequestRange(all_keys()); count]))
+}
+
+/// Writes `MANY_KEYS` keys, and returns their revision.
+fn write_many(world: &mut TestCluster, value: &str) -> i64 {
+    let put = |number| {
+        Operation::RequestPut(rpc::PutRequest {
+            key: format!("k{number:03}").into(),
+            value: value.to_owned().into(),
+            ..Default::default()
+        })
+    };
+    world
+        .call(0, Request::Txn(txn_of((0..MANY_KEYS).map(put))))
+        .unwrap();
+    world.state_machine(0).store().revision()
+}
+
+fn with_many_keys(value: &str) -> TestCluster {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    write_many(&mut world, value);
+    world
+}
+
+/// Goal: a long transaction equals the one read in a step at its start. The compaction is at the
+/// revision of its first list, so only the last list needs the removed records.
+#[test]
+fn a_long_transaction_keeps_all_its_revisions() {
+    let mut world = with_many_keys("oldest");
+    let revision = write_many(&mut world, "old") - 1;
+    let changes: [&dyn Fn(&mut rpc::RangeRequest); 9] = [
+        &|_| {},
+        &|it| (it.key, it.range_end) = ("k007".into(), Bytes::new()),
+        &|it| it.limit = MANY_KEYS as i64 - 1,
+        &|it| it.count_only = true,
+        &|it| it.limit = MANY_KEYS as i64,
+        &|it| it.sort_order = SortOrder::Descend.into(),
+        &|it| it.keys_only = true,
+        &|it| it.key = "kz".into(),
+        &|it| it.revision = revision,
+    ];
+    let txn = txn_of(changes.map(|change| {
+        let mut range = all_keys();
+        change(&mut range);
+        Operation::RequestRange(range)
+    }));
+    let expected = world.state_machine(0).read_txn(&txn).unwrap().joined();
+    let call = world.send_and_hold(0, Request::Txn(txn));
+    world.compact_all(0, false);
+    write_many(&mut world, "new");
+    world.run_for(3 * SECOND);
+    assert_eq!(world.release_reads(), 0);
+    let (Ok(Response::Txn(found)), Response::Txn(expected)) = (world.response(call), expected)
+    else {
+        panic!("the transaction has failed");
+    };
+    assert_eq!(found.header.unwrap().revision, revision + 1);
+    assert!(found.responses == expected.responses);
+}
+
+/// Goal: beside two long transactions, a very long one is rejected until one of them ends, and a
+/// shorter one is served in the step.
+#[test]
+fn the_workers_have_few_long_transactions() {
+    let mut world = with_many_keys("v");
+    let first = world.send_and_hold(0, lists(70));
+    let second = world.send(0, lists(5));
+    assert_eq!(world.call(0, lists(70)), Err(ApiError::TooManyRequests));
+    world.call(0, lists(5)).unwrap();
+    world.step(0, vec![Event::Cancel { call: first }]);
+    let third = world.send(0, lists(70));
+    world.run_for(SECOND);
+    assert!(!world.replies.contains_key(&second) && !world.replies.contains_key(&third));
+    world.release_reads();
+    assert!(world.response(second).is_ok() && world.response(third).is_ok());
+}
+
+/// Goal: the limit of a transaction applies to the sum of its lists.
+#[test]
+fn the_lists_of_a_transaction_share_its_limit() {
+    let mut world = with_many_keys(&"v".repeat(1400));
+    for (count, error) in [(85, None), (92, Some(ApiError::ResponseTooLarge))] {
+        let call = world.send_and_hold(0, lists(count));
+        world.release_reads();
+        assert_eq!(world.response(call).err(), error);
+    }
+}
+
+/// Goal: a transaction of one list returns the branch and the records of its start, although the
+/// compared key and all records are overwritten and compacted while it waits for a worker.
+#[test]
+fn a_list_in_a_transaction_keeps_its_revision() {
+    let list = |limit| rpc::RequestOp {
+        request: Some(rpc::request_op::Request::RequestRange(rpc::RangeRequest {
+            limit,
+            ..all_keys()
+        })),
+    };
+    for (version, succeeded, keys) in [(1, true, KEYS), (2, false, 7)] {
+        let mut world = filled(1, NodeConfig::default());
+        let compare = rpc::Compare {
+            key: "k00".into(),
+            target_union: Some(rpc::compare::TargetUnion::Version(version)),
+            ..Default::default()
+        };
+        let txn = rpc::TxnRequest {
+            compare: vec![compare],
+            success: vec![list(0)],
+            failure: vec![list(7)],
+        };
+        let Response::Txn(expected) = world.state_machine(0).read_txn(&txn).unwrap().joined()
+        else {
+            panic!("not a transaction");
+        };
+        let call = world.send_and_hold(0, Request::Txn(txn));
+        world.overwrite(0, "new");
+        world.compact_all(0, false);
+        world.run_for(SECOND);
+        assert_eq!(world.release_reads(), 0);
+        let Ok(Response::Txn(response)) = world.response(call) else {
+            panic!("the transaction has failed");
+        };
+        assert_eq!(response.succeeded, succeeded);
+        assert_eq!(response.responses, expected.responses);
+        let revision = |txn: &rpc::TxnResponse| txn.header.unwrap().revision;
+        assert_eq!(revision(&response), revision(&expected));
+        assert_eq!(format!("{response:?}").matches("old").count(), keys);
+    }
+}
+
+/// Goal: transactions with large lists cannot bypass the pacer through the workers. Method: of many
+/// concurrent ones, some must be rejected, and the others must be complete.
+#[test]
+fn large_lists_in_transactions_are_paced() {
+    let mut world = filled(1, NodeConfig::default());
+    world.overwrite(0, &"v".repeat(1 << 20));
+    let request = Some(rpc::request_op::Request::RequestRange(all_keys()));
+    let txn = rpc::TxnRequest {
+        success: vec![rpc::RequestOp { request }],
+        ..Default::default()
+    };
+    let calls = [(); 12].map(|()| world.send(0, Request::Txn(txn.clone())));
+    let mut rejected = 0;
+    for call in calls {
+        match world.response(call) {
+            Ok(response) => assert!(matches!(response, Response::Txn(txn)
+                if prost::Message::encoded_len(&txn) > KEYS << 20)),
+            Err(error) => rejected += usize::from(error == ApiError::TooManyRequests),
+        }
+    }
+    assert!((1..12).contains(&rejected), "{rejected} were rejected");
+}
