@@ -1,4 +1,4 @@
-//! Limits the reads of transactions and deletions, which are not divided among steps.
+//! Limits the reads of transactions and deletions.
 //!
 //! The member that receives a write estimates its reads on the local state, and rejects it before
 //! the proposal if they exceed a limit. Once a write is in the log, no limit changes its outcome,
@@ -20,7 +20,7 @@ use crate::{
     backend::Backend,
     bound,
     kernel::{ApiError, Request, limits},
-    mvcc::{KeyRange, RangeQuery, ReadBudget, ReadCost, Revision, StoreReader},
+    mvcc::{KeyRange, RangeQuery, ReadBudget, ReadCost, StoreReader},
 };
 
 /// Number of single records that a request may read without being counted. Covers the
@@ -35,10 +35,6 @@ const COMPARED_BYTES_PER_KEY: usize = 256;
 pub(crate) const COMPARED_KEYS_MAX: usize = 4 * 1024 * 1024;
 /// Total size from which on the values that a request copies count as if it contained them.
 const COPIED_BYTES_MIN: usize = limits::LARGE_REQUEST_BYTES;
-/// Size from which on a record is in `RecordSizes`. A full step verifies smaller ones in 15 ms.
-const CACHED_BYTES_MIN: usize = 64 * 1024;
-/// Number of entries at which `RecordSizes` is cleared. Suffices for a store of 4 GiB.
-const CACHED_SIZES_MAX: usize = 65_536;
 /// Number of request ids that one run of a member can use. The first id of a run is random.
 const REQUESTS_PER_RUN: u64 = 1 << 44;
 
@@ -145,10 +141,6 @@ impl Callers {
     }
 }
 
-/// Sizes of the large records that admission has read, by revision. A read verifies the whole
-/// record, and a client can repeat a short request that is rejected afterwards.
-pub(crate) type RecordSizes = BTreeMap<Revision, usize>;
-
 impl<B: Backend> StateMachine<B> {
     /// Counts the reads of a write on the current state. Both branches of a transaction count,
     /// because the compares can have another result when the write is applied.
@@ -170,15 +162,10 @@ impl<B: Backend> StateMachine<B> {
     /// again, on the current state. A transaction counts with its larger branch.
     #[doc(hidden)]
     pub fn copied_bytes(&self, request: &Request) -> usize {
-        self.copied_bytes_cached(request, &mut RecordSizes::new())
-    }
-
-    /// Like `copied_bytes`, but does not read the records in `sizes`, and adds large ones to it.
-    pub(crate) fn copied_bytes_cached(&self, request: &Request, sizes: &mut RecordSizes) -> usize {
         let bytes = if let Request::Txn(txn) = request {
-            self.copied_by_txn(txn, sizes)
+            self.copied_by_txn(txn)
         } else if let Request::Put(put) = request {
-            self.copied_by_put(put, sizes)
+            self.copied_by_put(put)
         } else {
             0
         };
@@ -190,37 +177,21 @@ impl<B: Backend> StateMachine<B> {
         }
     }
 
-    fn copied_by_put(&self, put: &PutRequest, sizes: &mut RecordSizes) -> usize {
+    fn copied_by_put(&self, put: &PutRequest) -> usize {
         if !put.ignore_value {
             return 0;
         }
-        let Some(meta) = self.store.meta(&put.key) else {
-            return 0;
-        };
-        if let Some(bytes) = sizes.get(&meta.revision()) {
-            return *bytes;
-        }
         let query = kv::span_query(&put.key, b"");
-        let bytes = stored_bytes(&self.store.reader(&self.view), &query, usize::MAX);
-        // A put of an unfinished entry is in `meta`, but the reader returns the previous record.
-        if bytes >= bound!("sizes cached_bytes", CACHED_BYTES_MIN)
-            && meta.modified <= self.store.revision()
-        {
-            if sizes.len() >= bound!("sizes cached_max", CACHED_SIZES_MAX) {
-                sizes.clear();
-            }
-            sizes.insert(meta.revision(), bytes);
-        }
-        bytes
+        stored_bytes(&self.store.reader(&self.view), &query, usize::MAX)
     }
 
-    fn copied_by_txn(&self, txn: &TxnRequest, sizes: &mut RecordSizes) -> usize {
-        let mut copied = |op: &RequestOp| match &op.request {
-            Some(Operation::RequestPut(put)) => self.copied_by_put(put, sizes),
-            Some(Operation::RequestTxn(nested)) => self.copied_by_txn(nested, sizes),
+    fn copied_by_txn(&self, txn: &TxnRequest) -> usize {
+        let copied = |op: &RequestOp| match &op.request {
+            Some(Operation::RequestPut(put)) => self.copied_by_put(put),
+            Some(Operation::RequestTxn(nested)) => self.copied_by_txn(nested),
             Some(Operation::RequestRange(_) | Operation::RequestDeleteRange(_)) | None => 0,
         };
-        let success: usize = txn.success.iter().map(&mut copied).sum();
+        let success: usize = txn.success.iter().map(copied).sum();
         success.max(txn.failure.iter().map(copied).sum())
     }
 }
@@ -280,8 +251,8 @@ fn stored_bytes<B: Backend>(
         keys: usize::MAX,
         bytes: bytes_max,
     });
-    // A record that cannot be read is reported when the request reads it.
-    let _ = reader.estimate(query, &mut budget);
+    let counted = reader.estimate(query, &mut budget);
+    counted.expect("the current revision is readable");
     budget.used.bytes
 }
 

@@ -10,24 +10,22 @@ use fated_proto::mvccpb::KeyValue;
 
 use super::{
     key::KeyRange,
-    key_index::KeyMeta,
+    key_index::{KeyIndex, KeyMeta},
     read::{RangeQuery, RangeResult, ReadError},
     read_many::{self, BATCH_RECORDS_MAX, RecordLookup},
+    record,
     revision::RecordKey,
     store::Store,
     walk::{PartLimits, WalkResult},
 };
 use crate::{
     backend::{Backend, Bucket, View},
-    kernel::{DiskError, EncodedRange},
+    kernel::DiskError,
 };
 
 /// Bytes that each record counts in addition to its encoding: the size of a decoded record.
 pub(crate) const RECORD_OVERHEAD_BYTES: usize = 96;
-/// Upper bound for the encoding of a record without its key and value.
-const NUMBERS_BYTES_MAX: usize = 56;
-/// Bytes of an omitted value that take as long as one index entry. The checksum is computed twice:
-/// for the count and for the read.
+/// Bytes of an omitted value that count as one index entry. The read computes their checksum.
 const OMITTED_BYTES_PER_KEY: usize = 128;
 
 /// Work and memory of reads.
@@ -102,6 +100,13 @@ impl ReadBudget {
         self.used.keys += keys;
     }
 
+    /// Counts a value that `keys_only` omits. Its record is read if the key has a lease.
+    fn add_omitted_value(&mut self, history: &KeyIndex, at: i64) {
+        if history.at(at).is_some_and(|meta| meta.has_lease) {
+            self.used.keys += history.value_bytes(at) / OMITTED_BYTES_PER_KEY;
+        }
+    }
+
     fn bytes_left(&self) -> usize {
         self.max.bytes.saturating_sub(self.used.bytes)
     }
@@ -127,31 +132,17 @@ impl Store {
 }
 
 impl<'a, B: Backend> StoreReader<'a, B> {
-    /// Counts the cost of a range without copying its records. Stops when the budget is exceeded.
+    /// Counts the cost of a range from the index alone. Stops when the budget is exceeded.
     pub fn estimate(
         &self,
         query: &RangeQuery<'_>,
         budget: &mut ReadBudget,
     ) -> Result<(), ReadError> {
-        let mut lookups = Vec::new();
-        self.examine(query, budget, |key, meta| {
-            lookups.push(RecordLookup { key, meta });
-        })?;
-        for some in lookups.chunks(BATCH_RECORDS_MAX) {
-            if budget.is_exceeded() {
-                break;
-            }
-            // The lookup verifies each record, so it ends soon after the budget.
-            let bytes_max = budget.bytes_left().saturating_add(1);
-            budget.used.bytes += match query.keys_only {
-                true => some.iter().map(|it| it.key.len() + NUMBERS_BYTES_MAX).sum(),
-                false => read_many::find_within(self.view, some, bytes_max)?
-                    .into_iter()
-                    .map(EncodedRange::appended_bytes)
-                    .sum::<usize>(),
-            };
-        }
-        Ok(())
+        let at = self.store.readable(query.revision, self.current)?;
+        self.examine(query, budget, |key, meta, history| match query.keys_only {
+            true => record::response_bytes(key, meta, 0),
+            false => record::response_bytes(key, meta, history.value_bytes(at)),
+        })
     }
 
     /// Reads one key, or only the number of keys. Returns `None` if the budget is exceeded.
@@ -162,7 +153,7 @@ impl<'a, B: Backend> StoreReader<'a, B> {
     ) -> Result<Option<RangeResult>, ReadError> {
         assert!(query.count_only || query.range_end.is_empty());
         if query.count_only {
-            self.examine(query, budget, |_, _| {})?;
+            self.examine(query, budget, |_, _, _| 0)?;
         }
         if budget.is_exceeded() {
             return Ok(None);
@@ -183,22 +174,12 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         for kv in kvs {
             budget.add_record(kv.key.len() + kv.value.len());
             if query.keys_only
-                && let Some(meta) = self.store.index.at(&kv.key, at)
+                && let Some(history) = self.store.index.history(&kv.key)
             {
-                self.add_omitted_value(&kv.key, meta, budget);
+                budget.add_omitted_value(history, at);
             }
         }
         Ok(())
-    }
-
-    /// Counts a value that `keys_only` omits. Its record is read if the key has a lease.
-    fn add_omitted_value(&self, key: &[u8], meta: KeyMeta, budget: &mut ReadBudget) {
-        // A record that cannot be read is reported when the request reads it.
-        if meta.has_lease
-            && let Ok((_, value)) = self.lease_and_value(key, meta)
-        {
-            budget.used.keys += value.len() / OMITTED_BYTES_PER_KEY;
-        }
     }
 
     /// Reads the encoded records of a range. Returns `None` if the budget is exceeded.
@@ -207,7 +188,7 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         query: &RangeQuery<'_>,
         budget: &mut ReadBudget,
     ) -> Result<Option<WalkResult>, ReadError> {
-        self.examine(query, budget, |_, _| {})?;
+        self.examine(query, budget, |_, _, _| 0)?;
         let mut walk = self.store.walk_seen_at(query, self.current)?;
         while !budget.is_exceeded() {
             let part = PartLimits {
@@ -259,13 +240,13 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         Ok((header.lease, header.value))
     }
 
-    /// Counts the work in the index and the overhead of each record. Calls `found` for the keys
-    /// whose records the query reads.
+    /// Counts the work in the index and the overhead of each record. `record_bytes` returns the
+    /// further bytes of each record that the query reads.
     fn examine(
         &self,
         query: &RangeQuery<'_>,
         budget: &mut ReadBudget,
-        mut found: impl FnMut(&'a [u8], KeyMeta),
+        record_bytes: impl Fn(&[u8], KeyMeta, &KeyIndex) -> usize,
     ) -> Result<(), ReadError> {
         let at = self.store.readable(query.revision, self.current)?;
         let (index, range) = (&self.store.index, KeyRange::new(query.key, query.range_end));
@@ -276,15 +257,14 @@ impl<'a, B: Backend> StoreReader<'a, B> {
             return Ok(());
         }
         let mut records = 0;
-        index.examine(range, at, |key, meta| {
+        index.examine(range, at, |key, history| {
             budget.used.keys += 1;
-            if let Some(meta) = meta {
+            if let Some(meta) = history.at(at) {
                 records += 1;
-                budget.add_record(0);
+                budget.add_record(record_bytes(key, meta, history));
                 if query.keys_only {
-                    self.add_omitted_value(key, meta, budget);
+                    budget.add_omitted_value(history, at);
                 }
-                found(key, meta);
             }
             match budget.is_exceeded() || (query.limit > 0 && records == query.limit) {
                 true => ControlFlow::Break(()),

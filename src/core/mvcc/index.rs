@@ -11,6 +11,7 @@ use super::{
     key_index::{CompactionWalk, Dump, KeyIndex, KeyMeta, RestoredPut},
     revision::{RecordKey, Revision},
     tree::{KeySpan, Tree},
+    value_size::ValueSize,
 };
 
 /// Number of keys that a compaction slice may visit for each record it may collect. Visiting a key
@@ -35,7 +36,12 @@ pub(super) struct Index {
 impl Index {
     /// Returns the metadata of a key at a main revision, or `None` if it did not exist.
     pub fn at(&self, key: &[u8], main: i64) -> Option<KeyMeta> {
-        self.keys.get(key)?.1.at(main)
+        self.history(key)?.at(main)
+    }
+
+    /// Returns the history of a key.
+    pub fn history(&self, key: &[u8]) -> Option<&KeyIndex> {
+        Some(self.keys.get(key)?.1)
     }
 
     /// Returns the result of `at` for each key, and is faster for many keys.
@@ -46,7 +52,7 @@ impl Index {
 
     /// Returns the current metadata of a key, or `None` if it does not exist.
     pub fn latest(&self, key: &[u8]) -> Option<KeyMeta> {
-        self.keys.get(key)?.1.latest()
+        self.history(key)?.latest()
     }
 
     /// Visits the keys of a range that existed at a main revision, in key order.
@@ -56,20 +62,21 @@ impl Index {
         main: i64,
         mut visit: impl FnMut(&'i [u8], KeyMeta) -> ControlFlow<()>,
     ) {
-        self.examine(range, main, |key, meta| match meta {
+        self.examine(range, main, |key, entry| match entry.at(main) {
             Some(meta) => visit(key, meta),
             None => ControlFlow::Continue(()),
         });
     }
 
-    /// Like `visit`, but also reports each key that it examines and that did not exist.
+    /// Like `visit`, but passes the history of each key that it examines, even if that did not
+    /// exist.
     pub fn examine<'i>(
         &'i self,
         range: KeyRange<'_>,
         main: i64,
-        mut visit: impl FnMut(&'i [u8], Option<KeyMeta>) -> ControlFlow<()>,
+        mut visit: impl FnMut(&'i [u8], &'i KeyIndex) -> ControlFlow<()>,
     ) {
-        let mut visit = |key: &'i Key, entry: &'i KeyIndex| visit(key.as_slice(), entry.at(main));
+        let mut visit = |key: &'i Key, entry: &'i KeyIndex| visit(key.as_slice(), entry);
         match range {
             KeyRange::One(key) => {
                 if let Some((key, entry)) = self.keys.get(key) {
@@ -104,12 +111,18 @@ impl Index {
 
     /// Adds a put. Lease 0 means no lease. Returns the new metadata of the key, and whether it had
     /// a lease before.
-    pub fn put(&mut self, key: &[u8], at: Revision, lease: i64) -> (KeyMeta, bool) {
+    pub fn put(
+        &mut self,
+        key: &[u8],
+        at: Revision,
+        lease: i64,
+        size: ValueSize,
+    ) -> (KeyMeta, bool) {
         let again = |entry: &mut KeyIndex| {
             let had_lease = entry.latest().is_some_and(|meta| meta.has_lease);
-            (entry.put(at, lease), had_lease)
+            (entry.put(at, lease, size), had_lease)
         };
-        let first = || KeyIndex::created(at, lease);
+        let first = || KeyIndex::created(at, lease, size);
         let changed = self.keys.upsert(key, at.main, again, first);
         changed.unwrap_or_else(|| {
             let meta = first().latest();
@@ -209,7 +222,7 @@ mod tests {
         let mut index = Index::default();
         for number in 1..=3_u8 {
             let (key, main) = (vec![number; 1 << 20], 2 * i64::from(number));
-            index.put(&key, Revision::new(main, 0), 0);
+            index.put(&key, Revision::new(main, 0), 0, ValueSize::default());
             index.delete(&key, Revision::new(main + 1, 0));
         }
         let walk = CompactionWalk {

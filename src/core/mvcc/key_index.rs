@@ -12,14 +12,17 @@
 
 use std::{collections::VecDeque, num::NonZeroU32};
 
-use super::revision::{RecordKey, Revision};
+use super::{
+    revision::{RecordKey, Revision},
+    value_size::ValueSize,
+};
 pub use crate::kernel::reads::KeyMeta;
 
 const _: () = assert!(size_of::<KeyIndex>() == 24);
 const _: () = assert!(size_of::<KeyChange>() == 16);
 
 /// Changes of one key with the metadata after each.
-pub(super) type Dump = Vec<(RecordKey, Option<KeyMeta>)>;
+pub(super) type Dump = Vec<(RecordKey, Option<(KeyMeta, ValueSize)>)>;
 
 /// Parameters of a compaction walk. It removes the records that a compaction at `target` does not
 /// keep, up to the revision `limit`.
@@ -32,13 +35,13 @@ pub(super) struct CompactionWalk {
 /// History of one key.
 #[derive(Clone, Debug)]
 pub(super) enum KeyIndex {
-    /// Single put. `sub_revision` and `version` have 32 bits. A put that does not fit is stored as
-    /// `Many`.
+    /// Single put. One whose sub-revision or version does not fit is stored as `Many`.
     One {
         main: i64,
         created: i64,
         sub_revision: PutSubRevision,
         version: NonZeroU32,
+        size: ValueSize,
     },
     /// Any other history.
     Many(Box<KeyHistory>),
@@ -66,11 +69,12 @@ struct KeyChange {
     sub: u32,
     tombstone: bool,
     has_lease: bool,
+    size: ValueSize,
 }
 
 /// Sub-revision of a put. The lowest bit is set if the put has a lease.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PutSubRevision(u32);
+pub(super) struct PutSubRevision(u16);
 
 #[derive(Clone, Copy, Debug)]
 struct Generation {
@@ -89,17 +93,19 @@ pub(super) struct RestoredPut {
     pub version: i64,
     /// Whether the record has a lease.
     pub has_lease: bool,
+    /// Size of its value.
+    pub size: ValueSize,
 }
 
 impl PutSubRevision {
-    /// Returns `None` for a sub-revision that does not fit into 31 bits.
+    /// Returns `None` for a sub-revision that does not fit into 15 bits.
     fn new(sub: u32, has_lease: bool) -> Option<Self> {
-        let fits = sub <= u32::MAX >> 1;
-        fits.then_some(Self(sub << 1 | u32::from(has_lease)))
+        let doubled = u16::try_from(sub).ok()?.checked_mul(2)?;
+        Some(Self(doubled | u16::from(has_lease)))
     }
 
     fn sub(self) -> u32 {
-        self.0 >> 1
+        u32::from(self.0 >> 1)
     }
 
     fn has_lease(self) -> bool {
@@ -116,11 +122,12 @@ impl KeyMeta {
 
 impl KeyIndex {
     /// Returns the history of a key created at a revision. Lease 0 means no lease.
-    pub fn created(at: Revision, lease: i64) -> Self {
+    pub fn created(at: Revision, lease: i64, size: ValueSize) -> Self {
         let put = RestoredPut {
             created: at.main,
             version: 1,
             has_lease: lease != 0,
+            size,
         };
         Self::restored(at, Some(put))
     }
@@ -137,6 +144,7 @@ impl KeyIndex {
                 created: put.created,
                 sub_revision,
                 version,
+                size: put.size,
             };
         }
         let mut history = KeyHistory::default();
@@ -147,7 +155,7 @@ impl KeyIndex {
             version,
         });
         history.add(match put {
-            Some(put) => KeyChange::put(at, put.has_lease),
+            Some(put) => KeyChange::put(at, put.has_lease, put.size),
             None => KeyChange::tombstone(at),
         });
         Self::Many(Box::new(history))
@@ -160,6 +168,14 @@ impl KeyIndex {
             Self::One { main: at, .. } => (*at <= main).then(|| self.latest()).flatten(),
             Self::Many(history) if history.last.main <= main => history.latest,
             Self::Many(history) => history.meta(history.count_up_to(main).checked_sub(1)?),
+        }
+    }
+
+    /// Returns the size of the value at a main revision at which the key existed.
+    pub fn value_bytes(&self, main: i64) -> usize {
+        match self {
+            Self::One { size, .. } => size.bytes(),
+            Self::Many(history) => history.changes[history.count_up_to(main) - 1].size.bytes(),
         }
     }
 
@@ -181,6 +197,7 @@ impl KeyIndex {
                 created,
                 sub_revision,
                 version,
+                ..
             } => Some(KeyMeta {
                 create: *created,
                 modified: *main,
@@ -193,8 +210,8 @@ impl KeyIndex {
     }
 
     /// Adds a put and returns the new metadata of the key. Lease 0 means no lease.
-    pub fn put(&mut self, at: Revision, lease: i64) -> KeyMeta {
-        self.push(KeyChange::put(at, lease != 0));
+    pub fn put(&mut self, at: Revision, lease: i64, size: ValueSize) -> KeyMeta {
+        self.push(KeyChange::put(at, lease != 0, size));
         self.latest().expect("a key that was just put exists")
     }
 
@@ -212,7 +229,7 @@ impl KeyIndex {
         }
         match put {
             Some(put) => {
-                self.push(KeyChange::put(at, put.has_lease));
+                self.push(KeyChange::put(at, put.has_lease, put.size));
                 let now = self.latest().expect("a key that was just put exists");
                 (now.create, now.version) == (put.created, put.version)
             }
@@ -286,6 +303,7 @@ impl KeyIndex {
             created,
             sub_revision,
             version,
+            size,
         } = *self
         {
             let mut history = KeyHistory::default();
@@ -298,7 +316,7 @@ impl KeyIndex {
                 version: i64::from(version.get()),
             });
             let at = Revision::new(main, sub_revision.sub());
-            history.add(KeyChange::put(at, sub_revision.has_lease()));
+            history.add(KeyChange::put(at, sub_revision.has_lease(), size));
             *self = Self::Many(Box::new(history));
         }
         let Self::Many(history) = self else {
@@ -319,6 +337,7 @@ impl KeyIndex {
                 created: meta.create,
                 version: meta.version,
                 has_lease: meta.has_lease,
+                size: history.changes[0].size,
             };
             *self = Self::restored(meta.revision(), Some(put));
             return;
@@ -332,34 +351,35 @@ impl KeyIndex {
     /// Returns every change with the metadata after it.
     pub fn dump(&self) -> Dump {
         match self {
-            Self::One { .. } => {
+            Self::One { size, .. } => {
                 let meta = self.latest().expect("a single put exists");
-                vec![(RecordKey::put(meta.revision()), Some(meta))]
+                vec![(RecordKey::put(meta.revision()), Some((meta, *size)))]
             }
             Self::Many(history) => history
                 .changes
                 .iter()
                 .enumerate()
-                .map(|(i, change)| (change.record_key(), history.meta(i)))
+                .map(|(i, change)| (change.record_key(), history.meta(i).zip(Some(change.size))))
                 .collect(),
         }
     }
 }
 
 impl KeyChange {
-    fn put(at: Revision, has_lease: bool) -> Self {
+    fn put(at: Revision, has_lease: bool, size: ValueSize) -> Self {
         Self {
             main: at.main,
             sub: at.sub,
             tombstone: false,
             has_lease,
+            size,
         }
     }
 
     fn tombstone(at: Revision) -> Self {
         Self {
             tombstone: true,
-            ..Self::put(at, false)
+            ..Self::put(at, false, ValueSize::default())
         }
     }
 

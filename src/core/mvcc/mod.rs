@@ -32,6 +32,7 @@ mod record;
 pub(crate) mod revision;
 mod store;
 mod tree;
+mod value_size;
 mod walk;
 mod write;
 mod writer;

@@ -9,6 +9,7 @@ use prost::{
 };
 
 use super::{
+    key_index::KeyMeta,
     revision::{RecordKey, corrupt},
     writer,
 };
@@ -115,6 +116,20 @@ pub(super) fn append_number(tag: u32, number: i64, out: &mut impl BufMut) {
     if number != 0 {
         encoding::int64::encode(tag, &number, out);
     }
+}
+
+/// Returns the size of a record as a field of a response, with the longest id for its lease.
+pub(super) fn response_bytes(key: &[u8], meta: KeyMeta, value_bytes: usize) -> usize {
+    let field = |number: u64| usize::from(number != 0) * (1 + encoding::encoded_len_varint(number));
+    let with_length = |bytes: usize| field(bytes as u64) + bytes;
+    let numbers = [
+        meta.create,
+        meta.modified,
+        meta.version,
+        -i64::from(meta.has_lease),
+    ];
+    let numbers: usize = numbers.iter().map(|it| field(it.cast_unsigned())).sum();
+    with_length(with_length(key.len()) + numbers + with_length(value_bytes))
 }
 
 /// Decodes a whole record. Key and value share the memory of `record`.
@@ -242,6 +257,12 @@ mod tests {
             };
             let mut bytes = encode(&[], &kv).to_vec();
             prop_assert_eq!(&bytes, &kv.encode_to_vec());
+            let (create, modified, has_lease) = (create_revision, mod_revision, lease != 0);
+            let meta = KeyMeta { create, modified, sub: 0, version, has_lease };
+            let actual = crate::kernel::EncodedRange::appended_bytes(&bytes);
+            let estimates = actual..=actual + 10 * usize::from(lease > 0);
+            let estimate = response_bytes(&kv.key, meta, kv.value.len());
+            prop_assert!(bytes.is_empty() || estimates.contains(&estimate));
             if let Some((at, byte)) = flip && !bytes.is_empty() {
                 let at = at.index(bytes.len());
                 bytes[at] = byte;

@@ -16,6 +16,7 @@ use super::{
     key_index::{KeyMeta, RestoredPut},
     record::{self, RecordBuffer},
     revision::{RecordKey, Revision, corrupt},
+    value_size::ValueSize,
 };
 use crate::{
     backend::{Backend, Bucket, View},
@@ -222,6 +223,7 @@ impl IndexLoader {
             created: header.created,
             version: header.version,
             has_lease: header.lease != 0,
+            size: ValueSize::new(header.value.len()),
         });
         if !self.index.restore(header.key, revision, put) {
             return Err(corrupt(format!(

@@ -19,6 +19,7 @@ use super::{
     read::{RangeQuery, RangeResult, ReadError, fetch},
     revision::{RecordKey, Revision},
     store::Store,
+    value_size::ValueSize,
     walk::WalkResult,
 };
 use crate::{
@@ -71,7 +72,8 @@ impl<B: Backend> WriteTxn<'_, B> {
     pub(crate) fn replace(&mut self, key: Bytes, value: Bytes, lease: i64) -> Option<&[u8]> {
         assert!(!key.is_empty(), "the key must not be empty");
         let at = self.next();
-        let (meta, had_lease) = self.store.index.put(&key, at, lease);
+        let size = ValueSize::new(value.len());
+        let (meta, had_lease) = self.store.index.put(&key, at, lease, size);
         let kv = KeyValue {
             key,
             create_revision: meta.create,

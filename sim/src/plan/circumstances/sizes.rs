@@ -50,8 +50,6 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("ended calls_spare", 1, 2),
     ("LARGE_REQUEST_BYTES", 8, 64),
     ("ranked keys_max", 1, 32),
-    ("sizes cached_bytes", 1, 1 << 10),
-    ("sizes cached_max", 1, 16),
     ("copied bytes_min", 1, 256),
     ("history small_bytes", 16, 4 << 10),
     ("history part_bytes", 16, 4 << 10),

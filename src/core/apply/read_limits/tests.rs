@@ -94,10 +94,10 @@ fn txn(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
     }
 }
 
-/// Goal: admission reads a large value once, however many puts copy it, and counts a new value.
+/// Goal: admission counts the current size of a copied value without reading it.
 #[test]
-fn the_size_of_a_copied_value_is_read_once() {
-    let (mut machine, mut sizes) = (filled(), RecordSizes::new());
+fn the_size_of_a_copied_value_needs_no_read() {
+    let mut machine = filled();
     let request = Request::Put(PutRequest {
         ignore_value: true,
         ..put("large", 0)
@@ -106,12 +106,9 @@ fn the_size_of_a_copied_value_is_read_once() {
         let body = Body::Put(put("large", value_bytes));
         apply(&mut machine, body, Callers::new(None));
         let before = machine.view().read_bytes();
-        for _ in 0..3 {
-            let bytes = machine.copied_bytes_cached(&request, &mut sizes);
-            assert!((value_bytes..value_bytes + 1000).contains(&bytes));
-        }
-        let read = machine.view().read_bytes() - before;
-        assert!((value_bytes..2 * value_bytes).contains(&read), "{read}");
+        let bytes = machine.copied_bytes(&request);
+        assert!((value_bytes..value_bytes + 1000).contains(&bytes));
+        assert_eq!(machine.view().read_bytes(), before);
     }
 }
 
@@ -133,11 +130,10 @@ fn small_copied_values_count_by_their_sum() {
     assert!(machine.copied_bytes(&both) > 1200);
 }
 
-/// Goal: a put that arrives between the slices of an entry does not store the size of the previous
-/// value for the new one.
+/// Goal: a put that arrives between the slices of an entry counts the previous value.
 #[test]
-fn the_size_of_a_value_is_not_cached_while_an_entry_replaces_it() {
-    let (mut machine, mut sizes) = (filled(), RecordSizes::new());
+fn the_size_of_a_value_changes_at_the_end_of_its_entry() {
+    let mut machine = filled();
     let body = Body::Put(put("large", 100_000));
     apply(&mut machine, body, Callers::new(None));
     let request = Request::Put(PutRequest {
@@ -153,7 +149,7 @@ fn the_size_of_a_value_is_not_cached_while_an_entry_replaces_it() {
         let applied = machine.apply_for(&entry, Instant::ZERO, &mut Callers::new(None), keys_max);
         assert!(applied.is_ok());
         assert_eq!(machine.has_unfinished_entry(), is_unfinished);
-        let bytes = machine.copied_bytes_cached(&request, &mut sizes);
+        let bytes = machine.copied_bytes(&request);
         assert_eq!(bytes >= 100_000, is_unfinished, "{bytes}");
     }
 }
@@ -242,7 +238,10 @@ fn readers_of_all() -> Vec<TxnRequest> {
 fn estimate(machine: &StateMachine<Memory>, txn: TxnRequest) -> ReadCost {
     let (request, mut budget) = (Request::Txn(txn), ReadBudget::UNLIMITED);
     assert!(is_counted(&request));
+    let before = machine.view().read_bytes();
     machine.estimate_write(&request, &mut budget);
+    // Only a ranked range reads its few records.
+    assert!(machine.view().read_bytes() - before < 20_000);
     budget.used
 }
 
@@ -482,4 +481,24 @@ fn a_count_stops_at_its_budget() {
         machine.read_txn_within(&request, &mut budget).unwrap();
         assert!((11..20).contains(&budget.used.keys), "{budget:?}");
     }
+}
+
+/// Goal: a range counts with the value of its revision.
+#[test]
+fn an_earlier_value_counts_with_its_own_size() {
+    let mut machine = filled();
+    let revision = machine.store().revision();
+    apply(
+        &mut machine,
+        Body::Put(put("k000", 3000)),
+        Callers::new(None),
+    );
+    let [old, new] = [revision, 0].map(|revision| {
+        let range = RangeRequest {
+            revision,
+            ..range_of_all()
+        };
+        estimate(&machine, txn([Operation::RequestRange(range)])).bytes
+    });
+    assert_eq!(new - old, 2000);
 }

@@ -36,15 +36,18 @@ impl TreeWithModel {
     fn put(&mut self, key: u8) {
         self.revision += 1;
         let at = Revision::new(self.revision, 0);
-        let created = || KeyIndex::created(at, 0);
-        let changed = self
-            .tree
-            .upsert(&[key], at.main, |entry| entry.put(at, 0), created);
+        let created = || KeyIndex::created(at, 0, Default::default());
+        let changed = self.tree.upsert(
+            &[key],
+            at.main,
+            |entry| entry.put(at, 0, Default::default()),
+            created,
+        );
         assert_eq!(changed.is_some(), self.model.contains_key(&key));
         let entry = self.model.entry(key);
         entry
             .and_modify(|entry| {
-                entry.put(at, 0);
+                entry.put(at, 0, Default::default());
             })
             .or_insert_with(created);
     }
@@ -156,7 +159,7 @@ proptest! {
         let (mut tree, mut model) = (Tree::default(), BTreeMap::new());
         for (key, main) in keys.iter().step_by(2).zip(1..) {
             let at = Revision::new(main, 0);
-            let changed = tree.upsert(key, main, |it| it.put(at, 0), || KeyIndex::created(at, 0));
+            let changed = tree.upsert(key, main, |it| it.put(at, 0, Default::default()), || KeyIndex::created(at, 0, Default::default()));
             prop_assert_eq!(changed.is_some(), model.insert(key, main).is_some());
         }
         tree.check();
@@ -179,7 +182,12 @@ fn keys_in_order_fill_the_leaves() {
     for number in 0..64_i64 {
         let at = Revision::new(number + 1, 0);
         let key = number.to_be_bytes();
-        let again = tree.upsert(&key, at.main, |_| (), || KeyIndex::created(at, 0));
+        let again = tree.upsert(
+            &key,
+            at.main,
+            |_| (),
+            || KeyIndex::created(at, 0, Default::default()),
+        );
         assert_eq!(again, None);
         tree.check();
     }
@@ -195,7 +203,7 @@ fn keys_in_order_fill_the_leaves() {
 /// fingerprints of other keys.
 #[test]
 fn splits_and_joins_move_the_fingerprints() {
-    let created = || KeyIndex::created(Revision::new(1, 0), 0);
+    let created = || KeyIndex::created(Revision::new(1, 0), 0, Default::default());
     let entries = |keys: &[u8]| Vec::from_iter(keys.chunks(1).map(|it| (Key::from(it), created())));
     let prints = |keys: &[u8]| Fingerprints::new(&entries(keys));
     let has_prints = |node: &TreeNode, keys: &[u8]| match node {

@@ -35,7 +35,6 @@ const CHEAP_MAX: ReadCost = ReadCost {
 pub(super) struct ReadPacer {
     /// Time at which the backlog is empty.
     idle_at: Option<Instant>,
-    record_sizes: read_limits::RecordSizes,
 }
 
 impl ReadPacer {
@@ -97,7 +96,7 @@ impl<B: Backend> Applier<B> {
             let rejected = std::mem::replace(request, Request::Health);
             *request = Request::Invalid(error, Box::new(rejected));
         }
-        machine.copied_bytes_cached(request, &mut self.pacer.record_sizes)
+        machine.copied_bytes(request)
     }
 }
 
