@@ -1,4 +1,4 @@
-//! Applies an entry that deletes many keys in slices, so that the member stays responsive.
+//! Applies an entry that deletes or lists many keys in slices, so that the member stays responsive.
 //!
 //! Between two slices, the write transaction of the store is suspended. The events of each slice
 //! are hashed and then dropped, so their memory does not grow with the entry. Watches read them
@@ -30,7 +30,7 @@ use crate::{
     mvcc::{ReadBudget, WriteTxn, key_weight},
 };
 
-/// Remaining work of a command that deletes keys.
+/// Remaining work of a command that deletes or lists keys.
 pub(super) enum DivisibleWrite {
     Delete(Deletion),
     Txn(BranchRun, BranchPath),
@@ -64,13 +64,13 @@ pub(super) struct WriteSlice<'a, B: Backend> {
     pub txn: WriteTxn<'a, B>,
     pub lessor: &'a mut Lessor,
     pub budget: &'a mut ReadBudget,
-    /// Number of keys that the slice may still delete. Each counts with its `key_weight`.
-    keys_left: usize,
+    /// Number of keys that the slice may still delete or list. A deleted one counts with its
+    /// `key_weight`.
+    pub keys_left: usize,
 }
 
 /// Deletion of a range, and its response so far.
 pub(super) struct Deletion {
-    /// Its `prev_kv` is cleared once the previous records are read.
     request: DeleteRangeRequest,
     response: DeleteRangeResponse,
 }
@@ -87,15 +87,19 @@ impl Deletion {
         &mut self,
         slice: &mut WriteSlice<'_, B>,
     ) -> Result<Option<DeleteRangeResponse>, ApplyError> {
-        let needs_previous = std::mem::take(&mut self.request.prev_kv);
         let (key, range_end) = (&self.request.key, &self.request.range_end);
-        let query = kv::span_query(key, range_end);
-        if needs_previous
-            && let Some(walked) = slice.txn.reader().read_encoded(&query, slice.budget)?
-        {
-            self.response.prev_kvs = EncodedRange::records(walked.parts);
+        let deleted = slice.txn.first_keys(key, range_end, slice.keys_left);
+        if let Some(last) = deleted.last().filter(|_| self.request.prev_kv) {
+            let end = [last, &b"\0"[..]].concat();
+            let query = kv::span_query(&deleted[0], &end);
+            match slice.txn.reader().read_encoded(&query, slice.budget)? {
+                Some(walked) => {
+                    (self.response.prev_kvs).extend(EncodedRange::records(walked.parts))
+                }
+                None => self.response.prev_kvs = Vec::new(),
+            }
         }
-        let deleted = slice.txn.delete_first(key, range_end, slice.keys_left);
+        slice.txn.delete_keys(&deleted);
         deleted.iter().for_each(|key| slice.lessor.detach(key));
         self.response.deleted += deleted.len() as i64;
         let weight = deleted.iter().map(|key| key_weight(key)).sum();
@@ -141,7 +145,7 @@ impl<B: Backend> StateMachine<B> {
         }
     }
 
-    /// Runs one slice of a write, which deletes at most `keys_max` keys.
+    /// Runs one slice of a write, which deletes or lists at most `keys_max` keys.
     pub(super) fn write_slice(
         &mut self,
         mut write: DivisibleWrite,
@@ -190,11 +194,12 @@ impl<B: Backend> StateMachine<B> {
     }
 }
 
-/// Suspends a transaction and appends the events of its slice.
+/// Suspends a transaction and appends the events of its slice, unless that has only read.
 pub(super) fn suspend<B: Backend>(txn: WriteTxn<'_, B>, revisions: &mut Vec<(i64, Vec<Event>)>) {
     let part = txn.suspend();
-    assert!(!part.events.is_empty(), "a slice ends after a deletion");
-    revisions.push((part.revision, part.events));
+    if !part.events.is_empty() {
+        revisions.push((part.revision, part.events));
+    }
 }
 
 #[cfg(test)]

@@ -314,23 +314,39 @@ pub(super) fn range_in_txn<B: Backend>(
     answer: &mut EncodedTxn,
 ) -> Result<(), ApplyError> {
     let query = query(request, read_limit(request));
-    let response = if request.count_only || request.range_end.is_empty() {
+    if is_list(request) {
+        push_list(request, reader.read_encoded(&query, budget)?, answer);
+    } else if request.count_only || request.range_end.is_empty() {
         let result = reader.read_decoded(&query, budget)?;
-        result.map(|result| build_range_response(request, result))
-    } else if ranked::is_ranked(request) {
-        ranked::serve_within(reader, request, budget)?
+        push_decoded(result.map(|it| build_range_response(request, it)), answer);
     } else {
-        match reader.read_encoded(&query, budget)? {
-            Some(walked) if order::is_plain(request) => {
-                answer.push_range(encoded_response(request, walked));
-                return Ok(());
-            }
-            walked => walked.map(|walked| sorted_response(request, walked)),
+        push_decoded(ranked::serve_within(reader, request, budget)?, answer);
+    }
+    Ok(())
+}
+
+/// Returns true if a range of a transaction may read any number of records.
+pub(crate) fn is_list(request: &RangeRequest) -> bool {
+    !request.range_end.is_empty() && !request.count_only && !ranked::is_ranked(request)
+}
+
+/// Appends the response to a list of a transaction. `walked` is `None` if the budget is exceeded.
+pub(super) fn push_list(
+    request: &RangeRequest,
+    walked: Option<WalkResult>,
+    answer: &mut EncodedTxn,
+) {
+    match walked {
+        Some(walked) if order::is_plain(request) => {
+            answer.push_range(encoded_response(request, walked))
         }
-    };
+        walked => push_decoded(walked.map(|it| sorted_response(request, it)), answer),
+    }
+}
+
+fn push_decoded(response: Option<RangeResponse>, answer: &mut EncodedTxn) {
     let response = Some(OpResponse::ResponseRange(response.unwrap_or_default()));
     answer.push(ResponseOp { response });
-    Ok(())
 }
 
 /// Returns the number of records to read. Zero means all.

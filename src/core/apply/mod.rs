@@ -203,8 +203,8 @@ impl<B: Backend> StateMachine<B> {
 
     /// Applies the next entry, and reads the records for its response only if a caller waits.
     ///
-    /// Deletes at most `keys_max` keys. If `has_unfinished_entry` is true afterwards, the result
-    /// has only the events so far, and the caller must pass the same entry again.
+    /// Deletes or lists at most `keys_max` keys. If `has_unfinished_entry` is true afterwards, the
+    /// result has only the events so far, and the caller must pass the same entry again.
     pub(crate) fn apply_for(
         &mut self,
         entry: &Entry,

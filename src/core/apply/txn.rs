@@ -1,5 +1,5 @@
 //! Transactions: evaluates the compares on the state before the transaction, checks the chosen
-//! branches, then runs the operations. A run can pause within a deletion; see `divided`.
+//! branches, then runs the operations. A run can pause within a deletion or a list; see `divided`.
 
 use std::vec;
 
@@ -18,7 +18,7 @@ use super::{
 use crate::{
     backend::Backend,
     kernel::{ApiError, DiskError, EncodedTxn, Response as Answer},
-    mvcc::ReadBudget,
+    mvcc::{RangeWalk, ReadBudget},
 };
 
 /// The branches that the compares chose: one for the transaction itself and, depth first, one for
@@ -203,6 +203,7 @@ pub(super) struct BranchRun {
 /// Operation that may take several slices.
 enum LongOperation {
     Delete(Deletion),
+    List(RangeRequest, RangeWalk),
     Txn(BranchRun),
 }
 
@@ -239,6 +240,11 @@ impl BranchRun {
                 return Ok(Some(std::mem::replace(&mut self.answer, empty_response(0))));
             };
             match operation.request {
+                Some(Request::RequestRange(range)) if kv::is_list(&range) => {
+                    let query = kv::query(&range, kv::read_limit(&range));
+                    let walk = slice.txn.reader().begin_walk(&query, slice.budget)?;
+                    self.advance_operation(LongOperation::List(range, walk), path, slice)?;
+                }
                 Some(Request::RequestRange(range)) => {
                     kv::range_in_txn(&slice.txn.reader(), &range, slice.budget, &mut self.answer)?;
                 }
@@ -268,9 +274,21 @@ impl BranchRun {
         path: &mut BranchPath,
         slice: &mut WriteSlice<'_, B>,
     ) -> Result<(), ApplyError> {
-        let response = match &mut operation {
-            LongOperation::Delete(it) => it.advance(slice)?.map(Response::ResponseDeleteRange),
-            LongOperation::Txn(nested) => nested.advance(path, slice)?.map(|answer| {
+        let response = match operation {
+            LongOperation::List(range, mut walk) => {
+                let reader = slice.txn.reader();
+                if reader.continue_walk(&mut walk, &mut slice.keys_left, slice.budget)? {
+                    self.paused = Some(Box::new(LongOperation::List(range, walk)));
+                } else {
+                    let walked = reader.finish_walk(walk, slice.budget);
+                    kv::push_list(&range, walked, &mut self.answer);
+                }
+                return Ok(());
+            }
+            LongOperation::Delete(ref mut it) => {
+                it.advance(slice)?.map(Response::ResponseDeleteRange)
+            }
+            LongOperation::Txn(ref mut nested) => nested.advance(path, slice)?.map(|answer| {
                 // Only the outermost response carries a revision.
                 Response::ResponseTxn(TxnResponse {
                     header: header(0),

@@ -16,7 +16,7 @@ use super::{
     record,
     revision::RecordKey,
     store::Store,
-    walk::{PartLimits, WalkResult},
+    walk::{PartLimits, RangeWalk, WalkResult},
 };
 use crate::{
     backend::{Backend, Bucket, View},
@@ -188,21 +188,45 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         query: &RangeQuery<'_>,
         budget: &mut ReadBudget,
     ) -> Result<Option<WalkResult>, ReadError> {
+        let (mut walk, mut keys_left) = (self.begin_walk(query, budget)?, usize::MAX);
+        self.continue_walk(&mut walk, &mut keys_left, budget)?;
+        Ok(self.finish_walk(walk, budget))
+    }
+
+    /// Begins the work of `read_encoded`.
+    pub fn begin_walk(
+        &self,
+        query: &RangeQuery<'_>,
+        budget: &mut ReadBudget,
+    ) -> Result<RangeWalk, ReadError> {
         self.examine(query, budget, |_, _, _| 0)?;
-        let mut walk = self.store.walk_seen_at(query, self.current)?;
-        while !budget.is_exceeded() {
+        self.store.walk_seen_at(query, self.current)
+    }
+
+    /// Reads up to `keys_left` records and subtracts them. Returns true if the walk must continue.
+    pub fn continue_walk(
+        &self,
+        walk: &mut RangeWalk,
+        keys_left: &mut usize,
+        budget: &mut ReadBudget,
+    ) -> Result<bool, ReadError> {
+        let mut has_more = true;
+        while has_more && *keys_left > 0 && !budget.is_exceeded() {
             let part = PartLimits {
-                keys_max: BATCH_RECORDS_MAX,
+                keys_max: BATCH_RECORDS_MAX.min(*keys_left),
                 bytes_max: budget.bytes_left().saturating_add(1),
             };
-            let parts_before = walk.parts().len();
-            let has_more = walk.step(self.store, self.view, part)?;
+            let (parts_before, records_before) = (walk.parts().len(), walk.records());
+            has_more = walk.step(self.store, self.view, part)?;
             budget.used.bytes += walk.parts().get(parts_before).map_or(0, |part| part.len());
-            if !has_more {
-                break;
-            }
+            *keys_left -= walk.records() - records_before;
         }
-        Ok((!budget.is_exceeded()).then(|| walk.finish(self.store)))
+        Ok(has_more && !budget.is_exceeded())
+    }
+
+    /// Returns the result of a walk that need not continue, or `None` if the budget is exceeded.
+    pub fn finish_walk(&self, walk: RangeWalk, budget: &ReadBudget) -> Option<WalkResult> {
+        (!budget.is_exceeded()).then(|| walk.finish(self.store))
     }
 
     /// Counts the work of visiting all keys of a range `times` times, without visiting them.

@@ -170,6 +170,11 @@ impl RangeWalk {
         self.bytes
     }
 
+    /// Returns the number of records read so far.
+    pub(super) fn records(&self) -> usize {
+        self.records
+    }
+
     /// Returns the parts read so far.
     pub(crate) fn parts(&self) -> &[Bytes] {
         &self.parts

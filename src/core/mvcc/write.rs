@@ -97,12 +97,13 @@ impl<B: Backend> WriteTxn<'_, B> {
 
     /// Deletes the existing keys of a range and returns them in key order.
     pub fn delete_range(&mut self, key: &[u8], range_end: &[u8]) -> Vec<Bytes> {
-        self.delete_first(key, range_end, usize::MAX)
+        let keys = self.first_keys(key, range_end, usize::MAX);
+        self.delete_keys(&keys);
+        keys
     }
 
-    /// Deletes the first `keys_max` existing keys of a range and returns them in key order. Each
-    /// counts with its `key_weight`.
-    pub(crate) fn delete_first(&mut self, key: &[u8], end: &[u8], keys_max: usize) -> Vec<Bytes> {
+    /// Returns the first `keys_max` existing keys of a range. Each counts with its `key_weight`.
+    pub(crate) fn first_keys(&self, key: &[u8], end: &[u8], keys_max: usize) -> Vec<Bytes> {
         let (mut keys, mut weight) = (Vec::new(), 0);
         let range = KeyRange::new(key, end);
         self.store.index.visit(range, i64::MAX, |key, _| {
@@ -113,11 +114,13 @@ impl<B: Backend> WriteTxn<'_, B> {
             keys.push(Bytes::copy_from_slice(key));
             ControlFlow::Continue(())
         });
-        self.events.reserve(keys.len());
-        for key in &keys {
-            self.delete(key);
-        }
         keys
+    }
+
+    /// Deletes keys, which must exist.
+    pub(crate) fn delete_keys(&mut self, keys: &[Bytes]) {
+        self.events.reserve(keys.len());
+        keys.iter().for_each(|key| self.delete(key));
     }
 
     /// Reads a range, including the transaction's own changes.

@@ -62,7 +62,14 @@ fn bodies() -> impl Strategy<Value = Body> {
     let simple = prop_oneof![
         (0..KEYS, 0..=LEASES).prop_map(|(key, lease)| Request::RequestPut(put(key, lease))),
         deletions().prop_map(Request::RequestDeleteRange),
-        Just(Request::RequestRange(all_keys())),
+        (0..8_i64, 0..3, 0..10_i64).prop_map(
+            |(limit, sort_order, revision)| Request::RequestRange(RangeRequest {
+                limit,
+                sort_order,
+                revision: revision % 2 * revision,
+                ..all_keys()
+            })
+        ),
     ];
     let operation = simple.prop_recursive(3, 12, 4, |inner| {
         prop::collection::vec(inner, 0..4).prop_map(|all| Request::RequestTxn(txn_of(all)))
@@ -136,6 +143,8 @@ fn apply_in_slices(
         }
         if !machine.has_unfinished_entry() {
             applied.revisions = revisions;
+            // The parts of an encoded list end with the slices.
+            applied.result = applied.result.map(Response::joined);
             return applied;
         }
     }
@@ -159,7 +168,8 @@ proptest! {
                 kind: EntryKind::Normal,
                 data: command.encode_to_vec().into(),
             };
-            let expected = whole.apply(&entry, Instant::ZERO).unwrap();
+            let mut expected = whole.apply(&entry, Instant::ZERO).unwrap();
+            expected.result = expected.result.map(Response::joined);
             let actual = apply_in_slices(&mut sliced, &entry, keys_max);
             prop_assert_eq!(format!("{actual:?}"), format!("{expected:?}"));
             prop_assert_eq!(sliced.state_hash(), whole.state_hash());

@@ -502,3 +502,19 @@ fn an_earlier_value_counts_with_its_own_size() {
     });
     assert_eq!(new - old, 2000);
 }
+
+/// Goal: each slice of a write reads only its own part of the results.
+#[test]
+fn results_are_read_in_slices() {
+    for request in readers_of_all().into_iter().take(3) {
+        let (mut machine, mut slices) = (filled(), 0);
+        let entry = next_entry(&machine, Body::Txn(request));
+        while machine.applied() != entry.id {
+            let before = machine.view().read_bytes();
+            let applied = machine.apply_for(&entry, Instant::ZERO, &mut Callers::new(None), 10);
+            assert!(applied.is_ok() && machine.view().read_bytes() - before < 11_000);
+            slices += 1;
+            assert!(slices <= 11);
+        }
+    }
+}

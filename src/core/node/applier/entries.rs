@@ -26,8 +26,8 @@ use crate::{
     raft::Entry,
 };
 
-/// Number of keys that one slice deletes, in one or two milliseconds. Kubernetes attaches at most
-/// 1,000 keys to a lease. A long key counts as several; see `key_weight`.
+/// Number of keys that one slice deletes or lists, in one or two milliseconds. Kubernetes attaches
+/// at most 1,000 keys to a lease. A long key counts as several; see `key_weight`.
 const SLICE_KEYS: usize = 1024;
 /// Bytes of a result that count as one key, so that a step returns about 4 MiB.
 const RESULT_BYTES_PER_KEY: usize = 4096;
