@@ -350,7 +350,7 @@ fn push_decoded(response: Option<RangeResponse>, answer: &mut EncodedTxn) {
 }
 
 /// Returns the number of records to read. Zero means all.
-pub(super) fn read_limit(request: &RangeRequest) -> usize {
+pub(crate) fn read_limit(request: &RangeRequest) -> usize {
     let requested_limit = usize::try_from(request.limit).unwrap_or(0);
     // A read in key order without filters can stop early. One extra record shows whether more
     // exist.

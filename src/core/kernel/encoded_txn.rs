@@ -39,7 +39,7 @@ impl EncodedTxn {
         self.records.push(range.parts);
     }
 
-    /// Replaces the response at a position by a range response.
+    /// Replaces the response at a position by a range response, whose records may be decoded.
     pub(crate) fn set_range(&mut self, position: usize, range: EncodedRange) {
         self.rest.responses[position].response = Some(Operated::ResponseRange(range.rest));
         self.records[position] = range.parts;

@@ -21,7 +21,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated_proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
+use fated_proto::{
+    etcdserverpb::{RangeRequest, RangeResponse},
+    mvccpb::KeyValue,
+};
 
 use super::{
     Applier, Mail,
@@ -29,7 +32,11 @@ use super::{
     transactions::ListTxn,
 };
 use crate::{
-    apply::{ApplyError, kv::ChunkPlan, order, split_error},
+    apply::{
+        ApplyError,
+        kv::{self, ChunkPlan},
+        order, split_error,
+    },
     backend::Backend,
     bound,
     kernel::{
@@ -92,6 +99,8 @@ struct RangeTask {
     decoded: Vec<KeyValue>,
     /// Operation that sorts the complete range.
     sort: Option<Ticket>,
+    /// Result of that operation.
+    sorted: Option<RangeResponse>,
 }
 
 #[derive(Debug)]
@@ -439,6 +448,7 @@ impl<B: Backend> Applier<B> {
             keys_max: self.ranges.part.keys_max,
             decoded: Vec::new(),
             sort: None,
+            sorted: None,
         };
         // `RANGE_PARTS_MAX` would leave the workers idle for most of a step with many short lists.
         if self.ranges.accepts_pages() && self.reads.len() < PAGE_TASKS_MAX {
@@ -533,20 +543,16 @@ impl<B: Backend> Applier<B> {
                 }
                 task.collect_parts();
                 task.cut_large_chunk();
-                if let Some(txn) = task.txn().filter(|txn| task.bytes() > txn.bytes_max()) {
-                    self.end_large_txn(task.call, &task.identity, txn, cx)?;
-                } else if task.bytes() > limits::RANGE_BYTES_MAX {
-                    self.reply_to_read(task.call, Err(ApiError::ResponseTooLarge), true, cx);
-                } else if let Some(task) = self.finish_if_read(task, cx) {
-                    self.ranges.tasks.insert(position, task);
-                }
             }
-            ReadOutcome::Sorted(response) => {
-                let permitted = self.machine.admits_range(&task.identity, task.request());
-                let result = permitted.map(|()| Response::Range(response));
-                self.reply_to_read(task.call, result, true, cx);
-            }
+            ReadOutcome::Sorted(response) => (task.sort, task.sorted) = (None, Some(response)),
             other => panic!("the host completed a range with {other:?}"),
+        }
+        if let Some(txn) = task.txn().filter(|txn| task.bytes() > txn.bytes_max()) {
+            self.end_large_txn(task.call, &task.identity, txn, cx)?;
+        } else if task.bytes() > limits::RANGE_BYTES_MAX {
+            self.reply_to_read(task.call, Err(ApiError::ResponseTooLarge), true, cx);
+        } else if let Some(task) = self.finish_if_read(task, cx) {
+            self.ranges.tasks.insert(position, task);
         }
         Ok(())
     }
@@ -563,27 +569,17 @@ impl<B: Backend> Applier<B> {
         }
         // Permissions may have changed since the range started.
         let permitted = self.machine.admits_range(&task.identity, task.request());
+        let needs_sort = task.sorted.is_none() && !order::is_plain(task.request());
         let result = match (permitted, &mut task.kind) {
             (Err(error), _) => Err(error),
             (Ok(()), RangeKind::Chunk(chunk)) => {
                 Ok(self.chunk_response(&chunk.0, &chunk.1, task.decoded))
             }
-            (Ok(()), RangeKind::Txn(txn)) => {
-                if let Some(next) = txn.next_list(task.walk.finish(self.machine.store())) {
-                    task.walk = next;
-                    task.has_more = true;
-                    return Some(task);
-                }
-                Ok(txn.take_response())
-            }
-            (Ok(()), RangeKind::Range(request)) if order::is_plain(request) => {
-                Ok(self.machine.range_answer(request, task.walk))
-            }
-            (Ok(()), RangeKind::Range(request)) => {
+            (Ok(()), _) if needs_sort => {
                 // The task keeps its walk, so that the records still count towards the budget.
                 let walked = task.walk.clone().finish(self.machine.store());
                 let sort = RangeSort {
-                    request: request.clone(),
+                    request: task.request().clone(),
                     parts: walked.parts,
                     count: walked.count,
                     revision: walked.revision,
@@ -591,6 +587,28 @@ impl<B: Backend> Applier<B> {
                 task.sort = Some(self.submit_read(ReadOp::Sort(sort), cx));
                 return Some(task);
             }
+            (Ok(()), RangeKind::Txn(txn)) => {
+                let bytes = task.walk.bytes();
+                let list = match task.sorted.take() {
+                    Some(rest) => EncodedRange {
+                        rest,
+                        parts: Vec::new(),
+                    },
+                    None => {
+                        kv::encoded_response(txn.range(), task.walk.finish(self.machine.store()))
+                    }
+                };
+                if let Some(next) = txn.next_list(list, bytes) {
+                    task.walk = next;
+                    task.has_more = true;
+                    return Some(task);
+                }
+                Ok(txn.take_response())
+            }
+            (Ok(()), RangeKind::Range(request)) => Ok(match task.sorted {
+                Some(sorted) => Response::Range(sorted),
+                None => self.machine.range_answer(request, task.walk),
+            }),
         };
         let (call, is_range) = (task.call, !matches!(task.kind, RangeKind::Txn(_)));
         self.metrics.on_read(&result, is_range);

@@ -1,7 +1,7 @@
 //! Serves transactions of ranges only, and passes their long lists to the read workers.
 //!
-//! The first step evaluates the compares, counts the lists without filters or an order, and reads
-//! all other ranges. The lists then take the path of `ranges`, one after the other.
+//! The first step evaluates the compares, counts the keys of the lists, and reads all other ranges.
+//! The lists then take the path of `ranges`, one after the other.
 //!
 //! The size of a list is known only afterwards, so the number of transactions at the workers limits
 //! their memory. A single page does not count, because it returns to the step and its pacer if it
@@ -18,11 +18,14 @@ use super::{
     ranges::{RangeKind, RangeScheduler, SHORT_LIST_KEYS},
 };
 use crate::{
-    apply::{ApplyError, StateMachine, kv, order, read_limits, split_error, txn},
+    apply::{ApplyError, StateMachine, kv, read_limits, split_error, txn},
     backend::Backend,
     bound,
-    kernel::{ApiError, CallId, Context, EncodedTxn, Fault, Identity, Request, Response, limits},
-    mvcc::{RECORD_OVERHEAD_BYTES, RangeWalk, ReadBudget, WalkResult},
+    kernel::{
+        ApiError, CallId, Context, EncodedRange, EncodedTxn, Fault, Identity, Request, Response,
+        limits,
+    },
+    mvcc::{RECORD_OVERHEAD_BYTES, RangeWalk, ReadBudget},
 };
 
 /// Records of the lists of a transaction that are read in the step, in about 3 ms.
@@ -42,7 +45,7 @@ pub(super) struct ListTxn {
     /// Position of the current list in its branch.
     position: usize,
     later: TxnLists,
-    /// Size of the records in `answer`.
+    /// Size of the records that were read for `answer`.
     pub bytes: usize,
 }
 
@@ -79,10 +82,9 @@ impl ListTxn {
         walks.any(|(_, walk)| walk.revision() < compacted)
     }
 
-    /// Adds the current list to the response, and returns the walk of the next one.
-    pub fn next_list(&mut self, walked: WalkResult) -> Option<RangeWalk> {
-        let list = kv::encoded_response(self.range(), walked);
-        self.bytes += list.parts.iter().map(|part| part.len()).sum::<usize>();
+    /// Adds the current list, for which `bytes` were read. Returns the walk of the next one.
+    pub fn next_list(&mut self, list: EncodedRange, bytes: usize) -> Option<RangeWalk> {
+        self.bytes += bytes;
         self.answer.set_range(self.position, list);
         let (position, walk) = self.later.walks.pop_front()?;
         self.position = position;
@@ -170,13 +172,11 @@ fn select_lists<B: Backend>(
     let mut counted = *budget;
     let (mut walks, mut records) = (VecDeque::new(), 0);
     for (position, range) in txn::ranges(request, succeeded).enumerate() {
-        let limit = usize::try_from(range.limit).unwrap_or(0);
-        let is_list = !range.range_end.is_empty() && !range.count_only && order::is_plain(range);
-        if !is_list || (1..=short_keys).contains(&limit) || counted.is_exceeded() {
+        let is_short = (1..=short_keys + 1).contains(&kv::read_limit(range));
+        if !kv::is_list(range) || is_short || counted.is_exceeded() {
             continue;
         }
         let mut walk = machine.range_walk(range)?;
-        walk.set_limit(limit);
         let count = walk.count_records(machine.store(), &mut counted);
         if count > short_keys {
             walks.push_back((position, walk));
@@ -184,7 +184,7 @@ fn select_lists<B: Backend>(
         }
     }
     let is_page = txn::ranges(request, succeeded).len() == 1
-        && (page_keys + 1..=limits::RANGE_FIRST_KEYS).contains(&records);
+        && (page_keys + 1..=limits::RANGE_FIRST_KEYS + 1).contains(&records);
     let is_long = !is_page && records > bound!("txn step_records", STEP_RECORDS_MAX);
     let is_busy = is_long && scheduler.long_txns() >= bound!("txn long_max", LONG_TXNS_MAX);
     let fits_step = is_busy && records <= bound!("txn busy_records", BUSY_STEP_RECORDS_MAX);
