@@ -159,7 +159,8 @@ proptest! {
         let (mut tree, mut model) = (Tree::default(), BTreeMap::new());
         for (key, main) in keys.iter().step_by(2).zip(1..) {
             let at = Revision::new(main, 0);
-            let changed = tree.upsert(key, main, |it| it.put(at, 0, Default::default()), || KeyIndex::created(at, 0, Default::default()));
+            let created = || KeyIndex::created(at, 0, Default::default());
+            let changed = tree.upsert(key, main, |it| it.put(at, 0, Default::default()), created);
             prop_assert_eq!(changed.is_some(), model.insert(key, main).is_some());
         }
         tree.check();
@@ -170,7 +171,8 @@ proptest! {
             prop_assert_eq!(found.map(|meta| meta.modified), model.get(key).copied());
             let span = KeySpan { from: Some(key), to: None };
             let later = model.keys().filter(|at| **at >= key).count();
-            prop_assert_eq!(tree.count(span, i64::MAX, &mut { ReadBudget::UNLIMITED }), later as u64);
+            let mut budget = ReadBudget::UNLIMITED;
+            prop_assert_eq!(tree.count(span, i64::MAX, &mut budget), later as u64);
         }
     }
 }
