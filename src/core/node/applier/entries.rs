@@ -212,7 +212,10 @@ impl<B: Backend> Applier<B> {
                 self.slices.unfinished_since.get_or_insert(cx.now);
                 break;
             }
-            self.slices.unfinished_since = None;
+            if self.slices.unfinished_since.take().is_some() {
+                // Otherwise a series of long entries would leave no step for the timers.
+                self.slices.deleted = (cx.now, self.slices.keys_max);
+            }
             hashes.push(self.machine.state_hash());
             applied_bytes += entry.data.len() as u64;
             self.unapplied_bytes -= entry.data.len();

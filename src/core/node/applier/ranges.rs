@@ -399,14 +399,11 @@ impl<B: Backend> Applier<B> {
             }
         };
         if chunk.after.is_none() && chunk.keys_max <= self.ranges.step_limits().keys_max as u64 {
-            let (keys_max, bytes_max) = (usize::MAX, chunk_bytes_max());
-            let (mut first, size) = (
-                walk.clone(),
-                PartLimits {
-                    keys_max,
-                    bytes_max,
-                },
-            );
+            let mut first = walk.clone();
+            let size = PartLimits {
+                keys_max: usize::MAX,
+                bytes_max: chunk_bytes_max(),
+            };
             if split_error(self.machine.continue_walk(&mut first, size))? == Ok(false) {
                 let records = EncodedRange::records(first.parts().to_vec());
                 let response = self.chunk_response(&chunk, &plan, records);

@@ -96,6 +96,32 @@ fn the_workers_have_few_long_transactions() {
     assert!(world.response(second).is_ok() && world.response(third).is_ok());
 }
 
+/// Goal: a compaction continues between writes that each take several steps for their lists.
+#[test]
+fn a_series_of_long_entries_does_not_stop_a_compaction() {
+    let mut world = with_many_keys("v");
+    world.put(0, "other", "v").unwrap();
+    let (revision, physical) = (world.state_machine(0).store().revision(), false);
+    let compact = Request::Compact(rpc::CompactionRequest { revision, physical });
+    let list = Operation::RequestRange(all_keys());
+    // A nested transaction takes the path of a write.
+    let write = Request::Txn(txn_of([Operation::RequestTxn(txn_of([
+        list.clone(),
+        list,
+    ]))]));
+    let requests = [compact].into_iter().chain(std::iter::repeat_n(write, 200));
+    let calls = (1 << 40..).zip(requests).map(|(id, request)| Event::Call {
+        call: CallId::new(id),
+        credentials: Credentials::default(),
+        request,
+    });
+    world.step(0, calls.collect());
+    world.run_until("the compaction", |world| {
+        world.state_machine(0).store().compaction_finished() == revision
+    });
+    assert!(world.replies.len() < 200 && world.replies.values().all(Result::is_ok));
+}
+
 /// Goal: the limit of a transaction applies to the sum of its lists.
 #[test]
 fn the_lists_of_a_transaction_share_its_limit() {
