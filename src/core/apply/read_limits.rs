@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fated_proto::{
     etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, compare::CompareTarget,
-        request_op::Request as Operation,
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+        compare::CompareTarget, request_op::Request as Operation,
     },
     fated::command::command::Body,
 };
@@ -177,6 +177,16 @@ impl<B: Backend> StateMachine<B> {
         }
     }
 
+    /// Returns true if the records of a Range, with their values, have at most about this size.
+    pub(crate) fn reads_at_most(&self, request: &RangeRequest, bytes_max: usize) -> bool {
+        let query = RangeQuery {
+            keys_only: false,
+            uncounted: true,
+            ..kv::query(request, kv::read_limit(request))
+        };
+        stored_bytes(&self.store.reader(&self.view), &query, bytes_max) <= bytes_max
+    }
+
     fn copied_by_put(&self, put: &PutRequest) -> usize {
         if !put.ignore_value {
             return 0;
@@ -251,9 +261,10 @@ fn stored_bytes<B: Backend>(
         keys: usize::MAX,
         bytes: bytes_max,
     });
-    let counted = reader.estimate(query, &mut budget);
-    counted.expect("the current revision is readable");
-    budget.used.bytes
+    // A range that cannot be read has no records.
+    reader
+        .estimate(query, &mut budget)
+        .map_or(0, |()| budget.used.bytes)
 }
 
 /// Cost of the operations of a write so far.

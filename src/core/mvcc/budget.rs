@@ -274,7 +274,7 @@ impl<'a, B: Backend> StoreReader<'a, B> {
     ) -> Result<(), ReadError> {
         let at = self.store.readable(query.revision, self.current)?;
         let (index, range) = (&self.store.index, KeyRange::new(query.key, query.range_end));
-        if (query.count_only || query.limit > 0) && !budget.is_exceeded() {
+        if (query.count_only || (query.limit > 0 && !query.uncounted)) && !budget.is_exceeded() {
             index.count_within(range, at, budget);
         }
         if query.count_only || budget.is_exceeded() {

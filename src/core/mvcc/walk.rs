@@ -176,7 +176,7 @@ impl RangeWalk {
     }
 
     /// Returns the parts read so far.
-    pub(crate) fn parts(&self) -> &[Bytes] {
+    pub(super) fn parts(&self) -> &[Bytes] {
         &self.parts
     }
 

@@ -89,6 +89,8 @@ struct RangeTask {
     identity: Identity,
     kind: RangeKind,
     walk: RangeWalk,
+    /// Size of all records that were read for the call.
+    bytes: usize,
     /// Whether the index has entries that are in no part yet.
     has_more: bool,
     /// Parts in progress, in key order.
@@ -205,7 +207,7 @@ impl RangeScheduler {
     fn holds(&self, bytes: usize) -> bool {
         let mut sum = 0;
         self.tasks.iter().any(|task| {
-            sum += task.bytes();
+            sum += task.bytes;
             sum >= bytes
         })
     }
@@ -235,12 +237,6 @@ impl RangeTask {
         }
     }
 
-    fn bytes(&self) -> usize {
-        let earlier = self.txn().map_or(0, |txn| txn.bytes);
-        let parts = self.parts.iter().flat_map(|part| &part.encoded);
-        earlier + self.walk.bytes() + parts.map(Bytes::len).sum::<usize>()
-    }
-
     fn can_continue(&self) -> bool {
         self.parts.iter().any(RangePart::needs_worker)
             || (self.has_more && self.parts.len() < PARTS_PER_RANGE_MAX)
@@ -253,7 +249,7 @@ impl RangeTask {
     /// Returns true if one part has all keys of the response, and no record was read yet.
     fn is_unread_page(&self) -> bool {
         let is_chunk = matches!(self.kind, RangeKind::Chunk(_));
-        !is_chunk && !self.has_more && self.parts.len() == 1 && self.bytes() == 0
+        !is_chunk && !self.has_more && self.parts.len() == 1 && self.bytes == 0
     }
 
     fn request(&self) -> &RangeRequest {
@@ -266,7 +262,7 @@ impl RangeTask {
 
     /// Ends a chunk early whose records are much larger than its number of keys assumes.
     fn cut_large_chunk(&mut self) {
-        let is_large = !self.is_read() && self.bytes() > chunk_bytes_max();
+        let is_large = !self.is_read() && self.bytes > chunk_bytes_max();
         let (RangeKind::Chunk(chunk), true) = (&mut self.kind, is_large) else {
             return;
         };
@@ -391,28 +387,21 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         let plan = self.machine.plan_chunk(&chunk);
-        let walk = match split_error(self.machine.range_walk(&plan.request))? {
-            Ok(walk) => walk,
-            Err(error) => {
-                self.reply_to_read(call, Err(error), true, cx);
-                return Ok(());
-            }
-        };
-        if chunk.after.is_none() && chunk.keys_max <= self.ranges.step_limits().keys_max as u64 {
-            let mut first = walk.clone();
-            let size = PartLimits {
-                keys_max: usize::MAX,
-                bytes_max: chunk_bytes_max(),
-            };
-            if split_error(self.machine.continue_walk(&mut first, size))? == Ok(false) {
-                let records = EncodedRange::records(first.parts().to_vec());
-                let response = self.chunk_response(&chunk, &plan, records);
-                self.reply_to_read(call, Ok(response), true, cx);
-                return Ok(());
-            }
+        let is_small = chunk.after.is_none()
+            && chunk.keys_max <= self.ranges.step_limits().keys_max as u64
+            && self.machine.reads_at_most(&plan.request, chunk_bytes_max());
+        if is_small {
+            let result = split_error(self.machine.range_chunk(&chunk))?;
+            self.reply_to_read(call, result.map(Response::RangeChunk), true, cx);
+            return Ok(());
         }
-        let kind = RangeKind::Chunk(Box::new((chunk, plan)));
-        self.add_range(call, identity, kind, walk, cx);
+        match split_error(self.machine.range_walk(&plan.request))? {
+            Ok(walk) => {
+                let kind = RangeKind::Chunk(Box::new((chunk, plan)));
+                self.add_range(call, identity, kind, walk, cx);
+            }
+            Err(error) => self.reply_to_read(call, Err(error), true, cx),
+        }
         Ok(())
     }
 
@@ -435,11 +424,16 @@ impl<B: Backend> Applier<B> {
         walk: RangeWalk,
         cx: &mut Context<'_, Mail>,
     ) {
+        let bytes = match &kind {
+            RangeKind::Txn(txn) => txn.step_bytes,
+            RangeKind::Range(_) | RangeKind::Chunk(_) => walk.bytes(),
+        };
         let mut task = RangeTask {
             call,
             identity,
             kind,
             walk,
+            bytes,
             has_more: true,
             parts: VecDeque::new(),
             keys_max: self.ranges.part.keys_max,
@@ -533,6 +527,7 @@ impl<B: Backend> Applier<B> {
                 let part = part.expect("records are the result of a part");
                 part.ticket = None;
                 part.read += count;
+                task.bytes += encoded.len();
                 part.encoded.push(encoded);
                 match part.decoded.is_empty() {
                     true => part.decoded = decoded,
@@ -544,9 +539,9 @@ impl<B: Backend> Applier<B> {
             ReadOutcome::Sorted(response) => (task.sort, task.sorted) = (None, Some(response)),
             other => panic!("the host completed a range with {other:?}"),
         }
-        if let Some(txn) = task.txn().filter(|txn| task.bytes() > txn.bytes_max()) {
+        if let Some(txn) = task.txn().filter(|txn| task.bytes > txn.bytes_max()) {
             self.end_large_txn(task.call, &task.identity, txn, cx)?;
-        } else if task.bytes() > limits::RANGE_BYTES_MAX {
+        } else if task.bytes > limits::RANGE_BYTES_MAX {
             self.reply_to_read(task.call, Err(ApiError::ResponseTooLarge), true, cx);
         } else if let Some(task) = self.finish_if_read(task, cx) {
             self.ranges.tasks.insert(position, task);
@@ -585,7 +580,6 @@ impl<B: Backend> Applier<B> {
                 return Some(task);
             }
             (Ok(()), RangeKind::Txn(txn)) => {
-                let bytes = task.walk.bytes();
                 let list = match task.sorted.take() {
                     Some(rest) => EncodedRange {
                         rest,
@@ -595,7 +589,7 @@ impl<B: Backend> Applier<B> {
                         kv::encoded_response(txn.range(), task.walk.finish(self.machine.store()))
                     }
                 };
-                if let Some(next) = txn.next_list(list, bytes) {
+                if let Some(next) = txn.next_list(list) {
                     task.walk = next;
                     task.has_more = true;
                     return Some(task);

@@ -45,8 +45,8 @@ pub(super) struct ListTxn {
     /// Position of the current list in its branch.
     position: usize,
     later: TxnLists,
-    /// Size of the records that were read for `answer`.
-    pub bytes: usize,
+    /// Size of the records that were read without the workers.
+    pub step_bytes: usize,
 }
 
 /// Lists of a transaction that have not begun.
@@ -82,9 +82,8 @@ impl ListTxn {
         walks.any(|(_, walk)| walk.revision() < compacted)
     }
 
-    /// Adds the current list, for which `bytes` were read. Returns the walk of the next one.
-    pub fn next_list(&mut self, list: EncodedRange, bytes: usize) -> Option<RangeWalk> {
-        self.bytes += bytes;
+    /// Adds the current list. Returns the walk of the next one.
+    pub fn next_list(&mut self, list: EncodedRange) -> Option<RangeWalk> {
         self.answer.set_range(self.position, list);
         let (position, walk) = self.later.walks.pop_front()?;
         self.position = position;
@@ -123,7 +122,7 @@ impl<B: Backend> Applier<B> {
                         answer,
                         position,
                         later,
-                        bytes,
+                        step_bytes: bytes,
                     };
                     self.add_range(call, identity, RangeKind::Txn(Box::new(txn)), walk, cx);
                     return Ok(());
