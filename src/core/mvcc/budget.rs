@@ -121,6 +121,14 @@ pub(crate) struct StoreReader<'a, B: Backend> {
 }
 
 impl Store {
+    /// Returns true if a visit of all current keys of a range examines at most `keys` entries.
+    pub(crate) fn visits_at_most(&self, key: &[u8], range_end: &[u8], keys: usize) -> bool {
+        let mut budget = ReadBudget::new(ReadCost { keys, bytes: 0 });
+        let range = KeyRange::new(key, range_end);
+        self.index.estimate_visit(range, self.revision, &mut budget);
+        !budget.is_exceeded()
+    }
+
     /// Returns a reader of the current revision.
     pub(crate) fn reader<'a, B: Backend>(&'a self, view: &'a View<B>) -> StoreReader<'a, B> {
         StoreReader {
@@ -230,6 +238,7 @@ impl<'a, B: Backend> StoreReader<'a, B> {
     }
 
     /// Counts the work of visiting all keys of a range `times` times, without visiting them.
+    /// Deleted keys between them count once.
     pub fn add_keys(
         &self,
         query: &RangeQuery<'_>,
@@ -239,8 +248,10 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         let at = self.store.readable(query.revision, self.current)?;
         if !budget.is_exceeded() {
             let (index, range) = (&self.store.index, KeyRange::new(query.key, query.range_end));
-            let keys = index.count_within(range, at, budget);
-            budget.used.keys += keys as usize * times;
+            index.estimate_visit(range, at, budget);
+            if times > 1 && !budget.is_exceeded() {
+                budget.used.keys += index.count(range, at) as usize * (times - 1);
+            }
         }
         Ok(())
     }

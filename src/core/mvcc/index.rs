@@ -109,6 +109,17 @@ impl Index {
         }
     }
 
+    /// Adds the keys that `examine` would pass to the budget, until they exceed it.
+    pub fn estimate_visit(&self, range: KeyRange<'_>, main: i64, budget: &mut ReadBudget) {
+        match range {
+            KeyRange::One(_) => budget.used.keys += 1,
+            KeyRange::Span { from, to } => {
+                let from = Some(from);
+                self.keys.estimate_visit(KeySpan { from, to }, main, budget);
+            }
+        }
+    }
+
     /// Adds a put. Lease 0 means no lease. Returns the new metadata of the key, and whether it had
     /// a lease before.
     pub fn put(

@@ -1,5 +1,5 @@
 //! Counts keys by prefix on request. Reads the index one slice at a time. Sizes are sampled from a
-//! few records, because the index does not contain them.
+//! few records.
 
 use std::ops::ControlFlow;
 

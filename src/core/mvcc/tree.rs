@@ -64,6 +64,11 @@ struct NodeSummary {
 }
 
 impl NodeSummary {
+    /// Returns true unless all keys were deleted up to a main revision.
+    fn may_have_keys(&self, main: i64) -> bool {
+        self.live_keys > 0 || self.changed > main
+    }
+
     /// Records a change of one key, which has changed the number of existing keys by `live_delta`.
     fn add(&mut self, live_delta: i64, at: i64) {
         if live_delta != 0 {
@@ -222,6 +227,12 @@ impl Tree {
     /// it examines to the budget. If they exceed it, the count stops and its result is too low.
     pub fn count(&self, span: KeySpan<'_>, main: i64, budget: &mut ReadBudget) -> u64 {
         self.root.count(span, main, budget)
+    }
+
+    /// Adds the entries that `visit_at` would visit to the budget, until they exceed it. Takes the
+    /// time of one entry for each leaf.
+    pub fn estimate_visit(&self, span: KeySpan<'_>, main: i64, budget: &mut ReadBudget) {
+        self.root.estimate_visit(span, main, budget);
     }
 
     /// Asserts every invariant.
@@ -425,13 +436,29 @@ impl TreeNode {
             }
             Self::Branch(children, heads) => {
                 for (child, within) in span.divide(children, heads) {
-                    if child.summary.live_keys > 0 || child.summary.changed > main {
+                    if child.summary.may_have_keys(main) {
                         child.node.visit(within, main, visit)?;
                     }
                 }
             }
         }
         ControlFlow::Continue(())
+    }
+
+    fn estimate_visit(&self, span: KeySpan<'_>, main: i64, budget: &mut ReadBudget) {
+        match self {
+            Self::Leaf(entries, prints) => {
+                let (start, end) = span.bounds_in(entries, prints);
+                budget.used.keys += end - start;
+            }
+            Self::Branch(children, heads) => {
+                for (child, within) in span.divide(children, heads) {
+                    if child.summary.may_have_keys(main) && !budget.has_too_many_keys() {
+                        child.node.estimate_visit(within, main, budget);
+                    }
+                }
+            }
+        }
     }
 
     fn visit_mut(

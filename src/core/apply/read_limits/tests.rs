@@ -518,3 +518,32 @@ fn results_are_read_in_slices() {
         }
     }
 }
+
+/// Goal: a range that visits all its keys counts the deleted ones between them.
+#[test]
+fn deleted_keys_count() {
+    let mut machine = filled();
+    let delete = |number| {
+        Operation::RequestDeleteRange(DeleteRangeRequest {
+            key: format!("k{number:03}").into(),
+            ..DeleteRangeRequest::default()
+        })
+    };
+    let most = (0..100).filter(|number| number % 4 > 0).map(delete);
+    apply(&mut machine, Body::Txn(txn(most)), Callers::new(None));
+    let newest = RangeRequest {
+        limit: 1,
+        sort_order: 2,
+        ..range_of_all()
+    };
+    let request = txn([Operation::RequestRange(newest)]);
+    assert_eq!(estimate(&machine, request.clone()).keys, 100);
+    assert!(machine.store.visits_at_most(b"k", b"l", 100));
+    assert!(!machine.store.visits_at_most(b"k", b"l", 99));
+    apply(
+        &mut machine,
+        Body::DeleteRange(delete_all(false)),
+        Callers::new(None),
+    );
+    assert_eq!(estimate(&machine, request).keys, 0);
+}

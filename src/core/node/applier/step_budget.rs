@@ -183,10 +183,10 @@ impl<B: Backend> Applier<B> {
     /// The index has counts only for the current revision, and only in the order of the keys.
     fn is_long_range(&self, range: &RangeRequest) -> bool {
         let store = self.machine.store();
-        let count = || store.count_at(&range.key, &range.range_end, store.revision());
+        let keys_max = bound!("step short_items", SHORT_ITEMS_MAX);
         (1..store.revision()).contains(&range.revision)
-            || (!order::is_plain(range)
-                && count() > bound!("step short_items", SHORT_ITEMS_MAX) as u64)
+            || !(order::is_plain(range)
+                || store.visits_at_most(&range.key, &range.range_end, keys_max))
     }
 }
 
