@@ -2,7 +2,8 @@
 //!
 //! Every member must evaluate every compare that decides a branch, so no limit can stop this work.
 //! Instead it is bounded by construction: all compares see the same state, and those over ranges
-//! are evaluated together in one pass over their keys. No record is copied.
+//! or records are evaluated together in one pass over their keys. The pass can take several slices.
+//! No record is copied.
 
 use std::{
     cmp::Ordering,
@@ -19,7 +20,7 @@ use fated_proto::etcdserverpb::{
 use crate::{
     backend::Backend,
     kernel::DiskError,
-    mvcc::{KeyMeta, KeyRange, StoreReader},
+    mvcc::{KeyMeta, KeyRange, StoreReader, bytes_per_key, visits_per_key},
 };
 
 /// One side of a comparison: a number or a value. The other part is zero or empty.
@@ -42,82 +43,157 @@ struct Condition<'a> {
     relation: Relation,
 }
 
+/// Role of a key in a condition.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum ConditionEdge {
+    /// First key after its range.
+    End,
+    /// First key of its range.
+    Start,
+    /// Its only key.
+    Single,
+}
+
+/// State of the pass between two slices.
+#[derive(Debug, Default)]
+pub(crate) struct CompareProgress {
+    /// Lowest key that may not be checked yet.
+    next: Vec<u8>,
+    /// Whether each compare is violated, in the order of `for_each_compare`.
+    violated: Vec<bool>,
+    /// Work of the latest slice, as a number of index entries.
+    pub(super) visits: usize,
+}
+
 /// Evaluates the compares of one transaction, including those of nested ones.
 pub(super) struct Compares<'a, B: Backend> {
     reader: StoreReader<'a, B>,
-    /// Conditions over ranges that at least one key violates.
+    /// Conditions of the pass that at least one key violates.
     violated: BTreeSet<Condition<'a>>,
-    /// Records that compares of single keys have read.
-    records: BTreeMap<&'a [u8], CachedRecord<'a>>,
+    /// Work after which the slice ends, as a number of index entries.
+    visits_max: usize,
 }
 
 impl<'a, B: Backend> Compares<'a, B> {
-    /// Evaluates the compares over ranges in all branches of a transaction.
-    pub fn new(reader: StoreReader<'a, B>, txn: &'a TxnRequest) -> Result<Self, DiskError> {
-        // The keys at which conditions begin (true) and end (false) to apply.
-        let mut bounds = Vec::new();
+    /// Runs a slice of the pass for all branches of a transaction. Returns `None` unless it is the
+    /// last one. All slices must see the same state.
+    pub fn evaluate(
+        reader: StoreReader<'a, B>,
+        txn: &'a TxnRequest,
+        progress: &mut CompareProgress,
+        visits_max: usize,
+    ) -> Result<Option<Self>, DiskError> {
+        let (mut edges, mut violated) = (Vec::new(), BTreeSet::new());
+        let mut known = std::mem::take(&mut progress.violated).into_iter();
         for_each_compare(txn, &mut |compare| {
-            if let KeyRange::Span { from, to } = KeyRange::new(&compare.key, &compare.range_end)
-                && to.is_none_or(|to| from < to)
-            {
-                let condition = Condition::new(compare);
-                bounds.push((from, true, condition));
-                bounds.extend(to.map(|to| (to, false, condition)));
+            let edge = |key, edge| (key, edge, Condition::new(compare));
+            match KeyRange::new(&compare.key, &compare.range_end) {
+                _ if known.next() == Some(true) => violated.extend([Condition::new(compare)]),
+                KeyRange::Span { from, to } if to.is_none_or(|to| from < to) => {
+                    edges.push(edge(from, ConditionEdge::Start));
+                    edges.extend(to.map(|to| edge(to, ConditionEdge::End)));
+                }
+                KeyRange::One(key) if reads_record(compare) => {
+                    edges.push(edge(key, ConditionEdge::Single));
+                }
+                KeyRange::Span { .. } | KeyRange::One(_) => {}
             }
         });
-        bounds.sort_unstable();
+        edges.sort_unstable();
+        // Each slice sorts the conditions again, which must not take most of its time.
+        let visits_max = visits_max.max((edges.len() + violated.len()) * visits_per_key());
         let mut compares = Self {
             reader,
-            violated: BTreeSet::new(),
-            records: BTreeMap::new(),
+            violated,
+            visits_max,
         };
-        let mut open = OpenConditions::new();
-        for (position, &(from, begins, condition)) in bounds.iter().enumerate() {
-            let group = open.entry(condition.relation).or_default();
-            match begins {
-                true => group.insert(condition),
-                false => group.remove(&condition),
-            };
-            let to = bounds.get(position + 1).map(|next| next.0);
-            if to != Some(from) {
-                compares.check_span(KeyRange::Span { from, to }, &mut open)?;
-            }
-        }
-        Ok(compares)
+        progress.visits = 0;
+        let Some(next) = compares.check_edges(&edges, progress)? else {
+            return Ok(Some(compares));
+        };
+        progress.next = next.to_vec();
+        for_each_compare(txn, &mut |compare| {
+            let is_violated = compares.violated.contains(&Condition::new(compare));
+            progress.violated.push(is_violated);
+        });
+        Ok(None)
     }
 
     /// Returns true if every key in the range of the compare satisfies it. A missing key compares
     /// as zeros, except that a comparison with a missing value is always false.
-    pub fn holds(&mut self, compare: &'a Compare) -> Result<bool, DiskError> {
+    pub fn holds(&self, compare: &'a Compare) -> bool {
         let condition = Condition::new(compare);
         let (target, _) = condition.relation;
         let range = KeyRange::new(&compare.key, &compare.range_end);
         let mut first = None;
-        self.reader.visit(range, |key, meta| {
-            first = Some((key, meta));
-            ControlFlow::Break(())
+        self.reader.visit(range, |_, meta| {
+            first = meta;
+            meta.map_or(ControlFlow::Continue(()), |_| ControlFlow::Break(()))
         });
-        Ok(match (first, range) {
+        match (first, range) {
             (None, _) => target != Some(CompareTarget::Value) && condition.accepts(ZERO),
-            (Some((key, meta)), KeyRange::One(_)) => condition.accepts(match target {
-                Some(CompareTarget::Value | CompareTarget::Lease) => {
-                    let record = self.records.entry(condition.key).or_default();
-                    field(&self.reader, target, key, meta, record)?
-                }
-                Some(_) | None => field(&self.reader, target, key, meta, &mut None)?,
-            }),
-            (Some(_), KeyRange::Span { .. }) => !self.violated.contains(&condition),
-        })
+            (Some(meta), KeyRange::One(_)) if !reads_record(compare) => {
+                condition.accepts(indexed_field(target, meta))
+            }
+            (Some(_), _) => !self.violated.contains(&condition),
+        }
     }
 
-    /// Moves the open conditions that a key of the span violates to `violated`.
-    fn check_span(
+    /// Checks the keys from `progress.next` on. Returns the key at which the slice has ended.
+    fn check_edges(
         &mut self,
-        span: KeyRange<'_>,
+        edges: &[(&'a [u8], ConditionEdge, Condition<'a>)],
+        progress: &mut CompareProgress,
+    ) -> Result<Option<&'a [u8]>, DiskError> {
+        let (mut spans, mut singles) = (OpenConditions::new(), OpenConditions::new());
+        let (start, visits) = (&progress.next[..], &mut progress.visits);
+        for (position, &(key, edge, condition)) in edges.iter().enumerate() {
+            let relation = condition.relation;
+            match edge {
+                ConditionEdge::End => spans.entry(relation).or_default().remove(&condition),
+                ConditionEdge::Start => spans.entry(relation).or_default().insert(condition),
+                ConditionEdge::Single if key < start => false,
+                ConditionEdge::Single => singles.entry(relation).or_default().insert(condition),
+            };
+            let (from, to) = (key.max(start), edges.get(position + 1).map(|next| next.0));
+            if to.is_some_and(|to| to <= from) {
+                continue;
+            }
+            for (range, open) in [
+                (KeyRange::One(key), &mut singles),
+                (KeyRange::Span { from, to }, &mut spans),
+            ] {
+                if let Some(next) = self.check_range(range, open, start, visits)? {
+                    return Ok(Some(next));
+                }
+            }
+            singles.clear();
+        }
+        Ok(None)
+    }
+
+    /// Moves the open conditions that a key of the range violates to `violated`. Returns the key at
+    /// which the slice has ended, which is after its `start`.
+    fn check_range(
+        &mut self,
+        range: KeyRange<'_>,
         open: &mut OpenConditions<'a>,
-    ) -> Result<(), DiskError> {
-        let (reader, mut outcome) = (&self.reader, Ok(()));
-        reader.visit(span, |key, meta| {
+        start: &[u8],
+        visits: &mut usize,
+    ) -> Result<Option<&'a [u8]>, DiskError> {
+        let (reader, mut outcome) = (&self.reader, Ok(None));
+        if open.values().all(BTreeSet::is_empty) {
+            return outcome;
+        }
+        reader.visit(range, |key, meta| {
+            if *visits >= self.visits_max && key > start {
+                outcome = Ok(Some(key));
+                return ControlFlow::Break(());
+            }
+            let Some(meta) = meta else {
+                *visits += 1;
+                return ControlFlow::Continue(());
+            };
             let (mut flow, mut record) = (ControlFlow::Break(()), None);
             for ((target, _), group) in open.iter_mut().filter(|(_, group)| !group.is_empty()) {
                 match field(reader, *target, key, meta, &mut record) {
@@ -132,12 +208,24 @@ impl<'a, B: Backend> Compares<'a, B> {
                         return ControlFlow::Break(());
                     }
                 }
+                *visits += 1;
                 flow = ControlFlow::Continue(());
+            }
+            if let Some((_, value)) = record {
+                *visits += (1 + (key.len() + value.len()) / bytes_per_key()) * visits_per_key();
             }
             flow
         });
         outcome
     }
+}
+
+/// Returns true if the index alone cannot decide a compare.
+pub(super) fn reads_record(compare: &Compare) -> bool {
+    matches!(
+        compare.target(),
+        CompareTarget::Value | CompareTarget::Lease
+    )
 }
 
 /// Conditions that apply to the current key and that all keys so far have satisfied.
@@ -164,7 +252,7 @@ fn find_violated<'a>(
     candidates.find(|condition| !condition.accepts(actual))
 }
 
-/// Returns the compared field of a key. An unknown target compares as equal, as in etcd.
+/// Returns the compared field of a key.
 fn field<'a, B: Backend>(
     reader: &StoreReader<'a, B>,
     target: Option<CompareTarget>,
@@ -179,13 +267,20 @@ fn field<'a, B: Backend>(
         Ok(*record.insert(reader.lease_and_value(key, meta)?))
     };
     Ok(match target {
+        Some(CompareTarget::Lease) if meta.has_lease => (read()?.0, b""),
+        Some(CompareTarget::Value) => (0, read()?.1),
+        Some(_) | None => indexed_field(target, meta),
+    })
+}
+
+/// Returns a field that needs no record. An unknown target compares as equal, as in etcd.
+fn indexed_field(target: Option<CompareTarget>, meta: KeyMeta) -> Operand<'static> {
+    match target {
         Some(CompareTarget::Version) => (meta.version, b""),
         Some(CompareTarget::Create) => (meta.create, b""),
         Some(CompareTarget::Mod) => (meta.modified, b""),
-        Some(CompareTarget::Lease) if meta.has_lease => (read()?.0, b""),
-        Some(CompareTarget::Value) => (0, read()?.1),
-        Some(CompareTarget::Lease) | None => ZERO,
-    })
+        Some(CompareTarget::Lease | CompareTarget::Value) | None => ZERO,
+    }
 }
 
 impl<'a> Condition<'a> {

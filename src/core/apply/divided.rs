@@ -1,4 +1,5 @@
-//! Applies an entry that deletes or lists many keys in slices, so that the member stays responsive.
+//! Applies an entry that compares, deletes or reads many keys in slices, so that the member stays
+//! responsive.
 //!
 //! Between two slices, the write transaction of the store is suspended. The events of each slice
 //! are hashed and then dropped, so their memory does not grow with the entry. Watches read them
@@ -7,18 +8,19 @@
 //! Invariants:
 //! - Records, response and state hash do not depend on the size of the slices. Neither does the
 //!   order of the writes, from which a restore finds the end of a revision.
-//! - An entry is divided only after all checks that can reject it.
+//! - All checks that can reject an entry precede its first write.
 //! - The write batch is not cut before the last slice.
 
 use bytes::Bytes;
 use fated_proto::{
-    etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse},
+    etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, TxnRequest},
     fated::command::LeaseRevoke,
     mvccpb::Event,
 };
 
 use super::{
     AppliedEntry, ApplyError, Origin, StateMachine,
+    compare::CompareProgress,
     hash::EntryHash,
     kv::{self, header},
     txn::{self, BranchPath, BranchRun},
@@ -27,11 +29,12 @@ use crate::{
     backend::Backend,
     kernel::{EncodedRange, Response},
     lease::Lessor,
-    mvcc::{ReadBudget, WriteTxn, key_weight},
+    mvcc::{ReadBudget, WriteTxn, bytes_per_key, visits_per_key},
 };
 
-/// Remaining work of a command that deletes or lists keys.
+/// Remaining work of a command that compares, deletes or reads keys.
 pub(super) enum DivisibleWrite {
+    Compare(TxnRequest, CompareProgress),
     Delete(Deletion),
     Txn(BranchRun, BranchPath),
     Revoke(LeaseRevoke),
@@ -44,7 +47,8 @@ pub(super) struct UnfinishedEntry {
     pub op: Option<&'static str>,
     /// Budget of the results, if a caller waits for them.
     pub budget: Option<ReadBudget>,
-    pub hash: EntryHash,
+    /// `None` during the compares, because the hash begins with the outcome of the entry.
+    pub hash: Option<EntryHash>,
 }
 
 /// Revision that spans several slices, with the lowest and the highest key that it changes.
@@ -64,9 +68,26 @@ pub(super) struct WriteSlice<'a, B: Backend> {
     pub txn: WriteTxn<'a, B>,
     pub lessor: &'a mut Lessor,
     pub budget: &'a mut ReadBudget,
-    /// Number of keys that the slice may still delete or list. A deleted one counts with its
-    /// `key_weight`.
+    /// Number of keys that the slice may still delete or list. A large one counts as several.
     pub keys_left: usize,
+    /// Number of keys of the whole slice.
+    keys_max: usize,
+    /// Keys in the budget and `View::read_bytes` at the start of the slice.
+    start: (usize, usize),
+}
+
+impl<B: Backend> WriteSlice<'_, B> {
+    /// Returns true if the operations so far have examined or read enough for one slice.
+    pub fn is_used_up(&self) -> bool {
+        let visits = self.budget.used.keys - self.start.0;
+        let bytes = self
+            .txn
+            .reader()
+            .view
+            .read_bytes()
+            .wrapping_sub(self.start.1);
+        visits / visits_per_key() + bytes / bytes_per_key() >= self.keys_max
+    }
 }
 
 /// Deletion of a range, and its response so far.
@@ -88,7 +109,9 @@ impl Deletion {
         slice: &mut WriteSlice<'_, B>,
     ) -> Result<Option<DeleteRangeResponse>, ApplyError> {
         let (key, range_end) = (&self.request.key, &self.request.range_end);
-        let deleted = slice.txn.first_keys(key, range_end, slice.keys_left);
+        let reads_values = self.request.prev_kv && !slice.budget.is_exceeded();
+        let (deleted, weight) =
+            (slice.txn).first_keys(key, range_end, slice.keys_left, reads_values);
         if let Some(last) = deleted.last().filter(|_| self.request.prev_kv) {
             let end = [last, &b"\0"[..]].concat();
             let query = kv::span_query(&deleted[0], &end);
@@ -102,7 +125,6 @@ impl Deletion {
         slice.txn.delete_keys(&deleted);
         deleted.iter().for_each(|key| slice.lessor.detach(key));
         self.response.deleted += deleted.len() as i64;
-        let weight = deleted.iter().map(|key| key_weight(key)).sum();
         slice.keys_left = slice.keys_left.saturating_sub(weight);
         if slice.keys_left == 0 {
             return Ok(None);
@@ -118,6 +140,11 @@ impl<B: Backend> StateMachine<B> {
     #[doc(hidden)]
     pub fn has_unfinished_entry(&self) -> bool {
         self.unfinished.is_some()
+    }
+
+    /// Returns the work of the compares in the latest slice, as a number of keys.
+    pub(crate) fn compared_keys(&self) -> usize {
+        self.compare_visits / visits_per_key()
     }
 
     /// Drops the events of the latest slice that belong to a revision with several slices. The
@@ -145,7 +172,7 @@ impl<B: Backend> StateMachine<B> {
         }
     }
 
-    /// Runs one slice of a write, which deletes or lists at most `keys_max` keys.
+    /// Runs one slice of a write, which takes about as long as deleting `keys_max` keys.
     pub(super) fn write_slice(
         &mut self,
         mut write: DivisibleWrite,
@@ -155,6 +182,20 @@ impl<B: Backend> StateMachine<B> {
         assert!(keys_max > 0, "each slice makes progress");
         let revisions = &mut applied.revisions;
         let response = match &mut write {
+            DivisibleWrite::Compare(request, progress) => {
+                let (reader, visits_max) = (
+                    self.store.reader(&self.view),
+                    keys_max.saturating_mul(visits_per_key()),
+                );
+                let path = self.checked_path(reader, request, progress, visits_max);
+                self.compare_visits += progress.visits;
+                if let Some(mut path) = path? {
+                    let run = BranchRun::new(std::mem::take(request), &mut path);
+                    let write = DivisibleWrite::Txn(run, path);
+                    return self.write_slice(write, (budget, keys_max), applied);
+                }
+                None
+            }
             DivisibleWrite::Delete(deletion) => self
                 .in_txn(budget, keys_max, revisions, |it| deletion.advance(it))?
                 .map(Response::DeleteRange),
@@ -180,10 +221,12 @@ impl<B: Backend> StateMachine<B> {
         advance: impl FnOnce(&mut WriteSlice<'_, B>) -> Result<Option<T>, ApplyError>,
     ) -> Result<Option<T>, ApplyError> {
         let mut slice = WriteSlice {
+            start: (budget.used.keys, self.view.read_bytes()),
             txn: self.store.resume(&mut self.view),
             lessor: &mut self.lessor,
             budget,
             keys_left: keys_max,
+            keys_max,
         };
         let response = advance(&mut slice)?;
         match response {

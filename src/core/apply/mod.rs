@@ -49,11 +49,11 @@ pub use txn::{is_read_only, is_serializable};
 use fated_proto::{etcdserverpb::AlarmType, fated::command::command::Body};
 
 use self::{
+    compare::CompareProgress,
     divided::{Deletion, DividedRevision, DivisibleWrite, SliceOutcome, UnfinishedEntry},
     duplicates::DuplicateFilter,
     hash::EntryHash,
     read_limits::Callers,
-    txn::BranchRun,
 };
 use crate::{
     auth::AuthStore,
@@ -89,6 +89,8 @@ pub struct StateMachine<B: Backend> {
     unfinished: Option<UnfinishedEntry>,
     /// Latest revision whose events were dropped.
     divided: Option<DividedRevision>,
+    /// Work of the compares in the latest slice, as a number of index entries.
+    compare_visits: usize,
     min_ttl_seconds: i64,
 }
 
@@ -145,6 +147,7 @@ impl<B: Backend> StateMachine<B> {
             hash,
             unfinished: None,
             divided: None,
+            compare_visits: 0,
             min_ttl_seconds,
             view,
         })
@@ -229,10 +232,11 @@ impl<B: Backend> StateMachine<B> {
         let changes = entry.kind == EntryKind::ConfChange;
         let before = changes.then(|| self.conf_state());
         let (mut budget, mut begun) = (None, None);
+        self.compare_visits = 0;
         let outcome = match (self.unfinished.take(), entry.kind) {
             (Some(rest), _) => {
                 (applied.origin, applied.op) = (rest.origin, rest.op);
-                (budget, begun) = (rest.budget, Some(rest.hash));
+                (budget, begun) = (rest.budget, rest.hash);
                 let mut closed = ReadBudget::CLOSED;
                 let limits = (budget.as_mut().unwrap_or(&mut closed), keys_max);
                 Some(self.write_slice(*rest.write, limits, &mut applied))
@@ -251,14 +255,16 @@ impl<B: Backend> StateMachine<B> {
             None => {}
             Some(Ok(SliceOutcome::Done(response))) => applied.result = Ok(response),
             Some(Ok(SliceOutcome::Paused(write))) => {
-                let mut hash = begun.unwrap_or_else(|| EntryHash::new(self.hash, entry.id, None));
-                hash.add(&applied.revisions);
+                if !matches!(*write, DivisibleWrite::Compare(..)) {
+                    let begin = || EntryHash::new(self.hash, entry.id, None);
+                    begun.get_or_insert_with(begin).add(&applied.revisions);
+                }
                 self.unfinished = Some(UnfinishedEntry {
                     write,
                     origin: applied.origin.take(),
                     op: applied.op.take(),
                     budget,
-                    hash,
+                    hash: begun,
                 });
                 return Ok(applied);
             }
@@ -275,7 +281,7 @@ impl<B: Backend> StateMachine<B> {
         let error = applied.result.as_ref().err().copied();
         assert!(
             begun.is_none() || error.is_none(),
-            "a divided entry succeeds"
+            "an entry with a divided write succeeds"
         );
         let hash = begun.unwrap_or_else(|| EntryHash::new(self.hash, entry.id, error));
         self.fold(hash, &applied);
@@ -396,8 +402,7 @@ impl<B: Backend> StateMachine<B> {
                 return self.write_slice(write, limits, applied);
             }
             Body::Txn(request) => {
-                let mut path = self.checked_path(&request)?;
-                let write = DivisibleWrite::Txn(BranchRun::new(request, &mut path), path);
+                let write = DivisibleWrite::Compare(request, CompareProgress::default());
                 return self.write_slice(write, limits, applied);
             }
             Body::Compact(request) => Response::Compact(self.compact(&request, notices)?),

@@ -9,13 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fated_proto::{
     etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-        compare::CompareTarget, request_op::Request as Operation,
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+        request_op::Request as Operation,
     },
     fated::command::command::Body,
 };
 
-use super::{Origin, StateMachine, compare::for_each_compare, kv, ranked};
+use super::{
+    Origin, StateMachine,
+    compare::{for_each_compare, reads_record},
+    kv, ranked,
+};
 use crate::{
     backend::Backend,
     bound,
@@ -91,14 +95,6 @@ fn records_max(txn: &TxnRequest) -> usize {
     operations
         .map(records)
         .fold(compared, usize::saturating_add)
-}
-
-/// Returns true if the index alone cannot decide a compare.
-fn reads_record(compare: &Compare) -> bool {
-    matches!(
-        compare.target(),
-        CompareTarget::Value | CompareTarget::Lease
-    )
 }
 
 /// Selects the entries whose results a member reads, and limits their total size. One value serves

@@ -1,5 +1,6 @@
 //! Transactions: evaluates the compares on the state before the transaction, checks the chosen
-//! branches, then runs the operations. A run can pause within a deletion or a list; see `divided`.
+//! branches, then runs the operations. A run can pause within the compares, a deletion or a list,
+//! and between two operations; see `divided`.
 
 use std::vec;
 
@@ -10,15 +11,15 @@ use fated_proto::etcdserverpb::{
 
 use super::{
     ApplyError, StateMachine,
-    compare::Compares,
+    compare::{CompareProgress, Compares},
     divided::{Deletion, WriteSlice},
     kv::{self, header},
     read_limits,
 };
 use crate::{
     backend::Backend,
-    kernel::{ApiError, DiskError, EncodedTxn, Response as Answer},
-    mvcc::{RangeWalk, ReadBudget},
+    kernel::{ApiError, EncodedTxn, Response as Answer},
+    mvcc::{RangeWalk, ReadBudget, StoreReader},
 };
 
 /// The branches that the compares chose: one for the transaction itself and, depth first, one for
@@ -83,7 +84,12 @@ impl<B: Backend> StateMachine<B> {
         if budget.is_exceeded() {
             return Err(read_limits::error_of(budget).into());
         }
-        Ok(self.checked_path(request)?.next_branch())
+        let (reader, progress) = (
+            self.store.reader(&self.view),
+            &mut CompareProgress::default(),
+        );
+        let path = self.checked_path(reader, request, progress, usize::MAX)?;
+        Ok(path.expect("the slice has no limit").next_branch())
     }
 
     /// Reads a branch of ranges. The responses at the ascending positions `omitted` stay empty.
@@ -108,15 +114,23 @@ impl<B: Backend> StateMachine<B> {
     }
 
     /// Chooses the branches, then rejects the transaction if an operation in them would fail,
-    /// before anything is written.
-    pub(super) fn checked_path(&self, request: &TxnRequest) -> Result<BranchPath, ApplyError> {
+    /// before anything is written. Returns `None` if the compares need a further slice.
+    pub(super) fn checked_path(
+        &self,
+        reader: StoreReader<'_, B>,
+        request: &TxnRequest,
+        progress: &mut CompareProgress,
+        visits_max: usize,
+    ) -> Result<Option<BranchPath>, ApplyError> {
+        let Some(compares) = Compares::evaluate(reader, request, progress, visits_max)? else {
+            return Ok(None);
+        };
         let mut branches = Vec::new();
-        let mut compares = Compares::new(self.store.reader(&self.view), request)?;
-        choose_branches(&mut compares, request, &mut branches)?;
+        choose_branches(&compares, request, &mut branches);
         let mut path = BranchPath { branches, next: 0 };
         self.check(request, &mut path)?;
         path.next = 0;
-        Ok(path)
+        Ok(Some(path))
     }
 
     fn check(&self, request: &TxnRequest, path: &mut BranchPath) -> Result<(), ApplyError> {
@@ -170,14 +184,11 @@ pub(crate) fn ranges(
 }
 
 fn choose_branches<'a, B: Backend>(
-    compares: &mut Compares<'a, B>,
+    compares: &Compares<'a, B>,
     request: &'a TxnRequest,
     branches: &mut Vec<bool>,
-) -> Result<(), DiskError> {
-    let mut succeeded = true;
-    for compare in &request.compare {
-        succeeded = succeeded && compares.holds(compare)?;
-    }
+) {
+    let succeeded = request.compare.iter().all(|it| compares.holds(it));
     branches.push(succeeded);
     let branch = if succeeded {
         &request.success
@@ -186,10 +197,9 @@ fn choose_branches<'a, B: Backend>(
     };
     for op in branch {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            choose_branches(compares, nested, branches)?;
+            choose_branches(compares, nested, branches);
         }
     }
-    Ok(())
 }
 
 /// Chosen branch of a transaction that writes, and the responses to its completed operations.
@@ -234,7 +244,7 @@ impl BranchRun {
         if let Some(paused) = self.paused.take() {
             self.advance_operation(*paused, path, slice)?;
         }
-        while self.paused.is_none() {
+        while self.paused.is_none() && (self.operations.len() == 0 || !slice.is_used_up()) {
             let Some(operation) = self.operations.next() else {
                 self.answer.rest.header = header(slice.txn.revision_seen());
                 return Ok(Some(std::mem::replace(&mut self.answer, empty_response(0))));

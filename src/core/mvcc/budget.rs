@@ -20,6 +20,7 @@ use super::{
 };
 use crate::{
     backend::{Backend, Bucket, View},
+    bound,
     kernel::DiskError,
 };
 
@@ -27,6 +28,17 @@ use crate::{
 pub(crate) const RECORD_OVERHEAD_BYTES: usize = 96;
 /// Bytes of an omitted value that count as one index entry. The read computes their checksum.
 const OMITTED_BYTES_PER_KEY: usize = 128;
+
+/// Returns the number of index entries whose visit counts as one key of a slice. Reading or
+/// deleting a small record takes as long.
+pub(crate) fn visits_per_key() -> usize {
+    bound!("slice visits", 64)
+}
+
+/// Returns the size of the records that count as one key of a slice, which so reads about 4 MiB.
+pub(crate) fn bytes_per_key() -> usize {
+    bound!("apply result_bytes", 4096)
+}
 
 /// Work and memory of reads.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -211,7 +223,8 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         self.store.walk_seen_at(query, self.current)
     }
 
-    /// Reads up to `keys_left` records and subtracts them. Returns true if the walk must continue.
+    /// Reads up to `keys_left` records and subtracts them. Large ones count as several. Returns
+    /// true if the walk must continue.
     pub fn continue_walk(
         &self,
         walk: &mut RangeWalk,
@@ -220,14 +233,18 @@ impl<'a, B: Backend> StoreReader<'a, B> {
     ) -> Result<bool, ReadError> {
         let mut has_more = true;
         while has_more && *keys_left > 0 && !budget.is_exceeded() {
+            let slice_bytes = keys_left.saturating_mul(bytes_per_key());
             let part = PartLimits {
                 keys_max: BATCH_RECORDS_MAX.min(*keys_left),
-                bytes_max: budget.bytes_left().saturating_add(1),
+                bytes_max: slice_bytes.min(budget.bytes_left().saturating_add(1)),
             };
             let (parts_before, records_before) = (walk.parts().len(), walk.records());
+            let read_before = self.view.read_bytes();
             has_more = walk.step(self.store, self.view, part)?;
             budget.used.bytes += walk.parts().get(parts_before).map_or(0, |part| part.len());
-            *keys_left -= walk.records() - records_before;
+            let read = self.view.read_bytes().wrapping_sub(read_before);
+            let weight = (walk.records() - records_before).max(read / bytes_per_key());
+            *keys_left = keys_left.saturating_sub(weight);
         }
         Ok(has_more && !budget.is_exceeded())
     }
@@ -256,13 +273,14 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         Ok(())
     }
 
-    /// Visits the keys that currently exist in a range, in key order.
+    /// Visits the current keys of a range in key order, and deleted ones between them with `None`.
     pub fn visit(
         &self,
         range: KeyRange<'_>,
-        visit: impl FnMut(&'a [u8], KeyMeta) -> ControlFlow<()>,
+        mut visit: impl FnMut(&'a [u8], Option<KeyMeta>) -> ControlFlow<()>,
     ) {
-        self.store.index.visit(range, self.current, visit);
+        let (index, at) = (&self.store.index, self.current);
+        index.examine(range, at, |key, history| visit(key, history.at(at)));
     }
 
     /// Returns the lease and the value of a key without copying them.

@@ -40,7 +40,9 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use budget::{RECORD_OVERHEAD_BYTES, ReadBudget, ReadCost, StoreReader};
+pub(crate) use budget::{
+    RECORD_OVERHEAD_BYTES, ReadBudget, ReadCost, StoreReader, bytes_per_key, visits_per_key,
+};
 pub use compact::{
     CompactError, FINISHED_KEY, QUARTERS_PER_PAGE, RAISED_KEY, SCHEDULED_KEY, SliceLimits,
     SliceResult,

@@ -14,6 +14,7 @@ use fated_proto::mvccpb::{Event, KeyValue, event::EventType};
 
 use super::{
     budget::StoreReader,
+    bytes_per_key,
     key::{KeyRange, key_weight},
     key_index::KeyMeta,
     read::{RangeQuery, RangeResult, ReadError, fetch},
@@ -97,24 +98,36 @@ impl<B: Backend> WriteTxn<'_, B> {
 
     /// Deletes the existing keys of a range and returns them in key order.
     pub fn delete_range(&mut self, key: &[u8], range_end: &[u8]) -> Vec<Bytes> {
-        let keys = self.first_keys(key, range_end, usize::MAX);
+        let (keys, _) = self.first_keys(key, range_end, usize::MAX, false);
         self.delete_keys(&keys);
         keys
     }
 
-    /// Returns the first `keys_max` existing keys of a range. Each counts with its `key_weight`.
-    pub(crate) fn first_keys(&self, key: &[u8], end: &[u8], keys_max: usize) -> Vec<Bytes> {
+    /// Returns the first `keys_max` existing keys of a range. Each counts with its `key_weight`,
+    /// and with the size of its value if the caller reads that. Also returns their total weight.
+    pub(crate) fn first_keys(
+        &self,
+        key: &[u8],
+        end: &[u8],
+        keys_max: usize,
+        reads_values: bool,
+    ) -> (Vec<Bytes>, usize) {
         let (mut keys, mut weight) = (Vec::new(), 0);
         let range = KeyRange::new(key, end);
-        self.store.index.visit(range, i64::MAX, |key, _| {
+        self.store.index.examine(range, i64::MAX, |key, history| {
             if weight >= keys_max {
                 return ControlFlow::Break(());
             }
-            weight += key_weight(key);
-            keys.push(Bytes::copy_from_slice(key));
+            if history.latest().is_some() {
+                weight += key_weight(key);
+                if reads_values {
+                    weight += history.value_bytes(i64::MAX) / bytes_per_key();
+                }
+                keys.push(Bytes::copy_from_slice(key));
+            }
             ControlFlow::Continue(())
         });
-        keys
+        (keys, weight)
     }
 
     /// Deletes keys, which must exist.

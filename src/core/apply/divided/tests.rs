@@ -4,7 +4,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use fated_proto::{
     etcdserverpb::{
-        LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
+        Compare, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+        request_op::Request,
     },
     fated::command::{Command, command::Body},
 };
@@ -26,7 +27,7 @@ const LEASES: i64 = 3;
 fn put(key: u8, lease: i64) -> PutRequest {
     PutRequest {
         key: vec![b'a' + key].into(),
-        value: "v".into(),
+        value: vec![b'v'; if key == 5 { 4096 } else { 1 }].into(),
         lease,
         ..PutRequest::default()
     }
@@ -60,7 +61,8 @@ fn txn_of(requests: Vec<Request>) -> TxnRequest {
 
 fn bodies() -> impl Strategy<Value = Body> {
     let simple = prop_oneof![
-        (0..KEYS, 0..=LEASES).prop_map(|(key, lease)| Request::RequestPut(put(key, lease))),
+        // The last lease does not exist.
+        (0..KEYS, 0..=LEASES + 1).prop_map(|(key, lease)| Request::RequestPut(put(key, lease))),
         deletions().prop_map(Request::RequestDeleteRange),
         (0..8_i64, 0..3, 0..10_i64).prop_map(
             |(limit, sort_order, revision)| Request::RequestRange(RangeRequest {
@@ -74,6 +76,21 @@ fn bodies() -> impl Strategy<Value = Body> {
     let operation = simple.prop_recursive(3, 12, 4, |inner| {
         prop::collection::vec(inner, 0..4).prop_map(|all| Request::RequestTxn(txn_of(all)))
     });
+    // Greater and NotEqual mostly hold for all keys.
+    let compare = (0..5, prop_oneof![Just(1), Just(3)]).prop_map(|(target, result)| Compare {
+        key: "a".into(),
+        range_end: "z".into(),
+        target,
+        result,
+        target_union: None,
+    });
+    let compares = prop::collection::vec(compare, 0..3);
+    let txn = |(all, compare)| {
+        Body::Txn(TxnRequest {
+            compare,
+            ..txn_of(all)
+        })
+    };
     let leases = prop::collection::vec((1..=LEASES, prop::bool::weighted(0.8)), 1..4);
     let revoke = |(leases, expired): (Vec<(i64, bool)>, bool)| LeaseRevoke {
         ids: leases.iter().map(|(id, _)| *id).collect(),
@@ -82,7 +99,7 @@ fn bodies() -> impl Strategy<Value = Body> {
     };
     prop_oneof![
         deletions().prop_map(Body::DeleteRange),
-        prop::collection::vec(operation, 1..5).prop_map(|all| Body::Txn(txn_of(all))),
+        (prop::collection::vec(operation, 1..5), compares).prop_map(txn),
         (leases, any::<bool>()).prop_map(move |it| Body::LeaseRevoke(revoke(it))),
     ]
 }
@@ -95,6 +112,7 @@ impl WriteObserver for WriteLog {
     fn on_state(&mut self, _: LogIndex, _: u64, _: i64) {}
 
     fn on_write(&mut self, bucket: Bucket, key: &[u8], value: Option<&[u8]>) {
+        let value = value.map(crc32fast::hash);
         self.0.send(format!("{:?}", (bucket, key, value))).unwrap();
     }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use fated_proto::{
     etcdserverpb::{
         Compare, LeaseGrantRequest, PutRequest, RangeRequest,
-        compare::{CompareResult, TargetUnion},
+        compare::{CompareResult, CompareTarget, TargetUnion},
     },
     fated::command::Command,
     mvccpb::KeyValue,
@@ -14,7 +14,10 @@ use prost::Message;
 
 use super::*;
 use crate::{
-    apply::{AppliedEntry, compare::Compares},
+    apply::{
+        AppliedEntry,
+        compare::{CompareProgress, Compares},
+    },
     backend::Memory,
     kernel::{EntryId, Instant, MemberId, RequestId, Response, Term},
     raft::{Entry, EntryKind},
@@ -204,7 +207,7 @@ fn compares_share_the_read_of_a_record() {
         ..TxnRequest::default()
     };
     let before = machine.view().read_bytes();
-    assert!(machine.checked_path(&request).is_ok());
+    assert!(machine.read_txn(&request).is_ok());
     let read = machine.view().read_bytes() - before;
     assert!((100_000..120_000).contains(&read), "{read}");
 }
@@ -415,6 +418,10 @@ fn holds(compare: &Compare, kvs: &[KeyValue]) -> bool {
     }
 }
 
+fn value_of(number: u8) -> Bytes {
+    vec![number; if number == 2 { 1 << 18 } else { 1 }].into()
+}
+
 fn any_compare() -> impl Strategy<Value = Compare> {
     let parts = (1..9u8, prop::option::of(0..10u8), 0..6, 0..5, 0..5i64);
     parts.prop_map(|(key, end, target, result, number)| Compare {
@@ -426,7 +433,7 @@ fn any_compare() -> impl Strategy<Value = Compare> {
             0 => TargetUnion::Version(number),
             1 => TargetUnion::CreateRevision(number * 3),
             2 => TargetUnion::ModRevision(number * 3),
-            3 => TargetUnion::Value(vec![number as u8].into()),
+            3 => TargetUnion::Value(value_of(number as u8)),
             _ => TargetUnion::Lease(number),
         }),
     })
@@ -435,17 +442,19 @@ fn any_compare() -> impl Strategy<Value = Compare> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// Goal: one pass for all compares gives the results of one pass for each.
+    /// Goal: one pass for all compares gives the results of one pass for each. Large values end its
+    /// slices.
     #[test]
     fn compares_equal_their_definition(
         writes in prop::collection::vec((1..9u8, 0..4u8, 0..2i64), 0..14),
-        compare in prop::collection::vec(any_compare(), 1..60),
+        compare in prop_oneof![1..4_usize, 4..60_usize]
+            .prop_flat_map(|count| prop::collection::vec(any_compare(), count)),
     ) {
         let mut machine = StateMachine::load(Memory::default(), 1).unwrap();
         let grant = Body::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 9 });
         apply(&mut machine, grant, Callers::new(None));
         for (key, value, lease) in writes {
-            let (key, bytes) = (Bytes::from(vec![key]), vec![value].into());
+            let (key, bytes) = (Bytes::from(vec![key]), value_of(value));
             let body = match value {
                 0 => Body::DeleteRange(DeleteRangeRequest { key, ..Default::default() }),
                 _ => Body::Put(PutRequest { key, value: bytes, lease, ..Default::default() }),
@@ -453,11 +462,14 @@ proptest! {
             apply(&mut machine, body, Callers::new(None));
         }
         let request = TxnRequest { compare, ..TxnRequest::default() };
-        let mut compares = Compares::new(machine.store.reader(&machine.view), &request).unwrap();
+        let mut progress = CompareProgress::default();
+        let reader = || machine.store.reader(&machine.view);
+        let slice = |_| Compares::evaluate(reader(), &request, &mut progress, 1).unwrap();
+        let compares = (0..10).find_map(slice).unwrap();
         for compare in &request.compare {
             let query = kv::span_query(&compare.key, &compare.range_end);
             let kvs = machine.store.range(&machine.view, &query).unwrap().kvs;
-            prop_assert_eq!(compares.holds(compare), Ok(holds(compare, &kvs)), "{:?}", compare);
+            prop_assert_eq!(compares.holds(compare), holds(compare, &kvs), "{:?}", compare);
         }
     }
 }
@@ -546,4 +558,39 @@ fn deleted_keys_count() {
         Callers::new(None),
     );
     assert_eq!(estimate(&machine, request).keys, 0);
+}
+
+/// Goal: no slice of a write reads more than about two large records, whatever reads them.
+#[test]
+fn slices_count_the_size_of_records() {
+    let compare = |key: String, range_end: &'static str| Compare {
+        result: CompareResult::NotEqual as i32,
+        target: CompareTarget::Value as i32,
+        key: key.into(),
+        range_end: range_end.into(),
+        target_union: None,
+    };
+    let keys = || (0..8).map(|number| format!("k{number:03}"));
+    let compares = [
+        vec![compare("k".into(), "l")],
+        keys().map(|key| compare(key, "")).collect(),
+    ];
+    let compares = compares.map(|compare| TxnRequest {
+        compare,
+        ..TxnRequest::default()
+    });
+    for request in readers_of_all().into_iter().chain(compares) {
+        let mut machine = StateMachine::load(Memory::default(), 1).unwrap();
+        let puts = keys().map(|key| Operation::RequestPut(put(&key, 50_000)));
+        apply(&mut machine, Body::Txn(txn(puts)), Callers::new(None));
+        machine.commit_now().unwrap();
+        let entry = next_entry(&machine, Body::Txn(request));
+        let slices = (1..20).find(|_| {
+            let before = machine.view().read_bytes();
+            let applied = machine.apply_for(&entry, Instant::ZERO, &mut Callers::new(None), 10);
+            assert!(applied.is_ok() && machine.view().read_bytes() - before < 110_000);
+            machine.applied() == entry.id
+        });
+        assert!(slices >= Some(4));
+    }
 }

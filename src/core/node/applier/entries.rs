@@ -18,7 +18,7 @@ use crate::{
     backend::Backend,
     bound,
     kernel::{Context, Fault, Instant, LogIndex, Response},
-    mvcc::key_weight,
+    mvcc::{bytes_per_key, key_weight},
     node::mail::{
         ApplierInput, ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, Mail,
         MaintenanceInput, TokensInput, WatchesInput,
@@ -29,8 +29,6 @@ use crate::{
 /// Number of keys that one slice deletes or lists, in one or two milliseconds. Kubernetes attaches
 /// at most 1,000 keys to a lease. A long key counts as several; see `key_weight`.
 const SLICE_KEYS: usize = 1024;
-/// Bytes of a result that count as one key, so that a step returns about 4 MiB.
-const RESULT_BYTES_PER_KEY: usize = 4096;
 /// Time from the start of one slice to the next, which lets waiting events in.
 const SLICE_INTERVAL: Duration = Duration::from_micros(100);
 
@@ -78,8 +76,8 @@ impl DeletionSlices {
         self.deleted.0 == now && self.deleted.1 >= self.keys_max
     }
 
-    /// Counts a slice that has read or copied `stored_bytes` of stored data.
-    fn count(&mut self, applied: &AppliedEntry, stored_bytes: usize, now: Instant) {
+    /// Counts a slice that has compared, read or copied stored data with the weight `stored_keys`.
+    fn count(&mut self, applied: &AppliedEntry, stored_keys: usize, now: Instant) {
         let result_bytes = applied.result.as_ref().map_or(0, Response::payload_bytes);
         let events = applied.revisions.iter().flat_map(|(_, events)| events);
         let deleted = events.filter(|it| it.r#type() == EventType::Delete);
@@ -92,9 +90,7 @@ impl DeletionSlices {
         } else {
             0
         };
-        let key_bytes = bound!("apply result_bytes", RESULT_BYTES_PER_KEY);
-        let weight = count + result_bytes / key_bytes;
-        let weight = weight.max(stored_bytes / key_bytes);
+        let weight = stored_keys.max(count + result_bytes / bytes_per_key());
         self.deleted = (now, earlier + weight);
     }
 }
@@ -264,7 +260,10 @@ impl<B: Backend> Applier<B> {
         let (_, written) = machine.view().open_size();
         let copied = written.saturating_sub(written_before + entry.data.len());
         (self.metrics).on_applied(&applied, leases, machine.lessor().len());
-        self.slices.count(&applied, read + copied, cx.now);
+        let stored_keys = machine
+            .compared_keys()
+            .max((read + copied) / bytes_per_key());
+        self.slices.count(&applied, stored_keys, cx.now);
         machine.drop_divided_events(&mut applied.revisions);
         if entry.id.term != self.term && !machine.has_unfinished_entry() {
             self.term = entry.id.term;
