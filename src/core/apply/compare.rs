@@ -56,13 +56,13 @@ enum ConditionEdge {
 
 /// State of the pass between two slices.
 #[derive(Debug, Default)]
-pub(crate) struct CompareProgress {
+pub(super) struct CompareProgress {
     /// Lowest key that may not be checked yet.
     next: Vec<u8>,
     /// Whether each compare is violated, in the order of `for_each_compare`.
     violated: Vec<bool>,
     /// Work of the latest slice, as a number of index entries.
-    pub(super) visits: usize,
+    pub visits: usize,
 }
 
 /// Evaluates the compares of one transaction, including those of nested ones.

@@ -141,17 +141,35 @@ impl<B: Backend> StateMachine<B> {
     /// Counts the reads of a write on the current state. Both branches of a transaction count,
     /// because the compares can have another result when the write is applied.
     pub(crate) fn estimate_write(&self, request: &Request, budget: &mut ReadBudget) {
+        self.estimate_slice(request, &mut 0, (budget, usize::MAX));
+    }
+
+    /// Continues `estimate_write` after `counted` operations, until further ones have examined
+    /// `visits_max` keys. Returns true after the last one.
+    pub(crate) fn estimate_slice(
+        &self,
+        request: &Request,
+        counted: &mut usize,
+        (budget, visits_max): (&mut ReadBudget, usize),
+    ) -> bool {
+        let reader = self.store.reader(&self.view);
+        if let (Request::Txn(txn), 0) = (request, *counted) {
+            estimate_compares(&reader, txn, budget);
+        }
         let mut estimate = WriteEstimate {
-            reader: self.store.reader(&self.view),
+            reader,
             written: BTreeMap::new(),
+            skipped: *counted,
+            counted,
+            keys_end: budget.used.keys.saturating_add(visits_max),
             budget,
         };
         if let Request::Txn(txn) = request {
-            estimate_compares(&estimate.reader, txn, estimate.budget);
-            estimate.add_txn(txn);
+            return estimate.add_txn(txn);
         } else if let Request::DeleteRange(delete) = request {
             estimate.add_range(&kv::span_query(&delete.key, &delete.range_end));
         }
+        true
     }
 
     /// Returns the size of the stored values that the puts with `ignore_value` of a request write
@@ -269,32 +287,54 @@ struct WriteEstimate<'a, B: Backend> {
     /// Sizes of the values that earlier operations put. Later reads return them.
     written: BTreeMap<&'a [u8], usize>,
     budget: &'a mut ReadBudget,
+    /// Number of operations in the budget.
+    counted: &'a mut usize,
+    /// Number of the next operations that earlier slices have counted.
+    skipped: usize,
+    /// Keys in the budget at which the slice ends.
+    keys_end: usize,
 }
 
 impl<'a, B: Backend> WriteEstimate<'a, B> {
-    fn add_txn(&mut self, txn: &'a TxnRequest) {
+    /// Returns false if the slice has ended before the last operation.
+    fn add_txn(&mut self, txn: &'a TxnRequest) -> bool {
         for op in txn.success.iter().chain(&txn.failure) {
-            match &op.request {
-                Some(Operation::RequestRange(range)) if ranked::is_ranked(range) => {
-                    // Its few records are known only after the selection.
-                    let _ = ranked::serve_within(&self.reader, range, self.budget);
-                }
-                Some(Operation::RequestRange(range)) => {
-                    self.add_range(&kv::query(range, kv::read_limit(range)));
-                }
-                Some(Operation::RequestPut(put)) => {
-                    if kv::reads_previous(put) {
-                        self.add_range(&kv::span_query(&put.key, b""));
-                    }
-                    let bytes = self.written.entry(&put.key).or_default();
-                    *bytes = put.value.len().max(*bytes);
-                }
-                Some(Operation::RequestDeleteRange(delete)) if delete.prev_kv => {
-                    self.add_range(&kv::span_query(&delete.key, &delete.range_end));
-                }
-                Some(Operation::RequestTxn(nested)) => self.add_txn(nested),
-                Some(Operation::RequestDeleteRange(_)) | None => {}
+            if self.skipped > 0 {
+                self.skipped -= 1;
+            } else if self.budget.pauses_at(self.keys_end) {
+                return false;
+            } else {
+                self.add_reads(op);
+                *self.counted += 1;
             }
+            if let Some(Operation::RequestPut(put)) = &op.request {
+                let bytes = self.written.entry(&put.key).or_default();
+                *bytes = put.value.len().max(*bytes);
+            } else if let Some(Operation::RequestTxn(nested)) = &op.request
+                && !self.add_txn(nested)
+            {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn add_reads(&mut self, op: &RequestOp) {
+        match &op.request {
+            Some(Operation::RequestRange(range)) if ranked::is_ranked(range) => {
+                // Its few records are known only after the selection.
+                let _ = ranked::serve_within(&self.reader, range, self.budget);
+            }
+            Some(Operation::RequestRange(range)) => {
+                self.add_range(&kv::query(range, kv::read_limit(range)));
+            }
+            Some(Operation::RequestPut(put)) if kv::reads_previous(put) => {
+                self.add_range(&kv::span_query(&put.key, b""));
+            }
+            Some(Operation::RequestDeleteRange(delete)) if delete.prev_kv => {
+                self.add_range(&kv::span_query(&delete.key, &delete.range_end));
+            }
+            Some(_) | None => {}
         }
     }
 

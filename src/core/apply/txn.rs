@@ -19,7 +19,7 @@ use super::{
 use crate::{
     backend::Backend,
     kernel::{ApiError, EncodedTxn, Response as Answer},
-    mvcc::{RangeWalk, ReadBudget, StoreReader},
+    mvcc::{RangeWalk, ReadBudget, Store, StoreReader},
 };
 
 /// The branches that the compares chose: one for the transaction itself and, depth first, one for
@@ -69,48 +69,11 @@ impl<B: Backend> StateMachine<B> {
         request: &TxnRequest,
         budget: &mut ReadBudget,
     ) -> Result<Answer, ApplyError> {
-        let succeeded = self.choose_ranges(request, budget)?;
-        let answer = self.read_ranges((request, succeeded), [], budget)?;
-        Ok(into_response(answer))
-    }
-
-    /// Returns the result of the compares of a transaction of ranges only.
-    pub(crate) fn choose_ranges(
-        &self,
-        request: &TxnRequest,
-        budget: &mut ReadBudget,
-    ) -> Result<bool, ApplyError> {
-        read_limits::estimate_compares(&self.store.reader(&self.view), request, budget);
-        if budget.is_exceeded() {
-            return Err(read_limits::error_of(budget).into());
-        }
-        let (reader, progress) = (
-            self.store.reader(&self.view),
-            &mut CompareProgress::default(),
-        );
-        let path = self.checked_path(reader, request, progress, usize::MAX)?;
-        Ok(path.expect("the slice has no limit").next_branch())
-    }
-
-    /// Reads a branch of ranges. The responses at the ascending positions `omitted` stay empty.
-    pub(crate) fn read_ranges(
-        &self,
-        (request, succeeded): (&TxnRequest, bool),
-        omitted: impl IntoIterator<Item = usize>,
-        budget: &mut ReadBudget,
-    ) -> Result<EncodedTxn, ApplyError> {
-        let (reader, branch) = (self.store.reader(&self.view), ranges(request, succeeded));
-        let mut omitted = omitted.into_iter().peekable();
-        let mut answer = empty_response(branch.len());
-        for (position, range) in branch.enumerate() {
-            match omitted.next_if_eq(&position) {
-                Some(_) => answer.push(ResponseOp { response: None }),
-                None => kv::range_in_txn(&reader, range, budget, &mut answer)?,
-            }
-        }
-        answer.rest.header = header(self.store.revision());
-        answer.rest.succeeded = succeeded;
-        Ok(answer)
+        let mut read = TxnRead::new(self, request, budget)?;
+        let is_complete = read.choose_branch(self, request, usize::MAX)?
+            && read.read_ranges(self, request, |_| false, (budget, usize::MAX))?;
+        assert!(is_complete, "the slices have no limit");
+        Ok(into_response(read.answer))
     }
 
     /// Chooses the branches, then rejects the transaction if an operation in them would fail,
@@ -162,6 +125,100 @@ impl<B: Backend> StateMachine<B> {
             Err(ApiError::Compacted)
         } else {
             Ok(())
+        }
+    }
+}
+
+/// Transaction of ranges only that may take several slices. All of them see the same revision.
+#[derive(Debug)]
+pub(crate) struct TxnRead {
+    /// Revision of the store at the start.
+    pub revision: i64,
+    /// Oldest readable revision at the start.
+    readable_from: i64,
+    /// `None` once the branch is chosen.
+    compares: Option<CompareProgress>,
+    /// Responses to the ranges so far.
+    pub answer: EncodedTxn,
+}
+
+impl TxnRead {
+    /// Counts the compares. Returns an error if they exceed the budget.
+    pub fn new<B: Backend>(
+        machine: &StateMachine<B>,
+        request: &TxnRequest,
+        budget: &mut ReadBudget,
+    ) -> Result<Self, ApiError> {
+        read_limits::estimate_compares(&machine.store.reader(&machine.view), request, budget);
+        if budget.is_exceeded() {
+            return Err(read_limits::error_of(budget));
+        }
+        Ok(Self {
+            revision: machine.store.revision(),
+            readable_from: machine.store.readable_from(),
+            compares: Some(CompareProgress::default()),
+            answer: EncodedTxn::default(),
+        })
+    }
+
+    /// Returns true if a compaction since the start has passed a revision that it may read.
+    pub fn is_compacted(&self, store: &Store, request: &TxnRequest) -> bool {
+        let all = ranges(request, true).chain(ranges(request, false));
+        let revisions = all.map(|range| range.revision).filter(|it| *it != 0);
+        let removed = self.readable_from..store.readable_from();
+        revisions
+            .chain([self.revision])
+            .any(|it| removed.contains(&it))
+    }
+
+    /// Runs a slice of the compares. Returns true once `answer` has their result.
+    pub fn choose_branch<B: Backend>(
+        &mut self,
+        machine: &StateMachine<B>,
+        request: &TxnRequest,
+        visits_max: usize,
+    ) -> Result<bool, ApplyError> {
+        let reader = self.reader(machine);
+        if let Some(progress) = &mut self.compares
+            && let Some(mut path) = machine.checked_path(reader, request, progress, visits_max)?
+        {
+            let succeeded = path.next_branch();
+            self.answer = empty_response(ranges(request, succeeded).len());
+            self.answer.rest.header = header(self.revision);
+            self.answer.rest.succeeded = succeeded;
+            self.compares = None;
+        }
+        Ok(self.compares.is_none())
+    }
+
+    /// Reads ranges of the chosen branch until they have examined `visits_max` keys. Returns true
+    /// after the last one. The responses at omitted positions stay empty.
+    pub fn read_ranges<B: Backend>(
+        &mut self,
+        machine: &StateMachine<B>,
+        request: &TxnRequest,
+        is_omitted: impl Fn(usize) -> bool,
+        (budget, visits_max): (&mut ReadBudget, usize),
+    ) -> Result<bool, ApplyError> {
+        let (reader, answer) = (self.reader(machine), &mut self.answer);
+        let end = budget.used.keys.saturating_add(visits_max);
+        let branch = ranges(request, answer.rest.succeeded).enumerate();
+        for (position, range) in branch.skip(answer.records.len()) {
+            if is_omitted(position) {
+                answer.push(ResponseOp { response: None });
+            } else if budget.pauses_at(end) {
+                return Ok(false);
+            } else {
+                kv::range_in_txn(&reader, range, budget, answer)?;
+            }
+        }
+        Ok(true)
+    }
+
+    fn reader<'a, B: Backend>(&self, machine: &'a StateMachine<B>) -> StoreReader<'a, B> {
+        StoreReader {
+            current: self.revision,
+            ..machine.store.reader(&machine.view)
         }
     }
 }

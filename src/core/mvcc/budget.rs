@@ -91,6 +91,11 @@ impl ReadBudget {
         self.used.keys > self.max.keys
     }
 
+    /// Returns true if the reads must continue in a later step, because they have examined `keys`.
+    pub fn pauses_at(&self, keys: usize) -> bool {
+        self.used.keys >= keys && !self.is_exceeded()
+    }
+
     /// Counts one record whose key and value have this size.
     pub fn add_record(&mut self, bytes: usize) {
         self.used.bytes += RECORD_OVERHEAD_BYTES + bytes;

@@ -104,7 +104,8 @@ impl Store {
         Ok(walk.finish(self))
     }
 
-    pub(super) fn walk_seen_at(
+    /// Like `walk`, with `current` as the current revision.
+    pub(crate) fn walk_seen_at(
         &self,
         query: &RangeQuery<'_>,
         current: i64,

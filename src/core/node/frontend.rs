@@ -74,6 +74,8 @@ pub struct Frontend {
     pending: PendingCalls,
     admission: Admission,
     early_calls: EarlyCalls,
+    /// Arriving transaction that the applier returns with `Decided` after its estimate.
+    pub(super) unestimated: Option<CallId>,
     proposer: Proposer,
     barrier: ReadBarrier,
     forwarder: Forwarder,
@@ -94,6 +96,7 @@ impl Frontend {
             pending: PendingCalls::new(config.call_time_to_live()),
             admission: Admission::new(config.admission, config.quota_bytes),
             early_calls: EarlyCalls::new(StartupState::Data),
+            unestimated: None,
             proposer: Proposer::new(config, first_request),
             barrier: ReadBarrier::default(),
             forwarder: Forwarder::new(first_forward, config.election),

@@ -167,7 +167,7 @@ pub enum FrontendInput {
         call: CallId,
         outcome: Result<command::ConfChangeCommand, ApiError>,
     },
-    /// A call was validated behind the read barrier. Its command can be proposed.
+    /// A call was validated behind the read barrier, or estimated. Its command can be proposed.
     Decided {
         call: CallId,
         body: command::command::Body,

@@ -398,12 +398,15 @@ impl<B: Backend> Node<B> {
 
     fn deliver_to_frontend(&mut self, mut input: FrontendInput, cx: &mut Context<'_, Mail>) {
         if let FrontendInput::Call {
+            call,
             request,
             copied_bytes,
             ..
         } = &mut input
         {
-            *copied_bytes = self.applier.admit_write(request, cx.now);
+            let (bytes, is_paused) = self.applier.admit_call(*call, request, cx.now);
+            *copied_bytes = bytes;
+            self.frontend.unestimated = is_paused.then_some(*call);
         } else if let FrontendInput::EarlyCall(read) = &input
             // The empty store at its arrival had no users, and admitted every caller.
             && let Err(error) =

@@ -65,6 +65,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("range short_keys", 1, 2),
     ("txn step_records", 1, 8),
     ("txn long_max", 1, 2),
+    ("txn step_visits", 1, 8),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {

@@ -245,6 +245,9 @@ fn estimate(machine: &StateMachine<Memory>, txn: TxnRequest) -> ReadCost {
     machine.estimate_write(&request, &mut budget);
     // Only a ranked range reads its few records.
     assert!(machine.view().read_bytes() - before < 20_000);
+    let (mut counted, mut sliced) = (0, ReadBudget::UNLIMITED);
+    assert!((0..1000).any(|_| machine.estimate_slice(&request, &mut counted, (&mut sliced, 1))));
+    assert_eq!(sliced.used, budget.used);
     budget.used
 }
 

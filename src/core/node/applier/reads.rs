@@ -80,6 +80,7 @@ impl<B: Backend> Applier<B> {
     pub(super) fn on_call_ended(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
         self.ranges.remove(call);
         self.hashes.remove(call);
+        self.pacer.on_call_ended(call);
         let [long, deferred] = self.step_budget.queues();
         for reads in [&mut self.waiting_reads, long, deferred] {
             reads.on_call_ended(call, self.machine.lessor());

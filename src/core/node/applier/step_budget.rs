@@ -134,13 +134,14 @@ impl<B: Backend> Applier<B> {
         self.slices.resume_at = self.slices.resume_at.max(until);
     }
 
-    /// Returns true if a queued read can be served.
+    /// Returns true if a queued read or a paused transaction can be served.
     pub(super) fn has_queued_read(&self) -> bool {
         let StepBudget { long, deferred, .. } = &self.step_budget;
-        self.install.is_none() && !(long.is_empty() && deferred.is_empty())
+        let has_any = !long.is_empty() || !deferred.is_empty() || self.pacer.has_paused();
+        has_any && self.install.is_none()
     }
 
-    /// Serves deferred reads up to the budget, and the first long read.
+    /// Serves deferred reads up to the budget, the first long read, and the paused transaction.
     pub(super) fn serve_queued_reads(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
         if !self.has_queued_read() || cx.now < self.step_budget.delayed_until {
             return Ok(());
@@ -156,6 +157,7 @@ impl<B: Backend> Applier<B> {
             self.step_budget.long_served_at = Some(cx.now);
             self.read(read, cx)?;
         }
+        self.continue_paused(cx)?;
         self.step_budget.served.1 = 0;
         Ok(())
     }

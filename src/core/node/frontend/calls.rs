@@ -58,6 +58,13 @@ impl Frontend {
         self.pending.set_identity(call, &credentials.identity);
         let label = duration_label(&request);
         match route(request, &self.grants) {
+            Route::Propose(body) if self.unestimated == Some(call) => {
+                let waiting = PendingCall {
+                    bytes: body.encoded_len() + copied_bytes,
+                    ..PendingCall::new(ResponseRecipient::Client, self.member.leader_changes())
+                };
+                self.pending.insert(call, waiting, cx.now, true);
+            }
             Route::Propose(body) => self.propose(call, body, copied_bytes, cx),
             Route::Grant(ttl) => self.grant_with_auto_id(call, ttl, cx),
             Route::Barrier(action) => {
@@ -180,7 +187,7 @@ impl Frontend {
         }
     }
 
-    /// Proposes the command of a call that was validated behind the read barrier.
+    /// Proposes the command of a call that was validated behind the read barrier, or estimated.
     pub(super) fn on_command_validated(
         &mut self,
         call: CallId,
@@ -191,8 +198,17 @@ impl Frontend {
             return;
         }
         let identity = self.pending.identity(call);
-        let receipt = self.proposer.propose_command(&identity, body, cx);
-        self.pending.assign(call, receipt.request);
+        let proposed = if !matches!(body, Body::Txn(_)) {
+            Ok(self.proposer.propose_command(&identity, body, cx))
+        } else if self.shutdown.is_removed() {
+            Err(ApiError::Stopped)
+        } else {
+            self.proposer.propose_write(&identity, body, cx)
+        };
+        match proposed {
+            Ok(receipt) => self.pending.assign(call, receipt.request),
+            Err(error) => self.reply(call, Err(error), cx),
+        }
     }
 
     /// Proposes a grant with an id chosen by this member.

@@ -1,8 +1,9 @@
-//! Tests of transactions whose lists the workers read.
+//! Tests of transactions that pause, or whose lists the workers read.
 
 use rpc::request_op::Request as Operation;
 
 use super::*;
+use crate::apply::split_error;
 
 /// Number of keys of which five lists are too long for a step.
 const MANY_KEYS: usize = 1000;
@@ -196,4 +197,127 @@ fn large_lists_in_transactions_are_paced() {
         }
     }
     assert!((1..12).contains(&rejected), "{rejected} were rejected");
+}
+
+/// Goal: the workers begin no long transaction while the host has a backlog of responses.
+#[test]
+fn a_long_transaction_waits_for_the_host() {
+    let mut world = with_many_keys("v");
+    let until = Instant::from_nanos(world.now + SECOND);
+    world.members[0]
+        .node
+        .as_mut()
+        .unwrap()
+        .delay_responses(until);
+    assert_eq!(world.call(0, lists(5)), Err(ApiError::TooManyRequests));
+    world.run_for(2 * SECOND);
+    world.call(0, lists(5)).unwrap();
+}
+
+/// Returns ranges that each visit all keys. A step has time for 132 of them.
+fn scans(count: usize) -> Vec<Operation> {
+    let range = rpc::RangeRequest {
+        limit: 1,
+        min_mod_revision: 1,
+        serializable: true,
+        ..all_keys()
+    };
+    vec![Operation::RequestRange(range); count]
+}
+
+/// Starts a call that pauses, and keeps it paused for a second.
+fn send_and_pause(world: &mut TestCluster, txn: rpc::TxnRequest) -> CallId {
+    let call = world.send(0, Request::Txn(txn));
+    world.run_until("the call", |world| {
+        !(world.queue.values()).any(|(.., event)| matches!(event, Event::Call { .. }))
+    });
+    let until = Instant::from_nanos(world.now + SECOND);
+    world.members[0]
+        .node
+        .as_mut()
+        .unwrap()
+        .delay_responses(until);
+    world.run_for(SECOND / 10);
+    assert!(!world.replies.contains_key(&call));
+    call
+}
+
+/// Goal: a transaction that pauses in its compares, its counts or its ranges sees one state. That
+/// is the one of its start, unless a compaction has removed it.
+#[test]
+fn a_paused_transaction_sees_one_state() {
+    let value = "v".repeat(9000);
+    let compare = rpc::Compare {
+        key: "k".into(),
+        range_end: "l".into(),
+        target: rpc::compare::CompareTarget::Value.into(),
+        target_union: Some(rpc::compare::TargetUnion::Value(value.clone().into())),
+        ..Default::default()
+    };
+    let compares = rpc::TxnRequest {
+        compare: vec![compare],
+        ..txn_of(scans(1))
+    };
+    let empty = rpc::RangeRequest {
+        revision: 1,
+        serializable: true,
+        ..all_keys()
+    };
+    let counts = txn_of([vec![Operation::RequestRange(empty); 140], scans(1)].concat());
+    for txn in [compares, counts, txn_of(scans(140))] {
+        for compacts in [false, true] {
+            let mut world = with_many_keys("v");
+            for first in (0..MANY_KEYS * txn.compare.len()).step_by(100) {
+                let put = |number| Operation::RequestPut(put(&format!("k{number:03}"), &value));
+                let puts = txn_of((first..first + 100).map(put));
+                world.call(0, Request::Txn(puts)).unwrap();
+            }
+            let read = |world: &TestCluster| split_error(world.state_machine(0).read_txn(&txn));
+            let before = read(&world);
+            let call = send_and_pause(&mut world, txn.clone());
+            write_many(&mut world, "new");
+            if compacts {
+                world.compact_all(0, false);
+            }
+            let content = |response: Response| {
+                let Response::Txn(txn) = response.joined() else {
+                    panic!("not a transaction")
+                };
+                (txn.header.unwrap().revision, txn.succeeded, txn.responses)
+            };
+            let expected = if compacts { read(&world) } else { before };
+            assert!(world.response(call).map(content) == expected.unwrap().map(content));
+        }
+    }
+}
+
+/// Goal: a write whose estimate pauses has no effect before its end, and none at all if it is
+/// cancelled or too large.
+#[test]
+fn a_write_waits_for_its_estimate() {
+    let mut world = with_many_keys(&"v".repeat(1400));
+    let write = |key, lists| {
+        let lists = vec![Operation::RequestRange(all_keys()); lists];
+        txn_of(
+            [
+                vec![Operation::RequestPut(put(key, "v"))],
+                scans(140),
+                lists,
+            ]
+            .concat(),
+        )
+    };
+    let call = send_and_pause(&mut world, write("cancelled", 0));
+    world.step(0, vec![Event::Cancel { call }]);
+    for (key, lists, error) in [
+        ("large", 92, Some(ApiError::ResponseTooLarge)),
+        ("small", 0, None),
+    ] {
+        world.run_for(2 * SECOND);
+        let call = send_and_pause(&mut world, write(key, lists));
+        assert_eq!(world.get(0, key), None);
+        assert_eq!(world.response(call).err(), error);
+        assert_eq!(world.get(0, key).is_some(), error.is_none());
+    }
+    assert_eq!(world.get(0, "cancelled"), None);
 }
