@@ -54,6 +54,8 @@ pub(crate) struct ReadCost {
 pub(crate) struct ReadBudget {
     /// Cost so far. The work exceeds `max` by at most one leaf of the index or one record.
     pub used: ReadCost,
+    /// Number of records in `used`.
+    pub records: usize,
     max: ReadCost,
     /// Number of keys that `add_compared` may still count in addition to `max`.
     pub compared_allowance: usize,
@@ -70,6 +72,7 @@ impl ReadBudget {
         used: ReadCost { keys: 1, bytes: 1 },
         max: ReadCost { keys: 0, bytes: 0 },
         compared_allowance: 0,
+        records: 0,
     };
 
     pub const fn new(max: ReadCost) -> Self {
@@ -78,6 +81,7 @@ impl ReadBudget {
             used,
             max,
             compared_allowance: 0,
+            records: 0,
         }
     }
 
@@ -98,6 +102,7 @@ impl ReadBudget {
 
     /// Counts one record whose key and value have this size.
     pub fn add_record(&mut self, bytes: usize) {
+        self.records += 1;
         self.used.bytes += RECORD_OVERHEAD_BYTES + bytes;
     }
 

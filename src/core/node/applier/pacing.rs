@@ -32,6 +32,8 @@ use crate::{
 const BACKLOG_MAX: Duration = Duration::from_millis(50);
 /// Estimated time to examine one entry of the index.
 const NANOS_PER_KEY: usize = 20;
+/// Estimated time to find and check one record. It is up to five times longer for scattered ones.
+const NANOS_PER_RECORD: usize = 200;
 /// Estimated number of bytes that are read in one nanosecond.
 const BYTES_PER_NANO: usize = 2;
 /// Cost up to which a request is always admitted: about 0.1 ms.
@@ -124,8 +126,9 @@ impl ReadPacer {
         let (budget, cheap_max) = (&allowance.budget, cheap_max());
         let ReadCost { keys, bytes } = budget.used;
         if !allowance.is_reduced && (keys > cheap_max.keys || bytes > cheap_max.bytes) {
-            let nanos =
-                keys * bound!("pacing nanos_per_key", NANOS_PER_KEY) + bytes / BYTES_PER_NANO;
+            let nanos = keys * bound!("pacing nanos_per_key", NANOS_PER_KEY)
+                + budget.records * NANOS_PER_RECORD
+                + bytes / BYTES_PER_NANO;
             self.idle_at = Some(allowance.start.after(Duration::from_nanos(nanos as u64)));
         }
         match (budget.is_exceeded(), allowance.is_reduced) {

@@ -110,7 +110,7 @@ fn a_series_of_long_entries_does_not_stop_a_compaction() {
         list.clone(),
         list,
     ]))]));
-    let requests = [compact].into_iter().chain(std::iter::repeat_n(write, 200));
+    let requests = [compact].into_iter().chain(std::iter::repeat_n(write, 80));
     let calls = (1 << 40..).zip(requests).map(|(id, request)| Event::Call {
         call: CallId::new(id),
         credentials: Credentials::default(),
@@ -120,7 +120,7 @@ fn a_series_of_long_entries_does_not_stop_a_compaction() {
     world.run_until("the compaction", |world| {
         world.state_machine(0).store().compaction_finished() == revision
     });
-    assert!(world.replies.len() < 200 && world.replies.values().all(Result::is_ok));
+    assert!(world.replies.len() < 80 && world.replies.values().all(Result::is_ok));
 }
 
 /// Goal: the limit of a transaction applies to the sum of its lists.
