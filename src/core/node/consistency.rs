@@ -59,7 +59,8 @@ impl<B: Backend> Node<B> {
             ),
             (
                 "revisions in the watches",
-                self.watches.revisions() == (store.revision(), store.compact_revision()),
+                self.watches.is_paused()
+                    || self.watches.revisions() == (store.revision(), store.compact_revision()),
             ),
             (
                 "tokens in their expiry table",

@@ -65,6 +65,7 @@ impl<B: Backend> Node<B> {
             self.snapshots.on_deadline(cx);
         }
         if due(self.applier.deadline(), cx.now) {
+            self.applier.wait_for_watches(self.watches.is_paused());
             self.applier.on_deadline(cx);
         }
         if due(self.watches.deadline(), cx.now) {

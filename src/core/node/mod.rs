@@ -318,6 +318,7 @@ impl<B: Backend> Node<B> {
             Mail::Frontend(input) => self.deliver_to_frontend(input, cx),
             // Raft must not replace its configuration before the entries that it has released.
             Mail::Consensus(ConsensusInput::Restore { .. }) if self.applier.is_paused() => {
+                self.applier.wait_for_watches(false);
                 while self.applier.is_paused() {
                     self.applier.resume(cx);
                 }
@@ -348,6 +349,7 @@ impl<B: Backend> Node<B> {
             Mail::Journal(input) => self.journal.on_input(input, cx),
             Mail::Applier(input) => {
                 self.applier.set_calls(self.frontend.calls());
+                self.applier.wait_for_watches(self.watches.is_paused());
                 self.applier.on_input(input, cx);
                 // A paused applier reports no load, because its batch is incomplete.
                 if self.applier.is_paused() {

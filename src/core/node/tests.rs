@@ -539,4 +539,5 @@ mod reads;
 mod refill;
 mod stalls;
 mod users;
+mod watches;
 mod wiring;

@@ -1,17 +1,23 @@
 //! The actor that owns watch streams. It passes new revisions to the hub, lets slow watchers catch
 //! up in slices, and fills in the response headers.
 //!
+//! While a delivery is paused, the actor holds requests and revisions in their order, and the
+//! applier waits.
+//!
 //! Inputs: `WatchesInput`. Timers: progress notifications, the next catch-up slice, the sweep of
 //! large responses, and the end of streams that require a leader, including keep-alive streams.
 //! Invariants: those of the hub. Every applied revision reaches the hub once and in order.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
 
-use fated_proto::etcdserverpb::{ResponseHeader, WatchResponse, watch_request::RequestUnion};
+use fated_proto::{
+    etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse, watch_request::RequestUnion},
+    mvccpb::Event,
+};
 
 use super::{
     NodeConfig,
@@ -21,15 +27,15 @@ use crate::{
     apply::StateMachine,
     backend::Backend,
     kernel::{
-        ApiError, ClusterId, Context, Effect, Fault, Identity, Instant, MemberId, StreamId,
-        StreamItem, StreamRequest, Term, limits,
+        ApiError, ClusterId, Context, DiskError, Effect, Fault, Identity, Instant, MemberId,
+        StreamId, StreamItem, StreamRequest, Term, limits,
     },
     mutant,
     raft::RoleChange,
     watch::{EXPIRED_TOKEN_FILTER, History, Hub, HubCounters, HubSettings, SWEEP_INTERVAL},
 };
 
-/// Pause between two catch-up slices, in which other work can run.
+/// Pause between two slices of catch-up or of a delivery, in which other work can run.
 const CATCH_UP_PAUSE: Duration = Duration::from_micros(100);
 
 /// The actor that owns watch streams.
@@ -45,10 +51,22 @@ pub struct Watches {
     has_leader: bool,
     catch_up_at: Option<Instant>,
     sweep_at: Option<Instant>,
+    /// Time of the step to which the budget of the hub belongs.
+    step_at: Option<Instant>,
+    held: VecDeque<OrderedInput>,
     /// Identities of the authenticated streams.
     identities: BTreeMap<StreamId, Identity>,
     /// Streams without watches (lease keep-alives) that require a leader.
     leader_streams: BTreeSet<StreamId>,
+}
+
+/// Input that waits for a paused delivery.
+#[derive(Debug)]
+enum OrderedInput {
+    /// Request, and the result of its permission check.
+    Request(StreamId, WatchRequest, Result<(), ApiError>),
+    Revision(i64, Vec<Event>),
+    Installed(i64),
 }
 
 impl Watches {
@@ -73,6 +91,8 @@ impl Watches {
             has_leader: false,
             catch_up_at: None,
             sweep_at: None,
+            step_at: None,
+            held: VecDeque::new(),
             identities: BTreeMap::new(),
             leader_streams: BTreeSet::new(),
         }
@@ -85,6 +105,9 @@ impl Watches {
         store: &StateMachine<B>,
         cx: &mut Context<'_, Mail>,
     ) {
+        if self.step_at.replace(cx.now) != Some(cx.now) {
+            self.hub.begin_step();
+        }
         match input {
             WatchesInput::Opened {
                 stream,
@@ -101,10 +124,9 @@ impl Watches {
                     }
                 }
             }
-            WatchesInput::Item {
-                stream,
-                item: StreamRequest::Watch(request),
-            } => {
+            WatchesInput::Item { stream, item } => {
+                let bytes = item.held_bytes();
+                let StreamRequest::Watch(request) = item;
                 let permitted = match &request.request_union {
                     Some(RequestUnion::CreateRequest(create)) => {
                         let identity = self.identities.get(&stream).unwrap_or(&Identity::Anonymous);
@@ -115,7 +137,12 @@ impl Watches {
                     }
                     Some(_) | None => Ok(()),
                 };
-                self.hub.request(stream, request, permitted, store);
+                if self.is_paused() {
+                    self.hub.on_request_held(bytes);
+                    (self.held).push_back(OrderedInput::Request(stream, request, permitted));
+                } else {
+                    self.hub.request(stream, request, permitted, store);
+                }
             }
             WatchesInput::Credit { stream, bytes } => self.hub.credit(stream, bytes),
             WatchesInput::Closed { stream } => {
@@ -128,19 +155,54 @@ impl Watches {
             }
             WatchesInput::LeaderRequired { stream } => end_without_leader(stream, cx),
             WatchesInput::Revisions(revisions) => {
-                self.hub.set_shared_header(self.header());
-                for (revision, events) in revisions {
-                    let outcome = self.hub.on_revision(revision, &events, store);
-                    self.halt_on_error(outcome, cx);
-                }
+                let input = |(revision, events)| OrderedInput::Revision(revision, events);
+                self.held.extend(revisions.into_iter().map(input));
             }
             WatchesInput::Compacted => self.hub.on_compacted(store),
-            WatchesInput::Installed { revision } => self.hub.on_installed(revision, store),
+            WatchesInput::Installed { revision } => {
+                self.held.push_back(OrderedInput::Installed(revision))
+            }
             WatchesInput::Role(role) => self.on_role(role, cx.now),
             WatchesInput::End(error) => self.hub.cancel_all(error),
         }
-        self.schedule(cx.now);
+        self.resume(store, cx);
         self.send(cx);
+    }
+
+    /// Returns true if events of applied revisions, or requests, wait for the next step.
+    pub(super) fn is_paused(&self) -> bool {
+        self.hub.is_paused() || !self.held.is_empty()
+    }
+
+    /// Continues the paused delivery and handles the held inputs, within the budget of the step.
+    fn resume(&mut self, store: &dyn History, cx: &mut Context<'_, Mail>) {
+        self.hub.set_shared_header(self.header());
+        let outcome = self.hub.resume(store);
+        self.halt_on_error(outcome, cx);
+        while !self.hub.is_paused()
+            && let Some(input) = self.held.pop_front()
+        {
+            match input {
+                OrderedInput::Request(stream, request, permitted)
+                    if self.hub.admit_held_request() =>
+                {
+                    self.hub.request(stream, request, permitted, store);
+                }
+                OrderedInput::Revision(revision, events) if self.hub.start_watches() => {
+                    let outcome = self.hub.on_revision(revision, &events, store);
+                    self.halt_on_error(outcome, cx);
+                }
+                OrderedInput::Installed(revision) => self.hub.on_installed(revision, store),
+                OrderedInput::Request(..) | OrderedInput::Revision(..) => {
+                    self.held.push_front(input);
+                    break;
+                }
+            }
+        }
+        if self.held.is_empty() {
+            self.held.shrink_to(limits::EVENTS_PER_STEP_MAX);
+        }
+        self.schedule(cx.now);
     }
 
     /// Starts the timers for work that the hub has gained.
@@ -181,11 +243,7 @@ impl Watches {
         };
     }
 
-    fn halt_on_error(
-        &mut self,
-        outcome: Result<(), crate::kernel::DiskError>,
-        cx: &mut Context<'_, Mail>,
-    ) {
+    fn halt_on_error(&mut self, outcome: Result<(), DiskError>, cx: &mut Context<'_, Mail>) {
         if let Err(error) = outcome {
             cx.emit(Effect::Halt(Fault::Disk(error)));
         }
@@ -235,6 +293,9 @@ impl Watches {
 
     /// Returns the time at which `on_deadline` is due.
     pub fn deadline(&self) -> Option<Instant> {
+        if self.is_paused() {
+            return self.step_at.map(|at| at.after(CATCH_UP_PAUSE));
+        }
         let leaderless = self
             .leaderless_since
             .map(|since| since.after(self.leaderless_max));
@@ -254,9 +315,15 @@ impl Watches {
         self.catch_up_at = self.catch_up_at.map(|at| at.max(until));
     }
 
-    /// Sends progress notifications, runs a catch-up slice, and ends the streams that waited too
-    /// long for a leader.
+    /// Continues a delivery. After its end, sends progress notifications, runs a catch-up slice,
+    /// and ends the streams that waited too long for a leader.
     pub fn on_deadline(&mut self, store: &dyn History, cx: &mut Context<'_, Mail>) {
+        self.step_at = Some(cx.now);
+        self.hub.begin_step();
+        self.resume(store, cx);
+        if self.is_paused() {
+            return self.send(cx);
+        }
         if self
             .hub
             .deadline()
@@ -269,7 +336,6 @@ impl Watches {
             self.schedule(cx.now);
         }
         if self.catch_up_at.is_some_and(|at| at <= cx.now) {
-            self.hub.set_shared_header(self.header());
             match self.hub.catch_up(store) {
                 Ok(more) => {
                     let goes_on = more && !mutant!("catch-up-waits-for-an-event");

@@ -73,6 +73,8 @@ impl Hub {
     /// a request or an installed snapshot can create more work.
     pub fn catch_up(&mut self, store: &dyn History) -> Result<bool, DiskError> {
         self.compact_revision = max(self.compact_revision, store.compact_revision());
+        assert!(!self.is_paused(), "catch-up waits for a delivery");
+        self.remove_closed();
         if self.continue_job(store)? {
             return Ok(true);
         }

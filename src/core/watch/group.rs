@@ -3,7 +3,8 @@
 //! A search finds only watches that receive the event, so the others add nothing to the cost of a
 //! write. Each filter has a group of its own, and a watch joins its group at its start revision.
 //!
-//! Invariant: contains exactly the watches whose position is `Synced`.
+//! Invariant: contains exactly the watches whose position is `Synced`, also those of closed streams
+//! that are not removed yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -44,16 +45,15 @@ impl SyncedWatches {
         }
     }
 
-    /// Moves the watches that start at or before this revision to their groups.
-    pub fn start_due(&mut self, revision: i64) {
-        while let Some(first) = self
-            .future
-            .first_entry()
-            .filter(|it| it.key().0 <= revision)
-        {
-            let ((_, watch), (filter, span)) = first.remove_entry();
-            self.group(filter).insert(&span, watch);
-        }
+    /// Moves a watch that starts at or before this revision to its group. Returns false if there is
+    /// none.
+    pub fn start_one(&mut self, revision: i64) -> bool {
+        let Some(first) = (self.future.first_entry()).filter(|it| it.key().0 <= revision) else {
+            return false;
+        };
+        let ((_, watch), (filter, span)) = first.remove_entry();
+        self.group(filter).insert(&span, watch);
+        true
     }
 
     /// Calls `on_match` once for each watch that receives the event.
@@ -159,7 +159,8 @@ impl WatcherGroup {
     }
 }
 
-fn first_revision(watcher: &Watcher) -> i64 {
+/// Returns the revision from which on a synced watch receives events.
+pub(super) fn first_revision(watcher: &Watcher) -> i64 {
     match watcher.position {
         WatchPosition::Synced { from } => from,
         WatchPosition::Behind { .. } => unreachable!("the index holds only synced watches"),

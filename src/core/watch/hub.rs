@@ -1,5 +1,5 @@
-//! Hub of all watches: manages streams, handles requests, sends each applied revision to the synced
-//! watches, and reports progress. The module `catchup` serves the other watches from history.
+//! Hub of all watches: manages streams, handles requests and reports progress. `delivery`
+//! sends each applied revision to the synced watches, and `catchup` serves the others from history.
 //!
 //! Inputs are streams and their requests, credit, every applied revision once and in order,
 //! installed snapshots and deadlines. The output is returned by `take_output`. Each stream has one
@@ -21,6 +21,7 @@ use super::{
     History, HubSettings,
     batch::{EventBatch, responses},
     catchup::CatchUpOrder,
+    delivery::DividedWork,
     group::SyncedWatches,
     large::LargeRevisions,
     stream::{ControlResponse, CreateRejection, HubOutput, HubStream},
@@ -55,8 +56,9 @@ pub struct Hub {
     pub(super) events_sent: u64,
     pub(super) caught_up: u64,
     pub(super) large: LargeRevisions,
-    fell_behind: u64,
-    set_back: u64,
+    pub(super) work: DividedWork,
+    pub(super) fell_behind: u64,
+    pub(super) set_back: u64,
     ticks: BTreeSet<(Instant, StreamId)>,
     /// Header for shared responses, except for its revision.
     pub(super) shared_header: rpc::ResponseHeader,
@@ -101,6 +103,7 @@ impl Hub {
             events_sent: 0,
             caught_up: 0,
             large: LargeRevisions::default(),
+            work: DividedWork::default(),
             fell_behind: 0,
             set_back: 0,
             ticks: BTreeSet::new(),
@@ -130,9 +133,9 @@ impl Hub {
             return;
         };
         self.output.in_flight -= closed.in_flight();
-        for (id, watcher) in &closed.watches {
-            self.unindex_watch(WatchKey { stream, id: *id }, watcher);
-        }
+        let earlier = self.work.closed.insert(stream, closed.watches);
+        assert!(earlier.is_none(), "a stream is closed once");
+        self.remove_closed();
         let ticked = self.ticks.remove(&(closed.tick_at, stream));
         assert!(ticked, "every stream has its tick");
         self.release_large(stream, u64::MAX);
@@ -148,6 +151,7 @@ impl Hub {
         permitted: Result<(), ApiError>,
         store: &dyn History,
     ) {
+        assert!(!self.is_paused(), "requests wait for a delivery");
         let revision = max(self.revision, store.revision());
         if !self.streams.contains_key(&stream) {
             return;
@@ -196,46 +200,17 @@ impl Hub {
             store.revision() >= revision,
             "the store is never behind the hub"
         );
+        let has_started = self.start_watches();
+        assert!(
+            has_started,
+            "a caller with a budget starts the watches first"
+        );
         self.revision = revision;
         if self.streams.is_empty() {
             return Ok(());
         }
-        self.synced.start_due(revision);
-        if events.is_empty() {
-            let Some(bounds) = store.key_bounds(revision) else {
-                self.fell_behind += self.rewind_synced_watches(revision - 1);
-                return Ok(());
-            };
-            for watch in self.synced.overlapping(bounds) {
-                self.fall_behind(watch);
-                self.update_ready(watch.stream);
-            }
-            return Ok(());
-        }
-        if events.len() > self.large.small_events_max {
-            return self.fan_out(events, store);
-        }
-        let mut batch = EventBatch::new([(revision, events)].into_iter());
-        batch.shared_header = self.shared_header;
-        batch.mark_as_slices();
-        let mut hits = Vec::new();
-        for (position, item) in batch.items().iter().enumerate() {
-            self.synced
-                .visit(&item.event, &mut |watch| hits.push((watch, position)));
-            if hits.len() > self.settings.catchup_events && events.len() > 1 {
-                return self.fan_out(events, store);
-            }
-        }
-        hits.sort_unstable();
-        // A single matching watch gets a separate response.
-        let many = hits.first().map(|hit| hit.0) != hits.last().map(|hit| hit.0);
-        let mut positions = Vec::new();
-        for hits in hits.chunk_by(|left, right| left.0 == right.0) {
-            positions.clear();
-            positions.extend(hits.iter().map(|(_, position)| *position));
-            self.deliver(hits[0].0, &mut batch, &positions, many, store)?;
-        }
-        Ok(())
+        let delivery = self.plan_delivery(events, store);
+        self.run_delivery(delivery, store)
     }
 
     /// Records a compaction. `catch_up` cancels the watches that need compacted revisions.
@@ -259,35 +234,7 @@ impl Hub {
         let old = mem::replace(&mut self.revision, revision);
         assert!(revision >= old, "an installed snapshot is never older");
         self.compact_revision = max(self.compact_revision, store.compact_revision());
-        self.set_back += self.rewind_synced_watches(old);
-    }
-
-    /// Makes the synced watches read the revisions after `old` from the history. Returns their
-    /// number.
-    fn rewind_synced_watches(&mut self, old: i64) -> u64 {
-        let mut count = 0;
-        for (stream, found) in &mut self.streams {
-            for (id, watcher) in &mut found.watches {
-                let WatchPosition::Synced { from } = watcher.position else {
-                    continue;
-                };
-                let next = from.max(old + 1);
-                if next <= self.revision {
-                    let watch = WatchKey {
-                        stream: *stream,
-                        id: *id,
-                    };
-                    self.synced.remove(watcher, watch);
-                    watcher.position = WatchPosition::Behind { next };
-                    found.behind.insert(*id);
-                    count += 1;
-                }
-            }
-            if found.is_ready() {
-                self.ready.insert(*stream);
-            }
-        }
-        count
+        self.set_back_watches(old, store);
     }
 
     /// Returns the time of the next call of `on_deadline`.
@@ -359,7 +306,7 @@ impl Hub {
     /// Returns true if `catch_up` has work to do. Requests, credit and installed snapshots can
     /// create work, so the caller checks this after each of them.
     pub fn needs_catch_up(&self) -> bool {
-        !self.ready.is_empty() || self.large.job.is_some()
+        !self.ready.is_empty() || self.large.job.is_some() || !self.work.closed.is_empty()
     }
 
     /// Returns the counters for metrics.
@@ -386,8 +333,10 @@ impl Hub {
     pub fn check(&self) {
         self.large.check();
         let counters = self.counters();
+        let closed = self.work.closed.values().flat_map(BTreeMap::values);
+        let closed = closed.filter(|it| matches!(it.position, WatchPosition::Synced { .. }));
         assert_eq!(
-            self.synced.check(),
+            self.synced.check() - closed.count(),
             counters.watchers - counters.watchers_behind
         );
         assert_eq!(
@@ -527,67 +476,11 @@ impl Hub {
         stream.is_some_and(|stream| stream.ended.remove(&watch.id))
     }
 
-    fn unindex_watch(&mut self, watch: WatchKey, watcher: &Watcher) {
+    pub(super) fn unindex_watch(&mut self, watch: WatchKey, watcher: &Watcher) {
         match watcher.position {
             WatchPosition::Synced { .. } => self.synced.remove(watcher, watch),
             WatchPosition::Behind { .. } => {}
         }
-    }
-
-    /// Sends events of the hub's revision to a matching synced watch, or lets the watch fall
-    /// behind. `many` is true if other watches match as well.
-    fn deliver(
-        &mut self,
-        watch: WatchKey,
-        batch: &mut EventBatch,
-        positions: &[usize],
-        many: bool,
-        store: &dyn History,
-    ) -> Result<(), DiskError> {
-        let stream = self
-            .streams
-            .get_mut(&watch.stream)
-            .expect("the group refers to open streams");
-        let blocked = stream.is_blocked();
-        let watcher = stream
-            .watches
-            .get_mut(&watch.id)
-            .expect("the group refers to watches");
-        let limit = (&*watcher, self.large.previous_bytes_max);
-        if blocked || batch.is_heavy(positions, limit, store)? {
-            self.fall_behind(watch);
-            self.update_ready(watch.stream);
-            return Ok(());
-        }
-        if many {
-            let recipient = (watch.id, &*watcher);
-            let limit = self.settings.fragment_bytes;
-            if let Some(response) =
-                batch.shared(recipient, positions, self.revision, limit, store)?
-            {
-                watcher.busy = true;
-                self.events_sent += positions.len() as u64;
-                stream.send_shared(watch.id, response, &self.settings, &mut self.output);
-                if stream.is_blocked() {
-                    self.update_ready(watch.stream);
-                }
-                return Ok(());
-            }
-        }
-        self.send_events(watch, batch, positions, store)?;
-        self.update_ready(watch.stream);
-        Ok(())
-    }
-
-    /// Makes a synced watch read the hub's revision from the history.
-    pub(super) fn fall_behind(&mut self, watch: WatchKey) {
-        let stream = self.streams.get_mut(&watch.stream).expect("it is open");
-        let watcher = stream.watches.get_mut(&watch.id).expect("it exists");
-        self.synced.remove(watcher, watch);
-        let next = self.revision;
-        watcher.position = WatchPosition::Behind { next };
-        stream.behind.insert(watch.id);
-        self.fell_behind += 1;
     }
 
     /// Sends events of a batch to a watch whose stream is not blocked.

@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use fated_proto::{etcdserverpb as rpc, mvccpb::Event};
+use fated_proto::etcdserverpb as rpc;
 use prost::Message;
 
 use super::{
@@ -228,42 +228,6 @@ impl LargeRevisions {
 }
 
 impl Hub {
-    /// Sends a revision with many events or many recipients to the synced watches.
-    pub(super) fn fan_out(
-        &mut self,
-        events: &[Event],
-        store: &dyn History,
-    ) -> Result<(), DiskError> {
-        let watches = self.synced.matching(events);
-        if watches.is_empty() {
-            return Ok(());
-        }
-        let revision = self.revision;
-        let mut window = HistoryWindow::new(revision, revision + 1, [(revision, events)]);
-        window.batch.mark_as_slices();
-        // Suffices for all events with and without previous values.
-        let work_max = self.settings.catchup_events + 2 * events.len();
-        let (mut work, mut has_fallen_behind) = (0, false);
-        for watch in watches {
-            let stream = &self.streams[&watch.stream];
-            let events_max = if work < work_max { usize::MAX } else { 0 };
-            let sent = match stream.is_blocked() {
-                true => None,
-                false => self.send_selection(watch, &mut window, events_max, store)?,
-            };
-            work += sent.unwrap_or(0);
-            if sent.is_none() {
-                self.fall_behind(watch);
-                has_fallen_behind = true;
-            }
-            self.update_ready(watch.stream);
-        }
-        if has_fallen_behind {
-            self.large.maybe_cache(window, store);
-        }
-        Ok(())
-    }
-
     /// Sends a watch its events of a window with one revision. Returns the number of events that
     /// were copied, or `None` if nothing was sent because the responses may not be built now:
     /// they have more than `events_max` events, are heavy, or the budget is used up.

@@ -23,6 +23,7 @@
 
 mod batch;
 mod catchup;
+mod delivery;
 mod group;
 mod hub;
 mod interval;

@@ -593,3 +593,25 @@ fn progress_interval_has_a_floor() {
     fixture.open(A);
     assert!(fixture.hub.deadline().unwrap() >= Instant::ZERO.after(Duration::from_millis(100)));
 }
+
+/// Goal: only the first event after the end of a stream visits its remaining watches.
+#[test]
+fn an_event_removes_the_watches_of_a_closed_stream() {
+    let mut fixture = HubFixture::new(HubSettings::default());
+    fixture.open(A);
+    fixture.open(B);
+    for _ in 0..3000 {
+        let create = rpc::WatchCreateRequest {
+            key: "k".into(),
+            ..Default::default()
+        };
+        let request_union = Some(RequestUnion::CreateRequest(create));
+        (fixture.hub).request(A, rpc::WatchRequest { request_union }, Ok(()), &fixture.log);
+    }
+    fixture.hub.begin_step();
+    fixture.hub.close(A);
+    assert_eq!(fixture.hub.synced.check(), 3000 - 2048);
+    fixture.write(&["k"], &[]);
+    assert_eq!(fixture.hub.synced.check(), 0);
+    assert!(!fixture.slice());
+}

@@ -37,6 +37,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("page lists", 1, 2),
     ("tokens per_entry", 1, 2),
     ("watch small_events", 1, 4),
+    ("watch step_visits", 1, 32),
     ("watch shared_bytes", 256, 2 << 10),
     ("watch piece_bytes", 64, 2 << 10),
     ("records per_yield", 1, 8),

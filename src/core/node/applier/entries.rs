@@ -46,6 +46,8 @@ pub(super) struct DeletionSlices {
     pub resume_at: Instant,
     /// Time of the first slice of the unfinished entry.
     unfinished_since: Option<Instant>,
+    /// Whether the watches have not delivered all applied revisions.
+    waits_for_watches: bool,
 }
 
 impl DeletionSlices {
@@ -57,6 +59,7 @@ impl DeletionSlices {
             held_at: VecDeque::new(),
             resume_at: Instant::ZERO,
             unfinished_since: None,
+            waits_for_watches: false,
         }
     }
 
@@ -73,7 +76,7 @@ impl DeletionSlices {
     }
 
     fn is_used_up(&self, now: Instant) -> bool {
-        self.deleted.0 == now && self.deleted.1 >= self.keys_max
+        self.waits_for_watches || (self.deleted.0 == now && self.deleted.1 >= self.keys_max)
     }
 
     /// Counts a slice that has compared, read or copied stored data with the weight `stored_keys`.
@@ -140,6 +143,11 @@ impl<B: Backend> Applier<B> {
             self.committed = last.id.index;
             self.unapplied_bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         }
+    }
+
+    /// Sets whether entries wait, so that their events do not collect before the watches.
+    pub(in crate::node) fn wait_for_watches(&mut self, waits: bool) {
+        self.slices.waits_for_watches = waits;
     }
 
     /// Returns true if further entries have to wait for an installation or a deletion.

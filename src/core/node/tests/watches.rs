@@ -1,0 +1,108 @@
+//! Tests of the work for watches that takes several steps.
+
+use rpc::watch_request::RequestUnion;
+
+use super::*;
+
+/// Stream with `MANY_WATCHES` watches, whose client reads nothing.
+const STALLED: StreamId = StreamId::new(1);
+const READER: StreamId = StreamId::new(2);
+const MANY_WATCHES: usize = 5000;
+
+fn request(stream: StreamId, request: RequestUnion) -> Event {
+    let request_union = Some(request);
+    let item = StreamRequest::Watch(rpc::WatchRequest { request_union });
+    Event::StreamItem { stream, item }
+}
+
+/// Opens a stream with equal watches of the key `k`.
+fn watch(world: &mut TestCluster, stream: StreamId, count: usize, start_revision: i64) {
+    let create = rpc::WatchCreateRequest {
+        key: "k".into(),
+        start_revision,
+        prev_kv: true,
+        ..Default::default()
+    };
+    let credentials = Credentials::default();
+    let mut events = vec![Event::StreamOpened {
+        stream,
+        credentials,
+    }];
+    events.extend((0..count).map(|_| request(stream, RequestUnion::CreateRequest(create.clone()))));
+    world.step(0, events);
+    (world.queue).retain(|_, it| {
+        !matches!(
+            it.2,
+            Event::StreamCredit {
+                stream: STALLED,
+                ..
+            }
+        )
+    });
+    world.streams.clear();
+}
+
+fn with_many_watches(start_revision: i64) -> TestCluster {
+    let config = NodeConfig {
+        stream_window_bytes: 10_000,
+        ..NodeConfig::default()
+    };
+    let mut world = TestCluster::new(1, config);
+    world.run_until("ready", TestCluster::all_ready);
+    watch(&mut world, STALLED, MANY_WATCHES, start_revision);
+    watch(&mut world, READER, 1, 0);
+    world
+}
+
+fn node(world: &TestCluster) -> &Node<Memory> {
+    world.members[0].node.as_ref().unwrap()
+}
+
+fn responses(world: &TestCluster) -> impl Iterator<Item = &rpc::WatchResponse> {
+    world.streams.iter().map(|sent| match sent {
+        (READER, StreamItem::Watch { response, .. }) => &**response,
+        other => panic!("{other:?}"),
+    })
+}
+
+/// Returns the revision and the number of events of each response.
+fn summary(world: &TestCluster) -> Vec<(i64, usize)> {
+    Vec::from_iter(responses(world).map(|it| (it.header.unwrap().revision, it.events.len())))
+}
+
+/// Goal: a step handles only some of the recipients of an event. Progress and later writes wait for
+/// the others.
+#[test]
+fn an_event_for_many_watches_takes_several_steps() {
+    for start_revision in [0, 3] {
+        let mut world = with_many_watches(start_revision);
+        world.put(0, "other", "v").unwrap();
+        world.put(0, "k", "v").unwrap();
+        let progress = RequestUnion::ProgressRequest(rpc::WatchProgressRequest {});
+        world.step(0, vec![request(READER, progress)]);
+        world.send(0, Request::Put(put("k", "later")));
+        let mut behind = 0;
+        while behind < MANY_WATCHES {
+            let count = node(&world).watch_counters().watchers_behind;
+            assert!(count == MANY_WATCHES || node(&world).machine().store().revision() == 3);
+            assert!(count - mem::replace(&mut behind, count) <= 2048);
+            assert!(world.now < 60 * SECOND);
+            world.advance();
+        }
+        world.run_for(SECOND);
+        assert_eq!(summary(&world), [(3, 1), (3, 0), (4, 1)]);
+    }
+}
+
+/// Goal: the watches of a closed stream get no events while they are removed over several steps.
+#[test]
+fn a_stream_with_many_watches_closes_during_a_delivery() {
+    let mut world = with_many_watches(0);
+    world.put(0, "k", "v").unwrap();
+    world.step(0, vec![Event::StreamClosed { stream: STALLED }]);
+    assert_eq!(node(&world).watch_counters().watchers, 1);
+    world.put(0, "k", "later").unwrap();
+    world.run_for(SECOND);
+    assert_eq!(summary(&world), [(2, 1), (3, 1)]);
+    assert!(format!("{:?}", node(&world).watches).len() < 10_000);
+}
