@@ -34,12 +34,15 @@ use super::{
 
 /// Number of records that are encoded before the task yields.
 const RECORDS_PER_YIELD: usize = 100;
+/// Number of paced requests with the shortest pause. Their attempts take up to a third of the core.
+const QUICK_RETRIES_MAX: usize = 16;
 
 /// Limits concurrent large reads.
 #[derive(Debug)]
 pub struct LargeReadPermits {
     ranges: Arc<SharedPermits>,
     snapshots: Arc<SharedPermits>,
+    quick_retries: Arc<SharedPermits>,
     unsent: Arc<UnsentBudget>,
     pacer: Pacer,
 }
@@ -51,6 +54,7 @@ impl Default for LargeReadPermits {
         Self {
             ranges: permits(SharedResource::LargeRead, bound!(limits::LARGE_READS_MAX)),
             snapshots: permits(SharedResource::Snapshot, limits::SNAPSHOTS_OPEN_MAX),
+            quick_retries: permits(SharedResource::QuickRetry, QUICK_RETRIES_MAX),
             unsent: Arc::default(),
             pacer: Pacer::default(),
         }
@@ -66,6 +70,7 @@ impl LargeReadPermits {
         Self {
             ranges: Arc::clone(&self.ranges),
             snapshots: Arc::clone(&self.snapshots),
+            quick_retries: Arc::clone(&self.quick_retries),
             unsent: Arc::clone(&self.unsent),
             pacer: Pacer::default(),
         }
@@ -79,6 +84,11 @@ impl LargeReadPermits {
     /// Returns the permits for snapshot downloads.
     pub(super) fn snapshots(&self) -> &Arc<SharedPermits> {
         &self.snapshots
+    }
+
+    /// Returns the permits for paced requests that keep the shortest pause.
+    pub(super) fn quick_retries(&self) -> &SharedPermits {
+        &self.quick_retries
     }
 
     /// Returns the budget of the responses that wait for their clients.

@@ -3,6 +3,9 @@
 //! The core rejects such a request without any effect while it has a backlog of them. The request
 //! then waits here, where it occupies no time of the core. It also waits while the client has not
 //! taken its earlier large responses.
+//!
+//! The pauses between attempts grow, except for one request of each connection. So a connection
+//! with many requests does not take most of the places that become free.
 
 use std::time::Duration;
 
@@ -16,6 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Handle, no_space,
+    shares::ClientShare,
     slow::{self, WaitTimer, waits::WaitKind},
 };
 
@@ -68,10 +72,11 @@ pub(super) async fn call_until_admitted(
         let key = Bytes::copy_from_slice(slow::first_key(&request));
         WaitTimer::start(handle, kind, request.kind().rpc.unwrap_or_default(), key)
     };
-    let mut paced = None;
+    let (mut paced, mut quick) = (None, None);
     loop {
         if (!is_small && !unsent.has_space()) || handle.lacks_response_memory() {
             let _waiting = timer(WaitKind::Client);
+            quick = None;
             unsent.wait_for_space().await?;
             deadline = None;
         }
@@ -82,7 +87,9 @@ pub(super) async fn call_until_admitted(
             return result;
         }
         paced.get_or_insert_with(|| timer(WaitKind::Queue));
-        sleep(pause).await;
+        let permits = handle.large_reads().quick_retries();
+        quick = quick.or_else(|| permits.try_acquire(&ClientShare::current()));
+        sleep(if quick.is_some() { PAUSE_MIN } else { pause }).await;
         pause = PAUSE_MAX.min(pause * 2);
     }
 }
@@ -107,4 +114,48 @@ fn returned_records_max(txn: &TxnRequest) -> u64 {
     };
     let operations = txn.success.iter().chain(&txn.failure);
     operations.map(records).fold(0, u64::saturating_add)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use fated_core::kernel::Event;
+    use fated_proto::etcdserverpb::DeleteRangeRequest;
+
+    use super::*;
+    use crate::api::ApiLimits;
+
+    /// Goal: of the rejected requests of each connection, one has the shortest pause until it ends.
+    #[tokio::test]
+    async fn each_connection_has_one_quick_retry() {
+        let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+        let handle = Handle::new(sender, ApiLimits::default());
+        let free = || handle.large_reads().quick_retries().free();
+        let (all, greedy, other) = (free(), ClientShare::new(), ClientShare::new());
+        let calls = [&greedy, &greedy, &greedy, &other].map(|share| {
+            let request = Request::DeleteRange(DeleteRangeRequest::default());
+            Arc::clone(share).during(call_until_admitted(
+                &handle,
+                Credentials::default(),
+                request,
+            ))
+        });
+        let core = async {
+            for (error, held) in [(ApiError::TooManyRequests, 0), (ApiError::Stopped, 2)] {
+                let mut waiting = Vec::new();
+                while waiting.len() < 4
+                    && let Some(Event::Call { call, .. }) = events.recv().await
+                {
+                    waiting.push(call);
+                }
+                assert_eq!(all - free(), held);
+                for call in waiting {
+                    handle.reply(call, Err(error));
+                }
+            }
+        };
+        let (results, ()) = tokio::join!(futures_util::future::join_all(calls), core);
+        assert_eq!((results, free()), (vec![Err(ApiError::Stopped); 4], all));
+    }
 }

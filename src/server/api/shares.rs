@@ -72,10 +72,12 @@ pub(super) enum SharedResource {
     ChunkRead,
     /// Renewal that runs behind an unanswered one of its stream.
     PipelinedRenewal,
+    /// Paced request that is retried after the shortest pause.
+    QuickRetry,
 }
 
 /// Returns the number that one connection may hold, in the order of [`SharedResource`].
-fn shares() -> [usize; 7] {
+fn shares() -> [usize; 8] {
     let large_reads = bound!(limits::LARGE_READS_MAX) * 3 / 4;
     let snapshots = limits::SNAPSHOTS_OPEN_MAX / 4;
     let chunks = bound!(limits::CLIENT_RESPONSES_MAX);
@@ -87,13 +89,14 @@ fn shares() -> [usize; 7] {
         limits::V2_WAITS_MAX / 4,
         chunks,
         CLIENT_PIPELINED_RENEWALS_MAX,
+        1,
     ]
 }
 
 /// Resources that one connection holds.
 #[derive(Debug)]
 pub(super) struct ClientShare {
-    permits: [Arc<Semaphore>; 7],
+    permits: [Arc<Semaphore>; 8],
     /// One permit for each byte of `CLIENT_FAST_PATH_BYTES_MAX`.
     fast_path_bytes: Arc<Semaphore>,
     pub unsent: Arc<UnsentResponses>,
