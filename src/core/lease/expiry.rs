@@ -2,8 +2,8 @@
 //! remaining time.
 //!
 //! Invariants:
-//! - each lease is in exactly one of `expiry` (at its deadline) and `retry` (revoke pending), and
-//!   in `retry` exactly if it is in `revoking`;
+//! - each lease with timers is in exactly one of `expiry` (at its deadline) and `retry` (revoke
+//!   pending), and in `retry` exactly if it is in `revoking`;
 //! - a lease is in `checkpoints` exactly if its `checkpoint` is not `NEVER`, and never while it is
 //!   being revoked;
 //! - a lease is in `pending_checkpoints` while an offered checkpoint may still be applied.
@@ -16,7 +16,6 @@ use std::{
 use crate::{
     bound,
     kernel::{Instant, LeaseId},
-    mutant,
 };
 
 /// Time after which a revoke that was not applied is proposed again, because the proposal may be
@@ -30,7 +29,7 @@ pub const CHECKPOINTS_PER_SECOND_MAX: usize = 10_000;
 
 /// Marks an unset time.
 const NEVER: Instant = Instant::from_nanos(u64::MAX);
-const SECOND: Duration = Duration::from_secs(1);
+pub(super) const SECOND: Duration = Duration::from_secs(1);
 /// Upper limit of the checkpoint interval, which is etcd's default.
 const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
@@ -74,7 +73,7 @@ pub(super) struct LeaseTimers {
 }
 
 impl LeaseTimers {
-    /// Value on members that do not lead.
+    /// Value on members that do not lead, and until a promotion has reached the lease.
     pub(super) const NONE: Self = Self {
         deadline: NEVER,
         checkpoint: NEVER,
@@ -128,80 +127,34 @@ pub(super) struct ExpirySchedule {
     offered_in_second: usize,
 }
 
-/// State of a lease that a promotion reads.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PromotionLease {
-    pub(super) id: LeaseId,
-    pub(super) ttl: i64,
-    /// Remaining milliseconds at the last checkpoint. Zero if there is none.
-    pub(super) remaining_ms: u64,
-}
-
 impl ExpirySchedule {
-    /// Creates the timers of a new leader. Returns the timetable and each lease's timing, in the
-    /// given order.
-    pub(super) fn promote(
-        now: Instant,
-        extend: Duration,
-        recording: Checkpoints,
-        leases: &[PromotionLease],
-    ) -> (Self, Vec<LeaseTimers>) {
-        let mut order: Vec<(Instant, LeaseId, usize)> = leases
-            .iter()
-            .enumerate()
-            .map(|(position, lease)| {
-                let rest = match lease.remaining_ms {
-                    0 if !mutant!("promotion-takes-unknown-for-over") => ttl_duration(lease.ttl),
-                    rest => Duration::from_millis(rest),
-                };
-                (now.after(rest).after(extend), lease.id, position)
-            })
-            .collect();
-        order.sort_unstable();
-        let rate = bound!(
-            "lease expiries_per_second",
-            EXPIRIES_PER_SECOND_AFTER_PROMOTION
-        );
-        for at in rate..order.len() {
-            let earliest = order[at - rate].0.after(SECOND);
-            order[at].0 = order[at].0.max(earliest);
-        }
-        let mut timings = vec![LeaseTimers::NONE; leases.len()];
-        for (deadline, _, position) in &order {
-            let lease = &leases[*position];
-            // A lease with a checkpoint was idle and is assumed to be idle still.
-            let wait = match lease.remaining_ms {
-                0 => checkpoint_timeout(lease.ttl),
-                _ => checkpoint_period(lease.ttl),
-            };
-            timings[*position] = LeaseTimers::new(recording, now, lease.ttl, *deadline, wait);
-        }
-        let schedule = Self {
+    /// Creates an empty schedule for a new leader.
+    pub(super) fn new(now: Instant, extend: Duration, recording: Checkpoints) -> Self {
+        Self {
             recording,
-            expiry: order
-                .iter()
-                .map(|(deadline, id, _)| (*deadline, *id))
-                .collect(),
+            expiry: BTreeSet::new(),
             retry: BTreeSet::new(),
             revoking: BTreeMap::new(),
-            checkpoints: leases
-                .iter()
-                .zip(&timings)
-                .filter(|(_, timing)| timing.checkpoint != NEVER)
-                .map(|(lease, timing)| (timing.checkpoint, lease.id))
-                .collect(),
+            checkpoints: BTreeSet::new(),
             pending_checkpoints: BTreeMap::new(),
             floor: now.after(extend),
             second: now,
             offered_in_second: 0,
-        };
-        (schedule, timings)
+        }
     }
 
-    /// Starts the timers of a new lease.
-    pub(super) fn add(&mut self, id: LeaseId, ttl: i64, now: Instant) -> LeaseTimers {
-        let deadline = now.after(ttl_duration(ttl));
-        let wait = checkpoint_timeout(ttl);
+    /// Starts the timers of a lease. An idle one gets its first checkpoint earlier.
+    pub(super) fn add(
+        &mut self,
+        id: LeaseId,
+        ttl: i64,
+        is_idle: bool,
+        (now, deadline): (Instant, Instant),
+    ) -> LeaseTimers {
+        let wait = match is_idle {
+            true => checkpoint_period(ttl),
+            false => checkpoint_timeout(ttl),
+        };
         let timing = LeaseTimers::new(self.recording, now, ttl, deadline, wait);
         let fresh = self.expiry.insert((timing.deadline, id));
         assert!(fresh, "a lease was scheduled twice");

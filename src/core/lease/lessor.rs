@@ -4,7 +4,9 @@
 //! - every lease has its record in bucket `Lease`, in the batch of the command that changed it;
 //! - a key is attached to at most one lease, and only to an existing one. Keys without a lease have
 //!   no entry here;
-//! - `schedule` exists exactly while this member leads, and contains every lease.
+//! - `schedule` exists exactly while this member leads, and has every lease after the promotion.
+
+mod promotion;
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -16,9 +18,8 @@ use bytes::Bytes;
 use fated_proto::fated::record::EtcdLease;
 use prost::Message as _;
 
-use super::expiry::{
-    CheckpointRound, Checkpoints, ExpirySchedule, LeaseTimers, PromotionLease, ttl_duration,
-};
+use self::promotion::LeasePromotion;
+use super::expiry::{CheckpointRound, Checkpoints, ExpirySchedule, LeaseTimers, ttl_duration};
 use crate::{
     backend::{Backend, Bucket, View},
     kernel::{
@@ -48,6 +49,7 @@ pub struct Lessor {
     owner: BTreeMap<Bytes, LeaseId>,
     attached: BTreeSet<(LeaseId, Bytes)>,
     schedule: Option<ExpirySchedule>,
+    promotion: Option<LeasePromotion>,
     round: CheckpointRound,
 }
 
@@ -152,6 +154,7 @@ impl Lessor {
             owner: BTreeMap::new(),
             attached: BTreeSet::new(),
             schedule: None,
+            promotion: None,
             round: 0,
         })
     }
@@ -205,7 +208,7 @@ impl Lessor {
         // The proposer may have skipped the minimum. A lease lasts at least one second.
         let ttl = ttl.max(1);
         let timing = match &mut self.schedule {
-            Some(schedule) => schedule.add(id, ttl, now),
+            Some(schedule) => schedule.add(id, ttl, false, (now, now.after(ttl_duration(ttl)))),
             None => LeaseTimers::NONE,
         };
         let lease = Lease {
@@ -241,7 +244,7 @@ impl Lessor {
     /// Removes a lease from memory. Returns the attached keys in byte order.
     pub(crate) fn forget(&mut self, id: LeaseId) -> Result<Vec<Bytes>, ApiError> {
         let lease = self.leases.remove(&id).ok_or(ApiError::LeaseNotFound)?;
-        if let Some(schedule) = &mut self.schedule {
+        if let Some(schedule) = self.schedule.as_mut().filter(|_| lease.has_timers()) {
             schedule.remove(id, lease.timing);
         }
         let keys: Vec<Bytes> = self.keys(id).cloned().collect();
@@ -389,26 +392,17 @@ impl Lessor {
     /// earlier leaders. `extend` is one election timeout, the longest time for which the previous
     /// leader may have continued to renew leases.
     pub fn promote(&mut self, now: Instant, extend: Duration, checkpoints: Checkpoints) {
-        let promoted: Vec<PromotionLease> = self
-            .leases
-            .iter()
-            .map(|(id, lease)| PromotionLease {
-                id: *id,
-                ttl: lease.ttl,
-                remaining_ms: lease.remaining_ms,
-            })
-            .collect();
-        let (schedule, timings) = ExpirySchedule::promote(now, extend, checkpoints, &promoted);
-        for (lease, timing) in self.leases.values_mut().zip(timings) {
-            lease.timing = timing;
-        }
-        self.schedule = Some(schedule);
+        self.begin_promotion(now, extend, checkpoints);
+        self.continue_promotion(now, usize::MAX);
     }
 
     /// Stops expiry when this member no longer leads. Must be called before an entry of a later
     /// term is applied.
     pub fn demote(&mut self) {
-        self.schedule = None;
+        self.promotion = None;
+        if self.schedule.take().is_none() {
+            return;
+        }
         for lease in self.leases.values_mut() {
             lease.timing = LeaseTimers::NONE;
         }
@@ -421,6 +415,7 @@ impl Lessor {
 
     /// Renews a lease for a keep-alive request.
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> Result<Renewal, ApiError> {
+        self.promote_early(id, now);
         let schedule = self.schedule.as_mut().ok_or(ApiError::NotLeader)?;
         let lease = self.leases.get_mut(&id).ok_or(ApiError::LeaseNotFound)?;
         if lease.timing.deadline <= now {
@@ -454,7 +449,7 @@ impl Lessor {
         if !self.leads() {
             return Err(ApiError::LeaderChanged);
         }
-        let left = lease.timing.deadline.since(now).as_secs();
+        let left = self.deadline_of(lease, now).since(now).as_secs();
         Ok(TimeToLive {
             remaining: i64::try_from(left).unwrap_or(i64::MAX),
             granted: lease.ttl,
@@ -467,7 +462,7 @@ impl Lessor {
         let mut order: Vec<(Instant, LeaseId)> = self
             .leases
             .iter()
-            .map(|(id, lease)| (lease.timing.deadline, *id))
+            .map(|(id, lease)| (self.deadline_of(lease, Instant::ZERO), *id))
             .collect();
         order.sort_unstable();
         order.into_iter().map(|(_, id)| id).collect()
@@ -496,6 +491,7 @@ impl Lessor {
     }
 
     fn postpone_expiry(&mut self, id: LeaseId, at: (Instant, Instant)) {
+        self.promote_early(id, at.0);
         if let Some(schedule) = &mut self.schedule
             && let Some(lease) = self.leases.get_mut(&id)
         {
@@ -576,7 +572,10 @@ impl Lessor {
             }
         }
         if let Some(schedule) = &self.schedule {
-            schedule.check(self.leases.iter().map(|(id, lease)| (id, lease.timing)));
+            let started = self.leases.iter();
+            let started =
+                started.filter(|(_, lease)| lease.has_timers() || self.promotion.is_none());
+            schedule.check(started.map(|(id, lease)| (id, lease.timing)));
         }
     }
 }

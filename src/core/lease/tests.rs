@@ -2,6 +2,7 @@
 
 mod limits;
 mod model;
+mod promotion;
 
 use std::time::Duration;
 

@@ -41,6 +41,10 @@ impl<B: Backend> Node<B> {
         if due(self.peers.deadline(), cx.now) {
             self.peers.on_deadline(cx);
         }
+        if due(self.leases.promote_at, cx.now) {
+            let lessor = self.applier.machine_mut().lessor_mut();
+            self.leases.continue_promotion(lessor, cx.now);
+        }
         if due(self.leases.deadline(self.applier.machine()), cx.now) {
             let expiry = self.applier.machine().lessor().next_expiry();
             let log_waits = [
@@ -93,6 +97,7 @@ impl<B: Backend> Node<B> {
             self.frontend.deadline(),
             self.peers.deadline(),
             self.leases.deadline(self.applier.machine()),
+            self.leases.promote_at,
             self.snapshots.deadline(),
             self.applier
                 .deadline()

@@ -1,7 +1,8 @@
 //! The actor of the lease clock. The leader proposes to revoke expired leases, and records the
 //! remaining time of the others.
 //!
-//! Inputs: `LeasesInput`. Timers: the next expiry, the next checkpoint, the check of a pause.
+//! Inputs: `LeasesInput`. Timers: the next expiry, the next checkpoint, the check of a pause, the
+//! next slice of a promotion.
 //! Invariants:
 //! - Only the leader proposes, and only in its own term, so that the clock of a deposed leader
 //!   revokes no lease.
@@ -30,6 +31,11 @@ use crate::{
     raft::Role,
 };
 
+/// Number of leases in a slice of a promotion, which takes one or two milliseconds.
+const PROMOTION_LEASES: usize = 4096;
+/// Time from the start of one such slice to the next, which lets waiting events in.
+const PROMOTION_INTERVAL: Duration = Duration::from_micros(100);
+
 /// The actor of the lease clock.
 #[derive(Debug)]
 pub struct Leases {
@@ -46,6 +52,8 @@ pub struct Leases {
     pause: Option<ExpiryPause>,
     /// Time of the latest extension of leases, after a pause or a late step.
     extended_at: Instant,
+    /// Time of the next slice of the promotion.
+    pub(super) promote_at: Option<Instant>,
     pub(super) writers: WriterTracking,
 }
 
@@ -86,6 +94,7 @@ impl Leases {
             },
             pause: None,
             extended_at: Instant::ZERO,
+            promote_at: None,
             writers: WriterTracking::default(),
         }
     }
@@ -119,9 +128,9 @@ impl Leases {
                 if self.leader_term == Some(term) {
                     // Clients could not renew leases during the election, so the leases are
                     // extended by that time.
-                    machine
-                        .lessor_mut()
-                        .promote(cx.now, self.election, self.checkpoints);
+                    let lessor = machine.lessor_mut();
+                    lessor.begin_promotion(cx.now, self.election, self.checkpoints);
+                    self.continue_promotion(lessor, cx.now);
                 }
             }
             LeasesInput::Installed => {
@@ -131,6 +140,12 @@ impl Leases {
                 );
             }
         }
+    }
+
+    /// Runs a slice of the promotion, unless this member has ceased to lead.
+    pub(super) fn continue_promotion(&mut self, lessor: &mut Lessor, now: Instant) {
+        let has_more = lessor.continue_promotion(now, bound!("lease promotions", PROMOTION_LEASES));
+        self.promote_at = has_more.then(|| now.after(PROMOTION_INTERVAL));
     }
 
     /// Returns the time of the next expiry or checkpoint, or of the next check during a pause.

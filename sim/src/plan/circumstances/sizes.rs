@@ -66,6 +66,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("range short_keys", 1, 2),
     ("txn step_records", 1, 8),
     ("txn long_max", 1, 2),
+    ("lease promotions", 1, 2),
     ("txn step_visits", 1, 8),
 ];
 
