@@ -162,7 +162,7 @@ impl<B: Backend> Applier<B> {
     /// is too large. Called before the frontend receives the request. Returns the size of the
     /// stored values that it writes again.
     pub fn admit_write(&mut self, request: &mut Request, now: Instant) -> usize {
-        let (machine, until) = (&self.machine, self.step_budget.delayed_until);
+        let (machine, until) = (&self.machine, self.writes_delayed_until(now));
         let admitted = if let Request::Auth(auth) = request {
             machine.check_grant(auth)
         } else if read_limits::is_counted(request)
@@ -189,7 +189,7 @@ impl<B: Backend> Applier<B> {
         if !matches!(request, Request::Txn(it) if is_counted_txn(it) && !txn::is_read_only(it)) {
             return (self.admit_write(request, now), false);
         }
-        let allowance = self.pacer.begin(now, self.step_budget.delayed_until);
+        let allowance = self.pacer.begin(now, self.writes_delayed_until(now));
         let admitted = self.continue_estimate((call, allowance), request, 0);
         let copied_bytes = self.record_admission(request, admitted.unwrap_or(Ok(())));
         (copied_bytes, admitted.is_none())
@@ -217,6 +217,18 @@ impl<B: Backend> Applier<B> {
         };
         cx.send(Mail::Frontend(input));
         Ok(())
+    }
+
+    /// Returns the time before which only cheap writes are admitted. Costly ones can take longer
+    /// than their estimate, so they also wait while earlier ones may be among overdue entries.
+    fn writes_delayed_until(&self, now: Instant) -> Instant {
+        let overdue = self.held_since().filter(|at| now.since(*at) > BACKLOG_MAX);
+        match overdue.zip(self.pacer.idle_at) {
+            Some((held_at, idle_at)) if held_at <= idle_at.after(BACKLOG_MAX) => {
+                now.after(BACKLOG_MAX)
+            }
+            Some(_) | None => self.step_budget.delayed_until,
+        }
     }
 
     /// Runs a slice of an estimate. Returns `None` if it has paused.

@@ -321,3 +321,17 @@ fn a_write_waits_for_its_estimate() {
     }
     assert_eq!(world.get(0, "cancelled"), None);
 }
+
+/// Goal: costly writes that take longer than their estimate cannot build up a queue of entries.
+#[test]
+fn a_costly_write_waits_for_an_overdue_one() {
+    let mut world = with_many_keys("v");
+    let lists = txn_of(vec![Operation::RequestRange(all_keys()); 20]);
+    let write = Request::Txn(txn_of([Operation::RequestTxn(lists)]));
+    let first = world.send(0, write.clone());
+    world.run_until("a slice", |it| it.state_machine(0).has_unfinished_entry());
+    world.now += SECOND / 5;
+    assert_eq!(world.call(0, write.clone()), Err(ApiError::TooManyRequests));
+    world.put(0, "cheap", "v").unwrap();
+    assert!(world.response(first).is_ok() && world.call(0, write).is_ok());
+}
