@@ -670,6 +670,7 @@ fn count_changes(previous: &MemberObservation, node: &Node<Store>, counters: &mu
     if node.machine().has_unfinished_entry() {
         counters.hit("apply: turn ends within a deletion");
     }
+    node.divided_work().for_each(|name| counters.hit(name));
     let last = previous.last;
     let first = raft.first().index;
     if last.index > first && raft.term_at(last.index) != Some(last.term) {

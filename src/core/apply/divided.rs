@@ -142,6 +142,11 @@ impl<B: Backend> StateMachine<B> {
         self.unfinished.is_some()
     }
 
+    /// Returns true if an entry has paused within its compares.
+    pub(crate) fn is_comparing(&self) -> bool {
+        self.unfinished.as_ref().is_some_and(|it| it.hash.is_none())
+    }
+
     /// Returns the work of the compares in the latest slice, as a number of keys.
     pub(crate) fn compared_keys(&self) -> usize {
         self.compare_visits / visits_per_key()

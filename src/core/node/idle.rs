@@ -9,6 +9,18 @@ use super::Node;
 use crate::backend::Backend;
 
 impl<B: Backend> Node<B> {
+    /// Returns the names of the work that continues in the next step. For simulations.
+    #[doc(hidden)]
+    pub fn divided_work(&self) -> impl Iterator<Item = &'static str> {
+        let work = [
+            ("divided: compares", self.machine().is_comparing()),
+            ("divided: transaction", self.applier.has_paused_txn()),
+            ("divided: delivery", self.watches.is_paused()),
+            ("divided: promotion", self.leases.promote_at.is_some()),
+        ];
+        (work.into_iter()).filter_map(|(name, is_open)| is_open.then_some(name))
+    }
+
     /// Returns the name of an actor that has open work, if any. For tests and simulations.
     #[doc(hidden)]
     pub fn busy_actor(&self) -> Option<&'static str> {

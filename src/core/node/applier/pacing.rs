@@ -195,6 +195,10 @@ impl<B: Backend> Applier<B> {
         (copied_bytes, admitted.is_none())
     }
 
+    pub(in crate::node) fn has_paused_txn(&self) -> bool {
+        self.pacer.has_paused()
+    }
+
     /// Runs the next slice of the paused transaction, if there is one.
     pub(super) fn continue_paused(&mut self, cx: &mut Context<'_, Mail>) -> Result<(), Fault> {
         let (paced, request, counted) = match self.pacer.paused.take().map(|it| *it) {
