@@ -21,6 +21,8 @@ pub(super) struct IntervalTree {
 }
 
 type Tree = Option<Box<IntervalNode>>;
+/// Subtree after a change, and whether its height or its furthest end may differ.
+type ChangedTree = (Tree, bool);
 
 #[derive(Debug)]
 struct IntervalNode {
@@ -36,12 +38,12 @@ struct IntervalNode {
 impl IntervalTree {
     /// Adds a watch on `[start, end)`.
     pub fn insert(&mut self, start: &Bytes, end: &RangeEnd, watch: WatchKey) {
-        self.root = Some(insert(self.root.take(), start, end, watch));
+        self.root = insert(self.root.take(), start, end, watch).0;
     }
 
     /// Removes a watch, which must be in the tree.
     pub fn remove(&mut self, start: &Bytes, end: &RangeEnd, watch: WatchKey) {
-        self.root = remove(self.root.take(), start, end, watch);
+        self.root = remove(self.root.take(), start, end, watch).0;
     }
 
     /// Calls `on_match` for each watch whose range has a key within the inclusive bounds.
@@ -89,35 +91,42 @@ fn height(tree: &Tree) -> u8 {
     tree.as_ref().map_or(0, |node| node.height)
 }
 
-fn insert(tree: Tree, start: &Bytes, end: &RangeEnd, watch: WatchKey) -> Box<IntervalNode> {
+fn insert(tree: Tree, start: &Bytes, end: &RangeEnd, watch: WatchKey) -> ChangedTree {
     let Some(mut node) = tree else {
-        return IntervalNode::leaf(start, end, watch);
+        return (Some(IntervalNode::leaf(start, end, watch)), true);
     };
+    let mut differs = false;
     match node.order(start, end) {
-        Ordering::Less => node.left = Some(insert(node.left.take(), start, end, watch)),
-        Ordering::Greater => node.right = Some(insert(node.right.take(), start, end, watch)),
-        Ordering::Equal => {
-            assert!(node.watches.insert(watch), "a watch is added once");
-            return node;
-        }
+        Ordering::Less => (node.left, differs) = insert(node.left.take(), start, end, watch),
+        Ordering::Greater => (node.right, differs) = insert(node.right.take(), start, end, watch),
+        Ordering::Equal => assert!(node.watches.insert(watch), "a watch is added once"),
     }
-    balance(node)
+    balance_if(node, differs)
 }
 
-fn remove(tree: Tree, start: &Bytes, end: &RangeEnd, watch: WatchKey) -> Tree {
+fn remove(tree: Tree, start: &Bytes, end: &RangeEnd, watch: WatchKey) -> ChangedTree {
     let mut node = tree.expect("only watches that were added are removed");
+    let mut differs = false;
     match node.order(start, end) {
-        Ordering::Less => node.left = remove(node.left.take(), start, end, watch),
-        Ordering::Greater => node.right = remove(node.right.take(), start, end, watch),
-        Ordering::Equal => {
-            assert!(node.watches.remove(&watch), "a watch is removed once");
-            if node.watches.is_empty() {
-                return join(node.left.take(), node.right.take());
-            }
-            return Some(node);
-        }
+        Ordering::Less => (node.left, differs) = remove(node.left.take(), start, end, watch),
+        Ordering::Greater => (node.right, differs) = remove(node.right.take(), start, end, watch),
+        Ordering::Equal => assert!(node.watches.remove(&watch), "a watch is removed once"),
     }
-    Some(balance(node))
+    match node.watches.is_empty() {
+        true => (join(node.left.take(), node.right.take()), true),
+        false => balance_if(node, differs),
+    }
+}
+
+/// Balances a node only if a child differs, because loading its other child takes most of the time.
+fn balance_if(node: Box<IntervalNode>, child_differs: bool) -> ChangedTree {
+    if !child_differs {
+        return (Some(node), false);
+    }
+    let (height, end_max) = (node.height, node.end_max.clone());
+    let node = balance(node);
+    let differs = node.height != height || node.end_max != end_max;
+    (Some(node), differs)
 }
 
 /// Joins the two subtrees of a removed node.
