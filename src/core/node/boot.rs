@@ -79,9 +79,8 @@ impl<B: Backend> Node<B> {
             let text = "the data directory holds a store but no log";
             return Err(Fault::Log(text.to_owned()));
         }
-        let founds = new && !config.joining;
         let amnesia = log.as_ref().and_then(RecoveredLog::amnesia);
-        let amnesia = amnesia.or(founds.then_some(Amnesia::Total));
+        let amnesia = amnesia.or(new.then_some(Amnesia::Total));
         let recorded = log.as_ref().and_then(RecoveredLog::recorded_amnesia);
         let forces_new_cluster = force_new_cluster::prepare(config, log.as_mut(), &machine)?;
         let (snapshot_at, log_bytes) = log_usage(log.as_ref(), machine.applied_index());
@@ -98,7 +97,7 @@ impl<B: Backend> Node<B> {
             false => addresses(config, &machine),
         };
         let known = boot_peers.iter().map(|(id, _)| *id);
-        let refill = Refill::new(config, recorded, founds, random_start(&entropy, "refill"))
+        let refill = Refill::new(config, recorded, new, random_start(&entropy, "refill"))
             .with_known(known.filter(|id| *id != config.member));
         let raft_config = raft_config(config);
         let mut raft = Raft::new(raft_config, recovered, entropy.fork("raft"));
@@ -194,7 +193,7 @@ impl<B: Backend> Node<B> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_discarded_entry(mut self, find: impl FnOnce() -> EntryId) -> Self {
-        if self.raft().amnesia() == Some(Amnesia::Total) {
+        if self.raft().amnesia() == Some(Amnesia::Total) && !self.refill.is_newcomer() {
             self.refill.discarded = find();
         }
         self

@@ -31,8 +31,8 @@ pub struct NodeConfig {
     /// `--force-new-cluster`: this member forms a new cluster, because the others are permanently
     /// lost.
     pub force_new_cluster: bool,
-    /// `--founding-timeout`: time for which an initial member with an empty directory waits for all
-    /// initial members. Afterwards a majority is enough.
+    /// `--founding-timeout`: time for which a member with an empty directory waits for all voters.
+    /// Afterwards a majority is enough.
     pub founding_timeout: Duration,
     /// `--torn-write-timeout`: time for which a member whose last log write is incomplete waits for
     /// the members that may have that write. Afterwards a majority is enough. `None` has no limit.

@@ -25,6 +25,10 @@
 //! The bound of a torn write may be an uncommitted entry that its reporter loses in a crash. So the
 //! member does not store that bound, and starts over if no voter reports the entry any more.
 //!
+//! An added member without a log may have run before, even if no member has applied its
+//! publication. It uses the founding timeout, and treats its bound like that of a torn write, so
+//! that the loss of the leader during a join does not block the cluster.
+//!
 //! Inputs: `RefillInput`. Timers: the repetition of the requests.
 //! Invariants: only reports that were made after the loss count. Each change of the amnesia reaches
 //! the log before any record that depends on it.
@@ -63,9 +67,11 @@ pub struct Refill {
     election_timeout: Duration,
     /// Ids of the other members at the start of this one.
     known: Vec<u64>,
-    /// Time for which this member waits for all initial members. `None` unless its directory was
-    /// empty and no report shows that it has run before.
+    /// Time for which this member waits for all voters. `None` unless it has started without a log
+    /// and no report shows that it has run before.
     founding_timeout: Option<Duration>,
+    /// Whether this member takes its first state from a leader.
+    is_joining: bool,
     /// Whether a member of another cluster runs at the URL of a peer. It may have the data.
     pub(super) has_foreign_peer: bool,
     torn_write_timeout: Option<Duration>,
@@ -91,20 +97,21 @@ struct Inquiry {
     warn_at: Instant,
     /// Latest report of each member. `None` once the bounds are set.
     reports: Option<BTreeMap<MemberId, Position>>,
-    /// Time of the last report that covers the bound. Set only after a torn write.
+    /// Time of the last report that covers the bound. Set only if the bound can expire.
     covered_at: Option<Instant>,
     /// Members of an earlier version that have responded to a ping since the last warning.
     earlier_versions: BTreeSet<MemberId>,
 }
 
 impl Refill {
-    /// Creates the actor. `is_new` is set for an initial member without a log.
+    /// Creates the actor. `is_new` is set for a member without a log.
     pub fn new(config: &NodeConfig, recorded: Option<Amnesia>, is_new: bool, round: u64) -> Self {
         Self {
             request_interval: config.heartbeat,
             election_timeout: config.election,
             known: Vec::new(),
             founding_timeout: is_new.then_some(config.founding_timeout),
+            is_joining: config.joining,
             has_foreign_peer: false,
             torn_write_timeout: config.torn_write_timeout,
             round,
@@ -125,6 +132,16 @@ impl Refill {
     /// Records that this member has run before, although it has no log.
     pub fn exclude_founding(&mut self) {
         self.founding_timeout = None;
+    }
+
+    /// Returns true if this is an added member with amnesia, but without evidence of a loss.
+    pub(super) fn is_newcomer(&self) -> bool {
+        self.is_joining && self.founding_timeout.is_some()
+    }
+
+    /// Returns true if the next bound holds only while a voter reports its entry.
+    fn bound_can_expire(&self, raft: &Raft) -> bool {
+        raft.amnesia() == Some(Amnesia::LastWrite) || self.is_newcomer()
     }
 
     /// Handles one input.
@@ -153,6 +170,13 @@ impl Refill {
                     self.request(Some(from), raft, cx);
                 }
             }
+            // Without a report, an added member has no list of the voters that it must wait for.
+            RefillInput::Unsupported { .. } if self.is_newcomer() => {
+                if let Some(inquiry) = self.inquiry.as_mut().filter(|_| !raft.has_bounds()) {
+                    inquiry.reports = None;
+                    raft.bound_amnesia(Term::ZERO, None, EntryId::ZERO);
+                }
+            }
             // An older version cannot report. At a founding and after a torn write it counts as a
             // report without content, so that mixed clusters start.
             RefillInput::Unsupported { from } => {
@@ -179,7 +203,11 @@ impl Refill {
 
     /// Handles the evidence that this member once had the committed entry at `index`.
     fn on_evidence(&mut self, index: LogIndex, raft: &mut Raft) {
-        if index <= raft.last_promised().index.max(self.evidence) {
+        let covered = match self.is_newcomer() {
+            true => raft.last(),
+            false => raft.last_promised(),
+        };
+        if index <= covered.index.max(self.evidence) {
             return;
         }
         self.evidence = index;
@@ -206,7 +234,8 @@ impl Refill {
             }
             return;
         };
-        if position.has_seen_requester {
+        // With a term, this process may have proposed the publication.
+        if position.has_seen_requester && raft.term().is_zero() {
             self.founding_timeout = None;
         }
         reports.insert(from, position);
@@ -214,6 +243,7 @@ impl Refill {
     }
 
     fn maybe_set_bounds(&mut self, raft: &mut Raft, cx: &mut Context<'_, Mail>) {
+        let (is_newcomer, can_expire) = (self.is_newcomer(), self.bound_can_expire(raft));
         let (Some(inquiry), Some(amnesia)) = (&mut self.inquiry, raft.amnesia()) else {
             return;
         };
@@ -233,19 +263,26 @@ impl Refill {
         let is_reliable = |id| match reports.get(&id) {
             Some(report) => report.has_bounds,
             // One write holds either a vote, or entries of a term that was durable before.
-            None => id == own && amnesia == Amnesia::LastWrite,
+            None => id == own && amnesia == Amnesia::LastWrite && !is_newcomer,
         };
         let covers_quorums = quorum::vote(&conf, |id| Some(!is_reliable(id))) == VoteResult::Lost;
         let leads = |report: &Position| report.has_led_term && report.term == term.get();
         let has_reported = |id| Some(id == own || reports.contains_key(&id));
         let timeout = match amnesia {
+            // The reports have all committed entries. By then, a leader or candidate that has no
+            // contact to their senders has stopped counting the replies of an earlier process.
+            _ if is_newcomer && covers_quorums => {
+                (self.founding_timeout).min(Some(self.election_timeout.saturating_mul(2)))
+            }
+            _ if is_newcomer => self.founding_timeout,
             Amnesia::Total => self.founding_timeout.filter(|_| !self.has_foreign_peer),
             Amnesia::LastWrite => self.torn_write_timeout,
             Amnesia::UpTo(_) if covers_quorums => None,
             Amnesia::UpTo(_) => return,
         };
         let is_late = timeout.is_some_and(|limit| cx.now.since(inquiry.since) >= limit)
-            && quorum::vote(&conf, has_reported) == VoteResult::Won;
+            && (quorum::vote(&conf, has_reported) == VoteResult::Won
+                || (is_newcomer && reports.values().any(leads)));
         let missing = missing_members(raft, reports);
         let has_leader = covers_quorums && reports.values().any(leads);
         let is_certain =
@@ -260,13 +297,13 @@ impl Refill {
         // A learner cannot lead, so a bound that only its log reaches would block all elections.
         // Its entries are committed only if voters have them, unless it may have been promoted.
         // A timeout accepts that loss. It would never expire here, because no report is missing.
-        if amnesia == Amnesia::LastWrite {
+        if can_expire {
             reports.retain(|id, report| {
                 !is_learner(*id, report) || (report.has_pending_change && timeout.is_none())
             });
         }
         let reports = inquiry.reports.take().unwrap_or_default();
-        inquiry.covered_at = (amnesia == Amnesia::LastWrite).then_some(cx.now);
+        inquiry.covered_at = can_expire.then_some(cx.now);
         // An entry that the reliable reports of all quorums lack is not committed.
         let discarded = Some(std::mem::take(&mut self.discarded)).filter(|_| !covers_quorums);
         let last = self.bound(raft, &reports, discarded, cx);
@@ -283,14 +320,16 @@ impl Refill {
         discarded: Option<EntryId>,
         cx: &mut Context<'_, Mail>,
     ) -> EntryId {
-        // After a torn write, entries that another member has lost do not count, because no log
-        // contains them.
-        let is_torn = raft.amnesia() == Some(Amnesia::LastWrite);
-        let entry_of = if is_torn { last_entry } else { promised_entry };
+        // A bound at an entry that another member has lost would expire, because no log has it.
+        let can_expire = self.bound_can_expire(raft);
+        let entry_of = match can_expire {
+            true => last_entry,
+            false => promised_entry,
+        };
         let entries = reports.values().map(entry_of).chain(discarded);
         let mut last = entries.max().unwrap_or_default();
         // A member with entries may belong to a cluster that has already continued after a loss.
-        let floor = match raft.last() == EntryId::ZERO && !is_torn {
+        let floor = match raft.last() == EntryId::ZERO && !can_expire {
             true => self.peer_applied,
             false => LogIndex::ZERO,
         };
@@ -343,7 +382,8 @@ impl Refill {
         }
         // A new member creates its log with its first vote or entry. Until then, its flags apply.
         let is_founding = self.founding_timeout.is_some();
-        if amnesia == self.recorded || (is_founding && amnesia == Some(Amnesia::Total)) {
+        let is_unrecorded = self.is_newcomer() || (is_founding && amnesia == Some(Amnesia::Total));
+        if amnesia == self.recorded || is_unrecorded {
             return;
         }
         match (std::mem::replace(&mut self.recorded, amnesia), amnesia) {
@@ -391,6 +431,7 @@ impl Refill {
         }
         self.request(None, raft, cx);
         self.maybe_set_bounds(raft, cx);
+        let is_newcomer = self.is_newcomer();
         let Some(inquiry) = &mut self.inquiry else {
             return;
         };
@@ -408,7 +449,7 @@ impl Refill {
                            upgrade them, or remove this member and add it again";
             log(LogLevel::Warn, message, &earlier, cx);
         }
-        if raft.last_promised() > raft.last() && raft.leader().is_none() {
+        if raft.last_promised() > raft.last() && raft.leader().is_none() && !is_newcomer {
             let message = format!(
                 "this member has lost the entries up to index {}, and votes only for a member \
                  that has them; start all members, or if none has the entries, save them from \
@@ -420,6 +461,10 @@ impl Refill {
         }
         if let Some(reports) = inquiry.reports.as_ref().filter(|_| !raft.has_bounds()) {
             let message = match self.founding_timeout {
+                Some(_) if is_newcomer => {
+                    "waiting for the other voters, because this added member may have run before; \
+                     after --founding-timeout, the leader or a majority is enough"
+                }
                 Some(_) if self.has_foreign_peer => {
                     "not founding a cluster while a member of another one runs at an initial URL; \
                      to enter that cluster, empty the data directory and start with \

@@ -157,7 +157,7 @@ table! {
         Supported, Text, "initial-cluster", "", "Members of a new cluster: name=url,name=url,...";
         Supported, ClusterState, "initial-cluster-state", "new", "State of the cluster at the first start: new or existing.";
         Supported, Text, "initial-cluster-token", "etcd-cluster", "Token that distinguishes clusters whose members have the same URLs.";
-        Supported, Duration, "founding-timeout", "30s", "Time for which a member without data waits for all initial members before it founds the cluster with a majority.";
+        Supported, Duration, "founding-timeout", "30s", "Time for which a member without data waits for all voters before it founds or joins the cluster with a majority.";
         Supported, Bool, "from-etcd", "false", "Take over the member of etcd in the data directory, with its store and its log. Also applies beside --config-file.";
         Supported, List, "join", "", "Client URLs of a running cluster to join. This member is added as a learner and promoted once it has caught up.";
         Supported, List, "join-fallback", "", "Like --join, but beside --initial-cluster: a member without data joins if the cluster already runs without it. Only the member whose name sorts first starts while no other one responds.";

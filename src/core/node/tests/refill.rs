@@ -1,5 +1,7 @@
 //! Tests of members that have lost votes or acknowledged entries.
 
+mod added;
+
 use super::*;
 use crate::{
     node::mail::RefillInput,
