@@ -5,7 +5,7 @@ use fated_core::kernel::Entropy;
 use crate::plan::{
     Plan, draw,
     faults::{DataDirPart, Fault, FaultKind, Target},
-    membership::SLOTS_MAX,
+    membership::{MemberChange, SLOTS_MAX},
 };
 
 /// Enables repairs, and damages a minority of the members repeatedly, also during their repairs.
@@ -36,6 +36,16 @@ pub fn add_repairs(plan: &mut Plan, entropy: &mut Entropy) {
             kind,
         })
     };
+    // An added voter starts within a second, and loses data before or after its publication.
+    let (steps, mut joins) = (plan.membership.steps.iter(), entropy.fork("joins"));
+    let additions = steps.filter(|step| step.what == MemberChange::Add { learner: false });
+    for (step, member) in additions.zip(members..SLOTS_MAX) {
+        let part = [DataDirPart::Log, DataDirPart::All][draw::index(2, &mut joins)];
+        for _ in 0..6 {
+            let at_ms = (step.at_ms + joins.below(1200)).min(plan.faults_ms - 1);
+            add(at_ms, 5, FaultKind::LostDisk { member, part });
+        }
+    }
     let mut at_ms = 4 * election_ms + entropy.below(10_000);
     while at_ms < plan.faults_ms {
         let member = (first + draw::index(victims, entropy)) % members;
