@@ -82,7 +82,11 @@ impl Shrinker<'_> {
     pub(super) fn cut_sections(&mut self) {
         let changes: [fn(&mut Plan); 10] = [
             |plan| plan.faults.clear(),
-            |plan| plan.membership = MembershipPlan::default(),
+            |plan| {
+                plan.membership = MembershipPlan::default();
+                let members = plan.cluster.members;
+                (plan.faults).retain_mut(|it| super::simplify::restrict_to_members(it, members));
+            },
             |plan| plan.membership.force_new_cluster = None,
             |plan| plan.restore_majority = None,
             |plan| plan.backup = None,

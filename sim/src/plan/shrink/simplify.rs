@@ -206,8 +206,9 @@ fn with_members(plan: &Plan, members: usize) -> Plan {
         .retain_mut(|fault| restrict_to_members(fault, members));
     plan
 }
+
 /// Adapts a fault to the number of members. Returns false if it has no effect any more.
-fn restrict_to_members(fault: &mut Fault, members: usize) -> bool {
+pub(super) fn restrict_to_members(fault: &mut Fault, members: usize) -> bool {
     match &mut fault.kind {
         FaultKind::Kill { target }
         | FaultKind::PowerCut { target }
