@@ -14,7 +14,7 @@ import threading
 import time
 import urllib.request
 
-from launcher import CLIENTS, ROOT, Broken, Cluster, reap_all
+from launcher import CLIENTS, ROOT, Broken, Cluster, Member, reap_all
 
 ETCDCTL = os.environ.get("TEST_ETCDCTL", os.path.join(CLIENTS, "etcd", "etcdctl"))
 REFUSED = "etcdserver: not capable"
@@ -162,12 +162,28 @@ def downgrade(cluster, former, writer):
     print("ok  all members run the earlier version again")
 
 
+def join_and_leave(cluster, binary):
+    """Adds a voter of this version, to which an earlier version may send no reports."""
+    member = Member(binary, cluster.workdir, "added")
+    url = member.settings["initial-advertise-peer-urls"]
+    member_id = must(cluster, "member", "add", member.name, "--peer-urls", url).split()[1]
+    member.settings["initial-cluster"] += "," + cluster.members[0].settings["initial-cluster"]
+    member.flags = ["--initial-cluster-state=existing", "--founding-timeout=1h"]
+    member.start().wait_ready()
+    if ctl(cluster, "get", "before", "--print-value-only", at=member).stdout != "1\n":
+        raise Broken("the added member lacks the data")
+    member.end(signal.SIGTERM)
+    must(cluster, "member", "remove", member_id)
+    print("ok  a member of this version joins the earlier ones")
+
+
 def run(former, subject, workdir, downgrades):
     cluster = Cluster("upgrade", former, 3, workdir)
     cluster.start()
     must(cluster, "put", "before", "1")
     lease = must(cluster, "lease", "grant", "600").split()[1]
     must(cluster, "put", "leased", "1", "--lease", lease)
+    join_and_leave(cluster, subject)
     users = ctl(cluster, "user", "list").returncode == 0
     writer = Writer(cluster)
     writer.start()
