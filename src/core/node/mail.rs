@@ -73,7 +73,7 @@ pub enum FrontendInput {
         call: CallId,
         credentials: Credentials,
         request: Request,
-        /// Size of the stored values that the request writes again. The node sets it.
+        /// Size of the stored values that the request writes again. The node computes its own.
         copied_bytes: usize,
     },
     /// A call has waited until this member has data. The node authorizes it again.

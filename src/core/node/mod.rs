@@ -401,14 +401,13 @@ impl<B: Backend> Node<B> {
     fn deliver_to_frontend(&mut self, mut input: FrontendInput, cx: &mut Context<'_, Mail>) {
         if let FrontendInput::Call {
             call,
-            request,
-            copied_bytes,
+            credentials,
+            mut request,
             ..
-        } = &mut input
+        } = input
         {
-            let (bytes, is_paused) = self.applier.admit_call(*call, request, cx.now);
-            *copied_bytes = bytes;
-            self.frontend.unestimated = is_paused.then_some(*call);
+            let cost = self.applier.admit_call(call, &mut request, cx.now);
+            return self.frontend.on_call(call, &credentials, request, cost, cx);
         } else if let FrontendInput::EarlyCall(read) = &input
             // The empty store at its arrival had no users, and admitted every caller.
             && let Err(error) =

@@ -28,11 +28,13 @@ use crate::{
 };
 
 impl Frontend {
-    pub(super) fn on_call(
+    /// With `awaits_estimate`, the applier returns the transaction with `Decided` later.
+    pub(in crate::node) fn on_call(
         &mut self,
         call: CallId,
         credentials: &Credentials,
-        (request, copied_bytes): (Request, usize),
+        request: Request,
+        (copied_bytes, awaits_estimate): (usize, bool),
         cx: &mut Context<'_, Mail>,
     ) {
         self.shutdown.on_activity(cx.now);
@@ -51,6 +53,9 @@ impl Frontend {
         let read_bytes = match admission {
             Ok(read_bytes) => read_bytes,
             Err(error) => {
+                if awaits_estimate {
+                    cx.send(Mail::Applier(ApplierInput::CallEnded { call }));
+                }
                 let result = Err(error);
                 return cx.emit(Effect::Reply { call, result });
             }
@@ -58,7 +63,7 @@ impl Frontend {
         self.pending.set_identity(call, &credentials.identity);
         let label = duration_label(&request);
         match route(request, &self.grants) {
-            Route::Propose(body) if self.unestimated == Some(call) => {
+            Route::Propose(body) if awaits_estimate => {
                 let waiting = PendingCall {
                     bytes: body.encoded_len() + copied_bytes,
                     ..PendingCall::new(ResponseRecipient::Client, self.member.leader_changes())
