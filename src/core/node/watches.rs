@@ -165,7 +165,10 @@ impl Watches {
             WatchesInput::Role(role) => self.on_role(role, cx.now),
             WatchesInput::End(error) => self.hub.cancel_all(error),
         }
-        self.resume(store, cx);
+        match self.is_paused() {
+            true => self.resume(store, cx),
+            false => self.schedule(cx.now),
+        }
         self.send(cx);
     }
 
