@@ -29,7 +29,7 @@ use crate::{
     backend::Backend,
     kernel::{EncodedRange, Response},
     lease::Lessor,
-    mvcc::{ReadBudget, WriteTxn, bytes_per_key, visits_per_key},
+    mvcc::{ReadBudget, SliceStart, WriteTxn, visits_per_key},
 };
 
 /// Remaining work of a command that compares, deletes or reads keys.
@@ -72,21 +72,14 @@ pub(super) struct WriteSlice<'a, B: Backend> {
     pub keys_left: usize,
     /// Number of keys of the whole slice.
     keys_max: usize,
-    /// Keys in the budget and `View::read_bytes` at the start of the slice.
-    start: (usize, usize),
+    start: SliceStart,
 }
 
 impl<B: Backend> WriteSlice<'_, B> {
     /// Returns true if the operations so far have examined or read enough for one slice.
     pub fn is_used_up(&self) -> bool {
-        let visits = self.budget.used.keys - self.start.0;
-        let bytes = self
-            .txn
-            .reader()
-            .view
-            .read_bytes()
-            .wrapping_sub(self.start.1);
-        visits / visits_per_key() + bytes / bytes_per_key() >= self.keys_max
+        let visits = self.start.visits_since(self.budget, self.txn.reader().view);
+        visits / visits_per_key() >= self.keys_max
     }
 }
 
@@ -226,7 +219,7 @@ impl<B: Backend> StateMachine<B> {
         advance: impl FnOnce(&mut WriteSlice<'_, B>) -> Result<Option<T>, ApplyError>,
     ) -> Result<Option<T>, ApplyError> {
         let mut slice = WriteSlice {
-            start: (budget.used.keys, self.view.read_bytes()),
+            start: SliceStart::new(budget, &self.view),
             txn: self.store.resume(&mut self.view),
             lessor: &mut self.lessor,
             budget,

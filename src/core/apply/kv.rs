@@ -307,22 +307,28 @@ pub(super) fn put_in_txn<B: Backend>(
 }
 
 /// Appends the response to a range of a transaction. It is empty if the budget is exceeded.
+/// A list that exceeds `keys_left` returns its walk instead, to be passed as `paused` later.
 pub(super) fn range_in_txn<B: Backend>(
     reader: &StoreReader<'_, B>,
     request: &RangeRequest,
-    budget: &mut ReadBudget,
+    paused: Option<RangeWalk>,
+    (budget, keys_left): (&mut ReadBudget, &mut usize),
     answer: &mut EncodedTxn,
-) -> Result<(), ApplyError> {
+) -> Result<Option<RangeWalk>, ApplyError> {
     let query = query(request, read_limit(request));
     if is_list(request) {
-        push_list(request, reader.read_encoded(&query, budget)?, answer);
+        let mut walk = paused.map_or_else(|| reader.begin_walk(&query, budget), Ok)?;
+        if reader.continue_walk(&mut walk, keys_left, budget)? {
+            return Ok(Some(walk));
+        }
+        push_list(request, reader.finish_walk(walk, budget), answer);
     } else if request.count_only || request.range_end.is_empty() {
         let result = reader.read_decoded(&query, budget)?;
         push_decoded(result.map(|it| build_range_response(request, it)), answer);
     } else {
         push_decoded(ranked::serve_within(reader, request, budget)?, answer);
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Returns true if a range of a transaction may read any number of records.
@@ -331,11 +337,7 @@ pub(crate) fn is_list(request: &RangeRequest) -> bool {
 }
 
 /// Appends the response to a list of a transaction. `walked` is `None` if the budget is exceeded.
-pub(super) fn push_list(
-    request: &RangeRequest,
-    walked: Option<WalkResult>,
-    answer: &mut EncodedTxn,
-) {
+fn push_list(request: &RangeRequest, walked: Option<WalkResult>, answer: &mut EncodedTxn) {
     match walked {
         Some(walked) if order::is_plain(request) => {
             answer.push_range(encoded_response(request, walked))

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     backend::Backend,
     kernel::{ApiError, EncodedTxn, Response as Answer},
-    mvcc::{RangeWalk, ReadBudget, Store, StoreReader},
+    mvcc::{RangeWalk, ReadBudget, SliceStart, Store, StoreReader, visits_per_key},
 };
 
 /// The branches that the compares chose: one for the transaction itself and, depth first, one for
@@ -138,6 +138,8 @@ pub(crate) struct TxnRead {
     readable_from: i64,
     /// `None` once the branch is chosen.
     compares: Option<CompareProgress>,
+    /// List within which the last slice has ended.
+    list: Option<RangeWalk>,
     /// Responses to the ranges so far.
     pub answer: EncodedTxn,
 }
@@ -157,6 +159,7 @@ impl TxnRead {
             revision: machine.store.revision(),
             readable_from: machine.store.readable_from(),
             compares: Some(CompareProgress::default()),
+            list: None,
             answer: EncodedTxn::default(),
         })
     }
@@ -191,7 +194,7 @@ impl TxnRead {
         Ok(self.compares.is_none())
     }
 
-    /// Reads ranges of the chosen branch until they have examined `visits_max` keys. Returns true
+    /// Reads ranges of the chosen branch until their work reaches `visits_max`. Returns true
     /// after the last one. The responses at omitted positions stay empty.
     pub fn read_ranges<B: Backend>(
         &mut self,
@@ -201,15 +204,18 @@ impl TxnRead {
         (budget, visits_max): (&mut ReadBudget, usize),
     ) -> Result<bool, ApplyError> {
         let (reader, answer) = (self.reader(machine), &mut self.answer);
-        let end = budget.used.keys.saturating_add(visits_max);
+        let start = SliceStart::new(budget, reader.view);
         let branch = ranges(request, answer.rest.succeeded).enumerate();
         for (position, range) in branch.skip(answer.records.len()) {
             if is_omitted(position) {
                 answer.push(ResponseOp { response: None });
-            } else if budget.pauses_at(end) {
-                return Ok(false);
-            } else {
-                kv::range_in_txn(&reader, range, budget, answer)?;
+            }
+            while answer.records.len() == position {
+                if start.visits_since(budget, reader.view) >= visits_max && !budget.is_exceeded() {
+                    return Ok(false);
+                }
+                let limits = (&mut *budget, &mut visits_max.div_ceil(visits_per_key()));
+                self.list = kv::range_in_txn(&reader, range, self.list.take(), limits, answer)?;
             }
         }
         Ok(true)
@@ -307,14 +313,7 @@ impl BranchRun {
                 return Ok(Some(std::mem::replace(&mut self.answer, empty_response(0))));
             };
             match operation.request {
-                Some(Request::RequestRange(range)) if kv::is_list(&range) => {
-                    let query = kv::query(&range, kv::read_limit(&range));
-                    let walk = slice.txn.reader().begin_walk(&query, slice.budget)?;
-                    self.advance_operation(LongOperation::List(range, walk), path, slice)?;
-                }
-                Some(Request::RequestRange(range)) => {
-                    kv::range_in_txn(&slice.txn.reader(), &range, slice.budget, &mut self.answer)?;
-                }
+                Some(Request::RequestRange(range)) => self.advance_range(range, None, slice)?,
                 Some(Request::RequestPut(put)) => {
                     let put = kv::put_in_txn(&mut slice.txn, slice.lessor, put, slice.budget)?;
                     let response = Some(Response::ResponsePut(put));
@@ -334,6 +333,18 @@ impl BranchRun {
         Ok(None)
     }
 
+    fn advance_range<B: Backend>(
+        &mut self,
+        range: RangeRequest,
+        walk: Option<RangeWalk>,
+        slice: &mut WriteSlice<'_, B>,
+    ) -> Result<(), ApplyError> {
+        let limits = (&mut *slice.budget, &mut slice.keys_left);
+        let walk = kv::range_in_txn(&slice.txn.reader(), &range, walk, limits, &mut self.answer)?;
+        self.paused = walk.map(|walk| Box::new(LongOperation::List(range, walk)));
+        Ok(())
+    }
+
     /// Adds the response to an operation, or keeps the operation for the next slice.
     fn advance_operation<B: Backend>(
         &mut self,
@@ -342,15 +353,8 @@ impl BranchRun {
         slice: &mut WriteSlice<'_, B>,
     ) -> Result<(), ApplyError> {
         let response = match operation {
-            LongOperation::List(range, mut walk) => {
-                let reader = slice.txn.reader();
-                if reader.continue_walk(&mut walk, &mut slice.keys_left, slice.budget)? {
-                    self.paused = Some(Box::new(LongOperation::List(range, walk)));
-                } else {
-                    let walked = reader.finish_walk(walk, slice.budget);
-                    kv::push_list(&range, walked, &mut self.answer);
-                }
-                return Ok(());
+            LongOperation::List(range, walk) => {
+                return self.advance_range(range, Some(walk), slice);
             }
             LongOperation::Delete(ref mut it) => {
                 it.advance(slice)?.map(Response::ResponseDeleteRange)

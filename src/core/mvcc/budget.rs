@@ -40,6 +40,23 @@ pub(crate) fn bytes_per_key() -> usize {
     bound!("apply result_bytes", 4096)
 }
 
+/// Keys in the budget and `View::read_bytes` at the start of a slice.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SliceStart(ReadCost);
+
+impl SliceStart {
+    pub fn new<B: Backend>(budget: &ReadBudget, view: &View<B>) -> Self {
+        let (keys, bytes) = (budget.used.keys, view.read_bytes());
+        Self(ReadCost { keys, bytes })
+    }
+
+    /// Returns the work of the reads since then, as a number of index entries.
+    pub fn visits_since<B: Backend>(&self, budget: &ReadBudget, view: &View<B>) -> usize {
+        let bytes = view.read_bytes().wrapping_sub(self.0.bytes);
+        budget.used.keys - self.0.keys + bytes / bytes_per_key() * visits_per_key()
+    }
+}
+
 /// Work and memory of reads.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) struct ReadCost {

@@ -41,7 +41,8 @@ mod writer;
 mod tests;
 
 pub(crate) use budget::{
-    RECORD_OVERHEAD_BYTES, ReadBudget, ReadCost, StoreReader, bytes_per_key, visits_per_key,
+    RECORD_OVERHEAD_BYTES, ReadBudget, ReadCost, SliceStart, StoreReader, bytes_per_key,
+    visits_per_key,
 };
 pub use compact::{
     CompactError, FINISHED_KEY, QUARTERS_PER_PAGE, RAISED_KEY, SCHEDULED_KEY, SliceLimits,

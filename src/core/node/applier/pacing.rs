@@ -41,7 +41,8 @@ const CHEAP_MAX: ReadCost = ReadCost {
     keys: 4096,
     bytes: 128 * 1024,
 };
-/// Number of index entries after which a transaction pauses. They take about 3 ms.
+/// Number of index entries after which a transaction pauses. They take about 3 ms, and 8 MiB of
+/// records count the same.
 const STEP_VISITS_MAX: usize = 128 * 1024;
 
 /// Backlog of the costly requests that this member has admitted.

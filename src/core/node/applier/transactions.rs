@@ -1,7 +1,7 @@
 //! Serves transactions of ranges only, and passes their long lists to the read workers.
 //!
 //! The applier evaluates the compares, counts the keys of the lists, and reads all other ranges. It
-//! can pause between them; see `pacing`. The lists then take the path of `ranges`, one at a time.
+//! can pause in each phase; see `pacing`. The lists then take the path of `ranges`, one at a time.
 //!
 //! The size of a list is known only afterwards, so the number of transactions at the workers limits
 //! their memory. A single page does not count, because it returns to the step and its pacer if it
@@ -133,6 +133,17 @@ impl<B: Backend> Applier<B> {
         request: TxnRequest,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
+        self.begin_steps(call, identity, request, true, cx)
+    }
+
+    fn begin_steps(
+        &mut self,
+        call: CallId,
+        identity: Identity,
+        request: TxnRequest,
+        may_use_workers: bool,
+        cx: &mut Context<'_, Mail>,
+    ) -> Result<(), Fault> {
         let mut allowance = self.pacer.begin(cx.now, self.step_budget.delayed_until);
         let read = match TxnRead::new(&self.machine, &request, &mut allowance.budget) {
             Ok(read) => read,
@@ -147,7 +158,7 @@ impl<B: Backend> Applier<B> {
             identity,
             request,
             read,
-            count: Some(count),
+            count: may_use_workers.then_some(count),
             lists: TxnLists::default(),
         };
         self.continue_txn((call, allowance), txn, cx)
@@ -227,17 +238,14 @@ impl<B: Backend> Applier<B> {
         txn: &ListTxn,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
-        let (machine, until) = (&self.machine, self.step_budget.delayed_until);
-        let mut read = || {
-            if !txn.is_page() {
-                return Err(ApiError::ResponseTooLarge.into());
-            }
-            machine.admits(identity, &Request::Txn(txn.request.clone()))?;
-            let read = |budget: &mut ReadBudget| machine.read_txn_within(&txn.request, budget);
-            self.pacer.run(cx.now, until, read)?
+        let admitted = match txn.is_page() {
+            true => (self.machine).admits(identity, &Request::Txn(txn.request.clone())),
+            false => Err(ApiError::ResponseTooLarge),
         };
-        let result = split_error(read())?;
-        self.reply_to_read(call, result, false, cx);
+        match admitted {
+            Ok(()) => self.begin_steps(call, identity.clone(), txn.request.clone(), false, cx)?,
+            Err(error) => self.reply_to_read(call, Err(error), false, cx),
+        }
         Ok(())
     }
 }

@@ -291,6 +291,63 @@ fn a_paused_transaction_sees_one_state() {
     }
 }
 
+#[test]
+fn a_transaction_pauses_between_large_values() {
+    let mut world = with_many_keys("v");
+    world.put(0, "large", &"v".repeat(256 << 10)).unwrap();
+    // Before its commit, the record would be shared instead of read.
+    world.run_for(SECOND);
+    let range = rpc::RangeRequest {
+        key: "large".into(),
+        serializable: true,
+        ..Default::default()
+    };
+    let call = send_and_pause(&mut world, txn_of(vec![Operation::RequestRange(range); 40]));
+    assert!(world.response(call).is_ok());
+}
+
+/// Goal: a list with too few records for the workers pauses, and does not see a later write.
+#[test]
+fn a_transaction_pauses_within_a_list_of_large_values() {
+    let mut world = with_many_keys("v");
+    for number in 0..40 {
+        let key = format!("k{number:03}");
+        world.put(0, &key, &"v".repeat(256 << 10)).unwrap();
+    }
+    let range = rpc::RangeRequest {
+        limit: 50,
+        serializable: true,
+        ..all_keys()
+    };
+    let empty = rpc::RangeRequest {
+        key: "kz".into(),
+        ..range.clone()
+    };
+    let txn = txn_of([empty, range].map(Operation::RequestRange));
+    let expected = world.state_machine(0).read_txn(&txn).unwrap().joined();
+    let call = send_and_pause(&mut world, txn);
+    world.put(0, "k045a", "later").unwrap();
+    let both = (world.response(call).unwrap().joined(), expected);
+    assert!(matches!(both, (Response::Txn(a), Response::Txn(b)) if a.responses == b.responses));
+}
+
+/// Goal: a rejected write does not keep the only place for a paused transaction.
+#[test]
+fn the_estimate_of_a_rejected_write_ends() {
+    let config = NodeConfig {
+        quota_bytes: 1 << 20,
+        ..NodeConfig::default()
+    };
+    let mut world = TestCluster::new(1, config);
+    world.run_until("ready", TestCluster::all_ready);
+    write_many(&mut world, "v");
+    let large = Operation::RequestPut(put("large", &"v".repeat(1 << 20)));
+    let write = Request::Txn(txn_of([scans(400), vec![large]].concat()));
+    assert_eq!(world.call(0, write), Err(ApiError::NoSpace));
+    let node = world.members[0].node.as_ref().unwrap();
+    assert!(!node.applier.has_paused_txn());
+}
+
 /// Goal: a write whose estimate pauses has no effect before its end, and none at all if it is
 /// cancelled or too large.
 #[test]
