@@ -545,7 +545,16 @@ impl Runner {
 
     /// Sends a request to one member. Returns `None` if it does not respond.
     async fn request_from(&self, at: usize, request: &Request) -> Option<CallResult> {
-        self.request_from_each(&[at], request).await?.pop()
+        let timeout = self.timeout();
+        let limit = self.shared.world().env.now() + timeout;
+        loop {
+            // A call of a proxy can occupy the only place that the plan permits.
+            let result = self.request_from_each(&[at], request).await?.pop();
+            if result != Some(Err(ApiError::TooManyRequests)) || self.is_over(limit) {
+                return result;
+            }
+            self.run_until(100_000_000, |_| false).await;
+        }
     }
 
     /// Sends a request to every voter. Returns `None` if one does not respond.
