@@ -77,6 +77,14 @@ fn drain_items_of_member<T>(
 }
 
 impl Clients {
+    /// Drops the reports of a turn that has ended a process. They do not describe the next one.
+    pub fn drop_unchecked_reports(&mut self, at: usize) {
+        self.reports.reported.retain(|it| it.0 != at);
+        self.reports.statuses.retain(|it| it.0 != at);
+        self.reports.revisions.retain(|it| it.0 != at);
+        self.reports.physical.retain(|it| it.0 != at);
+    }
+
     /// Checks a response before it is sent to the client.
     pub(super) fn check_response(
         &mut self,
