@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 
 use fated_core::kernel::{
-    ApiError, CallId, MemberId, Request, Response,
+    ApiError, CallId, Event, MemberId, Request, Response,
     metric::{Metric, MetricValue},
 };
 use fated_proto::etcdserverpb as rpc;
@@ -188,7 +188,11 @@ impl Presence {
         let can_detect = hosts[from].serving && network.is_unimpaired(env, hosts, from);
         let known = self.losses.get(&(from, to));
         if !is_gone || !can_detect || known.is_some_and(|loss| loss.incarnations != incarnations) {
-            self.losses.remove(&(from, to));
+            // Once the machine is back, the member may add a voter that the plan does not expect.
+            let probe = self.losses.remove(&(from, to)).map(|loss| loss.probe);
+            if let Some(LossProbe::Pending(_, Some(call))) = probe {
+                hosts.deliver(env, from, Event::Cancel { call });
+            }
             return;
         }
         let (now, detection_nanos) = (env.now(), time_limit(env, DETECTION_TIMEOUTS_MAX));
