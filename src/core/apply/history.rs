@@ -50,14 +50,7 @@ impl<B: Backend> History for StateMachine<B> {
         revisions_max: usize,
         bytes_max: usize,
     ) -> Result<(Vec<(i64, Vec<Event>)>, i64), DiskError> {
-        let query = HistoryQuery {
-            from,
-            to,
-            key: &[0],
-            range_end: &[0],
-            revisions_max,
-            bytes_max,
-        };
+        let query = HistoryQuery::all_keys(from, to, revisions_max, bytes_max);
         match self.store.history(&self.view, &query) {
             Ok(history) => Ok((history.events, history.next)),
             // The watch hub requests only revisions above its compact revision.

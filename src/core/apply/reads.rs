@@ -3,7 +3,7 @@
 use super::kv::build_range_response;
 use crate::{
     backend::{Backend, View},
-    kernel::{DiskError, EncodedRange, ReadOp, ReadOutcome},
+    kernel::{DiskError, EncodedRange, ReadOp, ReadOutcome, reads::RecordSource},
     mvcc::{self, RangeResult},
 };
 
@@ -11,7 +11,10 @@ use crate::{
 pub(crate) fn execute<B: Backend>(backend: &B, op: &ReadOp) -> Result<ReadOutcome, DiskError> {
     let view = || View::new(backend.clone());
     Ok(match op {
-        ReadOp::Records(read) => mvcc::read_records(view()?, read)?,
+        ReadOp::Records(read) => match &read.0 {
+            RecordSource::Index(read) => mvcc::read_records(view()?, read)?,
+            RecordSource::History(read) => mvcc::read_history(&view()?, read)?,
+        },
         ReadOp::Sort(sort) => {
             let result = RangeResult {
                 kvs: EncodedRange::records(sort.parts.clone()),

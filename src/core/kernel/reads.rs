@@ -15,7 +15,7 @@ use fated_proto::{
 /// Work for a read worker.
 #[derive(Debug)]
 pub enum ReadOp {
-    /// Reads and encodes records. The result is `ReadOutcome::Records`.
+    /// Reads the records of a range, or of the history. The result is `ReadOutcome::Records`.
     Records(RecordsRead),
     /// Filters and sorts the records of a whole range. The result is `ReadOutcome::Sorted`.
     Sort(RangeSort),
@@ -26,12 +26,13 @@ pub enum ReadOp {
 }
 
 impl ReadOp {
-    /// Returns true if the read belongs to a range that is larger than a page, or to a hash.
+    /// Returns true if the read belongs to a range that is larger than a page, to a hash, or to
+    /// the catch-up of watches.
     pub fn is_bulk(&self) -> bool {
         match self {
-            Self::Records(read) => read.is_bulk,
+            Self::Records(RecordsRead(RecordSource::Index(read))) => read.is_bulk,
             Self::Sort(_) => false,
-            Self::HashHistory(_) | Self::HashBuckets => true,
+            Self::Records(_) | Self::HashHistory(_) | Self::HashBuckets => true,
         }
     }
 }
@@ -40,7 +41,8 @@ impl ReadOp {
 #[derive(Clone, Debug)]
 pub enum ReadOutcome {
     /// The first `count` of the requested records, at least one. `encoded` has the format of a part
-    /// of `EncodedRange`. `decoded` is empty unless it was requested.
+    /// of `EncodedRange`. `decoded` is empty unless it was requested. Records of the history are
+    /// only in `decoded`, and may be none after a compaction.
     Records {
         count: usize,
         encoded: Bytes,
@@ -80,9 +82,45 @@ pub(crate) struct IndexEntries {
     pub uncommitted: Vec<(usize, Bytes)>,
 }
 
+/// Request for records.
+#[derive(Debug)]
+pub struct RecordsRead(pub(crate) RecordSource);
+
+/// Origin of the requested records.
+#[derive(Debug)]
+pub(crate) enum RecordSource {
+    Index(IndexRead),
+    History(HistoryRead),
+}
+
+/// Request for the records that watches need to catch up. Each gets memory of its own.
+#[derive(Debug)]
+pub(crate) enum HistoryRead {
+    /// Whole revisions of `from..=to`, until they have `bytes_max`. A deletion has no version.
+    Events {
+        from: i64,
+        to: i64,
+        bytes_max: usize,
+    },
+    /// Previous values until they have `bytes_max`, and up to `spare_bytes` to complete a revision.
+    Previous {
+        lookups: Vec<PreviousLookup>,
+        bytes_max: usize,
+        spare_bytes: usize,
+    },
+}
+
+/// Index entry of a key at the revision before an event.
+#[derive(Debug)]
+pub(crate) struct PreviousLookup {
+    pub key: Bytes,
+    pub meta: KeyMeta,
+    pub revision: i64,
+}
+
 /// Request for the records of index entries.
 #[derive(Debug)]
-pub struct RecordsRead {
+pub(crate) struct IndexRead {
     pub(crate) entries: Arc<IndexEntries>,
     /// Number of entries at the beginning that earlier operations have read.
     pub(crate) skip: usize,
@@ -157,6 +195,7 @@ impl ReadOp {
     /// Returns true if the read carries records that were not committed when it was emitted. For
     /// observers.
     pub fn has_uncommitted_records(&self) -> bool {
-        matches!(self, Self::Records(read) if !read.entries.uncommitted.is_empty())
+        matches!(self, Self::Records(RecordsRead(RecordSource::Index(read)))
+            if !read.entries.uncommitted.is_empty())
     }
 }

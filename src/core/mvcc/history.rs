@@ -4,6 +4,8 @@
 //! a `RevisionCursor`. Neither depends on a running compaction, because a compaction keeps every
 //! record of the compact revision, and older revisions are rejected.
 
+pub(super) mod workers;
+
 use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
@@ -45,6 +47,20 @@ pub struct HistoryQuery<'a> {
     /// Size in bytes of the records after which no further revision is added. The first revision is
     /// always returned.
     pub bytes_max: usize,
+}
+
+impl HistoryQuery<'_> {
+    /// Returns a query for the changes of all keys.
+    pub(crate) fn all_keys(from: i64, to: i64, revisions_max: usize, bytes_max: usize) -> Self {
+        Self {
+            from,
+            to,
+            key: &[0],
+            range_end: &[0],
+            revisions_max,
+            bytes_max,
+        }
+    }
 }
 
 /// Result of a history replay.
@@ -139,17 +155,8 @@ impl Store {
                 next: from,
             });
         }
-        let mut replay = HistoryScan::new(query, to + 1);
-        let mut failed = None;
-        let (first, end) = (Revision::floor(from), Revision::floor(to + 1));
-        let range = (first.as_slice(), Some(end.as_slice()));
-        view.range(Bucket::Key, range.0, range.1, &mut |key, value| {
-            replay.add(key, value).unwrap_or_else(|error| {
-                failed = Some(error);
-                ControlFlow::Break(())
-            })
-        })?;
-        failed.map_or(Ok(()), Err)?;
+        let query = HistoryQuery { from, to, ..*query };
+        let replay = HistoryScan::run(view, &query, RECORDS_SCANNED_MAX)?;
         let replayed = from..replay.history.next;
         assert!(!replayed.is_empty(), "every call must make progress");
         check_count(
@@ -168,23 +175,40 @@ struct HistoryScan<'a> {
     history: History,
     current: i64,
     scanned: usize,
+    scanned_max: usize,
     bytes: usize,
 }
 
 impl<'a> HistoryScan<'a> {
-    fn new(query: &HistoryQuery<'a>, end: i64) -> Self {
-        Self {
+    /// Scans the revisions of a query until a limit is reached.
+    fn run<B: Backend>(
+        view: &View<B>,
+        query: &HistoryQuery<'a>,
+        scanned_max: usize,
+    ) -> Result<Self, DiskError> {
+        let mut replay = Self {
             range: KeyRange::new(query.key, query.range_end),
             revisions_max: query.revisions_max.max(1),
             bytes_max: query.bytes_max,
             history: History {
                 events: Vec::new(),
-                next: end,
+                next: query.to + 1,
             },
             current: 0,
             scanned: 0,
+            scanned_max: crate::bound!("history scanned_max", scanned_max),
             bytes: 0,
-        }
+        };
+        let mut failed = None;
+        let (first, end) = (Revision::floor(query.from), Revision::floor(query.to + 1));
+        let range = (first.as_slice(), Some(end.as_slice()));
+        view.range(Bucket::Key, range.0, range.1, &mut |key, value| {
+            replay.add(key, value).unwrap_or_else(|error| {
+                failed = Some(error);
+                ControlFlow::Break(())
+            })
+        })?;
+        failed.map_or(Ok(replay), Err)
     }
 
     fn add(&mut self, key: &[u8], value: &[u8]) -> Result<ControlFlow<()>, DiskError> {
@@ -194,7 +218,7 @@ impl<'a> HistoryScan<'a> {
             // The replay may stop only between two revisions.
             let full = events.len() >= self.revisions_max
                 || (!events.is_empty() && self.bytes >= self.bytes_max)
-                || self.scanned >= crate::bound!("history scanned_max", RECORDS_SCANNED_MAX);
+                || self.scanned >= self.scanned_max;
             if full {
                 self.history.next = revision.main;
                 return Ok(ControlFlow::Break(()));

@@ -51,6 +51,7 @@ pub use compact::{
 pub use files::{compaction_of, compaction_record, outline};
 pub(crate) use hash::workers::{HashWalk, hash_buckets, hash_slice};
 pub use hash::{HashKv, HashResult};
+pub(crate) use history::workers::{CommittedHistory, read_history};
 pub use history::{History, HistoryQuery, RevisionCursor};
 pub use key::KeyRange;
 pub(crate) use key::key_weight;

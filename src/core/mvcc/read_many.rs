@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     backend::{Backend, Bucket, View},
-    kernel::{DiskError, EncodedRange, ReadOutcome, order::compare, reads::RecordsRead},
+    kernel::{DiskError, EncodedRange, ReadOutcome, order::compare, reads::IndexRead},
 };
 
 /// Maximum number of records read together. Limits the memory for their sorted revisions.
@@ -77,7 +77,7 @@ pub(super) fn read<B: Backend>(
 /// Reads the records of copied index entries. `view` has the committed state.
 pub(crate) fn read_records<B: Backend>(
     mut view: View<B>,
-    read: &RecordsRead,
+    read: &IndexRead,
 ) -> Result<ReadOutcome, DiskError> {
     let entries = &*read.entries;
     let unread = (entries.uncommitted.iter()).filter(|(at, _)| *at >= read.skip);

@@ -72,9 +72,7 @@ impl<B: Backend> Node<B> {
             self.applier.wait_for_watches(self.watches.is_paused());
             self.applier.on_deadline(cx);
         }
-        if due(self.watches.deadline(), cx.now) {
-            self.watches.on_deadline(self.applier.machine(), cx);
-        }
+        self.continue_watches(cx);
         if due(self.maintenance.deadline(), cx.now) {
             self.maintenance.on_deadline(&self.applier, cx);
         }
@@ -86,6 +84,17 @@ impl<B: Backend> Node<B> {
         }
         if due(self.tokens.deadline(), cx.now) {
             self.tokens.on_deadline(self.applier.machine().auth(), cx);
+        }
+    }
+
+    /// Runs the work of the watches if it is due, and passes their next read to the workers.
+    pub(super) fn continue_watches(&mut self, cx: &mut Context<'_, Mail>) {
+        if self.watches.deadline().is_some_and(|at| at <= cx.now) {
+            let history = self.applier.committed_history();
+            (self.watches).on_deadline(self.applier.machine(), history, cx);
+            if let Some(read) = self.watches.take_read(cx.now) {
+                self.applier.read_history(read, cx);
+            }
         }
     }
 

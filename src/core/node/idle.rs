@@ -18,7 +18,8 @@ impl<B: Backend> Node<B> {
             ("divided: delivery", self.watches.is_paused()),
             ("divided: promotion", self.leases.promote_at.is_some()),
         ];
-        (work.into_iter()).filter_map(|(name, is_open)| is_open.then_some(name))
+        let open = (work.into_iter()).filter_map(|(name, is_open)| is_open.then_some(name));
+        open.chain(self.watches.awaited_records())
     }
 
     /// Returns the name of an actor that has open work, if any. For tests and simulations.

@@ -194,6 +194,10 @@ impl<B: Backend> Node<B> {
             } else if machine.auth().is_used() {
                 self.journal.ensure_format(Format::Users);
             }
+            if let Some(records) = self.applier.take_history() {
+                self.watches.on_read(records, cx.now);
+                self.continue_watches(&mut cx);
+            }
             self.finish_replay(&mut cx);
             self.release_held_append(&mut cx);
             self.refill.flush(self.consensus.raft(), &mut cx);

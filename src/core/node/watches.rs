@@ -4,8 +4,9 @@
 //! While a delivery is paused, the actor holds requests and revisions in their order, and the
 //! applier waits.
 //!
-//! Inputs: `WatchesInput`. Timers: progress notifications, the next catch-up slice, the sweep of
-//! large responses, and the end of streams that require a leader, including keep-alive streams.
+//! Inputs: `WatchesInput`, and the records that a read worker has fetched for a slice.
+//! Timers: progress notifications, the next catch-up slice, the sweep of large responses, and the
+//! end of streams that require a leader, including keep-alive streams.
 //! Invariants: those of the hub. Every applied revision reaches the hub once and in order.
 
 use std::{
@@ -28,15 +29,28 @@ use crate::{
     backend::Backend,
     kernel::{
         ApiError, ClusterId, Context, DiskError, Effect, Fault, Identity, Instant, MemberId,
-        StreamId, StreamItem, StreamRequest, Term, limits,
+        StreamId, StreamItem, StreamRequest, Term, limits, reads::HistoryRead,
     },
     mutant,
+    mvcc::CommittedHistory,
     raft::RoleChange,
-    watch::{EXPIRED_TOKEN_FILTER, History, Hub, HubCounters, HubSettings, SWEEP_INTERVAL},
+    watch::{
+        EXPIRED_TOKEN_FILTER, History, HistoryRecords, Hub, HubCounters, HubSettings,
+        SWEEP_INTERVAL,
+    },
 };
 
 /// Pause between two slices of catch-up or of a delivery, in which other work can run.
 const CATCH_UP_PAUSE: Duration = Duration::from_micros(100);
+/// Factor by which a worker must read faster than clients write. A window takes two reads, and the
+/// cohort gets every second window.
+const READ_SPEEDUP_MIN: i64 = 8;
+/// Duration of a read that load alone explains, and the same for each revision written meanwhile.
+/// A longer read has waited for the disk, as a step would.
+const BUSY_READ_MAX: Duration = Duration::from_millis(50);
+const BUSY_READ_PER_REVISION: Duration = Duration::from_micros(200);
+/// Time for which the steps read the history after a read that was too slow, as a multiple of it.
+const STEP_READS_FACTOR: u32 = 8;
 
 /// The actor that owns watch streams.
 #[derive(Debug)]
@@ -50,6 +64,12 @@ pub struct Watches {
     leaderless_since: Option<Instant>,
     has_leader: bool,
     catch_up_at: Option<Instant>,
+    /// Time before which the result of a worker starts no slice.
+    delayed_until: Instant,
+    /// Time and revision at the start of the latest read of a worker.
+    read_start: (Instant, i64),
+    /// Time before which the workers get no read.
+    step_reads_until: Instant,
     sweep_at: Option<Instant>,
     /// Time of the step to which the budget of the hub belongs.
     step_at: Option<Instant>,
@@ -90,6 +110,9 @@ impl Watches {
             leaderless_since: None,
             has_leader: false,
             catch_up_at: None,
+            delayed_until: Instant::ZERO,
+            read_start: (Instant::ZERO, 0),
+            step_reads_until: Instant::ZERO,
             sweep_at: None,
             step_at: None,
             held: VecDeque::new(),
@@ -316,11 +339,60 @@ impl Watches {
     /// Moves the next slice of catch-up to `until`, unless it is later.
     pub fn delay_catch_up(&mut self, until: Instant) {
         self.catch_up_at = self.catch_up_at.map(|at| at.max(until));
+        self.delayed_until = until;
+    }
+
+    /// Removes and returns the read that the caller must give to a worker.
+    pub(super) fn take_read(&mut self, now: Instant) -> Option<HistoryRead> {
+        let read = self.hub.take_read()?;
+        self.read_start = (now, self.revisions().0);
+        Some(read)
+    }
+
+    /// Schedules the slice that waits for this result. A worker does not slow down the writers as
+    /// a step does, so the steps take over for a while if the watches would not catch up.
+    pub(super) fn on_read(&mut self, records: Option<HistoryRecords>, now: Instant) {
+        let (served, (since, revision)) = (self.hub.on_read(records), self.read_start);
+        let written = u32::try_from(self.revisions().0 - revision).unwrap_or(u32::MAX);
+        let duration = now.since(since);
+        if served < i64::from(written) * READ_SPEEDUP_MIN
+            && duration < BUSY_READ_MAX + BUSY_READ_PER_REVISION * written
+        {
+            self.step_reads_until = now.after(duration * STEP_READS_FACTOR);
+        }
+        self.catch_up_at = Some(now.max(self.delayed_until));
+    }
+
+    /// Returns the name of the records that a worker is reading, if any.
+    pub(super) fn awaited_records(&self) -> Option<&'static str> {
+        self.hub.awaited_records()
+    }
+
+    /// Runs a slice of catch-up. Returns true if there is more to do now.
+    fn catch_up(
+        &mut self,
+        store: &dyn History,
+        mut history: CommittedHistory<'_>,
+        now: Instant,
+    ) -> Result<bool, DiskError> {
+        if now < self.step_reads_until {
+            history.revision = 0;
+        }
+        // The slice that has waited for a worker has had its pause, so the next one begins at once.
+        if self.hub.has_suspended_slice() && !self.hub.catch_up_with(store, Some(history))? {
+            return Ok(false);
+        }
+        self.hub.catch_up_with(store, Some(history))
     }
 
     /// Continues a delivery. After its end, sends progress notifications, runs a catch-up slice,
     /// and ends the streams that waited too long for a leader.
-    pub fn on_deadline(&mut self, store: &dyn History, cx: &mut Context<'_, Mail>) {
+    pub(super) fn on_deadline(
+        &mut self,
+        store: &dyn History,
+        history: CommittedHistory<'_>,
+        cx: &mut Context<'_, Mail>,
+    ) {
         self.step_at = Some(cx.now);
         self.hub.begin_step();
         self.resume(store, cx);
@@ -339,7 +411,7 @@ impl Watches {
             self.schedule(cx.now);
         }
         if self.catch_up_at.is_some_and(|at| at <= cx.now) {
-            match self.hub.catch_up(store) {
+            match self.catch_up(store, history, cx.now) {
                 Ok(more) => {
                     let goes_on = more && !mutant!("catch-up-waits-for-an-event");
                     self.catch_up_at = goes_on.then(|| cx.now.after(CATCH_UP_PAUSE));

@@ -111,6 +111,33 @@ impl EventBatch {
         &self.items
     }
 
+    /// Removes the events from this revision on.
+    pub fn truncate(&mut self, end: i64) {
+        self.items.retain(|item| item.revision < end);
+    }
+
+    /// Returns those of the events whose previous values are not read yet, with their positions.
+    pub fn without_previous(
+        &self,
+        positions: impl IntoIterator<Item = usize>,
+    ) -> impl Iterator<Item = (usize, &KeyValue)> {
+        let unread = (positions.into_iter()).filter(|it| self.items[*it].previous.is_none());
+        unread.filter_map(|it| Some((it, self.items[it].event.kv.as_ref()?)))
+    }
+
+    /// Sets the previous values of the first of these events.
+    pub fn set_previous(&mut self, positions: &[usize], values: Vec<KeyValue>) {
+        for (position, value) in positions.iter().zip(values) {
+            let item = &mut self.items[*position];
+            item.previous = Some(item.with_size(Some(value)));
+        }
+    }
+
+    /// Frees the previous value of an event.
+    pub fn drop_previous(&mut self, position: usize) {
+        self.items[position].previous = None;
+    }
+
     /// Returns the events at these positions in the form requested by the watch, each with its
     /// encoded size.
     pub fn take(
@@ -294,10 +321,15 @@ impl BatchEvent {
         if let Some(previous) = previous.as_mut().filter(|kv| !kv.value.is_unique()) {
             previous.value = Bytes::copy_from_slice(&previous.value);
         }
+        Ok(self.with_size(previous))
+    }
+
+    /// Returns a previous value, and the encoded size of the event with it.
+    fn with_size(&self, previous: Option<KeyValue>) -> (Option<KeyValue>, usize) {
         let added = (previous.as_ref()).map_or(0, |kv| encoded_len(PREV_KV_TAG, kv));
         let body = self.event.encoded_len() + added;
         let bytes = key_len(EVENTS_TAG) + encoded_len_varint(body as u64) + body;
-        Ok((previous, bytes))
+        (previous, bytes)
     }
 }
 

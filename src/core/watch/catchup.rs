@@ -26,9 +26,10 @@ use super::batch::EventBatch;
 use super::hub::Hub;
 use super::large::{EventSelection, SharedFragments};
 use super::stream::ControlResponse;
-use super::watcher::{RangeEnd, WatchKey, WatchPosition, WatchSpan};
+use super::watcher::{RangeEnd, WatchKey, WatchPosition, WatchSpan, Watcher};
 use crate::kernel::{DiskError, StreamId, WatchId};
 use crate::mutant;
+use crate::mvcc::{CommittedHistory, RevisionCursor};
 
 /// Highest factor by which a slice reads less while windows are reduced.
 const READ_REDUCTION_MAX: usize = 16;
@@ -72,17 +73,38 @@ impl Hub {
     /// Runs one slice of catch-up. Returns true if there is more to do now. Otherwise only credit,
     /// a request or an installed snapshot can create more work.
     pub fn catch_up(&mut self, store: &dyn History) -> Result<bool, DiskError> {
+        self.catch_up_with(store, None)
+    }
+
+    /// Like `catch_up`, but may leave the reads of `history` to a worker; see `take_read`.
+    pub(crate) fn catch_up_with(
+        &mut self,
+        store: &dyn History,
+        history: Option<CommittedHistory<'_>>,
+    ) -> Result<bool, DiskError> {
         self.compact_revision = max(self.compact_revision, store.compact_revision());
         assert!(!self.is_paused(), "catch-up waits for a delivery");
         self.remove_closed();
-        if self.continue_job(store)? {
-            return Ok(true);
+        let slice = match history {
+            Some(history) => self.prepare_slice(store, history)?,
+            None => (!self.continue_job(store)?).then(|| (self.pick(), None)),
+        };
+        match slice {
+            Some((picked, window)) => self.run_slice(&picked, window, store),
+            None => Ok(self.needs_catch_up()),
         }
-        let picked = self.pick();
+    }
+
+    /// Serves the picked watches from the given window, or else from that of the first one.
+    fn run_slice(
+        &mut self,
+        picked: &[WatchKey],
+        mut window: Option<HistoryWindow>,
+        store: &dyn History,
+    ) -> Result<bool, DiskError> {
         let mut skipped = BTreeMap::new();
-        let mut window: Option<HistoryWindow> = None;
-        let mut examined = 0;
-        for watch in &picked {
+        let (mut examined, mut has_visited) = (0, false);
+        for watch in picked {
             let (next, blocked) = self.catch_up_state(*watch);
             let refused =
                 next == self.compact_revision && mutant!("watch-at-the-compact-revision-refused");
@@ -94,14 +116,15 @@ impl Hub {
                 skipped.entry(watch.stream).or_insert(watch.id);
                 continue;
             }
-            let is_first = window.is_none();
-            if is_first {
+            if window.is_none() {
                 window = self.read_window(next, store)?;
             }
             let Some(current) = &mut window else {
                 self.begin_next_slice_with(*watch);
                 return Ok(true);
             };
+            // The watch for which a worker has read the window may have ended.
+            let is_first = !std::mem::replace(&mut has_visited, true) && next == current.from;
             let small = self.large.small_events_max;
             if !(current.from..current.end).contains(&next) {
                 skipped.entry(watch.stream).or_insert(watch.id);
@@ -137,7 +160,7 @@ impl Hub {
         }
         let is_rotation = self.catch_up_order == CatchUpOrder::Rotation;
         if is_rotation {
-            self.advance_catch_up_cursors(&picked, &skipped);
+            self.advance_catch_up_cursors(picked, &skipped);
         }
         // The cohort could evict the large revision that the rotation is using from the cache.
         self.catch_up_order = match is_rotation && is_small {
@@ -175,7 +198,7 @@ impl Hub {
     }
 
     /// Returns the watches to visit, in the order of this slice.
-    fn pick(&self) -> Vec<WatchKey> {
+    pub(super) fn pick(&self) -> Vec<WatchKey> {
         let first = match self.catch_up_order {
             CatchUpOrder::Rotation => self.next_stream,
             CatchUpOrder::Cohort => StreamId::ZERO,
@@ -208,7 +231,7 @@ impl Hub {
     }
 
     /// Returns the next revision of a picked watch, and whether its stream was blocked since.
-    fn catch_up_state(&self, watch: WatchKey) -> (i64, bool) {
+    pub(super) fn catch_up_state(&self, watch: WatchKey) -> (i64, bool) {
         let stream = &self.streams[&watch.stream];
         match stream.watches[&watch.id].position {
             WatchPosition::Synced { .. } => {
@@ -231,6 +254,29 @@ impl Hub {
         self.respond(watch.stream, answer);
     }
 
+    /// Returns the size in bytes after which a window gets no further revision.
+    pub(super) fn read_bytes_max(&self) -> usize {
+        match self.has_reduced_windows() {
+            true => self.reduced_read_bytes(),
+            false => self.settings.catchup_bytes,
+        }
+    }
+
+    /// Returns the last revision that a window may have, or the start of `from` if that is large.
+    pub(super) fn window_last(
+        &self,
+        from: i64,
+        store: &dyn History,
+    ) -> Result<i64, RevisionCursor> {
+        let ahead = i64::try_from(self.settings.catchup_revisions.max(1)).unwrap_or(i64::MAX);
+        let end = from.saturating_add(ahead).min(self.revision + 1);
+        match store.first_large(from..end, self.large.small_events_max) {
+            Some(cursor) if cursor.next.main == from => Err(cursor),
+            Some(cursor) => Ok(cursor.next.main - 1),
+            None => Ok(end - 1),
+        }
+    }
+
     /// Returns the window that begins at `from`, or `None` after starting a job that reads it.
     fn read_window(
         &mut self,
@@ -248,22 +294,15 @@ impl Hub {
         if let Some(window) = self.large.take_cached(from, store) {
             return Ok(Some(window));
         }
-        let revisions_max = self.settings.catchup_revisions;
-        let bytes_max = match self.has_reduced_windows() {
-            true => self.reduced_read_bytes(),
-            false => self.settings.catchup_bytes,
-        };
-        let ahead = i64::try_from(revisions_max.max(1)).unwrap_or(i64::MAX);
-        let end = from.saturating_add(ahead).min(self.revision + 1);
-        let to = match store.first_large(from..end, self.large.small_events_max) {
-            Some(cursor) if cursor.next.main == from => {
+        let to = match self.window_last(from, store) {
+            Ok(to) => to,
+            Err(cursor) => {
                 self.start_reading(cursor, store);
                 return Ok(None);
             }
-            Some(cursor) => cursor.next.main - 1,
-            None => end - 1,
         };
-        let (revisions, end) = store.events(from, to, revisions_max, bytes_max)?;
+        let revisions_max = self.settings.catchup_revisions;
+        let (revisions, end) = store.events(from, to, revisions_max, self.read_bytes_max())?;
         assert!(end > from, "reading history makes progress");
         assert!(
             end <= self.revision + 1,
@@ -284,13 +323,7 @@ impl Hub {
         store: &dyn History,
     ) -> Result<(usize, i64), DiskError> {
         let watcher = &self.streams[&watch.stream].watches[&watch.id];
-        let items = window.batch.items();
-        let mut positions = window.positions(&watcher.span);
-        let examined = positions.len();
-        positions.retain(|position| {
-            let item = &items[*position];
-            item.revision >= next && watcher.matches(&item.event)
-        });
+        let (positions, examined) = window.unsent_positions(watcher, next);
         let (batch, mut count) = (&mut window.batch, positions.len());
         if watcher.prev_kv {
             let limits = (self.settings.catchup_bytes, self.large.previous_bytes_max);
@@ -398,6 +431,29 @@ impl HistoryWindow {
         let items = self.batch.items();
         self.by_key = (0..items.len()).collect();
         (self.by_key).sort_by(|left, right| items[*left].key().cmp(items[*right].key()));
+    }
+
+    /// Removes the revisions from `end` on.
+    pub fn truncate(&mut self, end: i64) {
+        assert!(
+            (self.from + 1..=self.end).contains(&end),
+            "the window keeps its first revision"
+        );
+        self.end = end;
+        self.batch.truncate(end);
+        self.by_key.retain(|it| *it < self.batch.items().len());
+    }
+
+    /// Returns the positions of the events for a watch from the revision `next` on, and the number
+    /// of events that were checked.
+    pub fn unsent_positions(&self, watcher: &Watcher, next: i64) -> (Vec<usize>, usize) {
+        let mut positions = self.positions(&watcher.span);
+        let examined = positions.len();
+        positions.retain(|position| {
+            let item = &self.batch.items()[*position];
+            item.revision >= next && watcher.matches(&item.event)
+        });
+        (positions, examined)
     }
 
     /// Returns the positions of the events on these keys, in revision order.

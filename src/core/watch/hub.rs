@@ -26,6 +26,7 @@ use super::{
     large::LargeRevisions,
     stream::{ControlResponse, CreateRejection, HubOutput, HubStream},
     watcher::{WatchKey, WatchPosition, WatchSpan, Watcher},
+    workers::SuspendedSlice,
 };
 use crate::{
     bound,
@@ -52,6 +53,7 @@ pub struct Hub {
     /// Stream with which the next catch-up slice of the rotation begins.
     pub(super) next_stream: StreamId,
     pub(super) catch_up_order: CatchUpOrder,
+    pub(super) suspended: Option<Box<SuspendedSlice>>,
     pub(super) output: HubOutput,
     pub(super) events_sent: u64,
     pub(super) caught_up: u64,
@@ -99,6 +101,7 @@ impl Hub {
             ready: BTreeSet::new(),
             next_stream: StreamId::ZERO,
             catch_up_order: CatchUpOrder::Rotation,
+            suspended: None,
             output: HubOutput::default(),
             events_sent: 0,
             caught_up: 0,
@@ -306,7 +309,9 @@ impl Hub {
     /// Returns true if `catch_up` has work to do. Requests, credit and installed snapshots can
     /// create work, so the caller checks this after each of them.
     pub fn needs_catch_up(&self) -> bool {
-        !self.ready.is_empty() || self.large.job.is_some() || !self.work.closed.is_empty()
+        let has_slice =
+            !self.ready.is_empty() || self.large.job.is_some() || self.suspended.is_some();
+        (has_slice && self.awaited_records().is_none()) || !self.work.closed.is_empty()
     }
 
     /// Returns the counters for metrics.

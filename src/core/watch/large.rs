@@ -156,6 +156,16 @@ impl LargeRevisions {
         }
     }
 
+    /// Returns the number of events in one slice of a job. Each takes a few microseconds.
+    pub fn job_events_max(&self) -> usize {
+        self.small_events_max / 2 + 1
+    }
+
+    /// Returns true if the cached window has this revision.
+    pub fn has_cached(&self, revision: i64) -> bool {
+        (self.cached.as_ref()).is_some_and(|it| it.window.from == revision)
+    }
+
     /// Removes and returns the cached window if it has this revision and is still valid.
     pub fn take_cached(&mut self, revision: i64, store: &dyn History) -> Option<HistoryWindow> {
         let cached = self.cached.take_if(|it| it.window.from == revision)?;

@@ -31,6 +31,7 @@ mod large;
 mod slices;
 mod stream;
 mod watcher;
+mod workers;
 
 #[cfg(test)]
 mod tests;
@@ -39,6 +40,7 @@ use std::{ops::Range, time::Duration};
 
 pub use hub::{Hub, HubCounters};
 pub(crate) use large::SWEEP_INTERVAL;
+pub(crate) use workers::HistoryRecords;
 
 use fated_proto::mvccpb::{Event, KeyValue};
 

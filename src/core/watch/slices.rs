@@ -26,7 +26,7 @@ use crate::{
 /// Work on one large revision.
 #[derive(Debug)]
 pub(super) struct LargeJob {
-    window: HistoryWindow,
+    pub window: HistoryWindow,
     /// Compact revision at the start of the job.
     compacted: i64,
     progress: JobProgress,
@@ -96,8 +96,7 @@ impl Hub {
         let Some(mut job) = self.large.job.take().filter(|job| is_valid(job)) else {
             return Ok(false);
         };
-        // An event with its previous value takes a few microseconds.
-        let events_max = self.large.small_events_max / 2 + 1;
+        let events_max = self.large.job_events_max();
         let window = &mut job.window;
         let has_more = match &mut job.progress {
             JobProgress::Reading(cursor) => {
@@ -148,11 +147,23 @@ impl Hub {
     }
 }
 
+impl LargeJob {
+    /// Returns those of the next `count` events whose previous values the job needs.
+    pub fn positions_with_previous(&self, count: usize) -> Vec<usize> {
+        let JobProgress::Building(job) = &self.progress else {
+            return Vec::new();
+        };
+        let (items, watcher) = (self.window.batch.items(), &job.watcher);
+        let next = job.positions.as_slice().iter().copied().take(count);
+        Vec::from_iter(next.filter(|it| watcher.prev_kv && watcher.matches(&items[*it].event)))
+    }
+}
+
 impl ResponseJob {
     /// Adds events until one of the limits is reached. Returns true if more remain.
     fn add(
         &mut self,
-        window: &HistoryWindow,
+        window: &mut HistoryWindow,
         (events_max, bytes_max): (usize, usize),
         store: &dyn History,
     ) -> Result<bool, DiskError> {
@@ -161,6 +172,8 @@ impl ResponseJob {
             let item = &window.batch.items()[position];
             if self.watcher.matches(&item.event) {
                 let event = item.for_watch(&self.watcher, store)?;
+                // The budget counts the previous values only while a response has them.
+                window.batch.drop_previous(position);
                 bytes += event.1;
                 self.fragments.push(event);
             }

@@ -68,6 +68,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("txn long_max", 1, 2),
     ("lease promotions", 1, 2),
     ("txn step_visits", 1, 8),
+    ("history worker_records", 1, 3),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {

@@ -42,7 +42,7 @@ use crate::{
     kernel::{
         ApiError, CallId, Context, DiskError, EncodedRange, Fault, Identity, RangeChunk, ReadOp,
         ReadOutcome, Request, Response, Ticket, limits,
-        reads::{IndexEntries, RangeSort, RecordsRead},
+        reads::{IndexEntries, IndexRead, RangeSort, RecordSource, RecordsRead},
     },
     mvcc::{PartLimits, RangeWalk},
     node::mail::{FrontendInput, LocalRead},
@@ -491,7 +491,7 @@ impl<B: Backend> Applier<B> {
             false => self.ranges.part.bytes_max,
         };
         if let Some(part) = task.parts.iter_mut().find(|part| part.needs_worker()) {
-            let read = RecordsRead {
+            let read = IndexRead {
                 entries: Arc::clone(&part.entries),
                 skip: part.read,
                 keys_only: task.walk.is_keys_only(),
@@ -499,6 +499,7 @@ impl<B: Backend> Applier<B> {
                 is_bulk: task.walk.bytes() > limits::RANGE_FIRST_BYTES,
                 bytes_max,
             };
+            let read = RecordsRead(RecordSource::Index(read));
             part.ticket = Some(self.submit_read(ReadOp::Records(read), cx));
         }
     }

@@ -12,8 +12,17 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{Applier, Mail};
 use crate::{
     backend::Backend,
-    kernel::{CallId, Context, DiskError, DiskOp, DiskOutcome, Effect, Fault, ReadOp, Ticket},
+    kernel::{
+        CallId, Context, DiskError, DiskOp, DiskOutcome, Effect, Fault, ReadOp, ReadOutcome,
+        Ticket,
+        reads::{HistoryRead, RecordSource, RecordsRead},
+    },
+    mvcc::CommittedHistory,
+    watch::HistoryRecords,
 };
+
+/// Number of operations at the workers from which watches would wait too long for a further one.
+const BUSY_READS_MIN: usize = 16;
 
 /// Operations at the read workers, including those whose task has ended.
 #[derive(Debug, Default)]
@@ -21,6 +30,8 @@ pub(super) struct ReadsInFlight {
     tickets: BTreeSet<Ticket>,
     /// Those of `tickets` that may keep a replaced backend file open.
     on_replaced_file: BTreeSet<Ticket>,
+    /// Read for the watches, until they have taken its result.
+    history: Option<(Ticket, Option<HistoryRecords>)>,
 }
 
 impl ReadsInFlight {
@@ -49,6 +60,30 @@ impl<B: Backend> Applier<B> {
         ticket
     }
 
+    /// Returns the history that the workers would read soon. A hash can occupy one for seconds.
+    pub(in crate::node) fn committed_history(&self) -> CommittedHistory<'_> {
+        let is_busy =
+            self.install.is_some() || !self.hashes.is_idle() || self.reads.len() >= BUSY_READS_MIN;
+        CommittedHistory {
+            store: self.machine.store(),
+            revision: if is_busy { 0 } else { self.committed_revision },
+        }
+    }
+
+    /// Gives a read for the watches to the workers.
+    pub(in crate::node) fn read_history(&mut self, read: HistoryRead, cx: &mut Context<'_, Mail>) {
+        let read = ReadOp::Records(RecordsRead(RecordSource::History(read)));
+        self.reads.history = Some((self.submit_read(read, cx), None));
+    }
+
+    /// Removes that read once it has ended, and returns its result unless that was dropped.
+    pub(in crate::node) fn take_history(&mut self) -> Option<Option<HistoryRecords>> {
+        let ReadsInFlight {
+            history, tickets, ..
+        } = &mut self.reads;
+        Some(history.take_if(|(own, _)| !tickets.contains(own))?.1)
+    }
+
     /// Passes the result of a read to its task.
     pub(super) fn on_read_done(
         &mut self,
@@ -68,9 +103,15 @@ impl<B: Backend> Applier<B> {
             DiskOutcome::Read(outcome) => *outcome,
             other => panic!("the host completed a read with {other:?}"),
         });
-        match self.hashes.waits_for(ticket) {
-            true => self.on_hash_read(outcome, cx)?,
-            false => self.on_range_read(ticket, outcome, cx)?,
+        match &mut self.reads.history {
+            Some((own, records)) if *own == ticket => {
+                *records = Some(outcome.map(|outcome| match outcome {
+                    ReadOutcome::Records { decoded, .. } => decoded,
+                    other => panic!("the host completed a read of the history with {other:?}"),
+                }));
+            }
+            _ if self.hashes.waits_for(ticket) => self.on_hash_read(outcome, cx)?,
+            _ => self.on_range_read(ticket, outcome, cx)?,
         }
         self.continue_ranges(cx);
         Ok(())

@@ -9,6 +9,7 @@ use crate::{
     mvcc::PartLimits,
 };
 
+mod catch_up;
 mod transactions;
 
 const KEYS: usize = 20;

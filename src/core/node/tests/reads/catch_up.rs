@@ -1,0 +1,221 @@
+//! Tests of the events and previous values that workers read for watches.
+
+use fated_proto::mvccpb::Event as KeyEvent;
+
+use super::*;
+use crate::{
+    kernel::{DiskError, DiskErrorKind, ReadOutcome},
+    watch::History,
+};
+
+const STREAM: StreamId = StreamId::new(1);
+
+/// Returns a member with four committed versions of each key, and their deletion.
+fn with_history(value_bytes: usize) -> TestCluster {
+    let mut world = filled(1, NodeConfig::default());
+    for value in ["a", "b", "c"] {
+        world.overwrite(0, &value.repeat(value_bytes));
+    }
+    delete_all(&mut world);
+    world
+}
+
+fn delete_all(world: &mut TestCluster) {
+    let delete = rpc::DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: false,
+    };
+    world.call(0, Request::DeleteRange(delete)).unwrap();
+    world.run_for(SECOND);
+}
+
+/// Returns the events that open a stream with a watch of all keys and their previous values.
+fn watch(stream: StreamId, start_revision: i64) -> Vec<Event> {
+    let create = rpc::WatchCreateRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        start_revision,
+        prev_kv: true,
+        ..Default::default()
+    };
+    let request_union = Some(rpc::watch_request::RequestUnion::CreateRequest(create));
+    let item = StreamRequest::Watch(rpc::WatchRequest { request_union });
+    let credentials = Credentials::default();
+    vec![
+        Event::StreamOpened {
+            stream,
+            credentials,
+        },
+        Event::StreamItem { stream, item },
+    ]
+}
+
+/// Delivers the events, and runs until a worker would start the read after `skipped` others.
+fn hold_read(world: &mut TestCluster, at: usize, events: Vec<Event>, skipped: usize) {
+    world.held_reads = Some(Vec::new());
+    world.step(at, events);
+    world.run_until("a read", |it| !it.held_reads.as_ref().unwrap().is_empty());
+    if skipped > 0 {
+        world.release_reads();
+        hold_read(world, at, Vec::new(), skipped - 1);
+    }
+}
+
+fn responses(world: &TestCluster) -> impl Iterator<Item = &rpc::WatchResponse> {
+    world.streams.iter().filter_map(|sent| match sent {
+        (STREAM, StreamItem::Watch { response, .. }) => Some(&**response),
+        _ => None,
+    })
+}
+
+/// Asserts that the stream has received the events that the store has from a revision on.
+fn assert_received(world: &TestCluster, from: i64) {
+    let machine = world.state_machine(0);
+    let (revisions, _) = (machine.events(from, i64::MAX, usize::MAX, usize::MAX)).unwrap();
+    let mut expected: Vec<KeyEvent> = revisions.into_iter().flat_map(|it| it.1).collect();
+    for event in &mut expected {
+        let kv = event.kv.as_ref().unwrap();
+        event.prev_kv = machine.at(&kv.key, kv.mod_revision - 1).unwrap();
+    }
+    assert!(responses(world).flat_map(|it| &it.events).eq(&expected));
+}
+
+/// Returns the number of bytes that the steps read for a watch.
+fn catch_up(world: &mut TestCluster, from: i64) -> usize {
+    let before = world.state_machine(0).view().read_bytes();
+    world.step(0, watch(STREAM, from));
+    world.run_for(SECOND);
+    let bytes = world.state_machine(0).view().read_bytes() - before;
+    assert_received(world, from);
+    bytes
+}
+
+#[test]
+fn only_a_short_history_is_read_in_the_step() {
+    assert_eq!(catch_up(&mut with_history(10), 1), 0);
+    assert!(catch_up(&mut with_history(10), 80) > 0);
+}
+
+/// Goal: a window ends where its previous values reach their limit, and the next one continues.
+#[test]
+fn large_previous_values_shorten_a_window() {
+    let mut world = with_history(1);
+    world.overwrite(0, &"v".repeat(200_000));
+    let from = world.state_machine(0).store().revision() + 1;
+    (0..3).for_each(|_| world.overwrite(0, "small"));
+    world.run_for(SECOND);
+    assert_eq!(catch_up(&mut world, from), 0);
+    let sizes = Vec::from_iter(responses(&world).map(|it| it.events.len()));
+    assert_eq!(sizes, [0, 6, 6, 6, 42]);
+}
+
+#[test]
+fn a_worker_reads_the_previous_values_of_a_large_revision() {
+    let mut world = with_history(1);
+    let value = "v".repeat(2000);
+    for number in 0..2500 {
+        world.send(0, Request::Put(put(&format!("k{number}"), &value)));
+    }
+    world.run_for(SECOND);
+    delete_all(&mut world);
+    let from = world.state_machine(0).store().revision();
+    assert!(catch_up(&mut world, from) < 100_000);
+    assert_eq!(responses(&world).last().unwrap().events.len(), 2500);
+}
+
+/// Goal: a compaction during either read has the effect that it would have had before them.
+#[test]
+fn a_compaction_overtakes_a_read() {
+    for (skipped, revision) in [0, 1]
+        .into_iter()
+        .flat_map(|it| [29, 30, 82].map(|at| (it, at)))
+    {
+        let mut world = with_history(10);
+        hold_read(&mut world, 0, watch(STREAM, 30), skipped);
+        let physical = true;
+        let compact = Request::Compact(rpc::CompactionRequest { revision, physical });
+        world.call(0, compact).unwrap();
+        world.release_reads();
+        world.run_for(SECOND);
+        match revision {
+            ..=30 => assert_received(&world, 30),
+            _ => assert_eq!(responses(&world).nth(1).unwrap().compact_revision, 82),
+        }
+    }
+}
+
+/// Goal: a worker that finds the records of an installed snapshot does not report damage.
+#[test]
+fn an_installation_overtakes_a_read() {
+    let (mut world, leader, behind) = cluster_with_a_short_log();
+    world.overwrite(leader, "second");
+    world.run_for(SECOND);
+    hold_read(&mut world, behind, watch(STREAM, 1), 0);
+    world.cut_off.insert(behind);
+    world.reset_links(leader, behind);
+    world.overwrite(leader, "new");
+    world.compact_all(leader, true);
+    world.run_for(SECOND / 2);
+    world.cut_off.clear();
+    // The backend is replaced at once, and the member receives the completion later.
+    (world.stalled_until).insert((behind, IoQueue::Backend), world.now + 3 * SECOND);
+    world.run_for(2 * SECOND);
+    world.release_reads();
+    world.run_for(3 * SECOND);
+    assert_eq!(responses(&world).last().unwrap().compact_revision, 61);
+}
+
+#[test]
+fn a_window_serves_other_watches_after_its_own_has_ended() {
+    for skipped in [0, 1] {
+        let (mut world, stream) = (with_history(10), StreamId::ZERO);
+        let events = [watch(stream, 1), watch(STREAM, 40)].concat();
+        hold_read(&mut world, 0, events, skipped);
+        world.step(0, vec![Event::StreamClosed { stream }]);
+        world.release_reads();
+        world.run_for(SECOND);
+        assert_received(&world, 40);
+    }
+}
+
+#[test]
+fn an_error_or_a_missing_record_halts_the_member() {
+    for hidden in [None, Some(0..1), Some(99..100), Some(0..100)] {
+        let mut world = with_history(10);
+        hold_read(&mut world, 0, watch(STREAM, 1), 0);
+        let (_, ticket, op) = world.held_reads.take().unwrap().remove(0);
+        let mut outcome = world.disk(0, &op);
+        if let (Some(hidden), Ok(DiskOutcome::Read(read))) = (hidden, &mut outcome)
+            && let ReadOutcome::Records { decoded, .. } = &mut **read
+        {
+            decoded.drain(hidden);
+        } else {
+            outcome = Err(DiskError::new(DiskErrorKind::Io, "bad sector"));
+        }
+        world.step(0, vec![Event::DiskDone { ticket, outcome }]);
+        assert!(matches!(world.members[0].stopped, Some(Fault::Disk(_))));
+        assert_eq!(responses(&world).count(), 1);
+    }
+}
+
+/// Goal: the steps read if writes outpace a worker, unless it has waited for the disk.
+#[test]
+fn the_steps_take_over_from_a_worker_that_is_outpaced() {
+    for (nanos, reads) in [(0, 0), (SECOND, 1)] {
+        let mut world = with_history(10);
+        hold_read(&mut world, 0, watch(STREAM, 1), 0);
+        for _ in 0..20 {
+            world.send(0, Request::Put(put("k", "v")));
+        }
+        world.run_until("the writes", |it| it.replies.len() == 20);
+        world.run_for(nanos);
+        world.release_reads();
+        world.held_reads = Some(Vec::new());
+        world.run_for(SECOND);
+        assert_eq!(world.held_reads.as_ref().unwrap().len(), reads);
+        world.release_reads();
+        world.run_for(SECOND);
+        assert_received(&world, 1);
+    }
+}
