@@ -40,7 +40,9 @@ impl Operator {
         let voter = cluster.members().find(has_role(false)).cloned();
         let voters = cluster.members().filter(has_role(false)).count();
         let taken = learner.as_ref().or(voter.as_ref()).cloned();
-        let urls = Vec::from_iter(URLS.split(' ').map(str::to_owned));
+        // An invalid URL beside a taken one would be a second reason for the rejection.
+        let fits = |url: &&str| what != InvalidChange::TakenUrl || !url.contains("bad");
+        let urls = Vec::from_iter(URLS.split(' ').filter(fits).map(str::to_owned));
         let url = urls[(env.now() / 1000 % urls.len() as u64) as usize].clone();
         let request = match (what, learner, voter) {
             (InvalidChange::Nobody | InvalidChange::LastVoter, ..)
