@@ -32,9 +32,16 @@ impl FakeRunner {
     }
 }
 
+fn hits_added_machine(plan: &Plan) -> bool {
+    let (first, mut kinds) = (plan.cluster.members, plan.faults.iter().map(|it| &it.kind));
+    kinds.any(|it| matches!(it, FaultKind::LostDisk { member, .. } if *member >= first))
+}
+
 impl Trial for FakeRunner {
     fn first(&mut self, plans: Vec<Plan>, _: &str) -> Option<(usize, PlanFailure)> {
         self.runs += plans.len();
+        let mut fixed = plans.iter().filter(|it| it.membership.clocks.is_empty());
+        assert!(!fixed.any(hits_added_machine));
         let first = plans.iter().position(Self::breaks)?;
         Some((first, broken()))
     }
@@ -85,7 +92,7 @@ fn shrinking_keeps_only_what_the_bug_needs() {
 fn an_interrupted_shrink_returns_a_breaking_plan() {
     let mut plans = (0..400).map(Plan::draw);
     let plan = plans
-        .find(FakeRunner::breaks)
+        .find(|plan| FakeRunner::breaks(plan) && hits_added_machine(plan))
         .expect("many plans have all of it");
     let (_, runs) = cut(&plan, usize::MAX);
     let mut least = PlanSize::of(&plan);
