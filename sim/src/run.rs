@@ -550,7 +550,8 @@ impl Runner {
         loop {
             // A call of a proxy can occupy the only place that the plan permits.
             let result = self.request_from_each(&[at], request).await?.pop();
-            if result != Some(Err(ApiError::TooManyRequests)) || self.is_over(limit) {
+            let is_rejected = result == Some(Err(ApiError::TooManyRequests));
+            if !is_rejected || self.plan.proxy.is_nothing() || self.is_over(limit) {
                 return result;
             }
             self.run_until(100_000_000, |_| false).await;

@@ -2,7 +2,7 @@
 
 use fated_core::kernel::Response;
 
-use super::Runner;
+use super::{Runner, SERVES};
 use crate::{
     observe::Violation,
     world::{World, work::requests},
@@ -17,7 +17,7 @@ impl Runner {
         };
         let all_keys = requests::read("\0".to_owned(), vec![0]);
         let Some(Ok(Response::Range(range))) = self.request_from(leader, &all_keys).await else {
-            return;
+            return self.fail(SERVES, format!("m{leader} does not list the keys"));
         };
         let mut world = self.shared.world();
         let left = (world.workload.clients.shared.recipes).check_remaining_keys(&range.kvs);

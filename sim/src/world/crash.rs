@@ -22,7 +22,6 @@ pub fn end_process(
     hosts.on_exit(env, at);
     network.drop_links(env, hosts, at);
     workload.disconnect(env, hosts, network, at);
-    workload.clients.drop_unchecked_reports(at);
 }
 
 /// Kills the process of a member. Its page cache survives.

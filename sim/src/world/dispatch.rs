@@ -187,11 +187,13 @@ impl World {
     pub fn observe_last_turn(&mut self, at: usize, node: &Node<Store>) {
         node.check();
         self.hosts.observe_turn(&mut self.env, at, node);
+        (self.workload.clients).check_reported_status(&mut self.env, &self.hosts, at, node);
         self.monitors.on_stop(&mut self.env, &self.hosts, at, node);
     }
 
     /// Records the turn in which a member halts for a fault. Only the state of Raft is complete.
     pub fn observe_failed_turn(&mut self, at: usize, node: &Node<Store>, fault: &Fault) {
+        self.workload.clients.drop_unchecked_reports();
         let observer = self.hosts.observer_mut(at);
         observer.now = self.env.now();
         if fault.is_damage() {
@@ -217,7 +219,7 @@ impl World {
         hosts.observe_turn(env, at, node);
         // The client history of the old cluster does not apply to a restored member.
         if hosts[at].restored.is_some() {
-            return;
+            return workload.clients.drop_unchecked_reports();
         }
         self.drill.check_leader(env, hosts);
         workload.clients.check_permissions(env, hosts);

@@ -33,15 +33,20 @@ const TIMELY_PART_BYTES_MIN: usize = 128;
 /// Failure text for a request without a response.
 pub(super) const UNANSWERED: &str = "no answer in time";
 
-/// Terms and states that members reported in the current turn, and their actual state after the
-/// previous one.
+/// Terms and states that the running member has reported in its turn.
+#[derive(Default, Debug)]
+struct TurnReports {
+    terms: Vec<u64>,
+    statuses: Vec<rpc::StatusResponse>,
+    revisions: Vec<RevisionResponse>,
+    /// Revisions of the physical compactions that were answered as complete.
+    physical: Vec<i64>,
+}
+
+/// Reports of the current turn, and the actual state of each member after its previous one.
 #[derive(Default, Debug)]
 pub(super) struct ReportedStates {
-    reported: Vec<(usize, u64)>,
-    statuses: Vec<(usize, rpc::StatusResponse)>,
-    revisions: Vec<(usize, RevisionResponse)>,
-    /// Physical compactions that were answered as complete, by member and revision.
-    physical: Vec<(usize, i64)>,
+    turn: TurnReports,
     before: BTreeMap<usize, RaftStatus>,
     /// Members that reject backups: run, time of the first rejection, and number of rejections.
     refused: BTreeMap<usize, (u64, u64, u32)>,
@@ -66,23 +71,10 @@ impl ReportedStates {
     }
 }
 
-/// Drains the reported items and returns those of member `at`. Items of a member that crashed
-/// within its turn are dropped.
-fn drain_items_of_member<T>(
-    at: usize,
-    items: &mut Vec<(usize, T)>,
-) -> impl Iterator<Item = T> + use<T> {
-    let items = std::mem::take(items).into_iter();
-    items.filter_map(move |(slot, it)| (slot == at).then_some(it))
-}
-
 impl Clients {
-    /// Drops the reports of a turn that has ended a process. They do not describe the next one.
-    pub fn drop_unchecked_reports(&mut self, at: usize) {
-        self.reports.reported.retain(|it| it.0 != at);
-        self.reports.statuses.retain(|it| it.0 != at);
-        self.reports.revisions.retain(|it| it.0 != at);
-        self.reports.physical.retain(|it| it.0 != at);
+    /// Drops the reports of a member whose state is incomplete, or belongs to another cluster.
+    pub fn drop_unchecked_reports(&mut self) {
+        self.reports.turn = TurnReports::default();
     }
 
     /// Checks a response before it is sent to the client.
@@ -102,7 +94,7 @@ impl Clients {
         }
         let Ok(response) = result else { return };
         if let Response::Status(status) = response {
-            self.reports.statuses.push((at, status.clone()));
+            self.reports.turn.statuses.push(status.clone());
         }
         if let Response::LeaseGrant(lease) = response {
             self.check_ttl(env, hosts, at, call, lease.ttl);
@@ -113,8 +105,7 @@ impl Clients {
         if let Some(Request::Compact(compact)) = self.pending_request(call)
             && compact.physical
         {
-            let done = (at, compact.revision);
-            self.reports.physical.push(done);
+            self.reports.turn.physical.push(compact.revision);
         }
         let header = header(response);
         let has_revision = matches!(
@@ -132,7 +123,7 @@ impl Clients {
             self.check_hash(env, hosts, at, hash);
         }
         if let Response::Revision(reported) = response {
-            self.reports.revisions.push((at, reported.clone()));
+            self.reports.turn.revisions.push(reported.clone());
         }
     }
 
@@ -218,11 +209,11 @@ impl Clients {
             let message = format!("{id:x?} answers as {named:x?}");
             return env.fail(Violation::new(HEADER, message));
         }
-        self.reports.reported.push((at, header.raft_term));
+        self.reports.turn.terms.push(header.raft_term);
     }
 
     /// Checks after a turn that the reported terms and states match those the member went through.
-    pub(super) fn check_reported_status(
+    pub fn check_reported_status(
         &mut self,
         env: &mut Environment,
         hosts: &Hosts,
@@ -245,11 +236,9 @@ impl Clients {
             ..RaftStatus::default()
         });
         let minimum = before.term;
-        let mut reported = drain_items_of_member(at, &mut reports.reported);
-        let mut statuses = drain_items_of_member(at, &mut reports.statuses);
-        let mut physical = drain_items_of_member(at, &mut reports.physical);
+        let turn = std::mem::take(&mut reports.turn);
         // The log shows a compaction of this turn only after the turn.
-        for reported in drain_items_of_member(at, &mut reports.revisions) {
+        for reported in turn.revisions {
             self.replica.advance(&hosts.observer().log);
             let has_writer = reported.writer.is_some().into();
             env.counters.add("check: who wrote a revision", has_writer);
@@ -266,19 +255,19 @@ impl Clients {
                 && it.db_size_quota == config.quota_bytes
                 && status_matches(it, before, now)
         };
-        if let Some(status) = statuses.find(|it| !is_correct(it)) {
+        if let Some(status) = turn.statuses.iter().find(|it| !is_correct(it)) {
             let message = format!("m{at} went from {before:?} to {now:?} but reported {status:?}");
             env.fail(Violation::new("a status tells the truth", message));
         }
         self.check_leader(env, hosts, at, before, now);
         let finished = node.machine().store().compaction_finished();
-        if let Some(revision) = physical.find(|revision| *revision > finished) {
+        if let Some(revision) = turn.physical.iter().find(|it| **it > finished) {
             let message =
                 format!("m{at} confirmed compaction {revision}, but only reached {finished}");
             let guarantee = "a compaction that is to be physical is done when it is answered";
             env.fail(Violation::new(guarantee, message));
         }
-        if let Some(reported) = reported.find(|reported| !(minimum..=term).contains(reported)) {
+        if let Some(reported) = turn.terms.iter().find(|it| !(minimum..=term).contains(it)) {
             let message =
                 format!("m{at} answers in term {reported}, and went from {minimum} to {term}");
             env.fail(Violation::new(HEADER, message));
