@@ -15,7 +15,7 @@ mod rejections;
 mod streams;
 
 use fated_core::{
-    kernel::{Effect, Event, Instant},
+    kernel::{Effect, Event},
     node::Node,
 };
 
@@ -76,11 +76,6 @@ impl Monitors {
             };
         }
         member
-    }
-
-    /// Records that a member must defer reads before this time of its clock.
-    pub fn on_delay(&mut self, hosts: &Hosts, at: usize, until: Instant) {
-        self.member(hosts, at).calls.delayed_until = until;
     }
 
     /// Records the events with which a member begins a turn.

@@ -110,8 +110,7 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
             let delay = Duration::from_micros(fated_core::bound!("response delay", 0));
             let until = host.now().after(delay);
             node.delay_responses(until);
-            let world = &mut *shared.world();
-            world.monitors.on_delay(&world.hosts, at, until);
+            shared.world().hosts[at].calls.delayed_until = until;
         }
         // Same loop as `reactor::run`, with a check of the node after each turn.
         let halt = reactor::run_once(&mut node, &mut host, &mut events, &mut effects);

@@ -15,7 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::{
     apply::is_counted,
-    kernel::{AuthRequest, CallId, Event, Identity, LogIndex, Request, Signal, Term, limits},
+    kernel::{
+        AuthRequest, CallId, Event, Identity, Instant, LogIndex, Request, Signal, Term, limits,
+    },
     node::{Node, frontend::InflightLoad},
     raft::{Raft, Role},
     requests,
@@ -66,6 +68,8 @@ pub struct CallTracker {
     unprivileged: BTreeSet<CallId>,
     /// Calls that the member may reject because of their cost.
     costly: BTreeSet<CallId>,
+    /// Time before which the member must defer reads, and rejects costly calls.
+    pub delayed_until: Instant,
     /// Whether the member was the only voter after the previous turn, and whether it had users.
     is_only_voter: bool,
     has_users: bool,
@@ -176,7 +180,13 @@ impl Hosts {
     pub fn check_overload_rejection(&mut self, env: &mut Environment, at: usize, call: CallId) {
         let limits = env.plan.overload.admission();
         let calls = &self.members[at].calls;
-        if calls.costly.contains(&call) && env.plan.overload.bounds.contains_key(PACED_KEYS) {
+        let has_bound = |name| env.plan.overload.bounds.contains_key(name);
+        // A costly call is also rejected while another one has paused.
+        let costly = calls.sizes.keys().filter(|it| calls.costly.contains(it));
+        let is_paced = has_bound(PACED_KEYS)
+            || (has_bound("txn step_visits") && costly.count() > 1)
+            || self.members[at].clock.now(env.now()) < calls.delayed_until;
+        if calls.costly.contains(&call) && is_paced {
             return env.counters.hit("overload: a costly request was paced");
         }
         if calls.open.get(&call) == Some(&CallClass::Snapshot) {

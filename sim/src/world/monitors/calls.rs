@@ -91,8 +91,6 @@ pub(super) struct CallMonitor {
     reads: Vec<ReceivedCall>,
     /// Whether the backend had all removals of all compactions after the last turn.
     has_compacted: bool,
-    /// Time before which the member must defer reads.
-    pub delayed_until: Instant,
     /// Number of read budgets that this turn has used up, and the bytes taken from the next one.
     pub read_budgets: (usize, usize),
 }
@@ -144,7 +142,7 @@ impl CallMonitor {
             && let Some(kv) = response.kvs.first().filter(|kv| !kv.value.is_empty())
         {
             let (used, bytes) = (self.read_budgets.0, self.read_budgets.1 + kv.value.len());
-            let is_delayed = member.clock.now(env.now()) < self.delayed_until;
+            let is_delayed = member.clock.now(env.now()) < member.calls.delayed_until;
             if is_delayed || used >= READ_BUDGETS_MAX {
                 let message = format!("{used} used, delayed: {is_delayed}, but answered: {read}");
                 env.fail(Violation::new(READS_ARE_LIMITED, message));
