@@ -442,8 +442,11 @@ impl Watches {
     /// Asserts every invariant.
     pub fn check(&self) {
         self.hub.check();
+        // The planted bug tests the simulator's own check, which a panic would precede.
         assert!(
-            self.catch_up_at.is_some() || !self.hub.needs_catch_up(),
+            self.catch_up_at.is_some()
+                || !self.hub.needs_catch_up()
+                || mutant!("catch-up-waits-for-an-event"),
             "a watch is behind, and no catch-up is scheduled"
         );
         assert!(
