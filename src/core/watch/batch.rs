@@ -111,11 +111,6 @@ impl EventBatch {
         &self.items
     }
 
-    /// Removes the events from this revision on.
-    pub fn truncate(&mut self, end: i64) {
-        self.items.retain(|item| item.revision < end);
-    }
-
     /// Returns those of the events whose previous values are not read yet, with their positions.
     pub fn without_previous(
         &self,

@@ -433,17 +433,6 @@ impl HistoryWindow {
         (self.by_key).sort_by(|left, right| items[*left].key().cmp(items[*right].key()));
     }
 
-    /// Removes the revisions from `end` on.
-    pub fn truncate(&mut self, end: i64) {
-        assert!(
-            (self.from + 1..=self.end).contains(&end),
-            "the window keeps its first revision"
-        );
-        self.end = end;
-        self.batch.truncate(end);
-        self.by_key.retain(|it| *it < self.batch.items().len());
-    }
-
     /// Returns the positions of the events for a watch from the revision `next` on, and the number
     /// of events that were checked.
     pub fn unsent_positions(&self, watcher: &Watcher, next: i64) -> (Vec<usize>, usize) {

@@ -110,7 +110,6 @@ impl Hub {
                     return Ok(self.read_previous(self.still_behind(picked), window, history));
                 }
                 AwaitedRecords::Previous(picked, mut window, positions) => {
-                    window.truncate(covered_end(&window, &positions, records.len()));
                     window.batch.set_previous(&positions, records);
                     return Ok(Some((self.still_behind(picked), Some(*window))));
                 }
@@ -211,7 +210,7 @@ impl Hub {
     }
 }
 
-/// Returns the end of a window for which a worker has read only `count` of the previous values.
+/// Returns the first revision of a window after those that `count` previous values serve.
 fn covered_end(window: &HistoryWindow, positions: &[usize], count: usize) -> i64 {
     match positions[..count].last() {
         Some(last) if count < positions.len() => window.batch.items()[*last].revision + 1,

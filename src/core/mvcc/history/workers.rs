@@ -18,8 +18,8 @@ use crate::{
 
 /// Number of records from which a worker reads them. Fewer take less time than the transfer.
 const WORKER_RECORDS_MIN: usize = 32;
-/// Number of records after which a worker begins no further revision. A step sorts their events
-/// and finds their previous values in the index in about 2 ms.
+/// Number of records after which a worker begins no further revision. One step sorts their events
+/// and finds their previous values in the index.
 const WORKER_RECORDS_MAX: usize = 1024;
 
 /// Part of the history that the read workers may read.

@@ -97,9 +97,10 @@ fn only_a_short_history_is_read_in_the_step() {
     assert!(catch_up(&mut with_history(10), 80) > 0);
 }
 
-/// Goal: a window ends where its previous values reach their limit, and the next one continues.
+/// Goal: a response ends where its previous values reach their limit. Another watch of the same
+/// window does not wait for them.
 #[test]
-fn large_previous_values_shorten_a_window() {
+fn large_previous_values_shorten_only_their_responses() {
     let mut world = with_history(1);
     world.overwrite(0, &"v".repeat(200_000));
     let from = world.state_machine(0).store().revision() + 1;
@@ -108,6 +109,12 @@ fn large_previous_values_shorten_a_window() {
     assert_eq!(catch_up(&mut world, from), 0);
     let sizes = Vec::from_iter(responses(&world).map(|it| it.events.len()));
     assert_eq!(sizes, [0, 6, 6, 6, 42]);
+    let mut events = vec![Event::StreamClosed { stream: STREAM }];
+    events.extend(watch(StreamId::new(2), from));
+    events.extend(watch(StreamId::new(3), from + 20));
+    hold_read(&mut world, 0, events, 2);
+    let node = world.members[0].node.as_ref().unwrap();
+    assert_eq!(node.watch_counters().watchers_behind, 1);
 }
 
 #[test]
