@@ -410,6 +410,7 @@ impl<V: CallService> FrameReader<V> {
             return self.on_trailers(&mut shared.lock(), id, end_stream, &fields);
         }
         self.last_stream_id = id;
+        self.rapid_resets.on_call();
         let prepared = self.prepare(block)?;
         let mut state = shared.lock();
         if self.closing || state.streams.len() >= self.config.streams_max as usize {
