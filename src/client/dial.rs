@@ -131,12 +131,25 @@ impl Dialer {
 
     /// Returns a channel that reconnects to any endpoint when its connection is lost.
     pub fn channel(self: &Arc<Self>, options: &ClientOptions) -> Channel {
+        self.channel_with_window(options, None)
+    }
+
+    /// Like `channel`, with the bytes that all streams together may have unread.
+    #[doc(hidden)]
+    pub fn channel_with_window(
+        self: &Arc<Self>,
+        options: &ClientOptions,
+        window_bytes: Option<u32>,
+    ) -> Channel {
         let target = &self.targets[0];
         let host = target.address.authority();
         let scheme = if target.is_secure { "https" } else { "http" };
         let origin = Uri::try_from(format!("{scheme}://{host}"));
         let endpoint = Endpoint::from_static("http://localhost")
             .origin(origin.unwrap_or_else(|_| Uri::from_static("http://localhost")))
+            .initial_connection_window_size(window_bytes)
+            // The limit counts late responses to cancelled calls, and then closes the connection.
+            .http2_max_local_error_reset_streams(None)
             .http2_keep_alive_interval(options.keepalive_interval.max(PING_INTERVAL_MIN))
             .keep_alive_timeout(options.keepalive_timeout);
         let dialer = Arc::clone(self);
