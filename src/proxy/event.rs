@@ -22,7 +22,8 @@ pub enum ProxyEvent {
         source: StreamId,
         response: Box<rpc::WatchResponse>,
     },
-    /// End of the stream of such a watch.
+    /// End of the stream of such a watch. A host without memory for a response ends the stream
+    /// with `TooManyRequests`, and the watch resumes later.
     Unwatched {
         source: StreamId,
         failure: UpstreamError,

@@ -259,9 +259,7 @@ impl Proxy {
                 }
                 self.watches.request(stream, request, &self.endpoints, out);
             }
-            Event::StreamCredit { stream, bytes } => {
-                self.watches.credit(stream, bytes, &self.endpoints, out);
-            }
+            Event::StreamCredit { stream, bytes } => self.watches.credit(stream, bytes),
             Event::StreamClosed { stream } => {
                 self.leader.release(stream, out);
                 self.watches.close(stream, out);

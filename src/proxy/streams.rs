@@ -28,6 +28,11 @@ pub(super) struct ClientStream {
     pub next_id: i64,
     pub in_flight: u64,
     pub blocked: bool,
+    /// Watches without a source, oldest first, each with the size of the response that it has
+    /// missed. The entry of a cancelled watch stays until it is the first.
+    pub suspended: VecDeque<(WatchId, Option<u64>)>,
+    /// Whether the stream is in the queue of those that resume watches.
+    pub is_queued: bool,
     /// ID of the watch that is being created. Clients identify new watches by the order of
     /// responses, so later requests are deferred.
     pub creating: Option<WatchId>,
@@ -87,8 +92,13 @@ impl ClientStream {
     pub fn window(all_in_flight: u64) -> u64 {
         match all_in_flight >= limits::STREAM_WINDOWS_BYTES_MAX {
             true => limits::STREAM_WINDOW_BYTES_MIN,
-            false => bound!(limits::STREAM_WINDOW_BYTES),
+            false => Self::full_window(),
         }
+    }
+
+    /// Returns the window of a stream while all streams together have few unread bytes.
+    pub fn full_window() -> u64 {
+        bound!(limits::STREAM_WINDOW_BYTES)
     }
 
     /// Returns the ID of a new watch: the requested one, or the next free one if it is 0. Returns

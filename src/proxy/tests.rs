@@ -18,6 +18,7 @@ use fated_proto::{
 
 use super::*;
 
+mod resumptions;
 mod watches;
 
 fn settings() -> ProxySettings {

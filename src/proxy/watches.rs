@@ -4,9 +4,10 @@
 //! at the same revision once the client has read enough.
 //!
 //! Invariants: `next` is the first revision that a watch has not received. A watch receives no
-//! event below it. Only watches of clients that do not read have no source.
+//! event below it. Only suspended watches have no source.
 
 mod endings;
+mod resumptions;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -23,6 +24,7 @@ use fated_proto::etcdserverpb::{
 };
 use prost::Message;
 
+use self::resumptions::Resumptions;
 use super::{
     ProxyEffect,
     endpoints::Endpoints,
@@ -46,6 +48,7 @@ const RESPONSE_OVERHEAD_BYTES: u64 = 200;
 pub(super) struct ProxyWatches {
     streams: BTreeMap<StreamId, ClientStream>,
     sources: WatchSources,
+    resumptions: Resumptions,
     in_flight: u64,
     /// Streams whose next deferred request may be processed.
     released: BTreeSet<StreamId>,
@@ -71,6 +74,8 @@ impl ProxyWatches {
             next_id: 0,
             in_flight: 0,
             blocked: false,
+            suspended: VecDeque::new(),
+            is_queued: false,
             creating: None,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
@@ -228,8 +233,13 @@ impl ProxyWatches {
         self.attach((id, watch), endpoints, out);
     }
 
-    /// Assigns a watch to a source, and opens one if necessary.
-    fn attach(&mut self, key: WatchKey, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
+    /// Assigns a watch to a source, and opens one if necessary. Returns the source.
+    fn attach(
+        &mut self,
+        key: WatchKey,
+        endpoints: &Endpoints,
+        out: &mut StepOutput<'_>,
+    ) -> StreamId {
         let stream = self
             .streams
             .get_mut(&key.0)
@@ -254,6 +264,7 @@ impl ProxyWatches {
         if source.serving {
             self.confirm_watch_created(key, out);
         }
+        id
     }
 
     /// Records that a watch is being served. Notifies the client if this is new.
@@ -308,32 +319,15 @@ impl ProxyWatches {
     }
 
     /// Records that the client has read `bytes` bytes.
-    pub fn credit(
-        &mut self,
-        id: StreamId,
-        bytes: u64,
-        endpoints: &Endpoints,
-        out: &mut StepOutput<'_>,
-    ) {
+    pub fn credit(&mut self, id: StreamId, bytes: u64) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
         let taken = bytes.min(stream.in_flight);
         stream.in_flight -= taken;
         self.in_flight -= taken;
-        if !stream.blocked || stream.in_flight > ClientStream::window(self.in_flight) / 2 {
-            return;
-        }
-        stream.blocked = false;
-        let waiting = stream
-            .watches
-            .iter()
-            .filter(|(_, watch)| watch.source.is_none());
-        let waiting: Vec<WatchId> = waiting.map(|(watch, _)| *watch).collect();
-        for watch in waiting {
-            self.attach((id, watch), endpoints, out);
-        }
-        self.resume_deferred(endpoints, out);
+        stream.blocked &= stream.in_flight > ClientStream::window(self.in_flight) / 2;
+        self.resumptions.enqueue(id, stream);
     }
 
     /// Processes a response of a member.
@@ -432,6 +426,7 @@ impl ProxyWatches {
         let next = source.next;
         let watches: Vec<WatchKey> = source.watches.iter().copied().collect();
         self.joined += watches.len().saturating_sub(1) as u64;
+        let reserving_watch = self.resumptions.reserving_watch(id);
         // Watches with the same start and the same filters share their responses.
         let mut selections: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for key in watches {
@@ -443,13 +438,6 @@ impl ProxyWatches {
                 .watches
                 .get_mut(&key.1)
                 .expect("sources refer to open watches");
-            if stream.blocked {
-                // All earlier events have already been delivered to this watch.
-                watch.next = watch.next.max(first);
-                watch.source = None;
-                self.sources.leave(id, key, out);
-                continue;
-            }
             let selection = (watch.next.max(first), watch.no_put, watch.no_delete);
             let responses: &Vec<_> = match selection == (first, false, false) {
                 true => &parts,
@@ -460,11 +448,20 @@ impl ProxyWatches {
                         .collect()
                 }),
             };
+            // Other watches may have filled the space that this one has reserved.
+            let is_reserved = reserving_watch == Some(key)
+                && stream.in_flight < 2 * ClientStream::window(self.in_flight);
+            if stream.blocked && !is_reserved && !responses.is_empty() {
+                let missed_bytes = responses.iter().map(|(_, bytes)| bytes).sum();
+                self.suspend(key, first, Some(missed_bytes), out);
+                continue;
+            }
             watch.next = watch.next.max(next);
             if !responses.is_empty() {
                 (watch.sent_revision, watch.sent_at) = (next - 1, out.now);
             } else if out.now.since(watch.sent_at) >= FILTERED_PROGRESS_INTERVAL
                 && watch.created_sent
+                && !stream.blocked
                 && watch.take_notification(next - 1, out.now)
             {
                 self.send(key.0, progress(key.1.get(), next - 1, &out.header), out);
@@ -481,17 +478,18 @@ impl ProxyWatches {
         }
     }
 
-    /// Requests the progress of all watches on a stream. As in members, there is no response if a
-    /// watch has no source or if the stream has no watches.
+    /// Requests the progress of all watches on a stream. As in members, there is no response if the
+    /// stream has no watches. The request waits until suspended watches have resumed.
     fn request_progress(&mut self, id: StreamId, out: &mut StepOutput<'_>) {
         let stream = self
             .streams
             .get_mut(&id)
             .expect("the caller checked that the entry exists");
-        let sources = stream.watches.values().map(|watch| watch.source);
-        let Some(sources) = sources.collect::<Option<BTreeSet<StreamId>>>() else {
+        if !stream.suspended.is_empty() {
+            stream.progress = Some((BTreeSet::new(), i64::MAX));
             return;
-        };
+        }
+        let sources = BTreeSet::from_iter(stream.watches.values().filter_map(|watch| watch.source));
         for source in &sources {
             out.effects.push(ProxyEffect::Progress { source: *source });
         }
@@ -559,15 +557,18 @@ impl ProxyWatches {
     /// Returns the time at which `on_deadline` must be called.
     pub fn deadline(&self) -> Option<Instant> {
         let progress_retries = self.progress_retries.first().map(|(at, _)| *at);
-        [self.sources.deadline(), progress_retries]
+        let resumptions = self.resumptions.deadline();
+        [self.sources.deadline(), progress_retries, resumptions]
             .into_iter()
             .flatten()
             .min()
     }
 
-    /// Reopens failed sources, and repeats progress requests that are due.
+    /// Reopens failed sources, resumes watches, and repeats progress requests that are due. Must be
+    /// called at the end of each step.
     pub fn on_deadline(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
         self.sources.on_deadline(endpoints, out);
+        self.resume_suspended(endpoints, out);
         while let Some((at, id)) = self.progress_retries.first().copied()
             && at <= out.now
         {
@@ -586,12 +587,8 @@ impl ProxyWatches {
             in_flight, self.in_flight,
             "in-flight bytes must equal the sum over all streams"
         );
-        for stream in self.streams.values() {
-            let waits = stream.watches.values().any(|watch| watch.source.is_none());
-            assert!(
-                !waits || stream.blocked,
-                "a watch of an unblocked stream must have a source"
-            );
+        for (id, stream) in &self.streams {
+            self.resumptions.check(*id, stream);
         }
     }
 }

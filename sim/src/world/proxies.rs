@@ -394,6 +394,14 @@ impl ProxyHost {
         let source = source_of(stream);
         let (at, _) = self.watches[&source];
         let event = match item.clone().single() {
+            StreamItem::Watch { response, .. }
+                if !response.events.is_empty() && network.loses_client() =>
+            {
+                env.counters.hit("proxy: no memory for a response");
+                self.execute_proxy(env, network, ProxyEffect::Unwatch { source });
+                let failure = UpstreamError::Said(ApiError::TooManyRequests);
+                ProxyEvent::Unwatched { source, failure }
+            }
             StreamItem::Watch { response, bytes } => {
                 let credit = Event::StreamCredit { stream, bytes };
                 hosts.deliver(env, at, credit);
@@ -430,24 +438,19 @@ impl ProxyHost {
             false => UNREACHABLE_AFTER_NANOS,
         };
         let failure = UpstreamError::Lost;
-        let pending = self.pending.iter().filter(|(_, pending)| **pending == at);
-        let pending: Vec<CallId> = pending.map(|(ask, _)| *ask).collect();
-        for ask in pending {
-            self.pending.remove(&ask);
+        for (&ask, _) in self.pending.iter().filter(|(_, member)| **member == at) {
             let outcome = Err(failure);
             send_to_proxy(env, delay, ProxyEvent::Answered { ask, outcome });
         }
-        let watches = self.watches.iter();
-        let watches = watches.filter(|(_, watches)| watches.0 == at);
-        let watches: Vec<StreamId> = watches.map(|(source, _)| *source).collect();
-        for source in watches {
-            self.watches.remove(&source);
+        for (&source, _) in self.watches.iter().filter(|(_, watch)| watch.0 == at) {
             // Deliver the failure after all items that the member sent before.
             let last = self.last_arrival.get(&source).copied();
             let when = (env.now() + delay).max(last.unwrap_or_default() + 1);
             let event = Box::new(ProxyEvent::Unwatched { source, failure });
             env.schedule_at(when, WorldEvent::Proxy(ProxyHostEvent::ToProxy(event)));
         }
+        self.pending.retain(|_, member| *member != at);
+        self.watches.retain(|_, watch| watch.0 != at);
     }
 
     /// Handles a response of the proxy to a client.
@@ -470,10 +473,8 @@ impl ProxyHost {
 }
 
 fn send_to_proxy(env: &mut Environment, delay: u64, event: ProxyEvent) {
-    env.schedule_after(
-        delay,
-        WorldEvent::Proxy(ProxyHostEvent::ToProxy(Box::new(event))),
-    );
+    let event = ProxyHostEvent::ToProxy(Box::new(event));
+    env.schedule_after(delay, WorldEvent::Proxy(event));
 }
 
 /// Returns the watch of the proxy that a stream at a member serves.

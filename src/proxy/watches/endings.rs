@@ -5,8 +5,11 @@ use std::collections::BTreeSet;
 use fated_core::kernel::{ApiError, StreamId, StreamItem};
 use fated_proto::etcdserverpb::WatchResponse;
 
-use super::{ProxyWatches, empty_watch_response, rejection};
-use crate::{UpstreamError, endpoints::Endpoints, grpc_proxy::StepOutput, sources::WatchKey};
+use super::{ProxyWatches, empty_watch_response, rejection, resumptions::resuming_watches_max};
+use crate::{
+    UpstreamError, endpoints::Endpoints, grpc_proxy::StepOutput, sources::WatchKey,
+    streams::ClientStream,
+};
 
 /// Reason for the cancellation of a watch after the revision of the cluster has decreased.
 const SETBACK_REASON: &str = "the cluster was set back to an earlier revision; read the keys again";
@@ -91,21 +94,57 @@ impl ProxyWatches {
         let Some(source) = self.sources.get_mut(id) else {
             return;
         };
-        let streams: BTreeSet<StreamId> = source.watches.iter().map(|key| key.0).collect();
-        let is_permanent = match failure {
-            UpstreamError::Said(error) if failure.is_credential_error() => Some(error),
-            UpstreamError::Unreachable | UpstreamError::Lost | UpstreamError::Said(_) => None,
-        };
+        let was_serving = source.serving;
+        let mut streams: BTreeSet<StreamId> = source.watches.iter().map(|key| key.0).collect();
+        match failure {
+            UpstreamError::Said(error) if failure.is_credential_error() => {
+                return self.end_streams(streams, error, out);
+            }
+            UpstreamError::Said(ApiError::ResponseTooLarge | ApiError::ResponseDropped) => {
+                return self.end_streams(streams, ApiError::ResponseTooLarge, out);
+            }
+            // The host had no memory for a response. It counts as one large value.
+            UpstreamError::Said(ApiError::TooManyRequests) if was_serving => {
+                self.resumptions.pause(out.now);
+                return self.suspend_source(id, Some(ClientStream::full_window() / 4), out);
+            }
+            UpstreamError::Unreachable | UpstreamError::Lost | UpstreamError::Said(_) => {}
+        }
         self.sources.on_end(id, endpoints, out);
-        let all_failed = self.sources.failures(id) > endpoints.count()
-            && failure == UpstreamError::Said(ApiError::NoLeader);
+        // Streams with many watches resume behind the others. They may be the reason for which the
+        // member has closed the connection.
+        let has_many = |id: &StreamId| self.streams[id].watches.len() > resuming_watches_max();
+        if was_serving && streams.iter().all(has_many) {
+            self.suspend_source(id, None, out);
+        } else if self.sources.failures(id) > endpoints.count()
+            && failure == UpstreamError::Said(ApiError::NoLeader)
+        {
+            streams.retain(|id| self.streams[id].credentials.require_leader);
+            self.end_streams(streams, ApiError::NoLeader, out);
+        }
+    }
+
+    /// Suspends all watches of a source, which closes it.
+    fn suspend_source(
+        &mut self,
+        id: StreamId,
+        missed_bytes: Option<u64>,
+        out: &mut StepOutput<'_>,
+    ) {
+        let source = self.sources.at(id);
+        let next = source.next;
+        for key in source.watches.clone() {
+            self.suspend(key, next, missed_bytes, out);
+        }
+    }
+
+    fn end_streams(
+        &mut self,
+        streams: BTreeSet<StreamId>,
+        error: ApiError,
+        out: &mut StepOutput<'_>,
+    ) {
         for stream in streams {
-            let requires_leader = self.streams[&stream].credentials.require_leader;
-            let error = match is_permanent {
-                None if all_failed && requires_leader => ApiError::NoLeader,
-                None => continue,
-                Some(error) => error,
-            };
             self.close(stream, out);
             out.stream(stream, StreamItem::End(error));
         }
@@ -128,10 +167,8 @@ impl ProxyWatches {
         };
         let is_running = |key: &&WatchKey| self.streams[&key.0].watches[&key.1].created_sent;
         let running = source.watches.iter().filter(is_running);
-        for stream in BTreeSet::from_iter(running.map(|key| key.0)) {
-            self.close(stream, out);
-            out.stream(stream, StreamItem::End(ApiError::Stopped));
-        }
+        let streams = running.map(|key| key.0).collect();
+        self.end_streams(streams, ApiError::Stopped, out);
     }
 
     /// Cancels the watches that would skip events, because the cluster was set back and is now at
