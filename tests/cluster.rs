@@ -27,6 +27,7 @@ mod mistakes;
 mod pause;
 mod probes;
 mod proxied;
+mod shared_connections;
 
 mod recipes;
 mod record;

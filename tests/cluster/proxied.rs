@@ -10,7 +10,7 @@ use crate::support::{
 
 /// A proxy or gateway process. It is killed on drop.
 pub(super) struct ProxyProcess {
-    process: Process,
+    pub process: Process,
     port: u16,
 }
 

@@ -256,3 +256,19 @@ fn a_recording_exposes_no_credentials() {
     }
     assert_eq!(fs::read_to_string(&proxy.file).unwrap(), history);
 }
+
+/// Goal: watches whose client does not read block no calls and no other watches.
+#[test]
+fn frozen_watches_block_no_other_client_of_a_recording() {
+    let member = Server::single(&[]);
+    let recorder = RecordProcess::start(&member.endpoint(), &[]);
+    let frozen = Client::with_small_windows(&format!("http://127.0.0.1:{}", recorder.port));
+    let _unread = [(); 3].map(|()| frozen.watch_prefix("large", 0).unwrap());
+    let other = recorder.client();
+    let mut watch = other.watch_prefix("small", 0).unwrap();
+    for _ in 0..10 {
+        other.put("large", vec![b'x'; 1_000_000]).unwrap();
+        other.put("small", "v").unwrap();
+        assert_eq!(watch.next(TIMEOUT).unwrap().unwrap().events.len(), 1);
+    }
+}

@@ -46,6 +46,12 @@ impl Client {
         Self::with_channel(|| endpoint.connect_lazy())
     }
 
+    /// Creates a client whose streams stop after 1 KiB that it has not read.
+    pub fn with_small_windows(endpoint: &str) -> Self {
+        let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("a URL");
+        Self::with_channel(|| endpoint.initial_stream_window_size(1024).connect_lazy())
+    }
+
     /// Creates a client with a custom channel, which `open` creates inside the client's runtime.
     pub fn with_channel(open: impl FnOnce() -> Channel) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread()

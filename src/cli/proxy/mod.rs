@@ -4,6 +4,7 @@ mod gateway;
 mod grpc_proxy;
 mod host;
 mod listener_tls;
+mod partial_responses;
 mod probe;
 pub(crate) mod recording;
 mod registration;

@@ -40,6 +40,8 @@ use tonic::{
 use tonic_prost::ProstCodec;
 use tower::ServiceExt;
 
+use super::partial_responses::PartialResponses;
+
 /// Header of the forwarded responses of a proxy with a namespace.
 pub(crate) const NAMESPACE_HEADER: &str = "fated-namespace";
 
@@ -54,6 +56,9 @@ pub(super) struct MemberPool {
     /// Whether requests require a leader if their clients do. Otherwise only watches require one.
     has_client_leader_requirement: bool,
     has_namespace: bool,
+    /// Window of each connection for watches. `None` for the default.
+    watch_window_bytes: Option<u32>,
+    partial_responses: PartialResponses,
     events: UnboundedSender<ProxyEvent>,
 }
 
@@ -61,6 +66,9 @@ pub(super) struct MemberPool {
 pub(super) struct MemberConnection {
     dialer: Arc<Dialer>,
     channel: Channel,
+    /// Separate connection for watches. If the member closes it because of their memory, they
+    /// resume, whereas the outcome of writes would be unknown.
+    watch_channel: Channel,
     /// Address from a member list. `None` if the operator has configured it.
     discovered_url: Option<Arc<str>>,
     /// Whether the latest member list lacks that address. Another cluster may use it now.
@@ -89,6 +97,8 @@ impl MemberPool {
             current: AtomicUsize::new(0),
             has_client_leader_requirement: false,
             has_namespace: false,
+            watch_window_bytes: None,
+            partial_responses: PartialResponses::default(),
             events,
         }
     }
@@ -105,6 +115,13 @@ impl MemberPool {
         self
     }
 
+    /// Lets up to a thousand watch streams stay unread without blocking the others, with the
+    /// largest window of HTTP/2. Each stream holds up to 2 MiB of it.
+    pub fn with_unread_watches(mut self) -> Self {
+        self.watch_window_bytes = Some(u32::MAX / 2);
+        self
+    }
+
     /// Adds a configured member, which gets the next number. An invalid address takes a number,
     /// too.
     pub fn add(&self, endpoint: &str) -> Result<(), String> {
@@ -115,10 +132,10 @@ impl MemberPool {
         let dialer = self.dialer.for_endpoint(endpoint);
         let member = dialer.map(|dialer| {
             let dialer = Arc::new(dialer);
-            let channel = dialer.channel(&self.options);
             MemberConnection {
+                channel: dialer.channel(&self.options),
+                watch_channel: dialer.channel_with_window(&self.options, self.watch_window_bytes),
                 dialer,
-                channel,
                 discovered_url,
                 is_removed: false,
             }
@@ -195,8 +212,10 @@ impl UpstreamMembers for MemberPool {
         }
         let mut members = self.in_failover_order();
         // A download has a connection of its own. If its client stalls, it would otherwise use up
-        // the flow-control window that the calls of all clients share.
-        if request.uri().path().ends_with("/Snapshot") {
+        // the flow-control window that the calls of all clients share. Other responses are read at
+        // once for that reason.
+        let is_download = request.uri().path().ends_with("/Snapshot");
+        if is_download {
             for (_, member) in &mut members {
                 member.channel = member.dialer.channel(&self.options);
             }
@@ -224,7 +243,10 @@ impl UpstreamMembers for MemberPool {
                             let value = http::HeaderValue::from_static("true");
                             response.headers_mut().insert(NAMESPACE_HEADER, value);
                         }
-                        return response;
+                        return match is_download {
+                            true => response,
+                            false => read_whole(response).await,
+                        };
                     }
                     Err(error) => last_status = Status::from_error(error.into()),
                 }
@@ -251,6 +273,21 @@ impl UpstreamMembers for MemberPool {
             Err(failure)
         })
     }
+}
+
+/// Reads a unary response into one buffer, which the API layer counts until the client has read it.
+async fn read_whole(response: HttpResponse<Body>) -> HttpResponse<Body> {
+    if response.headers().contains_key(Status::GRPC_STATUS) {
+        return response; // An error without a body must end with its headers.
+    }
+    let (head, body) = response.into_parts();
+    let collected = match body.collect().await {
+        Ok(collected) => collected,
+        Err(status) => return Status::unavailable(status.message()).into_http(),
+    };
+    let trailers = std::future::ready(collected.trailers().cloned().map(Ok));
+    let body = Full::new(collected.to_bytes()).with_trailers(trailers);
+    HttpResponse::from_parts(head, Body::new(body))
 }
 
 /// Pending requests and open watches at members.
@@ -389,9 +426,22 @@ async fn watch(
         Ok(responses) => responses,
         Err(error) => return error,
     };
+    let mut partial = members.partial_responses.begin();
     loop {
-        match responses.message::<WatchResponse>().await {
-            Ok(Some(response)) => on_response(response),
+        let response = match responses.next_length().await {
+            Ok(Some(bytes)) if !partial.try_add(bytes) => {
+                return UpstreamError::Said(ApiError::TooManyRequests);
+            }
+            Ok(Some(_)) => responses.message::<WatchResponse>().await,
+            end => end.map(|_| None),
+        };
+        match response {
+            Ok(Some(response)) => {
+                if !response.fragment {
+                    partial = members.partial_responses.begin();
+                }
+                on_response(response);
+            }
             Ok(None) => return UpstreamError::Lost,
             Err(status) => return classify_status(&status),
         }
@@ -422,7 +472,7 @@ pub(super) async fn open_watch(
         .body(Body::new(body))
         .expect("the path and the headers are valid");
     request.headers_mut().extend(metadata.into_headers());
-    let response = member.channel.oneshot(request).await;
+    let response = member.watch_channel.oneshot(request).await;
     let response = response.map_err(|error| classify_status(&Status::from_error(error.into())))?;
     let reader = ResponseReader::new(response, members.options.response_bytes_max).await;
     reader.map_err(|status| classify_status(&status))

@@ -55,20 +55,25 @@ impl ResponseReader {
 
     /// Like `message`, but does not decode the response.
     pub(super) async fn encoded(&mut self) -> Result<Option<Bytes>, Status> {
-        loop {
-            let missing = self.expected_bytes()? - self.received.len();
-            if missing == 0 {
-                let message = Bytes::from(mem::take(&mut self.received)).slice(PREFIX_BYTES..);
-                return Ok(Some(message));
-            }
+        let Some(length) = self.next_length().await? else {
+            return Ok(None);
+        };
+        let is_complete = self.receive(PREFIX_BYTES + length).await?;
+        Ok(is_complete.then(|| Bytes::from(mem::take(&mut self.received)).slice(PREFIX_BYTES..)))
+    }
+
+    /// Reads until `received` has `bytes` bytes. Returns false if the stream ends before.
+    async fn receive(&mut self, bytes: usize) -> Result<bool, Status> {
+        while self.received.len() < bytes {
+            let missing = bytes - self.received.len();
             if self.frame.is_empty() {
                 let Some(frame) = self.body.frame().await.transpose()? else {
-                    return Ok(None);
+                    return Ok(false);
                 };
                 if let Some(trailers) = frame.trailers_ref() {
                     let status = Status::from_header_map(trailers);
                     let error = status.filter(|status| status.code() != Code::Ok);
-                    return error.map_or(Ok(None), Err);
+                    return error.map_or(Ok(false), Err);
                 }
                 self.frame = frame.into_data().unwrap_or_default();
             }
@@ -76,12 +81,15 @@ impl ResponseReader {
             self.received.reserve_exact(missing);
             self.received.extend_from_slice(&part);
         }
+        Ok(true)
     }
 
-    /// Returns the size of the next message with its prefix, or of the prefix until it is complete.
-    fn expected_bytes(&self) -> Result<usize, Status> {
+    /// Returns the length of the next response before its memory is allocated, or `None` if the
+    /// stream has ended without an error status.
+    pub async fn next_length(&mut self) -> Result<Option<usize>, Status> {
+        self.receive(PREFIX_BYTES).await?;
         let Some(prefix) = self.received.first_chunk::<PREFIX_BYTES>() else {
-            return Ok(PREFIX_BYTES);
+            return Ok(None);
         };
         let (flag, length) = read_prefix(prefix);
         if flag != UNCOMPRESSED {
@@ -93,7 +101,7 @@ impl ResponseReader {
             let text = format!("a response of {length} bytes is too long; raise --max-recv-bytes");
             return Err(Status::out_of_range(text));
         }
-        Ok(PREFIX_BYTES + length)
+        Ok(Some(length))
     }
 }
 

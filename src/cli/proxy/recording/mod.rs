@@ -68,7 +68,11 @@ impl RecordingProxy {
             tokens,
             unbounded_channel().0,
         );
-        let members = Arc::new(members.with_client_leader_requirement());
+        let members = Arc::new(
+            members
+                .with_client_leader_requirement()
+                .with_unread_watches(),
+        );
         for name in &names {
             members.add(name).map_err(Failure::arguments)?;
         }
