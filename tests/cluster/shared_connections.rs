@@ -78,8 +78,6 @@ fn late_responses_do_not_fail_other_calls() {
     let options = ClientOptions::new([relay_once(&member, Arc::clone(&gate))]);
     let client =
         Client::with_channel(|| Arc::new(Dialer::new(&options).unwrap()).channel(&options));
-    let first = client.put("k", "v").unwrap().header.unwrap().revision;
-    let closed = gate.lock().unwrap();
     let put = async |_| {
         let key = "k".into();
         client
@@ -90,16 +88,20 @@ fn late_responses_do_not_fail_other_calls() {
             })
             .await
     };
-    let mut puts = FuturesUnordered::from_iter((0..1200).map(put));
     let (direct, pause) = (member.client(), Duration::from_millis(20));
-    let applied = wait_for(TIMEOUT, || {
-        let response = client.block_on(async { tokio::time::timeout(pause, puts.next()).await });
-        assert!(response.is_err(), "{response:?}");
-        (direct.status().ok()?.header?.revision == first + 1200).then_some(())
-    });
-    assert!(applied.is_some());
-    drop(puts);
-    client.block_on(async { tokio::time::sleep(10 * pause).await });
-    drop(closed);
+    for _ in 0..12 {
+        let first = client.put("k", "v").unwrap().header.unwrap().revision;
+        let _closed = gate.lock().unwrap();
+        let mut puts = FuturesUnordered::from_iter((0..150).map(&put));
+        let applied = wait_for(TIMEOUT, || {
+            let response =
+                client.block_on(async { tokio::time::timeout(pause, puts.next()).await });
+            assert!(response.is_err(), "{response:?}");
+            (direct.status().ok()?.header?.revision == first + 150).then_some(())
+        });
+        assert!(applied.is_some());
+        drop(puts);
+        client.block_on(async { tokio::time::sleep(pause).await });
+    }
     client.put("k", "v").unwrap();
 }
