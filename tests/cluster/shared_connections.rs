@@ -10,7 +10,7 @@ use std::{
 
 use fated::pb::etcdserverpb::{PutRequest, WatchCreateRequest, watch_request::RequestUnion};
 use fated_client::{ClientOptions, Dialer};
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::task::JoinSet;
 
 use super::proxied::ProxyProcess;
 use crate::support::{Client, Cluster, Server, TIMEOUT, launcher, wait_for};
@@ -78,29 +78,27 @@ fn late_responses_do_not_fail_other_calls() {
     let options = ClientOptions::new([relay_once(&member, Arc::clone(&gate))]);
     let client =
         Client::with_channel(|| Arc::new(Dialer::new(&options).unwrap()).channel(&options));
-    let put = async |_| {
-        let key = "k".into();
-        client
-            .kv()
-            .put(PutRequest {
-                key,
-                ..PutRequest::default()
-            })
-            .await
+    let put = |_| {
+        let request = PutRequest {
+            key: "k".into(),
+            ..PutRequest::default()
+        };
+        let mut kv = client.kv();
+        async move { kv.put(request).await }
     };
     let (direct, pause) = (member.client(), Duration::from_millis(20));
     for _ in 0..12 {
         let first = client.put("k", "v").unwrap().header.unwrap().revision;
         let _closed = gate.lock().unwrap();
-        let mut puts = FuturesUnordered::from_iter((0..150).map(&put));
+        let mut puts = client.block_on(async { JoinSet::from_iter((0..150).map(&put)) });
         let applied = wait_for(TIMEOUT, || {
             let response =
-                client.block_on(async { tokio::time::timeout(pause, puts.next()).await });
+                client.block_on(async { tokio::time::timeout(pause, puts.join_next()).await });
             assert!(response.is_err(), "{response:?}");
             (direct.status().ok()?.header?.revision == first + 150).then_some(())
         });
         assert!(applied.is_some());
-        drop(puts);
+        client.block_on(puts.shutdown());
         client.block_on(async { tokio::time::sleep(pause).await });
     }
     client.put("k", "v").unwrap();
