@@ -8,9 +8,10 @@ use http_body_util::Full;
 use tonic::{Status, body::Body};
 
 use super::{
-    bodies,
+    Handle, bodies,
     memory::MemoryCharge,
     shares::{ClientShare, SharedResource},
+    status,
 };
 
 /// Forwards requests to the members behind a proxy.
@@ -42,6 +43,7 @@ pub const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// to the member, which therefore cannot distinguish them.
 pub(super) async fn forward(
     members: &dyn UpstreamMembers,
+    handle: &Handle,
     request: Request<Body>,
 ) -> Response<Body> {
     // The request is complete before it takes a permit, because its sender may stall.
@@ -55,6 +57,14 @@ pub(super) async fn forward(
     let body = Body::new(Full::new(body));
     let share = ClientShare::current();
     let _permit = share.acquire(SharedResource::ForwardedCall).await;
+    // The proxy holds each response as a whole, and those about users and roles can be large.
+    let path = head.uri.path();
+    let may_be_large = path.ends_with("Get") || path.ends_with("List");
+    if (may_be_large || handle.lacks_response_memory())
+        && let Err(error) = handle.large_reads().unsent().wait_for_space().await
+    {
+        return status::from_error(error).into_http();
+    }
     members.forward(Request::from_parts(head, body)).await
 }
 

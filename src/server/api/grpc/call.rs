@@ -42,7 +42,7 @@ impl GrpcServices {
         if let Some(members) = self.api.handle.upstream()
             && upstream::is_forwarded_path(uri.path())
         {
-            return upstream::forward(&**members, request).await;
+            return upstream::forward(&**members, &self.api.handle, request).await;
         }
         let future = self.routes.oneshot(request);
         let Some(response) = with_timeout(timeout, future).await else {
