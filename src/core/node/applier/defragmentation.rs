@@ -6,11 +6,14 @@
 //! pauses longer. The delay before the next one is a multiple of its duration, so that it uses only
 //! a small share of the disk's time.
 //!
+//! A call that arrives during a defragmentation waits for it. Records that are removed after they
+//! were copied leave free pages, so the call waits for one more if the new file is too large.
+//!
 //! Invariants: at most one defragmentation runs at a time. A snapshot to be installed waits for at
 //! most one part and then ends the defragmentation, because the snapshot replaces the file.
 //! Replaced files are removed once this actor and the read workers no longer read them.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use fated_proto::etcdserverpb::DefragmentResponse;
 
@@ -33,6 +36,10 @@ use crate::{
 const PAUSE_FACTOR: u32 = 1;
 const AUTOMATIC_PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// Maximum number of calls that arrive during one defragmentation, including cancelled ones.
+/// Suffices for a client that retries every five seconds for an hour.
+const LATE_CALLS_MAX: usize = 1024;
+
 /// State of the current defragmentation, and of the check for free space.
 #[derive(Debug)]
 pub(super) struct Defragmentation {
@@ -45,8 +52,10 @@ pub(super) struct Defragmentation {
 /// A defragmentation in progress.
 #[derive(Debug)]
 struct DefragmentationRun {
-    /// Call that requested it. `None` if it is automatic.
-    call: Option<CallId>,
+    /// Calls that requested it. Empty if it is automatic.
+    calls: Vec<CallId>,
+    /// Calls that arrived after its start.
+    late_calls: Vec<CallId>,
     started_at: Instant,
     /// Disk operation of the current part.
     part: Option<Ticket>,
@@ -92,22 +101,23 @@ impl Defragmentation {
 
 impl<B: Backend> Applier<B> {
     pub(super) fn on_defragment(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
-        let has_call = |run: &DefragmentationRun| run.call.is_some();
-        if self.defragmentation.run.as_ref().is_some_and(has_call) || self.install.is_some() {
+        let is_full = |run: &DefragmentationRun| run.late_calls.len() >= LATE_CALLS_MAX;
+        if self.defragmentation.run.as_ref().is_some_and(is_full) || self.install.is_some() {
             let result = Err(ApiError::TooManyRequests);
             cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
             return;
         }
         self.cut(cx);
         match &mut self.defragmentation.run {
-            Some(run) => run.call = Some(call),
-            None => self.begin_defragmentation(Some(call), cx),
+            Some(run) => run.late_calls.push(call),
+            None => self.begin_defragmentation(vec![call], cx),
         }
     }
 
-    fn begin_defragmentation(&mut self, call: Option<CallId>, cx: &mut Context<'_, Mail>) {
+    fn begin_defragmentation(&mut self, calls: Vec<CallId>, cx: &mut Context<'_, Mail>) {
         self.defragmentation.run = Some(DefragmentationRun {
-            call,
+            calls,
+            late_calls: Vec::new(),
             started_at: cx.now,
             part: None,
             part_started_at: cx.now,
@@ -130,7 +140,7 @@ impl<B: Backend> Applier<B> {
             .is_some_and(|due| due <= cx.now);
         let Some(run) = &mut self.defragmentation.run else {
             if is_due {
-                self.begin_defragmentation(None, cx);
+                self.begin_defragmentation(Vec::new(), cx);
             }
             return;
         };
@@ -194,9 +204,9 @@ impl<B: Backend> Applier<B> {
         if let Some(run) = &mut self.defragmentation.run {
             run.part = None;
             let duration = cx.now.since(run.part_started_at);
-            let factor = match run.call {
-                Some(_) => PAUSE_FACTOR,
-                None => AUTOMATIC_PAUSE_FACTOR,
+            let factor = match run.calls.is_empty() && run.late_calls.is_empty() {
+                false => PAUSE_FACTOR,
+                true => AUTOMATIC_PAUSE_FACTOR,
             };
             run.next = cx.now.after(duration.saturating_mul(factor).min(PAUSE_MAX));
         }
@@ -227,28 +237,31 @@ impl<B: Backend> Applier<B> {
             fields,
             cx,
         );
-        let response = Response::Defragment(DefragmentResponse::default());
-        self.end_defragmentation(Ok(response), cx);
+        let is_too_large = self.defragmentation.waste.is_too_large(self.size);
+        let run = self.defragmentation.run.as_mut().filter(|_| is_too_large);
+        let waiting = run.map_or_else(Vec::new, |run| mem::take(&mut run.late_calls));
+        self.end_defragmentation(Ok(()), cx);
         let waste = &mut self.defragmentation.waste;
         waste.on_defragmented(duration, self.size, cx.now);
+        if !waiting.is_empty() {
+            self.begin_defragmentation(waiting, cx);
+        }
         Ok(())
     }
 
-    /// Ends the defragmentation and sends the result to the client that requested it.
-    fn end_defragmentation(
-        &mut self,
-        result: Result<Response, ApiError>,
-        cx: &mut Context<'_, Mail>,
-    ) {
+    /// Ends the defragmentation and sends the result to the calls that wait for it.
+    fn end_defragmentation(&mut self, result: Result<(), ApiError>, cx: &mut Context<'_, Mail>) {
         let run = self.defragmentation.run.take();
         self.defragmentation.waste.clear();
-        if let Some(call) = run.and_then(|run| run.call) {
+        let calls = run.into_iter().flat_map(|run| [run.calls, run.late_calls]);
+        for call in calls.flatten() {
+            let result = result.map(|()| Response::Defragment(DefragmentResponse::default()));
             cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
         }
     }
 
     /// Returns true if the defragmentation does not block the installation of a snapshot. A running
-    /// part blocks it. Between two parts, the defragmentation ends with an error for its client, as
+    /// part blocks it. Between two parts, the defragmentation ends with an error for its calls, as
     /// if it had been requested after the snapshot.
     pub(super) fn try_abort_for_snapshot(&mut self, cx: &mut Context<'_, Mail>) -> bool {
         let Some(run) = &self.defragmentation.run else {

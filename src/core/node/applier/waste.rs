@@ -69,12 +69,16 @@ impl DefragmentSchedule {
         self.write_debt_bytes = self.write_debt_bytes.saturating_sub(put_bytes as u64);
     }
 
+    /// Returns true if a file of this size needs a defragmentation.
+    pub fn is_too_large(&self, size: BackendSize) -> bool {
+        let wasted = size.file_bytes.saturating_sub(size.packed_bytes);
+        self.rules.free_bytes_min.is_some_and(|min| wasted >= min)
+            && wasted > size.packed_bytes / WASTE_SHARE
+    }
+
     /// Updates the schedule for the current size of the file.
     pub fn update(&mut self, size: BackendSize, now: Instant) {
-        let wasted = size.file_bytes.saturating_sub(size.packed_bytes);
-        let exceeds_limit = self.rules.free_bytes_min.is_some_and(|min| wasted >= min)
-            && wasted > size.packed_bytes / WASTE_SHARE;
-        if !exceeds_limit {
+        if !self.is_too_large(size) {
             self.due = None;
             return;
         }
@@ -86,7 +90,7 @@ impl DefragmentSchedule {
         };
         let earliest = now.after(self.rules.settle).max(paused_until);
         let at = self.due.unwrap_or(earliest);
-        let debt_cleared = self.write_debt_bytes == 0 || wasted >= size.packed_bytes;
+        let debt_cleared = self.write_debt_bytes == 0 || size.file_bytes / 2 >= size.packed_bytes;
         self.due = Some(if debt_cleared {
             at.min(earliest)
         } else {

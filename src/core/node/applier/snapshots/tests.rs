@@ -254,6 +254,48 @@ fn a_wasteful_snapshot_is_defragmented() {
     assert!(fixture.applier.defragmentation.deadline().is_some());
 }
 
+/// Goal: a call during a defragmentation succeeds with it, or with the next one if the file is
+/// still too large.
+#[test]
+fn concurrent_calls_share_a_defragmentation() {
+    let part = |effect: &Effect| match effect {
+        Effect::Disk {
+            ticket,
+            op: DiskOp::Defragment { .. },
+        } => Some(*ticket),
+        _ => None,
+    };
+    let success = |mail: &Mail| match mail {
+        Mail::Frontend(FrontendInput::Answer {
+            call,
+            result: Ok(_),
+        }) => Some(call.get()),
+        _ => None,
+    };
+    for (file_bytes, expected) in [
+        (1, vec![vec![1, 2, 3]]),
+        (1 << 40, vec![vec![1], vec![2, 3]]),
+    ] {
+        let mut fixture = ApplierFixture::new();
+        let calls = [1, 2, 3].map(CallId::new);
+        let [mut outbox, ..] = calls.map(|call| fixture.input(ApplierInput::Defragment { call }));
+        let size = BackendSize {
+            file_bytes,
+            ..BackendSize::default()
+        };
+        for answered in expected {
+            let ticket = outbox.effects.iter().find_map(part).unwrap();
+            let outcome = Ok(DiskOutcome::Backend(size));
+            outbox = fixture.input(ApplierInput::Done { ticket, outcome });
+            assert_eq!(
+                Vec::from_iter(outbox.mail.iter().filter_map(success)),
+                answered
+            );
+        }
+        assert!(!fixture.applier.defragmentation.is_running());
+    }
+}
+
 #[test]
 fn only_deferred_entries_after_the_snapshot_are_applied() {
     let mut fixture = ApplierFixture::new();
