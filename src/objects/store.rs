@@ -235,6 +235,12 @@ impl StoreAccess {
         folder: String,
         after: String,
     ) -> Result<Vec<String>, BackupError> {
+        if let Some(directory) = self.url.directory() {
+            let list = move || list_directory(&directory.join(folder), &after);
+            let names = async { tokio::task::spawn_blocking(list).await? }.await;
+            let failed = |error| BackupError::Storage(format!("cannot list {}: {error}", self.url));
+            return names.map_err(failed);
+        }
         let (prefix, store) = (self.path(&folder)?, &self.client.store);
         let mut files = match &*after {
             "" => store.list(Some(&prefix)),
@@ -247,7 +253,7 @@ impl StoreAccess {
             let name = file.location.as_ref().strip_prefix(&prefix);
             names.extend(name.filter(|name| **name > *after).map(str::to_owned));
         }
-        // Directories, and some servers, list in another order.
+        // Some servers list in another order.
         names.sort_unstable();
         Ok(names)
     }
@@ -289,9 +295,35 @@ impl ObjectStore for BackupStore {
     }
 }
 
+/// Returns the sorted names of the complete files after `after`. The listing of `object_store`
+/// omits each file whose attributes it cannot read, so a restore would end before that file.
+fn list_directory(path: &std::path::Path, after: &str) -> io::Result<Vec<String>> {
+    let list = || {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(path)? {
+            let entry = entry?;
+            // `object_store` appends `#` and a number to the name of a file while it writes it.
+            if let Ok(name) = entry.file_name().into_string()
+                && *name > *after
+                && !name.contains('#')
+                && !entry.file_type().is_ok_and(|kind| kind.is_dir())
+            {
+                names.push(name);
+            }
+        }
+        names.sort_unstable();
+        Ok(names)
+    };
+    list().or_else(|error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => Ok(Vec::new()),
+        _ => Err(io::Error::other(format!("{}: {error}", path.display()))),
+    })
+}
+
 /// Creates a directory and its parents durably, with `mode` less the umask.
 pub fn create_durable(path: &std::path::Path, mode: u32) -> io::Result<()> {
-    let missing = path.ancestors().take_while(|path| !path.exists());
+    let may_be_missing = |path: &&std::path::Path| !path.try_exists().unwrap_or(false);
+    let missing = path.ancestors().take_while(may_be_missing);
     let missing: Vec<_> = missing.filter(|path| path.file_name().is_some()).collect();
     DirBuilder::new().recursive(true).mode(mode).create(path)?;
     // A new directory is durable after its parent directory has been synced.
@@ -330,6 +362,25 @@ mod tests {
         let expired = DirectoryState::Lost(Instant::now() - REMOUNT_TIME_MAX);
         *store.shared.directory.lock().unwrap() = expired;
         assert_eq!(create("d").await, Ok(true));
+    }
+
+    /// Method: the attributes of a symbolic link to itself are unreadable, also for root.
+    #[tokio::test]
+    async fn a_listing_has_unreadable_files_but_no_incomplete_ones() {
+        let home = tempfile::tempdir().unwrap();
+        let url: BackupUrl = format!("file://{}", home.path().display()).parse().unwrap();
+        let (store, folder) = (
+            BackupStore::open(&url, None).unwrap(),
+            home.path().join("f"),
+        );
+        assert_eq!(store.list("f", "").await, Ok(Vec::new()));
+        fs::create_dir_all(folder.join("5")).unwrap();
+        for name in ["1", "2", "4#1"] {
+            fs::write(folder.join(name), "").unwrap();
+        }
+        std::os::unix::fs::symlink("3", folder.join("3")).unwrap();
+        assert_eq!(store.list("f", "1").await.unwrap(), ["2", "3"]);
+        assert!(store.get("f/3").await.is_err());
     }
 
     /// Goal: a member that has stopped no longer writes to the directory of its backup.
