@@ -168,6 +168,21 @@ fn assertions_run_in_every_build() {
 }
 
 #[test]
+fn an_error_does_not_count_as_a_missing_file() {
+    let mut violations = Vec::new();
+    for source in sources("src/") {
+        let is_call = |at: &usize| source.code[at - 1..].starts_with(".exists()");
+        let calls = source.words("exists").filter(is_call);
+        violations.extend(calls.map(|at| source.location(at)));
+    }
+    assert_none(
+        "`Path::exists` returns false if the disk fails.",
+        "Use `fated_lmdb::is_present` or `try_exists`, and handle the error.",
+        &violations,
+    );
+}
+
+#[test]
 fn pem_files_have_one_reader() {
     let mut violations = Vec::new();
     for source in sources("src/") {

@@ -164,7 +164,7 @@ impl ChaosFlags {
         let mut seen = BTreeSet::new();
         for path in files.into_iter().flatten() {
             let resolved = path.canonicalize().or_else(|_| std::path::absolute(path));
-            let is_device = path.exists() && !path.is_file();
+            let is_device = path.metadata().is_ok_and(|found| !found.is_file());
             if !is_device && resolved.is_ok_and(|resolved| !seen.insert(resolved)) {
                 return Err("two flags name the same file; use a separate file for each");
             }

@@ -79,7 +79,7 @@ impl StoreFactory {
         if number > 1 {
             history.as_mut_os_string().push(format!(".{number}"));
         }
-        if history.exists() && !history.is_file() {
+        if history.metadata().is_ok_and(|found| !found.is_file()) {
             let path = history.display();
             return Err(format!("{path} is not a regular file; change --history"));
         }

@@ -96,9 +96,11 @@ impl Lmdb {
         let live = scan.generation.map(|generation| layout.store(generation));
         let sealed = scan.sealed.map(|id| layout.sealed(id));
         // `open_store` reports a store that is no directory.
-        for store in live.iter().chain(&sealed).filter(|store| store.is_dir()) {
-            layout::unshare_file(store, layout::DATA_FILE);
-            layout::sync_path(store)?;
+        for store in live.iter().chain(&sealed) {
+            if crate::is_directory(store)? {
+                layout::unshare_file(store, layout::DATA_FILE);
+                layout::sync_path(store)?;
+            }
         }
         let (generation, store) = match scan.generation {
             // Opens the store before anything is removed. Opening fails if this process already has

@@ -44,7 +44,9 @@ pub struct DirectoryScan {
 impl DirectoryLayout {
     /// Creates the directory and its parents if they do not exist.
     pub fn open(dir: &Path) -> Result<Self, DiskError> {
-        let absent: Vec<&Path> = dir.ancestors().take_while(|at| !at.exists()).collect();
+        // The creation reports a path that cannot be examined.
+        let may_be_absent = |at: &&Path| !at.try_exists().unwrap_or(false);
+        let absent: Vec<&Path> = dir.ancestors().take_while(may_be_absent).collect();
         for path in absent
             .into_iter()
             .rev()

@@ -41,7 +41,7 @@ fn packaged_commit() -> Option<String> {
 }
 
 fn checkout_commit() -> Option<String> {
-    if env::var("PROFILE").ok()? != "release" || !Path::new("../../.git").exists() {
+    if env::var("PROFILE").ok()? != "release" || !Path::new("../../.git").try_exists().ok()? {
         return None;
     }
     let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;

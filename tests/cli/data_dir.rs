@@ -253,3 +253,40 @@ fn a_log_that_was_left_behind_is_rejected() {
     server.start();
     assert!(server.client().get("key").unwrap().is_some());
 }
+
+/// Goal: a file that would prevent the start does not count as missing if it is unreadable or
+/// damaged. Method: a symbolic link to itself is unreadable, also for root.
+#[test]
+fn an_unreadable_file_does_not_count_as_missing() {
+    let mut server = Server::single(&[]);
+    server.client().put("key", "value").unwrap();
+    server.kill();
+    let own = server.plan().data_dir.clone();
+    let new = own.with_extension("new");
+    let mut assert_refused = |dir: &Path, reason: &str| {
+        server.plan_mut().data_dir = dir.to_owned();
+        server.spawn();
+        assert_eq!(server.wait_exit(TIMEOUT).code(), Some(1));
+        server.wait_log(reason, TIMEOUT);
+    };
+    for (dir, name) in [
+        (&own, "member/REMOVED"),
+        (&own, "member/OUTDATED"),
+        (&own, "member/DAMAGED"),
+        (&new, "restoring"),
+        (&new, "member/identity.json"),
+        (&new, "member/snap/db"),
+        (&new, "inner/member"),
+    ] {
+        let path = dir.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        assert_refused(dir, name);
+        fs::remove_file(path).unwrap();
+    }
+    write(&new.join("member/identity.json"), b"damaged");
+    assert_refused(&new, "has run before");
+    server.plan_mut().data_dir = own;
+    server.start();
+    assert!(server.client().get("key").unwrap().is_some());
+}

@@ -104,7 +104,7 @@ impl Backup {
         let path = directory.join(&name);
         print_line(&format!("Snapshot saved at {}", path.display()))?;
         // A concurrent job may have replaced the snapshot by a later one.
-        if path.exists()
+        if path.try_exists().map_err(to_failure)?
             && let Err(error) = link_latest(directory, &name)
         {
             eprintln!("Warning: cannot create the link {LATEST_NAME}: {error}");

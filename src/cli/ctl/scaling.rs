@@ -225,7 +225,7 @@ fn set_aside(directory: &Path) -> io::Result<PathBuf> {
     let mut target = directory.clone().into_os_string();
     target.push(".removed");
     let target = PathBuf::from(target);
-    if target.exists() {
+    if target.try_exists()? {
         fs::remove_dir_all(&target)?;
     }
     fs::rename(&directory, &target)?;

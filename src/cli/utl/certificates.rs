@@ -175,7 +175,7 @@ impl Ca {
     /// Opens the CA of a folder, or creates one if the folder has none.
     fn open(dir: &Path) -> Result<Self, String> {
         let (path, key_path) = (dir.join("ca.crt"), dir.join("ca.key"));
-        match (path.exists(), key_path.exists()) {
+        match (has_file(&path)?, has_file(&key_path)?) {
             (true, true) => eprintln!("using the CA of {}", path.display()),
             (false, false) => {
                 let key = key(&key_path)?;
@@ -242,7 +242,7 @@ impl Ca {
 
     /// Returns the hosts and the subject of a certificate that was issued before, if it exists.
     fn names_of(&self, path: &Path) -> Result<(Vec<String>, Option<DistinguishedName>), String> {
-        if !path.exists() {
+        if !has_file(path)? {
             return Ok((Vec::new(), None));
         }
         let der = certificate(path)?;
@@ -349,6 +349,10 @@ fn key(path: &Path) -> Result<KeyPair, String> {
         }
         Err(error) => Err(path_error(path, &error)),
     }
+}
+
+fn has_file(path: &Path) -> Result<bool, String> {
+    path.try_exists().map_err(|error| path_error(path, &error))
 }
 
 /// Creates a file that only its owner can read, atomically. Fails if the file exists.

@@ -9,7 +9,7 @@ use fated_core::{
     kernel::{DiskErrorKind, MemberId},
     wal::RecoveredLog,
 };
-use fated_lmdb::{DataFormat, Lmdb};
+use fated_lmdb::{DataFormat, Lmdb, is_present};
 use fated_proto::etcdserverpb::{AlarmType, RangeRequest};
 use fated_server::{
     etcd::EtcdPaths,
@@ -74,7 +74,7 @@ impl Doctor {
             && !has_incomplete_restore(directory).map_err(text)?
         {
             let paths = EtcdPaths::new(directory, self.dirs.wal_dir.as_deref());
-            if paths.store().exists() {
+            if is_present(&paths.store()).map_err(|error| error.to_string())? {
                 return examine_etcd(&paths);
             }
             return Err(match find_etcd_data(directory).map_err(text)? {

@@ -137,5 +137,8 @@ impl EtcdLogFlags {
 fn find_log(folder: &Path) -> Option<PathBuf> {
     let beside = folder.with_file_name("wal");
     let mut candidates = [beside, folder.join("wal"), folder.to_owned()].into_iter();
-    candidates.find(|dir| segments(dir).map_or(dir.is_dir(), |found| !found.is_empty()))
+    candidates.find(|dir| match fated_lmdb::if_present(dir, segments(dir)) {
+        Ok(found) => !found.unwrap_or_default().is_empty(),
+        Err(_) => true,
+    })
 }

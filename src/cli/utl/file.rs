@@ -119,7 +119,8 @@ pub fn partial_path(path: &Path) -> Result<PathBuf, String> {
 fn is_member_file(path: &Path) -> bool {
     let name = |path: &Path| Some(path.file_name()?.to_str()?.to_owned());
     let is_store = |dir: &Path| {
-        name(dir).is_some_and(|name| name.starts_with("store-")) && dir.join("data.mdb").exists()
+        name(dir).is_some_and(|name| name.starts_with("store-"))
+            && dir.join("data.mdb").try_exists().unwrap_or(true)
     };
     let parent = directory_of(path).canonicalize();
     name(path).is_some_and(|name| parse_segment_name(&name).is_some())

@@ -21,7 +21,7 @@ use fated_core::{
     raft::{Amnesia, Entry},
     wal::{RecoveredLog, Recovery, read_log},
 };
-use fated_lmdb::Lmdb;
+use fated_lmdb::{Lmdb, is_directory};
 use fated_server::{
     config::files::reject_url,
     host::{lock::DirLock, wal::WalDir},
@@ -82,7 +82,7 @@ impl MemberDirs {
             return self.data_dir.join("member").join("wal");
         };
         let folder = given.join(TAKEOVER_FOLDER);
-        match folder.is_dir() && etcd_version(&self.data_dir).is_some() {
+        match is_directory(&folder).unwrap_or(true) && etcd_version(&self.data_dir).is_some() {
             true => folder,
             false => given.clone(),
         }
@@ -215,7 +215,7 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
         let _ = fchown(&created, Some(metadata.uid()), None);
     }
     let mut lock = lock(directory, lock_timeout).map_err(text)?;
-    if dirs.log().is_dir() {
+    if is_directory(&dirs.log()).map_err(|error| text(error.into()))? {
         lock.lock_log(&dirs.log()).map_err(text)?;
     }
     Ok(lock)

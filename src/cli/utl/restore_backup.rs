@@ -11,7 +11,7 @@ use fated_core::{
     kernel::{ClusterId, MemberId},
     membership::CLUSTER_ID,
 };
-use fated_lmdb::Lmdb;
+use fated_lmdb::{Lmdb, if_present};
 use fated_objects::{BackupStore, BackupUrl};
 use fated_server::host::clock::Clock;
 
@@ -117,7 +117,8 @@ impl BackupRestore {
 
     /// Writes the state to a new snapshot file.
     pub fn save(&self, file: &Path, bump: i64) -> Result<(), String> {
-        if file.symlink_metadata().is_ok() {
+        let found = if_present(file, file.symlink_metadata());
+        if found.map_err(|error| error.to_string())?.is_some() {
             return Err(format!("{} exists; choose another name", file.display()));
         }
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());

@@ -12,7 +12,7 @@ use std::{
 };
 
 use fated_core::{kernel::Fault, wal::parse_segment_name};
-use fated_lmdb::{disk_error, sync_path};
+use fated_lmdb::{disk_error, if_present, sync_path};
 use fated_server::{
     host::{lock::DirLock, wal::create_private},
     startup::data_dir::{RESTORE_FOLDER, has_incomplete_restore, is_unrelated_name},
@@ -65,7 +65,8 @@ impl RestoreTarget {
         check_unused()?;
         let lock_file = root.join("LOCK");
         let paths = [&log_dir, &member_dir, &lock_file].map(|path| path.ancestors());
-        let is_missing = |path: &&Path| !path.exists() && !path.is_symlink();
+        let is_missing =
+            |path: &&Path| matches!(if_present(path, path.symlink_metadata()), Ok(None));
         let missing = paths.into_iter().flatten().filter(is_missing);
         let mut created: Vec<PathBuf> = missing.map(Path::to_owned).collect();
         created.sort_unstable_by(|left, right| right.cmp(left));
@@ -123,7 +124,9 @@ impl RestoreTarget {
             let lock_file = self.data_dir.join("LOCK");
             fs::remove_file(&lock_file).map_err(to_fault(&lock_file))?;
             // The data is durable, and a member may already use it.
-            let _ = sync_path(&self.data_dir);
+            if let Err(error) = sync_path(&self.data_dir) {
+                eprintln!("Warning: the restore is complete, but the disk then failed: {error}");
+            }
             Ok(())
         };
         let result = finish();

@@ -57,14 +57,15 @@ impl EtcdPaths {
     }
 
     /// Returns the newest snapshot file up to an index, with its own index.
-    fn snapshot_file(&self, index_max: u64) -> Option<(u64, PathBuf)> {
-        let files = fs::read_dir(&self.snap_dir).into_iter().flatten().flatten();
-        let files = files.filter_map(|file| {
+    fn snapshot_file(&self, index_max: u64) -> Result<Option<(u64, PathBuf)>, EtcdError> {
+        let files: io::Result<Vec<_>> = fs::read_dir(&self.snap_dir).and_then(Iterator::collect);
+        let files = files.map_err(|error| EtcdError::unreadable(&self.snap_dir, error))?;
+        let files = files.iter().filter_map(|file| {
             let name = file.file_name().into_string().ok()?;
             let (_, index) = name.strip_suffix(".snap")?.split_once('-')?;
             Some((u64::from_str_radix(index, 16).ok()?, file.path()))
         });
-        files.filter(|(index, _)| *index <= index_max).max()
+        Ok(files.filter(|(index, _)| *index <= index_max).max())
     }
 }
 
@@ -147,18 +148,18 @@ impl EtcdDirectory {
         let mut store = open_store(paths.store())?;
         let from = match store.has_members {
             true => store.applied,
-            false => paths.snapshot_file(store.applied).map_or(0, |file| file.0),
+            false => paths.snapshot_file(store.applied)?.map_or(0, |file| file.0),
         };
         let log = EtcdLog::read(&paths.wal_dir, from);
         let log = log.map_err(|error| EtcdError::unreadable(&paths.wal_dir, error))?;
         let received = log.snapshot().index;
         if received > store.applied {
             let path = paths.snap_dir.join(format!("{received:016x}.snap.db"));
-            if path.exists() {
+            if path.try_exists().unwrap_or(true) {
                 store = open_store(path)?;
             }
         }
-        let v2 = match paths.snapshot_file(store.applied) {
+        let v2 = match paths.snapshot_file(store.applied)? {
             Some((index, path)) if !store.has_members => {
                 let file = read_file(&path).map_err(|error| EtcdError::unreadable(&path, error))?;
                 let members = EtcdMembers::from_snapshot(file.into());

@@ -132,7 +132,9 @@ impl RotatingFile {
             let name = self
                 .path
                 .with_file_name(format!("{stem}-{stamp}{extension}"));
-            if !name.exists() && !compressed(&name).exists() {
+            // The rename reports a disk that has failed.
+            let is_used = |path: &Path| path.try_exists().unwrap_or(false);
+            if !is_used(&name) && !is_used(&compressed(&name)) {
                 return name;
             }
             now += TimeDelta::milliseconds(1);

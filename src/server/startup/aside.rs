@@ -14,7 +14,7 @@ use fated_core::{
     kernel::{EntryId, Fault},
     wal::{last_readable_entry, parse_segment_name},
 };
-use fated_lmdb::{disk_error, inspect_applied, sync_path};
+use fated_lmdb::{disk_error, inspect_applied, is_present, sync_path};
 use serde_json::json;
 
 use super::data_dir::names;
@@ -74,15 +74,14 @@ pub(super) fn move_aside(config: &ServerConfig, name: &str) -> Result<PathBuf, F
     Ok(aside)
 }
 
-/// Returns the last entry that the files of all repairs show. Unreadable pages are skipped.
-pub(super) fn last_discarded_entry(config: &ServerConfig, log: &Log) -> EntryId {
+/// Returns the last entry that the files of these repairs show. Unreadable pages are skipped.
+pub(super) fn last_discarded_entry(dirs: &[(u128, PathBuf)], wal_dir: &Path, log: &Log) -> EntryId {
     // Other directories in `wal_dir` may be from before a restore.
-    let dirs = aside_dirs(&config.data_dir.join("member")).unwrap_or_default();
     let entries = dirs.iter().flat_map(|(at, dir)| {
         [
             inspect_applied(&dir.join("member")),
             last_entry_of_log(&dir.join("member/wal"), log),
-            last_entry_of_log(&config.wal_dir.join(format!("{ASIDE_PREFIX}{at}")), log),
+            last_entry_of_log(&wal_dir.join(format!("{ASIDE_PREFIX}{at}")), log),
         ]
     });
     entries.flatten().max().unwrap_or_default()
@@ -93,8 +92,12 @@ fn last_entry_of_log(dir: &Path, log: &Log) -> Option<EntryId> {
         let message = "a discarded log has unreadable parts, so its last entries may be unknown";
         log.warn(message, &[("error", json!(fault.to_string()))]);
     };
-    let wal = WalDir::open_for_reading(dir).ok()?;
+    if matches!(is_present(dir), Ok(false)) {
+        return None;
+    }
+    let wal = WalDir::open_for_reading(dir).map_err(warn).ok()?;
     let entries = segments(dir)
+        .map_err(|error| warn(error.into()))
         .ok()?
         .into_iter()
         .filter_map(|id| last_readable_entry(id, &wal.read_damaged(id, warn)));
@@ -148,13 +151,14 @@ pub(super) fn aside_name(dir: &Path, now: Duration) -> Result<String, Fault> {
 /// Returns the times of the directories with damaged files whose store has more than twice the size
 /// of each newer one in the result. A repair that is repeated before the refill moves aside an
 /// empty store or none. Segments do not count, because an empty log has them at their full size.
+/// A directory of unknown size is included.
 pub(super) fn whole_stores(member: &Path) -> Result<Vec<u128>, Fault> {
     let (mut times, mut largest) = (Vec::new(), 0);
     for (at, dir) in aside_dirs(member)? {
         let bytes = tree_bytes(&dir, |file| file.ends_with("data.mdb"));
-        if bytes / 2 > largest {
+        if bytes.is_none_or(|bytes| bytes / 2 > largest) {
             times.push(at);
-            largest = bytes;
+            largest = bytes.unwrap_or(largest);
         }
     }
     Ok(times)
@@ -165,7 +169,7 @@ pub(super) fn whole_stores(member: &Path) -> Result<Vec<u128>, Fault> {
 pub(super) fn remove_excess(dir: &Path, whole: &[u128]) -> Result<(), Fault> {
     let mut bytes = 0;
     for (newer, (at, path)) in aside_dirs(dir)?.iter().enumerate() {
-        bytes += tree_bytes(path, |_| true);
+        bytes += tree_bytes(path, |_| true).unwrap_or(0);
         if newer > 0 && !whole.contains(at) && (newer >= ASIDE_MAX || bytes > ASIDE_BYTES_MAX) {
             fs::remove_dir_all(path).map_err(|error| disk_error(path, &error))?;
         }
@@ -173,15 +177,16 @@ pub(super) fn remove_excess(dir: &Path, whole: &[u128]) -> Result<(), Fault> {
     Ok(())
 }
 
-fn tree_bytes(path: &Path, is_counted: fn(&Path) -> bool) -> u64 {
-    match fs::read_dir(path) {
-        Ok(entries) => entries
-            .flatten()
-            .map(|entry| tree_bytes(&entry.path(), is_counted))
-            .sum(),
-        Err(_) if is_counted(path) => fs::symlink_metadata(path).map_or(0, |file| file.len()),
-        Err(_) => 0,
+/// Returns the size of the counted files below a path, or `None` if the disk cannot report it.
+fn tree_bytes(path: &Path, is_counted: fn(&Path) -> bool) -> Option<u64> {
+    let file = fs::metadata(path).ok()?;
+    if !file.is_dir() {
+        return Some(if is_counted(path) { file.len() } else { 0 });
     }
+    let entries = fs::read_dir(path).ok()?;
+    entries
+        .map(|entry| tree_bytes(&entry.ok()?.path(), is_counted))
+        .sum()
 }
 
 #[cfg(test)]
@@ -255,5 +260,9 @@ mod tests {
             add(at, bytes);
         }
         assert_eq!(add(14, 9), [10, 11, 12, 13, 14]);
+        // A symbolic link to itself has no readable size.
+        let unreadable = home.path().join(aside(12)).join("link");
+        std::os::unix::fs::symlink(&unreadable, &unreadable).unwrap();
+        assert_eq!(add(15, 9), [10, 11, 12, 13, 14, 15]);
     }
 }

@@ -23,13 +23,13 @@ use serde_json::{Value, json};
 use super::{
     admission::{self, JoiningMember, Placement, RunningCluster, StartRefusal},
     api_layer,
-    aside::last_discarded_entry,
+    aside::{aside_dirs, last_discarded_entry},
     bootstrap,
     cluster_info::{self, PeerAccess},
     displacement::OpenDirectories,
     duplicates,
     fallback::{InitialPeers, StartPath},
-    identity::{MemberIdentity, check_log_owner},
+    identity::{MemberIdentity, check_log_owner, has_served},
     join, log_location, outage, repair,
     resolve::PeerUrlResolver,
     start::thread_error,
@@ -119,7 +119,7 @@ pub(super) fn boot_locked(
         }
     }
     duplicates::reject_recorded(config, log)?;
-    log_location::check(config)?;
+    log_location::check(config, log)?;
     let identify = || identify_member(config, tls, access, (&wal, &dirs), log).map_err(explain);
     let identified = match identify()? {
         Some(identified) => identified,
@@ -144,7 +144,7 @@ pub(super) fn boot_locked(
     let entropy = Entropy::from_seed(random_seed());
     let mut node = Node::boot_loaded(&node_config, recovered, loaded, entropy).map_err(explain)?;
     node.read_pages_in_parallel(api_layer::parallel_calls_min(&config.settings));
-    if duplicates::was_forced(&config.data_dir) {
+    if duplicates::was_forced(&config.data_dir)? {
         node = node.with_lost_members();
     }
     if let Some(remains) = remains {
@@ -152,7 +152,8 @@ pub(super) fn boot_locked(
         log.warn(message, &ids(&node_config));
         node = node.with_remains(remains);
     }
-    node = node.with_discarded_entry(|| last_discarded_entry(config, log));
+    let aside = aside_dirs(&member_dir)?;
+    node = node.with_discarded_entry(|| last_discarded_entry(&aside, &config.wal_dir, log));
     dirs.check_at_start()?;
     repair::unmark(&config.data_dir)?;
     log_location::record(config, log);
@@ -213,7 +214,7 @@ fn identify_member(
     let cluster = Cluster::load(&view)?;
     let has_members = cluster.members().next().is_some();
     let has_data = has_entries || has_members;
-    let has_served = MemberIdentity::load(&config.data_dir).is_some();
+    let has_served = has_served(&config.data_dir)?;
     match (&recovered, &identity) {
         (None, _) if has_data && has_served => {
             let fault = Fault::Log("the log is blank, but this member has run before".to_owned());
@@ -318,7 +319,7 @@ fn start_without_data(
     node: &mut NodeConfig,
     log: &Log,
 ) -> Result<bool, Fault> {
-    if MemberIdentity::load(&config.data_dir).is_some() {
+    if has_served(&config.data_dir)? {
         return Err(Fault::State(format!(
             "the member in {} has run before, and its store and log are missing; restore the \
              directory, or empty it to start without data{}",
@@ -356,7 +357,7 @@ fn find_peers(
     node: &mut NodeConfig,
     log: &Log,
 ) -> Result<(), Fault> {
-    let taken_over = super::takeover::initial_members(&config.data_dir);
+    let taken_over = super::takeover::initial_members(&config.data_dir)?;
     let mut initial = node.initial_members.iter();
     let has_joined = has_join_urls(config) && initial.all(|other| other.id != node.member);
     if !taken_over.is_empty() {

@@ -5,14 +5,17 @@
 //! decision.
 
 use std::{
-    fs, io,
-    os::unix::fs::MetadataExt,
+    fs,
+    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
 };
 
 use fated_backup::TIMELINES;
-use fated_core::{kernel::Fault, wal::parse_segment_name};
-use fated_lmdb::disk_error;
+use fated_core::{
+    kernel::{DiskErrorKind, Fault},
+    wal::parse_segment_name,
+};
+use fated_lmdb::{disk_error, if_present, is_directory};
 use serde_json::json;
 
 pub use super::{
@@ -50,9 +53,13 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         )));
     }
     let etcd_segment = find_etcd_segment(&config.wal_dir)?;
-    let etcd_data = find_etcd_data(dir)?.or(etcd_segment.clone());
+    let is_member = has_member(dir)?;
+    let etcd_data = match find_etcd_data(dir) {
+        Err(_) if is_member => None,
+        found => found?.or(etcd_segment.clone()),
+    };
     // A log in a separate directory does not turn etcd's data into that of a member.
-    if has_member(dir)? || (etcd_data.is_none() && has_segments(&config.wal_dir)?) {
+    if is_member || (etcd_data.is_none() && has_segments(&config.wal_dir)?) {
         if let Some(etcd_path) = etcd_data {
             let fields = [("path", json!(etcd_path))];
             log.warn(
@@ -85,7 +92,7 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
             dir.display()
         )));
     }
-    if has_backup(dir) {
+    if skip_refused(has_backup(dir))? {
         return Err(Fault::State(format!(
             "{} is the folder of a continuous backup, not a data directory; restore it into \
              another directory with fatedutl snapshot restore",
@@ -164,7 +171,9 @@ pub fn has_incomplete_restore(dir: &Path) -> Result<bool, Fault> {
     let is_own = |name: &String| {
         name.starts_with("store-") || ["fresh", "member", "trial.tmp"].contains(&name.as_str())
     };
-    Ok(folder.is_dir() && !has_store(&dir.join("member"))? && names(&folder)?.iter().all(is_own))
+    Ok(is_directory(&folder)?
+        && !has_store(&dir.join("member"))?
+        && names(&folder)?.iter().all(is_own))
 }
 
 /// Returns true if a name in a data directory stands for no data: it belongs to the file system, to
@@ -202,15 +211,15 @@ fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         if name == "member" || is_unrelated_name(&name) || is_configured(&path, config) {
             continue;
         }
-        let is_file = !path.is_dir();
+        let is_file = !skip_refused(is_directory(&path).map_err(Fault::Disk))?;
         if is_file && FOREIGN_STORE_FILES.contains(&&*name) {
             foreign_files.push(name);
             continue;
         }
-        if !is_file && let Some(etcd_path) = find_etcd_data(&path).unwrap_or_default() {
+        if !is_file && let Some(etcd_path) = skip_refused(find_etcd_data(&path))? {
             return Err(Fault::State(etcd_data_error(&path, &etcd_path, "")));
         }
-        if !is_file && has_member(&path).unwrap_or_default() {
+        if !is_file && skip_refused(has_member(&path))? {
             return Err(Fault::State(format!(
                 "{} holds no member, but {} does; give --data-dir={} to start that one, or a \
                  directory of its own for a new one",
@@ -240,6 +249,14 @@ fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     )))
 }
 
+/// Treats a path that the process may not read as empty, because it belongs to another user.
+fn skip_refused<T: Default>(found: Result<T, Fault>) -> Result<T, Fault> {
+    match found {
+        Err(Fault::Disk(error)) if error.kind == DiskErrorKind::Refused => Ok(T::default()),
+        found => found,
+    }
+}
+
 /// Returns true if the path is or contains something that the configuration names: the directory of
 /// the log, log files, or the configuration file.
 fn is_configured(path: &Path, config: &ServerConfig) -> bool {
@@ -257,7 +274,7 @@ pub fn find_etcd_data(dir: &Path) -> Result<Option<PathBuf>, Fault> {
     };
     for inner in [dir.join("member"), dir.to_owned()] {
         for snap in [inner.join("snap"), inner.clone()] {
-            let name = match is_bolt(&snap.join("db")) {
+            let name = match is_bolt(&snap.join("db"))? {
                 true => Some("db".to_owned()),
                 false => names(&snap)?.into_iter().find(is_snapshot),
             };
@@ -270,7 +287,7 @@ pub fn find_etcd_data(dir: &Path) -> Result<Option<PathBuf>, Fault> {
         }
     }
     // The path may be that of a snapshot file.
-    Ok(is_bolt(dir).then(|| dir.to_owned()))
+    Ok(is_bolt(dir)?.then(|| dir.to_owned()))
 }
 
 /// Returns a segment of etcd's log.
@@ -295,23 +312,23 @@ fn is_hex(text: &str) -> bool {
 
 /// Returns true if the file is a bbolt store, which has this number after the header of its first
 /// page.
-fn is_bolt(path: &Path) -> bool {
+fn is_bolt(path: &Path) -> Result<bool, Fault> {
     const MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
     const MAGIC_OFFSET: usize = 16;
-    // Opening a pipe would block until its other end is opened.
-    if !fs::metadata(path).is_ok_and(|metadata| metadata.is_file()) {
-        return false;
-    }
     let mut start = [0; MAGIC_OFFSET + MAGIC.len()];
-    let read =
-        fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut start));
-    read.is_ok() && start[MAGIC_OFFSET..] == MAGIC
+    // Opening a pipe would block until its other end is opened.
+    let file = if_present(path, fs::metadata(path))?;
+    if file.is_some_and(|file| file.is_file() && file.len() >= start.len() as u64) {
+        let read = fs::File::open(path).and_then(|file| file.read_exact_at(&mut start, 0));
+        read.map_err(|error| disk_error(path, &error))?;
+    }
+    Ok(start[MAGIC_OFFSET..] == MAGIC)
 }
 
 /// Returns true if the directory belongs to a member. During a repair, only the identity file may
 /// show that.
 pub fn has_member(dir: &Path) -> Result<bool, Fault> {
-    Ok(has_store_or_log(dir)? || super::identity::path(dir).exists())
+    Ok(has_store_or_log(dir)? || super::identity::has_served(dir)?)
 }
 
 /// Returns true if the directory contains the store or the log of a member.
@@ -333,24 +350,15 @@ pub(super) fn has_segments(dir: &Path) -> Result<bool, Fault> {
 }
 
 /// Returns true if the directory contains a timeline of a continuous backup.
-fn has_backup(dir: &Path) -> bool {
+fn has_backup(dir: &Path) -> Result<bool, Fault> {
     let is_timeline = |name: &String| name.len() == 8 && name.parse::<u64>().is_ok();
-    names(&dir.join(TIMELINES)).is_ok_and(|names| names.iter().any(is_timeline))
+    Ok(names(&dir.join(TIMELINES))?.iter().any(is_timeline))
 }
 
 /// Returns the sorted names in a directory. Empty if the directory does not exist.
 pub(super) fn names(dir: &Path) -> Result<Vec<String>, Fault> {
-    let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) => {
-            return match error.kind() {
-                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Ok(Vec::new()),
-                _ => Err(Fault::Disk(disk_error(dir, &error))),
-            };
-        }
-    };
     let mut names = Vec::new();
-    for entry in entries {
+    for entry in if_present(dir, fs::read_dir(dir))?.into_iter().flatten() {
         let entry = entry.map_err(|error| Fault::Disk(disk_error(dir, &error)))?;
         names.push(entry.file_name().to_string_lossy().into_owned());
     }

@@ -18,11 +18,11 @@ use std::{
 };
 
 use fated_core::{
-    kernel::{Fault, MemberId},
+    kernel::{DiskError, Fault, MemberId},
     membership::Cluster,
     node::{NodeConfig, OUTDATED_PREFIX},
 };
-use fated_lmdb::{disk_error, sync_path};
+use fated_lmdb::{disk_error, if_present, is_present, sync_path};
 use serde_json::json;
 
 use super::{
@@ -61,7 +61,7 @@ pub(super) fn record_fault(data_dir: &Path, fault: &Fault, log: &Log) {
 pub(super) fn reject_recorded(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     let (data_dir, is_forced) = (&config.data_dir, config.node.force_new_cluster);
     let removed = marker(data_dir, REMOVED);
-    if removed.exists() {
+    if is_present(&removed)? {
         let message = "an earlier run was notified of its removal; to undo a mistaken \
                        --force-new-cluster, stop the forced member and delete this file";
         log.warn(message, &[("path", json!(removed))]);
@@ -70,33 +70,35 @@ pub(super) fn reject_recorded(config: &ServerConfig, log: &Log) -> Result<(), Fa
             false => Fault::Removed,
         });
     }
-    match recorded_exclusion(data_dir) {
+    match read_exclusion(data_dir)? {
         Some(text) if !is_forced => Err(Fault::State(text)),
         Some(_) | None => Ok(()),
     }
 }
 
 /// Returns a description if an earlier run has found that the cluster continues without this
-/// member.
+/// member, or if the disk cannot report that.
 pub fn recorded_exclusion(data_dir: &Path) -> Option<String> {
+    read_exclusion(data_dir).unwrap_or_else(|error| Some(error.to_string()))
+}
+
+fn read_exclusion(data_dir: &Path) -> Result<Option<String>, DiskError> {
     let removed = marker(data_dir, REMOVED);
-    if removed.exists() {
+    if is_present(&removed)? {
         let path = removed.display();
-        return Some(format!(
-            "the cluster has removed this member, as {path} records"
-        ));
+        let text = format!("the cluster has removed this member, as {path} records");
+        return Ok(Some(text));
     }
-    let text = read_marker(&marker(data_dir, OUTDATED))?
-        .unwrap_or_else(|error| format!("these data are outdated; cannot read why ({error})"));
-    Some(format!("an earlier run found that {text}"))
+    let unreadable = |error| format!("these data are outdated; cannot read why ({error})");
+    let text = read_marker(&marker(data_dir, OUTDATED))?.map(|it| it.unwrap_or_else(unreadable));
+    Ok(text.map(|text| format!("an earlier run found that {text}")))
 }
 
 /// Returns true if an operator has ever declared the other members of these data lost.
-pub(super) fn was_forced(data_dir: &Path) -> bool {
-    [FORCED, FORCED_EARLIER]
-        .iter()
-        .filter_map(|name| read_marker(&marker(data_dir, name)))
-        .any(|text| !text.unwrap_or_default().starts_with(UNUSED_LINE))
+pub(super) fn was_forced(data_dir: &Path) -> Result<bool, DiskError> {
+    let read = |name| read_marker(&marker(data_dir, name));
+    let mut texts = read(FORCED)?.into_iter().chain(read(FORCED_EARLIER)?);
+    Ok(texts.any(|text| !text.unwrap_or_default().starts_with(UNUSED_LINE)))
 }
 
 /// Rejects a member without data whose id belongs to a process that still runs. Both could vote.
@@ -161,13 +163,13 @@ pub(super) fn check_force(
     access: PeerAccess<'_>,
 ) -> Result<(), Fault> {
     let path = marker(&config.data_dir, FORCED);
-    let earlier = fs::read_to_string(&path).ok();
+    let earlier = read_marker(&path)?;
     if !node.force_new_cluster {
         let cleared = match earlier {
             // Earlier versions would take any `FORCED.earlier` for a real force.
-            Some(text) if text.starts_with(UNUSED_LINE) => fs::remove_file(&path),
-            Some(_) => fs::rename(&path, marker(&config.data_dir, FORCED_EARLIER)),
-            None => Ok(()),
+            Some(Ok(text)) if text.starts_with(UNUSED_LINE) => fs::remove_file(&path),
+            Some(Ok(_)) => fs::rename(&path, marker(&config.data_dir, FORCED_EARLIER)),
+            Some(Err(_)) | None => Ok(()),
         };
         return Ok(cleared.map_err(|error| disk_error(&path, &error))?);
     }
@@ -180,6 +182,12 @@ pub(super) fn check_force(
             salvage_advice(&config.data_dir)
         )));
     }
+    let earlier = earlier.transpose().map_err(|error| {
+        Fault::State(format!(
+            "--force-new-cluster: cannot read the members of its last use ({error}); remove the \
+             flag, or delete that file if all other members are lost"
+        ))
+    })?;
     let has_grown = |earlier: String| ids.iter().any(|id| earlier.lines().all(|it| it != id));
     if earlier.is_some_and(has_grown) {
         return Err(Fault::State(format!(
@@ -212,10 +220,9 @@ pub(super) fn check_force(
     }
     replace_file(&path, &ids.join("\n"))?;
     let outdated = marker(&config.data_dir, OUTDATED);
-    match fs::remove_file(&outdated) {
+    if if_present(&outdated, fs::remove_file(&outdated))?.is_some() {
         // After a loss of power, the marker would reject the writes of the forced cluster too.
-        Ok(()) => Ok(sync_path(&config.data_dir.join("member"))?),
-        Err(error) if outdated.exists() => Err(disk_error(&outdated, &error).into()),
-        Err(_) => Ok(()),
+        sync_path(&config.data_dir.join("member"))?;
     }
+    Ok(())
 }

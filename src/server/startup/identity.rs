@@ -23,7 +23,7 @@ use fated_core::{
     node::{NodeConfig, PEER_APPLIED_METRIC},
     wal::Recovery,
 };
-use fated_lmdb::{Lmdb, disk_error, sync_path};
+use fated_lmdb::{Lmdb, disk_error, is_present, read_with_retry, sync_path};
 use fated_proto::etcdserverpb::MemberListRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -59,9 +59,10 @@ struct IdentityFile {
 }
 
 impl MemberIdentity {
-    /// Returns the stored identity, or `None` if the file is missing or damaged.
+    /// Returns the stored identity, or `None` if the file is missing, unreadable or damaged.
     pub fn load(data_dir: &Path) -> Option<Self> {
-        let file: IdentityFile = serde_json::from_slice(&fs::read(path(data_dir)).ok()?).ok()?;
+        let content = read_with_retry(|| fs::read(path(data_dir))).ok()?;
+        let file: IdentityFile = serde_json::from_slice(&content).ok()?;
         (file.identity.checksum() == file.crc32).then_some(file.identity)
     }
 
@@ -89,7 +90,7 @@ pub fn check_log_owner(
 ) -> Result<(), Fault> {
     let Some((cluster, member)) = log.owner().map(|ids| (ids.0.get(), ids.1.get())) else {
         let has_sealed = store.map(Lmdb::sealed).transpose()?.flatten().is_some();
-        if has_sealed && path(data_dir).exists() && !has_segments(wal_dir)? {
+        if has_sealed && has_served(data_dir)? && !has_segments(wal_dir)? {
             return Err(missing_log(wal_dir));
         }
         return Ok(());
@@ -116,13 +117,21 @@ pub(super) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("member/identity.json")
 }
 
-/// Reads a marker file. Returns `None` only if it is missing: an unreadable one still counts.
-pub(super) fn read_marker(path: &Path) -> Option<Result<String, DiskError>> {
-    match fs::read(path) {
+/// Returns true if the member has run in its cluster. A damaged file shows that too.
+pub(super) fn has_served(data_dir: &Path) -> Result<bool, DiskError> {
+    is_present(&path(data_dir))
+}
+
+/// Text of a marker file that exists. One with an unreadable text still counts.
+pub(super) type MarkerText = Result<String, DiskError>;
+
+/// Reads a marker file. Returns `None` if it is missing, and an error if that is unknown.
+pub(super) fn read_marker(path: &Path) -> Result<Option<MarkerText>, DiskError> {
+    Ok(match fs::read(path) {
         Ok(text) if text == [0] => Some(Err(disk_error(path, &io::Error::other("no text")))),
         Ok(text) => Some(Ok(String::from_utf8_lossy(&text).into_owned())),
-        Err(error) => path.exists().then(|| Err(disk_error(path, &error))),
-    }
+        Err(error) => is_present(path)?.then(|| Err(disk_error(path, &error))),
+    })
 }
 
 /// Writes a marker file. If that fails, tries to leave one that needs no block of a full disk: a
@@ -149,7 +158,7 @@ pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), DiskError> {
         .expect("the file is in the member's directory");
     let write = || {
         // The directory is missing if the volume was emptied under the running member.
-        if !directory.exists() {
+        if !directory.try_exists()? {
             fs::DirBuilder::new().mode(0o700).create(directory)?;
         }
         let mut file = File::create(&temporary)?;

@@ -4,7 +4,7 @@
 //! The file `member/log-location` has the paths of data directory and log at the last start. It is
 //! written once the log is elsewhere than in `member/wal`.
 //!
-//! Invariant: only the content of the two logs causes a rejection, so an outdated file is harmless.
+//! Invariant: only the two logs cause a rejection, so an outdated or unreadable file does not.
 
 use std::{
     fs,
@@ -12,9 +12,10 @@ use std::{
 };
 
 use fated_core::{
-    kernel::Fault,
+    kernel::{DiskError, DiskErrorKind, Fault},
     wal::{Recovery, segment_name},
 };
+use fated_lmdb::{disk_error, if_present, read_with_retry};
 use serde_json::json;
 
 use super::identity::replace_file;
@@ -26,18 +27,32 @@ use crate::{
 const LOCATION_FILE: &str = "member/log-location";
 
 /// Rejects the start if the log of the last start is in another directory, and is newer.
-pub(super) fn check(config: &ServerConfig) -> Result<(), Fault> {
-    let (earlier_dir, wal_dir) = (recorded(&config.data_dir), canonical(&config.wal_dir));
+pub(super) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
+    let wal_dir = canonical(&config.wal_dir);
+    let earlier_dir = recorded(&config.data_dir).unwrap_or_else(|error| {
+        let message = "cannot check whether --wal-dir has changed since the last start";
+        log.warn(message, &[("error", json!(error.to_string()))]);
+        wal_dir.clone()
+    });
     if earlier_dir == wal_dir {
         return Ok(());
     }
     // Other checks handle a log that is missing, damaged or that of another member.
+    let logs = (read_unchanged(&earlier_dir), read_unchanged(&wal_dir));
+    let (Some(earlier), Some(current)) = logs else {
+        return Ok(());
+    };
+    let unreadable = |error: DiskError| {
+        Fault::State(format!(
+            "--wal-dir has changed, and the two logs cannot be compared ({error}); if the log in \
+             {} has all writes, rename or unmount {}",
+            wal_dir.display(),
+            earlier_dir.display()
+        ))
+    };
+    let (earlier, current) = (earlier.map_err(unreadable)?, current.map_err(unreadable)?);
     let progress = |log: &Recovery| (log.remains().term, log.remains().last);
-    if let Some(earlier) = read_unchanged(&earlier_dir)
-        && let Some(current) = read_unchanged(&wal_dir)
-        && current.owner() == earlier.owner()
-        && progress(&current) < progress(&earlier)
-    {
+    if current.owner() == earlier.owner() && progress(&current) < progress(&earlier) {
         return Err(Fault::State(format!(
             "the newest log of this member is in {}, not in {}; start with the earlier --wal-dir, \
              or move that log to the new directory in place of the segments there. To discard \
@@ -53,7 +68,7 @@ pub(super) fn check(config: &ServerConfig) -> Result<(), Fault> {
 /// away from a full disk.
 pub(super) fn record(config: &ServerConfig, log: &Log) {
     let (data_dir, wal_dir) = (canonical(&config.data_dir), canonical(&config.wal_dir));
-    if recorded(&data_dir) == wal_dir {
+    if recorded(&data_dir).is_ok_and(|dir| dir == wal_dir) {
         return;
     }
     let text = format!("{}\n{}", data_dir.display(), wal_dir.display());
@@ -65,14 +80,16 @@ pub(super) fn record(config: &ServerConfig, log: &Log) {
 
 /// Returns the directory of the log at the last start. A copy of a data directory ignores the file,
 /// which names the log of the original.
-fn recorded(data_dir: &Path) -> PathBuf {
-    let text = fs::read_to_string(data_dir.join(LOCATION_FILE)).unwrap_or_default();
-    match text.split_once('\n') {
+fn recorded(data_dir: &Path) -> Result<PathBuf, DiskError> {
+    let path = data_dir.join(LOCATION_FILE);
+    let content = if_present(&path, read_with_retry(|| fs::read(&path)))?;
+    let text = String::from_utf8(content.unwrap_or_default()).unwrap_or_default();
+    Ok(match text.split_once('\n') {
         Some((own, wal_dir)) if canonical(data_dir) == Path::new(own) => {
             canonical(Path::new(wal_dir))
         }
         Some(_) | None => canonical(&data_dir.join("member/wal")),
-    }
+    })
 }
 
 fn canonical(path: &Path) -> PathBuf {
@@ -80,11 +97,21 @@ fn canonical(path: &Path) -> PathBuf {
 }
 
 /// Reads a log without writing to its directory, which another process may use by now.
-fn read_unchanged(dir: &Path) -> Option<Recovery> {
-    let mut recovery = Recovery::new();
-    for segment in segments(dir).ok()? {
-        let content = fs::read(dir.join(segment_name(segment))).ok()?;
-        recovery.verify(segment, &content).ok()?;
+/// Returns an error if its disk fails, and `None` if it is missing, damaged or not permitted.
+fn read_unchanged(dir: &Path) -> Option<Result<Recovery, DiskError>> {
+    let read = || -> Result<Option<Recovery>, DiskError> {
+        let mut recovery = Recovery::new();
+        for segment in segments(dir)? {
+            let path = dir.join(segment_name(segment));
+            let content = fs::read(&path).map_err(|error| disk_error(&path, &error))?;
+            if recovery.verify(segment, &content).is_err() {
+                return Ok(None);
+            }
+        }
+        Ok(recovery.owner().is_some().then_some(recovery))
+    };
+    match read() {
+        Err(error) if error.kind != DiskErrorKind::Io => None,
+        result => result.transpose(),
     }
-    Some(recovery)
 }

@@ -6,7 +6,7 @@
 use std::{io, path::Path};
 
 use fated_core::kernel::Fault;
-use fated_lmdb::disk_error;
+use fated_lmdb::{disk_error, is_present};
 
 use super::{
     aside::{is_segment, is_store},
@@ -52,15 +52,15 @@ pub(super) fn has_files_again(data_dir: &Path, wal_dir: &Path, reason: &str) -> 
     let member = data_dir.join("member");
     let parts = Vec::from_iter(reason.split(['/', ':']));
     // A start does not detect that the last segment is missing.
-    let is_present = |pair: &[&str]| match pair[1] {
-        "data.mdb" => member.join(pair[0]).join(pair[1]).exists(),
-        name => !is_segment(name) || wal_dir.join(name).exists(),
+    let has_file = |pair: &[&str]| match pair[1] {
+        "data.mdb" => is_present(&member.join(pair[0]).join(pair[1])).unwrap_or(false),
+        name => !is_segment(name) || is_present(&wal_dir.join(name)).unwrap_or(false),
     };
     lacks_files(reason)
         && may_keep_files(reason)
         && has_store(&member).unwrap_or(false)
         && has_segments(wal_dir).unwrap_or(false)
-        && parts.windows(2).all(is_present)
+        && parts.windows(2).all(has_file)
 }
 
 /// Rejects a log without a store. An empty store in its place would hide that cause.

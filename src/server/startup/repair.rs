@@ -29,7 +29,7 @@ use fated_core::{
     node::STATE_DIFFERS,
     wal::{Recovery, Remains, read_log},
 };
-use fated_lmdb::{disk_error, sync_path};
+use fated_lmdb::{disk_error, is_present, sync_path};
 use fated_platform::restart;
 use serde_json::json;
 
@@ -78,17 +78,19 @@ fn marker(data_dir: &Path) -> PathBuf {
 }
 
 /// Returns the reason in the marker, or `None` if the member is not marked.
-fn marked_reason(data_dir: &Path) -> Option<String> {
-    let reason = read_marker(&marker(data_dir))?;
-    Some(reason.unwrap_or_else(|error| format!("{LOG_PREFIX}{UNREADABLE}: {error}")))
+fn marked_reason(data_dir: &Path) -> Result<Option<String>, DiskError> {
+    let unreadable = |error| format!("{LOG_PREFIX}{UNREADABLE}: {error}");
+    Ok(read_marker(&marker(data_dir))?.map(|reason| reason.unwrap_or_else(unreadable)))
 }
 
-/// Writes the marker, unless it exists.
+/// Writes the marker, unless it exists. If that is unknown, only a reason that a start cannot find
+/// again may replace it.
 pub(crate) fn mark(data_dir: &Path, reason: &str) -> Result<(), DiskError> {
-    match marker(data_dir).exists() {
-        true => Ok(()),
-        false if is_undetectable(reason) => write_marker(&marker(data_dir), reason),
-        false => replace_file(&marker(data_dir), reason),
+    match is_present(&marker(data_dir)) {
+        Ok(true) => Ok(()),
+        _ if is_undetectable(reason) => write_marker(&marker(data_dir), reason),
+        Ok(false) => replace_file(&marker(data_dir), reason),
+        Err(error) => Err(error),
     }
 }
 
@@ -103,10 +105,15 @@ pub(super) fn unmark(data_dir: &Path) -> Result<(), DiskError> {
 
 /// Returns a description if the member was marked for the loss of its last writes, or for a state
 /// that differs from the majority's. Its files pass all other checks.
+/// Also returns one if the disk cannot report the marker.
 pub fn lost_writes(data_dir: &Path) -> Option<String> {
-    let reason = marked_reason(data_dir)?;
-    let text = format!("the last run found damage that may include acknowledged writes ({reason})");
-    is_undetectable(&reason).then_some(text)
+    read_lost_writes(data_dir).unwrap_or_else(|error| Some(error.to_string()))
+}
+
+fn read_lost_writes(data_dir: &Path) -> Result<Option<String>, DiskError> {
+    let reason = marked_reason(data_dir)?.filter(|reason| is_undetectable(reason));
+    let text = "the last run found damage that may include acknowledged writes";
+    Ok(reason.map(|reason| format!("{text} ({reason})")))
 }
 
 /// Returns true if a start cannot detect this damage without the marker.
@@ -117,7 +124,7 @@ pub(super) fn is_undetectable(reason: &str) -> bool {
 
 /// Rejects a member that has lost its last writes and cannot be repaired.
 pub fn reject_lost_writes(data_dir: &Path) -> Result<(), Fault> {
-    lost_writes(data_dir).map_or(Ok(()), |loss| {
+    read_lost_writes(data_dir)?.map_or(Ok(()), |loss| {
         Err(Fault::State(format!(
             "{loss}; restore a backup, or remove {} to start without these writes",
             marker(data_dir).display()
@@ -157,7 +164,7 @@ pub(super) fn save_findings(
 ) -> Fault {
     // `quarantine` reports a directory that cannot be written.
     let _ = identity.map(|identity| identity.store(data_dir));
-    let finding = marked_reason(data_dir);
+    let finding = marked_reason(data_dir).unwrap_or_default();
     let cause = finding.clone().unwrap_or_else(|| fault.to_string());
     if !cause.starts_with(LOG_PREFIX)
         && let Err(error) = wal.verify(&mut |_| ControlFlow::Continue(()))
@@ -189,7 +196,8 @@ pub(super) fn quarantine(
             false => format!(" and an empty {}", config.wal_dir.display()),
         };
         // A log without the identity of its member may be intact, and the only copy of some writes.
-        let path_advice = match log_dir.is_empty() || identity::path(&config.data_dir).exists() {
+        let has_served = identity::has_served(&config.data_dir).unwrap_or(false);
+        let path_advice = match log_dir.is_empty() || has_served {
             true => "",
             false => "first check that --data-dir is correct and that its volume is mounted; ",
         };
@@ -223,7 +231,7 @@ pub(super) fn discard_if_marked(
     access: PeerAccess<'_>,
     log: &Log,
 ) -> Result<Option<Remains>, Fault> {
-    let Some(reason) = marked_reason(&config.data_dir) else {
+    let Some(reason) = marked_reason(&config.data_dir)? else {
         return Ok(None);
     };
     // The start checks these files again. Files that appear later may be an incomplete copy.
@@ -499,7 +507,8 @@ mod tests {
         let (dir, member) = (home.path(), home.path().join("member"));
         let create_store = || fs::create_dir_all(member.join("store-0000000000000001")).unwrap();
         let move_store = || {
-            let name = record_target(dir, &marked_reason(dir).unwrap(), Duration::ZERO).unwrap();
+            let name =
+                record_target(dir, &marked_reason(dir).unwrap().unwrap(), Duration::ZERO).unwrap();
             let to = member.join(&name).join("member");
             move_files(&member, &to, |name| name.starts_with("store-")).unwrap();
             name

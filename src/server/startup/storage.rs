@@ -69,7 +69,7 @@ fn add_checksums(store: &Store, log: &Log) -> Result<(), Fault> {
     match store.convert(DataFormat::Checksummed) {
         Ok(()) if is_plain => log.info("converted the store to data format 2", &[]),
         Ok(()) => {}
-        Err(error) if error.is_shortage() => {
+        Err(error) if error.is_shortage() && (is_plain || store.sealed()?.is_some()) => {
             let message = "cannot convert the store to data format 2, so its records have no \
                            checksums; the next start tries again";
             log.warn(message, &[("error", json!(error.to_string()))]);

@@ -86,7 +86,7 @@ impl ApplyAccounts {
             result => return result,
         };
         let path = self.previous_password_file.as_deref();
-        let Some(path) = path.filter(|path| path.exists()) else {
+        let Some(path) = path.filter(|path| path.try_exists().unwrap_or(true)) else {
             return Err(failure.with_advice(
                 "root has another password in the cluster; give it in --previous-password-file",
             ));

@@ -77,7 +77,7 @@ impl Secret {
         for (name, content) in data.and_then(Value::as_object).into_iter().flatten() {
             let path = dir.join(name);
             // A name without a slash cannot lead out of the folder.
-            if path.exists() || name.contains('/') {
+            if name.contains('/') || super::has_file(&path)? {
                 continue;
             }
             let content = BASE64_STANDARD.decode(content.as_str().unwrap_or_default());

@@ -19,9 +19,10 @@ use std::{
 };
 
 use fated_core::{
-    kernel::{Fault, MemberId, effect::LogLevel},
+    kernel::{DiskErrorKind, Fault, MemberId, effect::LogLevel},
     node::InitialMember,
 };
+use fated_lmdb::{if_present, is_directory};
 use serde_json::json;
 
 pub(super) use self::pending::PendingTakeover;
@@ -194,7 +195,8 @@ fn check_reuse(
     paths: &EtcdPaths,
     own_dirs: &str,
 ) -> Result<Option<std::io::Error>, Fault> {
-    if !has_log(paths) {
+    let listed = if_present(&paths.wal_dir, segments(&paths.wal_dir));
+    if listed.is_ok_and(|segments| segments.unwrap_or_default().is_empty()) {
         return Ok(None);
     }
     match EtcdLog::read(&paths.wal_dir, record.last.index).map(|log| log.last()) {
@@ -229,8 +231,11 @@ fn origin(folder: &Path) -> Option<ClusterOrigin> {
 /// folder with a damaged record counts as finished, because the files of etcd may be outdated.
 pub fn member_dir(data_dir: &Path) -> PathBuf {
     let folder = data_dir.join(TAKEOVER_FOLDER);
-    let is_damaged = folder.is_dir() && TakeoverRecord::load(&folder).is_err();
-    match is_damaged || origin(&folder).is_some() {
+    let is_finished = match TakeoverRecord::load(&folder) {
+        Ok(record) => record.is_some_and(|record| record.origin.is_some()),
+        Err(_) => is_directory(&folder).unwrap_or_else(|error| error.kind == DiskErrorKind::Io),
+    };
+    match is_finished {
         true => folder,
         false => data_dir.to_owned(),
     }
@@ -242,14 +247,15 @@ pub fn etcd_version(folder: &Path) -> Option<String> {
 }
 
 /// Returns the members at the time of the takeover. Empty if there was none.
-pub(super) fn initial_members(folder: &Path) -> Vec<InitialMember> {
-    let members = origin(folder).into_iter().flat_map(|origin| origin.members);
+pub(super) fn initial_members(folder: &Path) -> Result<Vec<InitialMember>, Fault> {
+    let origin = TakeoverRecord::load(folder)?.and_then(|record| record.origin);
+    let members = origin.into_iter().flat_map(|origin| origin.members);
     let members = members.map(|(id, peer_urls)| InitialMember {
         id: MemberId::new(id),
         name: String::new(),
         peer_urls,
     });
-    members.collect()
+    Ok(members.collect())
 }
 
 /// Returns the content of [`TAKEOVER_PATH`] for a running member, if it has taken over.

@@ -8,12 +8,12 @@
 //! an origin.
 
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
 use fated_core::kernel::Fault;
-use fated_lmdb::disk_error;
+use fated_lmdb::{if_present, read_with_retry};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -60,14 +60,9 @@ impl TakeoverRecord {
     /// Returns the record of a folder, or `None` if it has none.
     pub fn load(folder: &Path) -> Result<Option<Self>, Fault> {
         let path = path(folder);
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) => {
-                return match error.kind() {
-                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Ok(None),
-                    _ => Err(Fault::State(disk_error(&path, &error).to_string())),
-                };
-            }
+        let bytes = if_present(&path, read_with_retry(|| fs::read(&path)));
+        let Some(bytes) = bytes.map_err(|error| Fault::State(error.to_string()))? else {
+            return Ok(None);
         };
         match serde_json::from_slice::<RecordFile>(&bytes) {
             Ok(file) if file.format == FORMAT && file.crc32 == file.record.checksum() => {
