@@ -77,6 +77,8 @@ class Process:
     def __init__(self, directory: Path, name: str, argv: Sequence[Path]) -> None:
         self.directory, self.name, self.argv = pathlib.Path(directory).absolute(), name, argv
         self.variables = environment()
+        # Command that replaces itself by the server.
+        self.wrapper: Sequence[str] = ()
         self.log = self.directory / f"{name}.log"
         self.log_offset = 0
         self.process: subprocess.Popen[Any] | None = None
@@ -86,7 +88,7 @@ class Process:
         with self.log.open("ab") as log:
             self.log_offset = log.tell()
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            self.process = spawn(self.argv, False, cwd=self.directory, env=self.variables, **streams)
+            self.process = spawn([*self.wrapper, *self.argv], False, cwd=self.directory, env=self.variables, **streams)
         return self
 
     def wait_ready(self) -> Self:
