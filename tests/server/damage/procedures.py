@@ -170,6 +170,21 @@ class Scrub(Start):
         time.sleep(0.3)
 
 
+class Segments(Start):
+    """Writes fill a segment of the log, which is then released."""
+
+    only = r"(rename|link|sync|truncate)\w* .* of m1/member/wal|[34]\.wal"
+
+    def prepare(self):
+        super().prepare()
+        self.member.flags = [*TIMING, "--snapshot-count=2", "--snapshot-catchup-entries=1", "--backend-batch-limit=1"]
+
+    def use(self, client):
+        for filler in [[(b"filler", bytes(1_400_000))]] * 7 + [[]] * 8:
+            self.workload.write(client, filler)
+        self.member.end()
+
+
 class Join(Start):
     only = "(kill|full) .* of m2"
 
@@ -483,7 +498,7 @@ PROCEDURES = {
         (Removed, Outdated, LostWrites, LostFiles, ForcedTwice, OlderLog, ParentDirectory, InterruptedRestore),
         (StoreOfEtcd, OutdatedExport, OutdatedRestore, Certificates, Save, Export, Salvage, Defrag, Rewrite),
         (Restore, RestoreBackup, RestoreEtcd, ToEtcd, Upload),
-        (Restart, Founding, OtherFiles, Scrub, Join, Conversion, Force, Repair, Takeover, AfterTakeover),
+        (Restart, Founding, OtherFiles, Scrub, Segments, Join, Conversion, Force, Repair, Takeover, AfterTakeover),
     )
     for procedure in group
 }
