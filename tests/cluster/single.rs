@@ -248,9 +248,14 @@ fn used_bytes(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap();
     let used = entries.map(|entry| {
         let path = entry.unwrap().path();
-        let facts = fs::symlink_metadata(&path).unwrap();
+        let facts = match fs::symlink_metadata(&path) {
+            // The member has renamed a temporary file since the listing.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
+            facts => facts.unwrap(),
+        };
         let below = if facts.is_dir() { used_bytes(&path) } else { 0 };
-        below + facts.blocks() * 512
+        Some(below + facts.blocks() * 512)
     });
-    used.sum()
+    let used: Option<u64> = used.sum();
+    used.unwrap_or_else(|| used_bytes(directory))
 }
