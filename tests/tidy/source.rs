@@ -226,7 +226,8 @@ pub fn block_end(code: &str, open: usize) -> usize {
 
 pub fn mark_tests(code: &str) -> Vec<bool> {
     let mut marks = vec![false; code.len()];
-    for (at, _) in code.match_indices("#[cfg(test)]") {
+    let attributes = ["#[cfg(test)]", "#[cfg(all(test,"].into_iter();
+    for (at, _) in attributes.flat_map(|attribute| code.match_indices(attribute)) {
         // A field or a variant ends with a comma on the next line. Any other item ends with its
         // block or a semicolon.
         let item: usize = code[at..].split_inclusive('\n').take(2).map(str::len).sum();

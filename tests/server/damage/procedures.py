@@ -492,13 +492,14 @@ class Certificates(Defrag):
                 raise Wrong(f"{name} has lost a host")
 
 
+# The longest procedures start first.
 PROCEDURES = {
     procedure.__name__: procedure
     for group in (
+        (Repair, Takeover, AfterTakeover, Restart, Founding, OtherFiles, Scrub, Segments, Join, Conversion, Force),
         (Removed, Outdated, LostWrites, LostFiles, ForcedTwice, OlderLog, ParentDirectory, InterruptedRestore),
         (StoreOfEtcd, OutdatedExport, OutdatedRestore, Certificates, Save, Export, Salvage, Defrag, Rewrite),
         (Restore, RestoreBackup, RestoreEtcd, ToEtcd, Upload),
-        (Restart, Founding, OtherFiles, Scrub, Segments, Join, Conversion, Force, Repair, Takeover, AfterTakeover),
     )
     for procedure in group
 }
