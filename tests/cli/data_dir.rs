@@ -284,6 +284,9 @@ fn an_unreadable_file_does_not_count_as_missing() {
         assert_refused(dir, name);
         fs::remove_file(path).unwrap();
     }
+    write_etcd_log(&new.join("inner/wal"));
+    std::os::unix::fs::symlink("db", new.join("inner/db")).unwrap();
+    assert_refused(&new, "holds the data of etcd");
     write(&new.join("member/identity.json"), b"damaged");
     assert_refused(&new, "has run before");
     server.plan_mut().data_dir = own;

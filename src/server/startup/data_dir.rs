@@ -272,11 +272,16 @@ pub fn find_etcd_data(dir: &Path) -> Result<Option<PathBuf>, Fault> {
         let stem = name.strip_suffix(".snap").or(name.strip_suffix(".snap.db"));
         stem.is_some_and(|stem| stem.split('-').all(is_hex))
     };
+    let mut failure = None;
     for inner in [dir.join("member"), dir.to_owned()] {
         for snap in [inner.join("snap"), inner.clone()] {
-            let name = match is_bolt(&snap.join("db"))? {
-                true => Some("db".to_owned()),
-                false => names(&snap)?.into_iter().find(is_snapshot),
+            let name = match is_bolt(&snap.join("db")) {
+                Ok(true) => Some("db".to_owned()),
+                unidentified => {
+                    // Other files may still identify the data of an unreadable store.
+                    failure = failure.or(unidentified.err());
+                    names(&snap)?.into_iter().find(is_snapshot)
+                }
             };
             if let Some(name) = name {
                 return Ok(Some(snap.join(name)));
@@ -286,6 +291,7 @@ pub fn find_etcd_data(dir: &Path) -> Result<Option<PathBuf>, Fault> {
             return Ok(Some(etcd_path));
         }
     }
+    failure.map_or(Ok(()), Err)?;
     // The path may be that of a snapshot file.
     Ok(is_bolt(dir)?.then(|| dir.to_owned()))
 }
