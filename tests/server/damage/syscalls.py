@@ -35,7 +35,9 @@ class Fault:
 
     def wrapper(self, trace):
         action = ACTIONS[self.kind].format(self.number)
-        return tracer(trace, f"--trace-path={self.path}", f"--trace={self.call}", f"--inject={self.call}:{action}")
+        options = [f"--trace-path={self.path}", f"--trace={self.call}", f"--inject={self.call}:{action}"]
+        # The filter avoids a stop at each of the 65,536 calls before a restart, but strace then sends no signal.
+        return tracer(trace, *options, *([] if self.kind == "kill" else ["--seccomp-bpf"]))
 
     def is_failed_sync(self):
         return self.kind == "error" and self.call in ("fsync", "fdatasync")
