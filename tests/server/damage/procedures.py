@@ -380,8 +380,10 @@ class Salvage(Export):
 
     def recover(self):
         # The command skips what it cannot read, but must report that.
-        if not any(word in self.output for word in ("lost:", "warning:")):
-            super().recover()
+        if any(word in self.output for word in ("lost:", "warning:")):
+            self.file.unlink(missing_ok=True)
+            self.has_succeeded = False
+        super().recover()
 
 
 class Restore(Export):
