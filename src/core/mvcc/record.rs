@@ -73,7 +73,11 @@ impl RecordBuffer {
         }
         self.rest.extend_from_slice(at);
         self.rest.extend_from_slice(writer);
-        append(kv, &mut self.rest);
+        // `BytesMut` would need a call for each byte of a number.
+        self.rest.resize(at.len() + record_bytes, 0);
+        let mut fields = &mut self.rest[at.len() + writer.len()..];
+        append(kv, &mut fields);
+        assert!(fields.is_empty(), "the record has its computed size");
         let mut both = self.rest.split().freeze();
         (both.split_to(at.len()), both)
     }

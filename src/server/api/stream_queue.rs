@@ -222,7 +222,10 @@ impl QueuedItem {
                 let bytes = response.encoded_len();
                 reserve(out, bytes, following);
                 framing::put_prefix(out, bytes);
-                response.encode(out).expect("a growing buffer has space");
+                // `BytesMut` would need a call for each byte of a number.
+                let start = out.len();
+                out.resize(start + bytes, 0);
+                response.encode_raw(&mut &mut out[start..]);
             }
             Self::Shared(watch, shared, _) => shared.put(*watch, following, out),
             Self::Large(large) => return large.put(out),

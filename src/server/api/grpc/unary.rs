@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use fated_http2::{
     Reply,
     framing::{PREFIX_BYTES, check_length, put_prefix},
@@ -25,12 +25,10 @@ pub(super) fn framed(message: &impl Message) -> Bytes {
 }
 
 fn frame_with_length(message: &impl Message, length: usize) -> Bytes {
-    let mut out = BytesMut::with_capacity(PREFIX_BYTES + length);
+    let mut out = Vec::with_capacity(PREFIX_BYTES + length);
     put_prefix(&mut out, length);
-    message
-        .encode(&mut out)
-        .expect("a growing buffer has space");
-    out.freeze()
+    message.encode_raw(&mut out);
+    out.into()
 }
 
 /// Returns a gRPC response with this body.
