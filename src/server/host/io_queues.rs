@@ -13,6 +13,7 @@ use std::{
     },
     task::Waker,
     thread,
+    time::Instant,
 };
 
 use fated_core::kernel::{DiskError, DiskErrorKind, DiskOp, DiskOutcome, Event, IoQueue, Ticket};
@@ -99,6 +100,8 @@ struct QueueWorker {
     inner: Box<dyn IoWorker>,
     failure: Option<DiskError>,
     metrics: Metrics,
+    /// Start of the first part of the running defragmentation.
+    defragmenting_since: Option<Instant>,
 }
 
 impl IoQueues {
@@ -174,7 +177,11 @@ impl QueueWorker {
     fn run(&mut self, op: DiskOp) -> Result<DiskOutcome, DiskError> {
         let queue = op.queue();
         let is_defragment = matches!(op, DiskOp::Defragment { .. });
-        let start_time = self.metrics.uptime();
+        if is_defragment {
+            self.defragmenting_since.get_or_insert_with(Instant::now);
+        } else if matches!(op, DiskOp::StageInstall { .. }) {
+            self.defragmenting_since = None; // An installation ends a defragmentation early.
+        }
         let outcome = match &self.failure {
             // Operations after a failed one do not run, because they would leave a gap.
             Some(error) => Err(DiskError::clone(error)),
@@ -184,9 +191,9 @@ impl QueueWorker {
                     run_op(&mut *self.inner, op)
                 }),
         };
-        if is_defragment {
-            let is_complete = !matches!(outcome, Ok(DiskOutcome::Defragmentation));
-            self.metrics.on_defragmentation(start_time, is_complete);
+        let is_last_part = is_defragment && !matches!(outcome, Ok(DiskOutcome::Defragmentation));
+        if let Some(start_time) = self.defragmenting_since.take_if(|_| is_last_part) {
+            self.metrics.on_defragmentation(start_time.elapsed());
         }
         // A defragmentation without resources for its copy has not changed the store.
         if let Err(error) = &outcome
@@ -229,6 +236,7 @@ fn start(
         inner,
         failure,
         metrics,
+        defragmenting_since: None,
     };
     let mut queue = IoQueueHandle {
         operations: receiver.clone(),
@@ -301,7 +309,7 @@ mod tests {
         atomic::{AtomicU32, Ordering},
     };
 
-    use fated_core::kernel::SegmentId;
+    use fated_core::kernel::{SegmentId, SnapshotId};
     use tokio::sync::mpsc::unbounded_channel;
 
     use super::*;
@@ -388,6 +396,48 @@ mod tests {
             .collect();
         assert_eq!(outcomes, [true, false, false, false]);
         assert_eq!(runs.load(Ordering::Relaxed), 2);
+    }
+
+    /// A worker that completes a defragmentation only with a part of one byte.
+    struct Defragmenter;
+
+    impl IoWorker for Defragmenter {
+        fn run(&mut self, op: DiskOp) -> Result<DiskOutcome, DiskError> {
+            Ok(match matches!(op, DiskOp::Defragment { bytes_max: 0 }) {
+                true => DiskOutcome::Defragmentation,
+                false => DiskOutcome::Done,
+            })
+        }
+    }
+
+    /// Goal: the duration of a defragmentation does not begin with one that a snapshot has ended.
+    #[test]
+    fn an_aborted_defragmentation_is_not_measured() {
+        let registry = prometheus::Registry::new();
+        let metrics = Metrics::new(&registry);
+        let queue = start(
+            "test",
+            Box::new(Defragmenter),
+            unbounded_channel().0,
+            metrics,
+        )
+        .unwrap();
+        let run = |op| lock(&queue.worker).run(op).unwrap();
+        run(DiskOp::Defragment { bytes_max: 0 });
+        run(DiskOp::StageInstall {
+            id: SnapshotId::new(1),
+        });
+        thread::sleep(std::time::Duration::from_millis(10));
+        let start_time = Instant::now();
+        run(DiskOp::Defragment { bytes_max: 1 });
+        let seconds_max = start_time.elapsed().as_secs_f64();
+        let mut families = registry.gather().into_iter();
+        let family = families
+            .find(|it| it.name().ends_with("defrag_duration_seconds"))
+            .unwrap();
+        let durations = family.get_metric()[0].get_histogram();
+        assert_eq!(durations.get_sample_count(), 1);
+        assert!(durations.get_sample_sum() <= seconds_max);
     }
 
     struct Panics;

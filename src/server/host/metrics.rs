@@ -7,7 +7,7 @@
 use std::{
     fmt,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -40,8 +40,6 @@ struct HostCollectors {
     commit: Histogram,
     defragment: Histogram,
     defragment_part: Histogram,
-    /// Start of the first part of the running defragmentation, relative to `start_time`.
-    defragmentation: Mutex<Option<Duration>>,
     seal: Histogram,
     without_checksums: IntGauge,
     sent: IntCounterVec,
@@ -166,7 +164,6 @@ impl Metrics {
                 "Duration of defragmentation steps. A commit waits for at most one step.",
                 (0.001, 14),
             ),
-            defragmentation: Mutex::new(None),
             seal: histogram(
                 registry,
                 "etcd_snap_db_fsync_duration_seconds",
@@ -263,25 +260,9 @@ impl Metrics {
         result
     }
 
-    /// Records a part of a defragmentation that started at `start_time`. After the last part, also
-    /// records the time since the start of the first part.
-    pub(super) fn on_defragmentation(&self, start_time: Duration, is_complete: bool) {
-        let collectors = &self.collectors;
-        let mut since = collectors
-            .defragmentation
-            .lock()
-            .expect("the lock is not poisoned");
-        let first = *since.get_or_insert(start_time);
-        if is_complete {
-            *since = None;
-            let duration = collectors.start_time.elapsed().saturating_sub(first);
-            collectors.defragment.observe(duration.as_secs_f64());
-        }
-    }
-
-    /// Returns the current time for `on_defragmentation`.
-    pub(super) fn uptime(&self) -> Duration {
-        self.collectors.start_time.elapsed()
+    /// Records the time from the first part of a defragmentation to the end of its last one.
+    pub(super) fn on_defragmentation(&self, duration: Duration) {
+        self.collectors.defragment.observe(duration.as_secs_f64());
     }
 
     /// Returns the time for which a log write or backend commit has been running, or zero if there
