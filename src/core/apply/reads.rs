@@ -4,15 +4,19 @@ use super::kv::build_range_response;
 use crate::{
     backend::{Backend, View},
     kernel::{DiskError, EncodedRange, ReadOp, ReadOutcome, reads::RecordSource},
-    mvcc::{self, RangeResult},
+    mvcc::{self, RangeResult, RecordCache},
 };
 
 /// Runs a read on the latest snapshot of the backend, and releases that snapshot.
-pub(crate) fn execute<B: Backend>(backend: &B, op: &ReadOp) -> Result<ReadOutcome, DiskError> {
+pub(crate) fn execute<B: Backend>(
+    backend: &B,
+    op: &ReadOp,
+    cache: Option<&mut RecordCache>,
+) -> Result<ReadOutcome, DiskError> {
     let view = || View::new(backend.clone());
     Ok(match op {
         ReadOp::Records(read) => match &read.0 {
-            RecordSource::Index(read) => mvcc::read_records(view()?, read)?,
+            RecordSource::Index(read) => mvcc::read_records(&view()?, read, cache)?,
             RecordSource::History(read) => mvcc::read_history(&view()?, read)?,
         },
         ReadOp::Sort(sort) => {

@@ -23,6 +23,7 @@ use crate::{
         stream::{self, Decoder},
     },
     kernel::{DiskError, DiskErrorKind, DiskOp, DiskOutcome, SnapshotId, StoreCursor},
+    mvcc::RecordCache,
 };
 
 /// Executes the operations of `IoQueue::Backend`, `IoQueue::Snapshot` and `IoQueue::Read`.
@@ -31,6 +32,9 @@ pub struct Executor<B: Backend> {
     backend: B,
     open: Arc<Mutex<BTreeMap<SnapshotId, PinnedSnapshot<B>>>>,
     stage: Arc<Mutex<Option<(SnapshotId, Decoder)>>>,
+    /// Locked from before a read takes its snapshot, so that it never gets a replaced record. A
+    /// worker that finds it locked reads without it.
+    cache: Arc<Mutex<RecordCache>>,
 }
 
 type PinnedSnapshot<B> = Arc<Mutex<<B as Backend>::Snapshot>>;
@@ -42,6 +46,7 @@ impl<B: Backend> Executor<B> {
             backend,
             open: Arc::default(),
             stage: Arc::default(),
+            cache: Arc::default(),
         }
     }
 
@@ -95,6 +100,8 @@ impl<B: Backend> Executor<B> {
             DiskOp::StageWrite { id, data } => self.drop_if_full(*id, self.stage_write(*id, data)),
             DiskOp::StageSeal { id } => self.drop_if_full(*id, self.stage_seal(*id)),
             DiskOp::StageInstall { id } => {
+                let mut cache = lock(&self.cache);
+                *cache = RecordCache::default();
                 self.backend.stage_install(*id).map(DiskOutcome::Backend)
             }
             DiskOp::StageDrop { id } => {
@@ -102,7 +109,11 @@ impl<B: Backend> Executor<B> {
                 self.backend.stage_drop(*id).map(|()| DiskOutcome::Done)
             }
             DiskOp::Read { read } => {
-                let outcome = reads::execute(&self.backend, read)?;
+                let mut cache = read
+                    .uses_cache()
+                    .then(|| self.cache.try_lock().ok())
+                    .flatten();
+                let outcome = reads::execute(&self.backend, read, cache.as_deref_mut())?;
                 Ok(DiskOutcome::Read(Box::new(outcome)))
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! A step takes from the index everything that a read needs. A worker then runs the read on the
 //! latest snapshot of the backend, which contains every commit that completed before the operation
-//! was emitted. Workers keep no state between operations, so any of them can run the next one.
+//! was emitted. No operation depends on the state of a worker, so any of them can run the next one.
 
 use std::{fmt, sync::Arc};
 
@@ -34,6 +34,13 @@ impl ReadOp {
             Self::Sort(_) => false,
             Self::Records(_) | Self::HashHistory(_) | Self::HashBuckets => true,
         }
+    }
+
+    /// Returns true if the read lists the values of a page. Streams and larger ranges would only
+    /// displace the cached records of those.
+    pub(crate) fn uses_cache(&self) -> bool {
+        matches!(self, Self::Records(RecordsRead(RecordSource::Index(read)))
+            if !read.is_bulk && !read.decode && !read.keys_only)
     }
 }
 

@@ -16,6 +16,7 @@
 //! - Results never depend on the progress of a running compaction.
 
 mod budget;
+mod cache;
 mod compact;
 mod counts;
 mod files;
@@ -44,6 +45,7 @@ pub(crate) use budget::{
     RECORD_OVERHEAD_BYTES, ReadBudget, ReadCost, SliceStart, StoreReader, bytes_per_key,
     visits_per_key,
 };
+pub(crate) use cache::RecordCache;
 pub use compact::{
     CompactError, FINISHED_KEY, QUARTERS_PER_PAGE, RAISED_KEY, SCHEDULED_KEY, SliceLimits,
     SliceResult,

@@ -3,12 +3,16 @@
 //! The index returns revisions, and records are stored in revision order. So the revisions are
 //! sorted, and the backend finds all their records in one pass.
 //!
-//! Invariant: every record is compared with the index entry of its key before it is used.
+//! Invariant: every record is compared with the index entry of its key before it is used or
+//! cached.
+
+use std::iter;
 
 use bytes::Bytes;
 use fated_proto::mvccpb::KeyValue;
 
 use super::{
+    cache::RecordCache,
     key_index::KeyMeta,
     record::{self, RecordHeader},
     revision::{EncodedKey, RecordKey, Revision, corrupt},
@@ -76,19 +80,11 @@ pub(super) fn read<B: Backend>(
 
 /// Reads the records of copied index entries. `view` has the committed state.
 pub(crate) fn read_records<B: Backend>(
-    mut view: View<B>,
+    view: &View<B>,
     read: &IndexRead,
+    cache: Option<&mut RecordCache>,
 ) -> Result<ReadOutcome, DiskError> {
     let entries = &*read.entries;
-    let unread = (entries.uncommitted.iter()).filter(|(at, _)| *at >= read.skip);
-    let unread = unread.map(|(at, record)| (entries.metas[*at].1.revision(), record));
-    let mut uncommitted: Vec<(Revision, &Bytes)> = unread.collect();
-    // Ascending writes stay in a vector, which rejects an older revision with one comparison.
-    uncommitted.sort_unstable_by_key(|(revision, _)| *revision);
-    for (revision, record) in uncommitted {
-        let key = RecordKey::put(revision).encode().to_bytes();
-        view.put(Bucket::Key, key, record.clone());
-    }
     let mut start = 0;
     let lookups = entries.metas.iter().map(|&(end, meta)| RecordLookup {
         key: &entries.keys[std::mem::replace(&mut start, end)..end],
@@ -96,9 +92,32 @@ pub(crate) fn read_records<B: Backend>(
     });
     let lookups: Vec<RecordLookup<'_>> = lookups.collect();
     let lookups = &lookups[read.skip..];
+    let cache = cache.and_then(|cache| cache.unless_paused(lookups.len()));
+    let copy = |lookup: &RecordLookup<'_>| cache.as_deref()?.get(lookup.meta.revision());
+    let mut known: Vec<Option<&[u8]>> = lookups.iter().map(copy).collect();
+    for (at, record) in &entries.uncommitted {
+        if let Some(at) = at.checked_sub(read.skip) {
+            lookups[at].check(record)?;
+            known[at] = Some(writer::strip_writer(record));
+        }
+    }
     let (part, count) = match read.keys_only {
-        true => append_keys(&view, lookups, read.bytes_max)?,
-        false => append_records(&view, lookups, read.bytes_max)?,
+        true => append_keys(view, lookups, &known, read.bytes_max)?,
+        false => {
+            let fetched = fetch_missing(view, lookups, &known, read.bytes_max)?;
+            for (at, record) in &fetched {
+                known[*at] = Some(record);
+            }
+            let (part, count) = encode_part(known.iter().map_while(|it| *it), read.bytes_max);
+            if let Some(cache) = cache {
+                let misses = fetched.partition_point(|(at, _)| *at < count);
+                for (at, record) in &fetched[..misses] {
+                    cache.on_miss(lookups[*at].meta.revision(), record);
+                }
+                cache.on_list_end(count - misses, misses);
+            }
+            (part, count)
+        }
     };
     let encoded = Bytes::from(part);
     let decoded = match read.decode {
@@ -112,6 +131,25 @@ pub(crate) fn read_records<B: Backend>(
     })
 }
 
+/// Reads about `bytes_max` bytes of the records that are not `known`. Returns each with its
+/// position, and without its writer.
+fn fetch_missing<'v, B: Backend>(
+    view: &'v View<B>,
+    requested: &[RecordLookup<'_>],
+    known: &[Option<&[u8]>],
+    bytes_max: usize,
+) -> Result<Vec<(usize, &'v [u8])>, DiskError> {
+    let positions = || (0..requested.len()).filter(|at| known[*at].is_none());
+    let mut missing = Vec::with_capacity(positions().count());
+    missing.extend(positions().map(|at| requested[at]));
+    let mut fetched = Vec::with_capacity(missing.len());
+    for (at, stored) in positions().zip(find_within(view, &missing, bytes_max)?) {
+        requested[at].check(stored)?;
+        fetched.push((at, writer::strip_writer(stored)));
+    }
+    Ok(fetched)
+}
+
 /// Encodes records as part of a response until it has `bytes_max` bytes. Returns the part and the
 /// number of its records.
 pub(super) fn append_records<B: Backend>(
@@ -120,17 +158,31 @@ pub(super) fn append_records<B: Backend>(
     bytes_max: usize,
 ) -> Result<(Vec<u8>, usize), DiskError> {
     let stored = find_within(view, requested, bytes_max)?;
-    let (mut bytes, mut taken) = (0, 0);
-    while taken < stored.len() && bytes < bytes_max {
-        bytes += EncodedRange::appended_bytes(writer::strip_writer(stored[taken]));
+    for (requested, stored) in requested.iter().zip(&stored) {
+        requested.check(stored)?;
+    }
+    let records = stored.iter().map(|stored| writer::strip_writer(stored));
+    Ok(encode_part(records, bytes_max))
+}
+
+fn encode_part<'r>(
+    records: impl Iterator<Item = &'r [u8]> + Clone,
+    bytes_max: usize,
+) -> (Vec<u8>, usize) {
+    let (mut sizes, mut bytes, mut taken) = (records.clone(), 0, 0);
+    while bytes < bytes_max
+        && let Some(record) = sizes.next()
+    {
+        // This loop also lets the processor load many records in parallel.
+        assert!(record[0] != 0, "a record begins with the tag of a field");
+        bytes += EncodedRange::appended_bytes(record);
         taken += 1;
     }
     let mut part = Vec::with_capacity(bytes);
-    for (requested, stored) in requested.iter().zip(stored).take(taken) {
-        requested.check(stored)?;
-        EncodedRange::append(&mut part, writer::strip_writer(stored));
+    for record in records.take(taken) {
+        EncodedRange::append(&mut part, record);
     }
-    Ok((part, taken))
+    (part, taken)
 }
 
 /// Returns keys without their values, in the order given.
@@ -140,7 +192,7 @@ pub(super) fn read_keys<B: Backend>(
 ) -> Result<Vec<KeyValue>, DiskError> {
     let mut parts = Vec::with_capacity(requested.len().div_ceil(BATCH_RECORDS_MAX));
     for some in requested.chunks(crate::bound!("read batch_records", BATCH_RECORDS_MAX)) {
-        let (part, _) = append_keys(view, some, usize::MAX)?;
+        let (part, _) = append_keys(view, some, &[], usize::MAX)?;
         parts.push(part.into());
     }
     Ok(EncodedRange::records(parts))
@@ -150,22 +202,29 @@ pub(super) fn read_keys<B: Backend>(
 /// were read for it, have `bytes_max` bytes. Returns the part and the number of its keys.
 ///
 /// The index contains everything but the lease id. So only the records of keys with a lease are
-/// read, and a range of keys without leases needs no access to the backend.
+/// read, unless `known` has them at their positions. A range of keys without leases needs no access
+/// to the backend.
 pub(super) fn append_keys<B: Backend>(
     view: &View<B>,
     requested: &[RecordLookup<'_>],
+    known: &[Option<&[u8]>],
     bytes_max: usize,
 ) -> Result<(Vec<u8>, usize), DiskError> {
-    let has_lease = |requested: &&RecordLookup<'_>| requested.meta.has_lease;
-    let leased: Vec<RecordLookup<'_>> = requested.iter().filter(has_lease).copied().collect();
+    let all = || {
+        requested
+            .iter()
+            .zip(known.iter().copied().chain(iter::repeat(None)))
+    };
+    let leased = all().filter(|(lookup, known)| lookup.meta.has_lease && known.is_none());
+    let leased: Vec<RecordLookup<'_>> = leased.map(|(lookup, _)| *lookup).collect();
     let mut records = find_within(view, &leased, bytes_max)?.into_iter();
     let (mut part, mut record, mut taken) = (Vec::new(), Vec::new(), 0);
-    for requested in requested {
+    for (requested, known) in all() {
         if part.len() >= bytes_max {
             break;
         }
-        let lease = match has_lease(&requested) {
-            true => match records.next() {
+        let lease = match requested.meta.has_lease {
+            true => match known.or_else(|| records.next()) {
                 Some(stored) => requested.check(stored)?.lease,
                 None => break,
             },

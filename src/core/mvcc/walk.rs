@@ -193,7 +193,7 @@ impl RangeWalk {
             lookups.push(RecordLookup { key, meta });
         });
         let (bytes, taken) = match self.keys_only {
-            true => read_many::append_keys(view, &lookups, part.bytes_max)?,
+            true => read_many::append_keys(view, &lookups, &[], part.bytes_max)?,
             false => read_many::append_records(view, &lookups, part.bytes_max)?,
         };
         more |= taken < lookups.len();

@@ -265,9 +265,8 @@ impl Hosts {
         let crowd = node.inflight_load();
         let calls = &mut self.members[at].calls;
         let open = calls.open.len();
-        let others = calls.open.values();
-        let others = others.filter(|kind| matches!(kind, CallClass::Read | CallClass::Write(_)));
-        let others = others.count();
+        let is_limited = |kind: &&CallClass| matches!(kind, CallClass::Read | CallClass::Write(_));
+        let others = calls.open.values().filter(is_limited).count();
         calls.before = Some(crowd);
         calls.is_only_voter = node.raft().conf_state().voters.len() == 1;
         calls.has_users = node.machine().auth().is_used();

@@ -8,3 +8,4 @@ mod random;
 mod records;
 mod scripted;
 mod walk;
+mod workers;
