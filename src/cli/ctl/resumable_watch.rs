@@ -217,9 +217,14 @@ async fn receive_with_progress(
             response => return Ok(response),
         }
     }
-    let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
-    let _ = requests.send(request.into()); // the stream may have ended
-    responses.message().await
+    // A server ignores the request while the start revision of the watch is in the future.
+    loop {
+        let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+        let _ = requests.send(request.into()); // the stream may have ended
+        if let Ok(received) = tokio::time::timeout(PROGRESS_DELAY, responses.message()).await {
+            return received;
+        }
+    }
 }
 
 /// Returns true if the cause of a failure may be temporary.
