@@ -73,11 +73,7 @@ impl RecordBuffer {
         }
         self.rest.extend_from_slice(at);
         self.rest.extend_from_slice(writer);
-        // `BytesMut` would need a call for each byte of a number.
-        self.rest.resize(at.len() + record_bytes, 0);
-        let mut fields = &mut self.rest[at.len() + writer.len()..];
-        append(kv, &mut fields);
-        assert!(fields.is_empty(), "the record has its computed size");
+        append(kv, &mut self.rest);
         let mut both = self.rest.split().freeze();
         (both.split_to(at.len()), both)
     }
