@@ -40,7 +40,7 @@ impl ReadOp {
     /// displace the cached records of those.
     pub(crate) fn uses_cache(&self) -> bool {
         matches!(self, Self::Records(RecordsRead(RecordSource::Index(read)))
-            if !read.is_bulk && !read.decode && !read.keys_only)
+            if read.is_page && !read.keys_only)
     }
 }
 
@@ -137,6 +137,8 @@ pub(crate) struct IndexRead {
     pub(crate) decode: bool,
     /// Whether earlier parts of the range have more than `RANGE_FIRST_BYTES`.
     pub(crate) is_bulk: bool,
+    /// Whether the entries are all keys of a response, and this is its first read.
+    pub(crate) is_page: bool,
     /// Size of the encoded records in bytes after which the read ends.
     pub(crate) bytes_max: usize,
 }

@@ -49,6 +49,7 @@ fn compare(world: &StoreFixture, executor: &Executor<Memory>, keys_only: bool, b
             keys_only,
             decode: false,
             is_bulk: false,
+            is_page: true,
             bytes_max,
         }));
         let read = ReadOp::Records(read).into();

@@ -484,9 +484,10 @@ impl<B: Backend> Applier<B> {
             // The part is empty, and so complete, if the range has no keys.
             task.collect_parts();
         }
+        let is_page = task.is_unread_page();
         // One operation reads as much of a page as a step would. With several, each would wait for
         // a worker while the records of the earlier ones count towards `PAGE_TASKS_BYTES_MAX`.
-        let bytes_max = match task.is_unread_page() {
+        let bytes_max = match is_page {
             true => self.ranges.first.bytes_max.max(self.ranges.part.bytes_max),
             false => self.ranges.part.bytes_max,
         };
@@ -497,6 +498,7 @@ impl<B: Backend> Applier<B> {
                 keys_only: task.walk.is_keys_only(),
                 decode: matches!(task.kind, RangeKind::Chunk(_)),
                 is_bulk: task.walk.bytes() > limits::RANGE_FIRST_BYTES,
+                is_page,
                 bytes_max,
             };
             let read = RecordsRead(RecordSource::Index(read));
