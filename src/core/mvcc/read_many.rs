@@ -158,13 +158,21 @@ pub(super) fn append_records<B: Backend>(
     bytes_max: usize,
 ) -> Result<(Vec<u8>, usize), DiskError> {
     let stored = find_within(view, requested, bytes_max)?;
-    for (requested, stored) in requested.iter().zip(&stored) {
-        requested.check(stored)?;
+    let (mut bytes, mut taken) = (0, 0);
+    while taken < stored.len() && bytes < bytes_max {
+        bytes += EncodedRange::appended_bytes(writer::strip_writer(stored[taken]));
+        taken += 1;
     }
-    let records = stored.iter().map(|stored| writer::strip_writer(stored));
-    Ok(encode_part(records, bytes_max))
+    let mut part = Vec::with_capacity(bytes);
+    for (requested, stored) in requested.iter().zip(stored).take(taken) {
+        requested.check(stored)?;
+        EncodedRange::append(&mut part, writer::strip_writer(stored));
+    }
+    Ok((part, taken))
 }
 
+/// Like `append_records`, for checked records. That function checks each one as it copies it,
+/// which saves a pass.
 fn encode_part<'r>(
     records: impl Iterator<Item = &'r [u8]> + Clone,
     bytes_max: usize,
