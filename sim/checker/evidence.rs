@@ -44,6 +44,9 @@ pub struct Evidence {
     pub facts: RevisionConstraints,
     /// Constraints from keys that were absent.
     pub absences: AbsentKeys,
+    /// Pairs of watch events, by revision and key. A known write does not determine its pair: the
+    /// version, and a kept value or lease, follow from earlier assumptions.
+    pairs: BTreeMap<i64, BTreeMap<Text, KeyValue>>,
     /// Ranges of unclaimed revisions, as first and last revision, in ascending order.
     holes: Vec<(i64, i64)>,
     /// Revision at which the history begins.
@@ -202,6 +205,13 @@ impl Evidence {
     }
 
     fn record_event(&mut self, event: &WatchEvent) {
+        let written = (event.kind == EventKind::Put).then_some(&event.kv);
+        for kv in written.into_iter().chain(&event.prev_kv) {
+            if self.has_unclaimed_revision(self.first_revision, kv.mod_revision) {
+                let pairs = self.pairs.entry(kv.mod_revision).or_default();
+                pairs.entry(kv.key.clone()).or_insert_with(|| kv.clone());
+            }
+        }
         match event.kind {
             EventKind::Put => self.record_pair(&event.kv, false, event.kv.mod_revision),
             EventKind::Delete => {
@@ -366,6 +376,12 @@ impl Evidence {
             event.kind == EventKind::Put && !self.absences.allow_put(revision, &event.kv.key)
         };
         if is_guess && events.iter().any(is_absent) {
+            return false;
+        }
+        let pairs = self.pairs.get(&revision);
+        let differs = |kv: &KeyValue| Some(pairs?.get(&kv.key)? != kv);
+        let mut puts = events.iter().filter(|it| it.kind == EventKind::Put);
+        if puts.any(|it| differs(&it.kv) == Some(true)) {
             return false;
         }
         let Some(traces) = self.traces.get(&revision) else {

@@ -187,6 +187,8 @@ fn search_by(
     all
 }
 
+/// Skips visited states, whichever operations with unknown outcome they have used. That keeps the
+/// search small but can miss an order, so an exact search of limited length checks each refutation.
 fn search_with(
     prepared: &PreparedHistory<'_>,
     sources: EvidenceSources,
@@ -194,8 +196,24 @@ fn search_with(
     options: &CheckOptions,
 ) -> SearchResult {
     let mut searcher = new_searcher(prepared, sources, log, options);
-    let verdict = searcher.run();
-    searcher.conclude(verdict.err())
+    let end = searcher.run().err();
+    let is_refuted = matches!(end, Some(SearchAbort::Refuted(..)));
+    let first = searcher.conclude(end);
+    if !is_refuted {
+        return first;
+    }
+    let steps = 2 * first.steps + STEPS_BEFORE_LOG + STEPS_PER_OP * prepared.ops.len() as u64;
+    let mut limited = options.clone();
+    limited.steps_max = options.steps_max.min(steps);
+    searcher = new_searcher(prepared, sources, log, &limited);
+    searcher.backtracker.is_exact = true;
+    let end = searcher.run().err();
+    let is_ordered = end.is_none();
+    let exact = searcher.conclude(end);
+    match is_ordered || exact.prefix > first.prefix {
+        true => exact,
+        false => first,
+    }
 }
 
 /// Searches for an order that matches all evidence. Also returns its steps, including the reads,

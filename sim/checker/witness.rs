@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::prepare::{PreparedHistory, is_serializable};
+use super::stream::observations::for_each_reply;
 use super::times::seen;
 use crate::history::*;
 use crate::model::{KeyRange, Model, outcome_matches};
@@ -63,42 +64,34 @@ impl<'h> Witness<'h> {
             };
             let stale = is_serializable(&op.source.request);
             let revision = response.header.revision;
-            match (&op.source.request, &response.reply) {
-                (Request::Range(range), Reply::Range(reply)) if stale || range.revision > 0 => {
-                    let at = if range.revision > 0 {
-                        range.revision
-                    } else {
-                        revision
-                    };
-                    let now = RangeRequest {
-                        revision: 0,
-                        ..range.clone()
-                    };
-                    let response = Response {
-                        header: Header::default(),
-                        reply: Reply::Range(reply.clone()),
-                    };
-                    witness
-                        .observations
-                        .entry(at)
-                        .or_default()
-                        .push(ReadObservation {
-                            request: Request::Range(now),
-                            outcome: Outcome::Ok(response),
-                        });
-                }
-                (request @ Request::Txn(_), _) if stale => {
-                    witness
-                        .observations
-                        .entry(revision)
-                        .or_default()
-                        .push(ReadObservation {
-                            request: request.clone(),
-                            outcome: op.source.outcome.clone(),
-                        });
-                }
-                (_, _) => (),
+            let mut observe = |at: i64, request: Request, outcome: Outcome| {
+                let observations = witness.observations.entry(at).or_default();
+                observations.push(ReadObservation { request, outcome });
+            };
+            let is_txn = matches!(op.source.request, Request::Txn(_));
+            if is_txn && stale {
+                let request = op.source.request.clone();
+                observe(revision, request, op.source.outcome.clone());
             }
+            for_each_reply(op.source, &mut |request, reply| {
+                let Request::Range(range) = request else {
+                    return;
+                };
+                let at = match range.revision {
+                    1.. => range.revision,
+                    _ if stale && !is_txn => revision,
+                    _ => return,
+                };
+                let now = RangeRequest {
+                    revision: 0,
+                    ..range.clone()
+                };
+                let response = Response {
+                    header: Header::default(),
+                    reply: reply.clone(),
+                };
+                observe(at, Request::Range(now), Outcome::Ok(response));
+            });
         }
         witness.gather_spans(&prepared.history.watches);
         witness

@@ -404,7 +404,7 @@ impl HistoryGenerator {
         }
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             if let Request::Range(range) = op {
-                (range.serializable, range.revision) = (false, 0);
+                range.serializable = false;
             }
         }
         txn

@@ -56,7 +56,7 @@ pub(super) fn incarnations(
         }
     }
     bound_open_leases(&mut incarnations, timeline, latest_call);
-    add_unplaced_grants(&mut incarnations, prepared, &granted);
+    add_unplaced_grants(&mut incarnations, prepared, timeline, &granted);
     mark_uncertain(&mut incarnations, prepared, timeline);
     if !timeline.is_log {
         mark_overlapping_revocations(&mut incarnations, prepared);
@@ -298,6 +298,7 @@ fn bound_open_leases(
 fn add_unplaced_grants(
     incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
     prepared: &PreparedHistory<'_>,
+    timeline: &Timeline,
     granted: &[usize],
 ) {
     for (op_index, op) in prepared.ops.iter().enumerate() {
@@ -305,7 +306,16 @@ fn add_unplaced_grants(
             continue;
         };
         if op.source.ret.is_none() && !granted.contains(&op_index) {
-            incarnations.entry(grant.id).or_default().push(Incarnation {
+            let lifetimes = incarnations.entry(grant.id).or_default();
+            for other in lifetimes.iter_mut() {
+                if !timeline.is_log && op.source.call <= other.end.1 {
+                    // The grant may have followed an unobserved expiry, or have been executed
+                    // instead of another one without a response.
+                    other.end.0 = other.begin.0;
+                    other.is_certain &= other.begin.1 != Time::MAX;
+                }
+            }
+            lifetimes.push(Incarnation {
                 ttl: grant.ttl.max(prepared.history.meta.lease_ttl_min),
                 grant: Some(op_index),
                 begin: (op.source.call, Time::MAX),

@@ -6,6 +6,7 @@
 //! Invariant: the search reports a violation only if no state is set aside and none was discarded.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::advance::SearchLimits;
 use super::{
@@ -36,6 +37,8 @@ pub(super) struct Backtracker {
     pub(super) has_discarded_states: bool,
     /// Visited states: position in the history and hash of the state.
     visited: BTreeSet<(usize, u64)>,
+    /// Whether states differ if they have different operations with unknown outcome left.
+    pub(super) is_exact: bool,
     /// Dead end that got farthest.
     pub(super) deepest_dead_end: Option<DeadEnd>,
     /// Number of dead ends since the search last got farther than before.
@@ -76,9 +79,14 @@ impl Searcher<'_, '_> {
         if backtracker.visited.len() > VISITED_STATES_MAX {
             backtracker.visited.clear();
         }
+        let mut left = DefaultHasher::new();
+        if backtracker.is_exact {
+            self.unresolved_ops.hash(&mut left);
+        }
         // A state that was visited before has led to a dead end or is set aside.
+        let visited = &mut backtracker.visited;
         self.states
-            .retain(|state| backtracker.visited.insert((at, state.fingerprint())));
+            .retain(|state| visited.insert((at, state.fingerprint() ^ left.finish())));
         if self.states.is_empty() {
             return Err(SearchAbort::Refuted(None, "all states were visited".into()));
         }

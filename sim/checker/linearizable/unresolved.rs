@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::OpEffect;
 
 /// Operations with unknown outcome, by equivalence class.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(super) struct UnresolvedOperations {
     writes: BTreeMap<usize, Vec<usize>>,
     grants: BTreeMap<usize, Vec<usize>>,

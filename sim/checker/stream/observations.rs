@@ -13,7 +13,7 @@ pub(super) fn header_revision(op: &Operation) -> i64 {
 
 /// Visits each executed request of a successful operation with its reply, except for transactions,
 /// of which it visits the parts.
-pub(super) fn for_each_reply(op: &Operation, visit: &mut impl FnMut(&Request, &Reply)) {
+pub(crate) fn for_each_reply(op: &Operation, visit: &mut impl FnMut(&Request, &Reply)) {
     fn descend(request: &Request, reply: &Reply, visit: &mut impl FnMut(&Request, &Reply)) {
         let (Request::Txn(txn), Reply::Txn(reply)) = (request, reply) else {
             return visit(request, reply);
