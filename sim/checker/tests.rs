@@ -102,15 +102,17 @@ fn unobserved_expiries_are_searched_quickly() {
 /// Goal: correct histories pass if the first order that the search finds is not the real one.
 #[test]
 fn rare_correct_histories_pass() {
-    // Seed, operations, clients, unknown percent, keys, watches, and the enabled features.
+    // Seed, operations, clients, unknown percent, keys, watches, and the initials of the features.
     for (seed, ops, clients, unknown, keys, watches, features) in [
         // Only a `prev_kv` shows whether a known put created its key.
-        (3333402928838772218, 145, 6, 8, 3, 2, "leases"),
+        (3333402928838772218, 145, 6, 8, 3, 2, "l"),
         // Only a transaction that reads the past shows a lost write.
         (3951021077644079706, 37, 9, 16, 3, 0, ""),
         // One of two lost grants took effect, or a lost grant followed an expiry.
-        (15569922038907136121, 48, 5, 12, 4, 3, "leases"),
-        (10412179823696512586, 135, 3, 7, 7, 0, "unique leases"),
+        (15569922038907136121, 48, 5, 12, 4, 3, "l"),
+        (10412179823696512586, 135, 3, 7, 7, 0, "ul"),
+        // A revision is either a lost write or an expiry.
+        (8993506205051762764, 55, 10, 15, 6, 0, "ulc"),
         // Two lost writes lead to the same state, and one of them is needed later.
         (15012997729892856546, 248, 10, 7, 4, 2, ""),
     ] {
@@ -121,9 +123,9 @@ fn rare_correct_histories_pass() {
             unknown,
             keys,
             watches,
-            unique: features.contains("unique"),
-            leases: features.contains("leases"),
-            compactions: features.contains("compactions"),
+            unique: features.contains('u'),
+            leases: features.contains('l'),
+            compactions: features.contains('c'),
             commits: false,
         });
     }

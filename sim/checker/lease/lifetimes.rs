@@ -1,6 +1,9 @@
 //! Derives the lifetimes of each lease id, with bounds on their times, from an order of operations.
 
+use std::cell::LazyCell;
+
 use super::*;
+use crate::evidence::{Evidence, EvidenceSources};
 
 /// Extends the initial lifetimes of each lease id by those of the timeline, in order.
 pub(super) fn incarnations(
@@ -55,7 +58,7 @@ pub(super) fn incarnations(
             latest_call = latest_call.max(entry.time.or(op.map(|op| op.call)).unwrap_or(0));
         }
     }
-    bound_open_leases(&mut incarnations, timeline, latest_call);
+    bound_open_leases(&mut incarnations, prepared, timeline, latest_call);
     add_unplaced_grants(&mut incarnations, prepared, timeline, &granted);
     mark_uncertain(&mut incarnations, prepared, timeline);
     if !timeline.is_log {
@@ -171,7 +174,7 @@ fn mark_overlapping_revocations(
 }
 
 /// Marks lifetimes as uncertain if a write with unknown outcome modifies a key that was ever
-/// attached to the lease. The search may have confused this write with the end of the lease.
+/// attached to the lease, and was called before the end. The search may have confused the two.
 fn mark_uncertain(
     incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
     prepared: &PreparedHistory<'_>,
@@ -182,14 +185,13 @@ fn mark_uncertain(
     }
     for (id, incarnations) in incarnations {
         let keys = timeline.archive.keys_ever_attached(*id);
-        let uncertain = timeline.unresolved.iter().any(|op_index| {
-            let op = &prepared.ops[*op_index];
+        let ops = timeline.unresolved.iter().map(|at| &prepared.ops[*at]);
+        let related = ops.filter(|op| {
             op.leases.contains(id) || keys.iter().any(|key| touches(&op.request, key))
         });
-        if uncertain {
-            incarnations
-                .iter_mut()
-                .for_each(|incarnation| incarnation.is_certain = false);
+        let first_call = related.map(|op| op.source.call).min();
+        for incarnation in incarnations {
+            incarnation.is_certain &= first_call.is_none_or(|call| incarnation.end.1 < call);
         }
     }
 }
@@ -266,18 +268,41 @@ fn end(
     (earliest, latest)
 }
 
+/// Returns the leases that have keys at the end of a searched order, except those whose expiry can
+/// have produced a revision that the search assigned to a write with unknown outcome.
+fn surviving_leases(prepared: &PreparedHistory<'_>, timeline: &Timeline) -> BTreeSet<i64> {
+    let (archive, all) = (&timeline.archive, Text::from("\0"));
+    let kvs = archive.range_at(&KeyRange::new(&all, &all), archive.last());
+    let mut expiries: BTreeMap<i64, Vec<WatchEvent>> = BTreeMap::new();
+    for kv in kvs.into_iter().filter(|kv| kv.lease != 0) {
+        let (kind, prev_kv) = (EventKind::Delete, None);
+        let events = expiries.entry(kv.lease).or_default();
+        events.push(WatchEvent { kind, kv, prev_kv });
+    }
+    let evidence = LazyCell::new(|| Evidence::gather(prepared, EvidenceSources::All));
+    let is_assumed = |op: usize| timeline.unresolved.binary_search(&op).is_ok();
+    for entry in (timeline.entries.iter()).filter(|it| it.op.is_some_and(is_assumed)) {
+        expiries.retain(|_, events| {
+            events.iter().any(|it| it.kv.mod_revision >= entry.revision)
+                || !evidence.allows(entry.revision, events)
+        });
+    }
+    expiries.into_keys().collect()
+}
+
 /// Bounds the end of leases that are still active at the end of a searched order. Only a lease with
 /// attached keys is known to exist there. With a committed log, such a lease exists until the end
 /// of the log.
 fn bound_open_leases(
     incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
+    prepared: &PreparedHistory<'_>,
     timeline: &Timeline,
     latest_call: Time,
 ) {
     if timeline.is_log {
         return;
     }
-    let attached = attached(timeline, timeline.archive.last());
+    let attached = surviving_leases(prepared, timeline);
     for (id, incarnations) in incarnations {
         let Some(incarnation) = incarnations.last_mut() else {
             continue;
