@@ -1,7 +1,8 @@
 //! Compares the copies of state in the actors with their sources.
 //!
-//! Raft and the state machine own the role, the members and the applied state. Other actors keep
-//! copies that mail updates. A lost mail often has no visible effect until a much later fault.
+//! Raft and the state machine own the role, the members and the applied state, and the frontend
+//! owns the calls. Other actors keep copies that mail updates. A lost mail often has no visible
+//! effect until a much later fault.
 //!
 //! Invariant: after each step, every copy equals its source.
 
@@ -40,6 +41,14 @@ impl<B: Backend> Node<B> {
             (
                 "members in the peers",
                 !has_stored_peers || self.peers.has_members(cluster),
+            ),
+            (
+                "publications in the peers",
+                !has_stored_peers || self.peers.has_publications(cluster),
+            ),
+            (
+                "calls in the applier",
+                (self.applier.calls_at_workers()).all(|call| self.frontend.has_call(call)),
             ),
             (
                 "voters in the integrity check",

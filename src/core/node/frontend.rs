@@ -441,6 +441,11 @@ impl Frontend {
         self.member.role() == role && self.member.is_learner() == is_learner
     }
 
+    /// Returns true if the call waits for its response.
+    pub(super) fn has_call(&self, call: CallId) -> bool {
+        self.pending.contains(call)
+    }
+
     /// Returns the leases for which a renewal waits at this member.
     pub fn renewed(&self) -> BTreeSet<LeaseId> {
         self.pending.renewed()

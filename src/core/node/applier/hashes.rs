@@ -80,9 +80,12 @@ impl HashQueue {
     pub fn restart(&mut self) {
         self.running = None;
     }
-}
 
-impl HashQueue {
+    /// Returns the calls of all tasks.
+    pub fn calls(&self) -> impl Iterator<Item = CallId> {
+        self.tasks.iter().map(|task| task.call)
+    }
+
     /// Returns true if no hash runs or waits.
     pub fn is_idle(&self) -> bool {
         self.tasks.is_empty() && self.running.is_none()

@@ -173,6 +173,12 @@ impl RangeScheduler {
         }
     }
 
+    /// Returns the calls of the tasks that are not marked for removal.
+    pub fn calls(&self) -> impl Iterator<Item = CallId> {
+        let calls = self.tasks.iter().map(|task| task.call);
+        calls.filter(|call| !self.ended.contains(call))
+    }
+
     /// Returns the tickets of all operations that ranges wait for.
     pub fn tickets(&self) -> impl Iterator<Item = Ticket> {
         self.tasks.iter().flat_map(RangeTask::tickets)

@@ -117,6 +117,11 @@ impl<B: Backend> Applier<B> {
         Ok(())
     }
 
+    /// Returns the calls whose ranges and hashes the workers still have to read.
+    pub(crate) fn calls_at_workers(&self) -> impl Iterator<Item = CallId> {
+        self.ranges.calls().chain(self.hashes.calls())
+    }
+
     /// Drops the task of a call that was cancelled or has expired.
     pub(super) fn on_call_ended(&mut self, call: CallId, cx: &mut Context<'_, Mail>) {
         self.ranges.remove(call);

@@ -76,6 +76,12 @@ impl Histories {
 }
 
 impl Peers {
+    /// Returns true if exactly the members with client URLs count as published.
+    pub(crate) fn has_publications(&self, cluster: &Cluster) -> bool {
+        let published = cluster.members().filter(|it| !it.client_urls.is_empty());
+        published.map(|it| &it.id).eq(&self.histories.published)
+    }
+
     /// Reads the history of this member from its state. Called when the members have changed.
     /// `conf` is the configuration of Raft, which precedes the state during a forced start.
     pub(crate) fn update_history<B: Backend>(
