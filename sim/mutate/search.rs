@@ -32,7 +32,7 @@ const GROUP_SIZE_MAX: usize = 32;
 /// change a simulated run so much that it no longer reaches a rare one.
 const RARE_ONE_IN: usize = 4;
 /// Number of slow trials that run against a rare mutant alone.
-const RARE_SINGLE_RUNS: usize = 4;
+const RARE_SINGLE_RUNS: usize = 12;
 
 /// Search for the trials that kill a set of mutants.
 pub struct Search<'a> {
