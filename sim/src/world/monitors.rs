@@ -15,8 +15,9 @@ mod rejections;
 mod streams;
 
 use fated_core::{
-    kernel::{Effect, Event},
+    kernel::{Effect, Event, Term},
     node::Node,
+    raft::Role,
 };
 
 use self::{
@@ -30,7 +31,7 @@ use crate::{
     device::store::Store,
     observe::{
         Violation,
-        guarantees::{DEADLINE_IS_ANNOUNCED, NOTHING_WAITS},
+        guarantees::{DEADLINE_IS_ANNOUNCED, LEADER_IS_KEPT, NOTHING_WAITS},
     },
     plan::Plan,
 };
@@ -51,6 +52,8 @@ pub struct Monitors {
 #[derive(Default)]
 struct MemberMonitors {
     boot: u64,
+    /// Term before the current turn, if only a timer has caused the turn.
+    term_at_timer: Option<Term>,
     calls: CallMonitor,
     streams: StreamMonitor,
     alarm: AlarmMonitor,
@@ -81,6 +84,8 @@ impl Monitors {
     /// Records the events with which a member begins a turn.
     pub fn on_events(&mut self, env: &mut Environment, hosts: &Hosts, at: usize, events: &[Event]) {
         self.member(hosts, at).calls.read_budgets = (0, 0);
+        let is_timer = events.is_empty() && hosts[at].serving;
+        self.members[at].term_at_timer = is_timer.then_some(hosts[at].view.term);
         for event in events {
             if let Event::Call {
                 credentials,
@@ -149,6 +154,14 @@ impl Monitors {
         }
         self.member(hosts, at);
         let member = &mut self.members[at];
+        let raft = node.raft();
+        if member.term_at_timer.is_some_and(|term| term < raft.term())
+            && (raft.role(), hosts[at].config.pre_vote) == (Role::Candidate, true)
+            && raft.conf_state().voters.len() > 1
+        {
+            let message = format!("m{at} campaigns in term {} without pre-votes", raft.term());
+            env.fail(Violation::new(LEADER_IS_KEPT, message));
+        }
         member.calls.on_turn(env, &hosts[at], node);
         member.calls.check_stop(env, &hosts[at], node);
         let connected_since = self.health.connected_since(env, hosts, network);

@@ -26,7 +26,7 @@ impl<B: Backend> StateMachine<B> {
             prefix: &request.prefix,
             delimiter,
             from: &request.from,
-            keys_max: KEYS_PER_SLICE,
+            keys_max: crate::bound!("prefixes keys", KEYS_PER_SLICE),
         };
         let (counts, next) = self.store.count_by_prefix(&self.view, query)?;
         let prefix_counts = counts.into_iter().map(|count| PrefixCount {

@@ -70,7 +70,8 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("txn step_visits", 1, 8),
     ("history worker_records", 1, 3),
     ("proxy resuming_watches", 1, 4),
-    ("cache ring_bytes", 512, 32 << 10),
+    ("cache ring_bytes", 256, 4 << 10),
+    ("prefixes keys", 2, 32),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {

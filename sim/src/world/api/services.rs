@@ -26,6 +26,8 @@ use crate::{
 };
 
 const OBSERVE: &str = "v3electionpb.Election/Observe";
+/// Errors of a candidate whose key is gone.
+const LOST_KEY: [&str; 2] = ["election: not leader", "mutex: session is expired"];
 const SECOND: Duration = Duration::from_secs(1);
 /// First id of the leases of candidates. No other client chooses such ids.
 const FIRST_LEASE: i64 = 0x7a << 48;
@@ -54,6 +56,10 @@ pub(super) async fn locks(episode: &Episode, waiters: u64, is_election: bool) ->
             match result {
                 Err(CallError::Status(_, text)) if is_calm && !has_reason(&text) => {
                     candidate.fail(&format!("fails: {text}"));
+                }
+                Err(CallError::Status(_, text)) if LOST_KEY.contains(&&*text) => {
+                    candidate.revoke().await?;
+                    candidate.fail(&format!("has its lease, but fails: {text}"));
                 }
                 Ok(false) => drop(candidate.revoke().await?),
                 _ => {}

@@ -57,6 +57,8 @@ struct BackgroundProgress {
     stored_at: u64,
     /// Time since which the log has been longer than permitted.
     long_since: Option<u64>,
+    /// Size of the entries that were stored since `truncated_at`, at most the limit for each poll.
+    added_bytes: u64,
     /// Number of truncations of the log.
     truncations: u64,
     /// Time since which the disk has held old segments, and `truncations` at that time.
@@ -79,7 +81,7 @@ impl PendingBackgroundWork {
         let is_truncated = is_truncated && background.boot == boot;
         background.truncations += u64::from(is_truncated);
         if has_lagging_peer(env, node, &mut background.receivers) || is_truncated {
-            background.truncated_at = applied;
+            (background.truncated_at, background.added_bytes) = (applied, 0);
         }
         if background.boot == boot && now < background.seen_at + POLL_NANOS {
             return;
@@ -94,6 +96,7 @@ impl PendingBackgroundWork {
         let is_long = stored > first && first.distance_to(stored) > limit;
         // A start reads all remaining segments. They are released with the next snapshot record.
         let is_long = is_long && stored > background.truncated_at.forward(cluster.snapshot_count);
+        let is_long = background.is_too_large(node, stored, boot) || is_long;
         let was_paused = now > background.seen_at + PAUSED_AFTER_NANOS;
         let is_disturbed = background.boot != boot || was_paused || !healthy;
         (background.boot, background.seen_at) = (boot, now);
@@ -121,6 +124,22 @@ impl PendingBackgroundWork {
             return;
         };
         env.fail(Violation::new(GUARANTEE, message));
+    }
+}
+
+impl BackgroundProgress {
+    /// Counts the newly stored entries. Returns true if their size requires a truncation. A log
+    /// keeps its limit for slow members, and up to twice that for each of two snapshot records.
+    fn is_too_large(&mut self, node: &Node<Store>, stored: LogIndex, boot: u64) -> bool {
+        let limit = fated_core::bound!("LOG_BYTES_MAX", u64::MAX);
+        let after = self.stored.max(self.truncated_at).max(self.first);
+        if self.boot != boot {
+            self.added_bytes = 0;
+        } else if after < stored && stored <= node.raft().last().index {
+            let entries = node.raft().entries(after.next(), stored, usize::MAX);
+            self.added_bytes += limit.min(entries.iter().map(|it| it.data.len() as u64).sum());
+        }
+        self.added_bytes / 5 > limit
     }
 }
 

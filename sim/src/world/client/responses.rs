@@ -22,6 +22,7 @@ use crate::{
 const HEADER: &str = "an answer names its member and its term";
 const HASH: &str = "HashKV is the hash of what the log says";
 const REVISIONS_NAME_THEIR_WRITER: &str = "a revision says who wrote it";
+const PREFIXES: &str = "counts of prefixes match the log";
 const BACKUP: &str = "a backup holds what the log says";
 const TTL: &str = "a lease is as long as it was asked for and may be";
 const HEALTHY_CLUSTER_RESPONDS: &str = "a healthy cluster answers";
@@ -108,11 +109,11 @@ impl Clients {
             self.reports.turn.physical.push(compact.revision);
         }
         let header = header(response);
-        let has_revision = matches!(
-            response,
-            Response::Auth(_) | Response::Compact(_) | responses!(Lease)
-        );
-        if has_revision && header.is_none_or(|header| header.revision < 1) {
+        let needs_revision = match response {
+            Response::Auth(_) | Response::Compact(_) | responses!(Lease) => true,
+            _ => header.is_some() && !matches!(response, responses!(Cluster)),
+        };
+        if needs_revision && header.is_none_or(|header| header.revision < 1) {
             let message = format!("m{at} returns {response:?} without a revision");
             env.fail(Violation::new(HEADER, message));
         }
@@ -121,6 +122,12 @@ impl Clients {
         }
         if let Response::HashKv(hash) = response {
             self.check_hash(env, hosts, at, hash);
+        }
+        if let Response::Prefixes(slice) = response
+            && let Some(Request::Prefixes(request)) = self.pending_request(call).cloned()
+            && (self.expected_state(hosts)).refutes_prefixes(&request.from, slice)
+        {
+            env.fail(Violation::new(PREFIXES, format!("m{at} returns {slice:?}")));
         }
         if let Response::Revision(reported) = response {
             self.reports.turn.revisions.push(reported.clone());

@@ -46,6 +46,9 @@ pub(super) struct AlarmMonitor {
     aging: Option<(i64, Instant, Option<Instant>)>,
     /// Revision that the member must regard as older than the minimum retention.
     old_revision: i64,
+    /// Times at which the member has announced a compaction by size since the last compaction.
+    announced_at: Vec<u64>,
+    compacted: i64,
 }
 
 impl AlarmMonitor {
@@ -60,6 +63,9 @@ impl AlarmMonitor {
         };
         let (store, now) = (node.machine().store(), member.clock.now(env.now()));
         let compacted = store.compact_revision();
+        if std::mem::replace(&mut self.compacted, compacted) != compacted {
+            self.announced_at.clear();
+        }
         let is_compacting = store.compaction_running();
         let was_compacting = std::mem::replace(&mut self.was_compacting, is_compacting);
         let has_history = (was_compacting && is_compacting) || compacted.max(1) < self.old_revision;
@@ -136,10 +142,19 @@ impl AlarmMonitor {
             let message = format!("m{at} had no space at {due}, and has no alarm");
             env.fail(Violation::new(NOTHING_WAITS, message));
         }
+        // Single proposals may be lost.
+        if let Some((announced, since)) = self.announced_at.iter().nth_back(3).zip(since)
+            && *announced > since
+        {
+            let message = format!("m{at} has announced compactions since {announced}");
+            env.fail(Violation::new(NOTHING_WAITS, message));
+        }
     }
 
     pub fn on_log(&mut self, env: &mut Environment, member: &SimMember, line: &LogLine) {
         let is_own = |(_, id): &(_, String)| *id == format!("{:x}", member.id.get());
+        let announces = line.message.starts_with("proposing a compaction, because");
+        self.announced_at.extend(announces.then(|| env.now()));
         self.is_raising |= line.message == "raising alarm" && line.fields.iter().any(is_own);
         if line.message != "clearing alarm" || !line.fields.iter().any(is_own) {
             return;

@@ -141,6 +141,9 @@ impl EntryMonitor {
             Some(Body::Downgrade(_) | Body::ClusterVersion(_)) => {
                 self.version_entries.push(entry.id.index);
             }
+            Some(Body::MemberPublish(it)) => {
+                assert_eq!(it.client_urls, [format!("http://{}:2379", it.name)]);
+            }
             Some(_) | None => {}
         }
     }

@@ -28,6 +28,7 @@ use fated_proto::{
     fated::{
         audit::RevisionResponse,
         command::{Command, command::Body},
+        inspect::PrefixesResponse,
     },
     mvccpb,
 };
@@ -480,6 +481,31 @@ impl ExpectedState {
         let is_complete = response.revision >= self.model.compacted();
         let changes = self.changes.get(position);
         changes.and_then(|changes| written::revision_mismatch(response, changes, is_complete))
+    }
+
+    /// Returns true if a slice that begins at `from` has other keys or counts than its revision.
+    pub fn refutes_prefixes(&self, from: &[u8], slice: &PrefixesResponse) -> bool {
+        let at = slice.header.unwrap_or_default().revision;
+        let changes = self.until(at).map(|(.., change)| change);
+        let live = changes.filter(|it| it.next > at && !it.is_tombstone && *it.key >= *from);
+        let mut live =
+            BTreeMap::from_iter(live.map(|it| (&it.key[..], &it.record[..]))).into_iter();
+        let is_right = slice.prefixes.iter().all(|count| {
+            let records = live.by_ref().take(count.keys as usize);
+            let kvs = Vec::from_iter(records.flat_map(|it| mvccpb::KeyValue::decode(it.1)));
+            let end = |key: &[u8]| key.iter().position(|it| *it == b'/').map_or(0, |it| it + 1);
+            let samples = kvs
+                .iter()
+                .step_by(256)
+                .map(|kv| kv.key.len() + kv.value.len());
+            kvs.iter().all(|kv| kv.key[..end(&kv.key)] == count.prefix)
+                && kvs.iter().map(|kv| kv.version).sum::<i64>() == count.writes.cast_signed()
+                && (kvs.len() as u64, samples.sum::<usize>() as u64)
+                    == (count.keys, count.sampled_bytes)
+        });
+        // The log shows the writes of this turn only after it.
+        at <= self.model.revision()
+            && !(is_right && live.next().unwrap_or_default().0 == slice.next)
     }
 
     fn compare_leases(&self, node: &Node<Store>) -> ReplicaVerdict {

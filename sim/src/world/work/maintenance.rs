@@ -12,7 +12,8 @@ use fated_core::{
     backend::stream::Decoder,
     kernel::{Request, Response, SnapshotId, StoreCursor, Writes, store::Bucket},
 };
-use fated_proto::{etcdserverpb as rpc, fated::audit::RevisionRequest};
+use fated_proto::etcdserverpb as rpc;
+use fated_proto::fated::{audit::RevisionRequest, inspect::PrefixesRequest};
 
 use super::{Job, JobAction, JobContext, downgrades::DowngradeTask, ok_response, restoring};
 use crate::{
@@ -65,7 +66,12 @@ pub(super) fn job(step: &MaintenanceStep) -> Box<dyn Job> {
     }
 }
 
-/// Single request to a certain member.
+fn count_prefixes(from: Bytes) -> Request {
+    let all = PrefixesRequest::default();
+    Request::Prefixes(PrefixesRequest { from, ..all })
+}
+
+/// Request to a certain member, and those that follow from its response.
 #[derive(Debug)]
 struct MemberRequestJob {
     member: usize,
@@ -90,6 +96,11 @@ impl Job for MemberRequestJob {
                     let message = format!("applied {applied} of {} committed", status.raft_index);
                     context.shared.fail("a status tells the truth", message);
                 }
+                let has_slices = fated_core::bound!("prefixes keys", 0_usize) > 0;
+                self.request = has_slices.then(|| count_prefixes(Bytes::new()));
+            }
+            Some(Response::Prefixes(slice)) if !slice.next.is_empty() => {
+                self.request = Some(count_prefixes(slice.next.clone()));
             }
             Some(Response::Alarm(alarms)) => {
                 context.counters.hit("work: alarms listed");
