@@ -54,7 +54,11 @@ impl AbsentKeys {
             let mut ranges = Vec::new();
             match op.kind {
                 OpEffect::Write(_) | OpEffect::MaybeWrite => {
-                    collect_deleted_ranges(&op.request, &mut ranges)
+                    for part in op.request.parts() {
+                        if let Request::DeleteRange(delete) = part {
+                            ranges.push(KeyRange::new(&delete.key, &delete.range_end));
+                        }
+                    }
                 }
                 OpEffect::Aside
                 | OpEffect::Read(_)
@@ -105,19 +109,6 @@ pub fn is_complete_range(range: &RangeRequest, reply: &RangeReply) -> bool {
     ];
     let is_filtered = is_filtered.iter().any(|bound| *bound != 0);
     !is_filtered && !reply.more && reply.kvs.len() as i64 == reply.count
-}
-
-fn collect_deleted_ranges(request: &Request, ranges: &mut Vec<KeyRange>) {
-    match request {
-        Request::DeleteRange(delete) => {
-            ranges.push(KeyRange::new(&delete.key, &delete.range_end));
-        }
-        Request::Txn(txn) => {
-            let ops = txn.success.iter().chain(&txn.failure);
-            ops.for_each(|op| collect_deleted_ranges(op, ranges));
-        }
-        _ => (),
-    }
 }
 
 // Earlier names, for programs that use them.

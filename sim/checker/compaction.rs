@@ -13,7 +13,12 @@ pub(crate) fn implied_by(history: &History) -> Vec<Operation> {
     }
     for op in &history.ops {
         if matches!(&op.outcome, Outcome::Failed(failure) if Refusal::Compacted.is(failure)) {
-            for_each_cause(&op.request, &mut |revision| {
+            for part in op.request.parts() {
+                let revision = match part {
+                    Request::Compact(compact) => compact.revision,
+                    Request::Range(range) if range.revision > 0 => range.revision.saturating_add(1),
+                    _ => continue,
+                };
                 let request = Request::Compact(CompactRequest {
                     revision,
                     physical: false,
@@ -24,21 +29,8 @@ pub(crate) fn implied_by(history: &History) -> Vec<Operation> {
                     outcome: Outcome::Unknown,
                     ..op.clone()
                 });
-            });
+            }
         }
     }
     implied
-}
-
-fn for_each_cause(request: &Request, visit: &mut impl FnMut(i64)) {
-    match request {
-        Request::Compact(compact) => visit(compact.revision),
-        Request::Range(range) if range.revision > 0 => visit(range.revision.saturating_add(1)),
-        Request::Txn(txn) => {
-            for op in txn.success.iter().chain(&txn.failure) {
-                for_each_cause(op, visit);
-            }
-        }
-        _ => (),
-    }
 }

@@ -65,60 +65,31 @@ impl WrittenValues {
             observed: BTreeMap::new(),
             all_relevant: false,
         };
-        for op in unknown {
-            values.expect(&op.source.request);
-        }
-        for op in &prepared.ops {
-            values.mark_compared_values(&op.source.request);
-            if let Outcome::Ok(response) = &op.source.outcome {
-                values.mark_reply_values(&response.reply);
+        for part in unknown.flat_map(|op| op.source.request.parts()) {
+            if let Request::Put(put) = part {
+                let written = values.observed.entry(put.key.clone()).or_default();
+                written.insert(put.value.clone(), false);
             }
         }
-        for line in &prepared.history.watches {
-            if let WatchItem::Response(response) = &line.item {
-                for event in &response.events {
-                    values.mark_pair_value(&event.kv);
-                    event
-                        .prev_kv
-                        .iter()
-                        .for_each(|kv| values.mark_pair_value(kv));
-                }
+        let ops = || prepared.ops.iter().map(|op| op.source);
+        for part in ops().flat_map(|op| op.request.parts()) {
+            match part {
+                Request::Range(it) => values.all_relevant |= it.sort_target == SortTarget::Value,
+                Request::Txn(txn) => txn.compare.iter().for_each(|it| values.mark_compared(it)),
+                _ => (),
             }
+        }
+        let replies = ops().flat_map(Operation::executed);
+        let events = prepared.history.watches.iter().flat_map(events_of);
+        let watched = events.flat_map(|event| event.prev_kv.iter().chain([&event.kv]));
+        for kv in replies.flat_map(|(_, reply)| reply.pairs()).chain(watched) {
+            values.mark_observed(&kv.key, &kv.value);
         }
         values
     }
 
-    fn expect(&mut self, request: &Request) {
-        match request {
-            Request::Put(put) => {
-                let values = self.observed.entry(put.key.clone()).or_default();
-                values.insert(put.value.clone(), false);
-            }
-            Request::Txn(txn) => {
-                let ops = txn.success.iter().chain(&txn.failure);
-                ops.for_each(|op| self.expect(op));
-            }
-            _ => (),
-        }
-    }
-
-    /// Marks values that a comparison uses. Order comparisons and sorting by value can depend on
-    /// any value, so they set `all_relevant`.
-    fn mark_compared_values(&mut self, request: &Request) {
-        match request {
-            Request::Range(range) => self.all_relevant |= range.sort_target == SortTarget::Value,
-            Request::Txn(txn) => {
-                for compare in &txn.compare {
-                    self.mark_compare_value(compare);
-                }
-                let ops = txn.success.iter().chain(&txn.failure);
-                ops.for_each(|op| self.mark_compared_values(op));
-            }
-            _ => (),
-        }
-    }
-
-    fn mark_compare_value(&mut self, compare: &Compare) {
+    /// Marks the value of a comparison. A comparison of order can depend on any value.
+    fn mark_compared(&mut self, compare: &Compare) {
         let CompareTarget::Value(value) = &compare.target else {
             return;
         };
@@ -131,28 +102,6 @@ impl WrittenValues {
         } else {
             self.all_relevant = true;
         }
-    }
-
-    fn mark_reply_values(&mut self, reply: &Reply) {
-        match reply {
-            Reply::Range(reply) => reply.kvs.iter().for_each(|kv| self.mark_pair_value(kv)),
-            Reply::Put(reply) => reply.prev_kv.iter().for_each(|kv| self.mark_pair_value(kv)),
-            Reply::DeleteRange(reply) => {
-                reply
-                    .prev_kvs
-                    .iter()
-                    .for_each(|kv| self.mark_pair_value(kv));
-            }
-            Reply::Txn(reply) => reply
-                .responses
-                .iter()
-                .for_each(|nested| self.mark_reply_values(nested)),
-            _ => (),
-        }
-    }
-
-    fn mark_pair_value(&mut self, kv: &KeyValue) {
-        self.mark_observed(&kv.key, &kv.value);
     }
 
     fn mark_observed(&mut self, key: &Text, value: &Text) {

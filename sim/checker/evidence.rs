@@ -83,19 +83,13 @@ impl Evidence {
                 let moved = matches!(op.kind, OpEffect::Write(_) | OpEffect::Revoke(_));
                 let until = response.header.revision - i64::from(moved);
                 evidence.last_revision = evidence.last_revision.max(response.header.revision);
-                evidence.record_reply(&op.request, &response.reply, until);
+                evidence.record_replies(op.source, until);
                 evidence.record_absent_keys(&op.request, &response.reply, until);
             }
         }
         if sources == EvidenceSources::All {
-            for line in &prepared.history.watches {
-                if let WatchItem::Response(response) = &line.item {
-                    response
-                        .events
-                        .iter()
-                        .for_each(|event| evidence.record_event(event));
-                }
-            }
+            let events = prepared.history.watches.iter().flat_map(events_of);
+            events.for_each(|event| evidence.record_event(event));
         }
         evidence.assign_unique_writers(prepared);
         evidence.facts.conclude(prepared, &evidence.claims);
@@ -136,45 +130,17 @@ impl Evidence {
         }
     }
 
-    /// Records the pairs of a reply, which were current up to revision `until`.
-    fn record_reply(&mut self, request: &Request, reply: &Reply, until: i64) {
-        match reply {
-            Reply::Range(reply) => {
-                let Request::Range(range) = request else {
-                    return;
-                };
-                let until = if range.revision > 0 {
-                    range.revision
-                } else {
-                    until
-                };
-                for kv in &reply.kvs {
-                    self.record_pair(kv, range.keys_only, until);
-                }
+    /// Records the pairs of a response, which were current up to revision `until`.
+    fn record_replies(&mut self, op: &Operation, until: i64) {
+        for (request, reply) in op.executed() {
+            let (keys_only, until) = match request {
+                Request::Range(range) if range.revision > 0 => (range.keys_only, range.revision),
+                Request::Range(range) => (range.keys_only, until),
+                _ => (false, until),
+            };
+            for kv in reply.pairs() {
+                self.record_pair(kv, keys_only, until);
             }
-            Reply::Put(reply) => {
-                if let Some(kv) = &reply.prev_kv {
-                    self.record_pair(kv, false, until);
-                }
-            }
-            Reply::DeleteRange(reply) => {
-                reply
-                    .prev_kvs
-                    .iter()
-                    .for_each(|kv| self.record_pair(kv, false, until));
-            }
-            Reply::Txn(reply) => {
-                let Request::Txn(txn) = request else { return };
-                let ops = if reply.succeeded {
-                    &txn.success
-                } else {
-                    &txn.failure
-                };
-                for (op, reply) in ops.iter().zip(&reply.responses) {
-                    self.record_reply(op, reply, until);
-                }
-            }
-            _ => (),
         }
     }
 
@@ -273,17 +239,18 @@ impl Evidence {
         let mut ignore_value_keys = BTreeSet::new();
         for (op_index, op) in prepared.ops.iter().enumerate() {
             if op.kind == OpEffect::MaybeWrite {
-                for_each_put(&op.request, &mut |put| {
+                for part in op.request.parts() {
+                    let Request::Put(put) = part else { continue };
                     if put.ignore_value {
                         ignore_value_keys.insert(put.key.clone());
-                        return;
+                        continue;
                     }
                     let pair = (put.key.clone(), put.value.clone());
                     let op_indexes = writers.entry(pair).or_default();
                     if op_indexes.last() != Some(&op_index) {
                         op_indexes.push(op_index);
                     }
-                });
+                }
             }
         }
         for (revision, traces) in &self.traces {
@@ -397,18 +364,6 @@ impl Evidence {
                     })
             })
         })
-    }
-}
-
-fn for_each_put(request: &Request, see: &mut impl FnMut(&PutRequest)) {
-    match request {
-        Request::Put(put) => see(put),
-        Request::Txn(txn) => {
-            for op in txn.success.iter().chain(&txn.failure) {
-                for_each_put(op, see);
-            }
-        }
-        _ => (),
     }
 }
 

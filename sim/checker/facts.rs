@@ -67,19 +67,14 @@ impl RevisionConstraints {
         }
         for (revision, op_index) in claims {
             let op = &prepared.ops[*op_index];
-            let keys = &mut self.keys;
-            let mut put = |put: &PutRequest| {
-                if let Some(key) = keys.get_mut(&put.key) {
+            // An unknown operation was identified by a value that it wrote, so it took effect.
+            let identified = (op.kind == OpEffect::MaybeWrite).then_some(&*op.request);
+            for request in op.source.executed().map(|it| it.0).chain(identified) {
+                if let Request::Put(put) = request
+                    && let Some(key) = self.keys.get_mut(&put.key)
+                {
                     key.puts.insert(*revision);
                 }
-            };
-            match (op.kind, &op.source.outcome, &*op.request) {
-                (OpEffect::Write(_), Outcome::Ok(response), request) => {
-                    for_each_executed_put(request, &response.reply, &mut put);
-                }
-                // The operation was identified by a value that it wrote, so it took effect.
-                (OpEffect::MaybeWrite, _, Request::Put(request)) => put(request),
-                (_, _, _) => (),
             }
         }
         for key in self.keys.values_mut() {
@@ -99,9 +94,7 @@ impl RevisionConstraints {
             !is_kept && self.allow_put(revision, key)
         })
     }
-}
 
-impl RevisionConstraints {
     /// Returns true if `key` can have been put at an unclaimed revision.
     pub fn allow_put(&self, revision: i64, key: &Text) -> bool {
         let key = self.keys.get(key);
@@ -158,24 +151,6 @@ fn covers(spans: &[(i64, i64)], revision: i64) -> bool {
     let after = spans.partition_point(|(first, _)| *first <= revision);
     let before = after.checked_sub(1).map(|at| spans[at]);
     before.is_some_and(|(_, last)| revision <= last)
-}
-
-/// Calls `see` for each put that a completed request executed.
-fn for_each_executed_put(request: &Request, reply: &Reply, see: &mut impl FnMut(&PutRequest)) {
-    match (request, reply) {
-        (Request::Put(put), _) => see(put),
-        (Request::Txn(txn), Reply::Txn(reply)) => {
-            let ops = if reply.succeeded {
-                &txn.success
-            } else {
-                &txn.failure
-            };
-            for (op, reply) in ops.iter().zip(&reply.responses) {
-                for_each_executed_put(op, reply, see);
-            }
-        }
-        (_, _) => (),
-    }
 }
 
 // Earlier names, for programs that use them.

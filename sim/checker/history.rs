@@ -52,6 +52,7 @@ macro_rules! record {
 }
 
 mod lines;
+mod parts;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -59,6 +60,7 @@ mod text;
 mod watch;
 
 pub use lines::{ReadError, Reader, Writer, validate};
+pub(crate) use parts::events_of;
 pub use request::*;
 pub use text::Text;
 pub use watch::*;

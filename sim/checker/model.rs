@@ -608,26 +608,13 @@ fn hash_of(value: &impl Hash) -> u64 {
 
 /// Collects the leases that a request refers to, including nested transactions.
 pub fn leases_of(request: &Request, into: &mut BTreeSet<i64>) {
-    match request {
-        Request::Put(put) if put.lease != 0 => {
-            into.insert(put.lease);
-        }
-        Request::Txn(txn) => {
-            for op in txn.success.iter().chain(&txn.failure) {
-                leases_of(op, into);
-            }
-        }
-        Request::LeaseGrant(grant) => {
-            into.insert(grant.id);
-        }
-        Request::LeaseRevoke(lease) | Request::LeaseKeepAlive(lease) => {
-            into.insert(lease.id);
-        }
-        Request::LeaseTimeToLive(lease) => {
-            into.insert(lease.id);
-        }
-        _ => (),
-    }
+    into.extend(request.parts().filter_map(|part| match part {
+        Request::Put(put) if put.lease != 0 => Some(put.lease),
+        Request::LeaseGrant(grant) => Some(grant.id),
+        Request::LeaseRevoke(lease) | Request::LeaseKeepAlive(lease) => Some(lease.id),
+        Request::LeaseTimeToLive(lease) => Some(lease.id),
+        _ => None,
+    }));
 }
 
 // Earlier names, for programs that use them.

@@ -260,9 +260,10 @@ pub(crate) fn kind_of(op: &Operation, options: &CheckOptions) -> Result<OpEffect
 }
 
 fn kind_of_unknown(request: &Request) -> OpEffect {
+    let writes = |part: &Request| matches!(part, Request::Put(_) | Request::DeleteRange(_));
     match request {
         Request::Put(_) | Request::DeleteRange(_) => OpEffect::MaybeWrite,
-        Request::Txn(txn) if may_write(txn) => OpEffect::MaybeWrite,
+        Request::Txn(_) if request.parts().any(writes) => OpEffect::MaybeWrite,
         Request::Compact(_) => OpEffect::MaybeCompact,
         // No client received the id that the cluster generated.
         Request::LeaseGrant(grant) if grant.id == 0 => OpEffect::Aside,
@@ -287,9 +288,7 @@ fn kind_of_known(op: &Operation, response: &Response) -> Result<OpEffect, Violat
         }
         Request::Range(_) => OpEffect::Read(Some(revision)),
         Request::Put(_) => OpEffect::Write(revision),
-        Request::DeleteRange(_) | Request::Txn(_) if has_written(&op.request, &response.reply) => {
-            OpEffect::Write(revision)
-        }
+        Request::DeleteRange(_) | Request::Txn(_) if has_written(op) => OpEffect::Write(revision),
         Request::DeleteRange(_) | Request::Txn(_) => OpEffect::Read(Some(revision)),
         Request::LeaseGrant(_) => OpEffect::Grant(revision),
         Request::LeaseRevoke(_) => OpEffect::Revoke(revision),
@@ -316,31 +315,13 @@ pub fn is_serializable(request: &Request) -> bool {
     }
 }
 
-fn may_write(txn: &TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|op| match op {
-        Request::Put(_) | Request::DeleteRange(_) => true,
-        Request::Txn(inner) => may_write(inner),
-        _ => false,
-    })
-}
-
 /// Returns true if the response shows that something was written.
-fn has_written(request: &Request, reply: &Reply) -> bool {
-    match (request, reply) {
+fn has_written(op: &Operation) -> bool {
+    op.executed().any(|part| match part {
         (Request::Put(_), _) => true,
         (_, Reply::DeleteRange(delete)) => delete.deleted > 0,
-        (Request::Txn(txn), Reply::Txn(reply)) => {
-            let ops = if reply.succeeded {
-                &txn.success
-            } else {
-                &txn.failure
-            };
-            ops.iter()
-                .zip(&reply.responses)
-                .any(|(op, reply)| has_written(op, reply))
-        }
         (_, _) => false,
-    }
+    })
 }
 
 /// Returns calls and returns in the order of time. At equal times, calls come first, so that the

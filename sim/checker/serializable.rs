@@ -56,53 +56,30 @@ fn check_answer(
             compare_outcome(&model, &op.request, &answer, &op.source.outcome)?;
         }
     }
-    check_ranges(&op.request, &response.reply, revision, timeline)
+    check_ranges(op.source, revision, timeline)
 }
 
 /// Checks each range in the response whose content depends only on one known revision.
-fn check_ranges(
-    request: &Request,
-    reply: &Reply,
-    revision: i64,
-    timeline: &Timeline,
-) -> Result<(), String> {
-    match (request, reply) {
-        (Request::Range(range), Reply::Range(observed)) => {
-            let at = if range.revision > 0 {
-                range.revision
-            } else {
-                revision
-            };
-            let is_decided_here = range.revision > 0 || range.serializable;
-            if !is_decided_here || at < timeline.archive.first() {
-                return Ok(());
-            }
-            if at > revision {
-                return Err(format!("read revision {at} at revision {revision}"));
-            }
-            if reply_matches_revision(&timeline.archive, range, at, observed) {
-                return Ok(());
-            }
-            Err(format!("does not show the state at revision {at}"))
+fn check_ranges(op: &Operation, revision: i64, timeline: &Timeline) -> Result<(), String> {
+    for part in op.executed() {
+        let (Request::Range(range), Reply::Range(observed)) = part else {
+            continue;
+        };
+        let at = match &op.request {
+            _ if range.revision > 0 => range.revision,
+            Request::Range(_) if range.serializable => revision,
+            // The archive lacks the states within a transaction. The search checks these ranges.
+            _ => continue,
+        };
+        if at < timeline.archive.first() {
+            continue;
+        } else if at > revision {
+            return Err(format!("read revision {at} at revision {revision}"));
+        } else if !reply_matches_revision(&timeline.archive, range, at, observed) {
+            return Err(format!("does not show the state at revision {at}"));
         }
-        (Request::Txn(txn), Reply::Txn(reply)) => {
-            let ops = if reply.succeeded {
-                &txn.success
-            } else {
-                &txn.failure
-            };
-            for (op, reply) in ops.iter().zip(&reply.responses) {
-                // The archive does not contain intermediate states of the transaction. The search
-                // for an order checks these ranges.
-                if matches!(op, Request::Range(range) if range.revision <= 0) {
-                    continue;
-                }
-                check_ranges(op, reply, revision, timeline)?;
-            }
-            Ok(())
-        }
-        (_, _) => Ok(()),
     }
+    Ok(())
 }
 
 fn check_failure(op: &Op<'_>, failure: &Failure, times: &RevisionTimes) -> Result<(), String> {

@@ -20,7 +20,7 @@ use crate::{CheckOptions, CheckReport, Guarantee, Violation};
 
 mod ambiguity;
 mod checkpoint;
-pub(crate) mod observations;
+mod observations;
 mod segment;
 mod survey;
 #[cfg(test)]

@@ -97,10 +97,8 @@ pub fn seen(prepared: &PreparedHistory<'_>) -> BTreeMap<i64, Time> {
         }
     }
     for line in &prepared.history.watches {
-        if let WatchItem::Response(response) = &line.item {
-            let events = response.events.iter();
-            all.extend(events.map(|event| (event.kv.mod_revision, line.time)));
-        }
+        let events = events_of(line).iter();
+        all.extend(events.map(|event| (event.kv.mod_revision, line.time)));
     }
     // From the highest revision down, keep each time that is earlier than those of all higher
     // revisions.

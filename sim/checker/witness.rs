@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use super::prepare::{PreparedHistory, is_serializable};
-use super::stream::observations::for_each_reply;
 use super::times::seen;
 use crate::history::*;
 use crate::model::{KeyRange, Model, outcome_matches};
@@ -73,14 +72,14 @@ impl<'h> Witness<'h> {
                 let request = op.source.request.clone();
                 observe(revision, request, op.source.outcome.clone());
             }
-            for_each_reply(op.source, &mut |request, reply| {
+            for (request, reply) in op.source.executed() {
                 let Request::Range(range) = request else {
-                    return;
+                    continue;
                 };
                 let at = match range.revision {
                     1.. => range.revision,
                     _ if stale && !is_txn => revision,
-                    _ => return,
+                    _ => continue,
                 };
                 let now = RangeRequest {
                     revision: 0,
@@ -91,7 +90,7 @@ impl<'h> Witness<'h> {
                     reply: reply.clone(),
                 };
                 observe(at, Request::Range(now), Outcome::Ok(response));
-            });
+            }
         }
         witness.gather_spans(&prepared.history.watches);
         witness

@@ -1,6 +1,7 @@
 //! Extracts the keys and leases that an event concerns, for filters and findings.
 
 use fated_checker::history::{Operation, Outcome, Reply, Request, Text, WatchItem};
+use fated_checker::model::KeyRange;
 
 /// Key, range of keys or lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -20,7 +21,7 @@ impl Subject {
     pub fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Keys(a, a_end), Self::Keys(b, b_end)) => {
-                contains(a, a_end, b) || contains(b, b_end, a)
+                KeyRange::new(a, a_end).has(b) || KeyRange::new(b, b_end).has(a)
             }
             _ => self == other,
         }
@@ -34,14 +35,6 @@ impl Subject {
             }
             Self::Lease(id) => [format!("lease {id}"), String::new()],
         }
-    }
-}
-
-fn contains(start: &Text, end: &Text, key: &Text) -> bool {
-    match end.bytes() {
-        [] => key == start,
-        [0] => key >= start,
-        _ => key >= start && key < end,
     }
 }
 

@@ -96,12 +96,7 @@ fn attached(timeline: &Timeline, revision: i64) -> BTreeSet<i64> {
 
 /// Returns the revisions for which a watch delivered a deletion.
 fn observed_deletions(prepared: &PreparedHistory<'_>) -> BTreeSet<i64> {
-    let lines = prepared.history.watches.iter();
-    let responses = lines.filter_map(|line| match &line.item {
-        WatchItem::Response(response) => Some(response),
-        WatchItem::Created(_) | WatchItem::Canceled(_) | WatchItem::Closed => None,
-    });
-    let events = responses.flat_map(|response| &response.events);
+    let events = prepared.history.watches.iter().flat_map(events_of);
     let deletions = events.filter(|event| event.kind == EventKind::Delete);
     deletions.map(|event| event.kv.mod_revision).collect()
 }
@@ -197,15 +192,11 @@ fn mark_uncertain(
 }
 
 fn touches(request: &Request, key: &Text) -> bool {
-    match request {
+    request.parts().any(|part| match part {
         Request::Put(put) => put.key == *key,
         Request::DeleteRange(delete) => KeyRange::new(&delete.key, &delete.range_end).has(key),
-        Request::Txn(txn) => {
-            let mut ops = txn.success.iter().chain(&txn.failure);
-            ops.any(|inner| touches(inner, key))
-        }
         _ => false,
-    }
+    })
 }
 
 fn begin(

@@ -159,38 +159,26 @@ impl Ambiguity {
     /// Returns true if the effect of a write depends on an ambiguous key.
     fn affects(&self, request: &Request) -> bool {
         let overlaps = |key, end| KeyRange::new(key, end).of(&self.keys).next().is_some();
-        match request {
+        request.parts().any(|part| match part {
             Request::Put(put) => self.keys.contains_key(&put.key),
             Request::DeleteRange(delete) => overlaps(&delete.key, &delete.range_end),
-            Request::Txn(txn) => {
-                txn.compare
-                    .iter()
-                    .any(|it| overlaps(&it.key, &it.range_end))
-                    || txn
-                        .success
-                        .iter()
-                        .chain(&txn.failure)
-                        .any(|op| self.affects(op))
-            }
+            Request::Txn(txn) => (txn.compare.iter()).any(|it| overlaps(&it.key, &it.range_end)),
             _ => false,
-        }
+        })
     }
 
     /// Collects the keys that any branch of a request may change.
     fn add_written_keys(&self, request: &Request, model: &Model, keys: &mut Vec<Text>) {
-        match request {
-            Request::Put(put) => keys.push(put.key.clone()),
-            Request::DeleteRange(delete) => {
-                let range = KeyRange::new(&delete.key, &delete.range_end);
-                keys.extend(range.of(model.kvs()).map(|(key, _)| key.clone()));
-                keys.extend(range.of(&self.keys).map(|(key, _)| key.clone()));
-            }
-            Request::Txn(txn) => {
-                for op in txn.success.iter().chain(&txn.failure) {
-                    self.add_written_keys(op, model, keys);
+        for part in request.parts() {
+            match part {
+                Request::Put(put) => keys.push(put.key.clone()),
+                Request::DeleteRange(delete) => {
+                    let range = KeyRange::new(&delete.key, &delete.range_end);
+                    keys.extend(range.of(model.kvs()).map(|(key, _)| key.clone()));
+                    keys.extend(range.of(&self.keys).map(|(key, _)| key.clone()));
                 }
+                _ => (),
             }
-            _ => (),
         }
     }
 
@@ -203,7 +191,7 @@ impl Ambiguity {
             let header = header_revision(op);
             // A part of a transaction may show the state before or after its revision.
             let before = header.saturating_sub(i64::from(!matches!(op.request, Request::Range(_))));
-            for_each_reply(op, &mut |request, reply| {
+            for (request, reply) in op.executed() {
                 let (from, at) = match request {
                     Request::Range(range) if range.revision > 0 => (range.revision, range.revision),
                     _ => (before, header),
@@ -215,7 +203,7 @@ impl Ambiguity {
                     self.resolve_key(&kv.key, from, kv.mod_revision);
                 }
                 let (range, present) = match (request, reply) {
-                    _ if at > last => return,
+                    _ if at > last => continue,
                     (Request::Range(range), Reply::Range(reply))
                         if reply.count == reply.kvs.len() as i64 =>
                     {
@@ -224,7 +212,7 @@ impl Ambiguity {
                     (Request::DeleteRange(delete), _) => {
                         (KeyRange::new(&delete.key, &delete.range_end), &[][..])
                     }
-                    (_, _) => return,
+                    (_, _) => continue,
                 };
                 let keys: Vec<Text> = range.of(&self.keys).map(|(key, _)| key.clone()).collect();
                 for key in keys
@@ -233,7 +221,7 @@ impl Ambiguity {
                 {
                     self.resolve_key(key, from, at);
                 }
-            });
+            }
         }
         let events = history.watches.iter().flat_map(events_of);
         for kv in events
@@ -269,7 +257,7 @@ fn try_step(model: &mut Model, request: &Request) -> Option<Vec<WatchEvent>> {
 /// Returns true if any branch of a request may change a key, in the observed way if there is one.
 fn may_change(request: &Request, key: &Text, change: Option<&ObservedChange>) -> bool {
     let has_kind = |kind| change.is_none_or(|it| it.kind == kind);
-    match request {
+    request.parts().any(|part| match part {
         Request::Put(put) => {
             let value = change.and_then(|it| it.value.as_ref());
             has_kind(EventKind::Put)
@@ -279,10 +267,6 @@ fn may_change(request: &Request, key: &Text, change: Option<&ObservedChange>) ->
         Request::DeleteRange(delete) => {
             has_kind(EventKind::Delete) && KeyRange::new(&delete.key, &delete.range_end).has(key)
         }
-        Request::Txn(txn) => {
-            let mut ops = txn.success.iter().chain(&txn.failure);
-            ops.any(|op| may_change(op, key, change))
-        }
         _ => false,
-    }
+    })
 }

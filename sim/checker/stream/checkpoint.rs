@@ -195,7 +195,7 @@ impl Checkpoint {
             if grant == Some(op.id) {
                 offer(lease, LeaseEvidence::Grant, 0);
             }
-            for_each_reply(op, &mut |_, reply| match reply {
+            op.executed().for_each(|(_, reply)| match reply {
                 _ if op.call < begin.0 => (),
                 Reply::LeaseKeepAlive(LeaseReply { ttl: ttl @ 1.., .. })
                 | Reply::LeaseTimeToLive(LeaseTimeToLiveReply { ttl: ttl @ 0.., .. }) => {

@@ -11,57 +11,21 @@ pub(super) fn header_revision(op: &Operation) -> i64 {
     }
 }
 
-/// Visits each executed request of a successful operation with its reply, except for transactions,
-/// of which it visits the parts.
-pub(crate) fn for_each_reply(op: &Operation, visit: &mut impl FnMut(&Request, &Reply)) {
-    fn descend(request: &Request, reply: &Reply, visit: &mut impl FnMut(&Request, &Reply)) {
-        let (Request::Txn(txn), Reply::Txn(reply)) = (request, reply) else {
-            return visit(request, reply);
-        };
-        let ops = if reply.succeeded {
-            &txn.success
-        } else {
-            &txn.failure
-        };
-        for (request, reply) in ops.iter().zip(&reply.responses) {
-            descend(request, reply, visit);
-        }
-    }
-    if let Outcome::Ok(response) = &op.outcome {
-        descend(&op.request, &response.reply, visit);
-    }
-}
-
 /// Returns the pairs that a reply shows with all their fields.
 pub(super) fn pairs_of<'r>(request: &Request, reply: &'r Reply) -> &'r [KeyValue] {
-    match (request, reply) {
-        (Request::Range(range), Reply::Range(reply)) if !range.keys_only => &reply.kvs,
-        (_, Reply::Put(reply)) => reply.prev_kv.as_slice(),
-        (_, Reply::DeleteRange(reply)) => &reply.prev_kvs,
-        (_, _) => &[],
-    }
-}
-
-/// Returns the events of a watch line.
-pub(super) fn events_of(line: &WatchRecord) -> &[WatchEvent] {
-    match &line.item {
-        WatchItem::Response(response) => &response.events,
-        WatchItem::Created(_) | WatchItem::Canceled(_) | WatchItem::Closed => &[],
+    match request {
+        Request::Range(range) if range.keys_only => &[],
+        _ => reply.pairs(),
     }
 }
 
 /// Returns the oldest past state that an operation has read, or `i64::MAX`.
 pub(super) fn oldest_read(op: &Operation) -> i64 {
-    let mut oldest = i64::MAX;
-    for_each_reply(op, &mut |request, _| {
-        if let Request::Range(RangeRequest {
-            revision: revision @ 1..,
-            ..
-        }) = request
-        {
-            oldest = oldest.min(*revision);
-        }
+    let past = op.executed().filter_map(|(request, _)| match request {
+        Request::Range(range) if range.revision > 0 => Some(range.revision),
+        _ => None,
     });
+    let mut oldest = past.min().unwrap_or(i64::MAX);
     if is_serializable(&op.request) && header_revision(op) > 0 {
         oldest = oldest.min(header_revision(op));
     }

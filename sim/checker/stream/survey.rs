@@ -185,7 +185,7 @@ impl Survey {
         }
         let mut leases = BTreeSet::new();
         leases_of(&op.request, &mut leases);
-        for_each_reply(&op, &mut |request, reply| match reply {
+        op.executed().for_each(|(request, reply)| match reply {
             Reply::LeaseGrant(lease) => leases.extend([lease.id]),
             Reply::LeaseLeases(list) => leases.extend(&list.leases),
             _ => pairs_of(request, reply)
