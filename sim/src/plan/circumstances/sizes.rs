@@ -70,7 +70,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("txn step_visits", 1, 8),
     ("history worker_records", 1, 3),
     ("proxy resuming_watches", 1, 4),
-    ("cache ring_bytes", 256, 4 << 10),
+    ("cache ring_bytes", 512, 32 << 10),
     ("prefixes keys", 2, 32),
 ];
 
@@ -88,11 +88,12 @@ pub fn lower_internal_sizes(plan: &mut Plan, entropy: &mut Entropy) {
         set_bound(plan, name, draw::log_uniform(*least, *most, entropy));
     }
     if entropy.one_in(4) {
-        set_bound(
-            plan,
-            LARGE_EVENTS_BYTES,
-            draw::log_uniform(1 << 10, 16 << 10, entropy),
-        );
+        let bytes = draw::log_uniform(1 << 10, 16 << 10, entropy);
+        set_bound(plan, LARGE_EVENTS_BYTES, bytes);
+    }
+    // Only its size then truncates the log.
+    if (plan.overload.bounds.get("LOG_BYTES_MAX")).is_some_and(|bytes| *bytes < 16 << 10) {
+        (plan.cluster.snapshot_count, plan.cluster.catchup_entries) = (10_000, 5_000);
     }
 }
 
