@@ -7,11 +7,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use aws_lc_rs::digest::{self, SHA256};
 use clap::Subcommand;
 use fated_client::{Client, Login};
 use fated_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse, StatusRequest};
 use futures_util::future::join_all;
-use sha2::{Digest, Sha256};
 use tonic::{Status, Streaming};
 
 use super::{CommandContext, backup::Backup, global::Global, print::print_line};
@@ -185,7 +185,7 @@ pub(super) async fn save_with(
     let mut version = String::new();
     let mut bytes = 0;
     // The last bytes stay in `tail` and are not hashed, because they may be the checksum.
-    let (mut digest, mut tail) = (Sha256::new(), Vec::<u8>::new());
+    let (mut digest, mut tail) = (digest::Context::new(&SHA256), Vec::<u8>::new());
     let mut bar = None;
     while let Some(next) = received {
         let size = next.blob.len() as u64;
@@ -213,8 +213,7 @@ pub(super) async fn save_with(
     file.sync_all()
         .map_err(|error| to_failure("fsync", &error))?;
     // A damaged download must not replace an intact snapshot.
-    let found: [u8; HASH_BYTES as usize] = digest.finalize().into();
-    compare_digests(&part, &tail, &found).map_err(Failure::interrupted)?;
+    compare_digests(&part, &tail, digest.finish().as_ref()).map_err(Failure::interrupted)?;
     before_rename(&part)?;
     fs::rename(&part, path).map_err(|error| to_failure("rename", &error))?;
     let parent = path

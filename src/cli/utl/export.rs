@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use aws_lc_rs::digest::{self, SHA256};
 use clap::Args;
 use fated_core::{
     apply::export::{self, ClusterRecords},
@@ -16,7 +17,6 @@ use fated_core::{
 };
 use fated_lmdb::sync_path;
 use fated_server::host::wal::segments;
-use sha2::{Digest, Sha256};
 
 use super::{
     file::{PartialFile, partial_path},
@@ -135,7 +135,7 @@ fn write_to<S: ReadSnapshot>(
     let (layout, _) = finish(export_records(snapshot, measuring, &mut |_| Ok(()))?);
     let error_text = |error: io::Error| path_error(path, &error);
     let mut file = BufWriter::new(file);
-    let mut digest = Sha256::new();
+    let mut digest = digest::Context::new(&SHA256);
     let bar = progress::bytes("writing", Some(layout.bytes()));
     let mut sink = |ready: &[u8]| {
         if cluster.is_none() {
@@ -149,7 +149,8 @@ fn write_to<S: ReadSnapshot>(
     sink(&rest)?;
     bar.finish_and_clear();
     if cluster.is_none() {
-        file.write_all(&digest.finalize()).map_err(error_text)?;
+        file.write_all(digest.finish().as_ref())
+            .map_err(error_text)?;
     }
     let file = file
         .into_inner()

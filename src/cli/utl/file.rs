@@ -7,13 +7,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use aws_lc_rs::digest::{self, Digest, SHA256};
 use fated_core::{
     backend::stream::MAGIC,
     bolt::{Damage, Reader, Source},
     wal::parse_segment_name,
 };
 use indicatif::ProgressBar;
-use sha2::{Digest, Sha256};
 
 use super::export::directory_of;
 use crate::{go::file_error, progress};
@@ -213,7 +213,7 @@ pub fn verify(path: &Path) -> Result<(), String> {
         }
     }
     let (expected, found) = digests(&mut file, length - DIGEST_BYTES).map_err(error_text)?;
-    compare_digests(path, &expected, &found)
+    compare_digests(path, &expected, found.as_ref())
 }
 
 /// Rejects the file at `path` if its stored checksum differs from the computed one.
@@ -230,12 +230,10 @@ pub(crate) fn compare_digests(path: &Path, expected: &[u8], found: &[u8]) -> Res
     ))
 }
 
-type Digest32 = [u8; DIGEST_BYTES as usize];
-
 /// Returns the checksum at the end of a file and the computed checksum of the bytes before it.
-fn digests(file: &mut File, bytes: u64) -> io::Result<(Digest32, Digest32)> {
+fn digests(file: &mut File, bytes: u64) -> io::Result<([u8; DIGEST_BYTES as usize], Digest)> {
     let bar = progress::bytes("checking", Some(bytes));
-    let mut digest = Sha256::new();
+    let mut digest = digest::Context::new(&SHA256);
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut rest = file.take(bytes);
     loop {
@@ -248,5 +246,5 @@ fn digests(file: &mut File, bytes: u64) -> io::Result<(Digest32, Digest32)> {
     bar.finish_and_clear();
     let mut expected = [0; DIGEST_BYTES as usize];
     file.read_exact_at(&mut expected, bytes)?;
-    Ok((expected, digest.finalize().into()))
+    Ok((expected, digest.finish()))
 }

@@ -188,7 +188,9 @@ impl Writer {
 
     /// Returns the completed bytes of the file since the last call.
     pub fn take(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.out)
+        // The next part has about the same size, and a growing buffer would be copied repeatedly.
+        let next = Vec::with_capacity(self.out.len() + self.out.len() / 8);
+        std::mem::replace(&mut self.out, next)
     }
 
     /// Writes the last pages. Returns the layout and the remaining bytes.

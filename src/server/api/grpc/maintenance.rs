@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{self, SHA256};
 use bytes::{Bytes, BytesMut};
 use fated_core::{
     apply::export::{Export, Layout, raised_cursor, raised_revision},
@@ -15,7 +16,6 @@ use fated_proto::etcdserverpb::{
     StatusResponse, alarm_request::AlarmAction, downgrade_request::DowngradeAction,
     maintenance_server::Maintenance,
 };
-use sha2::{Digest, Sha256};
 use tonic::{Request as Incoming, Status};
 
 use super::{
@@ -215,7 +215,7 @@ impl CoreService {
         let mut batch = Vec::new();
         loop {
             let (chunk, next) = read;
-            let mut digest = std::mem::take(&mut download.digest);
+            let mut digest = download.digest.clone();
             // A blocking thread processes this chunk while the next one is read and the previous
             // one is sent.
             let work = crate::host::threads::spawn_blocking(move || {
@@ -269,7 +269,7 @@ struct Download {
     /// Number of bytes that are not yet in a message.
     remaining: u64,
     version: String,
-    digest: Sha256,
+    digest: digest::Context,
 }
 
 impl Download {
@@ -278,7 +278,7 @@ impl Download {
             rest: BytesMut::new(),
             remaining: bytes,
             version,
-            digest: Sha256::new(),
+            digest: digest::Context::new(&SHA256),
         }
     }
 
@@ -310,8 +310,8 @@ impl Download {
 
     fn checksum(self) -> SnapshotResponse {
         assert_eq!(self.remaining, 0, "the checksum covers every byte");
-        let digest = self.digest.clone().finalize();
-        self.message(Bytes::copy_from_slice(&digest))
+        let digest = self.digest.clone().finish();
+        self.message(Bytes::copy_from_slice(digest.as_ref()))
     }
 
     fn message(&self, blob: Bytes) -> SnapshotResponse {
@@ -342,7 +342,7 @@ mod tests {
             }
             messages.extend(download.split(Vec::new(), true));
             let sum = download.checksum();
-            assert_eq!(&sum.blob[..], &Sha256::digest(&file)[..]);
+            assert_eq!(&sum.blob[..], digest::digest(&SHA256, &file).as_ref());
             let mut remaining = file.len();
             for message in &messages {
                 assert!(message.blob.len() == MESSAGE_BYTES || message.blob.len() == remaining);

@@ -382,7 +382,7 @@ async fn a_watch_stream_goes_both_ways_and_closes_with_its_client() {
 
 #[tokio::test]
 async fn a_snapshot_is_closed_after_its_download() {
-    use sha2::{Digest, Sha256};
+    use aws_lc_rs::digest::{SHA256, digest};
     let fixture = fixture(ApiLimits::default()).await;
     let mut client = MaintenanceClient::new(fixture.channel().await);
     let (closed, mut was_closed) = mpsc::unbounded_channel();
@@ -426,7 +426,7 @@ async fn a_snapshot_is_closed_after_its_download() {
     };
     reader.visit(b"key", &mut count).unwrap();
     assert_eq!(records, 1000);
-    assert_eq!(sum.blob[..], Sha256::digest(&snapshot)[..]);
+    assert_eq!(sum.blob, digest(&SHA256, &snapshot).as_ref());
     let left: Vec<u64> = messages.iter().map(|m| m.remaining_bytes).collect();
     assert_eq!(left.iter().filter(|left| **left == 0).count(), 1);
     assert_eq!(was_closed.recv().await, Some(SnapshotId::new(3)));

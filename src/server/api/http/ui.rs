@@ -7,12 +7,12 @@
 
 use std::{collections::BTreeSet, fmt::Write, time::Duration};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use fated_core::kernel::{Credentials, Request, Response};
 use fated_proto::etcdserverpb::{Member, MemberListRequest};
 use http::{HeaderMap, HeaderValue, Request as Incoming, StatusCode, Uri, header};
 use http_body_util::Full;
-use sha2::{Digest, Sha256};
 
 use super::{Page, TEXT, endpoints::reject_unless_get, page, router::not_found};
 use crate::api::Handle;
@@ -141,9 +141,9 @@ fn file_response(
 
 /// Returns the ETag of a file. It includes the policy, because browsers cache the headers too.
 fn tag(text: &str, policy: &str) -> String {
-    let hash = Sha256::new().chain_update(text).chain_update(policy);
+    let hash = digest(&SHA256, [text, policy].concat().as_bytes());
     let mut tag = "\"".to_owned();
-    for byte in &hash.finalize()[..12] {
+    for byte in &hash.as_ref()[..12] {
         write!(tag, "{byte:02x}").expect("writing to a String cannot fail");
     }
     tag + "\""

@@ -17,7 +17,6 @@ use std::{
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use fated_core::kernel::Identity;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
 use self::keys::{SigningKeys, SigningMethod};
 use crate::api::port::{ApiSystem, OperatingSystem};
@@ -131,7 +130,7 @@ impl Signer {
 
     /// Returns the claims of a token with a valid signature, even if it has expired.
     pub(super) fn claims(&self, token: &str) -> Option<Claims> {
-        let digest = Sha256::digest(token.as_bytes()).into();
+        let digest = super::sha256(token.as_bytes());
         let known = self.verified().get(&digest).cloned();
         known.or_else(|| Some(self.cache_claims(digest, self.verify(token)?)))
     }

@@ -16,8 +16,8 @@ use std::{
     time::Duration,
 };
 
+use aws_lc_rs::digest::SHA256;
 use http::HeaderMap;
-use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -138,8 +138,13 @@ impl Token {
     }
 }
 
+fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let hash = aws_lc_rs::digest::digest(&SHA256, bytes);
+    hash.as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
 fn digest(token: &str) -> TokenDigest {
-    let whole = Sha256::digest(token.as_bytes());
+    let whole = sha256(token.as_bytes());
     TokenDigest::from_slice(&whole[..TokenDigest::BYTES]).expect("the slice has the digest length")
 }
 

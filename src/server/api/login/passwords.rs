@@ -11,7 +11,6 @@ use std::{
 };
 
 use fated_core::kernel::ApiError;
-use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tonic::Status;
 
@@ -128,11 +127,8 @@ impl PasswordHasher {
     }
 
     fn cache_key(&self, password: &str, stored: &[u8]) -> [u8; 32] {
-        let mut digest = Sha256::new_with_prefix(self.salt);
-        digest.update((stored.len() as u64).to_le_bytes());
-        digest.update(stored);
-        digest.update(password);
-        digest.finalize().into()
+        let length = (stored.len() as u64).to_le_bytes();
+        super::sha256(&[&self.salt[..], &length, stored, password.as_bytes()].concat())
     }
 
     /// Returns the queue of the thread, and starts the thread unless it runs. The queue is closed
