@@ -18,6 +18,8 @@ use std::{
 
 use tokio::{sync::oneshot, time::Instant};
 
+use crate::host::time_slice;
+
 /// Estimated time to send a piece, including the time in the kernel. Deliberately too high: time
 /// spent on pieces but attributed to other tasks would increase the number of pieces in each
 /// further round.
@@ -67,6 +69,8 @@ impl Pacer {
             tokio::task::yield_now().await;
             let round = (self.clock)().saturating_duration_since(started);
             pieces = pieces_for_duration(round.saturating_sub(PIECE_TIME * granted as u32));
+            // The event loop yields only before a step, and the rounds cause none.
+            time_slice::maybe_yield();
         }
     }
 

@@ -22,7 +22,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use self::channel::OperationChannel;
 use super::{
     metrics::{DiskMeasurement, Metrics},
-    time_slice::TimeSlice,
+    time_slice,
 };
 
 /// Maximum number of read workers. The event loop copies the index entries for all of them.
@@ -281,11 +281,10 @@ fn start_read_workers(
             .spawn(move || {
                 // Writes and small reads go first if the cores are busy.
                 fated_platform::lower_thread_priority();
-                let mut time_slice = TimeSlice::start();
                 while let Some((ticket, op)) = receiver.receive() {
                     // Before pages, this would raise the 99th percentile of Kubernetes' lists.
                     if matches!(&op, DiskOp::Read { read } if read.is_bulk()) {
-                        time_slice.maybe_yield();
+                        time_slice::maybe_yield();
                     }
                     let outcome = run_op(&mut *worker, op);
                     if events.send(Event::DiskDone { ticket, outcome }).is_err() {

@@ -23,7 +23,7 @@ pub(crate) mod socket;
 pub(crate) mod starting;
 pub mod supervisor;
 pub(crate) mod threads;
-mod time_slice;
+pub(crate) mod time_slice;
 pub(crate) mod timed_node;
 mod timer;
 pub(crate) mod wire;
@@ -66,7 +66,6 @@ use self::{
     log::Log,
     metrics::Metrics,
     supervisor::{Supervisor, Watchdog},
-    time_slice::TimeSlice,
     timer::DeadlineTimer,
 };
 use crate::api::handle::thread_of;
@@ -126,7 +125,6 @@ pub struct TokioHost {
     is_stepping: bool,
     inline_writes: InlineWritePolicy,
     timer: DeadlineTimer,
-    time_slice: TimeSlice,
     watchdog: Watchdog,
 }
 
@@ -156,7 +154,6 @@ impl TokioHost {
             is_stepping: false,
             inline_writes: InlineWritePolicy::default(),
             timer: DeadlineTimer::default(),
-            time_slice: TimeSlice::start(),
             watchdog: Watchdog::default(),
         })
     }
@@ -326,7 +323,7 @@ impl Host for TokioHost {
         let is_due = until.is_some_and(|at| at <= self.clock.now());
         if is_due || !self.events.is_empty() {
             tokio::task::yield_now().await;
-            self.time_slice.maybe_yield();
+            time_slice::maybe_yield();
         }
         let first = events.len();
         let limit = limits::EVENTS_PER_STEP_MAX.saturating_sub(first);

@@ -5,6 +5,7 @@
 //! then run only after the next scheduler tick, several milliseconds later.
 
 use std::{
+    cell::Cell,
     thread,
     time::{Duration, Instant},
 };
@@ -12,20 +13,14 @@ use std::{
 /// Time after which a thread yields. Long enough to make the cost of the system call negligible.
 const TIME_SLICE: Duration = Duration::from_micros(200);
 
-/// Time of the last yield of this thread.
-#[derive(Debug)]
-pub(super) struct TimeSlice(Instant);
+thread_local! {
+    static LAST_YIELD: Cell<Instant> = Cell::new(Instant::now());
+}
 
-impl TimeSlice {
-    pub(super) fn start() -> Self {
-        Self(Instant::now())
-    }
-
-    /// Yields the core if the time slice has been used up.
-    pub(super) fn maybe_yield(&mut self) {
-        if self.0.elapsed() >= TIME_SLICE {
-            thread::yield_now();
-            *self = Self::start();
-        }
+/// Yields the core if this thread has used up its time slice.
+pub(crate) fn maybe_yield() {
+    if LAST_YIELD.get().elapsed() >= TIME_SLICE {
+        thread::yield_now();
+        LAST_YIELD.set(Instant::now());
     }
 }

@@ -25,9 +25,7 @@ use fated_core::{
 use tokio::{sync::mpsc::UnboundedReceiver, time::Instant};
 
 use super::exchange::{Exchange, ExchangeLimits, Mailbox, SharedCore};
-use crate::host::{
-    ClientOutput, ClientResponder, TokioHost, time_slice::TimeSlice, timer::DeadlineTimer,
-};
+use crate::host::{ClientOutput, ClientResponder, TokioHost, time_slice, timer::DeadlineTimer};
 
 /// Completions of the disk in one step. The other events of the step come from the threads.
 const COMPLETIONS_MAX: usize = 64;
@@ -179,7 +177,7 @@ impl<M: MemberMachine> ThreadDriver<M> {
 
     /// Runs until the core has halted and its last responses are delivered.
     pub(super) async fn run(mut self) {
-        let (mut timer, mut time_slice) = (DeadlineTimer::default(), TimeSlice::start());
+        let mut timer = DeadlineTimer::default();
         loop {
             if !self.mail.needs_step {
                 self.wait(&mut timer).await;
@@ -198,7 +196,7 @@ impl<M: MemberMachine> ThreadDriver<M> {
             // If there is nothing to do yet, the wait yields as well.
             if self.mail.needs_step || !self.events.is_empty() {
                 tokio::task::yield_now().await;
-                time_slice.maybe_yield();
+                time_slice::maybe_yield();
                 let _ = poll_fn(|cx| Poll::Ready(self.poll_work(cx))).await;
                 self.mail.needs_step = true;
             }
