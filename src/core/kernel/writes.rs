@@ -2,11 +2,12 @@
 //!
 //! The keys of records are revisions, so most batches are written in key order. Such writes are
 //! appended to a vector, which is much cheaper than a tree, and a lookup of an older record ends
-//! after a comparison with the first key. The first write out of order, for example by a
-//! compaction, converts the vector to a tree. A lookup in the vector first searches a list of the
-//! beginnings of the keys, which needs far fewer cache lines than the keys themselves.
+//! after a comparison with the first key. Writes of lower keys, for example by a compaction, go to
+//! a tree. A write among the keys of the vector moves all of them there. A lookup in the vector
+//! first searches a list of the beginnings of the keys, which needs far fewer cache lines than the
+//! keys themselves.
 //!
-//! Invariant: keys are in ascending order, and each occurs once.
+//! Invariant: the keys of the vector are in ascending order, and greater than those of the tree.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -22,30 +23,19 @@ use super::order::{compare, head};
 type WriteEntry = (Bytes, Option<Bytes>);
 
 /// Writes to one bucket. A later write of a key replaces the earlier one.
-#[derive(Clone, Debug)]
-pub struct Writes(WritesRepr);
-
-#[derive(Clone, Debug)]
-enum WritesRepr {
-    /// The writes, and the `head` of each key.
-    Rising(Vec<WriteEntry>, Vec<u64>),
-    Any(BTreeMap<Bytes, Option<Bytes>>),
+#[derive(Clone, Default, Debug)]
+pub struct Writes {
+    lower: BTreeMap<Bytes, Option<Bytes>>,
+    rising: Vec<WriteEntry>,
+    /// The `head` of each key in `rising`.
+    heads: Vec<u64>,
 }
 
 /// Iterator over writes in key order.
 #[derive(Clone, Debug)]
-pub struct Iter<'a>(IterRepr<'a>);
-
-#[derive(Clone, Debug)]
-enum IterRepr<'a> {
-    Rising(slice::Iter<'a, WriteEntry>),
-    Any(btree_map::Range<'a, Bytes, Option<Bytes>>),
-}
-
-impl Default for Writes {
-    fn default() -> Self {
-        Self(WritesRepr::Rising(Vec::new(), Vec::new()))
-    }
+pub struct Iter<'a> {
+    lower: btree_map::Range<'a, Bytes, Option<Bytes>>,
+    rising: slice::Iter<'a, WriteEntry>,
 }
 
 /// Compares the writes, independent of their representation.
@@ -60,42 +50,40 @@ impl Eq for Writes {}
 impl Writes {
     /// Adds or replaces the write of a key. `None` removes the key.
     pub fn insert(&mut self, key: Bytes, write: Option<Bytes>) {
-        match &mut self.0 {
-            WritesRepr::Rising(pairs, heads) => {
-                if pairs
-                    .last()
-                    .is_none_or(|(last, _)| compare(last, &key).is_lt())
-                {
-                    heads.push(head(&key));
-                    pairs.push((key, write));
-                    return;
-                }
-                let mut tree: BTreeMap<_, _> = std::mem::take(pairs).into_iter().collect();
-                tree.insert(key, write);
-                self.0 = WritesRepr::Any(tree);
-            }
-            WritesRepr::Any(tree) => {
-                tree.insert(key, write);
+        let last = self.rising.last().map(|(last, _)| last);
+        let last = last.or_else(|| self.lower.keys().next_back());
+        if last.is_none_or(|last| compare(last, &key).is_lt()) {
+            self.heads.push(head(&key));
+            self.rising.push((key, write));
+            return;
+        }
+        if self.rising.first().is_some_and(|(first, _)| *first <= key) {
+            self.heads.clear();
+            match self.lower.is_empty() {
+                // Builds the tree without a search for each key.
+                true => self.lower = self.rising.drain(..).collect(),
+                false => self.lower.extend(self.rising.drain(..)),
             }
         }
+        self.lower.insert(key, write);
     }
 
     /// Returns the write of a key, or `None` if there is none.
     #[inline]
     pub fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
-        match &self.0 {
-            WritesRepr::Rising(pairs, heads) => {
-                let head = head(key);
-                if head < *heads.first()? {
-                    return None;
-                }
-                let start = heads.partition_point(|at| *at < head);
-                let pairs = &pairs[start..][..heads[start..].partition_point(|at| *at == head)];
-                let position = pairs.binary_search_by(|(at, _)| compare(at, key));
-                position.ok().map(|position| &pairs[position].1)
-            }
-            WritesRepr::Any(tree) => tree.get(key),
+        self.get_rising(key).or_else(|| self.lower.get(key))
+    }
+
+    #[inline]
+    fn get_rising(&self, key: &[u8]) -> Option<&Option<Bytes>> {
+        let (heads, head) = (&self.heads, head(key));
+        if head < *heads.first()? {
+            return None;
         }
+        let start = heads.partition_point(|at| *at < head);
+        let pairs = &self.rising[start..][..heads[start..].partition_point(|at| *at == head)];
+        let position = pairs.binary_search_by(|(at, _)| compare(at, key));
+        position.ok().map(|position| &pairs[position].1)
     }
 
     /// Returns an iterator over all writes.
@@ -106,26 +94,18 @@ impl Writes {
     /// Returns the writes of the keys from `from` (inclusive) to `to` (exclusive). `to` must not be
     /// below `from`.
     pub fn range(&self, from: &[u8], to: Option<&[u8]>) -> Iter<'_> {
-        Iter(match &self.0 {
-            WritesRepr::Rising(pairs, _) => {
-                let before =
-                    |bound: &[u8]| pairs.partition_point(|(key, _)| compare(key, bound).is_lt());
-                let end = to.map_or(pairs.len(), before);
-                IterRepr::Rising(pairs[before(from)..end].iter())
-            }
-            WritesRepr::Any(tree) => {
-                let to = to.map_or(Bound::Unbounded, Bound::Excluded);
-                IterRepr::Any(tree.range::<[u8], _>((Bound::Included(from), to)))
-            }
-        })
+        let pairs = &self.rising;
+        let before = |bound: &[u8]| pairs.partition_point(|(key, _)| compare(key, bound).is_lt());
+        let upper = to.map_or(Bound::Unbounded, Bound::Excluded);
+        Iter {
+            lower: self.lower.range::<[u8], _>((Bound::Included(from), upper)),
+            rising: pairs[before(from)..to.map_or(pairs.len(), before)].iter(),
+        }
     }
 
     /// Returns the number of written keys, including removed ones.
     pub fn len(&self) -> usize {
-        match &self.0 {
-            WritesRepr::Rising(pairs, _) => pairs.len(),
-            WritesRepr::Any(tree) => tree.len(),
-        }
+        self.lower.len() + self.rising.len()
     }
 
     /// Returns true if there are no writes.
@@ -140,10 +120,8 @@ impl Writes {
 
     /// Removes and returns the write of the last key.
     pub fn pop_last(&mut self) -> Option<(Bytes, Option<Bytes>)> {
-        match &mut self.0 {
-            WritesRepr::Rising(pairs, heads) => heads.pop().and(pairs.pop()),
-            WritesRepr::Any(tree) => tree.pop_last(),
-        }
+        self.heads.pop();
+        self.rising.pop().or_else(|| self.lower.pop_last())
     }
 }
 
@@ -151,19 +129,15 @@ impl<'a> Iterator for Iter<'a> {
     type Item = (&'a Bytes, &'a Option<Bytes>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        match &mut self.0 {
-            IterRepr::Rising(pairs) => pairs.next().map(|(key, write)| (key, write)),
-            IterRepr::Any(range) => range.next(),
-        }
+        let lower = self.lower.next();
+        lower.or_else(|| self.rising.next().map(|(key, write)| (key, write)))
     }
 }
 
 impl DoubleEndedIterator for Iter<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        match &mut self.0 {
-            IterRepr::Rising(pairs) => pairs.next_back().map(|(key, write)| (key, write)),
-            IterRepr::Any(range) => range.next_back(),
-        }
+        let rising = self.rising.next_back().map(|(key, write)| (key, write));
+        rising.or_else(|| self.lower.next_back())
     }
 }
 
@@ -199,8 +173,17 @@ mod tests {
         Bytes::copy_from_slice(key)
     }
 
+    #[test]
+    fn new_records_stay_in_the_vector_between_removals() {
+        let mut writes = Writes::default();
+        for key in [1, 10, 2, 11, 3, 12] {
+            writes.insert(bytes(&[key]), (key >= 10).then(Bytes::new));
+        }
+        assert_eq!((writes.lower.len(), writes.rising.len()), (4, 2));
+    }
+
     proptest! {
-        // Goal: both representations behave like a `BTreeMap`. Method: look up mostly ascending
+        // Goal: vector and tree behave like a `BTreeMap`. Method: look up mostly ascending
         // keys individually and by ranges.
         #[test]
         fn writes_behave_like_a_map(
@@ -220,7 +203,7 @@ mod tests {
                 model.insert(bytes(key), write);
             }
             let rises = keys.is_sorted_by(|left, right| left.0 < right.0);
-            prop_assert_eq!(matches!(writes.0, WritesRepr::Rising(..)), rises);
+            prop_assert_eq!(writes.lower.is_empty(), rises);
             prop_assert!(writes.iter().eq(&model));
             prop_assert!(writes.iter().rev().eq(model.iter().rev()));
             prop_assert_eq!(writes.len(), model.len());
