@@ -31,6 +31,9 @@ const WINDOW_PAGES: usize = 16;
 const PAGES_PER_REMOVAL: usize = 4;
 /// Maximum number of leaves examined for one commit.
 const EXAMINED_PAGES_MAX: usize = 1024;
+/// Number of leaves after which the sweep of a commit ends if none of them was sparse. Otherwise
+/// a compaction would spend a fifth of the backend's time on leaves that are already packed.
+const DENSE_PAGES_MAX: usize = 128;
 /// Maximum credit of the sweep, as a multiple of the leaves in the table.
 const SWEEP_CREDIT_FACTOR: usize = 2;
 /// Upper and lower bounds of the limit of leaves rewritten in one commit.
@@ -105,7 +108,10 @@ impl Sweep {
         let examined_max = self.credit.min(EXAMINED_PAGES_MAX).min(leaves.max(1));
         let (mut looked, mut written) = (0, 0);
         let mut extends_range = false;
-        while looked < examined_max && written < write_max {
+        while looked < examined_max
+            && written < write_max
+            && (looked < DENSE_PAGES_MAX || written > 0)
+        {
             let after = self.cursor.as_deref();
             let from = after.map_or(Bound::Unbounded, Bound::Excluded);
             let nothing = &mut std::iter::empty().peekable();
