@@ -54,6 +54,9 @@ const PARTS_PER_RANGE_MAX: usize = 2;
 /// Keys of a list that are always read in the step. They take about as long as passing the list to
 /// a worker.
 pub(super) const SHORT_LIST_KEYS: usize = 32;
+/// Keys of a page that occupies the step as long as many small calls. Workers read it from a quarter
+/// of the usual number of calls on.
+const LONG_PAGE_KEYS: usize = 256;
 /// Size of the records after which workers continue a page even if the core has no other calls.
 /// Records that are not in the processor's cache take about a millisecond for it.
 const STEP_BYTES_MAX: usize = 384 * 1024;
@@ -204,6 +207,8 @@ impl RangeScheduler {
                 .min(bound!("range step_bytes", STEP_BYTES_MAX));
             if self.calls >= self.parallel_calls_min() {
                 step.keys_max = (step.keys_max).min(bound!("range short_keys", SHORT_LIST_KEYS));
+            } else if self.calls >= self.parallel_calls_min().div_ceil(4) {
+                step.keys_max = step.keys_max.min(LONG_PAGE_KEYS);
             }
         }
         step

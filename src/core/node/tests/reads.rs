@@ -599,9 +599,11 @@ fn parts_of_concurrent(world: &mut TestCluster, request: &Request, copies: u64) 
     world.step(0, calls.iter().map(event).collect());
     let parts = world.held_reads.as_ref().unwrap().len();
     world.release_reads();
+    let node = world.members[0].node.as_ref().unwrap();
+    let keys = node.machine().store().keys() as usize;
     for call in calls {
         let response = format!("{:?}", world.response(call).unwrap());
-        assert_eq!(response.matches("KeyValue").count(), 2 * KEYS);
+        assert_eq!(response.matches("KeyValue").count(), keys);
     }
     parts
 }
@@ -634,6 +636,20 @@ fn workers_read_pages_under_load() {
     }
     fill(&mut world, 15_000);
     assert_eq!(parts_of_concurrent(&mut world, &range, 1), 1);
+}
+
+#[test]
+fn workers_read_long_pages_under_less_load() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    for number in 0..300 {
+        world.put(0, &format!("k{number}"), "v").unwrap();
+    }
+    let node = world.members[0].node.as_mut().unwrap();
+    node.read_pages_in_parallel(16);
+    let range = Request::Range(all_keys());
+    let parts = [3, 4].map(|copies| parts_of_concurrent(&mut world, &range, copies));
+    assert_eq!(parts, [0, 4]);
 }
 
 /// Goal: a page that is larger than a part waits for a worker only once.
