@@ -144,7 +144,6 @@ mod tests {
 
     use rustix::net::sockopt;
 
-    /// Goal: the system accepts the time limits of a connection.
     #[test]
     fn memory_limits_are_read_from_both_versions_of_control_groups() {
         let files = Vec::from_iter(super::memory_limit_files("5:cpu:/a\n4:memory:/b\n0::/c\n"));
@@ -168,6 +167,7 @@ mod tests {
         assert_eq!(status.signal(), Some(libc::SIGTERM));
     }
 
+    /// Goal: the system accepts the time limits of a connection.
     #[test]
     fn tcp_time_limits_are_applied() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
