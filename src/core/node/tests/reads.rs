@@ -600,7 +600,8 @@ fn parts_of_concurrent(world: &mut TestCluster, request: &Request, copies: u64) 
     let parts = world.held_reads.as_ref().unwrap().len();
     world.release_reads();
     let node = world.members[0].node.as_ref().unwrap();
-    let keys = node.machine().store().keys() as usize;
+    let store = node.machine().store();
+    let keys = store.count_at(b"k", b"l", store.revision()) as usize;
     for call in calls {
         let response = format!("{:?}", world.response(call).unwrap());
         assert_eq!(response.matches("KeyValue").count(), keys);
