@@ -34,6 +34,9 @@ use super::{
 
 /// Number of records that are encoded before the task yields.
 const RECORDS_PER_YIELD: usize = 100;
+/// Fewest pieces that a response sends together. With one, system calls and wake-ups take most of
+/// the time of both server and client.
+const PIECES_PER_WRITE: usize = 4;
 /// Number of paced requests with the shortest pause. Their attempts take up to a third of the core.
 const QUICK_RETRIES_MAX: usize = 16;
 
@@ -257,7 +260,9 @@ impl HttpBody for PacedBody {
         }
         if pieces.message.left() > 0 && pieces.allowed == 0 {
             let pacer = &pieces.pacer;
-            let grant = pieces.grant.get_or_insert_with(|| pacer.enqueue());
+            let grant = pieces
+                .grant
+                .get_or_insert_with(|| pacer.enqueue_for(PIECES_PER_WRITE));
             // The task that grants pieces ends early only when the runtime shuts down.
             let granted = ready!(Pin::new(grant).poll(cx)).unwrap_or(1);
             pieces.grant = None;

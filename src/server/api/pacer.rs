@@ -36,7 +36,8 @@ pub struct Pacer {
 
 #[derive(Debug, Default)]
 struct PacerQueue {
-    waiting: VecDeque<oneshot::Sender<usize>>,
+    /// Waiting responses, each with the fewest pieces that it is granted.
+    waiting: VecDeque<(oneshot::Sender<usize>, usize)>,
     /// Whether a task that grants pieces is running.
     task_running: bool,
 }
@@ -53,9 +54,14 @@ impl Pacer {
     /// Joins the queue. The receiver yields the number of pieces that may be sent. Dropping it
     /// leaves the queue.
     pub fn enqueue(&self) -> oneshot::Receiver<usize> {
+        self.enqueue_for(1)
+    }
+
+    /// Like `enqueue`, for at least `pieces_min` pieces.
+    pub fn enqueue_for(&self, pieces_min: usize) -> oneshot::Receiver<usize> {
         let (sender, grant) = oneshot::channel();
         let mut queue = self.queue();
-        queue.waiting.push_back(sender);
+        queue.waiting.push_back((sender, pieces_min));
         if !std::mem::replace(&mut queue.task_running, true) {
             tokio::spawn(self.clone().run_rounds());
         }
@@ -74,18 +80,20 @@ impl Pacer {
         }
     }
 
-    /// Distributes up to `pieces` pieces among the waiting responses in order. Returns the number
+    /// Distributes about `pieces` pieces among the waiting responses in order. Returns the number
     /// of pieces accepted, or `None` if no response waits.
     fn round(&self, pieces: usize) -> Option<usize> {
         let mut queue = self.queue();
         let share = pieces.div_ceil(queue.waiting.len().max(1));
         let mut granted = 0;
         while granted < pieces {
-            let count = share.min(pieces - granted);
             match queue.waiting.pop_front() {
                 // A response that has left the queue takes no pieces, and the next one takes its
                 // place.
-                Some(next) => granted += next.send(count).map_or(0, |()| count),
+                Some((next, pieces_min)) => {
+                    let count = share.min(pieces - granted).max(pieces_min);
+                    granted += next.send(count).map_or(0, |()| count);
+                }
                 None if granted == 0 => {
                     queue.task_running = false;
                     return None;
@@ -168,6 +176,12 @@ mod tests {
         assert_eq!(places[0].try_recv(), Ok(3));
         assert_eq!(places[1].try_recv(), Ok(3));
         assert_eq!(pacer.round(7), None);
+        let mut grants = [4, 4].map(|pieces_min| pacer.enqueue_for(pieces_min));
+        assert_eq!(pacer.round(2), Some(4));
+        assert_eq!(
+            grants.each_mut().map(|it| it.try_recv().ok()),
+            [Some(4), None]
+        );
         let micros = Duration::from_micros;
         assert_eq!(pieces_for_duration(micros(3)), 1);
         assert_eq!(pieces_for_duration(micros(600)), 10);
