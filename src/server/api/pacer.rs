@@ -24,7 +24,7 @@ use crate::host::time_slice;
 /// spent on pieces but attributed to other tasks would increase the number of pieces in each
 /// further round.
 const PIECE_TIME: Duration = Duration::from_micros(60);
-/// Maximum number of pieces in one round.
+/// Number of pieces at which a round ends at the latest.
 const PIECES_MAX: usize = 16;
 
 /// Queue of responses that have pieces to send. Clones share the queue.

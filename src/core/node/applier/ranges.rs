@@ -54,8 +54,8 @@ const PARTS_PER_RANGE_MAX: usize = 2;
 /// Keys of a list that are always read in the step. They take about as long as passing the list to
 /// a worker.
 pub(super) const SHORT_LIST_KEYS: usize = 32;
-/// Keys of a page that occupies the step as long as many small calls. Workers read it from a quarter
-/// of the usual number of calls on.
+/// Keys of a page that occupies the step as long as many small calls. Workers read it from a
+/// quarter of the usual number of calls on.
 const LONG_PAGE_KEYS: usize = 256;
 /// Size of the records after which workers continue a page even if the core has no other calls.
 /// Records that are not in the processor's cache take about a millisecond for it.
