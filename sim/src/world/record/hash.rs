@@ -5,6 +5,8 @@
 //! hashed revision, and tombstones there do not count. If no key exists at that revision, the
 //! records that a compaction keeps count nevertheless.
 
+use crc32c::{crc32c, crc32c_append};
+
 use super::replica::ReplicaChange;
 
 /// Returns the key under which a record is stored.
@@ -31,75 +33,12 @@ pub(super) fn hash_kv<'a>(
         true if has_live_keys => is_live(change),
         true => change.next > compacted,
     };
-    let mut sum = crc32c(!0, b"key");
+    let mut sum = crc32c(b"key");
     for (main, sub, change) in changes {
         if counts(main, change) {
-            sum = crc32c(sum, &key(main, sub, change.is_tombstone));
-            sum = crc32c(sum, &change.record);
+            sum = crc32c_append(sum, &key(main, sub, change.is_tombstone));
+            sum = crc32c_append(sum, &change.record);
         }
-    }
-    !sum
-}
-
-const TABLES: [[u32; 256]; 8] = tables();
-
-const fn tables() -> [[u32; 256]; 8] {
-    let mut tables = [[0; 256]; 8];
-    let mut byte = 0;
-    while byte < 256 {
-        let mut sum = byte as u32;
-        let mut bit = 0;
-        while bit < 8 {
-            sum = (sum >> 1) ^ (0x82f6_3b78 & (sum & 1).wrapping_neg());
-            bit += 1;
-        }
-        tables[0][byte] = sum;
-        byte += 1;
-    }
-    let mut level = 1;
-    while level < 8 {
-        let mut byte = 0;
-        while byte < 256 {
-            let before = tables[level - 1][byte];
-            tables[level][byte] = (before >> 8) ^ tables[0][(before & 0xff) as usize];
-            byte += 1;
-        }
-        level += 1;
-    }
-    tables
-}
-
-/// Updates a checksum that is not inverted yet, eight bytes at a time.
-fn crc32c(mut sum: u32, bytes: &[u8]) -> u32 {
-    let mut words = bytes.chunks_exact(8);
-    for word in &mut words {
-        let number = u64::from_le_bytes(word.try_into().expect("eight bytes")) ^ u64::from(sum);
-        sum = 0;
-        for (at, table) in TABLES.iter().rev().enumerate() {
-            sum ^= table[(number >> (8 * at)) as usize & 0xff];
-        }
-    }
-    for byte in words.remainder() {
-        sum = (sum >> 8) ^ TABLES[0][(sum ^ u32::from(*byte)) as usize & 0xff];
     }
     sum
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Goal: the checksum is CRC-32C. Method: compares it with the check value of the CRC-32C
-    /// definition and with the sum of 32 zero bytes from the appendix of RFC 3720. Splitting the
-    /// input at any position gives the same result.
-    #[test]
-    fn the_checksum_is_crc32c() {
-        assert_eq!(!crc32c(!0, b"123456789"), 0xe306_9283);
-        assert_eq!(!crc32c(!0, &[0; 32]), 0x8a91_36aa);
-        let bytes: Vec<u8> = (0..40).collect();
-        for cut in 0..bytes.len() {
-            let (one, two) = bytes.split_at(cut);
-            assert_eq!(crc32c(crc32c(!0, one), two), crc32c(!0, &bytes));
-        }
-    }
 }
