@@ -39,6 +39,10 @@ const UNCOMPACTED_BYTES_MAX: u64 = 1 << 30;
 /// that the backup lacks. That lease ended before the uploader could read it, so it was short.
 const UNKNOWN_LEASE: &[u8] = &[0x10, 60];
 
+fn batch_operations() -> usize {
+    fated_core::bound!("restore batch_operations", BATCH_OPERATIONS)
+}
+
 /// Progress of a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RestoreProgress {
@@ -122,7 +126,7 @@ fn remove_records<B: Backend>(backend: &B) -> Result<(), DiskError> {
         let mut batch = WriteBatch::default();
         (backend.snapshot()?).range(Bucket::Key, &[], None, &mut |key, _| {
             batch.delete(Bucket::Key, Bytes::copy_from_slice(key));
-            match batch.operations < BATCH_OPERATIONS {
+            match batch.operations < batch_operations() {
                 true => ControlFlow::Continue(()),
                 false => ControlFlow::Break(()),
             }
@@ -241,7 +245,8 @@ impl<'b, B: Backend> Replay<'b, B> {
             on_progress(RestoreProgress::Segments(counts[0], counts[1]));
             let (records, bytes) = self.uncompacted;
             if self.is_compaction_due
-                && (records >= UNCOMPACTED_RECORDS_MAX || bytes >= UNCOMPACTED_BYTES_MAX)
+                && (records >= fated_core::bound!("restore uncompacted", UNCOMPACTED_RECORDS_MAX)
+                    || bytes >= UNCOMPACTED_BYTES_MAX)
             {
                 self.compact()?;
             }
@@ -379,7 +384,8 @@ impl<'b, B: Backend> Replay<'b, B> {
                 self.uncompacted.0 += 1;
                 self.uncompacted.1 += record.len() as u64;
                 self.records.put(Bucket::Key, key, record);
-                if self.records.operations >= BATCH_OPERATIONS || self.records.bytes >= BATCH_BYTES
+                if self.records.operations >= batch_operations()
+                    || self.records.bytes >= BATCH_BYTES
                 {
                     self.backend.commit(&mem::take(&mut self.records))?;
                 }
@@ -412,7 +418,7 @@ impl<'b, B: Backend> Replay<'b, B> {
         let mut view = View::new(self.backend.clone())?;
         let (mut store, leases) = Store::load_with_leases(&view)?;
         let limits = SliceLimits {
-            records: BATCH_OPERATIONS,
+            records: batch_operations(),
             quarters: usize::MAX,
         };
         while store.compaction_running() {

@@ -153,7 +153,7 @@ impl Cache {
         response: &RangeResponse,
         now: Instant,
     ) {
-        if key.1.len() > KEY_BYTES_MAX {
+        if key.1.len() > bound!("proxy key_bytes", KEY_BYTES_MAX) {
             return;
         }
         let span = CacheSpan::new(&request.key, &request.range_end);
@@ -196,7 +196,7 @@ impl Cache {
                 stays
             });
         }
-        if span.key.len() + span.end.len() > KEY_BYTES_MAX {
+        if span.key.len() + span.end.len() > bound!("proxy key_bytes", KEY_BYTES_MAX) {
             self.evicted_revision = self.evicted_revision.max(revision);
             return;
         }

@@ -88,7 +88,7 @@ impl ReadExchange {
         RangeRequest {
             key: after.unwrap_or(begin),
             range_end,
-            limit: PAGE_NODES,
+            limit: fated_core::bound!("v2 page_items", PAGE_NODES),
             revision: self.revision,
             serializable: self.revision != 0 || !self.quorum,
             ..RangeRequest::default()
@@ -101,7 +101,7 @@ impl ReadExchange {
         self.below.clear();
         let mut ops = lookup_ops(&self.lookups(), !self.quorum);
         ops.push(range_op(RangeRequest {
-            limit: FIRST_PAGE_NODES,
+            limit: fated_core::bound!("v2 page_items", FIRST_PAGE_NODES),
             ..self.page(None)
         }));
         ExchangeStep::Ask(reads(ops))

@@ -113,7 +113,7 @@ impl WaitExchange {
         RangeRequest {
             key,
             range_end,
-            limit: PAGE_EVENTS,
+            limit: fated_core::bound!("v2 page_items", PAGE_EVENTS),
             revision: self.revision,
             serializable: true,
             ..RangeRequest::default()

@@ -77,7 +77,9 @@ impl WriteExchange {
         let mut kept = 0;
         for write in &writes {
             let more = write.lookups();
-            if kept > 0 && lookups.len() + more.len() > LOOKUPS_MAX {
+            if kept > 0
+                && lookups.len() + more.len() > fated_core::bound!("v2 lookups", LOOKUPS_MAX)
+            {
                 break;
             }
             lookups.extend(more);

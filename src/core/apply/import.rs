@@ -231,7 +231,9 @@ impl<'b, B: Backend> Import<'b, B> {
         self.digest.bytes(key);
         self.digest.bytes(&value);
         self.batch.put(bucket, Bytes::copy_from_slice(key), value);
-        let is_full = self.batch.operations >= BATCH_OPERATIONS || self.batch.bytes >= BATCH_BYTES;
+        let is_full = self.batch.operations
+            >= crate::bound!("restore batch_operations", BATCH_OPERATIONS)
+            || self.batch.bytes >= BATCH_BYTES;
         if is_full { self.commit() } else { Ok(()) }
     }
 

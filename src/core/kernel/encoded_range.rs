@@ -113,7 +113,7 @@ impl EncodedRange {
 /// `COPIED_BYTES_MAX`, however many parts are appended: a larger buffer would be copied repeatedly
 /// as it grows, and its memory could only be freed as a whole.
 pub(super) fn append_part(part: Bytes, end: &mut Vec<u8>, message: &mut Vec<Bytes>) {
-    if end.len() + part.len() < COPIED_BYTES_MAX {
+    if end.len() + part.len() < crate::bound!("range copied_bytes", COPIED_BYTES_MAX) {
         end.extend_from_slice(&part);
     } else {
         message.push(std::mem::take(end).into());

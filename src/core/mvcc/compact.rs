@@ -274,7 +274,7 @@ impl CompactionPass {
         let records = found.records.len();
         let all = records.saturating_mul(keys) / found.keys.max(1);
         if self.phase != CompactionPhase::Collecting
-            || self.walks > WALKS_MAX
+            || self.walks > bound!("compaction walks", WALKS_MAX)
             || all <= target_records
         {
             return;

@@ -52,6 +52,10 @@ const SLICE_BYTES: usize = 1 << 20;
 /// Number of compaction hashes that are kept, as in etcd.
 const HASHES_MAX: usize = 10;
 
+fn hashed_records_max() -> usize {
+    crate::bound!("hash records", RECORDS_MAX)
+}
+
 /// `HashKV` computation in progress. Valid only for the store on which it was started.
 #[derive(Clone, Debug)]
 pub struct HashKv {
@@ -107,7 +111,7 @@ impl Store {
     pub(super) fn hash_before_removal(&mut self, revision: i64, compacted_before: i64) {
         // A requested revision of zero means the current one, so there is no hash for a compaction
         // at zero.
-        if revision > 0 && self.index.len() <= RECORDS_MAX {
+        if revision > 0 && self.index.len() <= hashed_records_max() {
             self.hashing = Some(HashKv::with_compaction(
                 self,
                 compacted_before,
@@ -122,14 +126,14 @@ impl Store {
         let Some(mut hash) = self.hashing.take() else {
             return false;
         };
-        let left = RECORDS_MAX - hash.records;
+        let left = hashed_records_max() - hash.records;
         // A caller without a record limit gets the whole hash in one slice.
         let bytes_max = match records_max {
             usize::MAX => BYTES_MAX,
             _ => crate::bound!("hash slice_bytes", SLICE_BYTES),
         };
         match hash.advance(self, view, (records_max.min(left), bytes_max)) {
-            Ok(None) if hash.records < RECORDS_MAX && hash.bytes < BYTES_MAX => {
+            Ok(None) if hash.records < hashed_records_max() && hash.bytes < BYTES_MAX => {
                 self.hashing = Some(hash);
                 return true;
             }

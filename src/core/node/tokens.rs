@@ -201,7 +201,7 @@ impl Tokens {
         let mut expired = Vec::new();
         while let Some((last_use, token)) = self.order.first().copied()
             && self.expiry(last_use) <= cx.now
-            && expired.len() < REVOCATIONS_MAX * per_entry
+            && expired.len() < crate::bound!("tokens revocations", REVOCATIONS_MAX) * per_entry
         {
             let is_revoked = auth.holder(&token).is_none();
             if is_revoked {

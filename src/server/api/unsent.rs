@@ -143,7 +143,9 @@ impl UnsentBudget {
     /// Stores a response for the client of `share`.
     pub fn hold(self: &Arc<Self>, share: &ClientShare, parts: Vec<Bytes>) -> UnsentResponse {
         let bytes = parts.iter().map(Bytes::len).sum();
-        let copies_pieces = parts.iter().any(|part| part.len() >= COPIED_PART_BYTES_MIN);
+        let copies_pieces = parts
+            .iter()
+            .any(|part| part.len() >= bound!("range copied_bytes", COPIED_PART_BYTES_MIN));
         let owner = Arc::clone(&share.unsent);
         let mut table = owner.lock();
         // The time without progress starts with the first response.

@@ -72,6 +72,18 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("proxy resuming_watches", 1, 4),
     ("cache ring_bytes", 512, 32 << 10),
     ("prefixes keys", 2, 32),
+    ("restore batch_operations", 2, 64),
+    ("restore uncompacted", 16, 256),
+    ("range copied_bytes", 16, 1 << 10),
+    ("range long_keys", 1, 8),
+    ("compaction walks", 1, 4),
+    ("hash records", 8, 512),
+    ("history busy_reads", 1, 4),
+    ("tokens revocations", 2, 4),
+    ("proxy key_bytes", 4, 64),
+    ("v2 page_items", 2, 8),
+    ("v2 lookups", 2, 16),
+    ("login cache_entries", 1, 4),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {
@@ -84,8 +96,12 @@ pub fn lower_internal_sizes(plan: &mut Plan, entropy: &mut Entropy) {
     if plan.overload.is_off() {
         return;
     }
+    // A low limit can keep a run from reaching another one, so some plans lower only half of them.
+    let lowers_all = entropy.one_in(2);
     for (name, least, most) in INTERNAL_SIZES {
-        set_bound(plan, name, draw::log_uniform(*least, *most, entropy));
+        if lowers_all || entropy.one_in(2) {
+            set_bound(plan, name, draw::log_uniform(*least, *most, entropy));
+        }
     }
     if entropy.one_in(4) {
         let bytes = draw::log_uniform(1 << 10, 16 << 10, entropy);

@@ -208,7 +208,7 @@ impl RangeScheduler {
             if self.calls >= self.parallel_calls_min() {
                 step.keys_max = (step.keys_max).min(bound!("range short_keys", SHORT_LIST_KEYS));
             } else if self.calls >= self.parallel_calls_min().div_ceil(4) {
-                step.keys_max = step.keys_max.min(LONG_PAGE_KEYS);
+                step.keys_max = step.keys_max.min(bound!("range long_keys", LONG_PAGE_KEYS));
             }
         }
         step

@@ -62,8 +62,9 @@ impl<B: Backend> Applier<B> {
 
     /// Returns the history that the workers would read soon. A hash can occupy one for seconds.
     pub(in crate::node) fn committed_history(&self) -> CommittedHistory<'_> {
-        let is_busy =
-            self.install.is_some() || !self.hashes.is_idle() || self.reads.len() >= BUSY_READS_MIN;
+        let is_busy = self.install.is_some()
+            || !self.hashes.is_idle()
+            || self.reads.len() >= crate::bound!("history busy_reads", BUSY_READS_MIN);
         CommittedHistory {
             store: self.machine.store(),
             revision: if is_busy { 0 } else { self.committed_revision },

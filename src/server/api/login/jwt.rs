@@ -170,7 +170,7 @@ impl Signer {
 
     fn cache_claims(&self, digest: [u8; 32], claims: Claims) -> Claims {
         let mut verified = self.verified();
-        if verified.len() >= CACHE_ENTRIES_MAX {
+        if verified.len() >= fated_core::bound!("login cache_entries", CACHE_ENTRIES_MAX) {
             verified.clear();
         }
         verified.insert(digest, claims.clone());

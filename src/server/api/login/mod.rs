@@ -138,6 +138,7 @@ impl Token {
     }
 }
 
+/// Returns the SHA-256 of the bytes as an array, which can be the key of a cache.
 fn sha256(bytes: &[u8]) -> [u8; 32] {
     let hash = aws_lc_rs::digest::digest(&SHA256, bytes);
     hash.as_ref().try_into().expect("SHA-256 has 32 bytes")
@@ -218,7 +219,9 @@ impl Authenticator {
     /// Remembers a token after the cluster has stored it.
     pub(crate) fn on_issued(&self, user: &str, revision: u64, token: &Token) {
         let mut issued = self.issued();
-        if issued.len() >= ISSUED_MAX && !issued.contains_key(user) {
+        if issued.len() >= fated_core::bound!("login cache_entries", ISSUED_MAX)
+            && !issued.contains_key(user)
+        {
             issued.clear();
         }
         let latest = IssuedToken {

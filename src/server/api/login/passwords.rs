@@ -51,7 +51,7 @@ impl PasswordCache {
 
     fn insert(&self, key: [u8; 32]) {
         let mut keys = self.0.lock().expect("lock is not poisoned");
-        if keys.len() >= CACHE_ENTRIES_MAX {
+        if keys.len() >= fated_core::bound!("login cache_entries", CACHE_ENTRIES_MAX) {
             keys.clear();
         }
         keys.insert(key);
