@@ -571,6 +571,9 @@ impl Network {
             Some(victim) if victim == Some(to) => malformed::with_other_hash(bytes, 1),
             _ => bytes,
         };
+        if let Some(bytes) = malformed::invalid_copy(env, &bytes) {
+            hosts.deliver(env, to, Event::Frame { link, bytes });
+        }
         hosts.deliver(env, to, Event::Frame { link, bytes });
     }
 

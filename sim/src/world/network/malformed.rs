@@ -1,13 +1,14 @@
 //! Simulates malformed and foreign traffic on links: corrupted, truncated, oversized and
 //! mislabelled frames, frames of an earlier run, and peers of another cluster. The production code
-//! for headers and handshakes must reject all of it. Only intact but old frames reach the members,
-//! which must tolerate them.
+//! for headers and handshakes must reject all of it. Only intact frames reach the members, which
+//! must tolerate old ones and ignore invalid raft messages.
 
 use bytes::Bytes;
 use fated_core::{
     host::wire::{self, DecodedHandshake, FrameHeader, HEADER_BYTES, Handshake, HandshakeVerdict},
-    kernel::{ClusterId, LinkId, MemberId, limits},
-    node::wire::{Frame, decode, encode_peer},
+    kernel::{ClusterId, Entropy, LinkId, LogIndex, MemberId, Term, limits},
+    node::wire::{Frame, decode, encode_peer, encode_raft},
+    raft::Body as RaftBody,
 };
 use fated_proto::fated::peer::peer_message::Body;
 
@@ -190,4 +191,38 @@ pub(super) fn with_other_hash(frame: Bytes, bits: u64) -> Bytes {
         report.hash ^= bits;
     }
     encode_peer(&message)
+}
+
+/// Sometimes returns a copy of a raft message that breaks one rule. Most copies have the highest
+/// valid term, so a cluster that accepts one cannot elect a further leader.
+pub(super) fn invalid_copy(env: &mut Environment, frame: &Bytes) -> Option<Bytes> {
+    const TERM_MAX: Term = Term::new((1 << 62) - 1);
+    // A separate stream keeps the other draws of stored plans.
+    let entropy = &mut Entropy::from_seed(env.now());
+    let is_due = draw::chance(env.plan.network.hostile.replayed_ppm, entropy);
+    let Some(Frame::Raft(mut message)) = is_due.then(|| decode(frame.clone()))? else {
+        return None;
+    };
+    let term = std::mem::replace(&mut message.term, TERM_MAX);
+    let (late, far) = (Term::new(u64::MAX), LogIndex::new(u64::MAX));
+    match (&mut message.body, entropy.below(6)) {
+        (RaftBody::Append { entries, .. }, rule @ 0..3) if !entries.is_empty() => match rule {
+            0 => entries.push(entries[0].clone()),
+            1 => entries[0].id.term = Term::ZERO,
+            _ => entries.last_mut()?.id.term = late,
+        },
+        (RaftBody::Append { prev, .. }, 0) if !prev.index.is_zero() => prev.term = Term::ZERO,
+        (RaftBody::AppendReply { matched }, 0) => {
+            (message.term, matched.index) = (term, LogIndex::new(1 << 40));
+        }
+        (RaftBody::Append { prev: id, .. } | RaftBody::AppendReply { matched: id }, 1)
+        | (RaftBody::Vote { last: id, .. } | RaftBody::VoteReply { commit: id, .. }, _)
+        | (RaftBody::AppendReject { hint: id, .. }, 0..3) => id.index = far,
+        (RaftBody::AppendReject { rejected, .. }, _) => *rejected = far,
+        (_, 3) => message.from = MemberId::new(!message.from.get()),
+        (_, 4) => message.to = message.from,
+        _ => message.term = late,
+    }
+    env.counters.hit("network: invalid raft message delivered");
+    Some(encode_raft(&message))
 }
