@@ -148,6 +148,9 @@ fn a_repaired_majority_does_not_give_up_its_last_writes() {
         first.kill();
         first.spawn();
         second.spawn();
+        if keeps_log {
+            first.wait_log("a discarded store shows no last entry", TIMEOUT);
+        }
         for member in [first, second] {
             member.wait_log("votes only for a member that has them", TIMEOUT);
         }

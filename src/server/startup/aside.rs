@@ -79,12 +79,22 @@ pub(super) fn last_discarded_entry(dirs: &[(u128, PathBuf)], wal_dir: &Path, log
     // Other directories in `wal_dir` may be from before a restore.
     let entries = dirs.iter().flat_map(|(at, dir)| {
         [
-            inspect_applied(&dir.join("member")),
+            last_entry_of_store(&dir.join("member"), log),
             last_entry_of_log(&dir.join("member/wal"), log),
             last_entry_of_log(&wal_dir.join(format!("{ASIDE_PREFIX}{at}")), log),
         ]
     });
     entries.flatten().max().unwrap_or_default()
+}
+
+fn last_entry_of_store(dir: &Path, log: &Log) -> Option<EntryId> {
+    let entry = inspect_applied(dir);
+    let is_absent = || names(dir).is_ok_and(|names| !names.iter().any(|name| is_store(name)));
+    if entry.is_none() && !is_absent() {
+        let message = "a discarded store shows no last entry, so its writes may be unknown";
+        log.warn(message, &[("dir", json!(dir.display().to_string()))]);
+    }
+    entry
 }
 
 fn last_entry_of_log(dir: &Path, log: &Log) -> Option<EntryId> {
