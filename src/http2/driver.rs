@@ -28,6 +28,8 @@ use crate::limits;
 
 /// Buffer size in bytes for one read.
 const READ_BYTES: usize = 64 * 1024;
+// A read continues behind the incomplete frame, and one without space would end the connection.
+const _: () = assert!(READ_BYTES >= 2 * frame::FRAME_BYTES_MAX);
 /// Time without data after which the connection is closed, once a client has been sent the reason
 /// for its disconnection.
 const LINGER: Duration = Duration::from_secs(1);
