@@ -421,3 +421,34 @@ impl LeafWindow {
         self.more && !large && is_sparse
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use fated_core::backend::{Backend, Bucket, WriteBatch};
+
+    use super::*;
+    use crate::Lmdb;
+
+    #[test]
+    fn a_sweep_of_packed_leaves_ends_early_and_continues_in_the_next_commit() {
+        let dir = tempfile::tempdir().unwrap();
+        let lmdb = Lmdb::open(dir.path()).unwrap();
+        let keys = lmdb.live().store.table(Bucket::Key);
+        let mut batch = WriteBatch::default();
+        for number in 0..40 * DENSE_PAGES_MAX {
+            let (key, value) = (number.to_be_bytes().to_vec(), vec![1; keys.page_bytes / 10]);
+            batch.put(Bucket::Key, key.into(), value.into());
+        }
+        lmdb.commit(&batch).unwrap();
+        let (snapshot, mut sweep) = (lmdb.snapshot().unwrap(), Sweep::default());
+        sweep.add_credit(DENSE_PAGES_MAX);
+        for _ in 0..2 {
+            let (credit, cursor) = (sweep.credit, sweep.cursor.clone());
+            let found =
+                sweep.find_sparse_ranges(&snapshot.txn, keys.database, keys.page_bytes, None);
+            assert_eq!(found.ok(), Some(Vec::new()));
+            assert_eq!(credit - sweep.credit, DENSE_PAGES_MAX);
+            assert!(sweep.cursor > cursor);
+        }
+    }
+}

@@ -35,7 +35,7 @@ const PREFETCH_BYTES_MAX: usize = 1280;
 
 /// A snapshot of an LMDB store. It keeps the environment open.
 pub struct LmdbSnapshot {
-    txn: RoTxn<'static, WithoutTls>,
+    pub(crate) txn: RoTxn<'static, WithoutTls>,
     tables: Tables,
     /// The table of `Bucket::Key`, unless it is empty or only LMDB can read it.
     pub(crate) keys: Option<MappedTable>,
