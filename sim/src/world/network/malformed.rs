@@ -199,7 +199,7 @@ pub(super) fn invalid_copy(env: &mut Environment, frame: &Bytes) -> Option<Bytes
     const TERM_MAX: Term = Term::new((1 << 62) - 1);
     // A separate stream keeps the other draws of stored plans.
     let entropy = &mut Entropy::from_seed(env.now());
-    let is_due = draw::chance(env.plan.network.hostile.replayed_ppm, entropy);
+    let is_due = env.plan.network.hostile.replayed_ppm > 0 && entropy.one_in(32);
     let Some(Frame::Raft(mut message)) = is_due.then(|| decode(frame.clone()))? else {
         return None;
     };
