@@ -68,8 +68,9 @@ impl Divergence {
         else {
             return false;
         };
-        // Raft rejects the snapshot of an earlier leader.
-        if *term < raft.term() || !(self.persists(raft) || contradicts(meta.id, raft)) {
+        // Raft rejects an invalid snapshot, and that of an earlier leader.
+        let is_rejected = *term < raft.term() || raft.is_invalid_snapshot(meta, *from, *term);
+        if is_rejected || !(self.persists(raft) || contradicts(meta.id, raft)) {
             return false;
         }
         // Without replies, the leader sends no further snapshot.

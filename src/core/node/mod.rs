@@ -428,6 +428,10 @@ impl<B: Backend> Node<B> {
 
     /// Returns true if Raft may receive a message of another member.
     fn admits_message(&mut self, message: &Message, cx: &mut Context<'_, Mail>) -> bool {
+        // The checks for lost entries would take an invalid message as evidence.
+        if !self.consensus.raft().is_well_formed(message) {
+            return false;
+        }
         // Admission does not limit writes through other members. Without its appends, the leader's
         // window fills.
         // An append that only carries the commit index passes, because no window counts it and

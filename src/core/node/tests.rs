@@ -530,6 +530,7 @@ fn put(key: &str, value: &str) -> rpc::PutRequest {
 mod advisories;
 mod deletions;
 mod failover;
+mod invalid;
 mod leases;
 mod load;
 mod maintenance;

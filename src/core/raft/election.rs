@@ -120,7 +120,7 @@ impl Raft {
 
     /// Returns true if the message is valid. Senders outside the current configuration are
     /// accepted, because the configuration of this member may be outdated.
-    pub(super) fn is_well_formed(&self, message: &Message) -> bool {
+    pub(crate) fn is_well_formed(&self, message: &Message) -> bool {
         let addressed = message.to == self.config.id && message.from != self.config.id;
         let sane = |id: EntryId| id.index.get() < TERM_OR_INDEX_MAX && id.term <= message.term;
         let body_valid = match &message.body {

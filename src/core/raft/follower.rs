@@ -10,17 +10,27 @@ use super::{
 };
 
 impl Raft {
+    /// Returns true if no leader of `term` can have sent this snapshot.
+    pub(crate) fn is_invalid_snapshot(
+        &self,
+        meta: &SnapshotMeta,
+        from: MemberId,
+        term: Term,
+    ) -> bool {
+        from == self.config.id
+            || !meta.conf_state.is_sound()
+            || meta.conf_state.voters.is_empty()
+            || meta.id.term > term
+            || meta.id.term.is_zero()
+            || term.get().max(meta.id.index.get()) >= TERM_OR_INDEX_MAX
+    }
+
     /// Handles a staged snapshot up to `meta.id`, sent by `from` as leader of `term`. Returns true
     /// if the owner must install it (`Output::install`). The log then restarts after it. Returns
     /// false if the snapshot is invalid, outdated or not needed. If it is not needed, the sender
     /// receives this member's commit index.
     pub fn restore(&mut self, meta: SnapshotMeta, from: MemberId, term: Term) -> bool {
-        let is_invalid = from == self.config.id
-            || !meta.conf_state.is_sound()
-            || meta.conf_state.voters.is_empty()
-            || meta.id.term > term
-            || meta.id.term.is_zero()
-            || term.get().max(meta.id.index.get()) >= TERM_OR_INDEX_MAX;
+        let is_invalid = self.is_invalid_snapshot(&meta, from, term);
         if is_invalid || term < self.term || self.amnesia == Some(Amnesia::Total) {
             return false;
         }

@@ -193,7 +193,7 @@ pub(super) fn with_other_hash(frame: Bytes, bits: u64) -> Bytes {
     encode_peer(&message)
 }
 
-/// Sometimes returns a copy of a raft message that breaks one rule. Most copies have the highest
+/// Sometimes returns a copy of a raft message that breaks one rule. Half of them have the highest
 /// valid term, so a cluster that accepts one cannot elect a further leader.
 pub(super) fn invalid_copy(env: &mut Environment, frame: &Bytes) -> Option<Bytes> {
     const TERM_MAX: Term = Term::new((1 << 62) - 1);
@@ -203,7 +203,8 @@ pub(super) fn invalid_copy(env: &mut Environment, frame: &Bytes) -> Option<Bytes
     let Some(Frame::Raft(mut message)) = is_due.then(|| decode(frame.clone()))? else {
         return None;
     };
-    let term = std::mem::replace(&mut message.term, TERM_MAX);
+    let term = message.term;
+    message.term = if entropy.one_in(2) { TERM_MAX } else { term };
     let (late, far) = (Term::new(u64::MAX), LogIndex::new(u64::MAX));
     match (&mut message.body, entropy.below(6)) {
         (RaftBody::Append { entries, .. }, rule @ 0..3) if !entries.is_empty() => match rule {
