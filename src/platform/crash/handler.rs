@@ -170,14 +170,16 @@ impl CrashPlan {
         let Some(main_thread) = restart::main_thread() else {
             exit()
         };
-        IS_RESTARTING.store(true, Ordering::SeqCst);
         if main_thread != restart::current_thread() {
             // SAFETY: the main thread exists as long as the process.
             unsafe { libc::pthread_kill(main_thread as libc::pthread_t, libc::SIGABRT) };
         }
+        // A signal that followed the start of the restart could end the next run.
+        IS_RESTARTING.store(true, Ordering::SeqCst);
     }
 
     fn restart(&self) -> ! {
+        discard_pending_abort();
         let variable = match self.installed_at.elapsed() < STABLE_AFTER {
             true => self.next_crash.as_ref(),
             false => Some(&self.first_crash),
@@ -186,6 +188,18 @@ impl CrashPlan {
             let _failure = restart::exec_with(variable.as_ptr());
         }
         exit()
+    }
+}
+
+/// Discards the signal of a report, which is pending if the main thread has crashed too. The
+/// restart would unblock it, and the stack for signals may have no space for a second handler.
+fn discard_pending_abort() {
+    // SAFETY: all zeros are a valid action, and the second call restores the installed one.
+    unsafe {
+        let [mut ignore, mut installed]: [libc::sigaction; 2] = mem::zeroed();
+        ignore.sa_sigaction = libc::SIG_IGN;
+        libc::sigaction(libc::SIGABRT, &ignore, &mut installed);
+        libc::sigaction(libc::SIGABRT, &installed, ptr::null_mut());
     }
 }
 

@@ -10,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
     process::{self, Command, Output},
     thread,
+    time::Duration,
 };
 
 use super::{StoreAccess, handler::RESTARTS_MAX, install};
@@ -40,6 +41,17 @@ fn read_truncated_map() {
         let map = mmap(anywhere, 4096, ProtFlags::READ, MapFlags::SHARED, &file, 0);
         map.unwrap().cast::<u8>().read_volatile();
     }
+}
+
+/// Replaces standard error by a full socket, and returns its other end.
+fn fill_stderr() -> UnixStream {
+    let (mut full, unread) = UnixStream::pair().unwrap();
+    full.set_nonblocking(true).unwrap();
+    while full.write(&[0; 1024]).is_ok() {}
+    full.set_nonblocking(false).unwrap();
+    // SAFETY: the call only replaces a descriptor that no value owns.
+    unsafe { libc::dup2(full.as_raw_fd(), libc::STDERR_FILENO) };
+    unread
 }
 
 /// Goal: a crash in the store writes the marker and restarts the process, a limited number of
@@ -143,15 +155,32 @@ fn a_full_standard_error_does_not_block_the_report() {
     let dir = tempfile::tempdir().unwrap();
     let output = run_child(dir.path(), |dir| {
         install(Some(&dir.join("DAMAGED")));
-        let (mut full, _unread) = UnixStream::pair().unwrap();
-        full.set_nonblocking(true).unwrap();
-        while full.write(&[0; 1024]).is_ok() {}
-        full.set_nonblocking(false).unwrap();
-        // SAFETY: the call only replaces a descriptor that no value owns.
-        unsafe { libc::dup2(full.as_raw_fd(), libc::STDERR_FILENO) };
+        let _unread = fill_stderr();
         let _access = StoreAccess::begin();
         read_truncated_map();
     });
     assert_eq!(output.status.code(), Some(1));
     assert!(dir.path().join("DAMAGED").exists());
+}
+
+/// Method: the report of the first crash waits a second for standard error.
+#[test]
+fn a_main_thread_that_crashes_during_a_report_restarts_the_process() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = run_child(dir.path(), |dir| {
+        if dir.join("DAMAGED").exists() {
+            return;
+        }
+        restart::prepare();
+        install(Some(&dir.join("DAMAGED")));
+        let _unread = fill_stderr();
+        let crash = || {
+            let _access = StoreAccess::begin();
+            read_truncated_map();
+        };
+        thread::spawn(crash);
+        thread::sleep(Duration::from_millis(200));
+        crash();
+    });
+    assert_eq!(output.status.code(), Some(7), "{}", output.status);
 }
