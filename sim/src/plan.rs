@@ -326,8 +326,7 @@ pub struct HostilePlan {
     pub oversized_ppm: u64,
     /// Frames with the header of another frame.
     pub mismatched_ppm: u64,
-    /// Frames that are delivered again much later, on the link that is open then. Unless this is
-    /// zero, some raft messages also follow an invalid copy of themselves.
+    /// Frames that are delivered again much later, on the link that is open then.
     pub replayed_ppm: u64,
     /// Dials from another cluster, or to the wrong member.
     pub foreign_ppm: u64,

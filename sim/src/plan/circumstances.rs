@@ -51,6 +51,8 @@ pub struct Circumstances {
     pub divergence: Option<bool>,
     /// Whether, at the end, all logs with the last writes are damaged.
     pub damaged_majority: bool,
+    /// Whether some raft messages follow an invalid copy of themselves.
+    pub invalid_copies: bool,
 }
 
 impl Circumstances {
@@ -115,6 +117,9 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     }),
     ("divergence", 3, |plan, entropy| {
         plan.circumstances.divergence = Some(entropy.one_in(2))
+    }),
+    ("invalid copies", 3, |plan, _| {
+        plan.circumstances.invalid_copies = true
     }),
     ("long outage", 2, quiet::add_long_outage),
 ];

@@ -137,6 +137,7 @@ const ENVIRONMENT_SIMPLIFICATIONS: &[fn(&mut Plan)] = &[
     |plan| plan.circumstances.early_cancels = false,
     |plan| plan.circumstances.rival_operator = false,
     |plan| plan.circumstances.inquiries = false,
+    |plan| plan.circumstances.invalid_copies = false,
     |plan| plan.disks.lmdb = false,
     |plan| plan.disks.failed_sync_reverts = false,
     |plan| plan.disks.write_us = plan.disks.write_us.min(10),

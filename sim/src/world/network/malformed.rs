@@ -197,9 +197,8 @@ pub(super) fn with_other_hash(frame: Bytes, bits: u64) -> Bytes {
 /// valid term, so a cluster that accepts one cannot elect a further leader.
 pub(super) fn invalid_copy(env: &mut Environment, frame: &Bytes) -> Option<Bytes> {
     const TERM_MAX: Term = Term::new((1 << 62) - 1);
-    // A separate stream keeps the other draws of stored plans.
     let entropy = &mut Entropy::from_seed(env.now());
-    let is_due = env.plan.network.hostile.replayed_ppm > 0 && entropy.one_in(32);
+    let is_due = env.plan.circumstances.invalid_copies && entropy.one_in(32);
     let Some(Frame::Raft(mut message)) = is_due.then(|| decode(frame.clone()))? else {
         return None;
     };
@@ -220,6 +219,7 @@ pub(super) fn invalid_copy(env: &mut Environment, frame: &Bytes) -> Option<Bytes
         | (RaftBody::Vote { last: id, .. } | RaftBody::VoteReply { commit: id, .. }, _)
         | (RaftBody::AppendReject { hint: id, .. }, 0..3) => id.index = far,
         (RaftBody::AppendReject { rejected, .. }, _) => *rejected = far,
+        (RaftBody::Heartbeat { commit, .. }, 0) => (message.term, *commit) = (late, far),
         (_, 3) => message.from = MemberId::new(!message.from.get()),
         (_, 4) => message.to = message.from,
         _ => message.term = late,
