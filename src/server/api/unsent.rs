@@ -145,7 +145,7 @@ impl UnsentBudget {
         let bytes = parts.iter().map(Bytes::len).sum();
         let copies_pieces = parts
             .iter()
-            .any(|part| part.len() >= bound!("range copied_bytes", COPIED_PART_BYTES_MIN));
+            .any(|part| part.len() >= bound!("unsent part_bytes", COPIED_PART_BYTES_MIN));
         let owner = Arc::clone(&share.unsent);
         let mut table = owner.lock();
         // The time without progress starts with the first response.

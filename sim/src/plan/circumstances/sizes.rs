@@ -84,6 +84,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("v2 page_items", 2, 8),
     ("v2 lookups", 2, 16),
     ("login cache_entries", 1, 4),
+    ("unsent part_bytes", 16, 1 << 10),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {
