@@ -24,7 +24,10 @@ mod resets;
 mod route;
 mod shutdown;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use fated_proto::etcdserverpb::CompactionResponse;
 
@@ -76,6 +79,8 @@ pub struct Frontend {
     early_calls: EarlyCalls,
     proposer: Proposer,
     barrier: ReadBarrier,
+    /// Member changes that are being validated without the read barrier.
+    local_changes: BTreeMap<CallId, Request>,
     forwarder: Forwarder,
     grants: LeaseGrants,
     resets: LeaseResets,
@@ -96,6 +101,7 @@ impl Frontend {
             early_calls: EarlyCalls::new(StartupState::Data),
             proposer: Proposer::new(config, first_request),
             barrier: ReadBarrier::default(),
+            local_changes: BTreeMap::new(),
             forwarder: Forwarder::new(first_forward, config.election),
             grants: LeaseGrants::new(config),
             resets: LeaseResets::default(),
@@ -503,6 +509,7 @@ impl Frontend {
         self.pending.len() == 0
             && self.queued_calls() == self.pending.ended_weight()
             && self.forwarder.all().is_empty()
+            && self.local_changes.is_empty()
             && timers.iter().all(Option::is_none)
     }
 

@@ -85,8 +85,6 @@ pub struct PendingCall {
     /// Remaining TTL in seconds that the leader has returned, while this member lists the keys of
     /// the lease.
     pub leader_ttl: Option<i64>,
-    /// Whether it is a member change that is being validated without the read barrier.
-    pub has_skipped_barrier: bool,
 }
 
 impl PendingCall {
@@ -104,7 +102,6 @@ impl PendingCall {
             timing: None,
             leader_request: None,
             leader_ttl: None,
-            has_skipped_barrier: false,
         }
     }
 }

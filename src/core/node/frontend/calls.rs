@@ -350,12 +350,12 @@ impl Frontend {
 
     /// Validates a member change. Behind the read barrier, this uses the member set at the time of
     /// the call, even if this member lags behind. Without a leader, the change is first
-    /// validated on local state, so that the client still gets a specific error.
+    /// validated on local state, so that an unhealthy cluster is reported at once.
     fn validate_change(&mut self, call: CallId, request: Request, cx: &mut Context<'_, Mail>) {
         if self.member.leader().is_some() {
             self.barrier.push(call, BarrierAction::Read(request));
-        } else if let Some(waiting) = self.pending.get_mut(call) {
-            waiting.has_skipped_barrier = true;
+        } else if self.pending.contains(call) {
+            self.local_changes.insert(call, request.clone());
             reconfigure(call, MembershipChange::from_request(request), cx);
         }
     }
@@ -403,14 +403,19 @@ impl Frontend {
         outcome: Result<ConfChangeCommand, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
-        let Some(waiting) = self.pending.get_mut(call) else {
+        use ApiError::{MemberBadUrls, MemberNotEnoughStarted, Unhealthy};
+        let local_change = self.local_changes.remove(&call);
+        if !self.pending.contains(call) {
             return;
-        };
-        // The entry is not authorized when it is applied, so outdated users must not decide it.
-        if std::mem::take(&mut waiting.has_skipped_barrier)
-            && let Ok(change) = outcome
+        }
+        // The entry is not authorized when it is applied, so outdated users must not permit it. An
+        // outdated member list must not reject it: clients take `MemberNotFound` for a removal.
+        if let Some(request) = local_change
+            && !matches!(
+                outcome,
+                Err(MemberBadUrls | MemberNotEnoughStarted | Unhealthy)
+            )
         {
-            let request = MembershipChange::request_of(change).expect("a client requested it");
             return self.barrier.push(call, BarrierAction::Read(request));
         }
         match outcome.and_then(|change| self.proposer.propose_change(change, cx)) {

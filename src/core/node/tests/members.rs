@@ -538,6 +538,36 @@ fn member_changes_use_the_latest_member_set() {
     assert!(world.now - started_at < 10_000_000, "answered at once");
 }
 
+/// Goal: a member without a leader rejects no change because of its outdated member list. Method:
+/// it misses a change, and receives the opposite one directly after its restart.
+#[test]
+fn an_outdated_member_list_rejects_no_change() {
+    let config = NodeConfig {
+        strict_reconfig: false,
+        ..quick()
+    };
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    let leader = world.leader().unwrap();
+    let stale = (leader + 1) % 3;
+    let add_learner = |world: &mut TestCluster, at| match world.call(at, add(8, true)) {
+        Ok(Response::MemberAdd(added)) => MemberId::new(added.member.unwrap().id),
+        other => panic!("{other:?}"),
+    };
+    world.kill(stale);
+    let learner = add_learner(&mut world, leader);
+    world.boot(stale);
+    world.call(stale, remove(learner)).unwrap();
+
+    let learner = add_learner(&mut world, stale);
+    world.run_for(SECOND);
+    world.kill(stale);
+    world.call(leader, remove(learner)).unwrap();
+    world.boot(stale);
+    add_learner(&mut world, stale);
+}
+
 /// Goal: concurrent member changes are applied one after the other. Method: three members are added
 /// through the leader at the same time.
 #[test]
