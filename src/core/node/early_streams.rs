@@ -15,7 +15,6 @@ use std::{
 use super::{
     held_requests::HeldRequests,
     mail::{Mail, WatchesInput},
-    watches::end_without_leader,
 };
 use crate::kernel::{ApiError, Context, Credentials, Event, Instant, StreamId};
 
@@ -47,17 +46,8 @@ impl EarlyStreams {
     }
 
     /// Holds the events of watch streams. Returns any other event.
-    pub(super) fn intercept(
-        &mut self,
-        event: Event,
-        has_leader: bool,
-        cx: &mut Context<'_, Mail>,
-    ) -> Option<Event> {
+    pub(super) fn intercept(&mut self, event: Event, cx: &mut Context<'_, Mail>) -> Option<Event> {
         match event {
-            Event::StreamOpened {
-                stream,
-                credentials,
-            } if credentials.require_leader && !has_leader => end_without_leader(stream, cx),
             Event::StreamOpened {
                 stream,
                 credentials,
@@ -161,7 +151,7 @@ mod tests {
         let closed = Event::StreamClosed { stream };
         for (at, event) in (0..).zip([opened(3), opened(2), opened(1), closed]) {
             Outbox::of(Instant::from_nanos(at), |cx| {
-                assert!(early.intercept(event, true, cx).is_none());
+                assert!(early.intercept(event, cx).is_none());
             });
         }
         for (at, number) in [(11, 2), (12, 1)] {

@@ -235,14 +235,23 @@ impl<B: Backend> Node<B> {
         released
     }
 
-    /// Delivers an event, unless it belongs to a stream that waits until this member serves.
-    fn accept_event(&mut self, event: Event, cx: &mut Context<'_, Mail>) {
+    /// Delivers an event, unless it belongs to a stream that waits until this member serves. A
+    /// missing leader is reported before authorization, which can wait for a quorum.
+    fn accept_event(&mut self, mut event: Event, cx: &mut Context<'_, Mail>) {
+        if let Event::Call { credentials, .. } | Event::StreamOpened { credentials, .. } = &event
+            && credentials.require_leader
+            && self.consensus.raft().leader().is_none()
+        {
+            if let Event::StreamOpened { stream, .. } = event {
+                return watches::end_without_leader(stream, cx);
+            } else if let Event::Call { request, .. } = &mut event {
+                invalidate(request, ApiError::NoLeader);
+            }
+            return deliver_event(event, cx);
+        }
         let event = match self.frontend.is_published() {
             true => Some(event),
-            false => {
-                let has_leader = self.consensus.raft().leader().is_some();
-                self.early_streams.intercept(event, has_leader, cx)
-            }
+            false => self.early_streams.intercept(event, cx),
         };
         if let Some(event) = event {
             self.authorize_event(event, cx);
@@ -289,8 +298,7 @@ impl<B: Backend> Node<B> {
                     .to_owned(),
             fields: vec![("member-ids", unsupported.join(","))],
         }));
-        let refused = std::mem::replace(request, Request::Health);
-        *request = Request::Invalid(ApiError::NotCapable, Box::new(refused));
+        invalidate(request, ApiError::NotCapable);
     }
 
     fn start(&mut self, cx: &mut Context<'_, Mail>) {
@@ -610,6 +618,12 @@ impl<B: Backend> Node<B> {
             revision: self.applier.machine().store().revision(),
         }
     }
+}
+
+/// Makes the frontend reject a request with this error.
+fn invalidate(request: &mut Request, error: ApiError) {
+    let rejected = mem::replace(request, Request::Health);
+    *request = Request::Invalid(error, Box::new(rejected));
 }
 
 /// Converts an event into mail for the actor that handles it.

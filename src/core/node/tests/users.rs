@@ -429,3 +429,30 @@ fn new_watches_keep_the_token_of_their_stream_valid() {
         assert_eq!(node.machine().auth().holder(&token), holder);
     }
 }
+
+/// Goal: a client that requires a leader does not wait for the confirmation of a rejection.
+#[test]
+fn a_missing_leader_is_reported_before_an_unknown_token() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    world.enable_authentication(0);
+    (1..3).for_each(|other| world.kill(other));
+    world.run_for(3 * SECOND);
+    let credentials = Credentials {
+        identity: Identity::Token(TokenDigest::new([7; TokenDigest::BYTES])),
+        require_leader: true,
+        origin: None,
+    };
+    let (call, stream) = (CallId::new(1000), StreamId::new(1));
+    let event = Event::Call {
+        call,
+        credentials: credentials.clone(),
+        request: Request::Put(put("key", "value")),
+    };
+    world.step(0, vec![event]);
+    assert_eq!(world.replies.remove(&call), Some(Err(ApiError::NoLeader)));
+    world.flood_stream(0, (stream, credentials), &Bytes::from("key"), 1);
+    let end = StreamItem::End(ApiError::NoLeader);
+    assert_eq!(world.streams, [(stream, end)]);
+}
