@@ -104,12 +104,21 @@ impl Cache {
         self.entries.len()
     }
 
-    /// Returns the cached response to a serializable read.
-    pub fn get(&mut self, key: &CacheKey, now: Instant) -> Option<RangeResponse> {
+    /// Returns the cached response to a serializable read, unless it is older than `revision_min`.
+    pub fn get(
+        &mut self,
+        key: &CacheKey,
+        revision_min: i64,
+        now: Instant,
+    ) -> Option<RangeResponse> {
         if !mutant!("proxy-serves-expired-responses") {
             self.evict_expired(now);
         }
-        let found = self.entries.get(key);
+        let revision = |entry: &CacheEntry| entry.response.header.map_or(0, |it| it.revision);
+        let found = self
+            .entries
+            .get(key)
+            .filter(|entry| revision(entry) >= revision_min);
         match found {
             Some(_) => self.hits += 1,
             None => self.misses += 1,

@@ -17,7 +17,7 @@ use fated_proto::etcdserverpb::{
     watch_request::RequestUnion,
 };
 
-use self::headers::{is_linearizable, response_header};
+use self::headers::{first_serializable_range, is_linearizable, response_header};
 use super::{
     ProxyEffect, ProxyEvent, ProxySettings,
     cache::{self, Cache, CacheSpan},
@@ -299,7 +299,7 @@ impl Proxy {
             Request::Range(range) => {
                 let key = cache::cache_key(token, &range);
                 if range.serializable
-                    && let Some(response) = self.cache.get(&key, out.now)
+                    && let Some(response) = self.cache.get(&key, self.revision_min(), out.now)
                 {
                     return out.reply(call, Ok(Response::Range(response)));
                 }
@@ -348,10 +348,10 @@ impl Proxy {
             mut result,
             revision,
         } = answer;
-        if self.is_outdated_read(&request, &result) {
-            if let Request::Range(range) = &mut request {
-                range.serializable = false;
-            }
+        let header = result.as_ref().ok().and_then(response_header);
+        let is_outdated = header.is_some_and(|header| header.revision < self.revision_min());
+        if is_outdated && let Some(range) = first_serializable_range(&mut request) {
+            range.serializable = false;
             let endpoints = &self.endpoints;
             return (self.requests).send(purpose, credentials, request, endpoints, out);
         }
@@ -449,14 +449,12 @@ impl Proxy {
         }
     }
 
-    /// Returns true if a serializable read in ordered mode returned an older revision than the
-    /// proxy has already seen.
-    fn is_outdated_read(&self, request: &Request, result: &Result<Response, ApiError>) -> bool {
-        let (Request::Range(range), Ok(Response::Range(response))) = (request, result) else {
-            return false;
-        };
-        let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        self.settings.ordered && range.serializable && revision < self.header.revision
+    /// Returns the lowest revision that a serializable read may have.
+    fn revision_min(&self) -> i64 {
+        match self.settings.ordered {
+            true => self.header.revision,
+            false => 0,
+        }
     }
 
     fn on_chunk(

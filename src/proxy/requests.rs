@@ -1,6 +1,6 @@
 //! Running requests to members. Decides which of them are repeated when a member fails.
 //!
-//! Invariant: a request that may change data is repeated only if no member can have received it.
+//! Invariant: a request that may change data is repeated only if no member can have accepted it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -191,6 +191,7 @@ impl PendingRequests {
             let repeats = match failure {
                 UpstreamError::Unreachable => true,
                 UpstreamError::Lost => is_read_only(&pending.request),
+                UpstreamError::Said(ApiError::NotSupportedForLearner) => endpoints.count() > 1,
                 UpstreamError::Said(_) => false,
             };
             if repeats && out.now.since(pending.since) < TIMEOUT {

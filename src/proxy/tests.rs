@@ -18,6 +18,7 @@ use fated_proto::{
 
 use super::*;
 
+mod order;
 mod resumptions;
 mod watches;
 
@@ -591,4 +592,22 @@ fn a_stream_with_negative_numbers_has_chunks_of_one_revision() {
         panic!("no chunk in {effects:?}");
     };
     assert_eq!((chunk.revision, chunk.last), (7, false));
+}
+
+#[test]
+fn a_write_that_a_learner_rejects_goes_to_another_endpoint_if_there_is_one() {
+    const ERROR: ApiError = ApiError::NotSupportedForLearner;
+    for count in [1, 2] {
+        let mut settings = settings();
+        settings.endpoints.truncate(count);
+        let mut tested = TestProxy::new(settings);
+        let (call, effects) = tested.call(Identity::Anonymous, Request::Put(PutRequest::default()));
+        let (ask, learner, _) = sent_request(&effects);
+        let outcome = Err(UpstreamError::Said(ERROR));
+        let effects = tested.step(vec![ProxyEvent::Answered { ask, outcome }]);
+        match count {
+            1 => assert_eq!(replies(&effects), [(call, Err(ERROR))]),
+            _ => assert_ne!(sent_request(&effects).1, learner),
+        }
+    }
 }

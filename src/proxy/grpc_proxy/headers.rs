@@ -6,10 +6,11 @@
 
 use bytes::Bytes;
 use fated_core::{
+    apply::is_serializable,
     kernel::{Request, Response, StreamId},
     responses,
 };
-use fated_proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchResponse};
+use fated_proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchResponse, request_op};
 
 use super::{Proxy, StepOutput};
 use crate::requests::RequestPurpose;
@@ -73,6 +74,21 @@ impl Proxy {
 pub(super) fn is_linearizable(request: &Request) -> bool {
     matches!(request, Request::Put(_) | Request::DeleteRange(_))
         || matches!(request, Request::Range(range) if !range.serializable)
+}
+
+/// Returns the first range of a serializable read. If it becomes linearizable, the whole read does.
+pub(super) fn first_serializable_range(request: &mut Request) -> Option<&mut RangeRequest> {
+    match request {
+        Request::Range(range) if range.serializable => Some(range),
+        Request::Txn(txn) if is_serializable(txn) => {
+            let first = txn.success.iter_mut().chain(&mut txn.failure).next()?;
+            match &mut first.request {
+                Some(request_op::Request::RequestRange(range)) => Some(range),
+                _ => None,
+            }
+        }
+        _ => None,
+    }
 }
 
 pub(super) fn response_header(response: &Response) -> Option<&ResponseHeader> {
