@@ -256,7 +256,8 @@ impl Dialer {
     }
 
     /// Reads a page of the first endpoint. `headers` are whole lines.
-    pub(crate) async fn fetch_page(&self, path: &str, headers: &str) -> Result<String, String> {
+    #[doc(hidden)]
+    pub async fn fetch_page(&self, path: &str, headers: &str) -> Result<String, String> {
         let fetch_error = |error: io::Error| format!("fetch error: {error}");
         // Without a protocol in the TLS handshake, the server uses HTTP/1.
         let socket = self.dial(&self.targets[0], Protocol::Link).await;

@@ -5,7 +5,10 @@ use std::{net::TcpStream, process::Command};
 use fated::pb::etcdserverpb::{LeaseKeepAliveRequest, PutRequest, lease_client::LeaseClient};
 
 use crate::support::{
-    Client, Cluster, Process, TIMEOUT, ports::free_port, server::command, wait_for,
+    Client, Cluster, Process, TIMEOUT, Tool,
+    ports::free_port,
+    server::{command, http_get},
+    wait_for,
 };
 
 /// A proxy or gateway process. It is killed on drop.
@@ -284,4 +287,34 @@ fn conflicting_proxy_flags_are_rejected() {
     assert!(loop_error.contains("should not resolve to the gateway listen addr"));
     let wrong = refused(&["gateway", "start", "--endpoints=nowhere"]);
     assert!(wrong.contains("error parsing endpoint"));
+}
+
+/// Goal: a learner among the endpoints fails no call. Method: a new proxy selects a random endpoint,
+/// and leaves a learner only after its first probe.
+#[test]
+fn a_proxy_skips_a_learner() {
+    let mut cluster = Cluster::builder(1).start();
+    cluster.add_member(true);
+    for _ in 0..6 {
+        let proxy = ProxyProcess::start("grpc-proxy", &cluster, &[]);
+        proxy.client().hash_kv(0).unwrap();
+        proxy.client().put("k", "v").unwrap();
+    }
+}
+
+/// Goal: the probes and the version of a proxy need no credentials, like those of a member.
+#[test]
+fn the_pages_of_a_proxy_work_with_authentication() {
+    let cluster = Cluster::builder(1).flag("--bcrypt-cost=4").start();
+    let member = cluster.members[0].endpoint();
+    for line in ["user add root:r", "auth enable"] {
+        let arguments = Vec::from_iter(line.split(' ').chain(["--endpoints", &member]));
+        Tool::stdout(&arguments).expect(line);
+    }
+    let proxy = ProxyProcess::start("grpc-proxy", &cluster, &[]);
+    for path in ["/livez", "/readyz?verbose", "/version"] {
+        let pages = [&member, &proxy.endpoint()].map(|endpoint| http_get(endpoint, path));
+        let [direct, proxied] = pages.each_ref().map(|page| page.split("\r\n\r\n").nth(1));
+        assert_eq!(proxied, direct);
+    }
 }

@@ -205,6 +205,7 @@ impl MemberPool {
 
 impl UpstreamMembers for MemberPool {
     fn forward(&self, request: HttpRequest<Body>) -> BoxFuture<'static, HttpResponse<Body>> {
+        use ApiError::{NotLeader, NotSupportedForLearner};
         let has_namespace = self.has_namespace;
         if has_namespace && request.uri().path().starts_with("/fated.inspect.") {
             let status = Status::unimplemented("a proxy with --namespace does not count prefixes");
@@ -234,8 +235,12 @@ impl UpstreamMembers for MemberPool {
                 let full_body = Body::new(Full::new(body.clone()));
                 let request = HttpRequest::from_parts(head.clone(), full_body);
                 match member.channel.oneshot(request).await {
-                    Ok(response) if is_for_leader && is_follower(&response) => {
-                        last_status = status::from_error(ApiError::NotLeader);
+                    Ok(response) if is_for_leader && has_error(&response, NotLeader) => {
+                        last_status = status::from_error(NotLeader);
+                        continue;
+                    }
+                    Ok(response) if has_error(&response, NotSupportedForLearner) => {
+                        last_status = status::from_error(NotSupportedForLearner);
                         continue;
                     }
                     Ok(mut response) => {
@@ -261,11 +266,15 @@ impl UpstreamMembers for MemberPool {
     }
 
     fn metrics(&self) -> BoxFuture<'static, Result<String, String>> {
+        self.page("/metrics")
+    }
+
+    fn page(&self, path: &'static str) -> BoxFuture<'static, Result<String, String>> {
         let members = self.in_failover_order();
         Box::pin(async move {
             let mut failure = "no member can be reached".to_owned();
             for (_, member) in members {
-                match member.dialer.fetch_metrics().await {
+                match member.dialer.fetch_page(path, "").await {
                     Ok(page) => return Ok(page),
                     Err(error) => failure = error,
                 }
@@ -576,10 +585,10 @@ async fn renew(
     }
 }
 
-/// Returns true if the response is the error of a member that does not lead.
-fn is_follower(response: &HttpResponse<Body>) -> bool {
+/// Returns true if the response consists only of this error.
+fn has_error(response: &HttpResponse<Body>, error: ApiError) -> bool {
     let status = Status::from_header_map(response.headers());
-    status.is_some_and(|status| status.message() == ApiError::NotLeader.text())
+    status.is_some_and(|status| status.message() == error.text())
 }
 
 /// Returns true if there was no connection, or the member refused the call because it stops.

@@ -21,6 +21,11 @@ pub trait UpstreamMembers: Debug + Send + Sync {
 
     /// Returns the metrics page of a member.
     fn metrics(&self) -> BoxFuture<'static, Result<String, String>>;
+
+    /// Returns a plain HTTP page of a member. The default implementation fails.
+    fn page(&self, path: &'static str) -> BoxFuture<'static, Result<String, String>> {
+        Box::pin(std::future::ready(Err(format!("cannot fetch {path}"))))
+    }
 }
 
 /// Path prefixes of the calls that a proxy forwards unchanged: authentication, membership changes,

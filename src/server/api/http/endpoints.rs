@@ -27,13 +27,10 @@ pub async fn version<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
     if let Some(rejection) = reject_unless_get(incoming) {
         return rejection;
     }
-    let status = tokio::time::timeout(TIMEOUT, health::status(handle)).await;
-    let storage_version = match status {
-        Ok(Ok(status)) => status.storage_version,
-        Ok(Err(_)) | Err(_) => String::new(),
-    };
+    let storage_version = tokio::time::timeout(TIMEOUT, storage_version(handle)).await;
+    let storage_version = storage_version.ok().flatten().unwrap_or_default();
     let (cluster, storage) = match storage_version.as_str() {
-        "" => ("not_decided", "unknown"),
+        "" | "not_decided" => ("not_decided", "unknown"),
         version => (version, version),
     };
     let body = format!(
@@ -45,6 +42,17 @@ pub async fn version<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
         json!(crate::config::FATED_COMMIT),
     );
     page(StatusCode::OK, "application/json", body)
+}
+
+/// Returns the version of the storage, which equals that of the cluster.
+async fn storage_version(handle: &Handle) -> Option<String> {
+    if let Ok(status) = health::status(handle).await {
+        return Some(status.storage_version);
+    }
+    // With authentication, the status needs credentials that a proxy does not have.
+    let page = handle.upstream()?.page("/version").await.ok()?;
+    let versions: serde_json::Value = serde_json::from_str(&page).ok()?;
+    Some(versions["etcdcluster"].as_str()?.to_owned())
 }
 
 /// Serves `/metrics` for any method. If the core does not respond, only its own metrics are

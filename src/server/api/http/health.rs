@@ -126,7 +126,13 @@ async fn run(
     let mut message = String::new();
     let mut healthy = true;
     for check in checks {
-        let result = with_timeout(handle, check.run(handle)).await;
+        let result = match with_timeout(handle, check.run(handle)).await {
+            // A proxy has no credentials, and the rejection shows that its member serves.
+            Err(reason) if handle.upstream().is_some() && reason == ApiError::UserEmpty.text() => {
+                Ok(())
+            }
+            result => result,
+        };
         handle
             .instruments()
             .health()
