@@ -72,9 +72,13 @@ impl Election for CoreService {
                 observed = observe(&client, &name, leaders) => observed,
             };
             match observed {
-                // Report only that the member stops. etcd ends the stream without an error for all
-                // other causes.
-                Err(status) if status.code() == Code::Unavailable => Err(status),
+                // Reports only that this member cannot serve. etcd ends the stream without an error
+                // for all other causes.
+                Err(status)
+                    if matches!(status.code(), Code::Unavailable | Code::FailedPrecondition) =>
+                {
+                    Err(status)
+                }
                 Ok(()) | Err(_) => Ok(()),
             }
         }))

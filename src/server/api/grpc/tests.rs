@@ -18,6 +18,7 @@ use fated_proto::{
         watch_client::WatchClient,
     },
     mvccpb::KeyValue,
+    v3electionpb::{LeaderRequest, election_client::ElectionClient},
 };
 use http_body_util::BodyExt;
 use tokio::{
@@ -508,4 +509,14 @@ async fn invalid_protobuf_returns_an_internal_error() {
     assert_eq!(status.code(), Code::Internal);
     let body = response.into_body().collect().await.unwrap();
     assert!(body.to_bytes().is_empty());
+}
+
+#[tokio::test]
+async fn a_learner_rejects_an_observer_with_an_error() {
+    let fixture = fixture(ApiLimits::default()).await;
+    let mut client = ElectionClient::new(fixture.channel().await);
+    let _core = fixture.respond_with(|_| Err(ApiError::NotSupportedForLearner));
+    let leaders = client.observe(LeaderRequest::default()).await.unwrap();
+    let end = leaders.into_inner().message().await.unwrap_err();
+    assert_eq!(end.message(), ApiError::NotSupportedForLearner.text());
 }
