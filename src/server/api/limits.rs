@@ -21,7 +21,7 @@ pub struct ApiLimits {
     pub keepalive_interval: Option<Duration>,
     /// `--grpc-keepalive-timeout`.
     pub keepalive_timeout: Duration,
-    /// Maximum duration of a health probe.
+    /// Maximum duration of a health probe. Equals the request timeout.
     pub health_timeout: Duration,
     /// Version that `/version` reports.
     pub version: String,

@@ -20,7 +20,7 @@ use crate::api::{Handle, handle::CallResult, paced};
 
 /// Maximum time to wait for the alarm. Allows for an election and a slow disk.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which a request waits for compactions. Equals the request timeout.
+/// Time for which a request waits for compactions. Equals the default request timeout.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(7);
 /// First interval between two checks for the alarm. It doubles with each check, up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(1);

@@ -23,8 +23,8 @@ use super::{
     slow::{self, WaitTimer, waits::WaitKind},
 };
 
-/// Time after which a waiting request fails. Equals the request timeout.
-const WAIT_MAX: Duration = Duration::from_secs(7);
+/// Time after which a waiting request fails, unless the request timeout is longer.
+const WAIT_MIN: Duration = Duration::from_secs(7);
 /// First and longest pause between two attempts. Each pause is twice the previous one.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(320);
@@ -67,6 +67,7 @@ pub(super) async fn call_until_admitted(
     let is_small =
         matches!(&request, Request::Txn(txn) if returned_records_max(txn) <= FEW_RECORDS);
     let unsent = handle.large_reads().unsent();
+    let wait = WAIT_MIN.max(handle.limits().health_timeout);
     let (mut deadline, mut pause) = (None, PAUSE_MIN);
     let timer = |kind| {
         let key = Bytes::copy_from_slice(slow::first_key(&request));
@@ -82,7 +83,7 @@ pub(super) async fn call_until_admitted(
         }
         let result = handle.call(credentials.clone(), request.clone()).await;
         if !matches!(result, Err(ApiError::TooManyRequests))
-            || Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + WAIT_MAX)
+            || Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + wait)
         {
             return result;
         }

@@ -35,7 +35,8 @@ use super::{
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without progress after which a client loses a resource in any case.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time that a call may wait for a resource of the whole process. Equals the request timeout.
+/// Time that a call may wait for a resource of the whole process. Equals the default request
+/// timeout.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(7);
 /// Number of progress checks within `STALL_TIMEOUT`.
 const STALL_CHECKS: u32 = 20;
