@@ -27,6 +27,7 @@ const BOUNDS: &[(&str, u64, u64)] = &[
     ("fast path bytes", 1, 4 << 10),
     ("long transfer", 64, 64),
     ("lock scans", 1, 3),
+    ("backlog bytes", 1 << 10, 16 << 10),
 ];
 
 /// Settings of the API layer, and its clients.

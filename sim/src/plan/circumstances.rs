@@ -53,6 +53,10 @@ pub struct Circumstances {
     pub damaged_majority: bool,
     /// Whether some raft messages follow an invalid copy of themselves.
     pub invalid_copies: bool,
+    /// Whether half of the scripted calls require a leader, and early calls include member changes.
+    pub leader_calls: bool,
+    /// Whether the proxy may return an older revision than before, as it does by default.
+    pub unordered_proxy: bool,
 }
 
 impl Circumstances {
@@ -90,6 +94,7 @@ const HARMLESS: &[(&str, u64, Extension)] = &[
     ("trial starts", 3, |plan, entropy| {
         plan.circumstances.trial_starts_one_in = entropy.between(8, 64)
     }),
+    ("order", 2, |it, _| it.circumstances.unordered_proxy = true),
     ("quiet end", 12, quiet::add_quiet_end),
     ("internal sizes", 2, sizes::lower_internal_sizes),
 ];
@@ -118,9 +123,8 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     ("divergence", 3, |plan, entropy| {
         plan.circumstances.divergence = Some(entropy.one_in(2))
     }),
-    ("invalid copies", 3, |plan, _| {
-        plan.circumstances.invalid_copies = true
-    }),
+    ("invalid", 3, |it, _| it.circumstances.invalid_copies = true),
+    ("hasleader", 2, |it, _| it.circumstances.leader_calls = true),
     ("long outage", 2, quiet::add_long_outage),
 ];
 

@@ -216,14 +216,7 @@ mod tests {
                     ClientAction::User(_) => 7,
                     ClientAction::Recipe(_) => unreachable!("plans of their own have recipes"),
                     ClientAction::V2(_) => 8,
-                    ClientAction::Put { .. }
-                    | ClientAction::Get { .. }
-                    | ClientAction::Range { .. }
-                    | ClientAction::Delete { .. }
-                    | ClientAction::DeleteRange { .. }
-                    | ClientAction::Swap { .. }
-                    | ClientAction::Txn { .. }
-                    | ClientAction::Compact { .. } => 0,
+                    _ => 0,
                 };
                 found[class] = true;
             }

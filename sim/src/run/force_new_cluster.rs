@@ -9,10 +9,7 @@
 use std::collections::BTreeMap;
 
 use fated_core::kernel::{ApiError, CallId, LogIndex, Request, Response};
-use fated_proto::{
-    etcdserverpb as rpc,
-    fated::command::{Command, command::Body},
-};
+use fated_proto::fated::command::{Command, command::Body};
 use prost::Message as _;
 
 use super::{CallResult, PollOutcome, Runner, restore_majority::keys};
@@ -47,11 +44,7 @@ impl Runner {
             // The checked client history ends here.
             world.history_end = Some(world.current_history_end());
             let mut put = |number| {
-                let put = rpc::PutRequest {
-                    key: format!("{PREFIX}{number}").into(),
-                    value: "kept".into(),
-                    ..rpc::PutRequest::default()
-                };
+                let put = requests::put_value(format!("{PREFIX}{number}"), "kept");
                 world.send_call(leader, Request::Put(put))
             };
             let calls: Vec<CallId> = (0..force.writes).map(&mut put).collect();
@@ -130,10 +123,7 @@ impl Runner {
             );
         }
         // It must also accept writes, unless it was out of space before.
-        let put = rpc::PutRequest {
-            key: "single".into(),
-            ..rpc::PutRequest::default()
-        };
+        let put = requests::put_value("single", "");
         // After the start, admission may reject writes until pending entries are stored.
         let has_space =
             |responses: &[CallResult]| !matches!(responses, [Err(ApiError::TooManyRequests)]);

@@ -12,7 +12,10 @@ use fated_core::{
 use fated_proto::etcdserverpb as rpc;
 
 use super::{CallResult, Runner};
-use crate::{plan::restoring::RestoreMajority, world::World};
+use crate::{
+    plan::restoring::RestoreMajority,
+    world::{World, work::requests},
+};
 
 const GUARANTEE: &str = "a restored cluster keeps the state of its backup";
 /// Prefix of all keys written in this phase.
@@ -47,10 +50,7 @@ impl Runner {
 
     /// Writes a key through a member. Returns false if that failed.
     pub(super) async fn write(&self, at: usize, key: String) -> bool {
-        let put = rpc::PutRequest {
-            key: key.into(),
-            ..rpc::PutRequest::default()
-        };
+        let put = requests::put_value(key, "");
         matches!(self.request_from(at, &Request::Put(put)).await, Some(Ok(_)))
     }
 
@@ -73,10 +73,8 @@ impl Runner {
         let expected = vec![BEFORE.to_owned(), format!("{PREFIX}new")];
         for (members, serializable) in [(restored, false), (old, true)] {
             let range = rpc::RangeRequest {
-                key: PREFIX.into(),
-                range_end: "restored0".into(),
                 serializable,
-                ..rpc::RangeRequest::default()
+                ..requests::range(PREFIX, "restored0".into())
             };
             let responses = self
                 .request_from_each(members, &Request::Range(range))

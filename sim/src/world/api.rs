@@ -124,6 +124,11 @@ impl ApiHost {
         has_layer
     }
 
+    /// Returns the time for which the backlog of a member delays large responses.
+    pub fn response_delay(&mut self, at: usize) -> Option<Duration> {
+        self.running(at)?.1.port.handle.response_delay()
+    }
+
     /// Marks a member as ready.
     pub fn on_ready(&mut self, at: usize) {
         if let Some((_, process)) = self.running(at) {
@@ -157,6 +162,7 @@ impl ApiHost {
             // This fails a waiting Lock or Campaign. The monitor of streams checks the reason.
             let has_failed = item == StreamItem::End(ApiError::Timeout);
             process.port.machine.status().failures += u64::from(has_failed);
+            let _entered = process.runtime.handle().enter();
             process.handle_of(stream.get()).stream_item(stream, item);
         }
         self.schedule_turns(env);

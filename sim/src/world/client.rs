@@ -519,14 +519,17 @@ impl Clients {
             env.counters.hit("client: refused at the API layer");
             return network.reply_to_client(env, call, ClientReply::Reply(Err(error)));
         }
-        // Other callers may first wait for authorization, before free space is checked.
-        let is_nameless = self.has_users && identity == Identity::Anonymous;
-        if users::has_all_permissions(&identity) && !is_nameless && !proxied && !uses_api {
+        let require_leader =
+            is_scripted && env.plan.circumstances.leader_calls && call.get() & 4 > 0;
+        // Other calls may first wait for a leader or authorization, before free space is checked.
+        let may_wait = require_leader || (self.has_users && identity == Identity::Anonymous);
+        if users::has_all_permissions(&identity) && !may_wait && !proxied && !uses_api {
             self.quota_tracker.record_space_request(at, call, &request);
         }
         let credentials = Credentials {
             identity,
-            ..Credentials::default()
+            require_leader,
+            origin: None,
         };
         let event = Event::Call {
             call,

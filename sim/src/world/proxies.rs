@@ -9,15 +9,16 @@ mod namespace;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    ops::Bound,
     time::Duration,
 };
 
 use fated_core::{
+    apply::is_serializable,
     kernel::{
         ApiError, CallId, Credentials, Effect, Event, Instant, Request, Response, StreamId,
         StreamItem,
     },
+    mvcc::KeyRange,
     requests,
 };
 use fated_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, watch_request};
@@ -97,7 +98,7 @@ impl ProxyHost {
             .into(),
             advertised: None,
             registration: None,
-            ordered: true,
+            ordered: !plan.circumstances.unordered_proxy,
         };
         let is_used = plan.proxy.clients | plan.proxy.watchers > 0;
         Self {
@@ -121,7 +122,7 @@ impl ProxyHost {
     /// Delivers an event to the proxy.
     pub fn proxy_event(&mut self, env: &mut Environment, event: ProxyEvent) {
         if let ProxyEvent::Client(Event::Call { call, request, .. }) = &event {
-            self.on_call(*call, request);
+            self.on_call(&env.plan, *call, request);
         }
         // Such a client also has a stream of keep-alives, which ends together with this one.
         if let ProxyEvent::Client(Event::StreamOpened {
@@ -183,6 +184,11 @@ impl ProxyHost {
             }
         }
         let fault = effects.iter().find_map(|it| monitor.on_effect(now, it));
+        if env.plan.circumstances.unordered_proxy {
+            // Only a response from the cache must show earlier writes, because a member may lag.
+            self.min_revision
+                .retain(|call, _| !monitor.calls.contains(call));
+        }
         let endpoints = env.plan.cluster.members;
         if let Some(fault) = fault.or(monitor.on_step_end(now, proxy.deadline(), endpoints)) {
             env.fail(Violation::new(PROXY_RELAYS, format!("the proxy {fault}")));
@@ -497,36 +503,29 @@ impl ProxyHost {
     }
 
     /// Records the minimum revision for a serializable read: that of the newest write acknowledged
-    /// before it.
-    fn on_call(&mut self, call: CallId, request: &Request) {
-        let Request::Range(range) = request else {
-            return;
+    /// before it, and in ordered mode that of the newest read.
+    fn on_call(&mut self, plan: &Plan, call: CallId, request: &Request) {
+        let written = match request {
+            Request::Range(range) if range.serializable => {
+                let keys = KeyRange::new(&range.key, &range.range_end);
+                let written = self.written.iter().filter(|(key, _)| keys.contains(key));
+                written.map(|(_, revision)| *revision).max()
+            }
+            Request::Txn(txn) if is_serializable(txn) => None,
+            _ => return,
         };
-        if !range.serializable || range.revision > 0 {
-            return;
-        }
-        let key = range.key.to_vec();
-        let end = match &range.range_end[..] {
-            b"" => Bound::Included(key.clone()),
-            b"\0" => Bound::Unbounded,
-            end => Bound::Excluded(end.to_vec()),
-        };
-        if matches!(&end, Bound::Excluded(end) if *end <= key) {
-            return;
-        }
-        let written = self.written.range((Bound::Included(key), end));
-        if let Some(revision) = written.map(|(_, revision)| *revision).max() {
-            self.min_revision.insert(call, revision);
-        }
+        let read = (!plan.circumstances.unordered_proxy).then_some(self.monitor.header.revision);
+        (self.min_revision).insert(call, written.max(read).unwrap_or(0));
     }
 
     /// Returns an error message if a read returned a revision that is too low.
     fn on_reply(&mut self, call: CallId, result: &Result<Response, ApiError>) -> Option<String> {
         let min_revision = self.min_revision.remove(&call)?;
-        let Ok(Response::Range(range)) = result else {
-            return None;
+        let returned = match result {
+            Ok(Response::Range(range)) => range.header.unwrap_or_default().revision,
+            Ok(Response::Txn(txn)) => txn.header.unwrap_or_default().revision,
+            _ => return None,
         };
-        let returned = range.header.as_ref().map_or(0, |header| header.revision);
         (returned < min_revision)
             .then(|| format!("{call:?} shows revision {returned}, not {min_revision}"))
     }

@@ -7,22 +7,28 @@
 //!
 //! Invariant: the sum returns to zero without an action of any client.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
+use fated_core::bound;
 use tokio::{runtime, task::yield_now};
 
 use super::Handle;
 
-/// Size of the responses of one thread that count together.
-const BATCH_BYTES: usize = 1024 * 1024;
+/// Number of batches that fill the backlog. The responses of one batch count together.
+const BATCHES_MAX: usize = 16;
 /// Size of all batches from which on the core waits. Equals the responses of two full steps.
 const BACKLOG_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Passes through the queue of tasks for which a batch counts: the call encodes its response, the
 /// connection counts it, the largest connection closes, and its calls end.
 const PASSES: usize = 4;
+/// Time after which the core checks again whether the API layer takes further large responses.
+const DELAY: Duration = Duration::from_millis(1);
 
 /// Responses on their way to the connections.
 #[derive(Default, Debug)]
@@ -42,16 +48,16 @@ impl ResponseBacklog {
         }
     }
 
-    /// Returns true if the core should delay further large responses.
-    pub fn is_full(&self) -> bool {
-        self.total.load(Ordering::Relaxed) >= BACKLOG_BYTES_MAX
+    /// Returns the time for which the core should delay further large responses.
+    pub fn delay(&self) -> Option<Duration> {
+        (self.total.load(Ordering::Relaxed) >= bytes_max()).then_some(DELAY)
     }
 
     /// Counts a response whose task has been woken.
     pub fn add(&self, bytes: usize) {
         // One large list alone must not delay other reads.
-        let bytes = bytes.min(BACKLOG_BYTES_MAX / 2);
-        if bytes == 0 || self.recent.fetch_add(bytes, Ordering::Relaxed) + bytes < BATCH_BYTES {
+        let (bytes, batch_bytes) = (bytes.min(bytes_max() / 2), bytes_max() / BATCHES_MAX);
+        if bytes == 0 || self.recent.fetch_add(bytes, Ordering::Relaxed) + bytes < batch_bytes {
             return;
         }
         let batch = self.recent.swap(0, Ordering::Relaxed);
@@ -70,7 +76,17 @@ impl ResponseBacklog {
     }
 }
 
+fn bytes_max() -> usize {
+    bound!("backlog bytes", BACKLOG_BYTES_MAX)
+}
+
 impl Handle {
+    /// Returns the time for which the host should delay further large responses of the core.
+    #[doc(hidden)]
+    pub fn response_delay(&self) -> Option<Duration> {
+        self.shared.backlog.delay()
+    }
+
     /// Returns the backlog of all API threads.
     pub(crate) fn backlog(&self) -> ResponseBacklog {
         self.shared.backlog.share()
@@ -88,10 +104,10 @@ mod tests {
         let mut calls = Vec::new();
         for _ in 0..1000 {
             let other = backlog.share();
-            calls.push(tokio::spawn(async move { other.is_full() }));
+            calls.push(tokio::spawn(async move { other.delay().is_some() }));
         }
         let other = backlog.share();
-        (0..32).for_each(|_| other.add(BATCH_BYTES / 2));
+        (0..32).for_each(|_| other.add(BACKLOG_BYTES_MAX / 32));
         for call in calls {
             assert!(call.await.unwrap());
         }

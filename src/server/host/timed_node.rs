@@ -17,8 +17,6 @@ use crate::api::{
     slow::timeline::{StepRecord, Timeline},
 };
 
-/// Time after which the node checks again whether the API layer takes further large responses.
-const BACKLOG_INTERVAL: Duration = Duration::from_millis(1);
 /// Minimum time between two readings of the scheduler's figures, which take microseconds.
 const READING_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of events from which a step may have left others waiting. With several API threads, the
@@ -98,8 +96,8 @@ impl<B: Backend> Machine for TimedNode<B> {
         self.late = due.map_or(Duration::ZERO, |due| now.since(due.max(self.step_end)));
         self.is_full = events.len() >= FULL_STEP_EVENTS;
         self.step_start = now;
-        if self.backlog.is_full() {
-            self.node.delay_responses(now.after(BACKLOG_INTERVAL));
+        if let Some(delay) = self.backlog.delay() {
+            self.node.delay_responses(now.after(delay));
         }
         self.node.step(now, wall, events, effects);
     }

@@ -145,11 +145,7 @@ impl Episode {
         let connection = &self.connect(0)?;
         let put = |number| async move {
             let key = Bytes::from(format!("{LIST}{number:02}"));
-            let request = rpc::PutRequest {
-                value: value_of(&key),
-                key,
-                ..Default::default()
-            };
+            let request = requests::put_value(key.clone(), value_of(&key));
             (connection.unary::<rpc::PutResponse>("etcdserverpb.KV/Put", &[], &request)).await
         };
         await_each(connection, Short, "a put", (0..LIST_KEYS).map(put)).await
@@ -378,10 +374,9 @@ fn begin_list(connection: &Connection, number: usize) -> CallResult<Call> {
         headers_of(number),
         // The values have the order of their keys.
         framed(&rpc::RangeRequest {
-            sort_target: if number % 4 == 3 {
-                SortTarget::Value
-            } else {
-                SortTarget::Key
+            sort_target: match number % 4 {
+                3 => SortTarget::Value,
+                _ => SortTarget::Key,
             } as i32,
             ..list_of(LIST_KEYS)
         }),

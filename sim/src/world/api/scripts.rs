@@ -73,13 +73,14 @@ impl ScriptConnections {
                 let connection = self.connection(clients, api, (at, from), &credentials);
                 let timeout = format!("{}m", plan.timeout_ms);
                 let task = tokio::spawn(async move {
-                    let headers: &[_] = match call.get() % 4 {
-                        0 => &[SLOW_PATH],
-                        1 => &[("grpc-timeout", &*timeout)],
-                        _ => &[],
+                    let mut headers = match call.get() % 4 {
+                        0 => vec![SLOW_PATH],
+                        1 => vec![("grpc-timeout", &*timeout)],
+                        _ => Vec::new(),
                     };
+                    headers.extend(credentials.require_leader.then_some(("hasleader", "true")));
                     let reply = match connection {
-                        Ok(it) => to_reply(&it, send_call(&it, headers, &request).await),
+                        Ok(it) => to_reply(&it, send_call(&it, &headers, &request).await),
                         Err(_) => ClientReply::Refused,
                     };
                     side.emit(ClientOutput::Reply(call, reply));

@@ -37,10 +37,7 @@ pub(super) async fn send_txn(connection: &Connection, entropy: &mut Entropy) -> 
                 |(_, key, end)| match end {
                     Some(end) if *end > key + 1 => requests::delete(name(*key), name(*end).into()),
                     Some(_) => requests::delete(name(*key), Vec::new()),
-                    None => Request::Put(rpc::PutRequest {
-                        key: name(*key).into(),
-                        ..Default::default()
-                    }),
+                    None => Request::Put(requests::put_value(name(*key), "")),
                 },
             ))
         };

@@ -14,7 +14,8 @@ use crate::{
     counters::Counters,
     plan::{circumstances::rolling::LEVEL_USERS, script::ClientAction},
     world::work::requests::{
-        WriteId, compare, delete, key_number, name, read, revision_of, txn, unique_range_end, write,
+        WriteId, compare, delete, key_number, name, range, read, revision_of, txn,
+        unique_range_end, write,
     },
     world::{
         env::Environment,
@@ -111,18 +112,15 @@ impl SimClient {
         match what {
             ClientAction::Put { key, bytes } => write(name(*key), write_id, *bytes),
             ClientAction::Get { key, serializable } => Request::Range(rpc::RangeRequest {
-                key: name(*key).into(),
                 serializable: *serializable,
-                ..Default::default()
+                ..range(name(*key), Vec::new())
             }),
             ClientAction::Range { from, to, back } => Request::Range(rpc::RangeRequest {
-                key: name(*from).into(),
-                range_end: name(*to).into(),
                 revision: match back {
                     0 => 0,
                     back => (self.revision - back).max(1),
                 },
-                ..Default::default()
+                ..range(name(*from), name(*to).into())
             }),
             ClientAction::Delete { key } => delete(name(*key), range_end(*key)),
             ClientAction::DeleteRange { from, to } => {

@@ -51,7 +51,7 @@ pub(super) struct ReceivedCall {
     pub applied: LogIndex,
     pub revision: i64,
     /// Highest index that was committed at its arrival.
-    committed: LogIndex,
+    pub committed: LogIndex,
 }
 
 impl fmt::Display for ReceivedCall {
@@ -85,6 +85,8 @@ pub(super) struct CallMonitor {
     /// Time of the last turn during which each condition may have held.
     held_at: [Option<u64>; 6],
     leadership: (Term, Option<MemberId>),
+    /// Time of the last turn during which the member may have had a leader.
+    led_at: u64,
     /// Time of the signal to stop, and the last time at which a call was open, by its own clock.
     stop: Option<(Instant, Instant)>,
     /// Linearizable reads that were answered in this turn.
@@ -171,6 +173,9 @@ impl CallMonitor {
         self.has_compacted = !machine.store().compaction_running() && is_stored(node);
         let leadership = (raft.term(), raft.leader());
         let has_changed = std::mem::replace(&mut self.leadership, leadership) != leadership;
+        if has_changed || raft.leader().is_some() {
+            self.led_at = env.now();
+        }
         let listed = machine.cluster().get(member.id);
         let conditions = [
             raft.leader().is_none(),
@@ -240,13 +245,17 @@ impl CallMonitor {
         // A call can wait for a leader and for its authorization before its own deadline begins.
         let time_max = 3 * member.config.call_time_to_live();
         let late_at = |since: u64| since + RESEND_NANOS_MAX + 6_000 * round_us(&env.plan);
+        let waited = |call: &ReceivedCall| member.clock.now(env.now()).since(call.arrived_local);
         let is_overdue = |call: &&ReceivedCall| match &call.request {
+            _ if call.credentials.require_leader && self.led_at < call.arrived_at => {
+                waited(call) > member.config.election / 2
+            }
             Request::Range(_)
             | Request::Put(_)
             | Request::LeaseTimeToLive(_)
             | Request::Alarm(_)
             | Request::MemberList(_) => {
-                member.clock.now(env.now()).since(call.arrived_local) > time_max
+                waited(call) > time_max
                     || connected_since
                         .is_some_and(|it| env.now() > late_at(it.max(call.arrived_at)))
             }

@@ -134,6 +134,12 @@ impl RejectionContext<'_> {
                         rejects_downgrade(cluster, &request.version, error)
                     })
             }
+            // Clients rely on these, so the member list must not be older than the call.
+            (ApiError::MemberNotFound | ApiError::PeerUrlExist | ApiError::TooManyLearners, _)
+                if self.node.machine().applied_index() < call.committed =>
+            {
+                false
+            }
             (_, Request::MoveLeader(_) | requests!(Cluster)) => {
                 self.in_any_cluster(call, |cluster| self.rejects_change(cluster, call, error))
             }

@@ -1,7 +1,7 @@
 //! Sends calls and opens watch streams at members that are still catching up, and gives them up
 //! soon. The monitors and the count of calls check that nothing is left of them.
 
-use fated_core::kernel::{Credentials, Event, Request, StreamId, StreamRequest};
+use fated_core::kernel::{Credentials, Event, Request, StreamId};
 use fated_proto::etcdserverpb as rpc;
 
 use crate::world::{client::Clients, env::Environment, hosts::Hosts, work::requests};
@@ -50,6 +50,7 @@ impl EarlyCancels {
             2 => Request::HashKv(rpc::HashKvRequest { revision: 0 }),
             3 => Request::SnapshotOpen,
             4 => Request::LeaseTimeToLive(rpc::LeaseTimeToLiveRequest { id: 7, keys: true }),
+            5 if env.plan.circumstances.leader_calls => Request::MemberUpdate(Default::default()),
             _ => return self.open_stream(env, hosts, at, credentials, wait),
         };
         env.counters
@@ -74,15 +75,13 @@ impl EarlyCancels {
             range_end: "z".into(),
             ..Default::default()
         };
-        let item = StreamRequest::Watch(rpc::WatchRequest {
-            request_union: Some(rpc::watch_request::RequestUnion::CreateRequest(create)),
-        });
+        let create = rpc::watch_request::RequestUnion::CreateRequest(create);
         let opened = Event::StreamOpened {
             stream,
             credentials,
         };
         hosts.deliver(env, at, opened);
-        hosts.deliver(env, at, Event::StreamItem { stream, item });
+        hosts.deliver(env, at, requests::watch_request_event(stream, create));
         hosts.deliver_after(env, wait, at, Event::StreamClosed { stream });
     }
 }

@@ -28,6 +28,7 @@ use crate::{
     plan::{HostilePlan, overload::OverloadPlan},
     world::{
         env::Environment, event::WorldEvent, hosts::Hosts, network::Network, operator::Operator,
+        work::requests,
     },
 };
 
@@ -163,10 +164,7 @@ impl Presence {
             return env.fail(Violation::new("a member that is back serves soon", message));
         }
         if (probe.is_none() || response.is_some()) && ready {
-            let read = Request::Range(rpc::RangeRequest {
-                key: b"a".to_vec().into(),
-                ..Default::default()
-            });
+            let read = requests::read("a".to_owned(), Vec::new());
             let call = hosts.call(env, at, read);
             if let Some(wait) = self.recoveries.get_mut(&at) {
                 wait.probe = Some(call);

@@ -16,13 +16,13 @@ pub(super) struct ProxyMonitor {
     /// Endpoint that the proxy has announced, and the requests that have failed there since.
     current: usize,
     failed: BTreeSet<CallId>,
-    calls: BTreeSet<CallId>,
+    pub calls: BTreeSet<CallId>,
     /// Endpoint of each running request, and the lease that it renews for a caller.
     asks: BTreeMap<CallId, (usize, Option<(Identity, i64)>)>,
     /// Responses of members to reads, with the time of their arrival.
     reads: VecDeque<(u64, RangeResponse)>,
     /// Newest header that a client has received with a read.
-    header: ResponseHeader,
+    pub header: ResponseHeader,
 }
 
 impl ProxyMonitor {

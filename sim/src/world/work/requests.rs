@@ -1,6 +1,7 @@
 //! Builds client requests. Every write contains a unique value, range end or comparison key, so
 //! that each log entry can be assigned to its operation.
 
+use bytes::Bytes;
 use fated_core::kernel::{Event, Request, StreamId, StreamRequest};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 use prost::Message;
@@ -60,6 +61,11 @@ pub fn read(key: String, range_end: Vec<u8>) -> Request {
 pub fn put(key: String, write_id: WriteId, bytes: u64) -> rpc::PutRequest {
     let mut value = format!("{}.{}.{key}", write_id.client, write_id.serial);
     value.extend(std::iter::repeat_n('x', draw::usize(bytes)));
+    put_value(key, value)
+}
+
+/// Returns a put with default options.
+pub fn put_value(key: impl Into<Bytes>, value: impl Into<Bytes>) -> rpc::PutRequest {
     rpc::PutRequest {
         key: key.into(),
         value: value.into(),

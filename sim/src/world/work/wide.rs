@@ -161,10 +161,9 @@ impl TxnBuilder<'_, '_> {
                 Request::Put(put)
             }
             TxnStepOp::Touch { key } => Request::Put(rpc::PutRequest {
-                key: name(*key).into(),
                 ignore_value: true,
                 ignore_lease: true,
-                ..Default::default()
+                ..requests::put_value(name(*key), "")
             }),
             TxnStepOp::Delete { key } => requests::unique_delete(&name(*key), write_id),
             TxnStepOp::Read {

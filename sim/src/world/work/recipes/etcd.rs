@@ -13,7 +13,7 @@ use fated_core::{
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion, mvccpb};
 
 use super::{
-    super::requests::{compare, prefix_range_end, range, txn_of},
+    super::requests::{compare, prefix_range_end, put_value, range, txn_of},
     runtime::{send, try_with, with},
     streams::StreamOp,
 };
@@ -364,10 +364,8 @@ impl TxnOp {
     ) -> Self {
         let PutOptions(lease) = options.unwrap_or_default();
         Self(Request::Put(rpc::PutRequest {
-            key: key.into().into(),
-            value: value.into().into(),
             lease,
-            ..Default::default()
+            ..put_value(key.into(), value.into())
         }))
     }
 

@@ -3,11 +3,11 @@
 
 use std::collections::VecDeque;
 
-use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamItem, StreamRequest};
+use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamItem};
 use fated_proto::etcdserverpb as rpc;
 
 use super::facts::{Create, RecipeState};
-use crate::world::{env::Environment, hosts::Hosts, network::Network};
+use crate::world::{env::Environment, hosts::Hosts, network::Network, work::requests};
 
 /// First stream ID. Does not overlap with the IDs of watchers.
 const FIRST_STREAM_ID: u64 = 1 << 40;
@@ -133,9 +133,7 @@ impl RecipeState {
         };
         hosts.deliver(env, at, opened);
         let union = rpc::watch_request::RequestUnion::CreateRequest(create);
-        let request_union = Some(union);
-        let item = StreamRequest::Watch(rpc::WatchRequest { request_union });
-        hosts.deliver(env, at, Event::StreamItem { stream, item });
+        hosts.deliver(env, at, requests::watch_request_event(stream, union));
     }
 
     /// Queues an item that a member sends on a stream of a recipe.
