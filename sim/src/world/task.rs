@@ -103,14 +103,14 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
         let world = &mut *shared.world();
         world.journals.insert(at, (world.hosts[at].boot, journal));
     }
-    let (mut events, mut effects) = (Vec::new(), Vec::new());
+    let (mut events, mut effects, mut until) = (Vec::new(), Vec::new(), Instant::ZERO);
     let damage = shared.world().hosts[at].store.damage().clone();
     for turn in (0..8).cycle() {
         let backlog = (shared.world().workload.api.as_mut()).and_then(|it| it.response_delay(at));
         (shared.world().env.counters).add("api: backlog full", u64::from(backlog.is_some()));
         let drawn = || Duration::from_micros(fated_core::bound!("response delay", 0));
         if let Some(delay) = backlog.or((turn == 7).then(drawn)) {
-            let until = host.now().after(delay);
+            until = until.max(host.now().after(delay));
             node.delay_responses(until);
             shared.world().hosts[at].calls.delayed_until = until;
         }
