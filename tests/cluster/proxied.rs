@@ -289,8 +289,8 @@ fn conflicting_proxy_flags_are_rejected() {
     assert!(wrong.contains("error parsing endpoint"));
 }
 
-/// Goal: a learner among the endpoints fails no call. Method: a new proxy selects a random endpoint,
-/// and leaves a learner only after its first probe.
+/// Goal: a learner among the endpoints fails no call. Method: a new proxy selects a random
+/// endpoint, and leaves a learner only after its first probe.
 #[test]
 fn a_proxy_skips_a_learner() {
     let mut cluster = Cluster::builder(1).start();
