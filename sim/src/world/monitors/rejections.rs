@@ -134,9 +134,10 @@ impl RejectionContext<'_> {
                         rejects_downgrade(cluster, &request.version, error)
                     })
             }
-            // Clients rely on these, so the member list must not be older than the call.
+            // The member list must not be older than the call. A promotion uses the leader's.
             (ApiError::MemberNotFound | ApiError::PeerUrlExist | ApiError::TooManyLearners, _)
-                if self.node.machine().applied_index() < call.committed =>
+                if self.node.machine().applied_index() < call.committed
+                    && !matches!(call.request, Request::MemberPromote(_)) =>
             {
                 false
             }
