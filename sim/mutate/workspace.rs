@@ -105,6 +105,7 @@ impl Workspace {
         let arguments = [
             &["test", "--no-run", "-p", "fated-core"][..],
             &["--config", "profile.dev.debug=false"],
+            &["--config", "profile.dev.package.fated-core.opt-level=1"],
         ];
         self.build("tests", &arguments.concat())
     }
@@ -112,9 +113,8 @@ impl Workspace {
     /// Builds the simulator, and returns its program.
     pub fn build_simulator(&self) -> Result<PathBuf> {
         let mut programs = self.build("sim", &[&["build"], SIM_ARGUMENTS].concat())?;
-        Ok(programs
-            .remove("fated-sim")
-            .ok_or("no simulator was built")?)
+        let simulator = programs.remove("fated-sim");
+        Ok(simulator.ok_or("no simulator was built")?)
     }
 
     fn build(&self, target: &str, arguments: &[&str]) -> Result<BTreeMap<String, PathBuf>> {
