@@ -462,10 +462,14 @@ impl<B: Backend> Applier<B> {
 
     fn commit_or_schedule_batch(&mut self, cx: &mut Context<'_, Mail>) {
         let (operations, bytes) = self.machine.view().open_size();
+        // The log keeps an entry until its batch is committed, even if it writes nothing.
         let full = operations >= self.settings.batch_operations_max
-            || bytes >= bound!(limits::BATCH_BYTES_MAX);
+            || bytes.max(self.open_entry_bytes) >= bound!(limits::BATCH_BYTES_MAX);
         if full && self.commits.len() < COMMITS_INFLIGHT_MAX {
             self.cut(cx);
+        } else if full {
+            // Admission may reject all further writes until this batch is committed.
+            self.commit_at = Some(cx.now);
         } else {
             let commit_at = cx.now.after(self.settings.batch_interval);
             self.commit_at.get_or_insert(commit_at);

@@ -528,6 +528,7 @@ fn put(key: &str, value: &str) -> rpc::PutRequest {
 }
 
 mod advisories;
+mod batches;
 mod deletions;
 mod failover;
 mod invalid;

@@ -103,9 +103,13 @@ impl<B: Backend> Applier<B> {
         self.metrics.on_slice(removed, more, cx.now, cx.wall);
         self.compaction_at = more.then(|| cx.now.after(self.settings.compaction_pause));
         let revision = self.machine.store().compaction_finished();
+        let interval_end = cx.now.after(self.settings.batch_interval);
+        let commit_at = self.commit_at.get_or_insert(interval_end);
         // `more` is also true if a pass has ended and a later compaction has started the next one.
         if revision > finished {
             self.compaction_done = Some(revision);
+            // Physical compactions, and writes that need the space, wait for this batch.
+            *commit_at = (*commit_at).min(self.removals.commit_at.max(cx.now));
         }
         if !more {
             cx.emit(Effect::Log(LogLine {
@@ -115,8 +119,6 @@ impl<B: Backend> Applier<B> {
                 fields: vec![("compact-revision", revision.to_string())],
             }));
         }
-        let commit_at = cx.now.after(self.settings.batch_interval);
-        self.commit_at.get_or_insert(commit_at);
         Ok(())
     }
 }

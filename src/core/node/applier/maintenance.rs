@@ -54,7 +54,7 @@ impl<B: Backend> Applier<B> {
     /// it writes nothing.
     fn backlog_bytes(&self) -> usize {
         let overlay_bytes = self.machine.view().overlay_bytes();
-        // Entries that write nothing do not fill the open batch, so it may wait only for its timer.
+        // The open batch is not full then, and waits only for its timer.
         if self.commits.len() < COMMITS_INFLIGHT_MAX {
             return overlay_bytes;
         }
