@@ -465,3 +465,15 @@ fn keys_are_reverted() {
         [Some("good".into()), Some("bad".into())]
     );
 }
+
+/// Goal: the first snapshot does not wait for a long batch interval.
+#[test]
+fn a_backup_limits_the_batch_interval() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}/backup", home.path().display());
+    let member = Server::single(&[
+        "--backend-batch-interval=1h",
+        &format!("--backup-url={url}"),
+    ]);
+    await_revision(&[&url], put(&member.client(), "a", "1"));
+}

@@ -131,7 +131,7 @@ table! {
         Supported, Signed, "max-learners", "1", "Maximum number of learners in the cluster.";
     }
     "Storage" {
-        Supported, Duration, "backend-batch-interval", "0s", "Maximum time before the backend commits; 0 means 100ms.";
+        Supported, Duration, "backend-batch-interval", "0s", "Maximum time before the backend commits; 0 means 100ms. At most 1s with a backup.";
         Supported, Signed, "backend-batch-limit", "0", "Maximum number of operations before the backend commits; 0 means 10000.";
         Ignored, Text, "backend-bbolt-freelist-type", "map", "Freelist type of bbolt, which fated does not use.";
         Supported, Signed, "compaction-batch-limit", "1000", "Maximum number of revisions per compaction batch.";

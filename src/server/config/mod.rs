@@ -272,6 +272,10 @@ fn reject_shared_addresses(clients: &[Url], http: &[Url]) -> Result<(), String> 
     }
 }
 
+/// Longest batch interval of a member with a continuous backup, which waits for a commit before it
+/// takes a snapshot or catches up.
+const BACKUP_BATCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
 fn node_config(
     args: &Args,
     advertise_client: &[Url],
@@ -280,6 +284,7 @@ fn node_config(
     let defaults = NodeConfig::default();
     let batch_interval = match args.duration("backend-batch-interval") {
         Duration::ZERO => defaults.batch_interval,
+        value if settings.backup.is_some() => value.min(BACKUP_BATCH_INTERVAL_MAX),
         value => value,
     };
     let batch_operations_max = match args.signed("backend-batch-limit") {
