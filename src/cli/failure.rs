@@ -72,11 +72,13 @@ impl Failure {
     /// Returns the text for use in another message: the cause of a timeout if it is known,
     /// otherwise the text itself.
     pub fn reason(&self) -> String {
-        let reason = match (&self.text, &self.advice) {
-            (Some(text), Some(advice)) if text == DEADLINE_TEXT => Some(advice),
-            (text, _) => text.as_ref(),
-        };
-        reason.cloned().unwrap_or_default()
+        let cause = self.advice.as_ref().filter(|_| self.is_timeout());
+        cause.or(self.text.as_ref()).cloned().unwrap_or_default()
+    }
+
+    /// Returns true if a member was unreachable or did not respond in time.
+    pub fn is_timeout(&self) -> bool {
+        self.text.as_deref() == Some(DEADLINE_TEXT)
     }
 
     /// Adds a remedy or cause.

@@ -33,6 +33,19 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).ok_or_else(error_text)
 }
 
+/// Parses the timeout of a connection attempt or of a ping. As in Go's gRPC, 0 means 20 seconds.
+pub fn connection_timeout(text: &str) -> Result<Duration, String> {
+    duration(text).map(|timeout| match timeout {
+        Duration::ZERO => Duration::from_secs(20),
+        timeout => timeout,
+    })
+}
+
+/// Returns the limit that a flag sets. As in etcd, a value below 1 selects the default.
+pub fn size_limit(value: i64) -> Option<usize> {
+    usize::try_from(value).ok().filter(|bytes| *bytes > 0)
+}
+
 /// Parses a signed number.
 pub fn number(text: &str) -> Result<i64, String> {
     go::parse_int(text, 10)

@@ -40,6 +40,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval between pings. Servers close connections with more frequent ones. Go's clients
 /// have the same minimum.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
+/// Timeout for reading a plain HTTP page. Equals Prometheus's default for a scrape.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the endpoints of a cluster.
 pub struct Dialer {
@@ -268,10 +270,9 @@ impl Dialer {
             .await
             .map_err(fetch_error)?;
         let mut response = Vec::new();
-        socket
-            .read_to_end(&mut response)
-            .await
-            .map_err(fetch_error)?;
+        let read = timeout(PAGE_TIMEOUT, socket.read_to_end(&mut response)).await;
+        let read = read.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        read.map_err(fetch_error)?;
         let response = String::from_utf8_lossy(&response);
         match response.split_once("\r\n\r\n") {
             Some((_, page)) => Ok(page.to_owned()),

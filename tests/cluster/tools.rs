@@ -1,12 +1,14 @@
 //! `fatedctl` with expired tokens and unreachable members.
 
-use std::{thread, time::Duration};
+use std::{fs, net::TcpListener, process::Command, thread, time::Duration};
 
 use super::{
     restoring::restore,
     tls::users::{enable_users, log_in, with_token},
 };
-use crate::support::{Client, Cluster, Server, TIMEOUT, Tool, eventually, server::MemberPlan};
+use crate::support::{
+    Client, Cluster, Process, Server, TIMEOUT, Tool, eventually, server::MemberPlan,
+};
 
 /// TTL of a token in seconds, and a delay after which all of them have expired.
 const TOKEN_TTL: &str = "--auth-token-ttl=1";
@@ -230,7 +232,7 @@ fn a_move_replaces_an_expired_token() {
         &format!("--from={}", old.endpoint()),
         &format!("--to={}", new.endpoint()),
     ]);
-    moving.wait_line("waiting for", TIMEOUT);
+    moving.wait_line("connection refused", TIMEOUT);
     thread::sleep(EXPIRED);
     assert!(restore(&file, new.plan(), &[]).status.success());
     new.start();
@@ -398,4 +400,41 @@ fn an_unreachable_cluster_is_reported_while_a_command_waits() {
         watch.printed().contains("PUT").then_some(())
     });
     assert!(seen.is_some(), "{}", watch.printed());
+}
+
+#[test]
+fn maintenance_commands_continue_after_an_unreachable_member() {
+    let cluster = Cluster::builder(1).start();
+    // This socket accepts connections and never responds.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let member = &cluster.members[0];
+    let (silent, running) = (silent.local_addr().unwrap(), member.endpoint());
+    let endpoints = format!("--endpoints={silent},{running}");
+    let id = member.client().status().unwrap().leader;
+    let transfer = Tool::start(&[&endpoints, "move-leader", &format!("{id:x}")]);
+    let (code, text) = Tool::run(&[&endpoints, "defrag"]);
+    assert_eq!(code, 1);
+    assert!(text.contains(&format!("Failed to defragment etcd member[{silent}]")));
+    assert!(text.contains(&format!("etcd member[{running}]")), "{text}");
+    transfer.wait_line("Leadership transferred", TIMEOUT);
+}
+
+/// Goal: a wrong flag for the destination is reported, and its password is read only once.
+#[test]
+fn errors_of_the_destination_are_reported() {
+    let (old, home) = (Server::single(&[]), tempfile::tempdir().unwrap());
+    let url = old.endpoint();
+    let (_, text) = Tool::run(&["--endpoints", &url, "make-mirror", "--dest-cert=c", &url]);
+    assert!(text.contains("both --dest-cert and --dest-key"), "{text}");
+
+    fs::write(home.path().join("password"), "secret\n").unwrap();
+    let line = "exec \"$0\" move --from $1 --to $1 --dest-user root --dest-cert c <password";
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", line, env!("CARGO_BIN_EXE_fatedctl"), &url]);
+    let mut moving = Process::new("move");
+    moving
+        .launch(command.current_dir(&home).env_clear())
+        .unwrap();
+    moving.wait_log("still waiting: KeyFile and CertFile", TIMEOUT);
+    assert_eq!(moving.log().tail().matches("Password").count(), 1);
 }

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use fated_client::Client;
+use fated_client::{Client, Login};
 use fated_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
@@ -106,14 +106,14 @@ impl Check {
 /// Opens several connections, like separate programs. Returns an error if the prefix contains keys.
 async fn clients(
     context: &CommandContext,
+    login: &Login,
     number: usize,
     prefix: &str,
 ) -> Result<Vec<Client>, Failure> {
-    let login = context.global.login()?;
     let mut clients = Vec::with_capacity(number);
     for _ in 0..number {
         // The delays of up to 1,000 probes would add up to minutes.
-        clients.push(context.global.connect_without_probe(&login).await?);
+        clients.push(context.global.connect_without_probe(login).await?);
     }
     let (key, range_end) = with_prefix(Bytes::copy_from_slice(prefix.as_bytes()));
     let request = RangeRequest {
@@ -191,7 +191,8 @@ async fn send(
 
 async fn perf(context: &CommandContext, load: &LoadFlags, prefix: &str) -> Result<(), Failure> {
     let (rate, number) = load.select_model([(150, 50), (1000, 200), (8000, 500), (15000, 1000)])?;
-    let clients = clients(context, number, prefix).await?;
+    let login = context.global.login()?;
+    let clients = clients(context, &login, number, prefix).await?;
     let prefix = &run_prefix(prefix);
     let (sender, requests) = mpsc::channel(number);
     let key_prefix = prefix.to_owned();
@@ -226,7 +227,7 @@ async fn perf(context: &CommandContext, load: &LoadFlags, prefix: &str) -> Resul
     bar.finish_and_clear();
     attempt_cleanup(&clients[0], prefix, load).await?;
     if load.auto_defrag {
-        defragment(context).await?;
+        defragment(context, &login).await?;
     }
     print_verdict(&statistics, f64::from(rate))
 }
@@ -326,12 +327,11 @@ async fn auto_compact(client: &Client, revision: i64, load: &LoadFlags) -> Resul
     Ok(())
 }
 
-async fn defragment(context: &CommandContext) -> Result<(), Failure> {
-    let login = context.global.login()?;
+async fn defragment(context: &CommandContext, login: &Login) -> Result<(), Failure> {
     for endpoint in &context.global.endpoints {
         let printed_value = go::quoted(endpoint.as_bytes());
         print_line(&format!("Defragmenting {printed_value}"))?;
-        let client = context.global.connect_endpoint(endpoint, &login).await?;
+        let client = context.global.connect_endpoint(endpoint, login).await?;
         client.call(DefragmentRequest {}).await?;
         print_line(&format!("Defragmented {printed_value}"))?;
     }
@@ -350,7 +350,8 @@ async fn datascale(
         (3_000_000, 1000),
     ];
     let (limit, number) = load.select_model(models)?;
-    let clients = clients(context, number, prefix).await?;
+    let login = context.global.login()?;
+    let clients = clients(context, &login, number, prefix).await?;
     let prefix = &run_prefix(prefix);
     let measure = async |when: &str| match memory(&clients[0]).await {
         Ok(bytes) => Ok(bytes),
@@ -390,7 +391,7 @@ async fn datascale(
     let revision = delete_test_keys(&clients[0], prefix).await?;
     auto_compact(&clients[0], revision, load).await?;
     if load.auto_defrag {
-        defragment(context).await?;
+        defragment(context, &login).await?;
     }
     if !print_put_errors(&statistics)? {
         return Err(Failure::silent(1));

@@ -10,7 +10,7 @@ use tonic::Status;
 use super::{global::Global, password};
 use crate::{
     failure::Failure,
-    flags::{TlsFileFlags, client_options},
+    flags::{TlsFileFlags, client_options, size_limit},
 };
 
 /// Delay between the probes of two endpoints. A member with a quorum usually replies sooner.
@@ -135,10 +135,7 @@ impl Global {
         if !self.discovery_srv.is_empty() && !self.insecure_discovery {
             options.tls.server_name = Some(self.discovery_srv.clone());
         }
-        let limit = |value: i64, default| match usize::try_from(value) {
-            Ok(0) | Err(_) => default,
-            Ok(value) => value,
-        };
+        let limit = |value, default| size_limit(value).unwrap_or(default);
         Ok(ClientOptions {
             login: login.clone(),
             dial_timeout: self.dial_timeout,

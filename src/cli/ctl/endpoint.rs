@@ -282,11 +282,14 @@ async fn hashes(
 impl Defrag {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
-        let mut all_succeeded = true;
+        let mut result = Ok(());
         for endpoint in endpoints(context, &login, self.cluster).await? {
-            let client = context.global.connect_endpoint(&endpoint, &login).await?;
             let start = Instant::now();
-            let attempt = context.call(&client, DefragmentRequest {}).await;
+            let attempt = match context.global.connect_endpoint(&endpoint, &login).await {
+                Ok(client) => context.call(&client, DefragmentRequest {}).await,
+                Err(failure) if failure.is_timeout() => Err(failure),
+                Err(failure) => return Err(failure),
+            };
             let took = go::duration(start.elapsed());
             match attempt {
                 Ok(_) => {
@@ -296,14 +299,10 @@ impl Defrag {
                 Err(failure) => {
                     let summary = "Failed to defragment etcd member";
                     print_failure(&format!("{summary}[{endpoint}]. took {took}."), &failure);
-                    all_succeeded = false;
+                    result = Err(Failure::silent(failure.code));
                 }
             }
         }
-        if all_succeeded {
-            Ok(())
-        } else {
-            Err(Failure::silent(1))
-        }
+        result
     }
 }

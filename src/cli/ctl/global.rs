@@ -9,7 +9,7 @@ use fated_server::config::values::is_path;
 
 use crate::{
     failure::Failure,
-    flags::{PREFIX, duration, number},
+    flags::{PREFIX, connection_timeout, duration, number},
 };
 
 /// Variables that the command `watch` reads.
@@ -37,8 +37,8 @@ pub struct Global {
     /// Print keys, values and ids in hexadecimal
     #[arg(long, global = true)]
     pub hex: bool,
-    /// Longest time to establish a connection
-    #[arg(long, global = true, default_value = "2s", value_parser = duration)]
+    /// Longest time to establish a connection; 0 means 20 seconds
+    #[arg(long, global = true, default_value = "2s", value_parser = connection_timeout)]
     pub dial_timeout: Duration,
     /// Longest time for a short command
     #[arg(long, global = true, default_value = "5s", value_parser = duration)]
@@ -46,8 +46,8 @@ pub struct Global {
     /// Interval of probes on an idle connection
     #[arg(long, global = true, default_value = "2s", value_parser = duration)]
     pub keepalive_time: Duration,
-    /// Timeout of such a probe
-    #[arg(long, global = true, default_value = "6s", value_parser = duration)]
+    /// Timeout of such a probe; 0 means 20 seconds
+    #[arg(long, global = true, default_value = "6s", value_parser = connection_timeout)]
     pub keepalive_timeout: Duration,
     /// Largest request in bytes; 0 means 2 MiB
     #[arg(long, global = true, default_value = "0", value_parser = number)]

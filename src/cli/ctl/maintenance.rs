@@ -65,8 +65,15 @@ pub async fn move_leader(context: &CommandContext, words: &[String]) -> Result<(
         return Err(Failure::arguments("move-leader command needs 1 argument"));
     };
     let login = context.global.login()?;
+    let mut unreachable = None;
     for endpoint in &context.global.endpoints {
-        let client = context.global.connect_endpoint(endpoint, &login).await?;
+        let client = match context.global.connect_endpoint(endpoint, &login).await {
+            Err(failure) if failure.is_timeout() => {
+                unreachable.get_or_insert(failure);
+                continue;
+            }
+            connected => connected?,
+        };
         let status = context.call(&client, StatusRequest {}).await?;
         let member_id = status.header.map_or(0, |header| header.member_id);
         if member_id != status.leader {
@@ -81,9 +88,8 @@ pub async fn move_leader(context: &CommandContext, words: &[String]) -> Result<(
             .print(&Confirmation::new("MoveLeaderResponse", response, line));
     }
     let given = context.global.endpoints.join(" ");
-    Err(Failure::arguments(format!(
-        "no leader endpoint given at [{given}]"
-    )))
+    let text = format!("no leader endpoint given at [{given}]");
+    Err(unreachable.unwrap_or_else(|| Failure::arguments(text)))
 }
 
 /// Downgrade related commands

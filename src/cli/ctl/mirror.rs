@@ -84,23 +84,45 @@ pub struct DestinationFlags {
 }
 
 impl DestinationFlags {
-    pub async fn open(self, endpoint: &str, global: &Global) -> Result<Client, Failure> {
-        let login = match &*self.dest_user {
-            "" => Login::Anonymous,
-            user => read_login(user, &self.dest_password, "Destination Password: ")?,
-        };
+    /// Returns the login for the other cluster. Prompts for a missing password.
+    pub fn login(&self) -> Result<Login, Failure> {
+        match &*self.dest_user {
+            "" => Ok(Login::Anonymous),
+            user => read_login(user, &self.dest_password, "Destination Password: "),
+        }
+    }
+
+    /// Connects to the other cluster, with the timeouts and limits of the global flags.
+    pub async fn open(
+        &self,
+        endpoint: &str,
+        login: &Login,
+        global: &Global,
+    ) -> Result<Client, Failure> {
         let other = Global {
             endpoints: vec![endpoint.to_owned()],
-            cert: self.dest_cert,
-            key: self.dest_key,
-            cacert: self.dest_cacert,
+            cert: self.dest_cert.clone(),
+            key: self.dest_key.clone(),
+            cacert: self.dest_cacert.clone(),
             insecure_transport: self.dest_insecure_transport,
             insecure_skip_tls_verify: false,
+            // The certificate of the other cluster need not name the domain of the source.
+            discovery_srv: String::new(),
             ..global.clone()
         };
         // `move` polls with a timeout that may be shorter than the hashing of a password.
-        other.connect_retrying_login(&login).await
+        let connected = other.connect_retrying_login(login).await;
+        connected.map_err(|failure| Failure {
+            advice: failure.advice.map(with_destination_flags),
+            ..failure
+        })
     }
+}
+
+/// Replaces the global flags for TLS in a remedy by those for the other cluster.
+fn with_destination_flags(advice: String) -> String {
+    let rename = |text: String, flag| text.replace(&format!("--{flag}"), &format!("--dest-{flag}"));
+    ["cacert", "cert", "key"].into_iter().fold(advice, rename)
 }
 
 impl MakeMirror {
@@ -115,12 +137,10 @@ impl MakeMirror {
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
             ));
         }
-        let to = self
-            .destination_flags
-            .clone()
-            .open(destination, &context.global)
-            .await?
-            .wait_for_ready();
+        let flags = &self.destination_flags;
+        let login = flags.login()?;
+        let to = flags.open(destination, &login, &context.global).await?;
+        let to = to.wait_for_ready();
         let from = context.connect().await?.wait_for_ready();
         if self.copies_own_writes(&from, &to).await {
             let text = "the destination is within the mirrored keys of the same cluster";
@@ -166,7 +186,7 @@ impl MakeMirror {
     }
 
     async fn copy(&self, from: &Client, to: &Client, total: &AtomicU64) -> Result<(), Failure> {
-        let mut revision = (self.rev - 1).max(0);
+        let mut revision = self.rev.max(1) - 1;
         let (first, end) = with_prefix(Bytes::copy_from_slice(self.prefix.as_bytes()));
         if revision > 0 {
             self.warn_of_future_revision(from, first.clone()).await;

@@ -20,7 +20,7 @@ use std::{
 };
 
 use clap::Args;
-use fated_client::Client;
+use fated_client::{Client, Login};
 use fated_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, AuthStatusRequest, RangeRequest,
     alarm_request::AlarmAction,
@@ -110,14 +110,20 @@ fn reject_earlier_cutover(raised: &[AlarmMember]) -> Result<(), Failure> {
     Ok(())
 }
 
+fn is_rejected_login(failure: &Failure) -> bool {
+    failure.reason().contains("authentication failed")
+}
+
 impl Move {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
         let from = context.global.connect_endpoint(&self.from, &login).await?;
         reject_earlier_cutover(&alarms(&from).await?)?;
-        let clusters = match self.try_connect(&context.global).await? {
-            Some(to) => ClusterPair { from, to },
-            None => {
+        let login = self.destination_flags.login()?;
+        let to = match self.try_connect(&login, &context.global).await {
+            Ok(to) => to,
+            Err(failure) if is_rejected_login(&failure) => return Err(failure),
+            Err(_) => {
                 let version = snapshot::save(&from, &self.snapshot).await?;
                 let file = self.snapshot.display();
                 print_line(&format!(
@@ -127,14 +133,10 @@ impl Move {
                      --initial-advertise-peer-urls for several)\nwaiting for {}",
                     self.to
                 ))?;
-                loop {
-                    if let Some(to) = self.try_connect(&context.global).await? {
-                        break ClusterPair { from, to };
-                    }
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
+                self.wait_for_new_cluster(&login, &context.global).await?
             }
         };
+        let clusters = ClusterPair { from, to };
         let started_at = Instant::now();
         let start_revision = clusters.check_start().await?;
         let limit = cutover_timeout(started_at.elapsed());
@@ -144,16 +146,33 @@ impl Move {
         self.follow(&clusters, start_revision, limit).await
     }
 
-    /// Returns a client of the new cluster, or `None` if that does not respond within
-    /// `--dial-timeout`.
-    async fn try_connect(&self, global: &Global) -> Result<Option<Client>, Failure> {
+    /// Connects to the new cluster within `--dial-timeout`.
+    async fn try_connect(&self, login: &Login, global: &Global) -> Result<Client, Failure> {
         let flags = Global {
             command_timeout: global.dial_timeout.max(POLL_INTERVAL),
             ..global.clone()
         };
-        match self.destination_flags.clone().open(&self.to, &flags).await {
-            Err(failure) if failure.reason().contains("authentication failed") => Err(failure),
-            connected => Ok(connected.ok()),
+        self.destination_flags.open(&self.to, login, &flags).await
+    }
+
+    /// Connects to the new cluster as soon as it runs. Prints each new cause of a failure, because
+    /// it may be a wrong flag.
+    async fn wait_for_new_cluster(
+        &self,
+        login: &Login,
+        global: &Global,
+    ) -> Result<Client, Failure> {
+        let mut reported = String::new();
+        loop {
+            let reason = match self.try_connect(login, global).await {
+                Err(failure) if !is_rejected_login(&failure) => failure.reason(),
+                result => return result,
+            };
+            if reason != reported {
+                eprintln!("still waiting: {reason}");
+                reported = reason;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -333,9 +352,10 @@ mod tests {
     async fn a_slow_connection_to_the_new_cluster_has_the_dial_timeout() {
         let test = async |options: ClientOptions| {
             let to = format!("--to={}", options.endpoints[0]);
-            let words = ["move", "--from=unused", to.as_str(), "--dial-timeout=60s"];
+            // 0 selects a long timeout.
+            let words = ["move", "--from=unused", to.as_str(), "--dial-timeout=0"];
             let MoveLine { global, flags } = MoveLine::try_parse_from(words).unwrap();
-            assert!(flags.try_connect(&global).await.unwrap().is_some());
+            flags.try_connect(&Login::Anonymous, &global).await.unwrap();
         };
         with_server(2 * POLL_INTERVAL, |_: &str| Ok(Vec::new()), test).await;
     }
