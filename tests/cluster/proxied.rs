@@ -2,8 +2,12 @@
 
 use std::{net::TcpStream, process::Command};
 
-use fated::pb::etcdserverpb::{LeaseKeepAliveRequest, PutRequest, lease_client::LeaseClient};
+use fated::pb::etcdserverpb::{
+    AlarmRequest, AlarmType, LeaseKeepAliveRequest, PutRequest, alarm_request::AlarmAction,
+    lease_client::LeaseClient,
+};
 
+use super::tls::users::{enable_users, log_in, with_token};
 use crate::support::{
     Client, Cluster, Process, TIMEOUT, Tool,
     ports::free_port,
@@ -307,14 +311,60 @@ fn a_proxy_skips_a_learner() {
 fn the_pages_of_a_proxy_work_with_authentication() {
     let cluster = Cluster::builder(1).flag("--bcrypt-cost=4").start();
     let member = cluster.members[0].endpoint();
-    for line in ["user add root:r", "auth enable"] {
-        let arguments = Vec::from_iter(line.split(' ').chain(["--endpoints", &member]));
-        Tool::stdout(&arguments).expect(line);
-    }
+    let client = cluster.members[0].client();
+    enable_users(&client).unwrap();
     let proxy = ProxyProcess::start("grpc-proxy", &cluster, &[]);
-    for path in ["/livez", "/readyz?verbose", "/version"] {
+    let assert_equal_pages = |path| {
         let pages = [&member, &proxy.endpoint()].map(|endpoint| http_get(endpoint, path));
         let [direct, proxied] = pages.each_ref().map(|page| page.split("\r\n\r\n").nth(1));
         assert_eq!(proxied, direct);
-    }
+    };
+    ["/livez", "/readyz?verbose", "/version"]
+        .into_iter()
+        .for_each(assert_equal_pages);
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: 0,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    let alarm = with_token(alarm, &log_in(&client, "root").unwrap());
+    client.run(client.maintenance().alarm(alarm)).unwrap();
+    assert!(http_get(&member, "/readyz/data_corruption").contains("CORRUPT"));
+    assert_equal_pages("/readyz/data_corruption");
+}
+
+/// Goal: as in etcd, 0 selects the default of a limit, and any other size is exact.
+#[test]
+fn the_limits_of_a_proxy_follow_its_flags() {
+    let cluster = Cluster::builder(1).start();
+    let put = |proxy: &ProxyProcess, bytes| proxy.client().put("k", "v".repeat(bytes));
+    let zeros = [
+        "--max-send-bytes=0",
+        "--max-recv-bytes=0",
+        "--max-concurrent-streams=0",
+    ];
+    put(
+        &ProxyProcess::start("grpc-proxy", &cluster, &zeros),
+        600_000,
+    )
+    .unwrap();
+    let limited = ProxyProcess::start("grpc-proxy", &cluster, &["--max-send-bytes=1000"]);
+    put(&limited, 994).unwrap();
+    let error = put(&limited, 995).unwrap_err();
+    assert_eq!(error.message(), "etcdserver: request is too large");
+}
+
+#[test]
+fn a_proxy_rejects_an_https_address_without_a_certificate() {
+    let cluster = Cluster::builder(1).start();
+    let line = format!(
+        "grpc-proxy start --listen-addr=127.0.0.1:0 --metrics-addr=https://127.0.0.1:0 \
+         --endpoints={}",
+        cluster.members[0].endpoint()
+    );
+    let arguments = Vec::from_iter(line.split(' ').map(str::to_owned));
+    let mut proxy = Process::new("grpc-proxy");
+    proxy.launch(&mut command(&arguments)).unwrap();
+    proxy.wait_log("set --cert-file and --key-file", TIMEOUT);
+    assert!(!proxy.wait_exit(TIMEOUT).success());
 }

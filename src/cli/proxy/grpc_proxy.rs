@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use clap::Args;
 use fated_client::{ClientOptions, Dialer};
-use fated_core::{kernel::Fault, reactor};
+use fated_core::{
+    kernel::{Fault, limits},
+    reactor,
+};
 use fated_net::{ListenOptions, TcpListener};
 use fated_platform as platform;
 use fated_proxy::{Proxy, ProxySettings};
@@ -37,7 +40,7 @@ use super::{
 };
 use crate::{
     failure::Failure,
-    flags::{TlsFileFlags, client_options, duration},
+    flags::{TlsFileFlags, client_options, connection_timeout, duration, size_limit},
 };
 
 /// Starts the proxy
@@ -105,17 +108,17 @@ pub(super) struct GrpcProxyFlags {
     /// Has no effect: there is no Go runtime to profile
     #[arg(long)]
     enable_pprof: bool,
-    /// Longest request in bytes
-    #[arg(long, default_value = "1572864")]
-    max_send_bytes: usize,
-    /// Longest response of a member in bytes
+    /// Longest request in bytes; 0 means 2 MiB
+    #[arg(long, default_value = "0")]
+    max_send_bytes: i64,
+    /// Longest response of a member in bytes; 0 means no limit
     #[arg(long, default_value = "2147483647")]
     max_recv_bytes: i64,
     /// Interval of probes on an idle connection to a member; 0 means 10 seconds
     #[arg(long, default_value = "0s", value_parser = duration)]
     dial_keepalive_time: Duration,
-    /// Timeout of such a probe
-    #[arg(long, default_value = "20s", value_parser = duration)]
+    /// Timeout of such a probe; 0 means 20 seconds
+    #[arg(long, default_value = "20s", value_parser = connection_timeout)]
     dial_keepalive_timeout: Duration,
     /// Has no effect: connections without requests are not probed
     #[arg(long)]
@@ -126,10 +129,10 @@ pub(super) struct GrpcProxyFlags {
     /// Interval of pings to idle clients; 0 for never
     #[arg(long, default_value = "2h0m0s", value_parser = duration)]
     grpc_keepalive_interval: Duration,
-    /// Timeout of such a ping
-    #[arg(long, default_value = "20s", value_parser = duration)]
+    /// Timeout of such a ping; 0 means 20 seconds
+    #[arg(long, default_value = "20s", value_parser = connection_timeout)]
     grpc_keepalive_timeout: Duration,
-    /// Maximum number of concurrent calls on a client connection
+    /// Maximum number of concurrent calls on a client connection; 0 means no limit
     #[arg(long, default_value = "4294967295")]
     max_concurrent_streams: u32,
     /// Log at level debug
@@ -191,7 +194,7 @@ impl GrpcProxyFlags {
         };
         let mut options = client_options(endpoints, &files)?;
         options.tls.insecure_skip_verify = self.insecure_skip_tls_verify;
-        options.response_bytes_max = usize::try_from(self.max_recv_bytes).unwrap_or(usize::MAX);
+        options.response_bytes_max = size_limit(self.max_recv_bytes).unwrap_or(usize::MAX);
         options.keepalive_interval = self.dial_keepalive_time;
         options.keepalive_timeout = self.dial_keepalive_timeout;
         Ok(options)
@@ -214,10 +217,17 @@ impl GrpcProxyFlags {
     fn limits(&self) -> ApiLimits {
         let interval = self.grpc_keepalive_interval;
         ApiLimits {
-            request_bytes_max: self.max_send_bytes,
+            // The API layer adds `REQUEST_OVERHEAD_BYTES`. `MemberPool` has the exact limit.
+            request_bytes_max: size_limit(self.max_send_bytes)
+                .map_or(limits::REQUEST_BYTES_MAX, |bytes| {
+                    bytes.min(i32::MAX as usize)
+                }),
             // Members enforce their own limit.
             txn_ops_max: usize::MAX,
-            streams_max: self.max_concurrent_streams,
+            streams_max: match self.max_concurrent_streams {
+                0 => u32::MAX,
+                count => count,
+            },
             keepalive_min_time: self.grpc_keepalive_min_time,
             keepalive_interval: (!interval.is_zero()).then_some(interval),
             keepalive_timeout: self.grpc_keepalive_timeout,
@@ -252,6 +262,7 @@ impl GrpcProxyFlags {
         handle.logins().set_token_store(Arc::clone(&tokens));
         let (response_sender, responses) = unbounded_channel();
         let members = MemberPool::new(dialer, options, tokens, response_sender.clone());
+        let members = members.with_request_limit(size_limit(self.max_send_bytes));
         let members = Arc::new(members.with_namespace(!self.namespace.is_empty()));
         for endpoint in &found {
             members.add(endpoint)?;
@@ -308,6 +319,12 @@ impl GrpcProxyFlags {
                 continue;
             }
             let (bare, is_plain) = match address.split_once("://") {
+                Some(("https", _)) if tls.is_none() => {
+                    return Err(format!(
+                        "cannot listen on TLS for {address}: KeyFile and CertFile are not \
+                         presented; set --cert-file and --key-file"
+                    ));
+                }
                 Some((scheme, rest)) => (rest, scheme == "http"),
                 None => (&address[..], false),
             };

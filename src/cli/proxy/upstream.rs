@@ -56,6 +56,7 @@ pub(super) struct MemberPool {
     /// Whether requests require a leader if their clients do. Otherwise only watches require one.
     has_client_leader_requirement: bool,
     has_namespace: bool,
+    request_bytes_max: usize,
     /// Window of each connection for watches. `None` for the default.
     watch_window_bytes: Option<u32>,
     partial_responses: PartialResponses,
@@ -97,6 +98,7 @@ impl MemberPool {
             current: AtomicUsize::new(0),
             has_client_leader_requirement: false,
             has_namespace: false,
+            request_bytes_max: usize::MAX,
             watch_window_bytes: None,
             partial_responses: PartialResponses::default(),
             events,
@@ -106,6 +108,12 @@ impl MemberPool {
     /// Sets whether the proxy adds a prefix to keys. Forwarded calls cannot do that.
     pub fn with_namespace(mut self, has_namespace: bool) -> Self {
         self.has_namespace = has_namespace;
+        self
+    }
+
+    /// Limits the size of the unary requests that the proxy decodes.
+    pub fn with_request_limit(mut self, bytes: Option<usize>) -> Self {
+        self.request_bytes_max = bytes.unwrap_or(usize::MAX);
         self
     }
 
@@ -534,6 +542,9 @@ pub(super) async fn call<Q: UnaryCall>(
     credentials: &Credentials,
     message: Q,
 ) -> Result<Q::Response, UpstreamError> {
+    if message.encoded_len() > members.request_bytes_max {
+        return Err(UpstreamError::Said(ApiError::RequestTooLarge));
+    }
     let request = members
         .with_token(credentials, message)
         .map_err(UpstreamError::Said)?;

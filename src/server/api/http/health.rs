@@ -53,17 +53,19 @@ impl HealthCheck {
 
     async fn run(self, handle: &Handle) -> Result<(), String> {
         match self {
-            Self::DataCorruption => match alarms(&status(handle).await?) {
-                alarms if alarms.contains(&AlarmType::Corrupt) => {
+            Self::DataCorruption => match status(handle).await {
+                Ok(status) if alarms(&status).contains(&AlarmType::Corrupt) => {
                     Err("alarm activated: CORRUPT".to_owned())
                 }
-                _ => Ok(()),
+                Ok(_) => Ok(()),
+                Err(error) => run_upstream(handle, "/readyz/data_corruption", error).await,
             },
             Self::SerializableRead => read(handle, true).await,
             Self::LinearizableRead => read(handle, false).await,
-            Self::NonLearner => match status(handle).await?.is_learner {
-                true => Err("not supported for learner".to_owned()),
-                false => match handle.gauge("fated_member_refilling").await {
+            Self::NonLearner => match status(handle).await {
+                Err(error) => run_upstream(handle, "/readyz/non_learner", error).await,
+                Ok(status) if status.is_learner => Err("not supported for learner".to_owned()),
+                Ok(_) => match handle.gauge("fated_member_refilling").await {
                     Some(1) => Err("the member does not vote until it is refilled".to_owned()),
                     Some(_) | None => Ok(()),
                 },
@@ -76,6 +78,19 @@ impl HealthCheck {
                 )),
             },
         }
+    }
+}
+
+/// Runs a check at the member behind a proxy, which has no credentials to read the status itself.
+/// Any other `error` of the status fails the check.
+async fn run_upstream(handle: &Handle, path: &'static str, error: ApiError) -> Result<(), String> {
+    let (Some(members), ApiError::UserEmpty) = (handle.upstream(), error) else {
+        return Err(error.to_string());
+    };
+    // A version of etcd without this check passes it.
+    match members.page(path).await?.split_once(" failed: ") {
+        Some((_, reason)) => Err(reason.trim_end().to_owned()),
+        None => Ok(()),
     }
 }
 
@@ -126,13 +141,7 @@ async fn run(
     let mut message = String::new();
     let mut healthy = true;
     for check in checks {
-        let result = match with_timeout(handle, check.run(handle)).await {
-            // A proxy has no credentials, and the rejection shows that its member serves.
-            Err(reason) if handle.upstream().is_some() && reason == ApiError::UserEmpty.text() => {
-                Ok(())
-            }
-            result => result,
-        };
+        let result = with_timeout(handle, check.run(handle)).await;
         handle
             .instruments()
             .health()
@@ -179,7 +188,8 @@ async fn probe(handle: &Handle, query: Query<'_>) -> Result<(), String> {
     let serializable = query.first("serializable") == Some("true");
     let excluded = query.all("exclude");
     let failed = |reason: String| format!("RANGE ERROR:{reason}");
-    let status = status(handle).await.map_err(failed)?;
+    let status = status(handle).await;
+    let status = status.map_err(|error| failed(error.to_string()))?;
     let raised = alarms(&status);
     let counts = |alarm: &&AlarmType| !excluded.contains(alarm.as_str_name());
     match raised.iter().find(counts) {
@@ -206,12 +216,12 @@ where
 }
 
 /// Returns the status of this member. Needs no other member.
-pub(super) async fn status(handle: &Handle) -> Result<StatusResponse, String> {
+pub(super) async fn status(handle: &Handle) -> Result<StatusResponse, ApiError> {
     let request = Request::Status(StatusRequest::default());
     match handle.call(Credentials::MEMBER, request).await {
         Ok(Response::Status(status)) => Ok(status),
-        Ok(_) => Err(ApiError::Stopped.to_string()),
-        Err(error) => Err(error.to_string()),
+        Ok(_) => Err(ApiError::Stopped),
+        Err(error) => Err(error),
     }
 }
 
@@ -236,7 +246,8 @@ async fn read(handle: &Handle, serializable: bool) -> Result<(), String> {
         ..RangeRequest::default()
     });
     match handle.call(Credentials::MEMBER, request).await {
-        Ok(_) => Ok(()),
+        // A proxy has no credentials, and the rejection shows that its member serves.
+        Ok(_) | Err(ApiError::UserEmpty) => Ok(()),
         Err(ApiError::TooManyRequests) if serializable => Ok(()),
         Err(error) => Err(error.to_string()),
     }
