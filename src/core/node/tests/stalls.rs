@@ -9,7 +9,7 @@ fn renewal(id: i64) -> Request {
 
 impl TestCluster {
     /// Delays all operations on these I/O queues of a member by up to `nanos`.
-    fn stall(&mut self, at: usize, io_queues: &[IoQueue], nanos: u64) {
+    pub(super) fn stall(&mut self, at: usize, io_queues: &[IoQueue], nanos: u64) {
         for queue in io_queues {
             self.stalled_until.insert((at, *queue), self.now + nanos);
         }
@@ -54,7 +54,7 @@ impl TestCluster {
         }
     }
 
-    fn raft(&self, at: usize) -> &crate::raft::Raft {
+    pub(super) fn raft(&self, at: usize) -> &crate::raft::Raft {
         self.members[at].node.as_ref().expect("running").raft()
     }
 
