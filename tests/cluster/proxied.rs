@@ -9,7 +9,7 @@ use fated::pb::etcdserverpb::{
 
 use super::tls::users::{enable_users, log_in, with_token};
 use crate::support::{
-    Client, Cluster, Process, TIMEOUT, Tool,
+    Client, Cluster, Process, TIMEOUT,
     ports::free_port,
     server::{command, http_get},
     wait_for,
