@@ -1,7 +1,11 @@
 //! TCP gateway: selects the target to which a connection is forwarded unmodified.
 //!
+//! Failed targets are probed in rounds: after the retry delay, and at once for a connection that
+//! finds no active target. After a rolling restart, all targets have failed although they serve.
+//!
 //! Invariants: a connection goes to a responding target of the best priority. A target that failed
-//! is not used until a probe succeeds.
+//! is not used until a probe succeeds. Rounds do not overlap, and a connection is refused only at
+//! the end of one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -54,7 +58,7 @@ pub enum GatewayEffect {
     Connect { connection: LinkId, target: usize },
     /// Close the client's connection, because no target responds.
     Refuse { connection: LinkId },
-    /// Test whether the target responds again.
+    /// Test whether the target responds again, and report [`GatewayEvent::Probed`].
     Probe { target: usize },
     /// Write a line to the log.
     Log(LogLine),
@@ -71,6 +75,10 @@ pub struct Gateway {
     /// Interval between probes of failed targets.
     retry_delay: Duration,
     probe_at: Option<Instant>,
+    /// Number of probes of the current round that have no result yet.
+    running_probes: usize,
+    /// Connections without a target. Empty between steps, unless a round is running.
+    waiting: Vec<LinkId>,
     taken: usize,
     entropy: Entropy,
 }
@@ -83,6 +91,8 @@ impl Gateway {
             targets,
             retry_delay,
             probe_at: None,
+            running_probes: 0,
+            waiting: Vec::new(),
             taken: 0,
             entropy: Entropy::from_seed(seed),
         }
@@ -97,7 +107,7 @@ impl Gateway {
     ) {
         for event in events.drain(..) {
             match event {
-                GatewayEvent::Accepted { connection } => effects.push(self.choose(connection)),
+                GatewayEvent::Accepted { connection } => self.route(connection, effects),
                 GatewayEvent::Failed {
                     connection,
                     target,
@@ -108,28 +118,62 @@ impl Gateway {
                         effects.push(self.line(LogLevel::Warn, message, target, Some(reason)));
                     }
                     self.probe_at.get_or_insert(now.after(self.retry_delay));
-                    effects.push(self.choose(connection));
+                    self.route(connection, effects);
                 }
-                GatewayEvent::Probed { target, outcome } => {
-                    self.inactive[target] = outcome.is_err();
-                    let (level, message) = match &outcome {
-                        Ok(()) => (LogLevel::Info, "activated"),
-                        Err(_) => (
-                            LogLevel::Warn,
-                            "failed to activate endpoint (stay inactive for another interval)",
-                        ),
-                    };
-                    effects.push(self.line(level, message, target, outcome.err()));
-                }
+                GatewayEvent::Probed { target, outcome } => self.on_probe(target, outcome, effects),
                 GatewayEvent::Terminate => effects.push(GatewayEffect::Halt(Fault::Stopped)),
             }
         }
-        if self.probe_at.is_some_and(|at| at <= now) && !mutant!("gateway-never-looks-again") {
-            let inactive = (0..self.inactive.len()).filter(|target| self.inactive[*target]);
-            effects.extend(inactive.map(|target| GatewayEffect::Probe { target }));
+        if self.running_probes == 0 || self.inactive.contains(&false) {
+            for connection in std::mem::take(&mut self.waiting) {
+                effects.push(self.choose(connection));
+            }
+        }
+        if self.probe_at.is_some_and(|at| at <= now) {
+            self.start_probes(effects);
             let more = self.inactive.contains(&true);
             self.probe_at = more.then(|| now.after(self.retry_delay));
         }
+    }
+
+    /// Connects to an active target, or holds the connection for a round of probes.
+    fn route(&mut self, connection: LinkId, effects: &mut Vec<GatewayEffect>) {
+        if self.inactive.contains(&false) {
+            return effects.push(self.choose(connection));
+        }
+        self.waiting.push(connection);
+        self.start_probes(effects);
+    }
+
+    /// Starts a round, unless one is running.
+    fn start_probes(&mut self, effects: &mut Vec<GatewayEffect>) {
+        if self.running_probes > 0 || mutant!("gateway-never-looks-again") {
+            return;
+        }
+        for target in (0..self.inactive.len()).filter(|target| self.inactive[*target]) {
+            self.running_probes += 1;
+            effects.push(GatewayEffect::Probe { target });
+        }
+    }
+
+    fn on_probe(
+        &mut self,
+        target: usize,
+        outcome: Result<(), String>,
+        effects: &mut Vec<GatewayEffect>,
+    ) {
+        self.running_probes = self.running_probes.saturating_sub(1);
+        self.inactive[target] = outcome.is_err();
+        let (level, message) = match &outcome {
+            Ok(()) => (LogLevel::Info, "activated"),
+            // Each retry of each client would add a line for each target.
+            Err(_) if !self.waiting.is_empty() => return,
+            Err(_) => (
+                LogLevel::Warn,
+                "failed to activate endpoint (stay inactive for another interval)",
+            ),
+        };
+        effects.push(self.line(level, message, target, outcome.err()));
     }
 
     #[track_caller]

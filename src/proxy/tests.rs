@@ -443,13 +443,17 @@ fn the_gateway_skips_failed_targets() {
     );
     assert_eq!(chosen(step(0, failed(first))), Some(second));
     assert_eq!(chosen(step(0, failed(second))), Some(2));
-    let refused = step(0, failed(2));
-    assert!(refused.contains(&GatewayEffect::Refuse { connection }));
+    let probed = |target, outcome| Some(GatewayEvent::Probed { target, outcome });
+    let silent = |target| probed(target, Err("refused".to_owned()));
+    let probes = [0, 1, 2].map(|target| GatewayEffect::Probe { target });
+    assert!(step(0, failed(2)).ends_with(&probes));
+    assert_eq!([step(0, silent(0)), step(0, silent(1))].concat(), []);
+    assert_eq!(step(0, silent(2)), [GatewayEffect::Refuse { connection }]);
     assert_eq!(step(59, None), []);
-    assert_eq!(step(60, None).len(), 3, "all are probed");
-    let outcome = Ok(());
-    step(61, Some(GatewayEvent::Probed { target: 1, outcome }));
-    assert_eq!(chosen(step(62, accepted())), Some(1));
+    assert_eq!(step(60, None), probes);
+    assert_eq!(step(120, accepted()), [], "rounds do not overlap");
+    assert_eq!(chosen(step(121, probed(1, Ok(())))), Some(1));
+    assert_eq!(chosen(step(122, accepted())), Some(1));
 }
 
 /// Returns the effects that concern streams that require a leader.

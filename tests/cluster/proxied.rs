@@ -121,6 +121,18 @@ fn a_gateway_recovers_from_a_lack_of_descriptors() {
     assert!(written.is_some(), "the gateway has deactivated the member");
 }
 
+#[test]
+fn a_gateway_serves_directly_after_a_restart_of_all_members() {
+    let mut cluster = Cluster::builder(1).start();
+    let gateway = ProxyProcess::start("gateway", &cluster, &["--retry-delay=1h"]);
+    cluster.members[0].kill();
+    let _refused = TcpStream::connect(("127.0.0.1", gateway.port)).unwrap();
+    gateway.process.wait_log("deactivated endpoint", TIMEOUT);
+    cluster.members[0].restart();
+    let client = gateway.client();
+    assert!(wait_for(TIMEOUT, || client.put("a", "1").ok()).is_some());
+}
+
 /// Goal: equal watches of many clients cause only one watch in the cluster. Method: opens each
 /// watch on a separate stream through the proxy and adds up the watch metrics of the members.
 #[test]

@@ -54,7 +54,7 @@ pub(super) struct GatewayFlags {
     /// Client addresses of the members
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// Time before a failed member is probed again
+    /// Time before a failed member is probed again, unless all members have failed
     #[arg(long, default_value = "1m0s", value_parser = duration)]
     retry_delay: Duration,
 }

@@ -15,7 +15,7 @@ use crate::{
 
 /// Time for which the gateway avoids a member after a failed connection.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time after which the gateway must use a member that serves again, in nanoseconds.
+/// Time after which the gateway must prefer a member that serves again, in nanoseconds.
 const GATEWAY_DETECTION_NANOS_MAX: u64 = 2_000_000_000;
 
 const GATEWAY_FINDS_MEMBERS: &str = "a gateway leads to whoever serves";
@@ -149,10 +149,7 @@ impl GatewayHost {
     }
 
     fn check_gateway_finds_members(&self, env: &mut Environment) {
-        let now = env.now();
-        let mut serving = self.serving.iter();
-        let missed = serving.find(|(_, (_, since))| now - since > GATEWAY_DETECTION_NANOS_MAX);
-        if let Some((at, (_, since))) = missed {
+        if let Some((at, (_, since))) = self.serving.first_key_value() {
             let message = format!("m{at} has served since {since}, and a client is refused");
             env.fail(Violation::new(GATEWAY_FINDS_MEMBERS, message));
         }
