@@ -59,14 +59,7 @@ impl TcpListener {
     /// Listens on `host:port`. The port can be bound again while connections of an earlier process
     /// are still in `TIME_WAIT`.
     pub async fn bind(address: &str, options: ListenOptions) -> io::Result<Self> {
-        let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-        for candidate in candidates(address).await? {
-            match listen(candidate, options) {
-                Ok(listener) => return Ok(Self::new(listener)),
-                Err(error) => last_error = error,
-            }
-        }
-        Err(last_error)
+        listen_on_first(candidates(address).await?, options).map(Self::new)
     }
 
     /// Waits for the next connection and returns it with the client's address.
@@ -113,7 +106,7 @@ impl Drop for TcpListener {
     }
 }
 
-/// Returns the possible addresses of a listener. The first one that can be bound is used.
+/// Returns the possible addresses of a listener.
 async fn candidates(address: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = split(address)?;
     let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
@@ -131,6 +124,26 @@ async fn candidates(address: &str) -> io::Result<Vec<SocketAddr>> {
             Ok(found)
         }
     }
+}
+
+/// Listens on the first address that this machine has. Fails if it is in use, because two servers
+/// would otherwise share `localhost:2379`, and the family of a client would select its data.
+fn listen_on_first(
+    candidates: Vec<SocketAddr>,
+    options: ListenOptions,
+) -> io::Result<tokio::net::TcpListener> {
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    for candidate in candidates {
+        match listen(candidate, options) {
+            Ok(listener) => return Ok(listener),
+            Err(error) => last_error = error,
+        }
+        // `0.0.0.0` covers only IPv4 if another listener has an IPv6 address with this port.
+        if last_error.kind() == io::ErrorKind::AddrInUse && !candidate.ip().is_unspecified() {
+            break;
+        }
+    }
+    Err(last_error)
 }
 
 fn listen(address: SocketAddr, options: ListenOptions) -> io::Result<tokio::net::TcpListener> {
@@ -171,6 +184,14 @@ mod tests {
 
     const EXCLUSIVE: ListenOptions = ListenOptions { reuse_port: false };
     const SHARED: ListenOptions = ListenOptions { reuse_port: true };
+
+    #[tokio::test]
+    async fn a_name_in_use_does_not_get_its_next_address() {
+        let [absent, free] = ["192.0.2.1:0", "127.0.0.1:0"].map(|text| text.parse().unwrap());
+        let first = listen_on_first(vec![absent, free], EXCLUSIVE).unwrap();
+        let second = listen_on_first(vec![first.local_addr().unwrap(), free], EXCLUSIVE);
+        assert_eq!(second.unwrap_err().kind(), io::ErrorKind::AddrInUse);
+    }
 
     #[tokio::test]
     async fn a_unix_socket_in_use_is_not_replaced() {
