@@ -102,9 +102,15 @@ impl RotatingFile {
         Ok(())
     }
 
+    /// Replaces the full file. Keeps a pipe or a device, whose reader would receive no more lines.
     fn rotate_file(&mut self) -> io::Result<()> {
-        let backup_path = self.unused_backup_path();
-        let mode = self.file.metadata()?.permissions().mode();
+        let open = self.file.metadata()?;
+        // `/dev/stdout` is a link, and may lead to a regular file.
+        if !open.is_file() || self.path.parent() == Some(Path::new("/dev")) {
+            self.bytes = 0;
+            return Ok(());
+        }
+        let (backup_path, mode) = (self.unused_backup_path(), open.permissions().mode());
         // A file or directory that was deleted is created again.
         match fs::rename(&self.path, backup_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -344,6 +350,14 @@ mod tests {
         fs::write(&path, "").unwrap();
         file.write_all(b"last\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"last\n");
+    }
+
+    #[test]
+    fn a_device_is_not_rotated() {
+        let home = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/dev/null", home.path().join("x.log")).unwrap();
+        written(home.path(), KEEP_ALL, 20);
+        assert_eq!(Vec::from_iter(names(home.path())), ["x.log"]);
     }
 
     /// Five lines of twenty bytes fill a file. Every line must be in exactly one file, in order.
