@@ -38,6 +38,8 @@ fn members_bootstrap_by_the_discovery_service() {
         format!("--discovery-endpoints=127.0.0.1:1,{address}"),
         "--discovery-token=t".to_owned(),
         "--discovery-request-timeout=2s".to_owned(),
+        // The service has no authentication, so the user has no effect.
+        "--discovery-user=name:password".to_owned(),
     ];
     let mut lost = initial_member("early", home.path(), &flags);
     lost.spawn();

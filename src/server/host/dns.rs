@@ -10,7 +10,9 @@ use std::{
 };
 
 use fated_core::kernel::Entropy;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, rdata::RData};
+use simple_dns::{
+    CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer, rdata::RData,
+};
 
 use super::seed::random_seed;
 
@@ -20,6 +22,7 @@ const DNS_PORT: u16 = 53;
 /// resolver.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 2;
+const HEADER_BYTES: usize = 12;
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// Maximum of the option `ndots`, as in the system's resolver.
 const NDOTS_MAX: usize = 15;
@@ -211,14 +214,19 @@ fn decode<T>(
     bytes: &[u8],
     read: fn(&RData<'_>) -> Option<T>,
 ) -> Result<DnsResponse<T>, String> {
-    let packet =
-        Packet::parse(bytes).map_err(|error| format!("malformed DNS response: {error}"))?;
-    if packet.id() != id || !packet.has_flags(PacketFlag::RESPONSE) {
+    let has_flag = |flag: PacketFlag| header_buffer::has_flags(bytes, flag) == Ok(true);
+    if bytes.len() < HEADER_BYTES
+        || header_buffer::id(bytes) != Ok(id)
+        || !has_flag(PacketFlag::RESPONSE)
+    {
         return Err("the DNS response does not match the query".to_owned());
     }
-    if packet.has_flags(PacketFlag::TRUNCATION) {
+    // Such a response may end within a record, or lack records that its header counts.
+    if has_flag(PacketFlag::TRUNCATION) {
         return Ok(DnsResponse::Truncated);
     }
+    let packet =
+        Packet::parse(bytes).map_err(|error| format!("malformed DNS response: {error}"))?;
     match packet.rcode() {
         RCODE::NoError => {}
         RCODE::NameError => return Ok(DnsResponse::Records(None)),
@@ -322,6 +330,18 @@ pub(crate) mod tests {
             let _ = decode(7, &corrupted, srv_record);
         }
         assert!(encode(7, &"x".repeat(300), TYPE::SRV).is_err());
+    }
+
+    #[test]
+    fn a_truncated_response_may_end_within_a_record() {
+        let question = encode(7, "example.com", TYPE::SRV).unwrap();
+        let mut cut = reply(&question, &[("example.com", vec![("a.example.com", 1)])]);
+        cut.truncate(cut.len() - 3);
+        cut[2] |= 2; // the flag TC
+        assert!(matches!(
+            decode(7, &cut, srv_record),
+            Ok(DnsResponse::Truncated)
+        ));
     }
 
     #[test]

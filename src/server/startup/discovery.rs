@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fated_client::Connector;
 use fated_core::kernel::{
-    Fault, MemberId,
+    ApiError, Fault, MemberId,
     redact::{REDACTED, redact_url},
 };
 use fated_net::ProxyRules;
@@ -325,9 +325,11 @@ impl DiscoveryClient<'_> {
                     name: name.clone(),
                     password: password.clone(),
                 };
-                let response = client.authenticate(login).await.map_err(transient_error)?;
-                let auth_token = AsciiMetadataValue::try_from(response.into_inner().token);
-                self.auth_token = auth_token.ok();
+                self.auth_token = match client.authenticate(login).await {
+                    Ok(response) => response.into_inner().token.try_into().ok(),
+                    Err(status) if status.message() == ApiError::AuthNotEnabled.text() => None,
+                    Err(status) => return Err(transient_error(status)),
+                };
             }
             if let Some(auth_token) = &self.auth_token {
                 request.metadata_mut().insert("token", auth_token.clone());
