@@ -78,6 +78,7 @@ async fn a_watch_goes_both_ways() {
     let canceled = next(&mut socket).await.expect("a response");
     assert_eq!(canceled["result"]["canceled"], true);
     socket.close(None).await.expect("the stream is open");
+    assert_eq!(next(&mut socket).await, None);
 }
 
 /// Goal: a unary call sends one response and closes the socket. A token in the subprotocol header

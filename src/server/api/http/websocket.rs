@@ -135,6 +135,7 @@ where
         let bytes_max = services.bytes_max();
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BUFFER_BYTES)
+            .max_frame_size(Some(JSON_FACTOR * bytes_max))
             .max_message_size(Some(JSON_FACTOR * bytes_max));
         let socket = TokioIo::new(upgraded);
         let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
@@ -223,7 +224,9 @@ async fn serve_socket(
                         return;
                     }
                 }
-                Some(Ok(Message::Close(_)) | Err(_)) | None => return,
+                // Without the queued reply, the client reports an abnormal closure.
+                Some(Ok(Message::Close(_))) => return drop(socket.flush().await),
+                Some(Err(_)) | None => return,
             },
             fragment = next_fragment(call_future.as_mut(), &mut responses) => match fragment {
                 Some(fragment) => {
