@@ -72,7 +72,7 @@ pub struct Certificates {
     #[arg(long, value_name = "NAME", value_parser = user)]
     user: Option<String>,
     /// Within a pod of Kubernetes: starts with the files of this Secret, and stores all files
-    /// there.
+    /// there. A file in the folder that differs from the Secret gets the suffix .old.
     #[arg(long, value_name = "NAME")]
     secret: Option<String>,
 }

@@ -3,7 +3,6 @@
 //! It uses HTTP/1.0, with one connection for each of the two requests.
 
 use std::{
-    collections::BTreeMap,
     env, fs,
     io::{self, Read, Write},
     path::{Path, PathBuf},
@@ -71,26 +70,34 @@ impl Secret {
         })
     }
 
-    /// Writes the files of the Secret to a folder. Existing files are kept.
+    /// Writes the files of the Secret to a folder. A file with other content is moved aside: a job
+    /// that is repeated after a conflict still has its own CA, which must not be stored.
     pub fn unpack(&self, dir: &Path) -> Result<(), String> {
         let data = self.object.as_ref().map(|object| &object["data"]);
         for (name, content) in data.and_then(Value::as_object).into_iter().flatten() {
             let path = dir.join(name);
             // A name without a slash cannot lead out of the folder.
-            if name.contains('/') || super::has_file(&path)? {
+            if name.contains('/') {
                 continue;
             }
             let content = BASE64_STANDARD.decode(content.as_str().unwrap_or_default());
             let content = content.map_err(|error| format!("{name}: {error}"))?;
+            match fs::read(&path) {
+                Ok(local) if local == content => continue,
+                Ok(_) => move_aside(&path)?,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(super::path_error(&path, &error)),
+            }
             super::create_key_file(&path, &content)
                 .map_err(|error| super::path_error(&path, &error))?;
         }
         Ok(())
     }
 
-    /// Stores the certificates and keys of a folder in the Secret.
+    /// Stores the certificates and keys of a folder in the Secret, and keeps its other items.
     pub fn pack(&mut self, dir: &Path) -> Result<(), String> {
-        let mut data = BTreeMap::new();
+        let stored = self.object.as_ref().and_then(|it| it["data"].as_object());
+        let mut data = stored.cloned().unwrap_or_default();
         for entry in fs::read_dir(dir).map_err(|error| super::path_error(dir, &error))? {
             let path = entry
                 .map_err(|error| super::path_error(dir, &error))?
@@ -99,7 +106,7 @@ impl Secret {
             if extension == "crt" || extension == "key" {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 let content = fs::read(&path).map_err(|error| super::path_error(&path, &error))?;
-                data.insert(name.into_owned(), BASE64_STANDARD.encode(content));
+                data.insert(name.into_owned(), BASE64_STANDARD.encode(content).into());
             }
         }
         let response = match self.object.take() {
@@ -125,6 +132,18 @@ impl Secret {
         eprintln!("stored the files in secret {}", self.name);
         Ok(())
     }
+}
+
+/// Appends `.old` to the name of a file until that name is free.
+fn move_aside(path: &Path) -> Result<(), String> {
+    let mut aside = path.to_owned();
+    while super::has_file(&aside)? {
+        aside.as_mut_os_string().push(".old");
+    }
+    fs::rename(path, &aside).map_err(|error| super::path_error(path, &error))?;
+    let (path, aside) = (path.display(), aside.display());
+    eprintln!("moved {path} to {aside}, because the secret has another one");
+    Ok(())
 }
 
 /// Returns the body of a successful response, or the error message of the API.

@@ -277,12 +277,18 @@ fn a_secret_of_kubernetes_is_made_and_renewed() {
     let (head, made) = received.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("POST /api/v1/namespaces/blue/secrets HTTP/1.0\r\n"));
 
+    let other_item = r#""crl.pem":"YQ==""#;
+    let made = made.replace(r#""data":{"#, &format!(r#""data":{{{other_item},"#));
     let found = format!("HTTP/1.0 200 OK\r\n\r\n{made}");
     let answers = vec![found, "HTTP/1.0 409 Conflict\r\n\r\n{}".to_owned()];
     let (port, requests) = kubernetes(account, answers);
     let again = tempfile::tempdir().unwrap();
     let mut secret = open(port).unwrap();
+    // An earlier attempt of this job has lost the race to create the Secret.
+    make(again.path(), &[], None).unwrap();
+    let own_key = read(again.path(), "ca.key");
     secret.unpack(again.path()).unwrap();
+    assert_eq!(read(again.path(), "ca.key.old"), own_key);
     make(again.path(), &["m2"], None).unwrap();
     for name in ["ca.crt", "ca.key", "server.key"] {
         assert_eq!(read(again.path(), name), read(dir, name));
@@ -292,4 +298,5 @@ fn a_secret_of_kubernetes_is_made_and_renewed() {
     assert!(conflict.contains("try again"), "{conflict}");
     let received = requests.iter().nth(1).unwrap();
     assert!(received.starts_with("PUT /api/v1/namespaces/blue/secrets/tls HTTP/1.0\r\n"));
+    assert!(received.contains(other_item) && !received.contains(".old"));
 }
