@@ -7,7 +7,7 @@ use super::{
     tls::users::{enable_users, log_in, with_token},
 };
 use crate::support::{
-    Client, Cluster, Process, Server, TIMEOUT, Tool, eventually, server::MemberPlan,
+    Client, Cluster, Process, Server, TIMEOUT, Tool, eventually, server::MemberPlan, wait_for,
 };
 
 /// TTL of a token in seconds, and a delay after which all of them have expired.
@@ -319,6 +319,40 @@ fn a_moved_cluster_rejects_puts_when_it_has_space_again() {
     ctl(&["compaction", &revision.to_string()]);
     old.wait_log("clearing alarm", TIMEOUT);
     assert!(old.client().put("late", "1").is_err());
+}
+
+/// Goal: the pause of writes does not grow with the leases and compactions since the snapshot.
+#[test]
+fn a_move_copies_leases_and_compactions_before_it_pauses_writes() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("move.db");
+    let (old, mut new) = (Server::single(&[]), Server::prepare_single(&[]));
+    let (from, to, client) = (old.endpoint(), new.endpoint(), old.client());
+    let ctl = |endpoint: &str, arguments: &[&str]| {
+        Tool::run(&[&["--endpoints", endpoint], arguments].concat())
+    };
+    let ended = client.grant(600, 0).unwrap().id;
+    for value in ["1", "2", "3"] {
+        client.put("k", value).unwrap();
+    }
+    ctl(&from, &["snapshot", "save", file.to_str().unwrap()]);
+    assert!(restore(&file, new.plan(), &[]).status.success());
+    new.start();
+    let line = "mkfifo input && exec \"$0\" move --from $1 --to $2 <>input";
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", line, env!("CARGO_BIN_EXE_fatedctl"), &from, &to]);
+    let mut moving = Process::new("move");
+    moving.launch(command.current_dir(home.path())).unwrap();
+    moving.wait_log("following", TIMEOUT);
+    client.revoke(ended).unwrap();
+    let added = client.grant(600, 0).unwrap().id;
+    assert_eq!(ctl(&from, &["compaction", "--physical", "3"]).0, 0);
+    fs::write(home.path().join("input"), "cut\n").unwrap();
+    wait_for(TIMEOUT, || client.status().ok()?.errors.pop()).expect("an alarm");
+    moving.kill();
+    let leases = Tool::stdout(&["--endpoints", &to, "lease", "list"]).unwrap();
+    assert_eq!(leases.trim(), format!("found 1 leases\n{added:016x}"));
+    assert!(ctl(&to, &["get", "k", "--rev=2"]).1.contains("compacted"));
 }
 
 /// Goal: a compaction of the new cluster is not reported as a difference of the data, and the

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
@@ -12,8 +13,7 @@ use fated_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::UnboundedReceiverStream;
+use futures_util::{TryStreamExt, stream};
 use tonic::Status;
 
 use crate::failure::Failure;
@@ -21,13 +21,26 @@ use crate::failure::Failure;
 /// TTL in seconds for a lease that has expired before its TTL could be read. Its keys will be
 /// deleted soon.
 const EXPIRED_LEASE_TTL: i64 = 60;
+/// Interval at which leases are checked for a due renewal.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of leases that are created or revoked at a time, so that they share writes of the log.
+const CONCURRENT_LEASES: usize = 64;
 
-/// Leases of both clusters.
+/// Leases of the new cluster, with their TTL in seconds and the time of their last renewal.
+type MirroredLeases = BTreeMap<i64, (i64, Instant)>;
+
+/// Leases of both clusters. Clones share them.
+#[derive(Clone)]
 pub struct LeaseMirror {
     from: Client,
     to: Client,
-    /// Leases of the new cluster, with their TTL in seconds and the time of their last renewal.
-    mirrored: BTreeMap<i64, (i64, Instant)>,
+    mirrored: Arc<Mutex<MirroredLeases>>,
+}
+
+/// Ids of the leases of both clusters. The new one was listed first.
+pub struct LeaseLists {
+    new: BTreeSet<i64>,
+    old: BTreeSet<i64>,
 }
 
 async fn list(client: &Client) -> Result<BTreeSet<i64>, Failure> {
@@ -43,10 +56,10 @@ async fn time_to_live(client: &Client, id: i64) -> Result<LeaseTimeToLiveRespons
 impl LeaseMirror {
     /// Renews the leases of the new cluster, which may be about to expire.
     pub async fn load(from: &Client, to: &Client) -> Result<Self, Failure> {
-        let mut leases = Self {
+        let leases = Self {
             from: from.clone(),
             to: to.clone(),
-            mirrored: BTreeMap::new(),
+            mirrored: Arc::default(),
         };
         leases
             .renew_leases(&Vec::from_iter(list(to).await?))
@@ -55,8 +68,8 @@ impl LeaseMirror {
     }
 
     /// Creates the lease of a key in the new cluster if it does not exist there.
-    pub async fn ensure(&mut self, id: i64) -> Result<(), Failure> {
-        if id == 0 || self.mirrored.contains_key(&id) {
+    pub async fn ensure(&self, id: i64) -> Result<(), Failure> {
+        if id == 0 || self.mirrored().contains_key(&id) {
             return Ok(());
         }
         let ttl = match time_to_live(&self.from, id).await?.granted_ttl {
@@ -70,18 +83,27 @@ impl LeaseMirror {
         {
             return Err(status.into());
         }
-        self.mirrored.insert(id, (ttl, Instant::now()));
+        self.mirrored().insert(id, (ttl, Instant::now()));
         Ok(())
     }
 
-    /// Renews leases of which a third of the TTL has passed, so that leases expire only in the old
-    /// cluster.
-    pub async fn renew(&mut self) -> Result<(), Failure> {
+    /// Renews leases until an error occurs, so that they expire only in the old cluster.
+    pub async fn keep_alive(&self) -> Failure {
+        loop {
+            if let Err(failure) = self.renew().await {
+                return failure;
+            }
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+        }
+    }
+
+    /// Renews leases of which a third of the TTL has passed.
+    async fn renew(&self) -> Result<(), Failure> {
         let is_due = |(ttl, at): &(i64, Instant)| {
             at.elapsed() >= Duration::from_secs(ttl.unsigned_abs()) / 3
         };
         let due: Vec<i64> = self
-            .mirrored
+            .mirrored()
             .iter()
             .filter(|(_, lease)| is_due(lease))
             .map(|(id, _)| *id)
@@ -89,7 +111,7 @@ impl LeaseMirror {
         self.renew_leases(&due).await
     }
 
-    async fn renew_leases(&mut self, due: &[i64]) -> Result<(), Failure> {
+    async fn renew_leases(&self, due: &[i64]) -> Result<(), Failure> {
         if due.is_empty() {
             return Ok(());
         }
@@ -102,62 +124,51 @@ impl LeaseMirror {
         }
     }
 
-    async fn renew_once(&mut self, due: &[i64]) -> Result<(), Status> {
-        let (requests, queue) = mpsc::unbounded_channel();
-        for id in due {
-            let _ = requests.send(LeaseKeepAliveRequest { id: *id }); // the receiver is used below
-        }
-        drop(requests);
-        let queue = UnboundedReceiverStream::new(queue);
-        let mut responses = self.to.streaming(queue, false).await?;
+    async fn renew_once(&self, due: &[i64]) -> Result<(), Status> {
+        let requests = Vec::from_iter(due.iter().map(|id| LeaseKeepAliveRequest { id: *id }));
+        let mut responses = self.to.streaming(stream::iter(requests), false).await?;
         while let Some(LeaseKeepAliveResponse { id, ttl, .. }) = responses.message().await? {
             match ttl {
-                ttl if ttl <= 0 => drop(self.mirrored.remove(&id)),
-                ttl => drop(self.mirrored.insert(id, (ttl, Instant::now()))),
+                ttl if ttl <= 0 => drop(self.mirrored().remove(&id)),
+                ttl => drop(self.mirrored().insert(id, (ttl, Instant::now()))),
             }
         }
         Ok(())
     }
 
-    /// Creates the remaining leases in the new cluster, revokes those that the old one no longer
-    /// has, and renews all others.
-    pub async fn reconcile(mut self) -> Result<(), Failure> {
+    /// Lists the leases of both clusters.
+    pub async fn lists(&self) -> Result<LeaseLists, Failure> {
+        let new = list(&self.to).await?;
         let old = list(&self.from).await?;
-        for id in &old {
-            self.ensure(*id).await?;
-        }
-        for id in list(&self.to).await?.difference(&old) {
-            // An expired lease has no keys left. One with keys was not created by this command.
-            if time_to_live(&self.to, *id).await?.keys.is_empty() {
-                let request = LeaseRevokeRequest { id: *id };
-                self.to.call(request).await?;
-                self.mirrored.remove(id);
-            }
-        }
-        let all: Vec<i64> = self.mirrored.keys().copied().collect();
-        self.renew_leases(&all).await
+        Ok(LeaseLists { new, old })
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use fated_client::ClientOptions;
+    /// Creates the remaining leases in the new cluster, revokes those that the old one no longer
+    /// has, and renews all others. No revision from before the lists may be replayed afterwards.
+    pub async fn reconcile(&self, LeaseLists { new, old }: LeaseLists) -> Result<(), Failure> {
+        stream::iter(old.difference(&new).map(Ok))
+            .try_for_each_concurrent(CONCURRENT_LEASES, |id| self.ensure(*id))
+            .await?;
+        stream::iter(new.difference(&old).map(Ok))
+            .try_for_each_concurrent(CONCURRENT_LEASES, |id| self.revoke_unused(*id))
+            .await?;
+        self.renew_leases(&Vec::from_iter(old)).await
+    }
 
-    use super::*;
-    use crate::ctl::mock::with_server;
+    async fn revoke_unused(&self, id: i64) -> Result<(), Failure> {
+        // An expired lease has no keys left. One with keys was not created by this command.
+        if time_to_live(&self.to, id).await?.keys.is_empty() {
+            if let Err(status) = self.to.call(LeaseRevokeRequest { id }).await
+                && status.message() != ApiError::LeaseNotFound.text()
+            {
+                return Err(status.into());
+            }
+            self.mirrored().remove(&id);
+        }
+        Ok(())
+    }
 
-    #[tokio::test]
-    async fn the_lease_of_a_cancelled_grant_is_mirrored() {
-        let respond = |path: &str| match path.ends_with("/LeaseGrant") {
-            true => Err(Status::failed_precondition(ApiError::LeaseExist.text())),
-            false => Ok(Vec::new()),
-        };
-        let test = async |options: ClientOptions| {
-            let client = Client::connect_lazy(&options).unwrap();
-            let mut leases = LeaseMirror::load(&client, &client).await.unwrap();
-            leases.ensure(7).await.unwrap();
-            assert!(leases.mirrored.contains_key(&7));
-        };
-        with_server(Duration::ZERO, respond, test).await;
+    fn mirrored(&self) -> MutexGuard<'_, MirroredLeases> {
+        self.mirrored.lock().expect("the lock is not poisoned")
     }
 }

@@ -189,10 +189,15 @@ impl Move {
         // Another run of this command may cut over at any time.
         reject_earlier_cutover(&alarms(&clusters.from).await?)?;
         let leases = LeaseMirror::load(&clusters.from, &clusters.to).await?;
-        let mut replay = Replay::new(&clusters.from, &clusters.to, leases, start_revision);
+        let mut replay = Replay::new(&clusters.from, &clusters.to, leases.clone(), start_revision);
         let progress = replay.progress();
         let bar = progress::count("following", None);
-        let confirmation = self.wait_for_cutover(&clusters.from, &progress, &bar);
+        let confirmation = async {
+            self.wait_for_cutover(&clusters.from, &progress, &bar)
+                .await?;
+            bar.set_message("preparing the cutover");
+            prepare_cutover(clusters, &leases, &progress).await
+        };
         tokio::select! {
             failure = replay.run() => return Err(failure),
             confirmation = confirmation => confirmation?,
@@ -208,24 +213,27 @@ impl Move {
             tokio::select! {
                 failure = replay.run() => Err(failure),
                 settled = wait_until_equal(clusters, &progress) => settled,
-                () = termination_signal() => Err(Failure::interrupted("interrupted")),
             }
         };
-        let cutover = tokio::time::timeout(cutover_limit, cutover).await;
-        let cutover = cutover.unwrap_or_else(|_| {
+        let completion = async {
             let seconds = cutover_limit.as_secs();
             let text = format!("the last writes or the hashes did not arrive in {seconds} s");
-            Err(Failure::error(text))
-        });
-        let completion = async {
-            let last = cutover?;
-            replay.into_leases().reconcile().await?;
+            let last = tokio::time::timeout(cutover_limit, cutover).await;
+            let last = last.map_err(|_| Failure::error(text))??;
+            tokio::select! {
+                failure = leases.keep_alive() => return Err(failure),
+                reconciled = async { leases.reconcile(leases.lists().await?).await } => reconciled?,
+            }
             if auth_state(&clusters.from).await? != initial_auth {
                 return Err(Failure::error(AUTH_CHANGED_TEXT));
             }
             clusters.check_end(last).await.map(|()| last)
         };
-        match completion.await {
+        let result = tokio::select! {
+            result = completion => result,
+            () = termination_signal() => Err(Failure::interrupted("interrupted")),
+        };
+        match result {
             Ok(revision) => print_line(&format!(
                 "cut over at revision {revision}, with equal hashes. Send all clients to {}. The \
                  old cluster refuses writes: stop it, or take it back with fatedctl --endpoints {} \
@@ -312,6 +320,27 @@ async fn fence(client: &Client, action: AlarmAction) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Repeats the compactions and the changes of leases while clients can still write. Only later ones
+/// remain for the cutover.
+async fn prepare_cutover(
+    clusters: &ClusterPair,
+    leases: &LeaseMirror,
+    progress: &ReplayProgress,
+) -> Result<(), Failure> {
+    let catch_up = async || {
+        progress.wait_for(revision(&clusters.from).await?).await;
+        Ok::<(), Failure>(())
+    };
+    catch_up().await?;
+    // The comparison compacts the new cluster. It also fails if the old one has just been compacted
+    // beyond this revision, so only that of the cutover counts.
+    let _ = clusters.compare(progress.written()).await;
+    let lists = leases.lists().await?;
+    catch_up().await?;
+    leases.reconcile(lists).await?;
+    catch_up().await
+}
+
 /// Waits until the old cluster has no new revisions, then compares both. Returns the last revision.
 async fn wait_until_equal(
     clusters: &ClusterPair,
@@ -319,9 +348,7 @@ async fn wait_until_equal(
 ) -> Result<i64, Failure> {
     let mut last = revision(&clusters.from).await?;
     loop {
-        while progress.written() < last {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        progress.wait_for(last).await;
         tokio::time::sleep(QUIET_PERIOD).await;
         // Leases may still expire.
         let now = revision(&clusters.from).await?;

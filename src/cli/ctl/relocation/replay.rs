@@ -45,8 +45,6 @@ const WINDOW_MAX: usize = 64;
 const WINDOW_GROWTH_INTERVAL: usize = 100;
 /// Number of pending revisions from which no more events are read from the old cluster.
 const PENDING_MAX: usize = 10_000;
-/// Interval at which leases are checked.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a lost response.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -60,6 +58,13 @@ impl ReplayProgress {
     /// Returns the last revision that the new cluster has.
     pub fn written(&self) -> i64 {
         self.written.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the new cluster has a revision.
+    pub async fn wait_for(&self, revision: i64) {
+        while self.written() < revision {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
     }
 
     /// Returns true if the new cluster lacks no more revisions than are usually in flight.
@@ -129,23 +134,18 @@ impl Replay {
         self.progress.clone()
     }
 
-    /// Returns the leases after the end of the replay.
-    pub fn into_leases(self) -> LeaseMirror {
-        self.leases
-    }
-
     /// Replays revisions until an error occurs. The future may be dropped and the method called
     /// again: it then reads from the new cluster which transactions have taken effect.
     pub async fn run(&mut self) -> Failure {
-        match self.replay_until_error().await {
-            Ok(never) => match never {},
-            Err(failure) => failure,
+        let leases = self.leases.clone();
+        tokio::select! {
+            Err(failure) = self.replay_until_error() => failure,
+            failure = leases.keep_alive() => failure,
         }
     }
 
     async fn replay_until_error(&mut self) -> Result<std::convert::Infallible, Failure> {
         let mut responses = FuturesOrdered::new();
-        let mut renewal = tokio::time::interval(RENEWAL_INTERVAL);
         self.sync_progress().await?;
         loop {
             while self.sent < self.pending.len().min(self.window) {
@@ -190,7 +190,6 @@ impl Replay {
                     }
                     self.add(response.events);
                 }
-                _ = renewal.tick() => self.leases.renew().await?,
             }
         }
     }
