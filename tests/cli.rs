@@ -9,6 +9,7 @@ mod disks;
 mod embedded;
 mod etcd_store;
 mod flags;
+mod leftover_keys;
 mod limited_resources;
 mod lines;
 mod lost_locks;

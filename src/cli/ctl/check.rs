@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    pin::pin,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
@@ -15,10 +16,14 @@ use fated_proto::etcdserverpb::{
 use indicatif::ProgressBar;
 use tokio::{
     sync::{Mutex as AsyncMutex, mpsc},
+    task::JoinHandle,
     time::{MissedTickBehavior, interval, timeout},
 };
 
-use super::{CommandContext, metrics::MetricsPage, print::print_line, range::with_prefix};
+use super::{
+    CommandContext, metrics::MetricsPage, print::print_line, range::with_prefix,
+    session::termination_signal,
+};
 use crate::{failure::Failure, go, progress};
 
 const PERF_TIME: Duration = Duration::from_secs(60);
@@ -34,6 +39,8 @@ const DEVIATION_MAX: f64 = 0.1;
 const RATE_MIN: f64 = 0.9;
 const MEMORY_METRIC: &str = "process_resident_memory_bytes";
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
+/// Exit code after a signal. Shells report it for SIGINT.
+const INTERRUPTED_CODE: u8 = 130;
 
 /// commands for checking properties of the etcd cluster
 #[derive(Subcommand, Clone, Debug)]
@@ -189,6 +196,35 @@ async fn send(
     statistics
 }
 
+/// Runs a part of a check until a signal arrives.
+async fn until_signal<T>(part: impl Future<Output = T>) -> Result<T, Failure> {
+    tokio::select! {
+        biased;
+        () = termination_signal() => Err(Failure::silent(INTERRUPTED_CODE)),
+        result = part => Ok(result),
+    }
+}
+
+/// Sends the puts that `source` generates. Deletes their keys and fails if a signal arrives.
+async fn write_keys(
+    clients: &[Client],
+    (source, requests): (JoinHandle<()>, mpsc::Receiver<PutRequest>),
+    count: u64,
+    (prefix, load): (&str, &LoadFlags),
+) -> Result<PutStatistics, Failure> {
+    let bar = progress::count("writing", Some(count));
+    let mut sending = pin!(send(clients, requests, &bar));
+    let result = until_signal(&mut sending).await;
+    source.abort();
+    bar.finish_and_clear();
+    if result.is_err() {
+        // A running put could otherwise be applied after the deletion.
+        let _ = until_signal(timeout(CLEANUP_TIME, sending)).await?;
+        until_signal(attempt_cleanup(&clients[0], prefix, load)).await??;
+    }
+    result
+}
+
 async fn perf(context: &CommandContext, load: &LoadFlags, prefix: &str) -> Result<(), Failure> {
     let (rate, number) = load.select_model([(150, 50), (1000, 200), (8000, 500), (15000, 1000)])?;
     let login = context.global.login()?;
@@ -215,19 +251,11 @@ async fn perf(context: &CommandContext, load: &LoadFlags, prefix: &str) -> Resul
         });
         let _ = generator.await; // the time of the check is over
     });
-    let bar = progress::count("writing", Some(u64::from(rate) * PERF_TIME.as_secs()));
-    let statistics = tokio::select! {
-        statistics = send(&clients, requests, &bar) => statistics,
-        _ = tokio::signal::ctrl_c() => {
-            attempt_cleanup(&clients[0], prefix, load).await?;
-            return Err(Failure::silent(130));
-        }
-    };
-    source.abort();
-    bar.finish_and_clear();
-    attempt_cleanup(&clients[0], prefix, load).await?;
+    let count = u64::from(rate) * PERF_TIME.as_secs();
+    let statistics = write_keys(&clients, (source, requests), count, (prefix, load)).await?;
+    until_signal(attempt_cleanup(&clients[0], prefix, load)).await??;
     if load.auto_defrag {
-        defragment(context, &login).await?;
+        until_signal(defragment(context, &login)).await??;
     }
     print_verdict(&statistics, f64::from(rate))
 }
@@ -288,7 +316,7 @@ fn print_put_errors(statistics: &PutStatistics) -> Result<bool, Failure> {
     Ok(false)
 }
 
-/// Cleans up after `check perf`. As in `etcdctl`, a failed deletion does not change its result.
+/// Cleans up after a signal or `check perf`. As in `etcdctl`, a failed deletion is only printed.
 async fn attempt_cleanup(client: &Client, prefix: &str, load: &LoadFlags) -> Result<(), Failure> {
     match delete_test_keys(client, prefix).await {
         Ok(revision) => auto_compact(client, revision, load).await,
@@ -371,7 +399,7 @@ async fn datascale(
     ))?;
     let (sender, requests) = mpsc::channel(number);
     let key_prefix = prefix.to_owned();
-    tokio::spawn(async move {
+    let source = tokio::spawn(async move {
         let value = Bytes::from(vec![0; SCALE_VALUE_BYTES]);
         for _ in 0..limit {
             let request = PutRequest {
@@ -384,14 +412,14 @@ async fn datascale(
             }
         }
     });
-    let bar = progress::count("writing", Some(limit));
-    let statistics = send(&clients, requests, &bar).await;
-    bar.finish_and_clear();
-    let after = measure("after").await?;
-    let revision = delete_test_keys(&clients[0], prefix).await?;
-    auto_compact(&clients[0], revision, load).await?;
+    let statistics = write_keys(&clients, (source, requests), limit, (prefix, load)).await?;
+    // The keys are also deleted if the measurement fails.
+    let after = until_signal(measure("after")).await;
+    let revision = until_signal(delete_test_keys(&clients[0], prefix)).await??;
+    let after = after??;
+    until_signal(auto_compact(&clients[0], revision, load)).await??;
     if load.auto_defrag {
-        defragment(context, &login).await?;
+        until_signal(defragment(context, &login)).await??;
     }
     if !print_put_errors(&statistics)? {
         return Err(Failure::silent(1));

@@ -152,8 +152,16 @@ impl Session {
         Ok((participant, own))
     }
 
-    /// Keeps the key until a signal arrives. Fails with `text` if the key is lost.
-    async fn hold(&mut self, participant: &ParticipantKey, text: &str) -> Result<(), Failure> {
+    /// Prints the key and keeps it until a signal arrives. Fails with `text` if the key is lost.
+    async fn hold(
+        &mut self,
+        participant: &ParticipantKey,
+        own: &RangeResponse,
+        text: &str,
+    ) -> Result<(), Failure> {
+        if let Err(failure) = self.context.printer.print(own) {
+            return self.delete_key(participant).await.and(Err(failure));
+        }
         let cause = tokio::select! {
             () = termination_signal() => match self.delete_key(participant).await? {
                 true => return Ok(()),
@@ -392,8 +400,7 @@ impl Lock {
         let acquired = session.acquire("mutex", &prefix, Bytes::new(), termination_signal());
         let (participant, own) = acquired.await?;
         if command.is_empty() {
-            context.printer.print(&own)?;
-            return session.hold(&participant, "session expired").await;
+            return session.hold(&participant, &own, "session expired").await;
         }
         match session.run_command(&participant, command).await? {
             Ok(status) if status.success() => Ok(()),
@@ -453,7 +460,7 @@ impl Elect {
         let session = Session::new(context, DEFAULT_TTL).await?;
         let prefix: Bytes = [&bytes(name)[..], b"/"].concat().into();
         match proposal {
-            Some(proposal) => campaign(context, session, &prefix, proposal).await,
+            Some(proposal) => campaign(session, &prefix, proposal).await,
             None => tokio::select! {
                 exit = observe(context, &session, &prefix) => exit,
                 () = termination_signal() => Ok(()),
@@ -462,16 +469,12 @@ impl Elect {
     }
 }
 
-async fn campaign(
-    context: &CommandContext,
-    mut session: Session,
-    prefix: &Bytes,
-    proposal: Bytes,
-) -> Result<(), Failure> {
+async fn campaign(mut session: Session, prefix: &Bytes, proposal: Bytes) -> Result<(), Failure> {
     let acquired = session.acquire("elect", prefix, proposal, termination_signal());
     let (participant, own) = acquired.await?;
-    context.printer.print(&own)?;
-    session.hold(&participant, "elect: session expired").await
+    session
+        .hold(&participant, &own, "elect: session expired")
+        .await
 }
 
 /// Prints each leader with its proposal, and each change of the proposal.
