@@ -104,6 +104,7 @@ fn an_output_on_a_full_disk_is_an_error() {
         (env!("CARGO_BIN_EXE_fated"), "--help", 1),
         (env!("CARGO_BIN_EXE_fated"), "gateway --help", 1),
         (env!("CARGO_BIN_EXE_fated"), "chaos --help", 125),
+        (env!("CARGO_BIN_EXE_fated"), "chaos --print-schedule 1", 125),
     ] {
         let full = std::fs::File::options().write(true).open("/dev/full");
         let mut command = Command::new(program);

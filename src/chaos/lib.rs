@@ -74,13 +74,7 @@ pub fn main() -> ExitCode {
     let flags = match ChaosFlags::try_parse_from(&arguments) {
         Ok(flags) => flags,
         Err(error) if error.use_stderr() => error.exit(),
-        Err(help) => match help.print() {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                print_line(&format!("fated chaos: cannot write the output: {error}"));
-                return ExitCode::from(FAILURE_CODE);
-            }
-            Ok(()) | Err(_) => return ExitCode::SUCCESS,
-        },
+        Err(help) => return output_code(help.print()),
     };
     if let Err(reason) = flags.validate() {
         print_line(&format!("error: {reason}"));
@@ -91,8 +85,8 @@ pub fn main() -> ExitCode {
     if let Some(count) = flags.print_schedule {
         let faults = FaultSchedule::new(seed, &flags.faults, flags.rate).first(count.into());
         print_line(&format!("fated chaos: seed {seed}"));
-        print_output(faults.iter().map(ToString::to_string));
-        return ExitCode::SUCCESS;
+        let text = String::from_iter(faults.iter().map(|fault| format!("{fault}\n")));
+        return output_code(io::stdout().write_all(text.as_bytes()));
     }
     let (code, reason) = match run(flags, seed, &arguments[1..]) {
         Ok(code) | Err(TrialError::Exit(code)) => return ExitCode::from(code),
@@ -157,6 +151,17 @@ async fn run_once(
     }
     print_line(&format!("repeat: {repeat}"));
     Ok(outcome.exit_code(flags.deny_warnings))
+}
+
+/// Returns the exit code of a command that only prints. Its reader may have closed the pipe.
+fn output_code(written: io::Result<()>) -> ExitCode {
+    match written {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            print_line(&format!("fated chaos: cannot write the output: {error}"));
+            ExitCode::from(FAILURE_CODE)
+        }
+        Ok(()) | Err(_) => ExitCode::SUCCESS,
+    }
 }
 
 /// Prints to standard error, whose reader may have closed the pipe.
