@@ -25,8 +25,12 @@ mod takeover;
 mod text_files;
 
 use std::{
+    ffi::OsStr,
     net::Shutdown,
-    os::{fd::OwnedFd, unix::net::UnixStream},
+    os::{
+        fd::OwnedFd,
+        unix::{ffi::OsStrExt, net::UnixStream},
+    },
     process::{Command, Output},
 };
 
@@ -113,6 +117,17 @@ fn an_output_on_a_full_disk_is_an_error() {
         assert_eq!(output.status.code(), Some(code), "{arguments}");
         assert!(text(&output.stderr).contains("cannot write the output"));
     }
+}
+
+/// Goal: the variable is not ignored, which would start a member without its data or its CA.
+#[test]
+fn a_variable_in_another_encoding_is_an_error() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_fated"));
+    // The invalid flag ends a process that accepts the variable.
+    command.arg("--election-timeout=1").env_clear();
+    command.env("ETCD_DATA_DIR", OsStr::from_bytes(b"donn\xe9es"));
+    let error = text(&command.output().unwrap().stderr);
+    assert!(error.contains("ETCD_DATA_DIR: it is not UTF-8"), "{error}");
 }
 
 /// An invalid configuration gives exit code 1, one clear line, and no files.

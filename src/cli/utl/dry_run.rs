@@ -1,7 +1,9 @@
 //! `dry-run`: reports what a start with `--from-etcd` would do, also while etcd runs.
 
 use std::{
-    env, fs, io,
+    env,
+    ffi::OsString,
+    fs, io,
     path::Path,
     time::{Duration, Instant},
 };
@@ -97,9 +99,8 @@ impl DryRun {
         let (flags, variables) = match self.pid {
             Some(pid) => adopt_process(pid).map_err(|error| format!("process {pid}: {error}"))?,
             None => {
-                let variables = env::vars_os().filter_map(|(name, value)| {
-                    Some((name.into_string().ok()?, value.into_string().ok()?))
-                });
+                let lossy = |text: OsString| text.to_string_lossy().into_owned();
+                let variables = env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
                 (self.flags.clone(), variables.collect())
             }
         };

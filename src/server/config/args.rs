@@ -273,6 +273,10 @@ impl Args {
                     conflict = conflict.or(Some(name));
                 }
                 Some(_) | None if value.is_empty() => {}
+                Some(_) if value.contains(char::REPLACEMENT_CHARACTER) => {
+                    let text = format!("invalid value for {name}: it is not UTF-8; convert it");
+                    return Err(EarlyExit::Fatal(text));
+                }
                 Some(flag) => {
                     check(flag, &value).map_err(|reason| {
                         let value = redact_flag(flag, &value);

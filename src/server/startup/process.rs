@@ -1,6 +1,7 @@
 //! Entry point of the `fated` process: reads arguments and variables, and sets the exit code.
 
 use std::{
+    ffi::OsString,
     io::{ErrorKind, Write},
     process::ExitCode,
 };
@@ -27,11 +28,9 @@ pub fn main(supervisor: &Supervisor) -> ExitCode {
         // `signal::listen` reports a handler that cannot be installed.
         let _ = signal::ignore_early_reloads();
     }
-    let variables = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let arguments = std::env::args_os()
-        .skip(1)
-        .map(|argument| argument.to_string_lossy().into_owned());
+    let lossy = |text: OsString| text.to_string_lossy().into_owned();
+    let variables = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
+    let arguments = std::env::args_os().skip(1).map(lossy);
     let args = match Args::parse(arguments, variables) {
         Ok(args) => args,
         Err(EarlyExit::Print(text)) => {
