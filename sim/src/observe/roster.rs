@@ -170,8 +170,11 @@ impl Roster {
                 let votes = |id| cluster.get(id).is_some_and(|listed| !listed.learner);
                 let learners = self.cluster.members().filter(|listed| listed.learner);
                 let promoted = learners.map(|listed| listed.id).filter(|id| votes(*id));
-                let change = last_change(node, None, EntryId::ZERO);
-                let index = change.map_or(applied, |id| id.index.min(applied)).get();
+                // A later change, such as the end of a joint configuration, is not applied yet.
+                let raft = node.raft();
+                let log = raft.entries(raft.first().index.next(), applied, usize::MAX);
+                let change = log.iter().rfind(|it| it.kind == EntryKind::ConfChange);
+                let index = change.map_or(applied, |entry| entry.id.index).get();
                 self.promoted.extend(promoted.map(|id| (id, index)));
                 self.cluster = found.clone();
                 self.version += 1;
