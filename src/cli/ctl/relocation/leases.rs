@@ -172,3 +172,26 @@ impl LeaseMirror {
         self.mirrored.lock().expect("the lock is not poisoned")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use fated_client::ClientOptions;
+
+    use super::*;
+    use crate::ctl::mock::with_server;
+
+    #[tokio::test]
+    async fn the_lease_of_a_cancelled_grant_is_mirrored() {
+        let respond = |path: &str| match path.ends_with("/LeaseGrant") {
+            true => Err(Status::failed_precondition(ApiError::LeaseExist.text())),
+            false => Ok(Vec::new()),
+        };
+        let test = async |options: ClientOptions| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let leases = LeaseMirror::load(&client, &client).await.unwrap();
+            leases.ensure(7).await.unwrap();
+            assert!(leases.mirrored().contains_key(&7));
+        };
+        with_server(Duration::ZERO, respond, test).await;
+    }
+}
