@@ -224,8 +224,9 @@ async fn serve_socket(
                         return;
                     }
                 }
-                // Without the queued reply, the client reports an abnormal closure.
-                Some(Ok(Message::Close(_))) => return drop(socket.flush().await),
+                // Without the queued reply, the client reports an abnormal closure. There is one
+                // attempt, so that a client that does not read cannot keep its call.
+                Some(Ok(Message::Close(_))) => return drop(socket.flush().now_or_never()),
                 Some(Err(_)) | None => return,
             },
             fragment = next_fragment(call_future.as_mut(), &mut responses) => match fragment {
