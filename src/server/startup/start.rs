@@ -451,7 +451,19 @@ async fn bind_url(url: &Url, config: &ServerConfig) -> Result<BoundSocket, Fault
     let options = ListenOptions {
         reuse_port: config.settings.shared_ports,
     };
-    let bound = listen::bind(url, options).await;
+    // Beside an own listener on 127.0.0.1, `localhost` stands for its other address.
+    let mut own = config.listen_client.iter().chain(&config.listen_peer);
+    let mut target = url.clone();
+    if let Some(port) = url
+        .address
+        .strip_prefix("localhost:")
+        .filter(|_| url.is_tcp())
+        && !options.reuse_port
+        && own.any(|other| other.address == format!("127.0.0.1:{port}"))
+    {
+        target.address = format!("[::1]:{port}");
+    }
+    let bound = listen::bind(&target, options).await;
     bound.map_err(|error| Fault::State(format!("cannot listen on {url}: {error}")))
 }
 
