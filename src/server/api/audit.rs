@@ -94,6 +94,12 @@ impl AuditGuard {
 
     /// Records the call with its outcome.
     pub fn end(mut self, reply: &CallResult) {
+        // Most clients leave the choice of the id to the server.
+        if let (Some(Request::LeaseGrant(request)), Ok(Response::LeaseGrant(granted))) =
+            (&mut self.request, reply)
+        {
+            request.id = granted.id;
+        }
         self.record(match reply {
             Ok(response) => Ok(success(response)),
             Err(error) => Err(error.to_string()),
@@ -500,7 +506,14 @@ fn other_request_details(request: &Request) -> Value {
         Request::MemberUpdate(request) => member(request.id),
         Request::MemberPromote(request) => member(request.id),
         Request::MoveLeader(request) => member(request.target_id),
-        Request::Downgrade(request) => json!({ "version": request.version }),
+        Request::Downgrade(request) => {
+            json!({ "action": request.action().as_str_name(), "version": request.version })
+        }
+        Request::Alarm(request) => json!({
+            "action": request.action().as_str_name(),
+            "alarm": request.alarm().as_str_name(),
+            "member": format!("{:x}", request.member_id),
+        }),
         _ => Value::Null,
     }
 }
@@ -735,6 +748,29 @@ mod tests {
         assert_eq!(
             (collected.records.len(), collected.dropped, collected.closed),
             (CALLS_MAX, 3, true)
+        );
+    }
+
+    #[test]
+    fn lines_name_a_granted_lease_and_a_cleared_alarm() {
+        let audit = Arc::new(AuditLog::default());
+        let grant = audit.begin(&client(), &Request::LeaseGrant(Default::default()));
+        let granted = rpc::LeaseGrantResponse {
+            id: 0xab,
+            ..Default::default()
+        };
+        grant.unwrap().end(&Ok(Response::LeaseGrant(granted)));
+        let disarm = rpc::AlarmRequest {
+            action: rpc::alarm_request::AlarmAction::Deactivate.into(),
+            alarm: rpc::AlarmType::Corrupt.into(),
+            member_id: 0xcd,
+        };
+        drop(audit.begin(&client(), &Request::Alarm(disarm)));
+        let lines = lines(&audit);
+        assert_eq!(lines[0]["lease"], "ab");
+        assert_eq!(
+            ["action", "alarm", "member"].map(|name| &lines[1][name]),
+            ["DEACTIVATE", "CORRUPT", "cd"]
         );
     }
 }
