@@ -24,6 +24,7 @@ mod load;
 mod machines;
 mod members;
 mod mistakes;
+mod moving;
 mod pause;
 mod probes;
 mod proxied;

@@ -7,15 +7,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use fated_client::Client;
+use fated_client::{Client, normalize_status};
 use fated_core::kernel::ApiError;
-use fated_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+use fated_proto::{
+    etcdserverpb::{
+        LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+        LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+        RangeRequest,
+    },
+    mvccpb::Event,
 };
-use futures_util::{TryStreamExt, stream};
+use futures_util::{TryFutureExt, TryStreamExt, stream};
 use tonic::Status;
 
+use super::{
+    operations::{are_ordered_deletions, key},
+    outage::retry,
+};
 use crate::failure::Failure;
 
 /// TTL in seconds for a lease that has expired before its TTL could be read. Its keys will be
@@ -44,13 +52,13 @@ pub struct LeaseLists {
 }
 
 async fn list(client: &Client) -> Result<BTreeSet<i64>, Failure> {
-    let response = client.call(LeaseLeasesRequest {}).await?;
+    let response = retry(|| client.call(LeaseLeasesRequest {})).await?;
     Ok(response.leases.into_iter().map(|lease| lease.id).collect())
 }
 
-async fn time_to_live(client: &Client, id: i64) -> Result<LeaseTimeToLiveResponse, Failure> {
+async fn time_to_live(client: &Client, id: i64) -> Result<LeaseTimeToLiveResponse, Status> {
     let request = LeaseTimeToLiveRequest { id, keys: true };
-    Ok(client.call(request).await?)
+    retry(|| client.call(request)).await
 }
 
 impl LeaseMirror {
@@ -78,13 +86,47 @@ impl LeaseMirror {
         };
         let request = LeaseGrantRequest { id, ttl };
         // The cutover cancels the replay, possibly between an earlier grant and its response.
-        if let Err(status) = self.to.call(request).await
+        if let Err(status) = retry(|| self.to.call(request)).await
             && status.message() != ApiError::LeaseExist.text()
         {
             return Err(status.into());
         }
         self.mirrored().insert(id, (ttl, Instant::now()));
         Ok(())
+    }
+
+    /// Revokes a lease in the new cluster if it has ended in the old one, and if that causes
+    /// exactly these events. Otherwise returns `None`.
+    pub async fn revoke_ended(
+        &self,
+        events: &[Event],
+    ) -> Result<Option<LeaseRevokeResponse>, Status> {
+        if events.len() < 2 || !events.is_sorted_by(are_ordered_deletions) {
+            return Ok(None);
+        }
+        // An event lacks the previous state of its key if that is compacted.
+        let first = RangeRequest {
+            key: key(&events[0]).to_vec().into(),
+            ..Default::default()
+        };
+        let id = self
+            .to
+            .call(first)
+            .await?
+            .kvs
+            .pop()
+            .map_or(0, |pair| pair.lease);
+        if id == 0 || time_to_live(&self.from, id).await?.granted_ttl > 0 {
+            return Ok(None);
+        }
+        let mut keys = time_to_live(&self.to, id).await?.keys;
+        keys.sort_unstable();
+        if !keys.iter().eq(events.iter().map(key)) {
+            return Ok(None);
+        }
+        // If the keys were deleted before the lease ended, a later put may need it again.
+        self.mirrored().remove(&id);
+        self.to.call(LeaseRevokeRequest { id }).await.map(Some)
     }
 
     /// Renews leases until an error occurs, so that they expire only in the old cluster.
@@ -117,7 +159,7 @@ impl LeaseMirror {
         }
         loop {
             let token = self.to.token_number();
-            match self.renew_once(due).await {
+            match retry(|| self.renew_once(due).map_err(normalize_status)).await {
                 Err(status) if self.to.reauthenticate(token, status.message()).await? => {}
                 renewed => return Ok(renewed?),
             }
@@ -158,7 +200,7 @@ impl LeaseMirror {
     async fn revoke_unused(&self, id: i64) -> Result<(), Failure> {
         // An expired lease has no keys left. One with keys was not created by this command.
         if time_to_live(&self.to, id).await?.keys.is_empty() {
-            if let Err(status) = self.to.call(LeaseRevokeRequest { id }).await
+            if let Err(status) = retry(|| self.to.call(LeaseRevokeRequest { id })).await
                 && status.message() != ApiError::LeaseNotFound.text()
             {
                 return Err(status.into());

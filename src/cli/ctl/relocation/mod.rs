@@ -10,11 +10,13 @@
 //! Invariant: after a failure before that point, the old cluster continues to serve clients.
 
 mod leases;
+mod operations;
+mod outage;
 mod pair;
 mod replay;
 
 use std::{
-    io::IsTerminal,
+    io::{self, IsTerminal},
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -26,16 +28,19 @@ use fated_proto::etcdserverpb::{
     alarm_request::AlarmAction,
 };
 use indicatif::ProgressBar;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    signal::unix::{SignalKind, signal},
+};
 
 use self::{
     leases::LeaseMirror,
+    outage::retry,
     pair::{ClusterPair, alarms},
     replay::{Replay, ReplayProgress},
 };
 use super::{
-    CommandContext, global::Global, mirror::DestinationFlags, print::print_line,
-    session::termination_signal, snapshot,
+    CommandContext, global::Global, mirror::DestinationFlags, print::print_line, snapshot,
 };
 use crate::{failure::Failure, progress};
 
@@ -75,10 +80,24 @@ pub struct Move {
     destination_flags: DestinationFlags,
 }
 
-/// Returns the timeout of a cutover. Hashing takes longer the larger the store is, so the timeout
-/// grows with the duration of the first comparison.
-fn cutover_timeout(comparison_time: Duration) -> Duration {
-    CUTOVER_TIMEOUT + 3 * comparison_time
+/// Returns the timeout of a cutover. It grows with the time that the hashes and the leases have
+/// taken before.
+fn cutover_timeout(trial_time: Duration) -> Duration {
+    CUTOVER_TIMEOUT + 3 * trial_time
+}
+
+/// Installs the handlers, and returns a future that waits for a signal to end the command.
+fn interruption() -> io::Result<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+        }
+    })
 }
 
 async fn revision(client: &Client) -> Result<i64, Failure> {
@@ -87,7 +106,7 @@ async fn revision(client: &Client) -> Result<i64, Failure> {
         count_only: true,
         ..Default::default()
     };
-    let response = client.call(request).await?;
+    let response = retry(|| client.call(request.clone())).await?;
     Ok(response.header.map_or(0, |header| header.revision))
 }
 
@@ -139,11 +158,12 @@ impl Move {
         let clusters = ClusterPair { from, to };
         let started_at = Instant::now();
         let start_revision = clusters.check_start().await?;
-        let limit = cutover_timeout(started_at.elapsed());
+        let comparison_time = started_at.elapsed();
         print_line(&format!(
             "the new cluster has all data up to revision {start_revision}; following"
         ))?;
-        self.follow(&clusters, start_revision, limit).await
+        self.follow(&clusters, start_revision, comparison_time)
+            .await
     }
 
     /// Connects to the new cluster within `--dial-timeout`.
@@ -180,7 +200,7 @@ impl Move {
         &self,
         clusters: &ClusterPair,
         start_revision: i64,
-        cutover_limit: Duration,
+        comparison_time: Duration,
     ) -> Result<(), Failure> {
         let initial_auth = auth_state(&clusters.from).await?;
         if auth_state(&clusters.to).await? != initial_auth {
@@ -198,28 +218,25 @@ impl Move {
             bar.set_message("preparing the cutover");
             prepare_cutover(clusters, &leases, &progress).await
         };
-        tokio::select! {
+        let lease_time = tokio::select! {
             failure = replay.run() => return Err(failure),
             confirmation = confirmation => confirmation?,
-        }
+        };
         bar.finish_and_clear();
         if auth_state(&clusters.from).await? != initial_auth {
             return Err(Failure::error(AUTH_CHANGED_TEXT));
         }
         let earlier = alarms(&clusters.from).await?;
         reject_earlier_cutover(&earlier)?;
-        fence(&clusters.from, AlarmAction::Activate).await?;
-        let cutover = async {
-            tokio::select! {
-                failure = replay.run() => Err(failure),
-                settled = wait_until_equal(clusters, &progress) => settled,
-            }
-        };
+        let interruption = interruption()?;
+        // A signal must not cancel this call, which could then take effect after the clearing.
+        let fenced = fence(&clusters.from, AlarmAction::Activate).await;
         let completion = async {
-            let seconds = cutover_limit.as_secs();
-            let text = format!("the last writes or the hashes did not arrive in {seconds} s");
-            let last = tokio::time::timeout(cutover_limit, cutover).await;
-            let last = last.map_err(|_| Failure::error(text))??;
+            fenced?;
+            let last = tokio::select! {
+                failure = replay.run() => return Err(failure),
+                settled = wait_until_equal(clusters, &progress) => settled?,
+            };
             tokio::select! {
                 failure = leases.keep_alive() => return Err(failure),
                 reconciled = async { leases.reconcile(leases.lists().await?).await } => reconciled?,
@@ -229,9 +246,14 @@ impl Move {
             }
             clusters.check_end(last).await.map(|()| last)
         };
+        let limit = cutover_timeout(comparison_time + lease_time);
         let result = tokio::select! {
             result = completion => result,
-            () = termination_signal() => Err(Failure::interrupted("interrupted")),
+            () = tokio::time::sleep(limit) => Err(Failure::error(format!(
+                "the last writes or the hashes did not arrive in {} s",
+                limit.as_secs()
+            ))),
+            () = interruption => Err(Failure::interrupted("interrupted")),
         };
         match result {
             Ok(revision) => print_line(&format!(
@@ -263,7 +285,7 @@ impl Move {
         let mut lines = BufReader::new(tokio::io::stdin()).lines();
         let mut is_open = !self.yes;
         let mut equal_since = None;
-        if is_open && std::io::stdin().is_terminal() {
+        if is_open && io::stdin().is_terminal() {
             eprintln!("type {CUTOVER_COMMAND} and Enter to cut over");
         }
         loop {
@@ -310,7 +332,7 @@ async fn fence(client: &Client, action: AlarmAction) -> Result<(), Failure> {
         alarm: AlarmType::Nospace.into(),
     };
     // A failed call may have taken effect.
-    client.call(request).await.map_err(|status| {
+    retry(|| client.call(request)).await.map_err(|status| {
         let reason = Failure::from(status).reason();
         Failure::error(format!(
             "cannot change the alarm of the old cluster: {reason}"
@@ -321,12 +343,12 @@ async fn fence(client: &Client, action: AlarmAction) -> Result<(), Failure> {
 }
 
 /// Repeats the compactions and the changes of leases while clients can still write. Only later ones
-/// remain for the cutover.
+/// remain for the cutover. Returns the time that the leases took.
 async fn prepare_cutover(
     clusters: &ClusterPair,
     leases: &LeaseMirror,
     progress: &ReplayProgress,
-) -> Result<(), Failure> {
+) -> Result<Duration, Failure> {
     let catch_up = async || {
         progress.wait_for(revision(&clusters.from).await?).await;
         Ok::<(), Failure>(())
@@ -337,8 +359,10 @@ async fn prepare_cutover(
     let _ = clusters.compare(progress.written()).await;
     let lists = leases.lists().await?;
     catch_up().await?;
+    let started_at = Instant::now();
     leases.reconcile(lists).await?;
-    catch_up().await
+    let lease_time = started_at.elapsed();
+    catch_up().await.map(|()| lease_time)
 }
 
 /// Waits until the old cluster has no new revisions, then compares both. Returns the last revision.

@@ -19,10 +19,8 @@ use bytes::Bytes;
 use fated_client::Client;
 use fated_proto::{
     etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, TxnResponse,
-        WatchCreateRequest, WatchResponse,
+        Compare, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
         compare::{CompareResult, CompareTarget, TargetUnion},
-        request_op::Request,
     },
     mvccpb::{Event, event::EventType},
 };
@@ -32,7 +30,12 @@ use futures_util::{
 };
 use tonic::{Code, Status};
 
-use super::{leases::LeaseMirror, revision};
+use super::{
+    leases::LeaseMirror,
+    operations,
+    outage::{RETRY_DELAY, may_retry},
+    revision,
+};
 use crate::{
     ctl::resumable_watch::{ResumableWatch, cancel_reason},
     failure::Failure,
@@ -45,8 +48,6 @@ const WINDOW_MAX: usize = 64;
 const WINDOW_GROWTH_INTERVAL: usize = 100;
 /// Number of pending revisions from which no more events are read from the old cluster.
 const PENDING_MAX: usize = 10_000;
-/// Pause after a lost response.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Shared progress of a replay.
 #[derive(Clone, Debug)]
@@ -169,6 +170,14 @@ impl Replay {
             }
             tokio::select! {
                 Some(response) = responses.next() => {
+                    let response = match response {
+                        Err(status) if is_too_large(&status) => {
+                            while responses.next().await.is_some() {}
+                            self.sent = 0;
+                            self.write_large_revision().await
+                        }
+                        response => response,
+                    };
                     let was_lost = response.is_err();
                     if !self.on_response(response)? {
                         // The transactions after a failed one fail, too.
@@ -192,6 +201,25 @@ impl Replay {
                 }
             }
         }
+    }
+
+    /// Writes the first step as the end of a lease, or with ranges in place of single deletions.
+    /// No transaction may be in flight.
+    async fn write_large_revision(&self) -> Result<TxnResponse, Status> {
+        let step = &self.pending[0];
+        if let Some(revoked) = self.leases.revoke_ended(&step.events).await? {
+            return Ok(TxnResponse {
+                header: revoked.header,
+                succeeded: true,
+                responses: Vec::new(),
+            });
+        }
+        let request = TxnRequest {
+            compare: Vec::from_iter(step.events.first().map(unchanged_since)),
+            success: operations::with_ranges(&self.to, &step.events, step.revision - 1).await?,
+            failure: Vec::new(),
+        };
+        self.to.call(request).await
     }
 
     /// Groups events by revision and appends them to the steps.
@@ -267,6 +295,14 @@ fn concurrent_writer(found: i64, expected: i64) -> Failure {
     Failure::error(text).with_advice("keep clients away from it until the cutover, and start again")
 }
 
+/// Returns true for the codes with which the client or a server rejects the size of a request.
+fn is_too_large(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::InvalidArgument | Code::ResourceExhausted
+    ) && !may_retry(status)
+}
+
 fn txn_failure(status: &Status) -> Failure {
     let failure = Failure::from(status.clone());
     match status
@@ -280,40 +316,14 @@ fn txn_failure(status: &Status) -> Failure {
     }
 }
 
-fn may_retry(status: &Status) -> bool {
-    let codes = [
-        Code::Unavailable,
-        Code::DeadlineExceeded,
-        Code::Cancelled,
-        Code::Internal,
-    ];
-    codes.contains(&status.code()) || status.message().contains("too many requests")
-}
-
 fn transaction(step: &PendingRevision, before: Option<&Event>) -> TxnRequest {
     let compare = before
         .map(put_applied)
         .into_iter()
         .chain(step.events.first().map(unchanged_since));
-    let success = step.events.iter().map(|event| {
-        let pair = event.kv.clone().unwrap_or_default();
-        let request = match event.r#type() {
-            EventType::Put => Request::RequestPut(PutRequest {
-                key: pair.key,
-                value: pair.value,
-                lease: pair.lease,
-                ..Default::default()
-            }),
-            EventType::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
-                key: pair.key,
-                ..Default::default()
-            }),
-        };
-        RequestOp::from(request)
-    });
     TxnRequest {
         compare: compare.collect(),
-        success: success.collect(),
+        success: step.events.iter().map(operations::single).collect(),
         failure: Vec::new(),
     }
 }

@@ -1,0 +1,98 @@
+//! Derives the operations of a transaction from the events of a revision.
+//!
+//! Invariant: the operations cause the same events in the same order, which the hash depends on.
+
+use bytes::Bytes;
+use fated_client::Client;
+use fated_proto::{
+    etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, request_op::Request},
+    mvccpb::{Event, event::EventType},
+};
+use tonic::Status;
+
+/// Returns the key of an event.
+pub fn key(event: &Event) -> &[u8] {
+    event.kv.as_ref().map_or(&[], |pair| &pair.key)
+}
+
+/// Returns true if both events are deletions, in the order of a range or of a lease's keys.
+pub fn are_ordered_deletions(first: &Event, second: &Event) -> bool {
+    [first.r#type(), second.r#type()] == [EventType::Delete; 2] && key(first) < key(second)
+}
+
+/// Returns the operation that causes one event.
+pub fn single(event: &Event) -> RequestOp {
+    let pair = event.kv.clone().unwrap_or_default();
+    RequestOp::from(match event.r#type() {
+        EventType::Put => Request::RequestPut(PutRequest {
+            key: pair.key,
+            value: pair.value,
+            lease: pair.lease,
+            ..Default::default()
+        }),
+        EventType::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
+            key: pair.key,
+            ..Default::default()
+        }),
+    })
+}
+
+/// Returns the operations for the events, with one range for deletions of keys that are adjacent
+/// in the cluster at the revision `before`.
+pub async fn with_ranges(
+    cluster: &Client,
+    events: &[Event],
+    before: i64,
+) -> Result<Vec<RequestOp>, Status> {
+    let puts = events.iter().filter(|it| it.r#type() == EventType::Put);
+    let put_keys: Vec<&[u8]> = puts.map(key).collect();
+    let is_range = async |deletions: &[Event]| {
+        let DeleteRangeRequest { key, range_end, .. } = covering_range(deletions);
+        // Servers reject a transaction that puts a key into one of its deleted ranges.
+        if put_keys
+            .iter()
+            .any(|put| (&key[..]..&range_end[..]).contains(put))
+        {
+            return Ok::<_, Status>(false);
+        }
+        let request = RangeRequest {
+            key,
+            range_end,
+            revision: before,
+            count_only: true,
+            ..Default::default()
+        };
+        Ok(usize::try_from(cluster.call(request).await?.count) == Ok(deletions.len()))
+    };
+    let mut operations = Vec::new();
+    for mut run in events.chunk_by(are_ordered_deletions) {
+        while !run.is_empty() {
+            // Bisection for the longest start that is a range. It is usually the whole run.
+            let (mut low, mut high, mut length) = (1, run.len(), run.len());
+            while low < high {
+                match is_range(&run[..length]).await? {
+                    true => low = length,
+                    false => high = length - 1,
+                }
+                length = (low + high).div_ceil(2);
+            }
+            operations.push(match low {
+                1 => single(&run[0]),
+                _ => Request::RequestDeleteRange(covering_range(&run[..low])).into(),
+            });
+            run = &run[low..];
+        }
+    }
+    Ok(operations)
+}
+
+/// Returns the deletion from the first to the last key of at least one event.
+fn covering_range(deletions: &[Event]) -> DeleteRangeRequest {
+    DeleteRangeRequest {
+        key: Bytes::copy_from_slice(key(&deletions[0])),
+        range_end: [key(&deletions[deletions.len() - 1]), b"\0"]
+            .concat()
+            .into(),
+        ..Default::default()
+    }
+}
