@@ -13,7 +13,7 @@ use std::{
 use fated::pb::etcdserverpb::{HashKvResponse, PutRequest};
 
 use super::restoring::restore;
-use crate::support::{Client, Cluster, Server, TIMEOUT, Tool, eventually};
+use crate::support::{Client, Cluster, Process, Server, TIMEOUT, Tool, eventually};
 
 /// Runs `fatedutl`. Returns whether it succeeded, and its output.
 fn utl(arguments: &[&str]) -> (bool, String) {
@@ -476,4 +476,38 @@ fn a_backup_limits_the_batch_interval() {
         &format!("--backup-url={url}"),
     ]);
     await_revision(&[&url], put(&member.client(), "a", "1"));
+}
+
+/// Goal: an interrupted command leaves no unencrypted copy of the data.
+#[test]
+fn a_signal_removes_the_temporary_store() {
+    let [backup, home] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let url = format!("file://{}", backup.path().display());
+    let server = Server::single(&[]);
+    assert_eq!(
+        Tool::run(&[
+            "--endpoints",
+            &server.endpoint(),
+            "snapshot",
+            "backup",
+            &url
+        ])
+        .0,
+        0
+    );
+    // The restore blocks when it opens the pipe.
+    let part = fs::read_dir(backup.path().join("00000001/parts"))
+        .unwrap()
+        .next();
+    let part = part.unwrap().unwrap().path();
+    fs::remove_file(&part).unwrap();
+    assert!(Command::new("mkfifo").arg(part).status().unwrap().success());
+    let mut command = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
+    command.args(["snapshot", "restore", &url, "--snapshot-file=state.db"]);
+    let mut restoring = Process::new("restore");
+    restoring.launch(command.current_dir(&home)).unwrap();
+    let first_file = || fs::read_dir(&home).unwrap().next();
+    eventually("the store is created", first_file).unwrap();
+    assert_eq!(restoring.terminate(TIMEOUT).code(), None);
+    assert!(first_file().is_none());
 }

@@ -20,6 +20,7 @@ use super::{
     CommandContext,
     print::print_line,
     retry::RetryFlag,
+    session::termination_signal,
     snapshot::{connect_to_current_member, reject_corrupt, save_with},
 };
 use crate::{
@@ -167,6 +168,9 @@ impl Backup {
         tokio::select! {
             biased;
             result = upload::stop_on_signal(&stop), if self.continuous => result,
+            () = termination_signal(), if !self.continuous => {
+                Err(Failure::interrupted("interrupted"))
+            }
             result = self.retry.run(context, attempt) => result,
         }
     }

@@ -20,7 +20,7 @@ use fated_server::{
     startup::takeover::{check_certificates, etcd_dirs, member_dir, v2_conflict},
 };
 
-use super::etcd_dir::{V2_WARNING, temporary_store};
+use super::{etcd_dir::V2_WARNING, scratch::temporary_store};
 
 /// Size of the records whose conversion is timed.
 const SAMPLE_BYTES_MAX: usize = 32 << 20;

@@ -14,6 +14,7 @@ use super::{
     etcd_log::EtcdLogFlags,
     export,
     file::{self, SnapshotFile},
+    scratch::temporary_store,
 };
 
 /// etcd's default of `--max-learners`.
@@ -45,15 +46,6 @@ impl ConvertedDirectory {
             scratch,
         })
     }
-}
-
-/// Creates an empty store in a new folder of `parent`.
-pub fn temporary_store(parent: &Path) -> Result<(TempDir, Lmdb), String> {
-    // A repeated restore removes what has this prefix.
-    let scratch = tempfile::Builder::new().prefix("store-").tempdir_in(parent);
-    let scratch = scratch.map_err(|error| format!("{}: {error}", parent.display()))?;
-    let store = Lmdb::open(scratch.path()).map_err(|error| error.to_string())?;
-    Ok((scratch, store))
 }
 
 /// Returns a snapshot of a directory of etcd, as a file in `parent` that has no name any more.

@@ -14,12 +14,12 @@ use fated_lmdb::Lmdb;
 
 use super::{
     ReportFormat,
-    etcd_dir::temporary_store,
     etcd_log::{EtcdLogFlags, FileUse},
     export::directory_of,
     file,
     offline::{MemberDirs, OfflineMember},
     restore::import_file,
+    scratch::temporary_store,
 };
 use crate::table::table;
 

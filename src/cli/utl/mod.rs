@@ -17,6 +17,7 @@ pub(crate) mod restore;
 mod restore_backup;
 mod restore_target;
 mod salvage;
+pub(crate) mod scratch;
 pub(crate) mod status;
 mod to_etcd;
 

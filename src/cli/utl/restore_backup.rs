@@ -18,6 +18,7 @@ use fated_server::host::clock::Clock;
 use super::{
     backup::{self, KeyFlag, MomentFlags, block_on},
     export,
+    scratch::temporary_store,
 };
 
 /// Flags of a restore from a URL.
@@ -122,9 +123,7 @@ impl BackupRestore {
             return Err(format!("{} exists; choose another name", file.display()));
         }
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
-        let scratch = tempfile::tempdir_in(export::directory_of(file));
-        let scratch = scratch.map_err(|error| failed(&error))?;
-        let store = Lmdb::open(scratch.path()).map_err(|error| failed(&error))?;
+        let (_scratch, store) = temporary_store(export::directory_of(file))?;
         let restored = self.fill(&store, bump)?;
         // The export copies this id, so that a cluster restored from the file continues the backup.
         let id = restored.backup.saved_from.get().to_be_bytes();

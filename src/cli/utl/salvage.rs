@@ -30,6 +30,7 @@ use super::{
     export,
     file::partial_path,
     offline::{self, MemberDirs},
+    scratch::temporary_store,
 };
 
 /// Bytes of one commit to the temporary store.
@@ -70,10 +71,7 @@ impl Salvage {
         let text = |error: DiskError| error.to_string();
         partial_path(&self.filename)?;
         let _lock = offline::lock_member(&self.dirs, lock_timeout)?;
-        let parent = export::directory_of(&self.filename);
-        let temporary = tempfile::tempdir_in(parent);
-        let temporary = temporary.map_err(|error| format!("{}: {error}", parent.display()))?;
-        let store = Lmdb::open(temporary.path()).map_err(text)?;
+        let (_scratch, store) = temporary_store(export::directory_of(&self.filename))?;
         let (report, damage) = copy_records(&self.dirs, &store).map_err(text)?;
         for line in damage.lines() {
             println!("damaged: {line}");

@@ -130,13 +130,14 @@ async fn download(client: &Client) -> Result<(Lmdb, i64), Failure> {
     let scratch = tempfile::tempdir()?;
     let path = scratch.path().join("snapshot.db");
     save(client, &path).await?;
-    let import = move || import(&path, &scratch.path().join("store"));
+    // The thread neither owns nor creates a directory, because a signal cancels only this future.
+    let store = Lmdb::open(&scratch.path().join("store")).map_err(Failure::error)?;
+    let import = move || import(&path, store);
     let imported = tokio::task::spawn_blocking(import).await;
     imported.map_err(Failure::error)?.map_err(Failure::error)
 }
 
-fn import(path: &Path, directory: &Path) -> Result<(Lmdb, i64), String> {
-    let store = Lmdb::open(directory).map_err(|error| error.to_string())?;
+fn import(path: &Path, store: Lmdb) -> Result<(Lmdb, i64), String> {
     let mut import = Import::new(&store);
     import_file(&mut import, file::open(path, true)?, path)?;
     let loaded = import

@@ -10,7 +10,6 @@ use fated_core::{
     kernel::ClusterId,
     mvcc::{RangeQuery, Store},
 };
-use fated_lmdb::Lmdb;
 use fated_proto::{
     etcdserverpb::{MemberListRequest, RangeRequest},
     fated::audit::RevisionRequest,
@@ -20,7 +19,10 @@ use fated_proto::{
 use crate::{
     ctl::CommandContext,
     failure::Failure,
-    utl::backup::{self, KeyFlag, MomentFlags},
+    utl::{
+        backup::{self, KeyFlag, MomentFlags},
+        scratch::temporary_store,
+    },
 };
 
 /// Number of keys in one response.
@@ -147,8 +149,7 @@ impl RangeReader<'_> {
         }
         let plan = catalog.plan_for(cluster, moment.target());
         let plan = plan.map_err(Failure::error)?;
-        let scratch = tempfile::tempdir()?;
-        let store = Lmdb::open(scratch.path()).map_err(Failure::error)?;
+        let (_scratch, store) = temporary_store(&std::env::temp_dir()).map_err(Failure::error)?;
         let restored = backup::restore(&backup, &plan, &store, 0).await;
         let revision = restored.map_err(Failure::error)?.moment.revision;
         let view = View::new(store).map_err(Failure::error)?;
