@@ -263,3 +263,43 @@ fn a_hangup_reverts_a_cutover() {
     let status = moving.wait_exit(TIMEOUT);
     assert_eq!(client.put("k", "1").is_err(), status.success(), "{status}");
 }
+
+/// Goal: leases that end without a pause neither delay the cutover nor make it fail.
+#[test]
+fn a_move_cuts_over_while_leases_end() {
+    let old = Server::single(&["--unsafe-no-fsync"]);
+    let client = old.client();
+    let mut leases = 1..=500;
+    for lease in leases.clone() {
+        client.grant(600, lease).unwrap();
+        let key = lease.to_string().into();
+        client
+            .put_request(PutRequest {
+                key,
+                lease,
+                ..Default::default()
+            })
+            .unwrap();
+    }
+    let new = start_copy(&old, &["--unsafe-no-fsync"]);
+    let mut moving = Tool::start(&[
+        "move",
+        "--yes",
+        "--from",
+        &old.endpoint(),
+        "--to",
+        &new.endpoint(),
+    ]);
+    while moving.is_running() {
+        client
+            .revoke(leases.next().expect("the move ends before the leases"))
+            .unwrap();
+        thread::sleep(Duration::from_millis(100));
+    }
+    assert!(moving.wait_exit().success(), "{}", moving.printed());
+    let copy = new.client().hash_kv(0).unwrap();
+    assert_eq!(
+        copy.hash,
+        client.hash_kv(copy.header.unwrap().revision).unwrap().hash
+    );
+}

@@ -13,6 +13,7 @@ mod leases;
 mod operations;
 mod outage;
 mod pair;
+mod position;
 mod replay;
 
 use std::{
@@ -37,7 +38,8 @@ use self::{
     leases::LeaseMirror,
     outage::retry,
     pair::{ClusterPair, alarms},
-    replay::{Replay, ReplayProgress},
+    position::{QUIET_PERIOD, ReplayProgress},
+    replay::Replay,
 };
 use super::{
     CommandContext, global::Global, mirror::DestinationFlags, print::print_line, snapshot,
@@ -46,8 +48,6 @@ use crate::{failure::Failure, progress};
 
 /// Pause between attempts to connect to the new cluster, and interval of progress updates.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time without changes before the clusters are compared.
-const QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// Timeout of the cutover, without the time for the hashes. It is reverted then, because the old
 /// cluster rejects writes meanwhile.
 const CUTOVER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -233,14 +233,10 @@ impl Move {
         let fenced = fence(&clusters.from, AlarmAction::Activate).await;
         let completion = async {
             fenced?;
-            let last = tokio::select! {
-                failure = replay.run() => return Err(failure),
-                settled = wait_until_equal(clusters, &progress) => settled?,
-            };
-            tokio::select! {
-                failure = leases.keep_alive() => return Err(failure),
-                reconciled = async { leases.reconcile(leases.lists().await?).await } => reconciled?,
-            }
+            let quiet = progress.wait_until_quiet(&clusters.from).await?;
+            clusters.compare(quiet).await?;
+            copy_leases(&clusters.from, &leases, &progress).await?;
+            let last = progress.close().await;
             if auth_state(&clusters.from).await? != initial_auth {
                 return Err(Failure::error(AUTH_CHANGED_TEXT));
             }
@@ -249,6 +245,7 @@ impl Move {
         let limit = cutover_timeout(comparison_time + lease_time);
         let result = tokio::select! {
             result = completion => result,
+            failure = replay.run() => Err(failure),
             () = tokio::time::sleep(limit) => Err(Failure::error(format!(
                 "the last writes or the hashes did not arrive in {} s",
                 limit.as_secs()
@@ -349,38 +346,26 @@ async fn prepare_cutover(
     leases: &LeaseMirror,
     progress: &ReplayProgress,
 ) -> Result<Duration, Failure> {
-    let catch_up = async || {
-        progress.wait_for(revision(&clusters.from).await?).await;
-        Ok::<(), Failure>(())
-    };
-    catch_up().await?;
+    progress.catch_up(&clusters.from).await?;
     // The comparison compacts the new cluster. It also fails if the old one has just been compacted
     // beyond this revision, so only that of the cutover counts.
     let _ = clusters.compare(progress.written()).await;
+    copy_leases(&clusters.from, leases, progress).await
+}
+
+/// Gives the new cluster the leases and the revisions of the old one. Returns the time that the
+/// leases took.
+async fn copy_leases(
+    from: &Client,
+    leases: &LeaseMirror,
+    progress: &ReplayProgress,
+) -> Result<Duration, Failure> {
     let lists = leases.lists().await?;
-    catch_up().await?;
+    progress.catch_up(from).await?;
     let started_at = Instant::now();
     leases.reconcile(lists).await?;
     let lease_time = started_at.elapsed();
-    catch_up().await.map(|()| lease_time)
-}
-
-/// Waits until the old cluster has no new revisions, then compares both. Returns the last revision.
-async fn wait_until_equal(
-    clusters: &ClusterPair,
-    progress: &ReplayProgress,
-) -> Result<i64, Failure> {
-    let mut last = revision(&clusters.from).await?;
-    loop {
-        progress.wait_for(last).await;
-        tokio::time::sleep(QUIET_PERIOD).await;
-        // Leases may still expire.
-        let now = revision(&clusters.from).await?;
-        if now == last {
-            return clusters.compare(last).await.map(|()| last);
-        }
-        last = now;
-    }
+    progress.catch_up(from).await.map(|_| lease_time)
 }
 
 #[cfg(test)]

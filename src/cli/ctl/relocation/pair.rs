@@ -79,7 +79,7 @@ impl ClusterPair {
         Ok(start_revision)
     }
 
-    /// Verifies that the new cluster has not changed since the comparison at this revision.
+    /// Verifies that the new cluster has no revision after the last one that was replayed.
     pub async fn check_end(&self, last: i64) -> Result<(), Failure> {
         match revision(&self.to).await? {
             found if found == last => Ok(()),

@@ -6,14 +6,7 @@
 //! without effect are sent again. A revision that only deletes keys cannot be detected by a
 //! comparison, so the next transaction waits for its response.
 
-use std::{
-    collections::VecDeque,
-    sync::{
-        Arc,
-        atomic::{AtomicI64, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::VecDeque, rc::Rc};
 
 use bytes::Bytes;
 use fated_client::Client;
@@ -34,6 +27,7 @@ use super::{
     leases::LeaseMirror,
     operations,
     outage::{RETRY_DELAY, may_retry},
+    position::ReplayProgress,
     revision,
 };
 use crate::{
@@ -44,35 +38,10 @@ use crate::{
 /// Maximum number of transactions in flight. Some servers process the requests of a connection in
 /// any order, which makes transactions fail. Each failure halves the number, and after
 /// `WINDOW_GROWTH_INTERVAL` transactions it grows by one.
-const WINDOW_MAX: usize = 64;
+pub const WINDOW_MAX: usize = 64;
 const WINDOW_GROWTH_INTERVAL: usize = 100;
 /// Number of pending revisions from which no more events are read from the old cluster.
 const PENDING_MAX: usize = 10_000;
-
-/// Shared progress of a replay.
-#[derive(Clone, Debug)]
-pub struct ReplayProgress {
-    written: Arc<AtomicI64>,
-}
-
-impl ReplayProgress {
-    /// Returns the last revision that the new cluster has.
-    pub fn written(&self) -> i64 {
-        self.written.load(Ordering::Relaxed)
-    }
-
-    /// Waits until the new cluster has a revision.
-    pub async fn wait_for(&self, revision: i64) {
-        while self.written() < revision {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    }
-
-    /// Returns true if the new cluster lacks no more revisions than are usually in flight.
-    pub fn is_current(&self, newest: i64) -> bool {
-        newest - self.written() <= 2 * WINDOW_MAX as i64
-    }
-}
 
 /// A revision with its events.
 #[derive(Clone, Debug)]
@@ -86,7 +55,7 @@ pub struct Replay {
     to: Client,
     events: BoxStream<'static, Result<WatchResponse, Status>>,
     leases: LeaseMirror,
-    progress: ReplayProgress,
+    progress: Rc<ReplayProgress>,
     /// Revisions without a confirmation by the new cluster, in order.
     pending: VecDeque<PendingRevision>,
     /// Number of steps in flight.
@@ -120,9 +89,7 @@ impl Replay {
             to: to.clone(),
             events: ResumableWatch::new(from, create, true).into_stream(),
             leases,
-            progress: ReplayProgress {
-                written: Arc::new(AtomicI64::new(written)),
-            },
+            progress: Rc::new(ReplayProgress::new(written)),
             pending: VecDeque::new(),
             sent: 0,
             window: WINDOW_MAX,
@@ -131,8 +98,8 @@ impl Replay {
     }
 
     /// Returns a handle to read the progress.
-    pub fn progress(&self) -> ReplayProgress {
-        self.progress.clone()
+    pub fn progress(&self) -> Rc<ReplayProgress> {
+        Rc::clone(&self.progress)
     }
 
     /// Replays revisions until an error occurs. The future may be dropped and the method called
@@ -224,7 +191,7 @@ impl Replay {
 
     /// Groups events by revision and appends them to the steps.
     fn add(&mut self, events: Vec<Event>) {
-        for event in events {
+        for event in events.into_iter().filter(|it| self.progress.admit(it)) {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             match self.pending.back_mut() {
                 Some(last) if last.revision == revision => last.events.push(event),
@@ -263,9 +230,7 @@ impl Replay {
     fn confirm_first(&mut self) {
         if let Some(step) = self.pending.pop_front() {
             self.sent = self.sent.saturating_sub(1);
-            self.progress
-                .written
-                .store(step.revision, Ordering::Relaxed);
+            self.progress.on_written(step.revision);
         }
     }
 
