@@ -10,7 +10,7 @@ use fated_proto::{
     mvccpb::KeyValue,
 };
 
-use super::revision;
+use super::{leases::LeaseMirror, revision};
 use crate::{ctl::mirror::is_one_cluster, failure::Failure};
 
 /// Number of keys that are compared before the new cluster is compacted.
@@ -75,8 +75,12 @@ impl ClusterPair {
         if is_one_cluster(&self.from, &self.to).await? {
             return Err(Failure::error("--from and --to are the same cluster"));
         }
-        self.compare(start_revision).await?;
-        Ok(start_revision)
+        // The hashes may take longer than the TTL of a lease.
+        let leases = LeaseMirror::load(&self.from, &self.to).await?;
+        tokio::select! {
+            failure = leases.keep_alive() => Err(failure),
+            compared = self.compare(start_revision) => compared.map(|()| start_revision),
+        }
     }
 
     /// Verifies that the new cluster has no revision after the last one that was replayed.
@@ -121,5 +125,47 @@ impl ClusterPair {
             "the clusters differ at revision {revision}: hash {} of the old one, {} of the new one",
             old.hash, new.hash
         )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        sync::{
+            Arc,
+            atomic::{AtomicUsize, Ordering::Relaxed},
+        },
+        time::Duration,
+    };
+
+    use fated_client::ClientOptions;
+    use fated_proto::etcdserverpb::{LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseStatus};
+    use prost::Message;
+    use tonic::Status;
+
+    use super::*;
+    use crate::ctl::mock::with_server;
+
+    #[tokio::test]
+    async fn leases_are_renewed_during_the_first_comparison() {
+        let renewals = Arc::new(AtomicUsize::new(0));
+        let respond = move |path: &str| match path.rsplit('/').next().unwrap() {
+            "HashKV" if renewals.load(Relaxed) < 2 => Err(Status::unavailable("busy")),
+            "LeaseLeases" => {
+                let (header, leases) = (None, vec![LeaseStatus { id: 7 }]);
+                Ok(LeaseLeasesResponse { header, leases }.encode_to_vec())
+            }
+            "LeaseKeepAlive" => {
+                renewals.fetch_add(1, Relaxed);
+                let (header, id, ttl) = (None, 7, 1);
+                Ok(LeaseKeepAliveResponse { header, id, ttl }.encode_to_vec())
+            }
+            _ => Ok(Vec::new()),
+        };
+        let test = async |options: ClientOptions| {
+            let [from, to] = [(); 2].map(|()| Client::connect_lazy(&options).unwrap());
+            ClusterPair { from, to }.check_start().await.unwrap();
+        };
+        with_server(Duration::ZERO, respond, test).await;
     }
 }
