@@ -61,6 +61,9 @@ fn hashed_records_max() -> usize {
 pub struct HashKv {
     /// Requested revision, or zero for the current one at the time of the request.
     requested: i64,
+    /// Result that a compaction had computed at the start. It is copied, because the next
+    /// compaction may evict it from the store, and the records of its revision are removed.
+    known: Option<HashResult>,
     revision: i64,
     /// Compact revision used for the hash.
     compacted: i64,
@@ -139,7 +142,7 @@ impl Store {
             }
             Ok(Some(result)) => {
                 self.hashed.push_back(result);
-                if self.hashed.len() > HASHES_MAX {
+                if self.hashed.len() > crate::bound!("hash kept", HASHES_MAX) {
                     self.hashed.pop_front();
                 }
             }
@@ -186,6 +189,7 @@ impl HashKv {
         let raised = Some(store.raised).filter(|raised| (1..=revision).contains(raised));
         Self {
             requested,
+            known: store.hashed(requested),
             revision,
             compacted,
             next: Revision::default(),
@@ -200,6 +204,11 @@ impl HashKv {
         }
     }
 
+    /// Returns the result if a compaction has computed it, before the start or since.
+    fn result_of_compaction(&self, store: &Store) -> Option<HashResult> {
+        self.known.or_else(|| store.hashed(self.requested))
+    }
+
     /// Hashes at most `records_max` further records. Returns the result when none are left.
     pub fn step<B: Backend>(
         &mut self,
@@ -208,7 +217,7 @@ impl HashKv {
         records_max: usize,
     ) -> Result<Option<HashResult>, ReadError> {
         assert!(!store.is_writing(), "a hash within a write transaction");
-        if let Some(hashed) = store.hashed(self.requested) {
+        if let Some(hashed) = self.result_of_compaction(store) {
             return Ok(Some(hashed));
         }
         if store.compact_revision_for_hash(self.requested) != self.compacted {

@@ -78,6 +78,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("range long_keys", 1, 8),
     ("compaction walks", 1, 4),
     ("hash records", 8, 512),
+    ("hash kept", 1, 2),
     ("history busy_reads", 1, 4),
     ("tokens revocations", 2, 4),
     ("proxy key_bytes", 4, 64),

@@ -101,7 +101,7 @@ impl HashWalk {
     /// Restarts the walk after a compaction, unless it is fixed. Returns the result if it is known.
     /// Must be called before `list_part` and `next_slice`, in the same step.
     pub fn refresh(&mut self, store: &Store) -> Result<Option<HashResult>, ReadError> {
-        if let Some(hashed) = store.hashed(self.origin.requested) {
+        if let Some(hashed) = self.origin.result_of_compaction(store) {
             return Ok(Some(hashed));
         }
         let compacted = store.compact_revision_for_hash(self.origin.requested);

@@ -272,6 +272,28 @@ fn a_walk_does_not_delay_an_earlier_compaction() {
     assert_eq!(finish_walk(&world.store, &world.view, current), expected);
 }
 
+// Goal: a walk returns the hash of an earlier compaction, also if the next compaction evicts that
+// hash from the store before the first step of the walk.
+#[test]
+fn a_walk_keeps_a_hash_that_the_store_evicts() {
+    let mut world = StoreFixture::new();
+    etcd_puts(&mut world, 0, 30);
+    let expected = naive_hash(&world.model, 10);
+    for at in 10..20 {
+        world.compact(at);
+        while world.slice(2) {}
+    }
+    world.compact(25);
+    let part = PartLimits {
+        keys_max: 2,
+        bytes_max: 1,
+    };
+    let walk = HashWalk::new(&world.store, 10, part).unwrap();
+    while world.slice(2) {}
+    assert_eq!(world.store.hash_kv(10).err(), Some(ReadError::Compacted));
+    assert_eq!(finish_walk(&world.store, &world.view, walk), expected);
+}
+
 // Goal: the hash also stays the same if the compacted revision deleted the last key. etcd's hash
 // changes here, so that members at different points of the compaction appear to differ.
 #[test]
