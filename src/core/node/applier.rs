@@ -51,7 +51,7 @@ use crate::{
         Instant, LeaseId, LogIndex, MemberId, Request, RequestId, Response, SnapshotId, Term,
         Ticket,
     },
-    lease::Renewal,
+    lease::{Incarnation, Renewal},
     mutant,
     raft::{Entry, SnapshotMeta},
 };
@@ -109,7 +109,9 @@ pub struct Applier<B: Backend> {
     /// Bytes of the entries that were applied to the open batch.
     open_entry_bytes: usize,
     /// Keep-alives of leases that have expired and are not revoked yet.
-    expired_keep_alives: Vec<(CallId, i64)>,
+    expired_keep_alives: Vec<(CallId, Incarnation)>,
+    /// Whether an entry has changed leases since the last retry of `expired_keep_alives`.
+    has_lease_changes: bool,
     /// Term of the last applied entry.
     term: Term,
     metrics: ApplierMetrics,
@@ -210,6 +212,7 @@ impl<B: Backend> Applier<B> {
             unapplied_bytes: 0,
             open_entry_bytes: 0,
             expired_keep_alives: Vec::new(),
+            has_lease_changes: false,
             term: Term::ZERO,
             has_failed: false,
         }
@@ -439,7 +442,9 @@ impl<B: Backend> Applier<B> {
             }
             // The response waits until the lease is revoked and its keys are deleted.
             Ok(Renewal::Expired) => {
-                self.expired_keep_alives.push((call, id));
+                let lease = self.machine.lessor().incarnation(LeaseId::new(id));
+                let lease = lease.expect("an expired lease exists until its revoke");
+                self.expired_keep_alives.push((call, lease));
                 return;
             }
             // As in etcd, a missing lease is reported with a TTL of 0.
@@ -453,8 +458,13 @@ impl<B: Backend> Applier<B> {
 
     /// Responds to waiting keep-alives whose lease has been revoked, or extended after a stall.
     pub(super) fn retry_expired_keep_alives(&mut self, cx: &mut Context<'_, Mail>) {
-        for (call, id) in std::mem::take(&mut self.expired_keep_alives) {
-            self.on_keep_alive(call, id, cx);
+        for (call, lease) in std::mem::take(&mut self.expired_keep_alives) {
+            let (lessor, id) = (self.machine.lessor(), lease.id.get());
+            // A later entry may have granted the id again.
+            match lessor.leads() && lessor.incarnation(lease.id) != Some(lease) {
+                true => self.on_renewal(call, id, Err(ApiError::LeaseNotFound), cx),
+                false => self.on_keep_alive(call, id, cx),
+            }
         }
     }
 

@@ -198,6 +198,7 @@ impl<B: Backend> Node<B> {
                 self.watches.on_read(records, cx.now);
                 self.continue_watches(&mut cx);
             }
+            self.applier.flush_keep_alives(&mut cx);
             self.finish_replay(&mut cx);
             self.release_held_append(&mut cx);
             self.refill.flush(self.consensus.raft(), &mut cx);

@@ -282,6 +282,15 @@ impl<B: Backend> Applier<B> {
         Ok(())
     }
 
+    /// Retries the waiting keep-alives if entries have changed leases. Called when the mailbox is
+    /// empty, because a retry after each entry would cost entries times keep-alives in one step.
+    pub(in crate::node) fn flush_keep_alives(&mut self, cx: &mut Context<'_, Mail>) {
+        let is_incomplete = self.has_failed || self.machine.has_unfinished_entry();
+        if !is_incomplete && mem::take(&mut self.has_lease_changes) {
+            self.retry_expired_keep_alives(cx);
+        }
+    }
+
     fn distribute(
         &mut self,
         applied: AppliedEntry,
@@ -298,7 +307,7 @@ impl<B: Backend> Applier<B> {
                     self.compaction_at = Some(cx.now);
                     cx.send(Mail::Watches(WatchesInput::Compacted));
                 }
-                Notice::Leases => self.retry_expired_keep_alives(cx),
+                Notice::Leases => self.has_lease_changes = true,
                 Notice::Members => self.send_member_set(cx),
                 Notice::RemovalsAcknowledged { up_to } => {
                     self.send_member_set(cx);

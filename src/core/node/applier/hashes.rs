@@ -6,7 +6,7 @@
 //! Invariant: only the first task has an operation at the workers. A worker cannot be interrupted,
 //! so the next task also waits for the operation of a call that has ended.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 
 use fated_proto::etcdserverpb::{HashKvResponse, HashResponse};
 
@@ -24,7 +24,10 @@ use crate::{
 /// Hashes in order of arrival.
 #[derive(Debug, Default)]
 pub(super) struct HashQueue {
-    tasks: VecDeque<HashTask>,
+    /// Tasks by their number of arrival.
+    tasks: BTreeMap<u64, HashTask>,
+    /// Number of the task of each call. A client can cancel thousands of calls in one step.
+    numbers: BTreeMap<CallId, u64>,
     /// Progress of the first task, if it has begun.
     running: Option<RunningHash>,
     /// Ticket of the latest operation, whose task may have ended.
@@ -51,11 +54,14 @@ struct RunningHash {
 impl HashQueue {
     /// Queues `HashKV` of a revision, or `Hash` if there is none.
     pub fn push(&mut self, call: CallId, revision: Option<i64>, started_at: Instant) {
-        self.tasks.push_back(HashTask {
+        let number = self.tasks.last_key_value().map_or(0, |(last, _)| last + 1);
+        let task = HashTask {
             call,
             started_at,
             revision,
-        });
+        };
+        self.tasks.insert(number, task);
+        self.numbers.insert(call, number);
     }
 
     /// Returns true if the result of this operation belongs to the running hash.
@@ -70,10 +76,13 @@ impl HashQueue {
     }
 
     pub fn remove(&mut self, call: CallId) {
-        if self.tasks.front().is_some_and(|task| task.call == call) {
+        let Some(number) = self.numbers.remove(&call) else {
+            return;
+        };
+        if self.tasks.keys().next() == Some(&number) {
             self.running = None;
         }
-        self.tasks.retain(|task| task.call != call);
+        self.tasks.remove(&number);
     }
 
     /// Discards the progress of the first task, which then begins again.
@@ -83,7 +92,7 @@ impl HashQueue {
 
     /// Returns the calls of all tasks.
     pub fn calls(&self) -> impl Iterator<Item = CallId> {
-        self.tasks.iter().map(|task| task.call)
+        self.tasks.values().map(|task| task.call)
     }
 
     /// Returns true if no hash runs or waits.
@@ -98,7 +107,8 @@ impl<B: Backend> Applier<B> {
     fn begin_hash(&mut self, now: Instant) -> Result<RunningHash, ReadError> {
         let (store, part) = (self.machine.store(), self.ranges.part_limits());
         let start = |revision| HashWalk::new(store, revision, part);
-        let walk = self.hashes.tasks[0].revision.map(start).transpose()?;
+        let (_, task) = self.hashes.tasks.first_key_value().expect("a hash waits");
+        let walk = task.revision.map(start).transpose()?;
         let is_committed = |walk: &HashWalk| walk.revision() <= self.committed_revision;
         let batch = if walk.as_ref().is_some_and(is_committed) {
             0
@@ -184,11 +194,9 @@ impl<B: Backend> Applier<B> {
     }
 
     fn finish_hash(&mut self, result: Result<Response, ApiError>, cx: &mut Context<'_, Mail>) {
-        let task = self
-            .hashes
-            .tasks
-            .pop_front()
-            .expect("a hash is in progress");
+        let first = self.hashes.tasks.pop_first();
+        let (_, task) = first.expect("a hash is in progress");
+        self.hashes.numbers.remove(&task.call);
         self.hashes.running = None;
         if result.is_ok() {
             let duration = cx.now.since(task.started_at);
@@ -199,5 +207,32 @@ impl<B: Backend> Applier<B> {
         }
         let call = task.call;
         cx.send(Mail::Frontend(FrontendInput::Answer { call, result }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Goal: a removal keeps the order and the running hash, and does not search the queue. With a
+    /// search for each call, this test takes minutes.
+    #[test]
+    fn many_queued_calls_can_end() {
+        const CALLS: u64 = 200_000;
+        let mut queue = HashQueue::default();
+        for id in (1..=CALLS).rev() {
+            queue.push(CallId::new(id), None, Instant::ZERO);
+        }
+        queue.running = Some(RunningHash {
+            walk: None,
+            batch: 0,
+        });
+        (2..CALLS).for_each(|id| queue.remove(CallId::new(id)));
+        assert!(queue.calls().map(CallId::get).eq([CALLS, 1]));
+        assert!(queue.running.is_some());
+        queue.remove(CallId::new(CALLS));
+        assert!(queue.running.is_none());
+        queue.remove(CallId::new(1));
+        assert!(queue.is_idle() && queue.numbers.is_empty());
     }
 }

@@ -65,6 +65,32 @@ fn leases_expire_after_a_leader_failure() {
     }
 }
 
+/// Goal: the keep-alives of expired leases are retried once for all entries of a step, and do not
+/// renew a later lease with the same id. Method: a slow log write joins the revoke, a new grant and
+/// a put, and the revision of the response shows the time of the retry.
+#[test]
+fn expired_keep_alives_are_retried_after_all_entries() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.call(0, grant(9, 2)).expect("granted");
+    world.run_for(1_750_000_000);
+    // A stall of half an election timeout would pause the expiry.
+    world.stall(0, &[IoQueue::Wal], 450_000_000);
+    world.send(0, Request::Put(put("a", "x")));
+    world.run_until("the expiry", |world| {
+        let node = world.members[0].node.as_ref().expect("running");
+        node.machine().lessor().revoking() == 1
+    });
+    world.send(0, grant(9, 600));
+    world.send(0, Request::Put(put("b", "x")));
+    let reply = world.call(0, keep_alive(9));
+    let Ok(Response::LeaseKeepAlive(response)) = reply else {
+        panic!("the reply is {reply:?}");
+    };
+    let revision = response.header.map(|header| header.revision);
+    assert_eq!((response.ttl, revision), (0, Some(3)));
+}
+
 /// Goal: a client that sends no lease id always gets a new lease, even if the wall clock goes back.
 /// Method: many grants at the same time use adjacent ids. Then the clock is set back to that time.
 #[test]
