@@ -61,6 +61,7 @@ pub use key_index::KeyMeta;
 pub use prefixes::{PrefixCount, PrefixQuery};
 pub use read::{RangeQuery, RangeResult, ReadError};
 pub(crate) use read_many::read_records;
+pub(crate) use record::shares_record;
 pub use revision::Revision;
 pub use store::Store;
 pub use walk::{PartLimits, RangeWalk, WalkResult};

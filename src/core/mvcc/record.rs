@@ -1,6 +1,8 @@
 //! Encoding of the records in bucket `Key`: protobuf `KeyValue` as in etcd, optionally preceded by
 //! the writer of the revision. A tombstone contains only its key.
 
+use std::mem;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use fated_proto::mvccpb::KeyValue;
 use prost::{
@@ -48,8 +50,8 @@ impl RecordHeader<'_> {
 
 /// Size of a chunk in bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Size in bytes above which a record gets a separate allocation.
-const SHARED_BYTES_MAX: usize = CHUNK_BYTES / 16;
+/// Size of key and value in bytes above which a record gets a separate allocation.
+const SHARED_BYTES_MAX: usize = 1024;
 
 /// Allocates encoded records from shared chunks. A chunk is freed together with its last record.
 /// The records of a batch are written and freed together, so separate allocations would only cause
@@ -58,25 +60,45 @@ const SHARED_BYTES_MAX: usize = CHUNK_BYTES / 16;
 pub(super) struct RecordBuffer {
     /// Unused rest of the current chunk.
     rest: BytesMut,
+    /// The latest small record after its key. Each byte of a varint is a call in a `BytesMut`.
+    latest: Vec<u8>,
 }
 
 impl RecordBuffer {
     /// Encodes a change. Returns the encoded record key, and the record preceded by `writer`.
-    pub fn record(&mut self, at: RecordKey, writer: &[u8], kv: &KeyValue) -> (Bytes, Bytes) {
+    /// If `shares_record` holds for the change, its key and value become slices of the record.
+    pub fn record(&mut self, at: RecordKey, writer: &[u8], kv: &mut KeyValue) -> (Bytes, Bytes) {
         let at = at.encode();
-        let (at, record_bytes) = (at.as_slice(), writer.len() + kv.encoded_len());
-        if record_bytes > SHARED_BYTES_MAX {
-            return (Bytes::copy_from_slice(at), encode(writer, kv));
+        let at = at.as_slice();
+        if shares_record(kv) {
+            let record = encode(writer, kv);
+            let RecordHeader { key, value, .. } = header(&record).expect("it was just encoded");
+            (kv.key, kv.value) = (record.slice_ref(key), record.slice_ref(value));
+            return (self.copy(at), record);
         }
-        if self.rest.capacity() < at.len() + record_bytes {
-            self.rest = BytesMut::with_capacity(CHUNK_BYTES);
-        }
-        self.rest.extend_from_slice(at);
-        self.rest.extend_from_slice(writer);
-        append(kv, &mut self.rest);
-        let mut both = self.rest.split().freeze();
-        (both.split_to(at.len()), both)
+        let mut both = mem::take(&mut self.latest);
+        both.clear();
+        both.extend_from_slice(at);
+        both.extend_from_slice(writer);
+        append(kv, &mut both);
+        let mut record = self.copy(&both);
+        self.latest = both;
+        (record.split_to(at.len()), record)
     }
+
+    fn copy(&mut self, bytes: &[u8]) -> Bytes {
+        if self.rest.capacity() < bytes.len() {
+            self.rest = BytesMut::with_capacity(CHUNK_BYTES.max(bytes.len()));
+        }
+        self.rest.extend_from_slice(bytes);
+        self.rest.split().freeze()
+    }
+}
+
+/// Returns true if the record of a change has a separate allocation, which the key and the value of
+/// its event share. Such an event keeps no other data in memory, so watches need no copy of it.
+pub(crate) fn shares_record(kv: &KeyValue) -> bool {
+    kv.key.len() + kv.value.len() > SHARED_BYTES_MAX
 }
 
 /// Encodes a change, preceded by `writer`.
@@ -288,7 +310,7 @@ mod tests {
         let mut buffer = RecordBuffer::default();
         let mut written = Vec::new();
         for main in 1..400 {
-            let kv = KeyValue {
+            let mut kv = KeyValue {
                 key: Bytes::from_static(b"key"),
                 mod_revision: main,
                 value: vec![main as u8; (main as usize * 37) % (SHARED_BYTES_MAX + 200)].into(),
@@ -296,7 +318,14 @@ mod tests {
             };
             let at = RecordKey::put(Revision::new(main, 0));
             let writer = &[0x7a, 1, 0][..(main as usize % 2) * 3];
-            written.push((buffer.record(at, writer, &kv), at, writer, kv));
+            let (before, (key, record)) = (kv.clone(), buffer.record(at, writer, &mut kv));
+            assert_eq!(kv, before);
+            let is_within = |part: &Bytes| record.as_ptr_range().contains(&part.as_ptr());
+            assert_eq!(
+                is_within(&kv.key) && is_within(&kv.value),
+                shares_record(&kv)
+            );
+            written.push(((key, record), at, writer, kv));
         }
         for ((key, record), at, writer, kv) in written {
             assert_eq!(key, at.encode().to_bytes());

@@ -75,7 +75,7 @@ impl<B: Backend> WriteTxn<'_, B> {
         let at = self.next();
         let size = ValueSize::new(value.len());
         let (meta, had_lease) = self.store.index.put(&key, at, lease, size);
-        let kv = KeyValue {
+        let mut kv = KeyValue {
             key,
             create_revision: meta.create,
             mod_revision: meta.modified,
@@ -84,12 +84,12 @@ impl<B: Backend> WriteTxn<'_, B> {
             lease,
         };
         let store = &mut *self.store;
-        let (stored, record) = store.buffer.record(RecordKey::put(at), &store.writer, &kv);
+        let (stored, record) = (store.buffer).record(RecordKey::put(at), &store.writer, &mut kv);
         store.counts.add_bytes(record.len());
         self.view.put(Bucket::Key, stored, record);
-        if self.events.is_empty() {
+        if self.events.capacity() == 0 {
             // Most transactions have one change, and a first push would allocate four.
-            self.events.reserve_exact(1);
+            self.events = Vec::with_capacity(1);
         }
         self.events.push(event(EventType::Put, kv));
         let event = self.events.last().filter(|_| had_lease && lease == 0)?;
@@ -219,7 +219,8 @@ impl<B: Backend> WriteTxn<'_, B> {
             ..KeyValue::default()
         };
         let store = &mut *self.store;
-        let (stored, record) = (store.buffer).record(RecordKey::tombstone(at), &store.writer, &kv);
+        let (stored, record) =
+            (store.buffer).record(RecordKey::tombstone(at), &store.writer, &mut kv);
         store.counts.add_bytes(record.len());
         self.view.put(Bucket::Key, stored, record);
         kv.mod_revision = at.main;

@@ -17,7 +17,10 @@ use prost::{
 };
 
 use super::{History, watcher::Watcher};
-use crate::kernel::{DiskError, WatchId};
+use crate::{
+    kernel::{DiskError, WatchId},
+    mvcc::shares_record,
+};
 
 /// Maximum number of bytes that the caller adds to a response by setting cluster, member and term
 /// in its header.
@@ -91,7 +94,8 @@ impl EventBatch {
     pub fn mark_as_slices(&mut self) {
         for item in &mut self.items {
             // The key of a deletion is already a copy.
-            item.is_slice = item.event.r#type() == EventType::Put;
+            item.is_slice = item.event.r#type() == EventType::Put
+                && !item.event.kv.as_ref().is_some_and(shares_record);
         }
     }
 
@@ -312,8 +316,10 @@ impl BatchEvent {
             return Ok((None, self.bytes));
         }
         let mut previous = store.at(&kv.key, self.revision - 1)?;
-        // A value that is not committed yet shares its buffer with other records of the batch.
-        if let Some(previous) = previous.as_mut().filter(|kv| !kv.value.is_unique()) {
+        // A small value that is not committed yet shares its buffer with other records.
+        if let Some(previous) = &mut previous
+            && !(previous.value.is_unique() || shares_record(previous))
+        {
             previous.value = Bytes::copy_from_slice(&previous.value);
         }
         Ok(self.with_size(previous))
