@@ -10,15 +10,12 @@ use std::{cmp::Ordering, hint::black_box};
 
 use super::{Child, LeafEntry, NODE_MAX};
 use crate::{
-    kernel::{
-        Digest,
-        order::{compare, head},
-    },
+    kernel::{Digest, order::compare},
     mvcc::key::Key,
 };
 
-/// Number of items between two keys that the first round of `count_up_to` compares. The square root
-/// of `NODE_MAX` gives both rounds the same size.
+/// Number of items between two keys that the first round of a search compares. The square root of
+/// `NODE_MAX` gives both rounds the same size.
 const BLOCK_ITEMS: usize = NODE_MAX.isqrt();
 
 /// One byte of the hash of each key of a leaf, in the order of its entries. The rest is zero.
@@ -34,8 +31,8 @@ pub(super) struct Fingerprints([u8; NODE_MAX]);
 pub(super) struct KeyHeads {
     /// Common prefix of the keys.
     prefix: Key,
-    /// Eight bytes of each key after the prefix.
-    heads: Box<[u64]>,
+    /// Sixteen bytes of each key after the prefix. The keys of Kubernetes often share eight.
+    heads: Box<[u128]>,
 }
 
 impl Fingerprints {
@@ -102,7 +99,7 @@ impl KeyHeads {
         let length = first.iter().zip(last).take_while(|(a, b)| a == b).count();
         Self {
             prefix: Key::from(&first[..length]),
-            heads: keys.map(|key| head(&key[length..])).collect(),
+            heads: keys.map(|key| wide_head(&key[length..])).collect(),
         }
     }
 
@@ -114,15 +111,36 @@ impl KeyHeads {
             Ordering::Less => 0,
             Ordering::Greater => self.heads.len(),
             Ordering::Equal => {
-                let wanted = head(rest);
-                // Unlike a binary search, this loads all cache lines in parallel.
-                let below = self.heads.iter().filter(|at| **at < wanted).count();
+                let wanted = wide_head(rest);
+                let below = self.count_below(wanted);
                 let equal = self.heads[below..].iter().take_while(|at| **at == wanted);
-                let candidates = &children[1 + below..][..equal.count()];
-                below + count_up_to(candidates, |child| child.first.as_slice(), key)
+                match &children[1 + below..][..equal.count()] {
+                    [] => below,
+                    candidates => below + count_up_to(candidates, |it| it.first.as_slice(), key),
+                }
             }
         }
     }
+
+    /// Returns the number of lower heads. Unlike a binary search, each of the two rounds loads its
+    /// cache lines in parallel.
+    fn count_below(&self, head: u128) -> usize {
+        let (blocks, _) = self.heads.as_chunks::<BLOCK_ITEMS>();
+        let start = BLOCK_ITEMS * blocks.iter().filter(|[.., last]| *last < head).count();
+        let block = self.heads[start..].iter().take(BLOCK_ITEMS - 1);
+        start + block.filter(|at| **at < head).count()
+    }
+}
+
+/// Returns the first sixteen bytes of a key as a number, which never decreases in key order.
+#[inline]
+fn wide_head(key: &[u8]) -> u128 {
+    let padded = || {
+        let mut bytes = [0; size_of::<u128>()];
+        bytes[..key.len()].copy_from_slice(key);
+        bytes
+    };
+    u128::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
 }
 
 fn fingerprint(key: &[u8]) -> u8 {

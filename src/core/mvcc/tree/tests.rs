@@ -150,7 +150,7 @@ proptest! {
     /// in zeros like the padding of a head. Method: keys of runs of two bytes.
     #[test]
     fn keys_with_equal_heads_are_found(
-        keys in prop::collection::vec(prop::collection::vec((0..2_u8, 1..10_usize), 1..5), 1..200),
+        keys in prop::collection::vec(prop::collection::vec((0..2_u8, 1..18_usize), 1..5), 1..200),
     ) {
         let key = |runs: &Vec<(u8, usize)>| -> Vec<u8> {
             runs.iter().flat_map(|(byte, length)| vec![*byte; *length]).collect()
