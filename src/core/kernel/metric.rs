@@ -87,9 +87,11 @@ impl Histogram {
         if times == 0 {
             return;
         }
-        let bounds = 0..self.scale.bounds;
-        let fits = bounds.into_iter().find(|at| value <= self.scale.bound(*at));
-        self.counts[fits.unwrap_or(self.scale.bounds)] += times;
+        let (mut bucket, mut bound) = (0, self.scale.first);
+        while bucket < self.scale.bounds && value > bound {
+            (bucket, bound) = (bucket + 1, bound.saturating_mul(2));
+        }
+        self.counts[bucket] += times;
         self.sum = self.sum.saturating_add(value.saturating_mul(times));
     }
 
