@@ -497,6 +497,24 @@ async fn hosts_and_origins_are_those_that_were_named() {
     );
 }
 
+/// Goal: a web page cannot avoid the host check or reach the gRPC services by a content type.
+#[tokio::test]
+async fn grpc_is_not_served_over_http1() {
+    let server = support::Server::single(&["--host-whitelist=a.example"]);
+    let endpoint = server.endpoint();
+    for (host, expected) in [
+        ("c.example", StatusCode::MISDIRECTED_REQUEST),
+        ("a.example", StatusCode::NOT_FOUND),
+    ] {
+        let mut call = request(Method::POST, "/etcdserverpb.KV/Range", "\0\0\0\0\0");
+        let headers = call.headers_mut();
+        headers.insert("host", host.parse().expect("plain"));
+        headers.insert("content-type", "application/grpc".parse().expect("plain"));
+        let (status, _, _) = fetch(address_of(&endpoint), call).await;
+        assert_eq!(status, expected, "{host}");
+    }
+}
+
 /// Goal: with `--listen-client-http-urls`, HTTP is served only there, and gRPC only at the client
 /// URLs.
 #[tokio::test]

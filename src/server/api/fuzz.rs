@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use http::{Request, header::CONTENT_TYPE};
+use http::{Request, Version, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, Full};
 use prost::Message;
 use tokio::{
@@ -240,7 +240,8 @@ pub fn call(bytes: &[u8]) {
     let methods: Vec<_> = descriptors::methods().collect();
     let method = &methods[usize::from(*method) % methods.len()];
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    let mut request = Request::post(path).header(CONTENT_TYPE, GRPC);
+    let request = Request::post(path).version(Version::HTTP_2);
+    let mut request = request.header(CONTENT_TYPE, GRPC);
     let mut body = BytesMut::new();
     if compressed % 2 == 1 {
         request = request.header("grpc-encoding", "gzip");

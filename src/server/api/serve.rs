@@ -26,7 +26,7 @@ use fated_net::{TcpListener, accept_unix};
 use fated_tls as tls;
 use fated_tls::Transport;
 use futures_util::FutureExt;
-use http::{HeaderValue, Request, Response, StatusCode, header::CONNECTION};
+use http::{HeaderValue, Request, Response, StatusCode, Version, header::CONNECTION};
 use http_body_util::BodyExt;
 use hyper::{body::Incoming, server::conn::http1};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -403,7 +403,9 @@ impl ClientService {
         request: Request<Body>,
         stop: watch::Receiver<bool>,
     ) -> Response<Body> {
-        match (self.traffic, is_grpc(request.headers())) {
+        // A web page can send gRPC's content type over HTTP/1, and gRPC has no host check.
+        let is_call = request.version() == Version::HTTP_2 && is_grpc(request.headers());
+        match (self.traffic, is_call) {
             (Traffic::Both | Traffic::Grpc, true) => {
                 let bytes_max = self.services.bytes_max();
                 let pacer = self.services.handle().large_reads().pacer().clone();
