@@ -444,6 +444,30 @@ fn a_name_in_order_may_be_taken() {
     );
 }
 
+/// Goal: a batch ends although a rejected write moves the next one to another name that exists.
+#[test]
+fn a_batch_with_several_taken_names_ends() {
+    let mut store = TestStore::default();
+    let taken = |queue: &str| format!("{queue}/{}", layout::in_order(3));
+    let mut writes = Vec::new();
+    for queue in ["/a", "/b"] {
+        store.write(&taken(queue), SET).unwrap();
+        writes.push(write(queue, WriteKind::CreateInOrder { dir: false }));
+    }
+    let (mut exchange, mut reply) = (WriteExchange::new(writes, NOW), None);
+    for _ in 0..10 {
+        match exchange.turn(reply) {
+            ExchangeStep::Ask(request) => reply = Some(store.execute(request)),
+            ExchangeStep::End(end) => {
+                let first = end.unwrap().remove(0).map_err(ExchangeError::Tree);
+                assert_eq!(code(first), (Code::NodeExist, taken("/a").into(), 2));
+                return;
+            }
+        }
+    }
+    panic!("the exchange does not end");
+}
+
 /// Goal: the core checks the permission for events, also if a client waits only for new ones.
 #[test]
 fn every_wait_reads_the_events() {

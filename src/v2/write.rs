@@ -47,6 +47,8 @@ pub struct WriteExchange {
     lookups: BTreeSet<Lookup>,
     /// Nodes with the names that `CreateInOrder` generated in the last round.
     names: Vec<Lookup>,
+    /// Modification revision of the head in the last round that sent a transaction.
+    last_guard: Option<i64>,
     stage: WriteStage,
     /// Whether the transaction was too large and is reduced to the minimum.
     is_minimal: bool,
@@ -92,6 +94,7 @@ impl WriteExchange {
             history: limits::V2_EVENTS_MAX,
             lookups,
             names: Vec::new(),
+            last_guard: None,
             is_minimal: false,
             stage: WriteStage::Reading {
                 linearizable: false,
@@ -134,6 +137,11 @@ impl WriteExchange {
         mut view: TreeView,
         linearizable: bool,
     ) -> ExchangeStep<Vec<Result<WriteResult, Error>>> {
+        // With an unchanged head, the transaction failed because a generated name exists. Each
+        // rejection changes the names of the later writes, so rounds could alternate without end.
+        if self.last_guard == Some(view.guard) {
+            self.writes.truncate(1);
+        }
         let mut batch = ChangeBatch::new(&view, self.history);
         batch.omits_values = self.is_minimal;
         let mut results = Vec::new();
@@ -160,6 +168,7 @@ impl WriteExchange {
                 true => Vec::new(),
                 false => lookup_ops(&self.all_lookups(), false),
             };
+            self.last_guard = Some(view.guard);
             self.stage = WriteStage::Writing(results);
             return ExchangeStep::Ask(batch.txn(on_conflict));
         }
