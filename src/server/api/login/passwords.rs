@@ -1,12 +1,13 @@
 //! Hashes and verifies passwords on a separate thread, because bcrypt is slow by design. Verified
-//! passwords are cached, so that clients that authenticate for every call cause little load.
+//! passwords are cached, so that clients that authenticate for every call cause little load. A
+//! client can store a hash whose comparison takes days, so costly hashes have a second thread.
 //!
 //! Invariants: the cache holds only salted digests of a password and its stored hash, with a salt
 //! that is random for each process. At most `QUEUE_LENGTH_MAX` operations wait. Further ones are
 //! rejected. Each connection has one operation in the queue, so connections are served in rotation.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     sync::{Arc, Mutex},
 };
 
@@ -26,6 +27,9 @@ const QUEUE_LENGTH_MAX: usize = 1000;
 const CACHE_ENTRIES_MAX: usize = 10_000;
 /// Maximum length of a password in bytes. bcrypt ignores the rest.
 const PASSWORD_BYTES_MAX: usize = 72;
+/// Highest cost of a hash that the common thread compares, unless the configured cost is higher. It
+/// takes about a quarter of a second, and each further step doubles that.
+const COMMON_COST_MAX: u32 = 12;
 /// Hash that is compared if the user does not exist, so that the response time does not reveal it.
 const UNKNOWN_USER_HASH: &str = "$2a$10$7EqJtq98hPqEX7fNZaFWoOhi5pYbQRsD0wZ6vJkk1oXfA8w9mJQ0a";
 
@@ -36,25 +40,42 @@ pub(crate) struct PasswordHasher {
     salt: [u8; 32],
     verified: Arc<PasswordCache>,
     system: Arc<dyn ApiSystem>,
-    /// Queue of the thread, which starts at the first operation.
-    work: Mutex<Option<mpsc::Sender<BlockingJob>>>,
+    work: PasswordQueue,
+    costly_work: PasswordQueue,
 }
 
-/// Digests of the passwords that have matched their stored hash.
+/// Queue of a thread, which starts at the first operation.
+type PasswordQueue = Mutex<Option<mpsc::Sender<BlockingJob>>>;
+
+/// Salted digests of a stored hash, and of a password for it.
+#[derive(Clone, Copy)]
+struct PasswordDigests {
+    stored: [u8; 32],
+    password: [u8; 32],
+}
+
+/// Digest of the password that has last matched, by the digest of its stored hash.
 #[derive(Default)]
-struct PasswordCache(Mutex<BTreeSet<[u8; 32]>>);
+struct PasswordCache(Mutex<BTreeMap<[u8; 32], [u8; 32]>>);
 
 impl PasswordCache {
-    fn contains(&self, key: &[u8; 32]) -> bool {
-        self.0.lock().expect("lock is not poisoned").contains(key)
+    /// Returns true if the password is the cached one. Any other removes that, because a client
+    /// could otherwise tell right from wrong guesses by the delay, without waiting for bcrypt.
+    fn confirms(&self, digests: PasswordDigests) -> bool {
+        let mut passwords = self.0.lock().expect("lock is not poisoned");
+        let is_cached = passwords.get(&digests.stored) == Some(&digests.password);
+        if !is_cached {
+            passwords.remove(&digests.stored);
+        }
+        is_cached
     }
 
-    fn insert(&self, key: [u8; 32]) {
-        let mut keys = self.0.lock().expect("lock is not poisoned");
-        if keys.len() >= fated_core::bound!("login cache_entries", CACHE_ENTRIES_MAX) {
-            keys.clear();
+    fn insert(&self, digests: PasswordDigests) {
+        let mut passwords = self.0.lock().expect("lock is not poisoned");
+        if passwords.len() >= fated_core::bound!("login cache_entries", CACHE_ENTRIES_MAX) {
+            passwords.clear();
         }
-        keys.insert(key);
+        passwords.insert(digests.stored, digests.password);
     }
 }
 
@@ -75,6 +96,7 @@ impl PasswordHasher {
             verified: Arc::default(),
             system,
             work: Mutex::default(),
+            costly_work: Mutex::default(),
         }
     }
 
@@ -86,7 +108,8 @@ impl PasswordHasher {
         let (cost, mut salt) = (self.cost, [0; 16]);
         self.system.fill_random(&mut salt);
         let work = move || bcrypt::hash_with_salt(password, cost, salt);
-        let (hashed, _) = self.run_on_worker(queue_permit().await, work).await?;
+        let permit = queue_permit().await;
+        let (hashed, _) = self.run_on_worker(&self.work, permit, work).await?;
         let parts = hashed.map_err(|error| Status::unknown(error.to_string()))?;
         Ok(parts.format_for_version(bcrypt::Version::TwoA))
     }
@@ -94,8 +117,8 @@ impl PasswordHasher {
     /// Returns true if the password matches the stored hash. `stored` is `None` if the user does
     /// not exist.
     pub async fn verify(&self, password: String, stored: Option<&[u8]>) -> Result<bool, Status> {
-        let cache_key = stored.map(|stored| self.cache_key(&password, stored));
-        let is_cached = || cache_key.is_some_and(|key| self.verified.contains(&key));
+        let digests = stored.map(|stored| self.digests(&password, stored));
+        let is_cached = || digests.is_some_and(|digests| self.verified.confirms(digests));
         if is_cached() {
             return Ok(true);
         }
@@ -106,35 +129,43 @@ impl PasswordHasher {
         }
         let hash = stored.map_or(UNKNOWN_USER_HASH.as_bytes(), |stored| stored);
         let hash = String::from_utf8_lossy(hash).into_owned();
+        let cost = hash
+            .parse()
+            .map_or(0, |it: bcrypt::HashParts| it.get_cost());
+        let queue = match cost > self.cost.max(COMMON_COST_MAX) {
+            true => &self.costly_work,
+            false => &self.work,
+        };
         let cache = Arc::clone(&self.verified);
         // The thread updates the cache, because in a long queue most calls reach their deadline
         // during the comparison. Their retries would otherwise keep the queue long.
         let work = move || {
             // A call of another connection may have verified the same password.
-            if cache_key.is_some_and(|key| cache.contains(&key)) {
+            if digests.is_some_and(|digests| cache.confirms(digests)) {
                 return true;
             }
             // An invalid hash matches no password.
             let is_match = bcrypt::verify(password, &hash).unwrap_or(false);
-            let Some(key) = cache_key.filter(|_| is_match) else {
+            let Some(digests) = digests.filter(|_| is_match) else {
                 return false;
             };
-            cache.insert(key);
+            cache.insert(digests);
             true
         };
-        let (verified, _) = self.run_on_worker(permit, work).await?;
+        let (verified, _) = self.run_on_worker(queue, permit, work).await?;
         Ok(verified)
     }
 
-    fn cache_key(&self, password: &str, stored: &[u8]) -> [u8; 32] {
-        let length = (stored.len() as u64).to_le_bytes();
-        super::sha256(&[&self.salt[..], &length, stored, password.as_bytes()].concat())
+    fn digests(&self, password: &str, stored: &[u8]) -> PasswordDigests {
+        let stored = super::sha256(&[&self.salt[..], stored].concat());
+        let password = super::sha256(&[&self.salt[..], &stored, password.as_bytes()].concat());
+        PasswordDigests { stored, password }
     }
 
-    /// Returns the queue of the thread, and starts the thread unless it runs. The queue is closed
+    /// Returns the sender of a queue, and starts its thread unless that runs. The queue is closed
     /// if the system has refused the thread, and the next call then repeats the attempt.
-    fn worker_queue(&self) -> mpsc::Sender<BlockingJob> {
-        let mut queue = self.work.lock().expect("lock is not poisoned");
+    fn worker_queue(&self, queue: &PasswordQueue) -> mpsc::Sender<BlockingJob> {
+        let mut queue = queue.lock().expect("lock is not poisoned");
         queue.take_if(|queue| queue.is_closed());
         let start = || {
             let (sender, jobs) = mpsc::channel(QUEUE_LENGTH_MAX);
@@ -144,10 +175,11 @@ impl PasswordHasher {
         queue.get_or_insert_with(start).clone()
     }
 
-    /// Runs `work` on the thread. The permit stays with the operation even if its call is
+    /// Runs `work` on a thread. The permit stays with the operation even if its call is
     /// cancelled, and is returned with the result.
     async fn run_on_worker<T: Send + 'static>(
         &self,
+        queue: &PasswordQueue,
         permit: OwnedSemaphorePermit,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<(T, OwnedSemaphorePermit), Status> {
@@ -158,7 +190,7 @@ impl PasswordHasher {
                 let _ = sender.send((work(), permit));
             }
         });
-        let waits = self.worker_queue().try_send(work);
+        let waits = self.worker_queue(queue).try_send(work);
         waits.map_err(|_| status::from_error(ApiError::TooManyRequests))?;
         done.await
             .map_err(|_| status::from_error(ApiError::Stopped))
@@ -235,6 +267,40 @@ mod tests {
         job();
         drop(call);
         assert!(matches!(verify().now_or_never(), Some(Ok(true))));
+    }
+
+    /// Goal: after a wrong guess that was cancelled, the right one needs a comparison too.
+    #[tokio::test]
+    async fn a_wrong_guess_removes_the_cached_password() {
+        let passwords = PasswordHasher::new(4, Arc::new(OperatingSystem));
+        let hash = passwords.hash("secret".to_owned()).await.unwrap();
+        let verify = |password: &str| {
+            let call = passwords.verify(password.to_owned(), Some(hash.as_bytes()));
+            ClientShare::new().during(call)
+        };
+        assert!(verify("secret").await.unwrap());
+        let (queue, _unserved) = mpsc::channel(2);
+        *passwords.work.lock().unwrap() = Some(queue);
+        assert!(verify("secret").now_or_never().is_some());
+        assert!(verify("guess").now_or_never().is_none());
+        assert!(verify("secret").now_or_never().is_none());
+    }
+
+    /// Goal: a comparison that takes days delays no other login. Method: the test holds the second
+    /// queue, and never runs its operation.
+    #[tokio::test]
+    async fn a_costly_hash_delays_no_other_login() {
+        let passwords = PasswordHasher::new(4, Arc::new(OperatingSystem));
+        let (queue, mut jobs) = mpsc::channel(1);
+        *passwords.costly_work.lock().unwrap() = Some(queue);
+        let costly = UNKNOWN_USER_HASH.replacen("$10$", "$31$", 1);
+        let call = passwords.verify("secret".to_owned(), Some(costly.as_bytes()));
+        let mut call = Box::pin(ClientShare::new().during(call));
+        assert!(call.as_mut().now_or_never().is_none());
+        let _running = jobs.try_recv().unwrap();
+        let hash = passwords.hash("secret".to_owned()).await.unwrap();
+        let verified = passwords.verify("secret".to_owned(), Some(hash.as_bytes()));
+        assert!(verified.await.unwrap());
     }
 
     #[tokio::test]
