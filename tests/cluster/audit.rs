@@ -3,7 +3,7 @@
 use std::fs;
 
 use fated::pb::{
-    etcdserverpb::{PutRequest, WatchCreateRequest},
+    etcdserverpb::{AuthDisableRequest, PutRequest, WatchCreateRequest, auth_client::AuthClient},
     fated::audit::{RevisionRequest, RevisionResponse, audit_client::AuditClient},
     mvccpb::event::EventType,
 };
@@ -97,6 +97,27 @@ fn the_audit_log_contains_users_and_results() {
     for secret in ["some-value", "secret of", &token[..]] {
         assert!(!text.contains(secret), "{secret:?} is in {text}");
     }
+}
+
+/// Goal: a call that ends its own token has a user in the audit log. Method: after a restart, the
+/// member has not issued the token itself.
+#[test]
+fn disabling_authentication_is_logged_with_its_user() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("calls.log");
+    let mut server = Server::single(&[&format!("--audit-log={}", path.display())]);
+    enable_users(&server.client()).unwrap();
+    let token = log_in(&server.client(), "root").unwrap();
+    server.restart();
+    let client = server.client();
+    let (mut auth, request) = (AuthClient::new(client.channel()), AuthDisableRequest {});
+    client
+        .run(auth.auth_disable(with_token(request, &token)))
+        .unwrap();
+    assert!(server.terminate(TIMEOUT).success());
+    let text = fs::read_to_string(&path).unwrap();
+    let line = text.lines().find(|line| line.contains("AuthDisable"));
+    assert!(line.unwrap().contains(r#""user":"root""#), "{text}");
 }
 
 /// Returns the author of a revision, requested with this token.

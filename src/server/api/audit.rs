@@ -15,7 +15,8 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use fated_core::kernel::{
-    AuthRequest, Credentials, Identity, Request, Response, StreamId, StreamItem, redact::redact_url,
+    AuthRequest, Credentials, Identity, Request, Response, StreamId, StreamItem, TokenDigest,
+    redact::redact_url,
 };
 use fated_proto::etcdserverpb::{
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op,
@@ -25,10 +26,12 @@ use prometheus::IntCounter;
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::handle::CallResult;
+use super::{estimates::txn_parts_bytes, handle::CallResult};
 
 /// Maximum number of calls in the queue. Further calls are only counted.
 const CALLS_MAX: usize = 100_000;
+/// Maximum number of token users that wait for the writer. Only valid tokens are added.
+const TOKEN_USERS_MAX: usize = 1000;
 /// Maximum number of key bytes in the queue.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Outcome of a call whose client did not wait for the response. The request may have been
@@ -45,6 +48,8 @@ pub struct AuditLog {
     watches: Mutex<BTreeMap<StreamId, PendingWatches>>,
     /// Metric of dropped calls. `add` increments it, because the writer may be blocked.
     lost: Option<IntCounter>,
+    /// Users of tokens that a running call may end. The writer takes them with the next batch.
+    token_users: Mutex<BTreeMap<TokenDigest, String>>,
 }
 
 #[derive(Default, Debug)]
@@ -113,6 +118,49 @@ impl Drop for AuditGuard {
     }
 }
 
+/// A running login. It is recorded when it ends, and also when it is dropped without a response:
+/// a client that guesses passwords need not wait for the rejections.
+#[derive(Debug)]
+pub(super) struct LoginGuard {
+    audit: Arc<AuditLog>,
+    credentials: Credentials,
+    /// `None` once the login is recorded or discarded.
+    user: Option<String>,
+}
+
+impl LoginGuard {
+    /// Starts to record an attempt to log in with a password.
+    pub fn new(audit: &Arc<AuditLog>, credentials: &Credentials, user: &str) -> Self {
+        Self {
+            audit: Arc::clone(audit),
+            credentials: credentials.clone(),
+            user: Some(user.to_owned()),
+        }
+    }
+
+    fn record(&mut self, error: Option<&str>) {
+        if let Some(user) = self.user.take() {
+            self.audit.on_login(&self.credentials, user, error);
+        }
+    }
+
+    /// Records the login with its outcome.
+    pub fn end(mut self, error: Option<&str>) {
+        self.record(error);
+    }
+
+    /// Ends the login without a record.
+    pub fn discard(mut self) {
+        self.user.take();
+    }
+}
+
+impl Drop for LoginGuard {
+    fn drop(&mut self) {
+        self.record(Some(ABANDONED_CALL_OUTCOME));
+    }
+}
+
 /// A finished call.
 #[derive(Debug)]
 pub struct AuditRecord {
@@ -137,6 +185,9 @@ impl AuditSubject {
     /// Approximate size in bytes of the keys in memory. Requests that are always small count as 0.
     fn bytes(&self) -> usize {
         match self {
+            Self::Call(request @ Request::Txn(txn)) => {
+                request.payload_bytes() + txn_parts_bytes(txn)
+            }
             Self::Call(request) => request.payload_bytes(),
             Self::Watch(create) => create.encoded_len(),
             Self::Login(user) => user.len(),
@@ -290,6 +341,20 @@ impl AuditLog {
             dropped: std::mem::take(&mut queue.dropped),
             closed: queue.closed,
         }
+    }
+
+    /// Stores the user of a token for the writer, whose own lookup follows the call.
+    pub(super) fn add_token_user(&self, token: TokenDigest, user: String) {
+        let mut users = self.token_users.lock().expect("lock is not poisoned");
+        if users.len() < TOKEN_USERS_MAX {
+            users.insert(token, user);
+        }
+    }
+
+    /// Returns the users of tokens that were added since the last call.
+    pub(crate) fn take_token_users(&self) -> BTreeMap<TokenDigest, String> {
+        let mut users = self.token_users.lock().expect("lock is not poisoned");
+        std::mem::take(&mut *users)
     }
 
     /// Closes the queue. `collect` then returns without waiting.
@@ -724,6 +789,18 @@ mod tests {
         let collected = audit.collect(Duration::ZERO);
         assert_eq!((collected.records.len(), collected.dropped), (1, 3));
         assert_eq!(audit.queue().bytes, 0);
+    }
+
+    #[test]
+    fn the_parts_of_a_txn_count_with_their_decoded_size() {
+        let audit = Arc::new(AuditLog::default());
+        let txn = Request::Txn(TxnRequest {
+            compare: vec![rpc::Compare::default(); 1000],
+            ..Default::default()
+        });
+        let error = fated_core::kernel::ApiError::RequestTooLarge;
+        drop(audit.begin(&client(), &Request::Invalid(error, Box::new(txn))));
+        assert!(audit.queue().bytes >= 1000 * size_of::<rpc::Compare>());
     }
 
     #[test]

@@ -1,14 +1,14 @@
 //! The audit log: one line for each call of a client, formatted and written by separate threads.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     sync::{
         Arc,
         mpsc::{Receiver, RecvTimeoutError, SyncSender, channel, sync_channel},
     },
     thread,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use fated_core::kernel::{
@@ -33,11 +33,13 @@ use crate::{
 
 /// Time for which calls are collected before they are written.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout for requesting the user of a token from the core.
+/// Timeout for requesting the users of a group of tokens from the core.
 const USER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of tokens in such a group. A round trip for each token would be slower than the calls.
+const USER_LOOKUPS_MAX: usize = 256;
 /// Time for which a stop, and with it a repair, waits for the output.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of tokens whose users are cached.
+/// Maximum number of tokens whose users stay cached between batches.
 const CACHED_USERS_MAX: usize = 10_000;
 /// Size in bytes from which collected lines are written.
 const WRITE_BYTES: usize = 64 * 1024;
@@ -95,11 +97,16 @@ impl Drop for AuditWriter {
 fn write(audit: &AuditLog, mut users: UserCache, records: &RecordWriter, log: &Log) {
     loop {
         let collected = audit.collect(BATCH_INTERVAL);
+        let token_users = audit.take_token_users();
+        if users.by_token.len() + token_users.len() > CACHED_USERS_MAX {
+            users.by_token.clear();
+        }
+        users.by_token.extend(token_users);
         let mut formatter = TimestampFormatter::default();
         let mut lines = String::with_capacity(WRITE_BYTES);
+        users.resolve(collected.records.iter().map(|call| &call.identity));
         for call in &collected.records {
-            let user = users.user_name(call);
-            call.write(formatter.text(call.at), &user, &mut lines);
+            call.write(formatter.text(call.at), users.user_name(call), &mut lines);
             if lines.len() > WRITE_BYTES {
                 records.write(std::mem::take(&mut lines));
             }
@@ -163,42 +170,65 @@ struct UserCache {
 }
 
 impl UserCache {
-    fn user_name(&mut self, call: &AuditRecord) -> String {
-        match &call.identity {
-            Identity::Anonymous | Identity::Forged | Identity::Member => String::new(),
-            Identity::Certificate(user) | Identity::Signed { user, .. } => user.to_string(),
-            Identity::Token(token) => {
-                if let Some(user) = self.by_token.get(token) {
-                    return user.clone();
-                }
-                // The core may have stopped after the last calls, and it forgets expired tokens. So
-                // the logins of the API layer are searched, too. An unknown token is not cached,
-                // because it may become known.
-                let result = self.fetch_user(*token);
-                let issued = || self.handle.logins().issued_to(token);
-                let Some(user) = result.or_else(issued) else {
-                    return String::new();
-                };
-                if self.by_token.len() == CACHED_USERS_MAX {
-                    self.by_token.clear();
-                }
-                self.by_token.insert(*token, user.clone());
-                user
+    /// Caches the users of the tokens of one batch. Each token is requested once. An unknown token
+    /// is not cached, because it may become known.
+    fn resolve<'a>(&mut self, identities: impl Iterator<Item = &'a Identity>) {
+        if self.by_token.len() > CACHED_USERS_MAX {
+            self.by_token.clear();
+        }
+        let mut missing = BTreeSet::new();
+        for identity in identities {
+            if let Identity::Token(token) = identity
+                && !self.by_token.contains_key(token)
+            {
+                missing.insert(*token);
             }
+        }
+        let tokens: Vec<TokenDigest> = missing.iter().copied().collect();
+        for group in tokens.chunks(USER_LOOKUPS_MAX) {
+            let deadline = Instant::now() + USER_LOOKUP_TIMEOUT;
+            let mut lookups = Vec::with_capacity(group.len());
+            for token in group {
+                lookups.push((*token, self.request_user(*token)));
+            }
+            for (token, lookup) in lookups {
+                let timeout = deadline.saturating_duration_since(Instant::now());
+                if let Ok(Ok(Response::Auth(response))) = lookup.recv_timeout(timeout)
+                    && let AuthResponse::Holder {
+                        user: Some(user), ..
+                    } = response
+                {
+                    missing.remove(&token);
+                    self.by_token.insert(token, user);
+                }
+            }
+        }
+        // The core may have stopped after the last calls, and it forgets expired tokens. So the
+        // logins of the API layer are searched, too.
+        if !missing.is_empty() {
+            let issued = self.handle.logins().issued_to(&missing);
+            self.by_token.extend(issued);
         }
     }
 
-    fn fetch_user(&self, token: TokenDigest) -> Option<String> {
+    /// Returns the user of a call whose batch has been resolved. Empty if the user is unknown.
+    fn user_name<'a>(&'a self, call: &'a AuditRecord) -> &'a str {
+        match &call.identity {
+            Identity::Anonymous | Identity::Forged | Identity::Member => "",
+            Identity::Certificate(user) | Identity::Signed { user, .. } => user,
+            Identity::Token(token) => self.by_token.get(token).map_or("", String::as_str),
+        }
+    }
+
+    /// Requests the user of a token. The channel is disconnected if the core has stopped.
+    fn request_user(&self, token: TokenDigest) -> Receiver<CallResult> {
         let (sender, response) = sync_channel(1);
         let request = Request::Auth(AuthRequest::Holder(token));
-        let result =
-            self.handle
-                .call_with_sink(Credentials::MEMBER, request, Arc::new(ChannelSink(sender)));
-        result.ok()?;
-        match response.recv_timeout(USER_LOOKUP_TIMEOUT) {
-            Ok(Ok(Response::Auth(AuthResponse::Holder { user, .. }))) => user,
-            Ok(_) | Err(_) => None,
-        }
+        let sink = Arc::new(ChannelSink(sender));
+        let _ = self
+            .handle
+            .call_with_sink(Credentials::MEMBER, request, sink);
+        response
     }
 }
 
@@ -214,7 +244,43 @@ impl ResponseSink<Response, ApiError> for ChannelSink {
 
 #[cfg(test)]
 mod tests {
+    use fated_core::kernel::Event;
+
     use super::*;
+    use crate::api::ApiLimits;
+
+    /// Goal: calls with unknown tokens do not cost a round trip each. Method: the test replies only
+    /// after it has received all lookups, in reverse order.
+    #[tokio::test]
+    async fn the_tokens_of_a_batch_are_requested_once_and_together() {
+        let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+        let handle = Handle::new(sender, ApiLimits::default());
+        let mut users = UserCache {
+            handle: handle.clone(),
+            by_token: BTreeMap::new(),
+        };
+        let token = |byte: u8| TokenDigest::from_slice(&[byte; TokenDigest::BYTES]).unwrap();
+        let identities = [1, 2, 2, 1, 2].map(|byte| Identity::Token(token(byte)));
+        let resolver = thread::spawn(move || {
+            users.resolve(identities.iter());
+            users.by_token
+        });
+        let lookups = [events.recv().await, events.recv().await];
+        for (lookup, user) in lookups
+            .into_iter()
+            .rev()
+            .zip([None, Some("ann".to_owned())])
+        {
+            let Some(Event::Call { call, .. }) = lookup else {
+                panic!("a lookup is a call");
+            };
+            let holder = AuthResponse::Holder { user, header: None };
+            handle.reply(call, Ok(Response::Auth(holder)));
+        }
+        let expected = BTreeMap::from([(token(1), "ann".to_owned())]);
+        assert_eq!(resolver.join().unwrap(), expected);
+        assert!(events.try_recv().is_err());
+    }
 
     #[test]
     fn times_are_those_of_the_log() {

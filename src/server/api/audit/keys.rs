@@ -2,7 +2,7 @@
 //! its whole receive buffer in memory.
 
 use bytes::Bytes;
-use fated_core::kernel::Request;
+use fated_core::kernel::{AuthRequest, Request};
 use fated_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
@@ -14,9 +14,31 @@ pub fn without_values(request: &Request) -> Request {
         Request::Put(put) => Request::Put(put_key(put)),
         Request::DeleteRange(delete) => Request::DeleteRange(delete_keys(delete)),
         Request::Txn(txn) => Request::Txn(txn_keys(txn)),
-        // Other requests are rare and small.
-        other => other.clone(),
+        // The line is that of the inner request, and its outcome has the error.
+        Request::Invalid(_, inner) => without_values(inner),
+        other => with_copied_bytes(other.clone()),
     }
+}
+
+/// Copies the fields that are slices of the client's message. The limit of the queue does not count
+/// the rest of that message, such as unknown fields.
+fn with_copied_bytes(mut request: Request) -> Request {
+    let fields = match &mut request {
+        Request::RangeChunk(chunk) => vec![&mut chunk.request.key, &mut chunk.request.range_end],
+        Request::Prefixes(count) => vec![&mut count.prefix, &mut count.delimiter, &mut count.from],
+        Request::Auth(AuthRequest::RoleGrantPermission(grant)) => match &mut grant.perm {
+            Some(granted) => vec![&mut granted.key, &mut granted.range_end],
+            None => Vec::new(),
+        },
+        Request::Auth(AuthRequest::RoleRevokePermission(revoke)) => {
+            vec![&mut revoke.key, &mut revoke.range_end]
+        }
+        _ => Vec::new(),
+    };
+    for field in fields {
+        *field = copy(field);
+    }
+    request
 }
 
 fn copy(bytes: &Bytes) -> Bytes {
@@ -76,5 +98,58 @@ fn txn_keys(txn: &TxnRequest) -> TxnRequest {
         compare: compare.collect(),
         success: branch(&txn.success),
         failure: branch(&txn.failure),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_core::kernel::{ApiError, RangeChunk};
+    use fated_proto::{
+        authpb::Permission,
+        etcdserverpb::{AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest},
+        fated::inspect::PrefixesRequest,
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_copy_keeps_no_slice_of_the_message() {
+        let message = Bytes::from(vec![b'k'; 100]);
+        let slice = || message.slice(..1);
+        let range = || RangeRequest {
+            key: slice(),
+            range_end: slice(),
+            ..Default::default()
+        };
+        let grant = AuthRoleGrantPermissionRequest {
+            name: String::new(),
+            perm: Some(Permission {
+                perm_type: 0,
+                key: slice(),
+                range_end: slice(),
+            }),
+        };
+        let revoke = AuthRoleRevokePermissionRequest {
+            role: String::new(),
+            key: slice(),
+            range_end: slice(),
+        };
+        let requests = [
+            Request::Invalid(ApiError::RequestTooLarge, Box::new(Request::Range(range()))),
+            Request::RangeChunk(RangeChunk {
+                request: range(),
+                after: None,
+                keys_max: 1,
+            }),
+            Request::Prefixes(PrefixesRequest {
+                prefix: slice(),
+                delimiter: slice(),
+                from: slice(),
+            }),
+            Request::Auth(AuthRequest::RoleGrantPermission(grant)),
+            Request::Auth(AuthRequest::RoleRevokePermission(revoke)),
+        ];
+        let _copies = requests.map(|request| without_values(&request));
+        assert!(message.is_unique());
     }
 }

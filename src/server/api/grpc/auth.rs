@@ -20,7 +20,7 @@ use fated_proto::etcdserverpb::{
 use tonic::{Request as Incoming, Response as Outgoing, Status};
 
 use super::{CoreService, GrpcResult, GrpcServices};
-use crate::api::status;
+use crate::api::{audit::LoginGuard, status};
 
 /// Maximum number of attempts to log in while users or roles change concurrently.
 const LOGIN_ATTEMPTS_MAX: usize = 20;
@@ -58,6 +58,7 @@ macro_rules! service {
             ) -> GrpcResult<AuthUserChangePasswordResponse> {
                 let credentials = self.credentials(&incoming)?;
                 let changed = self.change_password_request(incoming.into_inner()).await?;
+                self.audit_token_user(&credentials).await;
                 match self.execute(credentials, changed).await? {
                     Response::Auth(AuthResponse::UserChangePassword(response)) => {
                         Ok(Outgoing::new(response))
@@ -72,11 +73,11 @@ macro_rules! service {
             ) -> GrpcResult<AuthenticateResponse> {
                 let credentials = self.credentials(&incoming)?;
                 let request = incoming.into_inner();
-                let user = request.name.clone();
-                let answer = self.log_in(credentials.clone(), request).await;
-                if let Some(audit) = self.handle.audit() {
-                    let error = answer.as_ref().err().map(Status::message);
-                    audit.on_login(&credentials, user, error);
+                let audit = self.handle.audit();
+                let guard = audit.map(|audit| LoginGuard::new(audit, &credentials, &request.name));
+                let answer = self.log_in(credentials, request).await;
+                if let Some(guard) = guard {
+                    guard.end(answer.as_ref().err().map(Status::message));
                 }
                 answer.map(Outgoing::new)
             }
@@ -109,9 +110,31 @@ impl CoreService {
         credentials: Credentials,
         request: AuthRequest,
     ) -> Result<AuthResponse, Status> {
+        if matches!(
+            request,
+            AuthRequest::Disable(_) | AuthRequest::UserDelete(_)
+        ) {
+            self.audit_token_user(&credentials).await;
+        }
         match self.execute(credentials, Request::Auth(request)).await? {
             Response::Auth(response) => Ok(response),
             _ => Err(status::unexpected_response()),
+        }
+    }
+
+    /// Passes the user of a token to the audit log, before a call that may end this token.
+    async fn audit_token_user(&self, credentials: &Credentials) {
+        let (Some(audit), Identity::Token(token)) = (self.handle.audit(), &credentials.identity)
+        else {
+            return;
+        };
+        let lookup = Request::Auth(AuthRequest::Holder(*token));
+        if let Ok(Response::Auth(response)) = self.handle.call(Credentials::MEMBER, lookup).await
+            && let AuthResponse::Holder {
+                user: Some(user), ..
+            } = response
+        {
+            audit.add_token_user(*token, user);
         }
     }
 
@@ -232,22 +255,22 @@ impl CoreService {
 
 impl GrpcServices {
     /// Authenticates a request that has a user name and password instead of a token. Only failed
-    /// attempts are written to the audit log, because the request itself is logged anyway.
+    /// and abandoned attempts are written to the audit log, because the request is logged anyway.
     pub async fn log_in(
         &self,
         credentials: Credentials,
         name: String,
         password: String,
     ) -> Result<Identity, Status> {
-        let request = AuthenticateRequest {
-            name: name.clone(),
-            password,
-        };
-        let response = self.api.log_in(credentials.clone(), request).await;
-        if let (Err(status), Some(audit)) = (&response, self.handle().audit())
-            && status.message() != ApiError::AuthNotEnabled.text()
-        {
-            audit.on_login(&credentials, name, Some(status.message()));
+        let audit = self.handle().audit();
+        let guard = audit.map(|audit| LoginGuard::new(audit, &credentials, &name));
+        let request = AuthenticateRequest { name, password };
+        let response = self.api.log_in(credentials, request).await;
+        if let Some(guard) = guard {
+            match response.as_ref().err().map(Status::message) {
+                Some(error) if error != ApiError::AuthNotEnabled.text() => guard.end(Some(error)),
+                Some(_) | None => guard.discard(),
+            }
         }
         Ok(self.handle().logins().token_identity(&response?.token))
     }

@@ -106,6 +106,31 @@ async fn next_call(events: &mut Events) -> (CallId, fated_core::kernel::Credenti
     }
 }
 
+/// Goal: a client cannot keep its logins out of the audit log by cancelling them.
+#[tokio::test]
+async fn a_cancelled_login_is_audited() {
+    let mut fixture = fixture(ApiLimits::default()).await;
+    let audit = std::sync::Arc::new(crate::api::audit::AuditLog::default());
+    fixture.handle.set_audit_log(audit.clone());
+    let mut client = rpc::auth_client::AuthClient::new(fixture.channel().await);
+    let request = rpc::AuthenticateRequest {
+        name: "ann".to_owned(),
+        password: "guess".to_owned(),
+    };
+    let login = tokio::spawn(async move { client.authenticate(request).await });
+    let _unanswered = next_call(&mut fixture.events).await;
+    login.abort();
+    let cancel = fixture.events.recv().await;
+    assert!(matches!(cancel, Some(Event::Cancel { .. })));
+    audit.close();
+    let mut line = String::new();
+    for record in audit.collect(Duration::ZERO).records {
+        record.write("now", "", &mut line);
+    }
+    let expected = r#"Auth/Authenticate","name":"ann","outcome":"no answer"#;
+    assert!(line.contains(expected), "{line}");
+}
+
 #[tokio::test]
 async fn a_put_returns_the_response_or_the_error() {
     let mut fixture = fixture(ApiLimits::default()).await;

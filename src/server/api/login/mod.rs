@@ -11,7 +11,7 @@ mod passwords;
 mod token_store;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
@@ -232,12 +232,14 @@ impl Authenticator {
         issued.insert(user.to_owned(), latest);
     }
 
-    /// Returns the user to whom this member issued the token, if it is the user's last one.
-    pub(crate) fn issued_to(&self, token: &TokenDigest) -> Option<String> {
+    /// Returns those of the tokens that this member has last issued to a user, each with that user.
+    pub(crate) fn issued_to(&self, tokens: &BTreeSet<TokenDigest>) -> Vec<(TokenDigest, String)> {
         let issued = self.issued();
-        let mut all = issued.iter();
-        let found = all.find(|(_, issued)| issued.token.digest() == *token);
-        found.map(|(user, _)| user.clone())
+        let found = issued.iter().filter_map(|(user, issued)| {
+            let token = issued.token.digest();
+            tokens.contains(&token).then(|| (token, user.clone()))
+        });
+        found.collect()
     }
 
     fn issued(&self) -> MutexGuard<'_, BTreeMap<String, IssuedToken>> {
@@ -338,7 +340,7 @@ mod tests {
             assert_eq!(token.len(), TOKEN_LETTERS);
             assert!(token.bytes().all(|letter| letter.is_ascii_alphabetic()));
         }
-        let different: std::collections::BTreeSet<&String> = tokens.iter().collect();
+        let different: BTreeSet<&String> = tokens.iter().collect();
         assert_eq!(different.len(), tokens.len());
     }
 
