@@ -64,6 +64,8 @@ pub struct Import<'b, B: Backend> {
     revision: i64,
     finished: i64,
     scheduled: i64,
+    /// Highest revision below `revision` that has no record; 0 if there is none.
+    absent: i64,
     /// Revision that this or an earlier restore has raised the store to; 0 if none did.
     raised: i64,
     /// Cluster that the file was saved from. Zero if the file does not name it.
@@ -81,6 +83,7 @@ impl<'b, B: Backend> Import<'b, B> {
             revision: 1,
             finished: 0,
             scheduled: 0,
+            absent: 0,
             raised: 0,
             saved_from: ClusterId::ZERO,
         }
@@ -88,6 +91,7 @@ impl<'b, B: Backend> Import<'b, B> {
 
     /// Imports all data of an etcd file.
     pub fn read<S: Source>(&mut self, reader: &mut Reader<S>) -> Result<(), ImportError<S::Error>> {
+        reject_renamed_bucket(&reader.buckets()?)?;
         for bucket in [
             Bucket::Lease,
             Bucket::Key,
@@ -111,6 +115,12 @@ impl<'b, B: Backend> Import<'b, B> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the highest revision that has no record, unless a compaction has removed it.
+    #[doc(hidden)]
+    pub fn lost_revision(&self) -> Option<i64> {
+        (self.absent > self.scheduled.max(self.finished).max(0)).then_some(self.absent)
     }
 
     /// Imports records of a snapshot stream between members.
@@ -177,6 +187,9 @@ impl<'b, B: Backend> Import<'b, B> {
         match bucket {
             Bucket::Key => {
                 let outline = mvcc::outline(key, value)?;
+                if outline.revision > self.revision.saturating_add(1) {
+                    self.absent = outline.revision - 1;
+                }
                 self.revision = self.revision.max(outline.revision);
                 // etcd's record of a raised revision changes no key.
                 if outline.key.is_none() {
@@ -245,5 +258,20 @@ impl<'b, B: Backend> Import<'b, B> {
             "an imported batch has no consistent index"
         );
         self.backend.commit(&batch).map(drop)
+    }
+}
+
+/// Rejects a file that has an unknown bucket and lacks one of etcd's. A missing bucket counts as
+/// empty, so a damaged name would drop all keys or disable authentication.
+fn reject_renamed_bucket(names: &[Vec<u8>]) -> Result<(), DiskError> {
+    let known = Bucket::ALL.map(|bucket| bucket.name().as_bytes().to_vec());
+    let is_complete = known.iter().all(|name| names.contains(name));
+    match names.iter().find(|name| !known.contains(name)) {
+        Some(name) if !is_complete => {
+            let name = name.escape_ascii();
+            let detail = format!("the file is damaged: it has the unknown bucket \"{name}\"");
+            Err(DiskError::new(DiskErrorKind::Corrupt, detail))
+        }
+        Some(_) | None => Ok(()),
     }
 }

@@ -159,20 +159,23 @@ impl<S: Source> Reader<S> {
             0,
             &mut KeyOrderCheck::default(),
             &mut |element| {
-                if !element.is_bucket || element.key != bucket {
+                if element.key != bucket {
                     return ControlFlow::Continue(());
                 }
-                found = Some(element.value.to_vec());
+                found = Some((element.is_bucket, element.value.to_vec()));
                 ControlFlow::Break(())
             },
         )?;
-        let Some(value) = found else {
+        let Some((is_bucket, value)) = found else {
             return Ok(());
         };
         let damaged = |what| ReadError::Damaged {
             page: self.root,
             what,
         };
+        if !is_bucket {
+            return Err(damaged("has a record in place of a bucket"));
+        }
         let (head, inline) = value
             .split_at_checked(16)
             .ok_or(damaged("has a truncated bucket"))?;
@@ -212,6 +215,7 @@ impl<S: Source> Reader<S> {
         let read = self.read(page)?;
         match read.kind() {
             LEAF => read.visit_elements(order, &mut |element| visit(element).map_break(Ok)),
+            BRANCH if read.count() == 0 => Err(damaged("is a branch without children")),
             BRANCH => read.visit_elements(&mut KeyOrderCheck::default(), &mut |element| match self
                 .walk(element.child, depth + 1, order, visit)
             {

@@ -114,12 +114,21 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
         if let Some(text) = damage.texts.first() {
             return Err(damaged(&format!("the file is damaged: {text}")));
         }
+        // Without the consistent index, the whole log would be applied a second time.
+        let names = self.store.buckets().map_err(|error| damaged(&error))?;
+        if !names.iter().any(|name| name == b"meta") {
+            return Err(damaged(&"the file is damaged: it lacks the bucket meta"));
+        }
         let mut import = Import::new(backend);
         import.read(&mut self.store).map_err(|error| match error {
             ImportError::Store(error) if error.is_shortage() => EtcdError::conversion(error),
             ImportError::Store(error) => damaged(&error.detail),
             ImportError::File(error) => damaged(&error),
         })?;
+        if let Some(revision) = import.lost_revision() {
+            let cause = format!("the file is damaged: it lacks revision {revision}");
+            return Err(damaged(&cause));
+        }
         import.finish(0).map_err(EtcdError::conversion)?;
         let machine = StateMachine::load(backend.clone(), settings.min_ttl_seconds);
         let mut machine = machine.map_err(EtcdError::conversion)?;
@@ -315,7 +324,11 @@ fn to_auth_action(action: EtcdAction, cost: u32) -> Option<Action> {
         EtcdAction::AuthDisable(request) => Action::Disable(request),
         EtcdAction::UserAdd(mut request) => {
             let password = std::mem::take(&mut request.password);
-            request.hashed_password = hash(password, &request.hashed_password)?;
+            request.hashed_password = match &request.options {
+                // etcd ignores the hash of such a user, so it may be invalid.
+                Some(options) if options.no_password => String::new(),
+                Some(_) | None => hash(password, &request.hashed_password)?,
+            };
             Action::UserAdd(request)
         }
         EtcdAction::UserChangePassword(mut request) => {

@@ -193,6 +193,43 @@ fn a_damaged_lease_is_rejected() {
     assert!(error.contains("lease record"), "{error}");
 }
 
+/// Goal: damage that hides whole records does not yield a store without them.
+#[test]
+fn damaged_buckets_and_lost_revisions_are_rejected() {
+    const PAGE_BYTES: usize = 4096;
+    let dir = TestDirectory::new();
+    let store = |bucket: &'static str, first: u8| {
+        let record = |main: u8| {
+            let key = [&u64::from(main).to_be_bytes()[..], b"_", &[0; 8]].concat();
+            (key, vec![10, 1, main, 16, main, 24, main, 32, 1])
+        };
+        let mut records = store_records(&members(), APPLIED, Version::new(3, 5, 0));
+        records.insert(bucket, (first..=127).map(record).collect());
+        store_file(records)
+    };
+    let convert = |file: Vec<u8>| -> Result<i64, String> {
+        fs::write(dir.paths.store(), file).unwrap();
+        let converted = dir.open()?.convert(&Memory::default(), SETTINGS);
+        converted.map_err(|error| error.to_string())
+    };
+    let cleared = |at: usize| {
+        let mut file = store("key", 2);
+        file[at] = 0;
+        file
+    };
+    assert_eq!(convert(store("key", 2)), Ok(127));
+    // Page 4 is the branch of the keys. Page 5 is the root, and they are its second element.
+    for (file, cause) in [
+        (store("kex", 2), "unknown bucket \"kex\""),
+        (store("key", 3), "lacks revision 2"),
+        (cleared(4 * PAGE_BYTES + 10), "branch without children"),
+        (cleared(5 * PAGE_BYTES + 32), "in place of a bucket"),
+    ] {
+        let error = convert(file).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
 #[test]
 fn the_members_follow_the_v2_store_and_the_log() {
     let mut dir = TestDirectory::new();
@@ -263,6 +300,19 @@ fn with_guest() -> TestDirectory {
     ];
     dir.append(2, 6, &all);
     dir
+}
+
+#[test]
+fn a_user_without_a_password_needs_no_valid_hash() {
+    let request = rpc::AuthUserAddRequest {
+        name: "certified".to_owned(),
+        hashed_password: "!".to_owned(),
+        options: Some(fated_proto::authpb::UserAddOptions { no_password: true }),
+        ..Default::default()
+    };
+    let mut dir = with_guest();
+    dir.append(2, 10, &[by("root", 4, EtcdAction::UserAdd(request))]);
+    assert!(dir.convert().auth().user("certified").is_some());
 }
 
 /// Goal: a transaction that etcd may have acknowledged is not dropped.
