@@ -10,13 +10,16 @@ use std::{
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use clap::Args;
 use fated_core::{
+    apply::decode_command,
     backend::{Backend, Bucket, ReadSnapshot},
     mvcc,
     raft::EntryKind,
 };
 use fated_server::api::descriptors::POOL;
+use prost::Message;
 use prost_reflect::DynamicMessage;
 use serde_json::{Value, json};
 
@@ -74,6 +77,17 @@ fn message(name: &str, bytes: &[u8]) -> Value {
     }
 }
 
+/// Converts the data of a normal or auth entry, which may have an envelope. Returns null if they
+/// cannot be decoded, because their bytes may contain secrets.
+fn command_to_json(data: &Bytes) -> Value {
+    let Ok((mut command, _)) = decode_command(data) else {
+        return Value::Null;
+    };
+    // `message` prints the bytes of a transaction that is too deep for it.
+    command.token.clear();
+    message("fated.command.Command", &command.encode_to_vec())
+}
+
 fn remove_secrets(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -98,17 +112,20 @@ impl Log {
             if entry.id.index.get() < self.from {
                 continue;
             }
-            let (kind, name) = match entry.kind {
-                EntryKind::Normal => ("normal", "fated.command.Command"),
-                EntryKind::Auth => ("auth", "fated.command.Command"),
-                EntryKind::ConfChange => ("confChange", "fated.command.ConfChangeCommand"),
+            let (kind, command) = match entry.kind {
+                EntryKind::Normal => ("normal", command_to_json(&entry.data)),
+                EntryKind::Auth => ("auth", command_to_json(&entry.data)),
+                EntryKind::ConfChange => {
+                    let name = "fated.command.ConfChangeCommand";
+                    ("confChange", message(name, &entry.data))
+                }
             };
             let object = json!({
                 "index": entry.id.index.get(),
                 "term": entry.id.term.get(),
                 "committed": entry.id.index <= committed,
                 "kind": kind,
-                "command": message(name, &entry.data),
+                "command": command,
             });
             if !write_line(&mut out, &object)? {
                 break;
@@ -168,8 +185,9 @@ fn record(bucket: Bucket, key: &[u8], value: &[u8]) -> Value {
             json!(STANDARD.encode(key)),
             message("etcdserverpb.Member", value),
         ),
-        // The records contain tokens.
-        Bucket::Auth => (key_as_text(key), Value::Null),
+        Bucket::Auth if key.starts_with(b"auth") => (key_as_text(key), Value::Null),
+        // The other keys contain digests of tokens.
+        Bucket::Auth => (json!("token"), Value::Null),
         Bucket::Meta | Bucket::Lease | Bucket::Alarm | Bucket::Cluster | Bucket::MembersRemoved => {
             (json!(STANDARD.encode(key)), json!(STANDARD.encode(value)))
         }
@@ -179,4 +197,38 @@ fn record(bucket: Bucket, key: &[u8], value: &[u8]) -> Value {
 
 fn key_as_text(key: &[u8]) -> Value {
     json!(String::from_utf8_lossy(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_proto::{
+        etcdserverpb::AuthUserAddRequest,
+        fated::{
+            auth::{AuthCommand, auth_command::Action},
+            command::{Command, command::Body},
+        },
+    };
+
+    use super::*;
+
+    /// Goal: the entries of a cluster, which have an envelope, are printed like those without one.
+    #[test]
+    fn commands_and_records_are_printed_without_secrets() {
+        let action = Some(Action::UserAdd(AuthUserAddRequest {
+            name: "alice".to_owned(),
+            hashed_password: "hash".to_owned(),
+            ..Default::default()
+        }));
+        let command = Command {
+            token: b"digest".to_vec().into(),
+            body: Some(Body::Auth(AuthCommand { action })),
+            ..Default::default()
+        };
+        let expected = json!({ "auth": { "userAdd": { "name": "alice" } } });
+        for envelope in [vec![], vec![0, 4, 1, 0, 0, 0, 0, 0, 0, 0]] {
+            let data = Bytes::from([envelope, command.encode_to_vec()].concat());
+            assert_eq!(command_to_json(&data), expected);
+        }
+        assert_eq!(record(Bucket::Auth, b"token/digest", b"")["key"], "token");
+    }
 }
