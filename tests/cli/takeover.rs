@@ -104,6 +104,7 @@ fn a_single_member_is_taken_over() {
         600
     );
     member.kill();
+    utl("snapshot restore unread.db --skip-existing", &dir).assert_success("not restored");
     assert!(etcd_files(&dir) == files);
 
     // The files of etcd are outdated, also if the record of the takeover is damaged.

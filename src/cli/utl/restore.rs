@@ -27,6 +27,7 @@ use fated_server::{
     startup::{
         boot::derive_ids,
         data_dir::{default_data_dir, etcd_default_data_dir, has_incomplete_restore, has_member},
+        takeover::member_dir,
     },
 };
 
@@ -140,7 +141,8 @@ impl Restore {
         let server_dir = self.data_dir.clone();
         let server_dir = server_dir.unwrap_or_else(|| default_data_dir(&self.name));
         for dir in [&data_dir, &server_dir] {
-            if !has_member(dir).map_err(text)? || has_incomplete_restore(dir).map_err(text)? {
+            let has_member = has_member(&member_dir(dir)).map_err(text)?;
+            if !has_member || has_incomplete_restore(dir).map_err(text)? {
                 continue;
             }
             if self.skip_existing {
