@@ -55,7 +55,11 @@ impl RestoreAgreement {
             let own = plans.filter_map(|[id, generation]| (id == cluster).then_some(generation));
             let newest = own.max().unwrap_or(0);
             if newest > 0 && !names.contains(&format!("{cluster}-{newest}-{member}")) {
-                let stored = store.get(&name_of(newest)).await?;
+                let stored = match store.get(&name_of(newest)).await {
+                    // The plan of an earlier restore may have a key that was replaced since.
+                    Err(error) if error.is_unusable_file() => None,
+                    read => read?,
+                };
                 if let Some((time_ms, plan)) = stored.as_deref().and_then(decode)
                     && now_ms.abs_diff(time_ms) < PLAN_LIFETIME_MS
                     && only.is_none_or(|only| only == plan.timeline)

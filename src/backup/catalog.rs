@@ -580,10 +580,13 @@ impl Catalog {
             return Err(unrestorable(damage.to_string()));
         }
         let latest = latest.ok_or_else(|| unrestorable("the backup is empty".to_owned()))?;
+        let is_own = |range: &RestorableRange| range.cluster() == latest.cluster();
+        let own_ranges = self.ranges().filter(|range| is_own(range));
+        let first_own = own_ranges.fold(u64::MAX, |first, it| first.min(it.last.lineage));
         let has_more = |range: &&RestorableRange| {
             // A replaced cluster that runs again may begin a timeline after that of its successor.
-            let is_successor =
-                range.last.cluster != latest.last.cluster && range.timeline() > latest.last.lineage;
+            // So does a restored cluster that has lost its data, and has the id of its flags again.
+            let is_successor = !is_own(range) && range.timeline() > first_own;
             (is_successor || range.is_abandoned_by(&latest.last))
                 && range.end().revision > latest.end().revision
         };

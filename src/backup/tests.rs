@@ -2,6 +2,7 @@
 //! must equal the state that the machine had at its target.
 
 mod cluster;
+mod histories;
 
 use std::time::Duration;
 
@@ -634,6 +635,7 @@ fn a_store_without_conditional_writes_is_rejected() {
 #[test]
 fn members_of_one_restore_agree_while_the_backup_grows() {
     let mut cluster = TestCluster::new(1);
+    let objects = cluster.objects.clone();
     let mut join = |member, pause_ms| {
         cluster.wait(pause_ms);
         cluster.work(2);
@@ -649,6 +651,9 @@ fn members_of_one_restore_agree_while_the_backup_grows() {
     assert_ne!(repeated, first);
     assert_eq!(join(2, 0), repeated);
     assert_ne!(join(3, 3_600_000), repeated);
+    // A plan that cannot be decrypted is replaced.
+    objects.lock("restores/9-3");
+    assert_eq!(join(1, 0), join(2, 0));
 }
 
 #[test]

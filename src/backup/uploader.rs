@@ -18,7 +18,7 @@ mod retention;
 use std::{cell::Cell, panic::AssertUnwindSafe, time::Duration};
 
 use bytes::Bytes;
-use fated_core::kernel::Instant;
+use fated_core::{backend::ReadSnapshot, kernel::Instant};
 
 use crate::{
     BackupError, BackupHost, BackupRole, Journal, Moment, ObjectStore, PinLimit, PinnedState,
@@ -135,6 +135,19 @@ impl TimelineEnd {
             is_same_history: false,
         })
     }
+}
+
+/// Returns true if the journal or the state shows that the history of the cluster does not include
+/// `end`. `miss` is the result of the journal for that moment.
+fn has_other_history(
+    state: &impl ReadSnapshot,
+    end: &Moment,
+    miss: Option<JournalMiss>,
+) -> Result<bool, BackupError> {
+    Ok(miss == Some(JournalMiss::Different)
+        || (end.revision > change::compact_revision(state)?.max(1)
+            && change::last_record(state, end.revision)?
+                .is_none_or(|(_, stored)| change::record_checksum(&stored) != end.record)))
 }
 
 impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
@@ -305,7 +318,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let (own, mut clusters, mut ended) = (self.host.cluster(), Vec::new(), None);
         let (mut unreadable, mut refusal) = (None, None);
         for number in numbers.iter().rev() {
-            let timeline = match Timeline::load(&self.store, *number, ListScope::Recent).await {
+            let mut timeline = match Timeline::load(&self.store, *number, ListScope::Recent).await {
                 // An earlier cluster may have had another key.
                 Err(BackupError::Key(_)) if !clusters.is_empty() => continue,
                 // A restored cluster needs none of the timelines before that of its origin.
@@ -317,8 +330,15 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
                 }
                 loaded => loaded?,
             };
-            let Some(last) = timeline.ranges.last().map(|range| range.last) else {
+            if timeline.ranges.is_empty() {
                 unreadable = timeline.damage.last().cloned();
+                // The files before a damaged snapshot still show the cluster and its history.
+                match Timeline::load(&self.store, *number, ListScope::All).await {
+                    Err(BackupError::Key(_)) => {}
+                    loaded => timeline = loaded?,
+                }
+            }
+            let Some(last) = timeline.ranges.last().map(|range| range.last) else {
                 continue;
             };
             clusters.push(last.cluster);
@@ -352,6 +372,13 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             && !self.settings.accepts_other_cluster
         {
             return Err(refusal.unwrap_or(BackupError::OtherCluster { found, own }));
+        }
+        // The failure that has damaged the timeline may also have emptied the cluster.
+        if let Some(last) = ended.as_ref().map(|ended| ended.last) {
+            let miss = self.journal.backlog(&last.end).err();
+            if has_other_history(&pinned.state, &last.end, miss)? {
+                ended = TimelineEnd::different(last);
+            }
         }
         self.begin_timeline(pinned, ended).await
     }
@@ -407,19 +434,12 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             return Ok(tail);
         }
         let pinned = self.pin().await?;
-        let (revision, record) = (tail.end.revision, tail.end.record);
-        let compacted = change::compact_revision(&pinned.state)?;
-        let ended = if miss == Some(JournalMiss::Different) {
+        let ended = if has_other_history(&pinned.state, &tail.end, miss)? {
             TimelineEnd::different(tail)
         } else if is_ahead {
             TimelineEnd::gap(tail, "its times are more than an hour ahead of the clock")
-        } else if compacted > revision {
+        } else if change::compact_revision(&pinned.state)? > tail.end.revision {
             TimelineEnd::gap(tail, "the changes after it have been compacted")
-        } else if revision > compacted.max(1)
-            && change::last_record(&pinned.state, revision)?
-                .is_none_or(|(_, stored)| change::record_checksum(&stored) != record)
-        {
-            TimelineEnd::different(tail)
         } else {
             self.is_history_checked.set(true);
             self.tail.set(Some(tail));

@@ -1,0 +1,53 @@
+//! Backups that a cluster with another history meets, after damage or a loss of data.
+
+use std::time::Duration;
+
+use super::{
+    catalog,
+    cluster::{TestCluster, restored},
+};
+use crate::RestoreTarget::{Latest, Revision};
+
+/// Goal: a damaged last segment does not make an emptied cluster count as the same history.
+#[test]
+fn an_emptied_cluster_keeps_a_backup_with_a_damaged_end() {
+    let mut old = TestCluster::with(1, |settings| settings.interval = Duration::MAX);
+    old.work(20);
+    let names = old.objects.names();
+    let last = names.iter().rfind(|name| name.contains("segments"));
+    old.objects.damage(last.unwrap());
+    let mut new = old.emptied(|settings| settings.retention = Duration::from_secs(20));
+    new.work(30);
+    new.wait(100_000);
+    let found = catalog(&old.objects);
+    assert!(found.ranges().map(|range| range.timeline()).eq([1, 2]));
+}
+
+/// Goal: a restored cluster that starts empty, under the id of its flags, does not hide its backup.
+#[test]
+fn an_emptied_cluster_does_not_hide_the_restored_one() {
+    let mut old = TestCluster::new(1);
+    old.wait(500);
+    old.put(1);
+    old.wait(5000);
+    let mut new = TestCluster::start(2, old.objects.clone(), Some(Revision(2)), old.now_ms());
+    new.work(20);
+    let mut emptied = TestCluster::start(1, old.objects.clone(), None, new.now_ms());
+    emptied.work(2);
+    let error = restored(&old.objects, Latest).unwrap_err().to_string();
+    assert!(error.contains("but timeline 2 with"), "{error}");
+}
+
+/// Method: the cluster is idle at its last snapshot, so no segment follows that file.
+#[test]
+fn a_damaged_last_snapshot_does_not_admit_another_cluster() {
+    let mut old = TestCluster::new(1);
+    old.work(2);
+    old.wait(30_000);
+    let names = old.objects.names();
+    let snapshot = names.iter().rfind(|name| name.contains("snapshots"));
+    old.objects.damage(snapshot.unwrap());
+    let mut other = TestCluster::start(2, old.objects.clone(), None, old.now_ms());
+    other.work(3);
+    assert_eq!(old.objects.names(), names);
+}
