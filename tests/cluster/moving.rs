@@ -157,6 +157,26 @@ fn a_move_names_a_compaction_of_the_new_cluster() {
     assert_eq!(code, 0, "{text}");
 }
 
+/// Goal: a cluster without writes since its last compaction can be moved, and an unrelated one with
+/// the same revisions is still rejected.
+#[test]
+fn a_move_accepts_a_compaction_at_the_last_revision() {
+    let (old, other) = (Server::single(&[]), Server::single(&[]));
+    for (server, value) in [(&old, "old"), (&other, "other")] {
+        server.client().put("k", "1").unwrap();
+        server.client().put("k", value).unwrap();
+        let endpoint = server.endpoint();
+        let compact = ["--endpoints", &endpoint, "compaction", "--physical", "3"];
+        assert_eq!(Tool::run(&compact).0, 0);
+    }
+    let (from, new) = (old.endpoint(), start_copy(&old, &[]));
+    let (unrelated, to) = (start_copy(&other, &[]), new.endpoint());
+    let run = |to: &str| Tool::run(&["move", "--yes", "--from", &from, "--to", to]);
+    assert_eq!(run(&unrelated.endpoint()).0, 1);
+    let (code, text) = run(&to);
+    assert_eq!(code, 0, "{text}");
+}
+
 /// Goal: revisions that delete more keys than a transaction has operations reach the new cluster.
 #[test]
 fn a_move_repeats_large_deletions() {
@@ -226,6 +246,34 @@ fn a_move_repeats_large_deletions() {
     );
 }
 
+/// Goal: a transaction that deletes all keys from one on and puts one of them again is repeated.
+#[test]
+fn a_move_repeats_a_put_into_a_deleted_open_range() {
+    let old = Server::single(&[]);
+    let client = old.client();
+    for key in ["a", "b", "c", "d"] {
+        client.put(key, "1").unwrap();
+    }
+    let new = start_copy(&old, &[]);
+    let delete = Request::RequestDeleteRange(DeleteRangeRequest {
+        key: "b".into(),
+        range_end: "\0".into(),
+        ..Default::default()
+    });
+    let put = Request::RequestPut(PutRequest {
+        key: "c".into(),
+        ..Default::default()
+    });
+    let request = TxnRequest {
+        success: vec![delete.into(), put.into()],
+        ..Default::default()
+    };
+    client.txn(request).unwrap();
+    let (from, to) = (old.endpoint(), new.endpoint());
+    let (code, text) = Tool::run(&["move", "--yes", "--from", &from, "--to", &to]);
+    assert!(code == 0 && text.contains("with equal hashes"), "{text}");
+}
+
 /// Goal: a renewal and a grant that are due during a restart of the new member are repeated.
 #[test]
 fn a_move_continues_after_a_restart_of_the_new_member() {
@@ -247,6 +295,19 @@ fn a_move_continues_after_a_restart_of_the_new_member() {
     assert!(moving.is_running(), "{}", moving.failure("has ended"));
     fs::write(home.path().join("input"), "cut\n").unwrap();
     moving.wait_log("with equal hashes", TIMEOUT);
+}
+
+/// Goal: a value above the default limit of a client's requests reaches the new cluster.
+#[test]
+fn a_move_repeats_a_large_value() {
+    let flags = ["--max-request-bytes=4000000"];
+    let old = Server::single(&flags);
+    old.client().put("small", "1").unwrap();
+    let new = start_copy(&old, &flags);
+    old.client().put("large", "x".repeat(3_000_000)).unwrap();
+    let (from, to) = (old.endpoint(), new.endpoint());
+    let (code, text) = Tool::run(&["move", "--yes", "--from", &from, "--to", &to]);
+    assert_eq!(code, 0, "{text}");
 }
 
 /// Goal: the loss of the terminal during a cutover leaves no alarm in the old cluster.

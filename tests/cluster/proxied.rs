@@ -222,9 +222,13 @@ fn a_namespace_limits_clients_to_its_prefix() {
     let home = tempfile::tempdir().unwrap();
     let url = format!("file://{}", home.path().display());
     outside.compact(3).unwrap();
+    let proxy_address = format!("127.0.0.1:{}", proxy.port);
+    let member = cluster.members[0].endpoint();
     for command in [
         format!("snapshot backup --continuous {url}"),
         format!("revert --prefix a --to-revision 2 --yes --backup-url {url}"),
+        format!("move --from {proxy_address} --to {member}"),
+        format!("move --from {member} --to {proxy_address}"),
     ] {
         let line = format!("--endpoints=127.0.0.1:{} {command}", proxy.port);
         let (code, text) = crate::support::Tool::run(&Vec::from_iter(line.split(' ')));

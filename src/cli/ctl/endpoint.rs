@@ -212,7 +212,7 @@ pub(super) async fn reject_namespace(client: &Client) -> Result<(), Failure> {
     };
     match metadata.contains_key(crate::proxy::upstream::NAMESPACE_HEADER) {
         true => Err(Failure::error("the endpoint is a proxy with --namespace")
-            .with_advice("a backup has the full names of all keys, so connect to the members")),
+            .with_advice("the command needs the full names of keys, so connect to the members")),
         false => Ok(()),
     }
 }

@@ -42,7 +42,8 @@ use self::{
     replay::Replay,
 };
 use super::{
-    CommandContext, global::Global, mirror::DestinationFlags, print::print_line, snapshot,
+    CommandContext, endpoint::reject_namespace, global::Global, mirror::DestinationFlags,
+    print::print_line, snapshot,
 };
 use crate::{failure::Failure, progress};
 
@@ -112,7 +113,13 @@ async fn revision(client: &Client) -> Result<i64, Failure> {
 
 /// Returns whether authentication is enabled, and the revision of the users and roles.
 async fn auth_state(client: &Client) -> Result<(bool, u64), Failure> {
-    let status = client.call(AuthStatusRequest {}).await?;
+    let status = match client.call(AuthStatusRequest {}).await {
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            let text = "the server lacks AuthStatus; move needs fated, or etcd 3.5 or later";
+            return Err(Failure::error(text).with_advice("upgrade it, or restore a snapshot"));
+        }
+        response => response?,
+    };
     Ok((status.enabled, status.auth_revision))
 }
 
@@ -137,12 +144,15 @@ impl Move {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
         let from = context.global.connect_endpoint(&self.from, &login).await?;
+        reject_namespace(&from).await?;
         reject_earlier_cutover(&alarms(&from).await?)?;
         let login = self.destination_flags.login()?;
         let to = match self.try_connect(&login, &context.global).await {
             Ok(to) => to,
             Err(failure) if is_rejected_login(&failure) => return Err(failure),
             Err(_) => {
+                // Rejects etcd 3.4 before the snapshot is saved and restored.
+                auth_state(&from).await?;
                 let version = snapshot::save(&from, &self.snapshot).await?;
                 let file = self.snapshot.display();
                 print_line(&format!(
@@ -155,6 +165,7 @@ impl Move {
                 self.wait_for_new_cluster(&login, &context.global).await?
             }
         };
+        reject_namespace(&to).await?;
         let clusters = ClusterPair { from, to };
         let started_at = Instant::now();
         let start_revision = clusters.check_start().await?;
@@ -170,6 +181,11 @@ impl Move {
     async fn try_connect(&self, login: &Login, global: &Global) -> Result<Client, Failure> {
         let flags = Global {
             command_timeout: global.dial_timeout.max(POLL_INTERVAL),
+            // The old cluster may accept larger values than a client sends by default.
+            max_request_bytes: match global.max_request_bytes {
+                ..=0 => i64::from(i32::MAX),
+                limit => limit,
+            },
             ..global.clone()
         };
         self.destination_flags.open(&self.to, login, &flags).await
@@ -394,6 +410,17 @@ mod tests {
             flags.try_connect(&Login::Anonymous, &global).await.unwrap();
         };
         with_server(2 * POLL_INTERVAL, |_: &str| Ok(Vec::new()), test).await;
+    }
+
+    #[tokio::test]
+    async fn a_server_without_auth_status_is_rejected_with_the_required_version() {
+        let test = async |options: ClientOptions| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let reason = auth_state(&client).await.unwrap_err().reason();
+            assert!(reason.contains("etcd 3.5 or later"), "{reason}");
+        };
+        let respond = |_: &str| Err(tonic::Status::unimplemented("unknown method"));
+        with_server(Duration::ZERO, respond, test).await;
     }
 
     /// Goal: clusters whose hashes take minutes can be cut over, also after they have grown.

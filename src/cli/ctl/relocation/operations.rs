@@ -65,7 +65,11 @@ pub async fn with_ranges(
         Ok(usize::try_from(cluster.call(request).await?.count) == Ok(deletions.len()))
     };
     let mut operations = Vec::new();
-    for mut run in events.chunk_by(are_ordered_deletions) {
+    // Servers accept a put and a deletion of one key if the deleted range has no end.
+    let is_also_put = |it: &Event| it.r#type() == EventType::Delete && put_keys.contains(&key(it));
+    for run in events.chunk_by(are_ordered_deletions) {
+        let open_start = run.iter().position(is_also_put).unwrap_or(run.len());
+        let (mut run, open) = run.split_at(open_start);
         while !run.is_empty() {
             // Bisection for the longest start that is a range. It is usually the whole run.
             let (mut low, mut high, mut length) = (1, run.len(), run.len());
@@ -81,6 +85,11 @@ pub async fn with_ranges(
                 _ => Request::RequestDeleteRange(covering_range(&run[..low])).into(),
             });
             run = &run[low..];
+        }
+        if !open.is_empty() {
+            let mut range = covering_range(open);
+            range.range_end = Bytes::from_static(b"\0");
+            operations.push(Request::RequestDeleteRange(range).into());
         }
     }
     Ok(operations)

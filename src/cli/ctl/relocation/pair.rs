@@ -2,7 +2,9 @@
 //!
 //! Invariant: the keys and the history of an unrelated cluster are not changed.
 
+use bytes::Bytes;
 use fated_client::Client;
+use fated_core::kernel::ApiError;
 use fated_proto::{
     etcdserverpb::{
         AlarmMember, AlarmRequest, CompactionRequest, HashKvRequest, HashKvResponse, RangeRequest,
@@ -15,6 +17,8 @@ use crate::{ctl::mirror::is_one_cluster, failure::Failure};
 
 /// Number of keys that are compared before the new cluster is compacted.
 const SAMPLE_KEYS: i64 = 500;
+/// Number of keys in one response if values are compared. A value may have megabytes.
+const PAGE_KEYS: i64 = 100;
 
 /// Clients of the old and the new cluster.
 pub(super) struct ClusterPair {
@@ -45,6 +49,18 @@ async fn first_keys(client: &Client, revision: i64) -> Result<Vec<KeyValue>, Fai
     // Versions of etcd differ in whether they return the lease without the value.
     keys.iter_mut().for_each(|key| key.lease = 0);
     Ok(keys)
+}
+
+/// Returns true if the history before a revision is compacted.
+async fn is_compacted_up_to(client: &Client, revision: i64) -> bool {
+    let request = RangeRequest {
+        key: "\0".into(),
+        revision: revision - 1,
+        count_only: true,
+        ..Default::default()
+    };
+    let response = client.call(request).await;
+    response.is_err_and(|status| status.message() == ApiError::Compacted.text())
 }
 
 impl ClusterPair {
@@ -112,6 +128,14 @@ impl ClusterPair {
             return Ok(());
         }
         let compacted = new.compact_revision;
+        // For the revision of a compaction, a member returns the hash that it has stored before
+        // that compaction. A restored member lacks that hash.
+        if compacted == revision
+            && is_compacted_up_to(&self.from, revision).await
+            && self.have_equal_keys(revision).await?
+        {
+            return Ok(());
+        }
         if compacted > old.compact_revision
             && first_keys(&self.from, revision).await? == first_keys(&self.to, revision).await?
         {
@@ -125,6 +149,28 @@ impl ClusterPair {
             "the clusters differ at revision {revision}: hash {} of the old one, {} of the new one",
             old.hash, new.hash
         )))
+    }
+
+    /// Returns true if both clusters have the same keys, values and metadata at a revision.
+    async fn have_equal_keys(&self, revision: i64) -> Result<bool, Failure> {
+        let mut key = Bytes::from_static(b"\0");
+        loop {
+            let request = RangeRequest {
+                key,
+                range_end: "\0".into(),
+                limit: PAGE_KEYS,
+                revision,
+                ..Default::default()
+            };
+            let old = self.from.call(request.clone()).await?.kvs;
+            if old != self.to.call(request).await?.kvs {
+                return Ok(false);
+            }
+            let Some(last) = old.last() else {
+                return Ok(true);
+            };
+            key = [&last.key[..], b"\0"].concat().into();
+        }
     }
 }
 

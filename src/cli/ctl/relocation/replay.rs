@@ -260,7 +260,8 @@ fn concurrent_writer(found: i64, expected: i64) -> Failure {
     Failure::error(text).with_advice("keep clients away from it until the cutover, and start again")
 }
 
-/// Returns true for the codes with which the client or a server rejects the size of a request.
+/// Returns true for the codes with which the client or a server rejects the size of a request. A
+/// key that is both put and deleted causes one of them, too.
 fn is_too_large(status: &Status) -> bool {
     matches!(
         status.code(),
