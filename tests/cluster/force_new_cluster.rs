@@ -72,3 +72,19 @@ fn the_last_member_can_start_a_new_cluster() {
     beside.spawn();
     assert!(beside.wait_exit(TIMEOUT).success());
 }
+
+/// Goal: a forced member that listens at the address of a lost one does not count as that member.
+#[test]
+fn a_member_can_be_forced_at_the_address_of_a_lost_one() {
+    let mut cluster = Cluster::builder(2).start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    cluster.kill_all();
+    let lost_url = cluster.members[1].plan().peer_url();
+    let listen = format!("--listen-peer-urls={lost_url}");
+    let forced = &mut cluster.members[0];
+    forced.plan_mut().flags.push(listen);
+    let force = "--force-new-cluster".to_owned();
+    forced.plan_mut().flags.push(force);
+    forced.start();
+    assert_eq!(forced.client().get("key").unwrap(), Some("value".into()));
+}

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::FileExt, path::PathBuf, process::Command};
 
 use rustix::fs::{FlockOperation, fcntl_lock};
 
-use crate::support::{Cluster, Server, TIMEOUT, wait_for};
+use crate::support::{Cluster, Server, TIMEOUT, ports::free_port, wait_for};
 
 const MOVED: &str = "moved the damaged files aside";
 
@@ -477,4 +477,31 @@ fn a_single_member_without_store_and_log_founds_no_empty_cluster() {
     member.spawn();
     assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
     member.wait_log("its store and log are missing", TIMEOUT);
+}
+
+/// Goal: a damaged member finds the voters by its flags if all of them have moved since it ran.
+#[test]
+fn a_repair_uses_the_urls_of_the_flags() {
+    let mut cluster = Cluster::builder(3).start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    cluster.settle();
+    let mut damaged = cluster.members.remove(2);
+    stop_and_damage(&mut damaged);
+    let plan = damaged.plan();
+    let mut initial = vec![format!("{}={}", plan.name, plan.peer_url())];
+    for member in &mut cluster.members {
+        wait_for(TIMEOUT, || member.client().get("key").ok()).expect("a leader is elected");
+        member.plan_mut().peer_port = free_port();
+        let (name, url) = (member.plan().name.clone(), member.plan().peer_url());
+        let mut tool = Command::new(env!("CARGO_BIN_EXE_fatedctl"));
+        tool.arg(format!("--endpoints={}", member.endpoint()));
+        tool.args(["member", "update", &name, "--peer-urls", &url]);
+        assert!(tool.output().unwrap().status.success());
+        member.restart();
+        initial.push(format!("{name}={url}"));
+    }
+    damaged.plan_mut().initial_cluster = initial.join(",");
+    damaged.spawn();
+    damaged.wait_log(MOVED, TIMEOUT);
+    assert_refilled(&damaged);
 }

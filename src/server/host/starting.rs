@@ -10,7 +10,9 @@
 
 use std::{
     future::pending,
+    hash::{BuildHasher, RandomState},
     io::{self, Cursor},
+    sync::LazyLock,
     thread,
 };
 
@@ -75,6 +77,13 @@ pub(crate) fn reply_during<T>(
     result
 }
 
+/// Returns the number by which a forced member recognizes its own reply to an inquiry. It depends
+/// on the name, because embedded members can share a process.
+pub(crate) fn reply_token(node: &NodeConfig) -> u64 {
+    static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    HASHER.hash_one(&node.name)
+}
+
 /// Accepts connections while there is room to hold them.
 async fn accept(
     listener: &mut PeerListener,
@@ -83,6 +92,7 @@ async fn accept(
     booting: watch::Receiver<()>,
 ) {
     let (election, is_forced) = (node.election, node.force_new_cluster);
+    let token = is_forced.then(|| reply_token(node));
     let timeouts = LinkTimeouts::from_election(election);
     while let Ok(slot) = held.clone().reserve_owned().await {
         let Ok((mut socket, from)) = listener.accept(timeouts).await else {
@@ -97,7 +107,7 @@ async fn accept(
             let _ = timeout(election, handshake.read_to_end(&mut bytes)).await;
             if booting.has_changed().is_ok() && needs_reply(&bytes, is_forced) {
                 // The member may have closed the connection.
-                let _ = wire::write_starting(&mut socket.writer).await;
+                let _ = wire::write_starting(&mut socket.writer, token).await;
             } else if !bytes.is_empty() {
                 socket.reader = Box::new(Cursor::new(bytes).chain(socket.reader));
                 slot.send((socket, from));

@@ -59,9 +59,17 @@ pub(crate) fn starting_reply() -> [u8; HANDSHAKE_BYTES] {
     bytes
 }
 
-/// Sends the reply of a booting process.
-pub(super) async fn write_starting<W: AsyncWrite + Unpin>(writer: &mut W) -> Result<(), String> {
-    writer.write_all(&starting_reply()).await.map_err(text)?;
+/// Sends the reply of a booting process, followed by its token if it has one. Dials and earlier
+/// versions do not read the token.
+pub(super) async fn write_starting<W: AsyncWrite + Unpin>(
+    writer: &mut W,
+    token: Option<u64>,
+) -> Result<(), String> {
+    let mut bytes = starting_reply().to_vec();
+    if let Some(token) = token {
+        bytes.extend_from_slice(&token.to_le_bytes());
+    }
+    writer.write_all(&bytes).await.map_err(text)?;
     writer.flush().await.map_err(text)
 }
 

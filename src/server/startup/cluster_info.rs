@@ -40,6 +40,11 @@ const SECURE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Reason for the missing report of a process that rejects inquiries during its boot.
 pub(super) const IS_FORCED: &str = "the member is starting with --force-new-cluster";
 
+/// Returns [`IS_FORCED`] with the token of the process that has replied.
+pub(super) fn forced_reason(token: u64) -> String {
+    format!("{IS_FORCED} ({token:016x})")
+}
+
 /// Settings for connections to other members before this one runs.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct PeerAccess<'a> {
@@ -107,11 +112,13 @@ pub(super) fn inquire(url: &str, access: PeerAccess<'_>, timeout: Duration) -> I
     let address = PeerAddress::parse(url);
     let address = address.ok_or("only http(s)://host:port and unix(s)://path are supported")?;
     let (tls, timeout) = match address.is_secure {
-        true => (
-            Some(access.tls.ok_or(NO_TLS_ERROR)?),
-            timeout.max(SECURE_TIMEOUT_MIN),
-        ),
+        true => (access.tls, timeout.max(SECURE_TIMEOUT_MIN)),
         false => (None, timeout),
+    };
+    // This error is returned only after the dial, so it shows that a process listens there.
+    let tls = match address.is_secure && tls.is_none() {
+        true => Err(NO_TLS_ERROR),
+        false => Ok(tls),
     };
     let timeout = timeout + access.extra_time;
     let host = address.host();
@@ -124,13 +131,13 @@ pub(super) fn inquire(url: &str, access: PeerAccess<'_>, timeout: Duration) -> I
             let stream = dialer.connect_blocking(target).map_err(text)?;
             stream.set_read_timeout(Some(timeout)).map_err(text)?;
             stream.set_write_timeout(Some(timeout)).map_err(text)?;
-            exchange_with_optional_tls(stream, host, tls).map_err(text)?
+            exchange_with_optional_tls(stream, host, tls?).map_err(text)?
         }
         SocketTarget::Unix(path) => {
             let stream = UnixStream::connect(path).map_err(text)?;
             stream.set_read_timeout(Some(timeout)).map_err(text)?;
             stream.set_write_timeout(Some(timeout)).map_err(text)?;
-            exchange_with_optional_tls(stream, host, tls).map_err(text)?
+            exchange_with_optional_tls(stream, host, tls?).map_err(text)?
         }
     }
 }
@@ -151,7 +158,12 @@ fn exchange<S: Read + Write>(mut stream: S) -> Result<InquiryResult, std::io::Er
     let mut handshake = [0; HANDSHAKE_BYTES];
     stream.read_exact(&mut handshake)?;
     if handshake == starting_reply() {
-        return Ok(Err(IS_FORCED.to_owned()));
+        let mut token = [0; 8];
+        return Ok(Err(match stream.read_exact(&mut token) {
+            Ok(()) => forced_reason(u64::from_le_bytes(token)),
+            // Earlier versions send no token.
+            Err(_) => IS_FORCED.to_owned(),
+        }));
     }
     let response = match Handshake::decode(&handshake) {
         Ok(DecodedHandshake::Handshake(response))

@@ -31,7 +31,10 @@ use super::{
     cluster_info::{self, IS_FORCED, PeerAccess},
     identity::{read_marker, replace_file, write_marker},
 };
-use crate::{config::ServerConfig, host::log::Log};
+use crate::{
+    config::ServerConfig,
+    host::{log::Log, socket::NO_TLS_ERROR},
+};
 
 const FORCED: &str = "FORCED";
 const FORCED_EARLIER: &str = "FORCED.earlier";
@@ -196,6 +199,8 @@ pub(super) fn check_force(
             path.display()
         )));
     }
+    // A URL of a lost member can lead to this process without being an advertised one.
+    let own_reply = cluster_info::forced_reason(crate::host::starting::reply_token(node));
     for other in cluster.members().filter(|other| other.id != node.member) {
         // The disk of this member may have been moved to the machine of a lost one.
         let mut urls = other.peer_urls.clone();
@@ -206,8 +211,14 @@ pub(super) fn check_force(
                 .all(|own| own.to_string() != *url)
         });
         let runs = match cluster_info::fetch(&urls, access, JOIN_TIMEOUT) {
+            Err(reasons) if reasons.contains(NO_TLS_ERROR) => {
+                return Err(Fault::State(format!(
+                    "--force-new-cluster: cannot check whether member {:x} has stopped ({reasons})",
+                    other.id.get()
+                )));
+            }
             Ok(reports) => reports[0].cluster == node.cluster,
-            Err(reasons) => reasons.contains(IS_FORCED),
+            Err(reasons) => reasons.replace(&own_reply, "").contains(IS_FORCED),
         };
         if runs {
             return Err(Fault::State(format!(

@@ -26,6 +26,7 @@ use std::{
 
 use fated_core::{
     kernel::{DiskError, Fault, MemberId},
+    membership::parse_initial_cluster,
     node::STATE_DIFFERS,
     wal::{Recovery, Remains, read_log},
 };
@@ -331,10 +332,11 @@ fn wait_for_copy(
     };
     let may_pass = |fault: &Fault| !fault.is_damage() || may_be_outage(&fault.to_string());
     let inquire = |url: &str| cluster_info::inquire(url, access, INQUIRY_TIMEOUT);
+    let configured = configured_urls(config);
     let (started_at, mut warned_at) = (Instant::now(), None::<Instant>);
     loop {
         dirs.check_at_start()?;
-        let mut reasons = match find_sources(identity, needed, inquire) {
+        let mut reasons = match find_sources(identity, &configured, needed, inquire) {
             Err(reasons) => reasons,
             Ok(()) => match read_log(&mut wal.files()) {
                 Err(fault) if needed < cover && may_pass(&fault) => {
@@ -371,16 +373,28 @@ fn wait_for_copy(
     }
 }
 
+/// Returns the peer URLs of the other members in `--initial-cluster`.
+fn configured_urls(config: &ServerConfig) -> Vec<String> {
+    let mut initial = parse_initial_cluster(&config.initial_cluster).unwrap_or_default();
+    initial.remove(&config.node.name);
+    initial.into_values().flatten().collect()
+}
+
 /// Checks that `needed` voters have the data of a time when this member ran. The recorded voters
 /// may be outdated, so those in the reports count too, and are enough if all of them respond. The
-/// error has the reason for each URL that does not count.
+/// `configured` URLs are tried as well, in case all recorded voters have moved. The error has the
+/// reason for each URL that does not count.
 fn find_sources(
     identity: &MemberIdentity,
+    configured: &[String],
     needed: usize,
     inquire: impl Fn(&str) -> InquiryResult,
 ) -> Result<(), Vec<String>> {
     let own = MemberId::new(identity.member);
     let mut urls = Vec::from_iter(identity.voters.iter().flat_map(|(_, urls)| urls.clone()));
+    let mut unrecorded = configured.to_vec();
+    unrecorded.retain(|url| !urls.contains(url));
+    urls.extend_from_slice(&unrecorded);
     let (mut found, mut listed) = (BTreeSet::new(), BTreeSet::new());
     let (mut next, mut reasons) = (0, Vec::new());
     while let Some(url) = urls.get(next).cloned() {
@@ -390,7 +404,12 @@ fn find_sources(
                 reasons.push(format!("{url}: belongs to another cluster"));
             }
             Ok((report, sender)) if report.has_run(own) => {
-                found.insert(sender);
+                // The flags can name a learner, which is part of no quorum.
+                let mut members = report.members.iter();
+                let is_voter = members.any(|it| it.id == sender && !it.learner);
+                if is_voter || !unrecorded.contains(&url) {
+                    found.insert(sender);
+                }
                 let voters = report.members.into_iter();
                 for mut voter in voters.filter(|it| it.id != own && !it.learner) {
                     listed.insert(voter.id);
@@ -489,7 +508,7 @@ mod tests {
                 let (cluster, members) = (ClusterId::new(9), members.clone());
                 Ok((RunningCluster { cluster, members }, sender))
             };
-            find_sources(&identity, needed, inquire).is_ok()
+            find_sources(&identity, &[], needed, inquire).is_ok()
         };
         // Member 3 is unchanged, moved, replaced at its URL, or replaced at another one.
         for third in [(3, "c"), (3, "d"), (4, "c"), (4, "d")] {

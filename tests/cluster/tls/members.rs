@@ -154,6 +154,24 @@ fn members_make_their_own_certificates() {
     assert_eq!(read.expect("the member has rejoined"), "1");
 }
 
+/// Goal: `--force-new-cluster` without the TLS flags is rejected until the other members stop.
+#[test]
+fn a_force_without_tls_flags_does_not_split_the_cluster() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let mut members = start_three(&home, tcp_peer_url, |_| vec!["--peer-auto-tls".to_owned()]);
+    let mut forced = members.remove(0);
+    assert!(forced.terminate(TIMEOUT).success());
+    let plan = forced.plan_mut();
+    plan.initial_cluster = format!("{}={}", plan.name, plan.peer_url());
+    plan.flags = vec!["--force-new-cluster".to_owned()];
+    forced.spawn();
+    assert_eq!(forced.wait_exit(TIMEOUT).code(), Some(1));
+    forced.wait_log("cannot check whether member", TIMEOUT);
+    drop(members);
+    forced.start();
+}
+
 /// Goal: `--join` works with TLS and client certificates at both client and peer URLs.
 #[test]
 fn a_member_joins_by_tls() {
