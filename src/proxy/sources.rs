@@ -58,6 +58,8 @@ pub(super) struct WatchSource {
     /// Whether all events that existed at its creation are delivered.
     pub synced: bool,
     pub watches: BTreeSet<WatchKey>,
+    /// Subset of `watches` whose streams have requested the progress since the last report.
+    pub progress_watches: BTreeSet<WatchKey>,
     /// Time at which a member has last accepted a watch of this topic.
     authorized_at: Instant,
     endpoint: usize,
@@ -144,6 +146,7 @@ impl WatchSources {
             serving: false,
             synced: next == 0,
             watches: BTreeSet::new(),
+            progress_watches: BTreeSet::new(),
             authorized_at: Instant::ZERO,
             endpoint: endpoints.current(),
             parts: Vec::new(),
@@ -177,6 +180,7 @@ impl WatchSources {
     pub fn leave(&mut self, id: StreamId, watch: WatchKey, out: &mut StepOutput<'_>) {
         let source = self.at(id);
         source.watches.remove(&watch);
+        source.progress_watches.remove(&watch);
         if source.watches.is_empty() {
             self.close(id, out);
         }
@@ -270,6 +274,7 @@ impl WatchSources {
     pub fn check(&self) {
         for (id, source) in &self.all {
             assert!(!source.watches.is_empty(), "a source must have a watch");
+            assert!(source.progress_watches.is_subset(&source.watches));
             assert!(self.by_topic[&source.topic].contains(id));
             let waits = source.retry_at.map(|at| self.retries.contains(&(at, *id)));
             assert_ne!(waits, Some(false), "every pending retry must have a timer");

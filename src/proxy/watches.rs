@@ -489,7 +489,14 @@ impl ProxyWatches {
             stream.progress = Some((BTreeSet::new(), i64::MAX));
             return;
         }
-        let sources = BTreeSet::from_iter(stream.watches.values().filter_map(|watch| watch.source));
+        let mut sources = BTreeSet::new();
+        for (watch, found) in &stream.watches {
+            if let Some(source) = found.source {
+                let requesting = &mut self.sources.at(source).progress_watches;
+                requesting.insert((id, *watch));
+                sources.insert(source);
+            }
+        }
         for source in &sources {
             out.effects.push(ProxyEffect::Progress { source: *source });
         }
@@ -503,8 +510,15 @@ impl ProxyWatches {
         is_tick: bool,
         out: &mut StepOutput<'_>,
     ) {
-        let watches: Vec<WatchKey> = self.sources.at(id).watches.iter().copied().collect();
-        for key in watches {
+        let source = self.sources.at(id);
+        // A response to a request visits only the requesting watches, because each stream of a
+        // shared source causes one. The others use the source's `next` when they leave it.
+        let watches = match is_tick {
+            true => source.watches.clone(),
+            false => std::mem::take(&mut source.progress_watches),
+        };
+        let mut watches = watches.into_iter().peekable();
+        while let Some(key) = watches.next() {
             let stream = self
                 .streams
                 .get_mut(&key.0)
@@ -521,6 +535,10 @@ impl ProxyWatches {
                 continue;
             }
             watch.next = watch.next.max(revision + 1);
+            // All watches of the stream must advance first, or the later ones count as behind.
+            if watches.peek().is_some_and(|next| next.0 == key.0) {
+                continue;
+            }
             let Some((waiting, least)) = &mut stream.progress else {
                 continue;
             };

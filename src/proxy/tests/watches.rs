@@ -113,6 +113,48 @@ fn a_burst_of_progress_requests_is_merged() {
     assert_eq!(delivered(tried.watch_event(source, progress(9))).len(), 1);
 }
 
+/// Goal: a stream with equal watches receives its progress although other keys are written.
+#[test]
+fn equal_watches_of_a_stream_advance_together() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 0))[0];
+    tried.watch_event(source, created(9));
+    assert_eq!(opened(&tried.request(1, create(0))), []);
+    for revision in [12, 15] {
+        tried.request(1, RequestUnion::ProgressRequest(WatchProgressRequest {}));
+        let effects = tried.watch_event(source, progress(revision));
+        assert_eq!(delivered(effects), [(1, vec![])]);
+    }
+}
+
+/// Goal: a progress response goes to the requesting streams only, and the watches of the others
+/// still need no history from before it.
+#[test]
+fn progress_of_a_shared_source_also_holds_for_other_streams() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 0))[0];
+    tried.watch_event(source, created(9));
+    for stream in [2, 3] {
+        tried.watch(stream, 0);
+        let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+        tried.request(stream, request);
+    }
+    let stream = StreamId::new(3);
+    tried.step(vec![ProxyEvent::Client(Event::StreamClosed { stream })]);
+    let effects = tried.watch_event(source, progress(20));
+    assert_eq!(delivered(effects), [(2, vec![])]);
+    let compacted = WatchResponse {
+        canceled: true,
+        compact_revision: 21,
+        ..WatchResponse::default()
+    };
+    let effects = tried.watch_event(source, compacted);
+    let (next, _) = opened(&effects)[0];
+    assert_eq!(delivered(effects), []);
+    tried.watch_event(next, created(21));
+    assert_eq!(delivered(tried.watch_event(next, events(&[21]))).len(), 2);
+}
+
 /// Goal: a burst of cancellations repeats a pending progress request once, and it is answered.
 #[test]
 fn cancellations_repeat_a_progress_request_once() {
