@@ -130,6 +130,22 @@ fn a_store_of_etcd_without_its_log_is_not_taken_for_complete() {
     run(dir, FATEDUTL, line).assert_success("may lack acknowledged writes");
 }
 
+#[test]
+fn a_restore_warns_of_a_lost_revision() {
+    let key = [&3_u64.to_be_bytes()[..], b"_", &[0; 8]].concat();
+    let fill = |mut writer: Writer| {
+        writer.begin("key");
+        writer.put(&key, &[10, 1, b'k', 16, 3, 24, 3, 32, 1]);
+        writer.begin("meta");
+        writer.finish()
+    };
+    let (_, file) = fill(Writer::writing(fill(Writer::measuring()).0));
+    let home = tempfile::tempdir().unwrap();
+    write(&home.path().join("copy.db"), &file);
+    let line = "snapshot restore copy.db --skip-hash-check --data-dir copy";
+    run(home.path(), FATEDUTL, line).assert_success("copy.db lacks revision 2");
+}
+
 /// Goal: an export of a member whose log is elsewhere fails until `--wal-dir` names the log.
 #[test]
 fn an_export_needs_the_log() {

@@ -243,6 +243,14 @@ impl Restore {
         let store = Lmdb::open(dir).map_err(text)?;
         let mut import = Import::new(&store);
         import_file(&mut import, snapshot, filename)?;
+        // The file may be the last copy, so its other records are restored.
+        if let Some(revision) = import.lost_revision() {
+            eprintln!(
+                "Warning: {} lacks revision {revision}, so keys may be missing or outdated unless \
+                 `etcdctl migrate` wrote the next one; prefer a snapshot of another member",
+                filename.display()
+            );
+        }
         let backup = import.finish(self.bump()).map_err(text)?;
         mark_origin(&store, &backup).map_err(text)?;
         Ok((store, backup))

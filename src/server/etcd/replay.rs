@@ -82,7 +82,7 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
                 && was_once_permitted(command, error, self.version(), &machine)
             {
                 return Err(EtcdError::conversion(format!(
-                    "entry {} of etcd's log is a transaction that etcd permits or denies depending \
+                    "entry {} of etcd's log is a request that etcd permits or denies depending \
                      on its patch version; start etcd on all members, stop each with SIGTERM, and \
                      try again",
                     entry.index
@@ -125,8 +125,14 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
             ImportError::Store(error) => damaged(&error.detail),
             ImportError::File(error) => damaged(&error),
         })?;
-        if let Some(revision) = import.lost_revision() {
-            let cause = format!("the file is damaged: it lacks revision {revision}");
+        // `etcdctl migrate` stores each key of the v2 store at its v2 index, which leaves gaps.
+        if !self.members.has_v2_keys
+            && let Some(revision) = import.lost_revision()
+        {
+            let cause = format!(
+                "it lacks revision {revision}, so it is damaged unless `etcdctl migrate` wrote the \
+                 next one; only in that case, run `etcdctl compaction {revision}` on etcd"
+            );
             return Err(damaged(&cause));
         }
         import.finish(0).map_err(EtcdError::conversion)?;
@@ -201,15 +207,22 @@ fn apply<B: Backend>(
     Ok(applied.map_err(EtcdError::conversion)?.result.err())
 }
 
-/// Returns true if the rejected command is a transaction that early releases of a cluster version
-/// permit. They do not authorize nested transactions, nor the lease and the previous value of a
-/// put. Even etcd 3.7.0 applies nested puts during the NOSPACE alarm.
+/// Returns true if early releases of a cluster version permit the rejected command. They do not
+/// authorize nested transactions, nor the lease and the previous value of a put, and they grant
+/// invalid ranges. Even etcd 3.7.0 applies nested puts during the NOSPACE alarm.
 fn was_once_permitted<B: Backend>(
     command: Command,
     error: ApiError,
     version: &str,
     machine: &StateMachine<B>,
 ) -> bool {
+    let is_strict = Version::parse_target(version).is_ok_and(|it| it >= STRICT_VERSION);
+    if let Some(Body::Auth(auth)) = &command.body
+        && let Some(Action::RoleGrantPermission(grant)) = &auth.action
+    {
+        let has_role = machine.auth().role(&grant.name).is_some();
+        return error == ApiError::InvalidAuthMgmt && has_role && !is_strict;
+    }
     let Some(Body::Txn(mut txn)) = command.body else {
         return false;
     };
@@ -217,7 +230,6 @@ fn was_once_permitted<B: Backend>(
         let mut operations = txn.success.iter().chain(&txn.failure);
         return !operations.any(|it| matches!(it.request, Some(Operation::RequestPut(_))));
     }
-    let is_strict = Version::parse_target(version).is_ok_and(|it| it >= STRICT_VERSION);
     if error != ApiError::PermissionDenied || is_strict {
         return false;
     }

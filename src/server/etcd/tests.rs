@@ -230,6 +230,27 @@ fn damaged_buckets_and_lost_revisions_are_rejected() {
     }
 }
 
+/// Goal: the gaps that `etcdctl migrate` leaves between revisions do not count as damage.
+#[test]
+fn a_store_that_was_migrated_from_v2_may_lack_revisions() {
+    let mut dir = TestDirectory::new();
+    let key = [&9_u64.to_be_bytes()[..], b"_", &[0; 8]].concat();
+    let record = vec![10, 1, b'k', 16, 4, 24, 9, 32, 1];
+    let mut records = store_records(&members(), APPLIED, Version::new(3, 5, 0));
+    records.insert("key", [(key, record)].into());
+    fs::write(dir.paths.store(), store_file(records)).unwrap();
+    let converted = dir.open().unwrap().convert(&Memory::default(), SETTINGS);
+    let error = converted.unwrap_err().to_string();
+    assert!(error.contains("`etcdctl compaction 8`"), "{error}");
+    let request = V2Request {
+        method: "PUT".into(),
+        path: "/1/k".into(),
+        value: "v".into(),
+    };
+    dir.append(2, 6, &[(REQUEST_ENTRY, request.encode_to_vec())]);
+    assert_eq!(keys(&dir.convert()), "k9");
+}
+
 #[test]
 fn the_members_follow_the_v2_store_and_the_log() {
     let mut dir = TestDirectory::new();
@@ -341,6 +362,27 @@ fn a_transaction_whose_permission_depends_on_the_release_is_refused() {
         let error = converted.unwrap_err().to_string();
         assert!(error.contains("entry 12 of etcd's log is a"), "{error}");
     }
+}
+
+/// Goal: a grant with an empty key, which etcd 3.4.23 stores, is not dropped.
+#[test]
+fn a_grant_whose_validity_depends_on_the_release_is_refused() {
+    let name = "reader".to_owned();
+    let role = rpc::AuthRoleAddRequest { name: name.clone() };
+    let perm = Some(fated_proto::authpb::Permission {
+        range_end: "\0".into(),
+        ..Default::default()
+    });
+    let grant = rpc::AuthRoleGrantPermissionRequest { name, perm };
+    let all = [
+        request(EtcdAction::RoleAdd(role)),
+        request(EtcdAction::RoleGrantPermission(grant)),
+    ];
+    let mut dir = TestDirectory::new();
+    dir.append(2, 6, &all);
+    let converted = dir.open().unwrap().convert(&Memory::default(), SETTINGS);
+    let error = converted.unwrap_err().to_string();
+    assert!(error.contains("entry 7 of etcd's log is a"), "{error}");
 }
 
 #[test]
