@@ -102,6 +102,7 @@ fn a_single_member_starts_without_lost_writes_only_on_request() {
 }
 
 /// Goal: `CompactHashCheck` reads the store after a compaction, also without a regular scrub.
+/// Method: the damaged record is newer than those that the compaction reads for its own hash.
 #[test]
 fn the_compact_hash_check_finds_damage() {
     let server = Server::single(&[
@@ -111,7 +112,9 @@ fn the_compact_hash_check_finds_damage() {
     ]);
     server.wait_log("initial corruption checking passed", TIMEOUT);
     let client = server.client();
-    let revision = client.put("key", VALUE).unwrap().header.unwrap().revision;
+    let revision = client.put("old", "").unwrap().header.unwrap().revision;
+    client.put("newer", "").unwrap();
+    client.put("key", VALUE).unwrap();
     damage(&member_file(&server, "store-0000000000000001/data.mdb"));
     // The member may halt before it responds.
     let _ = client.compact(revision);
