@@ -174,7 +174,10 @@ fn a_move_accepts_a_compaction_at_the_last_revision() {
     let run = |to: &str| Tool::run(&["move", "--yes", "--from", &from, "--to", to]);
     assert_eq!(run(&unrelated.endpoint()).0, 1);
     let (code, text) = run(&to);
-    assert_eq!(code, 0, "{text}");
+    assert!(
+        code == 0 && text.contains("equal keys and values"),
+        "{text}"
+    );
 }
 
 /// Goal: revisions that delete more keys than a transaction has operations reach the new cluster.

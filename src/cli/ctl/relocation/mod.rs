@@ -250,13 +250,13 @@ impl Move {
         let completion = async {
             fenced?;
             let quiet = progress.wait_until_quiet(&clusters.from).await?;
-            clusters.compare(quiet).await?;
+            let compared = clusters.compare(quiet).await?;
             copy_leases(&clusters.from, &leases, &progress).await?;
             let last = progress.close().await;
             if auth_state(&clusters.from).await? != initial_auth {
                 return Err(Failure::error(AUTH_CHANGED_TEXT));
             }
-            clusters.check_end(last).await.map(|()| last)
+            clusters.check_end(last).await.map(|()| (last, compared))
         };
         let limit = cutover_timeout(comparison_time + lease_time);
         let result = tokio::select! {
@@ -269,10 +269,10 @@ impl Move {
             () = interruption => Err(Failure::interrupted("interrupted")),
         };
         match result {
-            Ok(revision) => print_line(&format!(
-                "cut over at revision {revision}, with equal hashes. Send all clients to {}. The \
-                 old cluster refuses writes: stop it, or take it back with fatedctl --endpoints {} \
-                 alarm disarm",
+            Ok((revision, compared)) => print_line(&format!(
+                "cut over at revision {revision}, with equal {compared}. Send all clients to {}. \
+                 The old cluster refuses writes: stop it, or take it back with fatedctl \
+                 --endpoints {} alarm disarm",
                 self.to, self.from
             )),
             Err(failure) => {

@@ -95,7 +95,7 @@ impl ClusterPair {
         let leases = LeaseMirror::load(&self.from, &self.to).await?;
         tokio::select! {
             failure = leases.keep_alive() => Err(failure),
-            compared = self.compare(start_revision) => compared.map(|()| start_revision),
+            compared = self.compare(start_revision) => compared.map(|_| start_revision),
         }
     }
 
@@ -110,8 +110,8 @@ impl ClusterPair {
         }
     }
 
-    /// Compares the hashes of both histories up to a revision.
-    pub async fn compare(&self, revision: i64) -> Result<(), Failure> {
+    /// Compares both histories up to a revision. Returns the name of what was found equal.
+    pub async fn compare(&self, revision: i64) -> Result<&'static str, Failure> {
         let old = hash(&self.from, revision).await?;
         let mut new = hash(&self.to, revision).await?;
         if new.compact_revision < old.compact_revision
@@ -125,7 +125,7 @@ impl ClusterPair {
             new = hash(&self.to, revision).await?;
         }
         if old.hash == new.hash {
-            return Ok(());
+            return Ok("hashes");
         }
         let compacted = new.compact_revision;
         // For the revision of a compaction, a member returns the hash that it has stored before
@@ -134,7 +134,7 @@ impl ClusterPair {
             && is_compacted_up_to(&self.from, revision).await
             && self.have_equal_keys(revision).await?
         {
-            return Ok(());
+            return Ok("keys and values");
         }
         if compacted > old.compact_revision
             && first_keys(&self.from, revision).await? == first_keys(&self.to, revision).await?
