@@ -143,7 +143,9 @@ fn a_restore_warns_of_a_lost_revision() {
     let home = tempfile::tempdir().unwrap();
     write(&home.path().join("copy.db"), &file);
     let line = "snapshot restore copy.db --skip-hash-check --data-dir copy";
-    run(home.path(), FATEDUTL, line).assert_success("copy.db lacks revision 2");
+    for line in [line, "hashkv copy.db"] {
+        run(home.path(), FATEDUTL, line).assert_success("copy.db lacks revision 2");
+    }
 }
 
 /// Goal: an export of a member whose log is elsewhere fails until `--wal-dir` names the log.

@@ -243,21 +243,13 @@ impl Restore {
         let store = Lmdb::open(dir).map_err(text)?;
         let mut import = Import::new(&store);
         import_file(&mut import, snapshot, filename)?;
-        // The file may be the last copy, so its other records are restored.
-        if let Some(revision) = import.lost_revision() {
-            eprintln!(
-                "Warning: {} lacks revision {revision}, so keys may be missing or outdated unless \
-                 `etcdctl migrate` wrote the next one; prefer a snapshot of another member",
-                filename.display()
-            );
-        }
         let backup = import.finish(self.bump()).map_err(text)?;
         mark_origin(&store, &backup).map_err(text)?;
         Ok((store, backup))
     }
 }
 
-/// Passes the records of a snapshot file to an import.
+/// Passes the records of a snapshot file to an import, and warns of a missing revision.
 pub(crate) fn import_file(
     import: &mut Import<'_, Lmdb>,
     snapshot: SnapshotFile,
@@ -271,7 +263,16 @@ pub(crate) fn import_file(
         SnapshotFile::Stream(file, bytes) => for_each_batch(file, bytes, &mut |batch| {
             import.add(&batch).map_err(|error| error.to_string())
         }),
+    }?;
+    // The file may be the last copy, so its other records are used.
+    if let Some(revision) = import.lost_revision() {
+        eprintln!(
+            "Warning: {} lacks revision {revision}, so keys may be missing or outdated unless \
+             `etcdctl migrate` wrote the next one; prefer a snapshot of another member",
+            filename.display()
+        );
     }
+    Ok(())
 }
 
 /// Reads a snapshot in the stream format of earlier versions.
