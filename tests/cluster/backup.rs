@@ -76,10 +76,8 @@ fn a_lost_cluster_is_restored_and_continues_its_backup() {
     let location = [&*url, &flags[1]];
     let mut cluster = Cluster::builder(3).flag(&flags[0]).flag(&flags[1]).start();
     await_revision(&location, 1);
-    let (leader, client) = (
-        cluster.leader(),
-        cluster.members[cluster.follower()].client(),
-    );
+    let leader = cluster.leader();
+    let client = cluster.members[(leader + 1) % 3].client();
     let lease = client.put_with_new_lease("leased", 600).id;
     let early = put(&client, "a", "1");
     let early_hash = hash(client.hash_kv(0).unwrap());
@@ -307,7 +305,7 @@ fn a_client_notices_another_history() {
         tool.wait_line("Began timeline 1", TIMEOUT);
         put(&server.client(), "lost", "1");
         await_revision(&[&url], put(&server.client(), "lost", "2"));
-        tool.signal("STOP");
+        tool.pause();
         server.kill();
         fs::remove_dir_all(&server.plan().data_dir).unwrap();
         server.start();

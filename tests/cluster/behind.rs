@@ -25,6 +25,7 @@ fn a_member_far_behind_catches_up_by_snapshot() {
     for number in 1..=60 {
         writer.put(format!("k/{number}"), "meanwhile").unwrap();
     }
+    await_log_compaction(&cluster, lagging);
     cluster.members[lagging].start();
     cluster.members[lagging].wait_log("applied snapshot", TIMEOUT);
     cluster.assert_same_hash();
@@ -92,9 +93,11 @@ fn a_snapshot_survives_a_crash_of_its_sender() {
     eprintln!("FATED_SEED={seed}");
     let mut random = Random::new(seed);
     let mut cluster = short_log();
-    let (leader, lagging) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let lagging = (leader + 1) % 3;
     cluster.members[lagging].kill();
     write_large(&cluster.members[leader].client(), &mut random);
+    await_log_compaction(&cluster, lagging);
     cluster.members[lagging].spawn();
     cluster.members[lagging].wait_log("receiving database snapshot", TIMEOUT);
     cluster.members[leader].kill();
@@ -114,6 +117,19 @@ fn short_log() -> Cluster {
         .flag("--snapshot-count=20")
         .flag("--snapshot-catchup-entries=5")
         .start()
+}
+
+/// Waits until the logs of both other members hold at most `ENTRIES` of the present entries. A log
+/// is compacted only after the commit of the store, which follows the responses.
+fn await_log_compaction(cluster: &Cluster, lagging: usize) {
+    for other in [1, 2].map(|step| &cluster.members[(lagging + step) % 3]) {
+        let client = other.client();
+        eventually("the member has all entries", || client.get("key").ok());
+        let last = client.status().unwrap().raft_index;
+        eventually("the log is compacted", || {
+            (other.compacted_index()? + ENTRIES as u64 >= last).then_some(())
+        });
+    }
 }
 
 fn count_large(client: &Client) -> i64 {

@@ -77,7 +77,6 @@ fn a_repeated_command_tries_the_next_endpoint() {
 #[test]
 fn commands_leave_a_member_without_a_quorum() {
     let mut cluster = Cluster::builder(2).start();
-    // `Server::single` would wait for a second permit while the cluster holds one.
     let home = tempfile::tempdir().unwrap();
     let mut copy = Server::new(MemberPlan::new("copy", home.path(), &[]));
     copy.start();

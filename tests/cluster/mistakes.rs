@@ -164,7 +164,10 @@ fn a_member_stops_when_its_directory_is_replaced() {
     fs::create_dir_all(other.join(store).parent().unwrap()).unwrap();
     fs::write(other.join(store), "other data").unwrap();
     let (client, identity) = (member.client(), dir.join("member/identity.json"));
-    wait_for(TIMEOUT, || identity.exists().then_some(())).unwrap();
+    // The member would stop for another cause if its directory were moved while it creates these.
+    for file in [identity, dir.join("member/wal/0000000000000002.wal")] {
+        wait_for(TIMEOUT, || file.exists().then_some(())).unwrap();
+    }
     fs::rename(&dir, &moved).unwrap();
     fs::rename(&other, &dir).unwrap();
     let request = DefragmentRequest {};

@@ -238,14 +238,10 @@ fn a_missing_log_does_not_drop_a_received_snapshot() {
     let client = others[0].client();
     client.put("key", "value").unwrap();
     let missed = client.status().unwrap().raft_index;
-    let compacted = |other: &Server| -> Option<u64> {
-        let log = other.log().whole();
-        let (_, rest) = log.rsplit_once(r#"compacted Raft logs","compact-index":""#)?;
-        rest.split('"').next()?.parse().ok()
-    };
+    let has_discarded = |other: &&Server| other.compacted_index() >= Some(missed);
     let revision = wait_for(TIMEOUT, || {
         let revision = client.put("key", "value").unwrap().header?.revision;
-        let is_done = others.iter().all(|other| compacted(other) >= Some(missed));
+        let is_done = others.iter().all(has_discarded);
         is_done.then_some(revision)
     });
     let revision = revision.expect("both possible leaders discard the missed entry");

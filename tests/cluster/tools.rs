@@ -131,7 +131,6 @@ fn an_observer_resumes_after_a_compaction() {
 #[test]
 fn an_idle_mirror_resumes_after_a_compaction() {
     let mut server = Server::single(&[]);
-    // `Server::single` would wait for a second permit.
     let home = tempfile::tempdir().unwrap();
     let mut copy = Server::new(MemberPlan::new("copy", home.path(), &[]));
     copy.start();

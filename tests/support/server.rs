@@ -87,6 +87,13 @@ impl Server {
         sum_of_series(&http_get(&self.endpoint(), "/metrics"), name)
     }
 
+    /// Returns the index of the last compaction of the Raft log that the member has logged.
+    pub fn compacted_index(&self) -> Option<u64> {
+        let log = self.log().whole();
+        let (_, rest) = log.rsplit_once(r#"compacted Raft logs","compact-index":""#)?;
+        rest.split('"').next()?.parse().ok()
+    }
+
     /// Returns the configuration, to change it for the next start.
     pub fn plan_mut(&mut self) -> &mut MemberPlan {
         &mut self.plan

@@ -48,6 +48,11 @@ impl Tool {
         self.0.is_running()
     }
 
+    /// Suspends it and waits until it has stopped.
+    pub fn pause(&self) {
+        self.0.pause();
+    }
+
     /// Sends the signal with this name.
     pub fn signal(&self, name: &str) {
         self.0.signal(name);

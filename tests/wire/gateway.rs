@@ -291,7 +291,15 @@ async fn streams_keep_their_deadline() {
         query.headers_mut().insert("grpc-timeout", timeout);
         query
     };
-    let mut lines = Lines::new(send(&server.address(), query("300m")).await);
+    // On a busy machine, the deadline can pass before the watch is created.
+    let retry_until = tokio::time::Instant::now() + TIMEOUT;
+    let mut lines = loop {
+        let response = send(&server.address(), query("300m")).await;
+        let is_late = response.status() == StatusCode::GATEWAY_TIMEOUT;
+        if !is_late || tokio::time::Instant::now() >= retry_until {
+            break Lines::new(response);
+        }
+    };
     let created = lines.next().await.expect("a line");
     assert_eq!(created["result"]["created"], true);
     let end = lines.next().await.expect("a line");

@@ -17,7 +17,8 @@ async fn put(endpoint: &str, body: &str) -> (StatusCode, String) {
 /// with ERROR not even the shutdown. Invalid requests change nothing.
 #[tokio::test]
 async fn the_level_of_the_log_can_be_changed() {
-    let mut server = Server::single(&[]);
+    // A slow request would be logged as a warning, also with INFO.
+    let mut server = Server::single(&["--warning-unary-request-duration=1h"]);
     let endpoint = server.endpoint();
     let done = (StatusCode::NO_CONTENT, String::new());
     let read = async |key: &str| {

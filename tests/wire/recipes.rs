@@ -156,6 +156,35 @@ async fn a_lock_without_a_lease_ends_by_itself() {
     revoke(&client, id).await;
 }
 
+/// Waits for a held lock until the deadline of the call. A call that ends during the write of its
+/// key leaves that key to the lease, so it is repeated with more time.
+async fn wait_until_deadline(client: &Client, name: &'static str) {
+    let mut limit = Duration::from_millis(300);
+    loop {
+        let expiring = lease(client).await;
+        let mut request = tonic::Request::new(LockRequest {
+            name: name.into(),
+            lease: expiring,
+        });
+        request.set_timeout(limit);
+        let (mut service, sent_at) = (client.lock.clone(), tokio::time::Instant::now());
+        let waiting = tokio::spawn(async move { service.lock(request).await });
+        let queued = tokio::time::timeout(limit, wait_for_keys(client, name, 2)).await;
+        let has_waited = queued.is_ok() && sent_at.elapsed() < limit;
+        let late = join_in_time(waiting).await.unwrap_err();
+        assert!(
+            matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled),
+            "{late}"
+        );
+        if has_waited {
+            return;
+        }
+        revoke(client, expiring).await;
+        limit *= 2;
+        assert!(limit < TIMEOUT, "the call never waits");
+    }
+}
+
 /// Goal: a client that stops waiting leaves no key behind, whatever the reason.
 #[tokio::test]
 async fn a_cancelled_wait_leaves_no_key() {
@@ -208,16 +237,7 @@ async fn a_cancelled_wait_leaves_no_key() {
     }
 
     // With a deadline, which the server also enforces.
-    let mut request = tonic::Request::new(LockRequest {
-        name: "gone".into(),
-        lease: waiter,
-    });
-    request.set_timeout(Duration::from_millis(300));
-    let late = client.lock.clone().lock(request).await.unwrap_err();
-    assert!(
-        matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled),
-        "{late}"
-    );
+    wait_until_deadline(&client, "gone").await;
     assert_eq!(
         wait_for_keys(&client, "gone", 1).await.first(),
         Some(&acquired.key)

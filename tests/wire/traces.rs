@@ -1,6 +1,9 @@
 //! Traces of calls, received by an OpenTelemetry collector.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
 
 use fated::pb::etcdserverpb::{
     PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient,
@@ -109,11 +112,8 @@ async fn channel(server: &Server) -> Channel {
     endpoint.connect().await.unwrap()
 }
 
-/// Goal: calls with a sampled trace context are traced as part of that trace, with etcd's names and
-/// attributes. Other calls are not, because the default sampling rate is zero. Method: stops the
-/// server, which then exports its spans.
-#[tokio::test]
-async fn calls_that_clients_trace_reach_the_collector() {
+/// Sends calls to a new server and stops it. Returns its collector and the duration of the stop.
+async fn trace_calls_and_stop() -> (Collector, Duration) {
     let (collector, address) = Collector::listen().await;
     let mut server = Server::single(&[
         "--enable-distributed-tracing",
@@ -139,9 +139,27 @@ async fn calls_that_clients_trace_reach_the_collector() {
         .into_inner();
     assert!(events.message().await.unwrap().unwrap().created);
     drop((events, kv));
+    let signaled_at = Instant::now();
     let ended = tokio::task::spawn_blocking(move || server.terminate(TIMEOUT));
     assert!(ended.await.unwrap().success());
+    (collector, signaled_at.elapsed())
+}
 
+/// Goal: calls with a sampled trace context are traced as part of that trace, with etcd's names and
+/// attributes. Other calls are not, because the default sampling rate is zero. Method: stops the
+/// server, which then exports its spans. Repeats this if a busy machine has delayed the export for
+/// longer than a stop waits.
+#[tokio::test]
+async fn calls_that_clients_trace_reach_the_collector() {
+    const EXPORT_TIMEOUT: Duration = Duration::from_millis(500);
+    let started_at = Instant::now();
+    let collector = loop {
+        let (collector, stop_time) = trace_calls_and_stop().await;
+        let is_cut_short = collector.spans().len() < 5 && stop_time >= EXPORT_TIMEOUT;
+        if !is_cut_short || started_at.elapsed() >= TIMEOUT {
+            break collector;
+        }
+    };
     let spans = collector.spans();
     let resource = collector.resource();
     let make_attribute = |name, value: &str| (String::from(name), value.to_owned());

@@ -217,9 +217,12 @@ impl Process {
         self.wait_exit(limit)
     }
 
-    /// Suspends the process (SIGSTOP).
+    /// Suspends the process (SIGSTOP) and waits until all its threads have stopped. They keep
+    /// running until the one that receives the signal gets a processor.
     pub fn pause(&self) {
         self.signal("STOP");
+        let stopped = wait_for(TIMEOUT, || (!has_active_thread(self.pid())).then_some(()));
+        assert!(stopped.is_some(), "{}", self.failure("did not stop"));
     }
 
     /// Resumes a suspended process (SIGCONT).
@@ -270,6 +273,18 @@ impl Drop for Process {
             eprintln!("last lines of {}:\n{}", self.name, self.log.tail());
         }
     }
+}
+
+/// Returns true if a thread of the process is running or sleeping. Only Linux reports it.
+fn has_active_thread(pid: u32) -> bool {
+    let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else {
+        return false;
+    };
+    threads.flatten().any(|thread| {
+        let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        let fields = stat.rsplit_once(") ");
+        fields.is_some_and(|(_, state)| state.starts_with(['R', 'S', 'D']))
+    })
 }
 
 /// Returns a value of `/proc/PID/status`, such as `RssAnon:`, in bytes.
