@@ -116,6 +116,18 @@ impl Consensus {
         self.retention.store_bytes = bytes;
     }
 
+    /// Reports the sender of a snapshot chunk or acknowledgment to raft as active.
+    pub(super) fn on_snapshots_input(&mut self, input: &SnapshotsInput) {
+        let (from, term) = if let SnapshotsInput::Chunk { from, chunk } = input {
+            (*from, chunk.term)
+        } else if let SnapshotsInput::Ack { from, ack } = input {
+            (*from, ack.term)
+        } else {
+            return;
+        };
+        self.raft.report_snapshot_traffic(from, Term::new(term));
+    }
+
     /// Returns the latest member removal that no quorum has acknowledged.
     pub(super) fn unacknowledged_removal(&self) -> Option<LogIndex> {
         self.unacknowledged_removal

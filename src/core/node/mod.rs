@@ -391,6 +391,7 @@ impl<B: Backend> Node<B> {
                 if let SnapshotsInput::Cut { meta, .. } = &mut input {
                     *meta = self.applier.queued_meta();
                 }
+                self.consensus.on_snapshots_input(&input);
                 self.snapshots.on_input(input, cx);
             }
             Mail::Integrity(mail::IntegrityInput::Report { .. })

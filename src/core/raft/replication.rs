@@ -5,7 +5,7 @@
 //! only entries of its own term. A read is confirmed only at a commit index of the leader's own
 //! term and by a heartbeat round that began after the read.
 
-use crate::kernel::{EntryId, LogIndex, MemberId};
+use crate::kernel::{EntryId, LogIndex, MemberId, Term};
 
 use super::{
     Body, ProgressState, Raft, ReadState, Role,
@@ -36,6 +36,20 @@ impl Raft {
             && progress.state == ProgressState::Snapshot
         {
             progress.snapshot_done((ok && index <= last).then_some(index));
+        }
+    }
+
+    /// Records a chunk or an acknowledgment of a snapshot that the leader of `term` transfers.
+    /// Heartbeats wait behind the chunks on a slow link, so these messages count in their place for
+    /// the quorum check and the election timer. They confirm no read.
+    pub(crate) fn report_snapshot_traffic(&mut self, from: MemberId, term: Term) {
+        if term != self.term {
+            return;
+        }
+        if let Some(progress) = self.peer_mut(from) {
+            progress.recent_active = true;
+        } else if self.role == Role::Follower && self.leader == Some(from) {
+            self.election_elapsed = 0;
         }
     }
 

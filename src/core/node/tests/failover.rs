@@ -390,3 +390,37 @@ fn an_undecodable_proposal_is_not_appended() {
     let mut messages = world.logs.iter().map(|(_, line)| &line.message);
     assert!(messages.any(|message| message.starts_with("dropped a proposal")));
 }
+
+/// Goal: a snapshot on a slow link causes no change of leader, which would restart it. Method: only
+/// chunks and acknowledgments arrive, and only those of the current term count.
+#[test]
+fn snapshot_traffic_replaces_the_heartbeats_behind_it() {
+    use fated_proto::fated::peer::{PeerMessage, SnapshotAck, SnapshotChunk, peer_message::Body};
+
+    for is_current in [true, false] {
+        let (mut world, leader, follower) = idle_cluster(2, NodeConfig::default());
+        let term = world.running(leader).raft().term().get() - u64::from(!is_current);
+        let chunk = Body::SnapshotChunk(SnapshotChunk {
+            term,
+            ..SnapshotChunk::default()
+        });
+        let ack = Body::SnapshotAck(SnapshotAck {
+            term,
+            ..SnapshotAck::default()
+        });
+        world.cut_off.insert(follower);
+        for _ in 0..10 {
+            for (at, body) in [(follower, chunk.clone()), (leader, ack.clone())] {
+                let found = world.links.keys().find(|(member, _)| *member == at);
+                let &(_, link) = found.expect("the members are connected");
+                let bytes = wire::encode_peer(&PeerMessage { body: Some(body) });
+                world.step(at, vec![Event::Frame { link, bytes }]);
+            }
+            world.run_exactly(500 * MILLISECOND);
+        }
+        for at in [leader, follower] {
+            let expected = is_current.then_some(id_of(leader));
+            assert_eq!(world.running(at).raft().leader(), expected);
+        }
+    }
+}
