@@ -11,6 +11,8 @@
 //! its earlier process. An incoming dial therefore marks the outgoing link as doubted until a later
 //! `Ping` on it is answered. The deadline grows with the number of unacknowledged bytes that were
 //! sent before that `Ping`. Later bytes do not delay it, and could postpone the deadline forever.
+//! Most of these bytes may have arrived long ago, so the deadline can be minutes away. A peer that
+//! receives nothing dials again after [`SILENT_CHECKS_MAX`] checks, which ends the extension.
 //!
 //! Invariant: silence is measured in checks, not in time. After a pause of this member, only one
 //! check has passed, and messages that arrived meanwhile count before the next one.
@@ -83,6 +85,8 @@ pub(super) struct Liveness {
 struct SuspectLink {
     /// Number of checks until the link is closed.
     checks_left: u64,
+    /// Number of checks since the dial that has started the deadline.
+    checks_passed: u32,
     /// First `Ping` whose `Pong` confirms the link. An earlier one may be answered on both links.
     first_ping: u64,
 }
@@ -121,11 +125,16 @@ impl Liveness {
     }
 
     /// Starts the deadline for a `Pong` to `first_ping` or a later `Ping`, unless one is running.
+    /// Shortens a running one if the peer may have dialed again because it has received nothing.
     fn doubt(&mut self, first_ping: u64) {
-        self.suspicion.get_or_insert(SuspectLink {
+        let suspicion = self.suspicion.get_or_insert(SuspectLink {
             checks_left: SUSPECT_CHECKS_MAX + self.unacknowledged_bytes / BYTES_PER_CHECK,
+            checks_passed: 0,
             first_ping,
         });
+        if suspicion.checks_passed >= SILENT_CHECKS_MAX {
+            suspicion.checks_left = suspicion.checks_left.min(SUSPECT_CHECKS_MAX);
+        }
     }
 
     /// Records a `Pong` that confirms the link. One for an earlier `Ping` than the last does not
@@ -146,6 +155,7 @@ impl Liveness {
             return LivenessVerdict::Lost("timed out waiting for a message from the member");
         }
         if let Some(suspicion) = &mut self.suspicion {
+            suspicion.checks_passed = suspicion.checks_passed.saturating_add(1);
             suspicion.checks_left = suspicion.checks_left.saturating_sub(1);
             if suspicion.checks_left == 0 {
                 return LivenessVerdict::Lost("the member responds only on another link");
@@ -367,6 +377,24 @@ mod tests {
         assert_eq!(checks_until_lost(0, 0), Some(3));
         assert_eq!(checks_until_lost(5 * BYTES_PER_CHECK, 0), Some(8));
         assert_eq!(checks_until_lost(0, 2 * BYTES_PER_CHECK), Some(3));
+    }
+
+    #[test]
+    fn only_a_dial_after_the_silence_of_a_doubted_link_shortens_its_deadline() {
+        for (dial_at, lost_at) in [(SILENT_CHECKS_MAX - 1, 53), (SILENT_CHECKS_MAX, 10)] {
+            let mut liveness = Liveness::new(1);
+            liveness.on_send(usize::try_from(50 * BYTES_PER_CHECK).unwrap());
+            liveness.doubt(1);
+            let found = (1..100).find(|check| {
+                liveness.on_peer_message();
+                let verdict = liveness.check(false);
+                if *check == dial_at {
+                    liveness.doubt(2);
+                }
+                matches!(verdict, LivenessVerdict::Lost(_))
+            });
+            assert_eq!(found, Some(lost_at));
+        }
     }
 
     #[test]
