@@ -1,5 +1,5 @@
 //! Output queue of a connection. Small frames are copied into a common buffer, large data is queued
-//! without a copy.
+//! without a copy until the socket blocks.
 
 use std::{
     collections::VecDeque,
@@ -25,6 +25,8 @@ pub(super) struct SendBuffer {
     queue: VecDeque<Bytes>,
     last: BytesMut,
     bytes_queued: usize,
+    /// Number of buffers at the front of `queue` that are copies.
+    copied: usize,
 }
 
 impl SendBuffer {
@@ -65,6 +67,23 @@ impl SendBuffer {
         socket: &mut (impl AsyncWrite + Unpin),
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
+        let result = self.poll_drain(socket, cx);
+        if result.is_pending() {
+            // A slice keeps its whole response in memory, also after its stream has ended and no
+            // budget counts that response.
+            for part in self.queue.range_mut(self.copied..) {
+                *part = Bytes::copy_from_slice(part);
+            }
+            self.copied = self.queue.len();
+        }
+        result
+    }
+
+    fn poll_drain(
+        &mut self,
+        socket: &mut (impl AsyncWrite + Unpin),
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
         while self.len() > 0 {
             let written = if self.queue.is_empty() {
                 ready!(Pin::new(&mut *socket).poll_write(cx, &self.last))?
@@ -97,11 +116,38 @@ impl SendBuffer {
                 return;
             }
             self.queue.pop_front();
+            self.copied = self.copied.saturating_sub(1);
         }
         self.last.advance(written);
         if self.last.is_empty() {
             // Idle connections keep no buffer.
             self.last = BytesMut::new();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use tokio::io::{AsyncReadExt, duplex};
+
+    use super::*;
+
+    /// Goal: data that waits for the socket does not keep the rest of its response in memory.
+    #[tokio::test]
+    async fn a_blocked_socket_releases_the_buffers_of_responses() {
+        let (mut near, mut far) = duplex(LARGE_BYTES);
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut out = SendBuffer::default();
+        for byte in 0..4 {
+            let response = Bytes::from(vec![byte; 4 * LARGE_BYTES]);
+            out.put(response.slice(..2 * LARGE_BYTES));
+            assert!(out.poll_write(&mut near, &mut cx).is_pending());
+            assert!(response.is_unique());
+            let mut received = [0; LARGE_BYTES];
+            far.read_exact(&mut received).await.unwrap();
+            assert_eq!(received, [byte / 2; LARGE_BYTES]);
         }
     }
 }
