@@ -39,6 +39,8 @@ pub(super) struct Cache {
     written: VecDeque<(i64, CacheSpan)>,
     /// Highest revision of the writes that are not in `written`.
     evicted_revision: i64,
+    /// Time of the latest write whose revision is unknown.
+    unknown_write_at: Option<Instant>,
     /// Number of reads served from the cache.
     pub hits: u64,
     /// Number of serializable reads not found in the cache.
@@ -215,6 +217,19 @@ impl Cache {
         {
             self.evicted_revision = self.evicted_revision.max(revision);
         }
+    }
+
+    /// Removes all responses because of a write whose response, and thus its revision, was dropped.
+    pub fn on_unknown_write(&mut self, now: Instant) {
+        self.entries.clear();
+        self.order.clear();
+        self.bytes = 0;
+        self.unknown_write_at = Some(now);
+    }
+
+    /// Returns true if a read that was sent at this time follows all writes of unknown revision.
+    pub fn follows_unknown_writes(&self, sent_at: Instant) -> bool {
+        self.unknown_write_at.is_none_or(|at| at < sent_at)
     }
 
     /// Records all writes of a transaction.

@@ -347,7 +347,11 @@ impl Proxy {
             mut request,
             mut result,
             revision,
+            sent_at,
         } = answer;
+        if matches!(result, Err(ApiError::ResponseDropped)) {
+            self.cache.on_unknown_write(out.now);
+        }
         let header = result.as_ref().ok().and_then(response_header);
         let is_outdated = header.is_some_and(|header| header.revision < self.revision_min());
         if is_outdated && let Some(range) = first_serializable_range(&mut request) {
@@ -369,6 +373,7 @@ impl Proxy {
             RequestPurpose::Call(call) => out.reply(call, result),
             RequestPurpose::Read(call, key) => {
                 if let (Request::Range(range), Ok(Response::Range(response))) = (&request, &result)
+                    && self.cache.follows_unknown_writes(sent_at)
                 {
                     self.cache.add(key, range, response, out.now);
                 }

@@ -81,6 +81,8 @@ pub(super) struct CompletedRequest {
     pub result: Result<Response, ApiError>,
     /// Highest revision that the proxy had received when it sent the request.
     pub revision: i64,
+    /// Time of the first attempt.
+    pub sent_at: Instant,
 }
 
 impl RequestPurpose {
@@ -213,6 +215,7 @@ impl PendingRequests {
             request: pending.request,
             result: outcome.map_err(UpstreamError::error),
             revision: pending.revision,
+            sent_at: pending.since,
         })
     }
 

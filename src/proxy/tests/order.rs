@@ -66,3 +66,23 @@ fn an_outdated_read_is_repeated_as_a_linearizable_one() {
     let effects = exchange(&mut tested, request, response);
     assert!(matches!(sent_request(&effects).2, Request::Txn(txn) if !is_serializable(&txn)));
 }
+
+/// Goal: the cache hides no write that took effect, even if its response was too large.
+#[test]
+fn a_write_with_a_dropped_response_ends_cached_reads() {
+    let mut tested = after_two_reads(true);
+    let (_, early) = tested.call(Identity::Anonymous, read("other"));
+    let (_, write) = tested.call(Identity::Anonymous, put("new"));
+    let dropped = UpstreamError::Said(ApiError::ResponseDropped);
+    tested.step(failed(sent_request(&write).0, dropped));
+    tested.wait(1);
+    let late = Response::Range(RangeResponse {
+        header: header(7),
+        ..RangeResponse::default()
+    });
+    tested.step(response_event(sent_request(&early).0, late));
+    sent_request(&tested.call(Identity::Anonymous, read("other")).1);
+    read_at(&mut tested, "new", 8);
+    let (_, effects) = tested.call(Identity::Anonymous, read("new"));
+    assert_eq!(replies(&effects).len(), 1, "later reads are cached");
+}
