@@ -546,6 +546,7 @@ impl<B: Backend> Applier<B> {
         self.removals
             .on_committed(cx.now.since(commit.started_at), cx.now);
         self.defragmentation.waste.on_written(commit.bytes);
+        self.update_required_defragmentation();
         self.defragmentation.waste.update(self.size, cx.now);
         self.after_commit(commit, cx);
         self.maybe_install(cx);

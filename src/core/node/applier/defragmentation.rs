@@ -15,7 +15,7 @@
 
 use std::{mem, time::Duration};
 
-use fated_proto::etcdserverpb::DefragmentResponse;
+use fated_proto::etcdserverpb::{AlarmType, DefragmentResponse};
 
 use super::{Applier, waste::DefragmentSchedule};
 use crate::{
@@ -47,6 +47,8 @@ pub(super) struct Defragmentation {
     run: Option<DefragmentationRun>,
     /// Pending removals of replaced files.
     removals: Vec<Ticket>,
+    /// Revision of the last compaction that had ended before a completed defragmentation began.
+    packed_revision: i64,
 }
 
 /// A defragmentation in progress.
@@ -56,6 +58,8 @@ struct DefragmentationRun {
     calls: Vec<CallId>,
     /// Calls that arrived after its start.
     late_calls: Vec<CallId>,
+    /// Revision of the last compaction that had ended at its start.
+    packed_revision: i64,
     started_at: Instant,
     /// Disk operation of the current part.
     part: Option<Ticket>,
@@ -71,6 +75,7 @@ impl Defragmentation {
             waste: DefragmentSchedule::new(rules),
             run: None,
             removals: Vec::new(),
+            packed_revision: 0,
         }
     }
 
@@ -118,6 +123,7 @@ impl<B: Backend> Applier<B> {
         self.defragmentation.run = Some(DefragmentationRun {
             calls,
             late_calls: Vec::new(),
+            packed_revision: self.machine.store().compaction_finished(),
             started_at: cx.now,
             part: None,
             part_started_at: cx.now,
@@ -126,6 +132,17 @@ impl<B: Backend> Applier<B> {
         self.defragmentation.waste.clear();
         self.log_with_db_size(LogLevel::Info, "defragmenting", Vec::new(), cx);
         self.continue_defragmentation(cx);
+    }
+
+    /// Requires a defragmentation while a member has raised the NOSPACE alarm, if a compaction has
+    /// ended since the last one. Otherwise partly filled pages could keep the alarm raised forever.
+    pub(super) fn update_required_defragmentation(&mut self) {
+        let finished = self.machine.store().compaction_finished();
+        let alarms = self.machine.alarms();
+        let is_required = finished > self.defragmentation.packed_revision
+            && !self.is_compacting()
+            && !alarms.by_members(AlarmType::Nospace).is_empty();
+        self.defragmentation.waste.set_required(is_required);
     }
 
     /// Starts a due automatic defragmentation, or the next part of the current one.
@@ -237,6 +254,10 @@ impl<B: Backend> Applier<B> {
             fields,
             cx,
         );
+        if let Some(run) = &self.defragmentation.run {
+            self.defragmentation.packed_revision = run.packed_revision;
+        }
+        self.update_required_defragmentation();
         let is_too_large = self.defragmentation.waste.is_too_large(self.size);
         let run = self.defragmentation.run.as_mut().filter(|_| is_too_large);
         let waiting = run.map_or_else(Vec::new, |run| mem::take(&mut run.late_calls));

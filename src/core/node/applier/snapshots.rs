@@ -63,6 +63,7 @@ impl<B: Backend> Applier<B> {
         self.committed_revision = self.machine.store().revision();
         self.reads.on_file_replaced();
         self.remove_replaced(cx);
+        self.update_required_defragmentation();
         self.defragmentation.waste.update(self.size, cx.now);
         let applied = self.machine.applied();
         assert_eq!(

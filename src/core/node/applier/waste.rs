@@ -11,6 +11,10 @@
 //! because the snapshot pins only the old file. A large file that is mostly free therefore does not
 //! wait for the pause after the previous defragmentation.
 //!
+//! The quota counts whole pages, and scattered removals leave them partly filled. During the
+//! NOSPACE alarm, no writes repack them. A compaction then requires one defragmentation, whatever
+//! the waste is: `packed_bytes` is too rough an estimate to show the 5 % that clear the alarm.
+//!
 //! Invariant: this module reads no clock. Callers pass the current time.
 
 use std::time::Duration;
@@ -44,6 +48,8 @@ pub struct DefragmentSchedule {
     write_debt_bytes: u64,
     /// Time from which `write_debt_bytes` no longer delays a defragmentation.
     debt_expires_at: Instant,
+    /// Whether the NOSPACE alarm requires a defragmentation, which is then urgent.
+    is_required: bool,
 }
 
 impl DefragmentSchedule {
@@ -56,6 +62,7 @@ impl DefragmentSchedule {
             retry_at: Instant::ZERO,
             write_debt_bytes: 0,
             debt_expires_at: Instant::ZERO,
+            is_required: false,
         }
     }
 
@@ -69,6 +76,11 @@ impl DefragmentSchedule {
         self.write_debt_bytes = self.write_debt_bytes.saturating_sub(put_bytes as u64);
     }
 
+    /// Sets whether the NOSPACE alarm requires a defragmentation. Takes effect with `update`.
+    pub(super) fn set_required(&mut self, is_required: bool) {
+        self.is_required = is_required && self.rules.free_bytes_min.is_some();
+    }
+
     /// Returns true if a file of this size needs a defragmentation.
     pub fn is_too_large(&self, size: BackendSize) -> bool {
         let wasted = size.file_bytes.saturating_sub(size.packed_bytes);
@@ -78,12 +90,12 @@ impl DefragmentSchedule {
 
     /// Updates the schedule for the current size of the file.
     pub fn update(&mut self, size: BackendSize, now: Instant) {
-        if !self.is_too_large(size) {
+        if !self.is_required && !self.is_too_large(size) {
             self.due = None;
             return;
         }
         let free = size.file_bytes.saturating_sub(size.used_bytes);
-        let is_urgent = free >= size.packed_bytes.max(URGENT_FREE_BYTES_MIN);
+        let is_urgent = self.is_required || free >= size.packed_bytes.max(URGENT_FREE_BYTES_MIN);
         let paused_until = match is_urgent {
             true => self.retry_at,
             false => self.not_before,
@@ -91,7 +103,7 @@ impl DefragmentSchedule {
         let earliest = now.after(self.rules.settle).max(paused_until);
         let at = self.due.unwrap_or(earliest);
         let debt_cleared = self.write_debt_bytes == 0 || size.file_bytes / 2 >= size.packed_bytes;
-        self.due = Some(if debt_cleared {
+        self.due = Some(if debt_cleared || self.is_required {
             at.min(earliest)
         } else {
             at.max(self.debt_expires_at)
@@ -181,6 +193,23 @@ mod tests {
         waste.on_defragmented(duration, size(100, 100), at(130));
         waste.update(size(200, 100), at(131));
         assert_eq!(waste.due(), Some(at(190)), "it rests all the same");
+    }
+
+    /// Goal: the NOSPACE alarm overrides the tolerated waste, the pause and the write debt, but not
+    /// the pause after a copy that did not fit.
+    #[test]
+    fn a_required_defragmentation_waits_only_for_disk_space() {
+        let mut waste = DefragmentSchedule::new(DefragmentRules::default());
+        waste.on_defragmented(Duration::from_secs(30), size(100, 100), at(0));
+        waste.set_required(true);
+        waste.update(size(100, 100), at(10));
+        assert_eq!(waste.due(), Some(at(13)));
+        waste.on_disk_full(at(15));
+        waste.update(size(100, 100), at(15));
+        assert_eq!(waste.due(), Some(at(615)));
+        waste.set_required(false);
+        waste.update(size(100, 100), at(16));
+        assert_eq!(waste.due(), None);
     }
 
     /// Goal: a file that grows beside a pinned snapshot is replaced without the usual pause, unless

@@ -156,6 +156,28 @@ fn a_full_cluster_recovers_automatically() {
     }
 }
 
+/// Goal: each compaction that leaves the alarm raised is followed by one defragmentation, which
+/// frees the unused space within pages.
+#[test]
+fn a_compaction_during_the_alarm_causes_one_defragmentation() {
+    let started = |world: &TestCluster| {
+        let messages = world.logs.iter().map(|(_, line)| &line.message);
+        messages.filter(|text| *text == "defragmenting").count()
+    };
+    let mut world = TestCluster::new(1, small(40_000, true));
+    world.run_until("ready", TestCluster::all_ready);
+    world.fill(0);
+    world.run_for(10 * SECOND);
+    assert_eq!(started(&world), 0);
+    for revision in [2, 3] {
+        let physical = true;
+        let compact = rpc::CompactionRequest { revision, physical };
+        world.call(0, Request::Compact(compact)).expect("compacted");
+        world.run_for(10 * SECOND);
+    }
+    assert_eq!((started(&world), world.alarms_at(0)), (2, 1));
+}
+
 /// Goal: with `quota_alarm_clears` disabled, the alarm stays until an operator clears it. Writes
 /// work afterwards.
 #[test]
