@@ -108,10 +108,12 @@ impl SpaceMonitor {
     }
 
     /// Returns the share of the quota in percent that the used space and a request that was just
-    /// rejected need. Returns zero without a quota.
+    /// rejected need. A rejected request also counts while it keeps the alarm raised, so that
+    /// compactions by size continue until the alarm can be cleared. Returns zero without a quota.
     pub fn used_percent(&self, live_bytes: u64) -> u64 {
         let quota = u64::try_from(self.quota_bytes).unwrap_or(0);
-        let needed = live_bytes.saturating_add(self.rejected_bytes * u64::from(self.must_raise));
+        let is_counted = self.must_raise || (self.was_active && self.low_since.is_none());
+        let needed = live_bytes.saturating_add(self.rejected_bytes * u64::from(is_counted));
         needed.saturating_mul(100).checked_div(quota).unwrap_or(0)
     }
 

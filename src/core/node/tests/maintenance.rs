@@ -197,6 +197,27 @@ fn the_alarm_stays_if_clearing_is_disabled() {
     world.put(0, "k", "v").expect("cleared");
 }
 
+/// Goal: compactions by size end the alarm of a large request, although the store alone is below
+/// the level at which they begin.
+#[test]
+fn compactions_by_size_end_the_alarm_of_a_large_request() {
+    let config = NodeConfig {
+        size_compaction_keep: Some(Duration::from_secs(10)),
+        ..small(400_000, true)
+    };
+    let mut world = TestCluster::new(1, config);
+    world.run_until("ready", TestCluster::all_ready);
+    for _ in 0..31 {
+        world.put(0, "k", &"v".repeat(10_000)).expect("it fits");
+    }
+    world.run_for(SECOND);
+    let large = "v".repeat(100_000);
+    assert_eq!(world.put(0, "large", &large), Err(ApiError::NoSpace));
+    world.run_until("alarmed", |world| world.alarms_at(0) == 1);
+    world.run_for(20 * SECOND);
+    assert_eq!(world.alarms_at(0), 0);
+}
+
 /// Goal: if an operator clears the alarm of a full store, the next request that does not fit raises
 /// it again, and nothing else does.
 #[test]
