@@ -24,6 +24,8 @@ use super::{
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Args {
     values: BTreeMap<&'static str, String>,
+    /// Entries of the lists in the configuration file. They may contain commas.
+    lists: BTreeMap<&'static str, Vec<String>>,
     /// Variables that set a flag, with their values in the form that may be logged.
     pub used_variables: Vec<(String, String)>,
     /// Names of variables that look like flags but are not. Their values are not kept, because they
@@ -137,6 +139,7 @@ impl Args {
         })?;
         let args = Self {
             values: content.values,
+            lists: content.lists,
             file: Some(path),
             unknown_keys: content.unknown,
             ..Self::default()
@@ -160,6 +163,17 @@ impl Args {
         let mut seen = BTreeSet::from([""]);
         let parts = self.text(name).split(',').map(str::trim);
         parts.filter(|part| seen.insert(*part)).collect()
+    }
+
+    /// Returns all entries of a list, including empty ones. Does not split those of a YAML list.
+    pub(crate) fn entries(&self, name: &str) -> Vec<&str> {
+        match (self.lists.get(name), self.text(name)) {
+            (Some(entries), _) if !entries.is_empty() => {
+                entries.iter().map(String::as_str).collect()
+            }
+            (_, "") => Vec::new(),
+            (_, text) => text.split(',').map(str::trim).collect(),
+        }
     }
 
     /// Returns the value of a boolean flag.

@@ -17,6 +17,8 @@ use super::{
 pub(crate) struct FileContent {
     /// Values by the name of their flag.
     pub values: BTreeMap<&'static str, String>,
+    /// Entries of the values that are YAML lists, by the name of their flag.
+    pub lists: BTreeMap<&'static str, Vec<String>>,
     /// Unknown keys, in the order of the file.
     pub unknown: Vec<String>,
 }
@@ -175,6 +177,10 @@ impl FileContent {
                  from a word processor or a web page; replace it with an ASCII quote or space"
             ));
         }
+        if let YamlValue::List(parts) = &value.value {
+            let entries = parts.iter().filter_map(scalar_text).collect();
+            self.lists.insert(flag.name, entries);
+        }
         // An empty text selects the default, as in etcd.
         if text.is_empty() {
             return Ok(());
@@ -214,11 +220,7 @@ fn to_flag_value(flag: &Flag, value: &YamlValue) -> Option<String> {
         // Text in a block ends with a line break.
         (_, YamlValue::Text(text) | YamlValue::Plain(text)) => text.trim_end_matches(['\r', '\n']),
         (FlagKind::List | FlagKind::Urls | FlagKind::Origins, YamlValue::List(parts)) => {
-            let part = |part: &YamlNode| match &part.value {
-                YamlValue::Text(text) | YamlValue::Plain(text) => Some(text.clone()),
-                YamlValue::List(_) | YamlValue::Section(_) => None,
-            };
-            let parts: Option<Vec<String>> = parts.iter().map(part).collect();
+            let parts: Option<Vec<String>> = parts.iter().map(scalar_text).collect();
             return Some(parts?.join(","));
         }
         (_, YamlValue::List(_) | YamlValue::Section(_)) => return None,
@@ -248,6 +250,13 @@ fn to_flag_value(flag: &Flag, value: &YamlValue) -> Option<String> {
         | FlagKind::ClusterState
         | FlagKind::Fallback
         | FlagKind::Deprecation => Some(text.to_owned()),
+    }
+}
+
+fn scalar_text(node: &YamlNode) -> Option<String> {
+    match &node.value {
+        YamlValue::Text(text) | YamlValue::Plain(text) => Some(text.clone()),
+        YamlValue::List(_) | YamlValue::Section(_) => None,
     }
 }
 

@@ -287,6 +287,13 @@ impl Security {
                 self.ignored.push((reason, format!("--{name}")));
             }
         }
+        for name in [names.allowed_names, names.allowed_hostnames] {
+            if args.is_set(name) && args.text(name).is_empty() {
+                let reason = "the list of allowed names is empty; the flag does not restrict \
+                              certificates";
+                self.ignored.push((reason, format!("--{name}")));
+            }
+        }
         Ok(TlsSettings {
             own_made: match auto_tls && server.is_none() {
                 true => Some(own_made?),
@@ -397,8 +404,12 @@ fn self_signed_params(
 
 fn allowed(args: &Args, names: &TlsFlagNames) -> Result<AllowedNames, String> {
     let list = |name: &str| -> Vec<String> {
-        let names = args.list(name).into_iter();
-        names.map(str::to_owned).collect()
+        let mut names = args.entries(name);
+        // A list of empty names, as from a template with unset values, still restricts, as in etcd.
+        if names.iter().any(|name| !name.is_empty()) {
+            names.retain(|name| !name.is_empty());
+        }
+        names.into_iter().map(str::to_owned).collect()
     };
     let common_names = list(names.allowed_names);
     let hostnames = list(names.allowed_hostnames);
@@ -531,6 +542,24 @@ mod tests {
         );
         let closed = [&open[..], &["--trusted-ca-file=ca"]].concat();
         assert_eq!(security(&closed).unwrap().ignored, []);
+    }
+
+    /// Goal: a list of allowed names admits no name that etcd rejects.
+    #[test]
+    fn allowed_names_are_neither_split_nor_dropped() {
+        let from_file = |list: &str| {
+            let text = format!("peer-transport-security:\n  allowed-cn: {list}\n");
+            let args = Args::from_content("file".to_owned(), text.as_bytes()).unwrap();
+            allowed(&args, &PEER_FLAG_NAMES).unwrap()
+        };
+        let only = |name: &str| AllowedNames::CommonNames(vec![name.to_owned()]);
+        assert_eq!(from_file("['Acme, Inc.']"), only("Acme, Inc."));
+        assert_eq!(from_file("['']"), only(""));
+        assert_eq!(from_file("[a, '']"), only("a"));
+        assert_ne!(from_file("','"), AllowedNames::Anybody);
+        assert_eq!(from_file("[]"), AllowedNames::Anybody);
+        let empty = security(&["--peer-trusted-ca-file=ca", "--peer-cert-allowed-cn="]);
+        assert_eq!(empty.unwrap().ignored[0].1, "--peer-cert-allowed-cn");
     }
 
     #[test]
