@@ -7,6 +7,7 @@ use x509_parser::{
     certificate::X509Certificate,
     extensions::GeneralName,
     prelude::{AttributeTypeAndValue, FromDer},
+    x509::X509Version,
 };
 
 use super::{der::trim_zeros, pem::PemFile};
@@ -47,6 +48,8 @@ impl ClientCertificate {
             ..Self::default()
         };
         let names = certificate.subject_alternative_name().ok().flatten();
+        // Other versions have no extensions, so name constraints do not cover their names.
+        let names = names.filter(|_| certificate.version() == X509Version::V3);
         for name in names.iter().flat_map(|names| &names.value.general_names) {
             match name {
                 GeneralName::DNSName(name) => found.dns_names.push((*name).to_owned()),

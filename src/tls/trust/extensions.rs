@@ -59,11 +59,12 @@ pub struct Policies<'a> {
 }
 
 impl<'a> Extensions<'a> {
-    /// Parses all extensions. Returns `None` if one is malformed or present twice.
+    /// Parses all extensions. Returns `None` if one is malformed or present twice, or if the
+    /// version of the certificate is unknown.
     pub fn read(certificate: &X509Certificate<'a>) -> Option<Self> {
         let mut found = Self::default();
         if certificate.version() != X509Version::V3 {
-            return Some(found);
+            return (certificate.version().0 < X509Version::V3.0).then_some(found);
         }
         let all = certificate.extensions();
         for (position, extension) in all.iter().enumerate() {

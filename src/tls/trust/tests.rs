@@ -231,6 +231,25 @@ fn critical_extensions_are_understood_or_refused() {
     }
 }
 
+/// Goal: another version number does not exempt the names of a certificate from its restrictions.
+/// Method: the certificates are trusted themselves, so their signatures are not verified.
+#[test]
+fn only_version_3_has_names() {
+    let named = CertificateParams::new(["a.example".to_owned()]).unwrap();
+    let original = issue(&ca("issuer"), &named);
+    let version_3 = [0xa0, 3, 2, 1, 2];
+    let at = original.windows(5).position(|field| field == version_3);
+    for (version, is_accepted, has_names) in [(2, true, false), (3, true, true), (4, false, false)]
+    {
+        let mut changed = original.to_vec();
+        changed[at.unwrap() + 4] = version - 1;
+        let changed = CertificateDer::from(changed);
+        assert_eq!(check(&[&changed], &[&changed]).is_ok(), is_accepted);
+        let found = crate::certificate::ClientCertificate::from_x509(&parse(&changed).unwrap());
+        assert_eq!(found.is_valid_for("a.example"), has_names, "{version}");
+    }
+}
+
 /// Goal: a CA with name constraints can only sign for the permitted names.
 #[test]
 fn name_constraints_of_cas_are_enforced() {
