@@ -67,6 +67,9 @@ const SECTIONS: &[Section] = &[
             ("reuse-address", "socket-reuse-address"),
         ],
     ),
+    // etcd has no keys for revocation lists, but sets these fields of its Go structures.
+    ("clienttlsinfo", &[("crlfile", "client-crl-file")]),
+    ("peertlsinfo", &[("crlfile", "peer-crl-file")]),
     ("discovery-config", &[("token", "discovery-token")]),
     (
         "discovery-config/client",
@@ -367,6 +370,13 @@ mod tests {
             .collect();
         assert_eq!(values, expected);
         assert!(content.unknown.is_empty());
+    }
+
+    #[test]
+    fn revocation_lists_are_read_as_in_etcd() {
+        let content = parse("ClientTLSInfo: {CRLFile: a}\nPeerTLSInfo: {CRLFile: b}").unwrap();
+        assert_eq!(content.values["client-crl-file"], "a");
+        assert_eq!(content.values["peer-crl-file"], "b");
     }
 
     #[test]
