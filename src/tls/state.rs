@@ -25,7 +25,7 @@ use super::{
     reload::{ReloadOutcome, Reloadable},
     report::{LogCallback, TlsLog},
     self_signed::RENEWAL_MARGIN,
-    settings::{KeyPair, TlsSettings},
+    settings::{AllowedNames, KeyPair, TlsSettings},
     system,
     thread::{HandshakeThread, StoppableThread},
     trust::TrustStore,
@@ -260,7 +260,7 @@ impl TlsContext {
         if let Some(config) = current.client.get() {
             return Ok(Arc::clone(config));
         }
-        let config = current.client_config(&self.settings, &self.provider)?;
+        let config = current.client_config(self.party, &self.settings, &self.provider)?;
         Ok(Arc::clone(current.client.get_or_init(|| config)))
     }
 
@@ -408,6 +408,7 @@ impl ActiveConfig {
 
     fn client_config(
         &self,
+        party: TrafficKind,
         settings: &TlsSettings,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Arc<ClientConfig>, String> {
@@ -423,7 +424,11 @@ impl ActiveConfig {
             }
         };
         let verifier = self.verifier(settings, provider, trust);
-        let verifier = verifier.map_err(config_error)?;
+        let mut verifier = verifier.map_err(config_error)?;
+        // The allowed names are those of clients, and the other side is a server.
+        if party == TrafficKind::Clients {
+            verifier.allowed = AllowedNames::Anybody;
+        }
         let versions = ciphers::versions(&settings.protocol);
         let builder = ClientConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(&versions)
@@ -541,6 +546,34 @@ mod tests {
         fs::remove_file(made.files().certificate).unwrap();
         made.renew().unwrap();
         assert_ne!(reloaded(), first);
+    }
+
+    /// Goal: allowed names apply to the members to which a member connects, but not to the client
+    /// URLs of `--join`.
+    #[test]
+    fn allowed_names_of_clients_do_not_apply_to_servers() {
+        let dir = tempfile::tempdir().unwrap();
+        let made = self_signed(&dir);
+        let server = open(TlsSettings {
+            own_made: Some(made.clone()),
+            ..TlsSettings::default()
+        });
+        let config = server.unwrap().0.current().server.clone().unwrap();
+        for party in [TrafficKind::Clients, TrafficKind::Members] {
+            let settings = TlsSettings {
+                trusted_ca: Some(made.files().certificate),
+                allowed: AllowedNames::CommonNames(vec!["app".to_owned()]),
+                ..TlsSettings::default()
+            };
+            let log: LogCallback = Arc::new(|_, _, _| {});
+            let tls = Tls::open(party, settings, |_| Ok(Vec::new()), log).unwrap();
+            let (near, mut far) = std::os::unix::net::UnixStream::pair().unwrap();
+            let mut server = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
+            let serving = std::thread::spawn(move || server.complete_io(&mut far).is_ok());
+            let connected = tls.connect_blocking(near, "localhost");
+            serving.join().unwrap();
+            assert_eq!(connected.is_ok(), party == TrafficKind::Clients);
+        }
     }
 
     /// Goal: a failed renewal prevents the start only if there is no certificate.
