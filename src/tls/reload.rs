@@ -112,7 +112,12 @@ impl<T> Reloadable<T> {
             return ReloadOutcome::Unchanged;
         }
         let read = contents.and_then(|contents| (self.read)(&contents));
+        let is_repeated = self.invalid.as_ref().is_some_and(|last| last.hash == found);
         let validated = read.and_then(|loaded| {
+            // A change before a damaged part moves it. The second check rules out a running write.
+            if is_repeated && has_same_damage(&loaded.ignored, &self.ignored) {
+                return Ok(loaded);
+            }
             let is_new = |reason: &&String| !self.ignored.contains(*reason);
             let damage = loaded.ignored.iter().find(is_new).cloned();
             damage.map_or(Ok(loaded), Err)
@@ -126,7 +131,6 @@ impl<T> Reloadable<T> {
                 ReloadOutcome::Reloaded
             }
             Err(reason) => {
-                let is_repeated = self.invalid.as_ref().is_some_and(|last| last.hash == found);
                 self.invalid = Some(InvalidContent {
                     hash: found,
                     is_reported: is_repeated,
@@ -147,6 +151,16 @@ impl FileStamp {
         // A time in the future is not reliable.
         changed + TIMESTAMP_RESOLUTION < SystemTime::now()
     }
+}
+
+/// Returns true if each reason in `found` has its own counterpart in `known`. Ignores numbers,
+/// which are positions in the file.
+fn has_same_damage(found: &[String], known: &[String]) -> bool {
+    let kind = |reason: &str| reason.replace(|character: char| character.is_ascii_digit(), "");
+    found.iter().all(|reason| {
+        let count = |all: &[String]| all.iter().filter(|one| kind(one) == kind(reason)).count();
+        count(found) <= count(known)
+    })
 }
 
 /// Returns the metadata only if the next change is certain to alter them. A file that was just
@@ -229,6 +243,20 @@ mod tests {
             assert_eq!(watched.reload(), ReloadOutcome::Reloaded);
         }
         assert!(watched.ignored.is_empty());
+    }
+
+    /// Goal: a CA can be added in front of a damaged part, which changes its line number.
+    #[test]
+    fn a_damaged_part_may_move() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        fs::write(&path, "damage in line 9").unwrap();
+        let mut watched = Reloadable::open(vec![path.clone()], text).unwrap();
+        fs::write(&path, "new\ndamage in line 17").unwrap();
+        assert_eq!(watched.reload(), ReloadOutcome::Unchanged);
+        assert_eq!(watched.reload(), ReloadOutcome::Reloaded);
+        let twice = ["line 1".to_owned(), "line 2".to_owned()];
+        assert!(!has_same_damage(&twice, &twice[..1]));
     }
 
     /// Goal: a file that could not be read is read again, although its metadata are unchanged.
