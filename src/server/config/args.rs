@@ -1,8 +1,8 @@
 //! Parses flags and `ETCD_*` variables by etcd's rules.
 //!
 //! A flag begins with one dash or two. Its value follows as `--flag value` or `--flag=value`, and a
-//! boolean flag needs none. The last occurrence of a flag applies. Setting both a flag and its
-//! variable is an error.
+//! boolean flag needs none. The last occurrence of a flag applies, except that feature gates
+//! accumulate. Setting both a flag and its variable is an error.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -319,6 +319,9 @@ impl Args {
         let value = match flag.kind {
             // An empty list of URLs selects the default, as in etcd.
             FlagKind::Urls if value.is_empty() => flag.default.to_owned(),
+            FlagKind::Gates if self.is_set(flag.name) => {
+                format!("{},{value}", self.text(flag.name))
+            }
             _ => value,
         };
         self.values.insert(flag.name, value);
@@ -740,6 +743,16 @@ mod tests {
         ]);
         let args = args.unwrap();
         assert!(args.is_set("feature-gates") && args.is_set("listen-metrics-urls"));
+    }
+
+    #[test]
+    fn repeated_feature_gates_accumulate() {
+        let args = parse(&[
+            "--feature-gates=InitialCorruptCheck=true,LeaseCheckpoint=true",
+            "--feature-gates=LeaseCheckpoint=false",
+        ]);
+        let gates = FeatureGates::parse(args.unwrap().text("feature-gates")).unwrap();
+        assert!(gates.enabled("InitialCorruptCheck") && !gates.enabled("LeaseCheckpoint"));
     }
 
     #[test]
