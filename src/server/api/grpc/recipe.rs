@@ -8,7 +8,8 @@
 //! Invariant: a call that ends while it waits requests the deletion of its key, unless the member
 //! is stopping. The client then repeats the call at another member with the same key, and a late
 //! deletion would release a lock that the client holds. For the same reason, a failed deletion is
-//! logged and not repeated, and a call that ends before its key is written leaves it to its lease.
+//! logged and not repeated, a call returns its error only after the deletion has ended, and a call
+//! that ends before its key is written leaves it to its lease.
 
 use bytes::{Bytes, BytesMut};
 use fated_core::{
@@ -237,17 +238,16 @@ impl CleanupGuard {
         self.request = None;
     }
 
-    /// Disarms the guard if the wait has succeeded. Otherwise sends the cleanup request.
+    /// Disarms the guard if the wait has succeeded. Otherwise sends the cleanup request and waits
+    /// for its result.
     pub async fn finish<T>(mut self, waited: Result<T, Status>) -> Result<T, Status> {
-        let Err(status) = &waited else {
+        if waited.is_ok() {
             self.disarm();
             return waited;
-        };
-        // Clients repeat the call at once after these errors, with a new token and the same key.
-        let is_repeated = [ApiError::InvalidAuthToken, ApiError::AuthOldRevision]
-            .iter()
-            .any(|error| error.text() == status.message());
-        if let Some(task) = self.send_request().filter(|_| is_repeated) {
+        }
+        // After any error, the client may repeat the call at another member and acquire the lock
+        // with the same key. A deletion that is still pending would release that lock.
+        if let Some(task) = self.send_request() {
             // Fails only if the runtime stops.
             let _ = task.await;
         }
@@ -430,6 +430,7 @@ pub(super) fn create_revision(response: &TxnResponse) -> Result<i64, Status> {
 mod tests {
     use fated_core::kernel::{CallId, Event, StreamItem, StreamRequest};
     use fated_proto::etcdserverpb::ResponseHeader;
+    use futures_util::FutureExt;
     use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
     use super::*;
@@ -461,6 +462,24 @@ mod tests {
                     | ApiError::InvalidClientApiVersion
             );
             assert_eq!(status.code() != Code::Unknown, kept, "{error:?}");
+        }
+    }
+
+    /// Goal: a client cannot repeat a failed call while the deletion of its key is pending.
+    #[tokio::test]
+    async fn an_error_is_returned_only_after_the_cleanup() {
+        let (sender, mut events) = unbounded_channel();
+        let handle = Handle::new(sender, ApiLimits::default());
+        let client = RecipeClient::new(handle.clone(), Credentials::default());
+        for error in ApiError::ALL {
+            let cleanup = client.delete_on_drop(&Bytes::from_static(b"m/7"), 5);
+            let mut failed = Box::pin(cleanup.finish::<()>(Err(to_status(*error))));
+            assert!(failed.as_mut().now_or_never().is_none(), "{error:?}");
+            let Some(Event::Call { call, .. }) = events.recv().await else {
+                panic!("the key is not deleted after {error:?}");
+            };
+            handle.reply(call, Ok(Response::Txn(TxnResponse::default())));
+            assert_eq!(failed.await.unwrap_err().message(), error.text());
         }
     }
 
