@@ -176,6 +176,11 @@ impl ExpirySchedule {
         self.checkpoints.remove(&(timing.checkpoint, id));
     }
 
+    /// Returns the deadline that a renewal at `now` gives a lease. It never falls as `now` rises.
+    pub(super) fn renewed_deadline(&self, ttl: i64, now: Instant) -> Instant {
+        now.max(self.floor).after(ttl_duration(ttl))
+    }
+
     /// Restarts the time of a lease, which must not have expired.
     pub(super) fn renew(
         &mut self,
@@ -185,9 +190,8 @@ impl ExpirySchedule {
         now: Instant,
     ) -> LeaseTimers {
         assert!(now < old.deadline, "a lease was renewed after its deadline");
-        let start = now.max(self.floor);
-        // A new leader may have set a later deadline, and `LeaseTimeToLive` has reported it.
-        let deadline = start.after(ttl_duration(ttl)).max(old.deadline);
+        // Drops the delay by which a new leader has spread the expiries, which can be minutes.
+        let deadline = self.renewed_deadline(ttl, now);
         let wait = checkpoint_timeout(ttl);
         let timing = LeaseTimers::new(self.recording, now, ttl, deadline, wait);
         assert!(

@@ -446,10 +446,11 @@ impl Lessor {
     /// Returns the remaining and the granted time of a lease.
     pub fn time_to_live(&self, id: LeaseId, now: Instant) -> Result<TimeToLive, ApiError> {
         let lease = self.leases.get(&id).ok_or(ApiError::LeaseNotFound)?;
-        if !self.leads() {
-            return Err(ApiError::LeaderChanged);
-        }
-        let left = self.deadline_of(lease, now).since(now).as_secs();
+        let schedule = self.schedule.as_ref().ok_or(ApiError::LeaderChanged)?;
+        // A renewal must not shorten the time that was reported.
+        let renewed = schedule.renewed_deadline(lease.ttl, now);
+        let deadline = self.deadline_of(lease, now).min(renewed);
+        let left = deadline.since(now).as_secs();
         Ok(TimeToLive {
             remaining: i64::try_from(left).unwrap_or(i64::MAX),
             granted: lease.ttl,

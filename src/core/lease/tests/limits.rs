@@ -96,14 +96,17 @@ fn the_spreading_of_expiries_shortens_no_lease() {
     assert_eq!(expired.len(), EXPIRIES_PER_SECOND_AFTER_PROMOTION);
 }
 
+/// Goal: a renewed lease ends after its TTL, and no later time was reported for it.
 #[test]
-fn a_renewal_keeps_a_later_deadline_from_the_spreading() {
+fn a_renewal_ends_the_delay_from_the_spreading() {
     let count = 3 * EXPIRIES_PER_SECOND_AFTER_PROMOTION;
     let (mut lessor, _) = leader(&vec![8; count]);
     lessor.promote(at(0), EXTEND, Checkpoints::Recorded);
     for lease in lessor.list() {
+        assert!(lessor.time_to_live(lease, at(1_500)).unwrap().remaining <= 8);
         lessor.renew(lease, at(1_500)).unwrap();
     }
-    let expired = lessor.take_expired(at(10_999), usize::MAX);
-    assert_eq!(expired.len(), count / 3 * 2);
+    lessor.check();
+    assert_eq!(lessor.take_expired(at(9_499), usize::MAX), []);
+    assert_eq!(lessor.take_expired(at(9_500), usize::MAX).len(), count);
 }
