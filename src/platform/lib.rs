@@ -11,6 +11,8 @@
 mod address_space;
 pub mod crash;
 pub mod failpoint;
+#[cfg(feature = "process")]
+mod hangup;
 #[cfg(all(target_os = "linux", not(portable)))]
 mod linux;
 #[cfg(not(all(target_os = "linux", not(portable))))]
@@ -27,6 +29,8 @@ use portable as system;
 
 #[cfg(feature = "process")]
 pub use address_space::conserve_address_space;
+#[cfg(feature = "process")]
+pub use hangup::is_hangup_ignored;
 pub use system::{UNCACHED, detach_map, prefetch, release_pages, reserve};
 #[cfg(feature = "process")]
 pub use system::{

@@ -1,5 +1,7 @@
 //! `lock` and `elect` report the loss of their key, whether they hold it or wait with it.
 
+use std::process::Command;
+
 use fated::pb::mvccpb::KeyValue;
 
 use super::programs::WAIT_TIMEOUT;
@@ -29,6 +31,7 @@ fn assert_exit(tool: &mut Tool, code: i32, needle: &str) {
 
 #[test]
 fn a_command_receives_the_signal_that_would_end_its_holder() {
+    crate::support::enable_hangups();
     let server = Server::single(&[]);
     let job = JOB.replace("TERM", "TERM HUP");
     for signal in ["TERM", "HUP"] {
@@ -38,6 +41,20 @@ fn a_command_receives_the_signal_that_would_end_its_holder() {
         assert_exit(&mut holder, 0, "terminated");
         assert_eq!(server.client().prefix("a/", false).unwrap().count, 0);
     }
+}
+
+#[test]
+fn a_holder_and_its_command_ignore_a_hangup_under_nohup() {
+    let server = Server::single(&[]);
+    let output = Command::new("/bin/sh")
+        .env_clear()
+        .args(["-c", "trap '' HUP; exec \"$@\"", "sh"])
+        .arg(env!("CARGO_BIN_EXE_fatedctl"))
+        .args(["--endpoints", &server.endpoint(), "lock", "a", "--"])
+        .args(["/bin/sh", "-c", "kill -HUP $PPID $$"])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 #[test]

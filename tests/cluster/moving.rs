@@ -316,6 +316,7 @@ fn a_move_repeats_a_large_value() {
 /// Goal: the loss of the terminal during a cutover leaves no alarm in the old cluster.
 #[test]
 fn a_hangup_reverts_a_cutover() {
+    crate::support::enable_hangups();
     let (home, old) = (tempfile::tempdir().unwrap(), Server::single(&[]));
     let client = old.client();
     let new = start_copy(&old, &[]);

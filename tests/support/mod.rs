@@ -28,7 +28,7 @@ pub use cluster::Cluster;
 pub use launcher::{Process, TIMEOUT, log, ports, wait_for};
 pub use random::Random;
 pub use server::{Server, api_threads};
-pub use tool::Tool;
+pub use tool::{Tool, enable_hangups};
 
 /// Polls `condition` until it returns a value. Panics with `expectation` after [`TIMEOUT`].
 #[track_caller]

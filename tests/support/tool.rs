@@ -5,6 +5,11 @@ use std::{
     time::Duration,
 };
 
+use tokio::{
+    runtime::Builder,
+    signal::unix::{SignalKind, signal},
+};
+
 use super::{Process, TIMEOUT, log::END_MARKER};
 
 /// A running command and its output. It is killed on drop.
@@ -72,5 +77,14 @@ impl Tool {
     pub fn printed(&self) -> String {
         let tail = self.0.log().tail();
         tail.replace(&format!("    {END_MARKER}\n"), "")
+    }
+}
+
+/// Gives SIGHUP its default effect in new child processes, also if the tests run under `nohup`. A
+/// child inherits an ignored signal, but not a handler.
+pub fn enable_hangups() {
+    if fated_platform::is_hangup_ignored() {
+        let runtime = Builder::new_current_thread().enable_io().build().unwrap();
+        drop(runtime.block_on(async { signal(SignalKind::hangup()).unwrap() }));
     }
 }

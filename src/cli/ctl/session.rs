@@ -30,7 +30,7 @@ use fated_proto::{
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::Command,
-    signal::unix::{SignalKind, signal},
+    signal::unix::{Signal as SignalListener, SignalKind, signal},
     task::JoinHandle,
 };
 
@@ -184,7 +184,7 @@ impl Session {
         // SIGKILL cannot be forwarded, and the lock expires after it.
         fated_platform::terminate_with_parent(process.as_std_mut());
         // Installs the handler. A SIGHUP would otherwise end this process until it is forwarded.
-        let _hangup = signal(SignalKind::hangup());
+        let _hangup = listen_for_hangup();
         let spawned = process
             .args(&command[1..])
             .env("ETCD_LOCK_KEY", &*key)
@@ -240,18 +240,26 @@ impl Session {
 /// Passes SIGTERM and SIGHUP to a command, which would otherwise outlast its lock. A terminal sends
 /// SIGINT to the command itself.
 async fn forward_signals(send: impl Fn(Signal)) -> Infallible {
-    let forward = async |kind: SignalKind, forwarded: Signal| {
-        if let Ok(mut received) = signal(kind) {
+    let forward = async |listener: Option<SignalListener>, forwarded: Signal| {
+        if let Some(mut received) = listener {
             while received.recv().await.is_some() {
                 send(forwarded);
             }
         }
     };
     tokio::join!(
-        forward(SignalKind::terminate(), Signal::TERM),
-        forward(SignalKind::hangup(), Signal::HUP)
+        forward(signal(SignalKind::terminate()).ok(), Signal::TERM),
+        forward(listen_for_hangup().ok().flatten(), Signal::HUP)
     );
     std::future::pending().await
+}
+
+/// Installs a handler for SIGHUP. Returns `None` if the signal is ignored, as under `nohup`.
+pub(super) fn listen_for_hangup() -> io::Result<Option<SignalListener>> {
+    match fated_platform::is_hangup_ignored() {
+        true => Ok(None),
+        false => signal(SignalKind::hangup()).map(Some),
+    }
 }
 
 impl ParticipantKey {
