@@ -30,6 +30,9 @@ use crate::{BackupKeys, BackupUrl, age, providers::ProviderClient};
 pub(crate) const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
 /// Number of unfinished operations, including abandoned ones. Each holds a file in memory.
 const OPERATIONS_MAX: usize = 24;
+/// Size above which a file counts as damaged and is not read, because the library allocates the
+/// reported size at once. Equals the limit for a decompressed file.
+const STORED_BYTES_MAX: u64 = 1 << 30;
 /// Time for which a drop waits for abandoned operations on a directory, which cannot be cancelled.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Time for which a directory that has lost all its files counts as unmounted, and not as emptied.
@@ -207,7 +210,15 @@ impl StoreAccess {
 
     async fn get(self: Arc<Self>, name: String) -> Result<Option<Bytes>, BackupError> {
         let path = self.path(&name)?;
-        let content = match async { self.client.store.get(&path).await?.bytes().await }.await {
+        let read = match self.client.store.get(&path).await {
+            Ok(file) if file.meta.size > STORED_BYTES_MAX => {
+                let reason = format!("it is too long, with {} bytes", file.meta.size);
+                return Err(BackupError::Damaged { name, reason });
+            }
+            Ok(file) => file.bytes().await,
+            Err(error) => Err(error),
+        };
+        let content = match read {
             Ok(content) if age::is_encrypted(&content) => content,
             Ok(content) => return Ok(Some(content)),
             Err(Error::NotFound { .. }) => return Ok(None),
@@ -381,6 +392,18 @@ mod tests {
         std::os::unix::fs::symlink("3", folder.join("3")).unwrap();
         assert_eq!(store.list("f", "1").await.unwrap(), ["2", "3"]);
         assert!(store.get("f/3").await.is_err());
+    }
+
+    /// Goal: a wrong size does not exhaust the memory of the leader. Method: a sparse file.
+    #[tokio::test]
+    async fn an_oversized_file_is_damaged() {
+        let home = tempfile::tempdir().unwrap();
+        let url: BackupUrl = format!("file://{}", home.path().display()).parse().unwrap();
+        let file = File::create(home.path().join("a")).unwrap();
+        file.set_len(STORED_BYTES_MAX + 1).unwrap();
+        let store = BackupStore::open(&url, None).unwrap();
+        let read = store.get("a").await;
+        assert!(matches!(read, Err(BackupError::Damaged { .. })));
     }
 
     /// Goal: a member that has stopped no longer writes to the directory of its backup.
