@@ -151,7 +151,10 @@ fn s3(
     use AmazonS3ConfigKey::{
         AccessKeyId, Client, Endpoint, Region, S3Endpoint, SecretAccessKey, Token,
     };
-    let mut builder = AmazonS3Builder::from_env().with_bucket_name(&url.bucket);
+    // The library panics if the response to a bulk deletion has an error for an unknown key.
+    let mut builder = AmazonS3Builder::from_env()
+        .with_bucket_name(&url.bucket)
+        .with_disable_bulk_delete(true);
     for (key, value) in timeouts("AWS", silence) {
         builder = builder.with_config(Client(key), value);
     }
@@ -391,6 +394,15 @@ mod tests {
         let limits = unset_timeouts(|name| name == "READ_TIMEOUT", SILENCE_TIME_MAX);
         assert_eq!(limits, [(ClientConfigKey::Timeout, "600s".to_owned())]);
         assert!(unset_timeouts(|name| name == "TIMEOUT", SILENCE_TIME_MAX).is_empty());
+    }
+
+    /// Goal: the response to a deletion cannot abort a member.
+    #[test]
+    fn s3_files_are_deleted_one_by_one() {
+        let url: BackupUrl = "s3://bucket?endpoint=http://127.0.0.1:1".parse().unwrap();
+        let builder = s3(&url, SILENCE_TIME_MAX, &mut Secrets::default()).unwrap();
+        let value = builder.get_config_value(&AmazonS3ConfigKey::DisableBulkDelete);
+        assert_eq!(value.as_deref(), Some("true"));
     }
 
     #[test]
