@@ -4,6 +4,7 @@
 //! stall meanwhile and reach its timeout.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     fs::{self, DirBuilder, File},
     io,
@@ -16,7 +17,7 @@ use std::{
 
 use bytes::Bytes;
 use fated_backup::{BackupError, ObjectStore};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use object_store::{Error, ObjectStoreExt, PutMode, path::Path};
 use tokio::{
     runtime::{Builder, Handle},
@@ -253,19 +254,16 @@ impl StoreAccess {
             return names.map_err(failed);
         }
         let (prefix, store) = (self.path(&folder)?, &self.client.store);
-        let mut files = match &*after {
+        let files = match &*after {
             "" => store.list(Some(&prefix)),
             _ => store.list_with_offset(Some(&prefix), &self.path(&format!("{folder}/{after}"))?),
         };
+        let paths = sorted_paths(files.map_ok(|file| file.location)).await;
         let (prefix, mut names) = (format!("{prefix}/"), Vec::new());
-        while let Some(file) =
-            (files.try_next().await).map_err(|error| self.error("list", &error))?
-        {
-            let name = file.location.as_ref().strip_prefix(&prefix);
+        for path in paths.map_err(|error| self.error("list", &error))? {
+            let name = path.as_ref().strip_prefix(&prefix);
             names.extend(name.filter(|name| **name > *after).map(str::to_owned));
         }
-        // Some servers list in another order.
-        names.sort_unstable();
         Ok(names)
     }
 
@@ -304,6 +302,26 @@ impl ObjectStore for BackupStore {
         self.run(Arc::clone(&self.shared).delete(names.to_vec()))
             .await
     }
+}
+
+/// Collects a listing, which may have any order and overlapping pages. Fails once most of its paths
+/// are repetitions, because the listing of a server that ignores the continuation token has no end.
+async fn sorted_paths(
+    mut listing: impl Stream<Item = Result<Path, Error>> + Unpin,
+) -> Result<BTreeSet<Path>, Error> {
+    let (mut paths, mut repetitions) = (BTreeSet::new(), 0);
+    while let Some(path) = listing.next().await {
+        repetitions += usize::from(!paths.insert(path?));
+        if repetitions > paths.len() {
+            return Err(Error::Generic {
+                store: "listing",
+                source: "the server repeats a page; check that it supports ListObjectsV2 or its \
+                         equivalent, and that no proxy drops the query of a request"
+                    .into(),
+            });
+        }
+    }
+    Ok(paths)
 }
 
 /// Returns the sorted names of the complete files after `after`. The listing of `object_store`
@@ -373,6 +391,16 @@ mod tests {
         let expired = DirectoryState::Lost(Instant::now() - REMOUNT_TIME_MAX);
         *store.shared.directory.lock().unwrap() = expired;
         assert_eq!(create("d").await, Ok(true));
+    }
+
+    #[tokio::test]
+    async fn pages_may_overlap_but_not_repeat_without_end() {
+        let page = ["b", "a", "b"].map(Path::from);
+        let once = stream::iter(page.clone().into_iter().map(Ok));
+        let expected = BTreeSet::from(["a", "b"].map(Path::from));
+        assert_eq!(sorted_paths(once).await.unwrap(), expected);
+        let repeated = stream::iter(page.into_iter().cycle().take(100).map(Ok));
+        assert!(sorted_paths(repeated).await.is_err());
     }
 
     /// Method: the attributes of a symbolic link to itself are unreadable, also for root.
