@@ -1,9 +1,9 @@
 //! Verifies the log on the disk while the workers append to it and remove old segments.
 //!
-//! A verification covers the log up to its end at the time when the verification began. It opens
-//! all segments first, so that their removal has no effect on it, and ignores the bytes that were
-//! written since. Unlike a restart, it has the true end of the log, so it also detects the loss of
-//! the last writes.
+//! A verification covers the log up to its end at the time when the verification began. It skips
+//! the segments that were removed since, and ignores the bytes that were written since. Unlike a
+//! restart, it has the true end of the log, so it also detects the loss of the last writes. It
+//! opens one segment at a time, because the workers halt the member if no descriptor is left.
 //!
 //! Invariant: no operation of the workers causes a finding.
 
@@ -40,12 +40,7 @@ impl WalDir {
     ) -> Result<(), DiskError> {
         loop {
             let bounds = *self.bounds();
-            let files = self.open_segments(bounds);
-            let first = |bounds: &LogBounds| bounds.segments.map(|(first, _)| first);
-            if first(&self.bounds()) != first(&bounds) {
-                continue;
-            }
-            let result = self.verify_segments(files?, bounds.end, pace);
+            let result = self.verify_segments(bounds, pace);
             // Before the first write of this process, its position is unknown.
             if result.is_ok() || bounds.end.is_some() || self.bounds().end.is_none() {
                 return result;
@@ -53,27 +48,30 @@ impl WalDir {
         }
     }
 
-    fn open_segments(&self, bounds: LogBounds) -> Result<Vec<(SegmentId, InputFile)>, DiskError> {
-        let ids = bounds.segments.into_iter();
-        let ids = ids.flat_map(|(first, last)| first.get()..=last.get());
-        let open = |segment| {
-            let path = self.file(segment);
-            let file = InputFile::open(&path).map_err(|error| disk_error(&path, &error))?;
-            Ok((segment, file))
-        };
-        ids.map(SegmentId::new).map(open).collect()
+    /// Returns true if the removal of a segment has begun.
+    fn is_removed(&self, segment: SegmentId) -> bool {
+        let segments = self.bounds().segments;
+        segments.is_some_and(|(first, _)| segment < first)
     }
 
     fn verify_segments(
         &self,
-        files: Vec<(SegmentId, InputFile)>,
-        end: Option<Position>,
+        bounds: LogBounds,
         pace: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<(), DiskError> {
         let mut recovery = Recovery::new();
         let mut content = Vec::new();
-        for (segment, mut file) in files {
+        let (ids, end) = (bounds.segments.into_iter(), bounds.end);
+        let ids = ids.flat_map(|(first, last)| first.get()..=last.get());
+        for segment in ids.map(SegmentId::new) {
             let to_error = |error| disk_error(&self.file(segment), &error);
+            let mut file = match InputFile::open(&self.file(segment)) {
+                Ok(file) => file,
+                Err(error) if !self.is_removed(segment) => return Err(to_error(error)),
+                Err(_) if end.is_some_and(|end| segment < end.segment) => continue,
+                // All writes that this verification covers have been removed.
+                Err(_) => return Ok(()),
+            };
             content.clear();
             while let read @ 1.. = file.read_piece(&mut content).map_err(to_error)? {
                 if pace(read as u64).is_break() {
@@ -219,6 +217,21 @@ mod tests {
                 assert_eq!(verified, Ok(()), "{appends} appends");
             }
         }
+    }
+
+    /// Goal: a long log does not take the descriptors of the workers. Method: delete a later
+    /// segment during the first read, which has no effect on a file that is open already.
+    #[test]
+    fn one_segment_is_open_at_a_time() {
+        let log = TestLog::new(19);
+        let mut second = Some(log.dir.file(SegmentId::new(2)));
+        let verified = log.dir.verify(&mut |_| {
+            if let Some(path) = second.take() {
+                fs::remove_file(path).unwrap();
+            }
+            ControlFlow::Continue(())
+        });
+        assert_eq!(verified.unwrap_err().kind, DiskErrorKind::Missing);
     }
 
     /// Goal: before the first write after a crash, a torn tail is no damage, and a bit flip is.
