@@ -10,6 +10,8 @@
 #[cfg(feature = "process")]
 mod address_space;
 pub mod crash;
+#[cfg(feature = "process")]
+pub mod early_stop;
 pub mod failpoint;
 #[cfg(feature = "process")]
 mod hangup;

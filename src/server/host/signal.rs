@@ -56,6 +56,7 @@ fn install_stop_handlers() -> io::Result<(Runtime, [unix::Signal; 2])> {
         signal(SignalKind::interrupt())?,
     ];
     drop(context);
+    platform::early_stop::disable();
     Ok((runtime, signals))
 }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use fated_core::kernel::redact::redact;
-use fated_platform::failpoint;
+use fated_platform::{early_stop, failpoint};
 
 use super::start;
 use crate::{
@@ -22,6 +22,10 @@ use crate::{
 
 /// Runs the program. Reports its state to the supervisor.
 pub fn main(supervisor: &Supervisor) -> ExitCode {
+    // Any other process ends by the default effect of the signals until `signal::listen`.
+    if std::process::id() == 1 {
+        early_stop::enable();
+    }
     // After a restart for a repair, the watchdog of the previous run would limit the start.
     supervisor.suspend_watchdog();
     if supervisor.is_present() {

@@ -24,7 +24,6 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::{
-    signal::unix::{SignalKind, signal},
     sync::{mpsc, oneshot, watch},
     task::{JoinSet, spawn_blocking},
     time::{sleep, timeout},
@@ -160,7 +159,6 @@ impl PendingTakeover {
         let result = tokio::select! {
             result = self.elect(&mut polls, &page, Some(minority), log) => result,
             _ = servers => unreachable!("a listener is served without end"),
-            () = terminated(lifecycle) => Err(Fault::Stopped),
         };
         // The member does not exist yet, so it cannot be repaired.
         let result = result.and_then(|origin| self.finish(origin, log));
@@ -449,19 +447,6 @@ fn seal(store: &Lmdb, term: Term, last_index: u64) -> Result<(SnapshotMeta, Form
         ..WriteBatch::default()
     })?;
     Ok((SnapshotMeta { id, conf_state }, format))
-}
-
-/// Returns when the first process of a container receives SIGTERM, which it would otherwise ignore.
-/// In any other process the signal has its default effect.
-async fn terminated(lifecycle: &Lifecycle) {
-    if std::process::id() == 1
-        && lifecycle.embedder.is_none()
-        && let Ok(mut signals) = signal(SignalKind::terminate())
-    {
-        signals.recv().await;
-        return;
-    }
-    std::future::pending().await
 }
 
 impl PeerPolls {
