@@ -133,6 +133,42 @@ fn initial_members_join_a_cluster_that_runs_without_them() {
     }
 }
 
+/// Goal: the first member of a grown cluster is refilled after a restart before its first snapshot,
+/// although its flags define other ids for the later members. Method: stops a second member, so
+/// that no leader can send the snapshot.
+#[test]
+fn an_interrupted_refill_continues_in_a_grown_cluster() {
+    let mut cluster = Cluster::builder(1).start();
+    cluster.members[0].client().put("before", "1").unwrap();
+    for _ in 0..2 {
+        let mut server = cluster.joining_member();
+        server.start();
+        server.wait_log("this member was promoted to a voter", TIMEOUT);
+        cluster.members.push(server);
+    }
+    cluster.settle();
+    let all = cluster.members.iter().map(|server| server.plan());
+    let all = all.map(|plan| format!("{}={}", plan.name, plan.peer_url()));
+    let all = all.collect::<Vec<_>>().join(",");
+    cluster.members[2].kill();
+    let first = &mut cluster.members[0];
+    first.kill();
+    fs::remove_dir_all(&first.plan().data_dir).unwrap();
+    let plan = first.plan_mut();
+    plan.initial_cluster = all;
+    // Lengthens the inquiry at the start, which must not time out on a busy machine.
+    plan.flags.push("--heartbeat-interval=400".to_owned());
+    plan.flags.push("--election-timeout=4000".to_owned());
+    first.spawn();
+    first.wait_log("established TCP streaming connection", TIMEOUT);
+    first.terminate(TIMEOUT);
+    first.spawn();
+    cluster.members[2].start();
+    cluster.members[0].wait_ready();
+    let value = cluster.members[0].client().get("before").unwrap();
+    assert_eq!(value, Some("1".into()));
+}
+
 /// Goal: a conflicting name or URL is rejected with the remedy, and no member is added. A member
 /// that an interrupted attempt has added is reused.
 #[test]

@@ -364,9 +364,15 @@ fn find_peers(
         (node.joining, node.initial_members) = (true, taken_over);
     } else if config.cluster_state == ClusterState::Existing || has_joined {
         refresh_peer_addresses(config, tls, access, node, log)?;
-    } else if !matches!(config.bootstrap, Bootstrap::Static) {
+    } else {
         let resolved = bootstrap::resolve(config, log)?;
-        (_, node.initial_members) = configured_members(&resolved, None).map_err(Fault::State)?;
+        if !matches!(config.bootstrap, Bootstrap::Static) {
+            (_, node.initial_members) =
+                configured_members(&resolved, None).map_err(Fault::State)?;
+        }
+        if let Ok(peers) = InitialPeers::new(&resolved) {
+            peers.refresh_members(node, access, log);
+        }
     }
     Ok(())
 }

@@ -15,14 +15,14 @@ use std::{
 
 use fated_core::{
     kernel::{ClusterId, Event, Fault, Signal},
-    node::{InitialMember, Node},
+    node::{InitialMember, Node, NodeConfig},
 };
 use fated_platform::restart;
 use fated_tls::Tls;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
-    admission::{RunningCluster, find_former},
+    admission::{Placement, RunningCluster, find_contacts, find_former},
     boot::configured_members,
     cluster_info::{self, PeerAccess},
     join::{AssignedMembership, JoinRetryLog},
@@ -119,6 +119,29 @@ impl InitialPeers {
             }),
             None if reports.iter().all(expects) => StartPath::Flags,
             None => StartPath::Join,
+        }
+    }
+
+    /// Replaces the initial members of a member that has entered another cluster than that of its
+    /// flags, and has stopped before its first snapshot. Waits until that cluster responds.
+    ///
+    /// The flags may define ids that the cluster never had, whose reports a refill would wait for.
+    pub fn refresh_members(&self, node: &mut NodeConfig, access: PeerAccess<'_>, log: &Log) {
+        if self.cluster == node.cluster || self.others.is_empty() {
+            return;
+        }
+        let (cluster, member) = (node.cluster, node.member);
+        let mut retry_log = JoinRetryLog::new(log);
+        loop {
+            let reasons = match self.inquire(access) {
+                Ok(reports) => match find_contacts(&reports, (cluster, member)) {
+                    Some(running) => return Placement { running, member }.configure(node),
+                    None => "the running members belong to another cluster".to_owned(),
+                },
+                Err(reasons) => reasons,
+            };
+            retry_log.log_reason(&format!("no member of its cluster responds ({reasons})"));
+            thread::sleep(RETRY_DELAY);
         }
     }
 
