@@ -49,6 +49,30 @@ fn one_flag_adds_a_member_that_becomes_a_voter() {
     assert_eq!(client.members().unwrap().members.len(), 3);
 }
 
+/// Goal: an empty member with `--join-fallback` that has started with a removed id, because no
+/// other member responded, joins at its next start.
+#[test]
+fn an_empty_member_with_a_removed_initial_id_joins() {
+    let mut cluster = Cluster::builder(3).start();
+    let mut plan = cluster.members[0].plan().clone();
+    cluster.remove_member(0);
+    cluster.settle();
+    let urls = cluster.endpoints().join(",");
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+    }
+    fs::remove_dir_all(&plan.data_dir).unwrap();
+    plan.flags.push(format!("--join-fallback={urls}"));
+    let mut first = crate::support::Server::new(plan);
+    first.spawn();
+    first.wait_log("lost TCP streaming connection", TIMEOUT);
+    cluster.start_all();
+    assert!(!first.wait_exit(TIMEOUT).success());
+    first.wait_log("start this member again", TIMEOUT);
+    first.spawn();
+    first.wait_log("this member was promoted to a voter", TIMEOUT * 2);
+}
+
 /// Goal: a member joins a cluster with authentication, but only as a user with the role `root`.
 #[test]
 fn joining_with_authentication_requires_root() {

@@ -46,14 +46,25 @@ pub(super) enum StartPath {
     Return(AssignedMembership),
 }
 
-/// Fault of a member that belongs to another cluster and cannot restart.
+/// Reason why a member that has started with the ids of its flags must be started again.
 #[derive(Clone, Default)]
-pub(super) struct RestartFailure(Arc<OnceLock<Fault>>);
+pub(super) struct RestartFailure {
+    /// Fault of a member that belongs to another cluster and cannot restart.
+    fault: Arc<OnceLock<Fault>>,
+    /// Whether the member has `--join-fallback`, and has started without applied entries.
+    can_join: bool,
+}
 
 impl RestartFailure {
     /// Returns the reason for the end of a member that has halted with `fault`.
-    pub fn explain(&self, fault: Fault) -> Fault {
-        match self.0.get() {
+    pub fn explain(&self, fault: Fault, has_served: bool) -> Fault {
+        // A recorded removal would keep the next start from joining.
+        if fault == Fault::Removed && self.can_join && !has_served {
+            let text = "the cluster has removed the member id that --initial-cluster defines; \
+                        start this member again, so that it joins the running members";
+            return Fault::State(text.to_owned());
+        }
+        match self.fault.get() {
             Some(failure) if fault == Fault::Stopped => failure.clone(),
             Some(_) | None => fault,
         }
@@ -165,11 +176,12 @@ impl InitialPeers {
         access: (Option<Tls>, Option<IpAddr>),
         (handle, signals, log): (&Handle, &UnboundedSender<Event>, &Log),
     ) -> RestartFailure {
-        let (machine, failure) = (node.machine(), RestartFailure::default());
+        let (machine, mut failure) = (node.machine(), RestartFailure::default());
         if let Ok(peers) = Self::new(config)
             && machine.applied_index().is_zero()
             && machine.cluster().id() == peers.cluster
         {
+            failure.can_join = peers.is_fallback;
             let stop = (failure.clone(), signals.clone());
             tokio::spawn(peers.restart_if_misplaced(access, handle.clone(), stop, log.clone()));
         }
@@ -210,7 +222,7 @@ impl InitialPeers {
         let error = restart::exec();
         // A stop that has already begun cancels the restart.
         if error.kind() != io::ErrorKind::Interrupted {
-            let _ = failure.0.set(Fault::State(format!(
+            let _ = failure.fault.set(Fault::State(format!(
                 "this member has run in the cluster at the initial URLs, and cannot restart \
                  ({error}); start it again to return to that cluster"
             )));
