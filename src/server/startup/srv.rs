@@ -127,7 +127,9 @@ fn lookup_members(
     let question = format!("_{service}._tcp.{}", query.domain);
     let mut members = Vec::new();
     let mut last_error = None;
-    let mut number = 0;
+    // The number of another member must differ from the name of this one, or the two would merge.
+    let numbers = (0_u32..).map(|number| number.to_string());
+    let mut numbers = numbers.filter(|number| number != query.name);
     for record in resolver.lookup(&question).map_err(query_error)? {
         let target = format!("{}:{}", record.host, record.port);
         let found = match (query.resolve_address)(&target) {
@@ -148,10 +150,7 @@ fn lookup_members(
             .find(|(address, _)| found.contains(address));
         let name = match local {
             Some(_) => query.name.to_owned(),
-            None => {
-                number += 1;
-                (number - 1).to_string()
-            }
+            None => numbers.next().expect("there are more numbers than records"),
         };
         match local {
             Some((_, url)) if !url.to_string().starts_with(&format!("{scheme}:")) => {
@@ -195,6 +194,28 @@ mod tests {
             },
         };
         initial_cluster(&query, &log)
+    }
+
+    #[test]
+    fn numbers_skip_the_name_of_this_member() {
+        let records = vec![("127.0.0.1", 1), ("127.0.0.1", 2), ("127.0.0.1", 3)];
+        let resolver = name_server(vec![
+            ("_etcd-server._tcp.example.com", records),
+            ("_etcd-server-ssl._tcp.example.com", vec![]),
+        ]);
+        let log = Log::open(LogLevel::Error, LogFormat::Json, &[LogOutput::Stderr]).unwrap();
+        let query = SrvQuery {
+            domain: "example.com",
+            suffix: "",
+            resolver: &resolver,
+            name: "1",
+            advertised: &[Url::parse("http://127.0.0.1:1").unwrap()],
+            resolve_address,
+        };
+        assert_eq!(
+            initial_cluster(&query, &log).unwrap(),
+            "1=http://127.0.0.1:1,0=http://127.0.0.1:2,2=http://127.0.0.1:3"
+        );
     }
 
     #[test]
