@@ -45,7 +45,11 @@ pub fn allowed_origin(limits: &ApiLimits, headers: &HeaderMap) -> Option<HeaderV
         return Some(HeaderValue::from_static(ANY_HOST_OR_ORIGIN));
     }
     let origin = headers.get(header::ORIGIN)?;
-    allows(&limits.cors, origin.to_str().ok()?).then(|| origin.clone())
+    let text = origin.to_str().ok()?;
+    // Browsers omit the default port, and `--cors` requires a port.
+    let port = if text.starts_with("https:") { 443 } else { 80 };
+    let is_allowed = allows(&limits.cors, text) || allows(&limits.cors, &format!("{text}:{port}"));
+    is_allowed.then(|| origin.clone())
 }
 
 /// Adds the CORS headers for an allowed origin.
@@ -118,5 +122,9 @@ mod tests {
         let found = allowed_origin(&limits(&[], &["http://b", "http://a"]), &headers);
         assert_eq!(found.unwrap(), "http://a");
         assert_eq!(allowed_origin(&limits(&[], &["http://b"]), &headers), None);
+        for (listed, is_allowed) in [("http://a:80", true), ("http://a:443", false)] {
+            let found = allowed_origin(&limits(&[], &[listed]), &headers);
+            assert_eq!(found.is_some(), is_allowed, "{listed}");
+        }
     }
 }
