@@ -158,6 +158,28 @@ fn the_check_finds_misused_pages() {
     assert_eq!(found, "page 2: reachable freed");
 }
 
+/// Goal: no branch has a single child, at which a compaction of etcd panics. Method: long keys give
+/// deep trees, and the counts cover each size of the last branch.
+#[test]
+fn each_branch_has_at_least_two_children() {
+    for key_bytes in [900, 5000] {
+        for count in 0..70 {
+            let key = |number: usize| format!("{number:0key_bytes$}").into_bytes();
+            let records: Records = (0..count).map(|number| (key(number), vec![7])).collect();
+            let file = written(&Buckets::from([("key", records.clone())]));
+            assert_eq!(checked(&file), Ok(Damage::default()));
+            assert!(read(&file).unwrap()[&b"key"[..]] == records);
+            let mut rest = &file[..];
+            while !rest.is_empty() {
+                let field = |at: usize| u16::from_le_bytes([rest[at], rest[at + 1]]);
+                let (kind, children, overflow) = (field(8), field(10), field(12));
+                assert!(kind != BRANCH || children >= 2, "{count} of {key_bytes}");
+                rest = &rest[(usize::from(overflow) + 1) * PAGE_BYTES..];
+            }
+        }
+    }
+}
+
 /// Goal: a file with one damaged meta page is read with the other one.
 #[test]
 fn one_valid_meta_page_is_sufficient() {

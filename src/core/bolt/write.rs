@@ -4,8 +4,9 @@
 //! therefore passed in twice: the first pass only counts pages, the second one writes them. Memory
 //! use is one page for each level of a tree, regardless of the length of the file.
 //!
-//! Invariant: both passes produce the same pages, because page boundaries depend only on the
-//! lengths of keys and values.
+//! Invariants: both passes produce the same pages, because page boundaries depend only on the
+//! lengths of keys and values. Each branch has at least two children, because bbolt panics when a
+//! deletion leaves a small page without a sibling.
 
 use super::{
     BRANCH, ELEMENT_BYTES, IS_BUCKET, LEAF, MAGIC, META, NO_FREE_LIST, PAGE_BYTES,
@@ -14,7 +15,8 @@ use super::{
 
 /// Maximum size of a bucket that is stored inline in the root page.
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
-/// Minimum number of records in a page, even if they need overflow pages.
+/// Minimum number of records in a page, even if they need overflow pages. Only the last leaf may
+/// have fewer.
 const RECORDS_MIN: usize = 2;
 /// Maximum number of records in a page. The count has 16 bits, and bbolt reserves the highest
 /// value.
@@ -78,10 +80,20 @@ impl PageBuilder {
         PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data_bytes
     }
 
-    fn is_full_for(&self, bytes: usize) -> bool {
+    fn is_full_for(&self, bytes: usize, is_branch: bool) -> bool {
         let count = self.elements.len();
+        // A full branch moves one child to the next branch.
+        let count_min = RECORDS_MIN + usize::from(is_branch);
         count == RECORDS_MAX
-            || (count >= RECORDS_MIN && self.bytes() + ELEMENT_BYTES + bytes > PAGE_BYTES)
+            || (count >= count_min && self.bytes() + ELEMENT_BYTES + bytes > PAGE_BYTES)
+    }
+
+    /// Moves the last child of a full branch to the next branch.
+    fn move_last_child(&mut self, next: &mut Self) {
+        let element = self.elements.pop().expect("a full branch has children");
+        self.data_bytes -= element.key_bytes;
+        let key = self.data.split_off(self.data_bytes);
+        next.push(element, &key, &[], true);
     }
 
     /// Adds an element. Stores the key and the value only if `stores_data` is set, and otherwise
@@ -221,12 +233,16 @@ impl Writer {
     }
 
     fn push(&mut self, level: usize, element: ElementHeader, key: &[u8], value: &[u8]) {
-        if self.levels[level].is_full_for(key.len() + value.len()) {
+        if self.levels[level].is_full_for(key.len() + value.len(), level > 0) {
             let next = PageBuilder {
                 has_predecessor: true,
                 ..PageBuilder::default()
             };
-            let page = std::mem::replace(&mut self.levels[level], next);
+            let mut page = std::mem::replace(&mut self.levels[level], next);
+            if level > 0 {
+                // The new element may be the last of its level.
+                page.move_last_child(&mut self.levels[level]);
+            }
             self.close(level, &page);
         }
         // Branch data is small, so it is stored in the first pass too.
