@@ -309,6 +309,30 @@ fn a_start_converts_data_format_1() {
     utl(dir, "hashkv m").assert_success(&hash);
 }
 
+/// Goal: a lost sector of the last write, which looks like a torn write, does not go unreported.
+#[test]
+fn the_tools_warn_of_an_incomplete_last_write() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("key", "value").unwrap();
+    stop(server);
+    let segment = dir.join("m/member/wal/0000000000000001.wal");
+    let bytes = fs::read(&segment).unwrap();
+    let last = bytes.chunks(512).rposition(|sector| sector != [0; 512]);
+    // Data after a blank sector is the rest of a write whose beginning is lost.
+    let offset = (last.unwrap() as u64 + 5) * 512;
+    let file = File::options().write(true).open(&segment).unwrap();
+    file.write_all_at(b"torn", offset).unwrap();
+    for command in [
+        "salvage s.db",
+        "snapshot export x.db",
+        "to-etcd e --etcd-version 3.7",
+    ] {
+        utl(dir, &format!("{command} --data-dir m")).assert_success("the log is incomplete");
+    }
+}
+
 #[test]
 fn a_read_only_disk_is_salvaged() {
     let home = tempfile::tempdir().unwrap();

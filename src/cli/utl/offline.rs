@@ -178,7 +178,8 @@ impl OfflineMember {
 
     /// Prints a warning if the store may lack acknowledged writes.
     pub fn warn_of_missing_writes(&self) -> Result<(), String> {
-        if let Some(reason) = self.missing_writes()? {
+        let torn = || torn_write(self.log.as_ref());
+        if let Some(reason) = self.missing_writes()?.or_else(torn) {
             eprintln!("Warning: the store may lack acknowledged writes: {reason}");
         }
         Ok(())
@@ -278,6 +279,14 @@ pub fn missing_writes(log: Option<&RecoveredLog>, applied: EntryId) -> Option<St
     let count = later.filter(|entry| !entry.data.is_empty()).count();
     (count > 0)
         .then(|| format!("the log has later entries ({count}), which the running member applies"))
+}
+
+/// Returns the reason for a warning if the log ends with an incomplete write. That is no error,
+/// because a power failure causes it too.
+pub(super) fn torn_write(log: Option<&RecoveredLog>) -> Option<String> {
+    let reason = "the last write of the log is incomplete and was left out (it was not \
+                  acknowledged, unless the disk has damaged it later)";
+    log?.torn.map(|_| reason.to_owned())
 }
 
 fn lock(directory: &Path, lock_timeout: Duration) -> Result<DirLock, Fault> {

@@ -159,6 +159,7 @@ impl Salvage {
             .map(|reason| format!("{reason}; its intact writes were applied up to entry {last}"))
             .or_else(|| self.dirs.recorded_loss())
             .or_else(|| offline::missing_writes(log.as_ref(), machine.applied()))
+            .or_else(|| offline::torn_write(log.as_ref()))
             .map_or(Ok(()), |reason| Err(Fault::Log(reason)))
     }
 }

@@ -31,7 +31,7 @@ use fated_server::{
 
 use super::{
     export,
-    offline::{MemberDirs, OfflineMember},
+    offline::{LAST_WRITE_LOST, MemberDirs, OfflineMember, torn_write},
 };
 
 /// Versions of etcd whose directories can be written.
@@ -99,8 +99,8 @@ impl ToEtcd {
                     .to_owned(),
             );
         }
-        if log.recorded_amnesia().is_some() {
-            let reason = super::offline::LAST_WRITE_LOST;
+        let recorded_loss = log.recorded_amnesia().map(|_| LAST_WRITE_LOST.to_owned());
+        if let Some(reason) = recorded_loss.or_else(|| torn_write(Some(log))) {
             eprintln!("Warning: {reason}; etcd does not wait, so go back with the others first");
         }
         reject_long_names(machine.auth())?;
