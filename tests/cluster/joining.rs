@@ -73,6 +73,38 @@ fn an_empty_member_with_a_removed_initial_id_joins() {
     first.wait_log("this member was promoted to a voter", TIMEOUT * 2);
 }
 
+/// Goal: such a member also joins if it has written a log with the removed id. Method: a member
+/// that has missed the removal reports that the id has run before.
+#[test]
+fn a_member_with_a_removed_initial_id_and_an_empty_log_joins() {
+    let builder = Cluster::builder(4).flag("--strict-reconfig-check=false");
+    let mut cluster = builder.start();
+    cluster.settle();
+    let mut plan = cluster.members[0].plan().clone();
+    let mut outdated = cluster.members.pop().unwrap();
+    outdated.terminate(TIMEOUT);
+    cluster.settle();
+    cluster.remove_member(0);
+    cluster.settle();
+    let urls = cluster.endpoints().join(",");
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+    }
+    fs::remove_dir_all(&plan.data_dir).unwrap();
+    plan.flags.push(format!("--join-fallback={urls}"));
+    let mut first = crate::support::Server::new(plan);
+    first.spawn();
+    first.wait_log("lost TCP streaming connection", TIMEOUT);
+    outdated.spawn();
+    first.wait_log("this member may have lost writes", TIMEOUT);
+    cluster.members.push(outdated);
+    cluster.start_all();
+    assert!(!first.wait_exit(TIMEOUT).success());
+    cluster.settle();
+    first.spawn();
+    first.wait_log("this member was promoted to a voter", TIMEOUT * 2);
+}
+
 /// Goal: a member joins a cluster with authentication, but only as a user with the role `root`.
 #[test]
 fn joining_with_authentication_requires_root() {

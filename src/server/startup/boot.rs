@@ -185,7 +185,7 @@ struct IdentifiedMember {
 }
 
 /// Reads the data and determines the ids. Returns `None` if the files have only the initial members
-/// of a cluster that was never founded, and this member belongs to another one.
+/// of a cluster, and this member belongs to another one or must join with a new id.
 fn identify_member(
     config: &ServerConfig,
     tls: &LoadedTls,
@@ -242,8 +242,10 @@ fn identify_member(
     }
     if has_members && !has_entries && !has_served && is_unwritten(&view)? {
         let belongs_elsewhere = match &recovered {
-            Some(_) => InitialPeers::new(config)
-                .is_ok_and(|peers| peers.belongs_elsewhere(cluster.id(), access)),
+            Some(_) => InitialPeers::new(config).is_ok_and(|peers| {
+                peers.belongs_elsewhere(cluster.id(), access)
+                    || peers.must_join(&node_config, access)
+            }),
             None => node_config.joining && node_config.cluster != cluster.id(),
         };
         if belongs_elsewhere {

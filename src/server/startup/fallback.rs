@@ -168,6 +168,18 @@ impl InitialPeers {
         self.may_return && own == self.cluster && self.inquire(access).is_ok_and(is_other)
     }
 
+    /// Returns true if this member has `--join-fallback` and the ids of its flags, and the cluster
+    /// has removed that member id. Even an outdated report lists each other initial member.
+    pub fn must_join(&self, node: &NodeConfig, access: PeerAccess<'_>) -> bool {
+        let lacks_member = |report: &RunningCluster| {
+            report.cluster == node.cluster && report.members.iter().all(|it| it.id != node.member)
+        };
+        let shows_removal = |reports: Vec<RunningCluster>| reports.iter().any(lacks_member);
+        self.is_fallback
+            && (node.cluster, node.member) == (self.cluster, self.local.id)
+            && self.inquire(access).is_ok_and(shows_removal)
+    }
+
     /// Starts a task that restarts the process if a new member turns out to belong to another
     /// cluster before it serves. Stops a member that cannot restart, such as an embedded one.
     pub fn watch(
