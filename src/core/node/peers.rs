@@ -468,7 +468,7 @@ impl Peers {
         }
         // The host reports a long frame that is still arriving as an empty one.
         if bytes.is_empty() {
-            return;
+            return self.on_partial_frame(from, cx);
         }
         let is_foreign = self.histories.foreign.contains(&from);
         match wire::decode(bytes) {

@@ -5,7 +5,8 @@
 //! each peer has sent anything on any link, and sends a `Ping` to silent ones. After
 //! [`SILENT_CHECKS_MAX`] checks without a message, the link is closed, counted as lost, reported to
 //! raft and dialed again. Parts of a frame count as messages, because a slow link can need longer
-//! than that for one large entry.
+//! than that for one large entry or append. Their receiver replies with a `Ping`, so that the
+//! sender keeps the link too.
 //!
 //! A peer that restarts can open a new link to this member while the outgoing link still leads to
 //! its earlier process. An incoming dial therefore marks the outgoing link as doubted until a later
@@ -262,6 +263,12 @@ impl Peers {
         }
     }
 
+    /// Replies to a part of a frame. The sender's heartbeats and `Ping`s wait behind that frame, so
+    /// it may receive nothing else. It would close the link and send the frame from its start.
+    pub(super) fn on_partial_frame(&mut self, from: MemberId, cx: &mut Context<'_, Mail>) {
+        self.send_ping(from, cx);
+    }
+
     /// Handles an incoming dial of a peer. Its machine may have restarted, so the outgoing link may
     /// be dead.
     pub(super) fn on_peer_dial(&mut self, id: MemberId, cx: &mut Context<'_, Mail>) {
@@ -343,7 +350,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::kernel::{LinkId, Outbox};
+    use crate::kernel::{Effect, LinkId, LinkOp, Outbox};
 
     #[test]
     fn a_frame_that_is_still_arriving_keeps_the_link() {
@@ -358,6 +365,23 @@ mod tests {
             }
         });
         assert!(peers.peers[&peer].is_up());
+    }
+
+    #[test]
+    fn a_frame_that_is_still_arriving_gets_a_reply() {
+        for (link, outgoing) in [(LinkId::new(2), true), (LinkId::new(3), false)] {
+            let peer = MemberId::new(2);
+            let mut peers = Peers::new(MemberId::new(1));
+            Outbox::of(Instant::ZERO, |cx| {
+                peers.on_members(vec![(peer, vec!["http://peer:2380".to_owned()])], cx);
+                peers.on_link_up(link, peer, outgoing, cx);
+            });
+            let outbox = Outbox::of(Instant::ZERO, |cx| peers.on_frame(link, Bytes::new(), cx));
+            assert!(matches!(
+                &outbox.effects[..],
+                [Effect::Link(LinkOp::Send { link: used, .. })] if *used == link
+            ));
+        }
     }
 
     /// Returns the number of checks until a doubted link to an active peer is closed.
