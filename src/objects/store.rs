@@ -31,6 +31,8 @@ use crate::{BackupKeys, BackupUrl, age, providers::ProviderClient};
 pub(crate) const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
 /// Number of unfinished operations, including abandoned ones. Each holds a file in memory.
 const OPERATIONS_MAX: usize = 24;
+/// Number of files that one operation deletes, so that it stays far below its time limit.
+const DELETIONS_MAX: usize = 1000;
 /// Size above which a file counts as damaged and is not read, because the library allocates the
 /// reported size at once. Equals the limit for a decompressed file.
 const STORED_BYTES_MAX: u64 = 1 << 30;
@@ -299,8 +301,11 @@ impl ObjectStore for BackupStore {
     }
 
     async fn delete(&self, names: &[String]) -> Result<(), BackupError> {
-        self.run(Arc::clone(&self.shared).delete(names.to_vec()))
-            .await
+        for part in names.chunks(DELETIONS_MAX) {
+            let access = Arc::clone(&self.shared);
+            self.run(access.delete(part.to_vec())).await?;
+        }
+        Ok(())
     }
 }
 
