@@ -404,22 +404,7 @@ impl Proxy {
                     (self.requests).send(purpose, credentials, request, endpoints, out);
                 }
             }
-            RequestPurpose::Members(call) => {
-                let read = self
-                    .registration_state
-                    .as_ref()
-                    .map(|item| item.config().read);
-                let list = match (result, read) {
-                    (Ok(Response::Range(range)), Some(read)) => members::registered(&range, read),
-                    (Ok(_) | Err(_), _) => None,
-                };
-                let single_member = self.settings.advertised.clone().unwrap_or_default();
-                out.reply(
-                    call,
-                    Ok(list
-                        .unwrap_or_else(|| members::single_member(&single_member, &self.header))),
-                );
-            }
+            RequestPurpose::Members(call) => out.reply(call, Ok(self.member_list(result))),
             RequestPurpose::Health(call) => {
                 let serves = match result {
                     // A permission error proves that the member serves requests.
@@ -434,6 +419,17 @@ impl Proxy {
             RequestPurpose::Sync => self.on_synced(result, out),
             RequestPurpose::Probe => {}
         }
+    }
+
+    /// Returns the registered proxies, or only this one if they could not be read.
+    fn member_list(&self, result: Result<Response, ApiError>) -> Response {
+        let state = self.registration_state.as_ref();
+        let list = match (result, state.map(|state| state.config().read)) {
+            (Ok(Response::Range(range)), Some(read)) => members::registered(&range, read),
+            (Ok(_) | Err(_), _) => None,
+        };
+        let single_member = self.settings.advertised.clone().unwrap_or_default();
+        list.unwrap_or_else(|| members::single_member(&single_member, &self.header))
     }
 
     /// Removes cached responses that are affected by a write through this proxy.

@@ -254,8 +254,7 @@ async fn run_member(
     let (_node, mut host, fault) = api.run(TimedNode::new(node, timeline, &handle), host).await;
     monitor.stop();
     backup.on_halt(&fault);
-    let has_served = identity.borrow().is_some();
-    let fault = dirs.explain(restart.explain(fault, has_served));
+    let fault = dirs.explain(restart.explain(fault, identity.borrow().is_some()));
     let (is_replaced, identity) = (dirs.check().is_err(), identity.borrow().clone());
     let has_peers = identity.as_ref().is_some_and(|it| !it.voters.is_empty());
     let restarts = (fault.is_damage() || (is_replaced && has_peers)) && !*stop.borrow();
