@@ -160,7 +160,8 @@ groups:
           runbook: >-
             Cause: if FatedBackupBehind does not fire, usually only the snapshots fail, because the disk of the leader
             is nearly full or the target rejects large files. A restore then needs every file since the last snapshot,
-            and none of them expires. Remedy: look for "the backup has failed" in the log of the leader.
+            and none of them expires. Or the target refuses to delete expired files, so that the
+            backup grows. Remedy: look for "the backup has failed" in the log of the leader.
       # A member often finds a gap before its first scrape, so that no increase is recorded.
       - alert: FatedBackupIncomplete
         expr: >-

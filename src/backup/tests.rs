@@ -3,6 +3,7 @@
 
 mod cluster;
 mod histories;
+mod retention;
 
 use std::time::Duration;
 

@@ -30,6 +30,9 @@ struct MaintenanceState {
     verified: Option<(u64, Instant)>,
     /// Time at which the retention was applied. `None` while it is due.
     pruned_at: Option<Instant>,
+    /// End of the last run of the retention, if it has failed. It is repeated after an idle period,
+    /// because the alert for lasting failures does not detect one failure per interval.
+    prune_failed_at: Option<Instant>,
 }
 
 impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
@@ -83,6 +86,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
                 snapshot: self.newest_snapshot(tail.timeline).await?,
                 verified: None,
                 pruned_at: None,
+                prune_failed_at: None,
             }),
         };
         let (now, interval) = (self.host.now(), self.settings.interval);
@@ -100,10 +104,13 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         }
         verified?;
         if let Some(snapshot) = state.snapshot {
-            if state.pruned_at.is_none() {
+            let is_retry_due = |at| now.since(at) >= self.settings.idle_period();
+            if state.pruned_at.is_none() || state.prune_failed_at.is_some_and(is_retry_due) {
                 // A failure must not hold up the snapshots.
-                state.pruned_at = Some(self.host.now());
-                self.prune(&snapshot).await?;
+                state.pruned_at.get_or_insert(self.host.now());
+                let pruned = self.prune(&snapshot).await;
+                state.prune_failed_at = pruned.is_err().then(|| self.host.now());
+                pruned?;
             }
             // A client sees changes of users only in snapshots.
             let interval = match tail.end.index > snapshot.end.index || tail.is_external {

@@ -361,6 +361,14 @@ tests:
         eval_time: 70m
         exp_samples: [{labels: 'ALERTS{alertname="FatedBackupFails", alertstate="firing", job="bad", severity="warning"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedBackupFails", alertstate="firing"}', eval_time: 50m, exp_samples: []}
+  # FatedBackupFails: a retention that fails every ten minutes.
+  - interval: 10m
+    input_series:
+      - {series: 'fated_backup_failures_total{job="bad", instance="a"}', values: '0+1x12'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedBackupFails", alertstate="firing"}
+        eval_time: 100m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedBackupFails", alertstate="firing", job="bad", severity="warning"}', value: 1}]
   # FatedBackupBehind: a cluster that restarts without its backup after five minutes.
   - interval: 1m
     input_series:

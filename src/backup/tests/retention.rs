@@ -1,0 +1,24 @@
+//! Failures of the retention.
+
+use std::time::Duration;
+
+use super::cluster::TestCluster;
+use crate::UploadEvent;
+
+/// Goal: a lasting failure of the retention is also reported between two snapshots.
+#[test]
+fn a_failed_retention_is_repeated_within_the_interval() {
+    let mut old = TestCluster::new(1);
+    old.work(20);
+    let mut new = old.emptied(|settings| {
+        settings.retention = Duration::from_secs(20);
+        settings.interval = Duration::from_secs(3600);
+    });
+    new.work(2);
+    new.objects.archive("00000001/");
+    new.wait(3_700_000);
+    let failures = |of: &TestCluster| of.count(|event| matches!(event, UploadEvent::Failed(_)));
+    let before = failures(&new);
+    new.wait(700_000);
+    assert!(failures(&new) > before);
+}
