@@ -135,16 +135,21 @@ groups:
 
       # Continuous backups.
       # The range detects a cluster that was restarted without its backup. The timestamp is 0 after a start.
+      # A constant time in the future is from a wrong clock, and would hide those of later leaders.
       - alert: FatedBackupBehind
         expr: >-
-          time() - max by (namespace, job) (fated_backup_restorable_timestamp_seconds) > 120
+          time() - max by (namespace, job) (
+          (fated_backup_restorable_timestamp_seconds
+          unless (fated_backup_restorable_timestamp_seconds > time()
+          and changes(fated_backup_restorable_timestamp_seconds[5m]) == 0))
+          or 0 * fated_backup_restorable_timestamp_seconds) > 120
           and on (namespace, job) max_over_time(fated_backup_interval_seconds[1d]) > 0
         for: 5m
         labels:
           severity: critical
         annotations:
           summary: >-
-            {{ if gt $value 1e9 }}no member of {{ $labels.job }} has uploaded the backup since its start{{ else -}}
+            {{ if gt $value 1e9 }}no member of {{ $labels.job }} reports a restorable moment{{ else -}}
             the newest restorable moment of {{ $labels.job }} is {{ $value | humanizeDuration }} old{{ end }}
           runbook: >-
             Cause: the leader cannot write to the target of the backup, or runs without --backup-url. Changes since that
@@ -178,8 +183,12 @@ groups:
             lists the ranges that remain. Check the target and its lifecycle rules.
       - alert: FatedBackupUnverified
         expr: >-
-          time() - max by (namespace, job)
-          (fated_backup_verified_timestamp_seconds and fated_backup_interval_seconds > 0) > 3600
+          time() - max by (namespace, job) ((
+          (fated_backup_verified_timestamp_seconds
+          unless (fated_backup_verified_timestamp_seconds > time()
+          and changes(fated_backup_verified_timestamp_seconds[1h]) == 0))
+          or 0 * fated_backup_verified_timestamp_seconds)
+          and fated_backup_interval_seconds > 0) > 3600
         for: 30m
         labels:
           severity: warning

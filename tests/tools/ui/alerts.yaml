@@ -391,6 +391,32 @@ tests:
       - expr: ALERTS{alertname="FatedBackupBehind", alertstate="firing"}
         eval_time: 10m
         exp_samples: [{labels: 'ALERTS{alertname="FatedBackupBehind", alertstate="firing", namespace="bad", job="a", severity="critical"}', value: 1}]
+  # Clocks that are ahead: of a former leader, of a single member, and of a working uploader.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_backup_restorable_timestamp_seconds{job="bad", instance="old"}', values: '9000000x100'}
+      - {series: 'fated_backup_verified_timestamp_seconds{job="bad", instance="old"}', values: '9000000x100'}
+      - {series: 'fated_backup_interval_seconds{job="bad", instance="old"}', values: '3600x100'}
+      - {series: 'fated_backup_restorable_timestamp_seconds{job="bad", instance="new"}', values: '60x100'}
+      - {series: 'fated_backup_verified_timestamp_seconds{job="bad", instance="new"}', values: '60x100'}
+      - {series: 'fated_backup_interval_seconds{job="bad", instance="new"}', values: '3600x100'}
+      - {series: 'fated_backup_restorable_timestamp_seconds{job="alone", instance="a"}', values: '9000000x100'}
+      - {series: 'fated_backup_verified_timestamp_seconds{job="alone", instance="a"}', values: '9000000x100'}
+      - {series: 'fated_backup_interval_seconds{job="alone", instance="a"}', values: '3600x100'}
+      - {series: 'fated_backup_restorable_timestamp_seconds{job="good", instance="a"}', values: '9000000+60x100'}
+      - {series: 'fated_backup_verified_timestamp_seconds{job="good", instance="a"}', values: '9000000+60x100'}
+      - {series: 'fated_backup_interval_seconds{job="good", instance="a"}', values: '3600x100'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedBackupBehind", alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="FatedBackupBehind", alertstate="firing", job="bad", severity="critical"}', value: 1}
+          - {labels: 'ALERTS{alertname="FatedBackupBehind", alertstate="firing", job="alone", severity="critical"}', value: 1}
+      - expr: ALERTS{alertname="FatedBackupUnverified", alertstate="firing"}
+        eval_time: 95m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="FatedBackupUnverified", alertstate="firing", job="bad", severity="warning"}', value: 1}
+          - {labels: 'ALERTS{alertname="FatedBackupUnverified", alertstate="firing", job="alone", severity="warning"}', value: 1}
   # FatedBackupIncomplete: a gap before the first scrape.
   - interval: 1m
     input_series:
