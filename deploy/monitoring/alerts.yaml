@@ -29,11 +29,14 @@ groups:
             Cause: a member is down, or Prometheus does not reach it. The cluster can lose fewer others than usual.
             Remedy: look at the member's log and start it; if its disk is lost, start it with an empty directory;
             if it runs, put it on the list that Prometheus scrapes.
-      # The range distinguishes a cluster from the jobs of other programs.
+      # The range distinguishes a cluster from the jobs of other programs. The second case covers
+      # targets that have left the service discovery, such as pods that are not scheduled.
       - alert: FatedClusterMissing
         expr: >-
           max by (namespace, job) (up) == 0
           and on (namespace, job) last_over_time(etcd_server_has_leader[7d])
+          or (max by (namespace, job) (last_over_time(etcd_server_has_leader[1d]))
+          unless on (namespace, job) etcd_server_has_leader)
         for: 3m
         labels:
           severity: critical
@@ -42,7 +45,7 @@ groups:
           runbook: >-
             Cause: all members are down, or Prometheus does not reach them, for example because a certificate has
             expired. No other alert can fire meanwhile. Remedy: read the error on the page Targets of Prometheus, and
-            the logs of the members.
+            the logs of the members. If you have deleted the cluster, silence this alert for a day.
       - alert: FatedPeerUnreachable
         expr: etcd_network_active_peers == 0
         for: 3m

@@ -341,6 +341,18 @@ tests:
         eval_time: 30m
         exp_samples: [{labels: 'ALERTS{alertname="FatedClusterMissing", alertstate="firing", job="bad", severity="critical"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedClusterMissing", alertstate="firing"}', eval_time: 5m, exp_samples: []}
+  # FatedClusterMissing: the only target disappears, and a target is replaced.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="bad", instance="a"}', values: '1x5 stale'}
+      - {series: 'etcd_server_has_leader{job="bad", instance="a"}', values: '1x5 stale'}
+      - {series: 'etcd_server_has_leader{job="good", instance="a"}', values: '1x5 stale'}
+      - {series: 'etcd_server_has_leader{job="good", instance="b"}', values: '_x7 1x30'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedClusterMissing", alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="FatedClusterMissing", alertstate="firing", job="bad", severity="critical"}', value: 1}
   # FatedTwoHistories: one of two other members is foreign.
   - interval: 1m
     input_series:
