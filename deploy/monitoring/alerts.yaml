@@ -57,6 +57,18 @@ groups:
             Cause: that member is down, a firewall closes the port for members (2380), or a certificate between
             members has ended. Remedy: "rejected connection on peer endpoint" in the log of either side names the
             reason; without that line, look at the network between the two.
+      # Each start resets the pending time of the alerts about missing members.
+      - alert: FatedMemberRestartsOften
+        expr: >-
+          changes(process_start_time_seconds[30m]) >= 4
+          and on (namespace, job, instance) last_over_time(etcd_server_has_leader[30m])
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has started {{ $value }} times in 30 minutes"
+          runbook: >-
+            Cause: the member exceeds its memory limit, fails its liveness probe or crashes.
+            Remedy: read the end of its log before each start, and the log of its supervisor.
       - alert: FatedAlarmRaised
         expr: etcd_debugging_server_alarms == 1
         labels:

@@ -51,6 +51,21 @@ tests:
         eval_time: 5m
         exp_samples: [{labels: 'ALERTS{Local="1", Remote="2", alertname="FatedPeerUnreachable", alertstate="firing", instance="1", job="a", severity="warning"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedPeerUnreachable", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedMemberRestartsOften: a start every three minutes, one restart, and another program.
+  - interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="bad", instance="a"}'
+        values: '0x1 stale 180x1 stale 360x1 stale 540x1 stale 720x1 stale'
+      - series: 'etcd_server_has_leader{job="bad", instance="a"}'
+        values: '1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale'
+      - {series: 'process_start_time_seconds{job="good", instance="a"}', values: '0x5 360x10'}
+      - {series: 'etcd_server_has_leader{job="good", instance="a"}', values: '1x16'}
+      - {series: 'process_start_time_seconds{job="foreign", instance="a"}', values: '0+60x16'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedMemberRestartsOften", alertstate="firing"}
+        eval_time: 14m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="FatedMemberRestartsOften", alertstate="firing", job="bad", instance="a", severity="warning"}', value: 1}
   # FatedAlarmRaised: an alarm that is raised after five minutes.
   - interval: 1m
     input_series:
