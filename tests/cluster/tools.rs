@@ -161,6 +161,52 @@ fn an_idle_mirror_resumes_after_a_compaction() {
     eventually("the copy", || copy.client().get("p/a").ok()?);
 }
 
+/// Goal: a mirror passes a revision that changes a key twice, and one that exceeds the request
+/// limit of the destination.
+#[test]
+fn a_mirror_splits_a_rejected_transaction() {
+    use fated::pb::etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request,
+    };
+
+    let server = Server::single(&[]);
+    let home = tempfile::tempdir().unwrap();
+    let flags = ["--max-request-bytes=16384".to_owned()];
+    let mut copy = Server::new(MemberPlan::new("copy", home.path(), &flags));
+    copy.start();
+    let txn = |requests: Vec<Request>| TxnRequest {
+        success: requests.into_iter().map(RequestOp::from).collect(),
+        ..Default::default()
+    };
+    for index in 0..4 {
+        let key = format!("a{index}{}", "x".repeat(6000));
+        server.client().put(key, "1").unwrap();
+    }
+    let write = Request::RequestPut(PutRequest {
+        key: "a".into(),
+        ..Default::default()
+    });
+    let delete = Request::RequestDeleteRange(DeleteRangeRequest {
+        key: "a".into(),
+        range_end: "b".into(),
+        ..Default::default()
+    });
+    let nested = [write, delete].map(|request| Request::RequestTxn(txn(vec![request])));
+    server.client().txn(txn(nested.into())).unwrap();
+    server.client().put("last", "1").unwrap();
+    let (from, to) = (server.endpoint(), copy.endpoint());
+    let _mirror = Tool::start(&[
+        "--endpoints",
+        &from,
+        "--dial-timeout=60s",
+        "make-mirror",
+        "--rev=2",
+        &to,
+    ]);
+    eventually("the copy", || copy.client().get("last").ok()?);
+    assert_eq!(copy.client().prefix("a", false).unwrap().count, 0);
+}
+
 /// Goal: a mirror does not overwrite its own source.
 #[test]
 fn a_mirror_into_its_source_is_rejected() {

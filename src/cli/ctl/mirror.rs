@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use fated_client::{Client, Login};
+use fated_core::kernel::ApiError;
 use fated_proto::{
     etcdserverpb::{
         DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
@@ -19,6 +20,7 @@ use fated_proto::{
     },
     mvccpb::event::EventType,
 };
+use tonic::Status;
 
 use super::{
     CommandContext,
@@ -333,11 +335,31 @@ async fn has_plain_keys(client: &Client) -> bool {
     list.is_ok_and(|list| !lists_proxies(&list)) && reject_namespace(client).await.is_ok()
 }
 
-async fn send(to: &Client, success: Vec<RequestOp>) -> Result<(), Failure> {
-    let request = TxnRequest {
-        success,
-        ..Default::default()
-    };
-    to.call(request).await?;
+/// Writes the operations in one transaction, or in several in their order if it is rejected.
+async fn send(to: &Client, operations: Vec<RequestOp>) -> Result<(), Failure> {
+    let mut pending = vec![&operations[..]];
+    while let Some(batch) = pending.pop() {
+        let request = TxnRequest {
+            success: batch.to_vec(),
+            ..Default::default()
+        };
+        match to.call(request).await {
+            Ok(_) => {}
+            Err(status) if batch.len() > 1 && needs_split(&status) => {
+                let (first, second) = batch.split_at(batch.len() / 2);
+                pending.extend([second, first]);
+            }
+            Err(status) => return Err(status.into()),
+        }
+    }
     Ok(())
+}
+
+/// Returns true if a transaction was not applied, and its parts may be accepted. A deleted range
+/// can have keys of any total size, and nested transactions can change a key twice in a revision.
+fn needs_split(status: &Status) -> bool {
+    let text = status.message();
+    text == ApiError::DuplicateKey.text()
+        || text == ApiError::RequestTooLarge.text()
+        || text.contains("message larger than max")
 }
