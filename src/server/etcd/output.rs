@@ -4,7 +4,7 @@
 //! entry becomes one entry of etcd with the same term, index and effect. Raft's guarantees
 //! thus hold across the change, and etcd's election decides which entries are committed.
 
-use std::path::PathBuf;
+use std::{collections::BTreeSet, path::PathBuf};
 
 use fated_core::{
     apply::{StateMachine, decode_command, export::ClusterRecords},
@@ -16,8 +16,9 @@ use fated_core::{
     wal::RecoveredLog,
 };
 use fated_proto::{
-    etcdserverpb::{self as rpc, alarm_request::AlarmAction},
+    etcdserverpb::{self as rpc, alarm_request::AlarmAction, request_op::Request},
     fated::{auth::auth_command::Action, command::command::Body},
+    mvccpb::{Event, event::EventType},
 };
 use prost::Message;
 use serde_json::json;
@@ -140,7 +141,7 @@ pub(super) fn store_records(
 }
 
 /// Applies an entry, and returns the entry of etcd with the same effect.
-fn translate<B: Backend>(
+pub(super) fn translate<B: Backend>(
     machine: &mut StateMachine<B>,
     entry: &Entry,
 ) -> Result<EntryRecord, EtcdError> {
@@ -159,8 +160,11 @@ fn translate<B: Backend>(
         (revoke.ids).retain(|id| machine.lessor().exists(LeaseId::new(*id)));
     }
     let applied = machine.apply(entry, Instant::ZERO);
-    let result = applied.map_err(EtcdError::conversion)?.result;
-    let actions = match (body, result) {
+    let applied = applied.map_err(EtcdError::conversion)?;
+    if let Some(Body::Txn(txn)) = &mut body {
+        clear_ignore_flags(txn, &created_keys(&applied.revisions));
+    }
+    let actions = match (body, applied.result) {
         (Some(body), Ok(response)) => to_actions(body, Some(response), machine),
         (Some(body), Err(ApiError::ResponseDropped)) => to_actions(body, None, machine),
         (None, _) | (_, Err(_)) => Some(Vec::new()),
@@ -181,6 +185,29 @@ fn translate<B: Backend>(
         index,
         data: request.unwrap_or_default().encode_to_vec().into(),
     })
+}
+
+/// Returns the keys that did not exist at the time of their put.
+fn created_keys(revisions: &[(i64, Vec<Event>)]) -> BTreeSet<&[u8]> {
+    let events = revisions.iter().flat_map(|(_, events)| events);
+    let puts = events.filter(|event| event.r#type == EventType::Put as i32);
+    let records = puts.filter_map(|event| event.kv.as_ref());
+    let created = records.filter(|record| record.version == 1);
+    created.map(|record| &record.key[..]).collect()
+}
+
+/// Clears `ignore_value` and `ignore_lease` in the puts of created keys. The flags have no effect
+/// if the transaction has deleted the key before, but etcd panics at them, also after a restart.
+fn clear_ignore_flags(txn: &mut rpc::TxnRequest, created: &BTreeSet<&[u8]>) {
+    for operation in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut operation.request {
+            Some(Request::RequestPut(put)) if created.contains(&put.key[..]) => {
+                (put.ignore_value, put.ignore_lease) = (false, false);
+            }
+            Some(Request::RequestTxn(nested)) => clear_ignore_flags(nested, created),
+            _ => {}
+        }
+    }
 }
 
 /// Returns the requests with the effect of an applied command, or `None` if not all versions of

@@ -5,10 +5,15 @@ use std::fs;
 use fated_core::{
     apply::StateMachine,
     backend::Memory,
-    kernel::{LeaseId, MemberId},
+    kernel::{EntryId, LeaseId, MemberId, RequestId},
     membership::Version,
+    node::mail::encode_command,
+    raft::{Entry, EntryKind},
 };
-use fated_proto::etcdserverpb::{self as rpc, AlarmType};
+use fated_proto::{
+    etcdserverpb::{self as rpc, AlarmType},
+    fated::command::command::Body,
+};
 use prost::Message;
 use tempfile::TempDir;
 
@@ -17,7 +22,7 @@ use super::{
     fuzz::{APPLIED, IDS, SETTINGS, change, entries, member, members, put, request, store_file},
     log::{REQUEST_ENTRY, SegmentEncoder, StateRecord},
     members::EtcdMembers,
-    output::store_records,
+    output::{store_records, translate},
     request::{EtcdAction, EtcdCaller, EtcdRequest, V2Request},
 };
 
@@ -111,6 +116,48 @@ fn open_entries_are_applied_and_replaced_ones_are_not() {
     let machine = dir.convert();
     assert_eq!(keys(&machine), "a2 d3");
     assert!(machine.cluster().is_removed(MemberId::new(7)));
+}
+
+/// Goal: etcd receives no put that needs the record of a key that its transaction has deleted.
+#[test]
+fn an_open_put_of_a_deleted_key_loses_its_ignore_flags() {
+    use rpc::request_op::Request;
+    let txn = |requests: Vec<Request>| {
+        let requests = requests.into_iter().map(Some);
+        rpc::TxnRequest {
+            success: requests.map(|request| rpc::RequestOp { request }).collect(),
+            ..Default::default()
+        }
+    };
+    let touch = |key, ignores| {
+        Request::RequestPut(rpc::PutRequest {
+            ignore_value: ignores,
+            ignore_lease: ignores,
+            ..put(key, 0)
+        })
+    };
+    let whole = |ignores| {
+        let delete = Request::RequestDeleteRange(rpc::DeleteRangeRequest {
+            key: "b".into(),
+            range_end: "\0".into(),
+            ..Default::default()
+        });
+        let nested = Request::RequestTxn(txn(vec![touch("c", ignores)]));
+        txn(vec![delete, touch("a", true), touch("b", ignores), nested])
+    };
+    let mut dir = TestDirectory::new();
+    dir.append(2, 6, &puts(&["a", "b", "c"]));
+    let mut machine = dir.convert();
+    let EntryId { term, index } = machine.applied();
+    let index = index.next();
+    let entry = Entry {
+        id: EntryId { term, index },
+        kind: EntryKind::Normal,
+        data: encode_command(RequestId::ZERO, MemberId::new(1), Body::Txn(whole(true))),
+    };
+    let record = translate(&mut machine, &entry).unwrap();
+    let action = EtcdRequest::decode(&record.data).unwrap().action;
+    assert!(matches!(action, Some(EtcdAction::Txn(found)) if found == whole(false)));
 }
 
 #[test]
