@@ -131,7 +131,7 @@ fn write_to<S: ReadSnapshot>(
     let raised = export::raised_revision(&marks).map_err(|error| error.to_string())?;
     // The beginning of the file contains the position of its last page, so a first pass measures
     // it.
-    let measuring = export::Export::measuring(raised);
+    let measuring = export::Export::measuring(raised).with_checkpoints(cluster.is_none());
     let (layout, _) = finish(export_records(snapshot, measuring, &mut |_| Ok(()))?);
     let error_text = |error: io::Error| path_error(path, &error);
     let mut file = BufWriter::new(file);
@@ -144,7 +144,7 @@ fn write_to<S: ReadSnapshot>(
         bar.inc(ready.len() as u64);
         file.write_all(ready).map_err(error_text)
     };
-    let writing = export::Export::writing(layout, raised);
+    let writing = export::Export::writing(layout, raised).with_checkpoints(cluster.is_none());
     let (_, rest) = finish(export_records(snapshot, writing, &mut sink)?);
     sink(&rest)?;
     bar.finish_and_clear();

@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use fated_proto::fated::record::EtcdLease;
+use prost::Message as _;
 
 pub use crate::bolt::Layout;
 
@@ -58,6 +60,8 @@ pub struct Export {
     compactions: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Cluster that the records belong to. A restored cluster differs from it by its id.
     cluster: ClusterId,
+    /// Whether leases keep the remaining time of their last checkpoint.
+    has_checkpoints: bool,
 }
 
 impl Export {
@@ -79,7 +83,29 @@ impl Export {
             raised: (raised > 0).then(|| mvcc::compaction_record(raised)),
             compactions: BTreeMap::new(),
             cluster: ClusterId::ZERO,
+            has_checkpoints: true,
         }
+    }
+
+    /// Sets whether leases keep their checkpoints, as they do by default. Both passes need the same
+    /// value. An etcd without `LeaseCheckpoint` never clears a checkpoint: it confirms each renewal
+    /// with the full TTL, and extends the lease only by the recorded time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_checkpoints(mut self, has_checkpoints: bool) -> Self {
+        self.has_checkpoints = has_checkpoints;
+        self
+    }
+
+    /// Returns a lease record in etcd's format.
+    fn lease_record(&self, key: &[u8], value: &[u8]) -> Vec<u8> {
+        let record = lease::to_etcd(key, value);
+        if self.has_checkpoints {
+            return record;
+        }
+        let mut stored = EtcdLease::decode(&record[..]).unwrap_or_default();
+        stored.remaining_ttl = 0;
+        stored.encode_to_vec()
     }
 
     /// Adds the next chunk of the snapshot and returns the completed bytes of the file.
@@ -135,7 +161,7 @@ impl Export {
             Bucket::Key => mvcc::strip_writer(value),
             Bucket::Lease if mutant!("saved-without-leases") => return,
             Bucket::Lease => {
-                lease = lease::to_etcd(key, value);
+                lease = self.lease_record(key, value);
                 &lease
             }
             Bucket::Meta => {
@@ -169,6 +195,22 @@ mod tests {
         backend::{Backend, Memory, View, WriteBatch, stream::read_chunk},
         bolt::Reader,
     };
+
+    #[test]
+    fn a_lease_can_be_exported_without_its_checkpoint() {
+        let key = 7_i64.to_be_bytes();
+        let stored = |remaining_ttl| EtcdLease {
+            id: 7,
+            ttl: 30,
+            remaining_ttl,
+        };
+        let (_, record) = lease::from_etcd(&key, &stored(5).encode_to_vec()).unwrap();
+        for (has_checkpoints, remaining) in [(true, 5), (false, 0)] {
+            let export = Export::measuring(0).with_checkpoints(has_checkpoints);
+            let exported = export.lease_record(&key, &record);
+            assert_eq!(exported, stored(remaining).encode_to_vec());
+        }
+    }
 
     #[test]
     fn an_unfinished_compaction_continues_after_a_restore() {

@@ -230,18 +230,8 @@ fn to_actions<B: Backend>(
             let revoke = |id| EtcdAction::LeaseRevoke(rpc::LeaseRevokeRequest { id });
             revoked.map(revoke).collect()
         }
-        Body::LeaseCheckpoint(request) => {
-            let checkpoints = request.leases.iter().filter_map(|lease| {
-                let millis = lessor.checkpointed_ms(LeaseId::new(lease.id))?;
-                Some(rpc::LeaseCheckpoint {
-                    id: lease.id,
-                    remaining_ttl: millis.div_ceil(1000).cast_signed(),
-                })
-            });
-            let checkpoints = checkpoints.collect();
-            let request = rpc::LeaseCheckpointRequest { checkpoints };
-            vec![EtcdAction::LeaseCheckpoint(request)]
-        }
+        // The store has no checkpoints either; see `Export::with_checkpoints`.
+        Body::LeaseCheckpoint(_) => Vec::new(),
         Body::Alarm(request) if request.action() == AlarmAction::Get => Vec::new(),
         Body::Alarm(request) => {
             let Some(Response::Alarm(changed)) = response else {
