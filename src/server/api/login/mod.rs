@@ -270,6 +270,9 @@ impl Authenticator {
             .get("token")
             .or_else(|| headers.get("authorization"));
         let (identity, claims) = match token.map(|value| std::str::from_utf8(value.as_bytes())) {
+            // grpc-gateway adds this header. As in etcd, its certificate does not authenticate the
+            // clients whose requests it forwards.
+            None if headers.contains_key("grpcgateway-accept") => (Identity::Anonymous, None),
             None => (self.certificate_identity(client), None),
             Some(Err(_)) => (Identity::Forged, None),
             Some(Ok(text)) => {
@@ -399,6 +402,8 @@ mod tests {
             Identity::Certificate("ann".into())
         );
         assert_eq!(identity(&logins, &headers, ""), Identity::Anonymous);
+        headers.insert("grpcgateway-accept", "*/*".parse().unwrap());
+        assert_eq!(identity(&logins, &headers, "ann"), Identity::Anonymous);
         headers.insert("token", "abc".parse().unwrap());
         assert_eq!(
             identity(&logins, &headers, "ann"),
