@@ -237,10 +237,16 @@ pub fn copy_owner_and_mode(original: &Path, copy: &Path) {
 }
 
 fn set_owner_and_mode(copy: &File, original: &fs::Metadata) -> io::Result<()> {
-    // A tool may run as root. Other users can keep only the group.
-    let _ = fchown(copy, None, Some(original.gid()));
+    // A tool may run as root. Other users can keep only the group. Needless calls are skipped,
+    // because systemd's `SystemCallFilter=~@privileged` kills a process that calls `fchown`.
+    let created = copy.metadata()?;
+    if created.gid() != original.gid() {
+        let _ = fchown(copy, None, Some(original.gid()));
+    }
     copy.set_permissions(original.permissions())?;
-    let _ = fchown(copy, Some(original.uid()), None);
+    if created.uid() != original.uid() {
+        let _ = fchown(copy, Some(original.uid()), None);
+    }
     Ok(())
 }
 
