@@ -275,6 +275,16 @@ def settings_take_effect(bench, _):
         assert render(bench, *RENDERED[name][0])["CronJob", "fated-backup"]["spec"]["suspend"], name
     assert ("Job", "fated-scale-down") not in render(bench, *RENDERED["stopped"][0])
 
+    # Members read their settings only at startup, so a change must replace the pods.
+    restricted, unrestricted = (
+        pod_templates(render(bench, *settings))["StatefulSet", "fated"]
+        for settings in ((), ("tls.restrictPeers=false",))
+    )
+    assert restricted != unrestricted, "tls.restrictPeers does not restart the members"
+    # The hash of these settings has only digits, and Kubernetes rejects a number as an annotation.
+    numeric = pod_templates(render(bench, "config.auto-compaction-retention=3m"))
+    assert annotation(numeric["StatefulSet", "fated"], "fated/config") == "4908982069508812"
+
     continuous = render(bench, *RENDERED["continuous backup"][0])
     settings = yaml.safe_load(continuous["ConfigMap", "fated"]["data"]["fated-0.yaml"])
     pod = pod_templates(continuous)["StatefulSet", "fated"]["spec"]

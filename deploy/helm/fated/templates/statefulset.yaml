@@ -27,7 +27,10 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: fated
         # Members read their settings at startup. This hash restarts them when the settings change.
-        fated/config: {{ toJson .Values.config | sha256sum | trunc 16 }}
+        fated/config: {{ toJson .Values.config | sha256sum | trunc 16 | quote }}
+        {{- if and .Values.tls.enabled $values.tls.restrictPeers (ne .Values.tls.source "secret") }}
+        fated/restrict-peers: "true"
+        {{- end }}
         {{- if $backup.url }}
         fated/backup: {{ toJson $backup | sha256sum | trunc 16 | quote }}
         {{- end }}
