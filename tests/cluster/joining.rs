@@ -105,6 +105,37 @@ fn a_member_with_a_removed_initial_id_and_an_empty_log_joins() {
     first.wait_log("this member was promoted to a voter", TIMEOUT * 2);
 }
 
+/// Goal: such a member also joins if it has waited for a refill under the removed id. Method: its
+/// name does not sort first, so it waits for the report of a member that has missed the removal.
+#[test]
+fn a_member_that_has_returned_with_a_removed_initial_id_joins() {
+    let builder = Cluster::builder(4).flag("--strict-reconfig-check=false");
+    let mut cluster = builder.start();
+    cluster.settle();
+    let mut plan = cluster.members[1].plan().clone();
+    let mut outdated = cluster.members.pop().unwrap();
+    outdated.terminate(TIMEOUT);
+    cluster.settle();
+    cluster.remove_member(1);
+    cluster.settle();
+    let urls = cluster.endpoints().join(",");
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+    }
+    fs::remove_dir_all(&plan.data_dir).unwrap();
+    plan.flags.push(format!("--join-fallback={urls}"));
+    let mut second = crate::support::Server::new(plan);
+    outdated.spawn();
+    second.spawn();
+    second.wait_log("this member may have lost writes", TIMEOUT);
+    cluster.members.push(outdated);
+    cluster.start_all();
+    assert!(!second.wait_exit(TIMEOUT).success());
+    cluster.settle();
+    second.spawn();
+    second.wait_log("this member was promoted to a voter", TIMEOUT * 2);
+}
+
 /// Goal: a member joins a cluster with authentication, but only as a user with the role `root`.
 #[test]
 fn joining_with_authentication_requires_root() {

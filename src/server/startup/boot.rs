@@ -184,8 +184,8 @@ struct IdentifiedMember {
     remains: Option<Remains>,
 }
 
-/// Reads the data and determines the ids. Returns `None` if the files have only the initial members
-/// of a cluster, and this member belongs to another one or must join with a new id.
+/// Reads the data and determines the ids. Returns `None` if the files have at most the initial
+/// members of a cluster, and this member belongs to another one or must join with a new id.
 fn identify_member(
     config: &ServerConfig,
     tls: &LoadedTls,
@@ -240,13 +240,13 @@ fn identify_member(
             remains = has_run.then(Default::default);
         }
     }
-    if has_members && !has_entries && !has_served && is_unwritten(&view)? {
+    if !has_entries && !has_served && is_unwritten(&view)? {
         let belongs_elsewhere = match &recovered {
             Some(_) => InitialPeers::new(config).is_ok_and(|peers| {
-                peers.belongs_elsewhere(cluster.id(), access)
+                (has_members && peers.belongs_elsewhere(cluster.id(), access))
                     || peers.must_join(&node_config, access)
             }),
-            None => node_config.joining && node_config.cluster != cluster.id(),
+            None => has_members && node_config.joining && node_config.cluster != cluster.id(),
         };
         if belongs_elsewhere {
             return Ok(None);

@@ -51,7 +51,8 @@ pub(super) enum StartPath {
 pub(super) struct RestartFailure {
     /// Fault of a member that belongs to another cluster and cannot restart.
     fault: Arc<OnceLock<Fault>>,
-    /// Whether the member has `--join-fallback`, and has started without applied entries.
+    /// Whether the member has `--join-fallback` and the ids of its flags, and has started without
+    /// applied entries.
     can_join: bool,
 }
 
@@ -168,6 +169,11 @@ impl InitialPeers {
         self.may_return && own == self.cluster && self.inquire(access).is_ok_and(is_other)
     }
 
+    /// Returns true if this member has `--join-fallback` and the ids of its flags.
+    fn can_join(&self, node: &NodeConfig) -> bool {
+        self.is_fallback && (node.cluster, node.member) == (self.cluster, self.local.id)
+    }
+
     /// Returns true if this member has `--join-fallback` and the ids of its flags, and the cluster
     /// has removed that member id. Even an outdated report lists each other initial member.
     pub fn must_join(&self, node: &NodeConfig, access: PeerAccess<'_>) -> bool {
@@ -175,15 +181,13 @@ impl InitialPeers {
             report.cluster == node.cluster && report.members.iter().all(|it| it.id != node.member)
         };
         let shows_removal = |reports: Vec<RunningCluster>| reports.iter().any(lacks_member);
-        self.is_fallback
-            && (node.cluster, node.member) == (self.cluster, self.local.id)
-            && self.inquire(access).is_ok_and(shows_removal)
+        self.can_join(node) && self.inquire(access).is_ok_and(shows_removal)
     }
 
     /// Starts a task that restarts the process if a new member turns out to belong to another
     /// cluster before it serves. Stops a member that cannot restart, such as an embedded one.
     pub fn watch(
-        config: &ServerConfig,
+        (config, node_config): (&ServerConfig, &NodeConfig),
         node: &Node<Store>,
         access: (Option<Tls>, Option<IpAddr>),
         (handle, signals, log): (&Handle, &UnboundedSender<Event>, &Log),
@@ -191,11 +195,13 @@ impl InitialPeers {
         let (machine, mut failure) = (node.machine(), RestartFailure::default());
         if let Ok(peers) = Self::new(config)
             && machine.applied_index().is_zero()
-            && machine.cluster().id() == peers.cluster
         {
-            failure.can_join = peers.is_fallback;
-            let stop = (failure.clone(), signals.clone());
-            tokio::spawn(peers.restart_if_misplaced(access, handle.clone(), stop, log.clone()));
+            // The store of a member that waits for a refill has no cluster id.
+            failure.can_join = peers.can_join(node_config);
+            if machine.cluster().id() == peers.cluster {
+                let stop = (failure.clone(), signals.clone());
+                tokio::spawn(peers.restart_if_misplaced(access, handle.clone(), stop, log.clone()));
+            }
         }
         failure
     }

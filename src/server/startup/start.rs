@@ -223,8 +223,8 @@ async fn run_member(
     let mut backup = MemberBackup::start(member, config, &handle, &registry, log)?;
     tokio::spawn(dirs.clone().watch(space, queue.0.clone(), log.clone()));
     let identity = identity::maintain(&handle, (config, &dirs), &node_config, booted.repairs, log);
-    let access = (peer_tls.clone(), source);
-    let restart = InitialPeers::watch(config, &node, access, (&handle, &signals.0, log));
+    let (configs, access) = ((config, &node_config), (peer_tls.clone(), source));
+    let restart = InitialPeers::watch(configs, &node, access, (&handle, &signals.0, log));
     let links = Links::open(
         link_identity(&node_config, source),
         peer_tls,
