@@ -203,29 +203,29 @@ fn compare_by_sort_target(a: &KeyValue, b: &KeyValue, request: &RangeRequest) ->
 
 /// Returns true if two lists of pairs are equivalent replies. etcd does not specify the order of
 /// pairs with equal sort fields, nor which of them remain if a limit applies. `allowed` has all
-/// pairs that may be in the reply, in sorted order.
+/// pairs that may be in the reply, in sorted order. etcd 3.7 omits leases with `keys_only`.
 pub(super) fn pairs_agree(
     request: &RangeRequest,
     model: &[KeyValue],
     observed: &[KeyValue],
     allowed: &[KeyValue],
 ) -> bool {
-    if model == observed {
-        return true;
-    }
-    if request.sort_target == SortTarget::Key || model.len() != observed.len() {
-        return false;
+    let fields = |kv: &KeyValue| (kv.create_revision, kv.mod_revision, kv.version);
+    let shows = |full: &KeyValue, kv: &KeyValue| match request.keys_only {
+        true if !kv.value.is_empty() || ![0, full.lease].contains(&kv.lease) => false,
+        true => full.key == kv.key && fields(full) == fields(kv),
+        false => full == kv,
+    };
+    let is_equal = model.iter().zip(observed).all(|(full, kv)| shows(full, kv));
+    if is_equal || request.sort_target == SortTarget::Key || model.len() != observed.len() {
+        return is_equal && model.len() == observed.len();
     }
     let mut chosen: Vec<&KeyValue> = Vec::new();
     for kv in observed {
-        let Some(full) = allowed.iter().find(|full| full.key == kv.key) else {
+        let Some(full) = allowed.iter().find(|full| shows(full, kv)) else {
             return false;
         };
-        let mut stripped = full.clone();
-        if request.keys_only {
-            stripped.value = Text::default();
-        }
-        if stripped != *kv || chosen.iter().any(|other| other.key == kv.key) {
+        if chosen.iter().any(|other| other.key == kv.key) {
             return false;
         }
         chosen.push(full);
