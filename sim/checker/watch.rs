@@ -173,8 +173,8 @@ struct WatchChecker {
     /// First revision with an undelivered event among those that the archive has dropped.
     undelivered: Option<i64>,
     last_event: i64,
-    /// Keys received at the last revision.
-    keys: BTreeSet<Text>,
+    /// Changes received at the last revision. One transaction can put and delete the same key.
+    keys: BTreeSet<(Text, EventKind)>,
     last_progress: i64,
     /// Whether the next response continues the last one.
     in_fragment: bool,
@@ -233,11 +233,7 @@ impl StreamChecker {
             }
         };
         // An empty key selects all keys, as in the API.
-        let key = if request.key.is_empty() {
-            Text::from("\0")
-        } else {
-            request.key.clone()
-        };
+        let key = request.key.clone().max(Text::from("\0"));
         let watch = WatchChecker {
             request: request.clone(),
             range: KeyRange::new(&key, &request.range_end),
@@ -393,7 +389,7 @@ impl WatchChecker {
         if revision != self.last_event {
             self.keys.clear();
         }
-        if !self.keys.insert(key.clone()) {
+        if !self.keys.insert((key.clone(), event.kind)) {
             let text = format!("{key:?} at {revision} was delivered twice");
             mismatches.push((Guarantee::WatchUnique, text));
         }
@@ -427,11 +423,9 @@ impl WatchChecker {
                 format!("revision {missing} is missing before {revision}"),
             ));
         }
-        let Some(real) = archive
-            .events_at(revision)
-            .iter()
-            .find(|real| real.kv.key == *key)
-        else {
+        let events = archive.events_at(revision).iter();
+        let of_key = events.filter(|real| real.kv.key == *key);
+        let Some(real) = of_key.min_by_key(|real| real.kind != event.kind) else {
             let text = format!("{key:?} did not change at {revision}");
             return mismatches.push((Guarantee::WatchReliable, text));
         };
@@ -463,11 +457,8 @@ impl WatchChecker {
         mismatches: &mut Vec<(Guarantee, String)>,
     ) {
         let revision = event.kv.mod_revision;
-        let expected = if self.request.prev_kv {
-            real.prev_kv.as_ref()
-        } else {
-            None
-        };
+        let before = log.timeline.archive.key_at(&event.kv.key, revision - 1);
+        let expected = before.filter(|_| self.request.prev_kv && real.prev_kv.is_some());
         if event.prev_kv.as_ref() == expected {
             return;
         }
@@ -512,11 +503,9 @@ impl WatchChecker {
         if revision == 0 {
             return;
         }
-        let archive = &log.timeline.archive;
-        let events = archive.events_at(revision).iter();
-        let mut absent =
-            events.filter(|event| self.matches_filter(event) && !self.keys.contains(&event.kv.key));
-        if let Some(absent) = absent.next() {
+        let events = log.timeline.archive.events_at(revision).iter();
+        let mut due = events.filter(|event| self.matches_filter(event));
+        if let Some(absent) = due.find(|it| !self.keys.contains(&(it.kv.key.clone(), it.kind))) {
             let text = format!("{:?} at {revision} is missing", absent.kv.key);
             mismatches.push((Guarantee::WatchReliable, text));
         }
