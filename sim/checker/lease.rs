@@ -121,40 +121,21 @@ impl<'p> LeaseChecker<'p, '_> {
             let Outcome::Ok(response) = &op.source.outcome else {
                 continue;
             };
-            let (id, claim) = match (&*op.request, &response.reply) {
+            let (id, exists, granted, remaining, keys) = match (&*op.request, &response.reply) {
                 (Request::LeaseKeepAlive(lease), Reply::LeaseKeepAlive(reply)) => {
-                    let alive = ReportedLease::Alive {
-                        granted: reply.ttl,
-                        remaining: reply.ttl,
-                        keys: &[],
-                    };
-                    (
-                        lease.id,
-                        if reply.ttl > 0 {
-                            alive
-                        } else {
-                            ReportedLease::Missing
-                        },
-                    )
+                    (lease.id, reply.ttl > 0, reply.ttl, reply.ttl, &[][..])
                 }
-                (Request::LeaseTimeToLive(lease), Reply::LeaseTimeToLive(reply)) => {
-                    let alive = ReportedLease::Alive {
-                        granted: reply.granted_ttl,
-                        remaining: reply.ttl,
-                        keys: &reply.keys,
-                    };
-                    (
-                        lease.id,
-                        if reply.ttl >= 0 {
-                            alive
-                        } else {
-                            ReportedLease::Missing
-                        },
-                    )
+                (Request::LeaseTimeToLive(lease), Reply::LeaseTimeToLive(it)) => {
+                    (lease.id, it.ttl >= 0, it.granted_ttl, it.ttl, &it.keys[..])
                 }
                 (_, _) => continue,
             };
-            claims.push((op, id, claim));
+            let alive = exists.then_some(ReportedLease::Alive {
+                granted,
+                remaining,
+                keys,
+            });
+            claims.push((op, id, alive.unwrap_or(ReportedLease::Missing)));
         }
         claims
     }

@@ -317,6 +317,7 @@ pub fn check(history: &History, options: &CheckOptions) -> CheckReport {
         ..CheckReport::default()
     };
     let compactions = compaction::implied_by(history);
+    let grants = prepare::implied_grants(history);
     let mut prepared = match PreparedHistory::new(history, options) {
         Ok(prepared) => prepared,
         Err(violation) => {
@@ -325,6 +326,7 @@ pub fn check(history: &History, options: &CheckOptions) -> CheckReport {
         }
     };
     prepared.add_implied(&compactions, OpEffect::MaybeCompact);
+    prepared.add_implied(&grants, OpEffect::MaybeGrant);
     report.violations.extend(prepared.unjustified_refusals());
 
     let mut timeline = None;

@@ -145,7 +145,10 @@ impl<'h> PreparedHistory<'h> {
             source,
             request: Cow::Borrowed(&source.request),
             kind,
-            leases: BTreeSet::new(),
+            leases: match &source.request {
+                Request::LeaseGrant(grant) => BTreeSet::from([grant.id]),
+                _ => BTreeSet::new(),
+            },
         }));
     }
 
@@ -171,6 +174,28 @@ impl<'h> PreparedHistory<'h> {
         }
         violations
     }
+}
+
+/// Returns, with unknown outcome, the grants that can have created the listed leases whose ids no
+/// grant has returned. Returns none if the history has a log, which contains all grants.
+pub(crate) fn implied_grants(history: &History) -> Vec<Operation> {
+    let (mut listed, mut lost, mut implied) = (BTreeSet::<i64>::new(), Vec::new(), Vec::new());
+    let mut known = BTreeSet::from_iter(history.meta.leases.iter().map(|lease| lease.0));
+    for op in history.ops.iter().filter(|_| history.commits.is_empty()) {
+        match (&op.request, op.executed().next().map(|part| part.1)) {
+            (_, Some(Reply::LeaseLeases(reply))) => listed.extend(&reply.leases),
+            (_, Some(Reply::LeaseGrant(reply))) => known.extend([reply.id]),
+            (Request::LeaseGrant(it), _) if it.id == 0 && op.ret.is_none() => lost.push((op, it)),
+            (_, _) => (),
+        }
+    }
+    for &id in listed.difference(&known) {
+        implied.extend(lost.iter().map(|&(op, grant)| Operation {
+            request: Request::LeaseGrant(LeaseGrantRequest { id, ttl: grant.ttl }),
+            ..op.clone()
+        }));
+    }
+    implied
 }
 
 /// Returns a violation that refers to one operation.
@@ -265,7 +290,7 @@ fn kind_of_unknown(request: &Request) -> OpEffect {
         Request::Put(_) | Request::DeleteRange(_) => OpEffect::MaybeWrite,
         Request::Txn(_) if request.parts().any(writes) => OpEffect::MaybeWrite,
         Request::Compact(_) => OpEffect::MaybeCompact,
-        // No client received the id that the cluster generated.
+        // No client received the generated id. `implied_grants` covers ids that a list reveals.
         Request::LeaseGrant(grant) if grant.id == 0 => OpEffect::Aside,
         Request::LeaseGrant(_) => OpEffect::MaybeGrant,
         // A lease may expire at any time, so a revocation with unknown outcome adds no possibility.
