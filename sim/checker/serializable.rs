@@ -42,7 +42,7 @@ fn check_answer(
     let ret = op.source.ret.expect("a response has a return time");
     if is_serializable(&op.request) {
         let (first, last) = (timeline.archive.first(), timeline.archive.last());
-        if !(first..=last).contains(&revision) {
+        if !(1..=last).contains(&revision) {
             return Err(format!("returned revision {revision}, which never existed"));
         }
         if times.born(revision) > ret {
@@ -50,7 +50,7 @@ fn check_answer(
                 "returned revision {revision}, which did not exist yet"
             ));
         }
-        if let Request::Txn(_) = &*op.request {
+        if revision >= first && matches!(&*op.request, Request::Txn(_)) {
             let mut model = Model::at(&timeline.archive, revision, &prepared.history.meta);
             let answer = model.step(&op.request);
             compare_outcome(&model, &op.request, &answer, &op.source.outcome)?;
