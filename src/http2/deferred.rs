@@ -5,6 +5,10 @@
 //! calls are stored unprocessed and begin once the client has read some. So only requests
 //! accumulate, not responses.
 //!
+//! Calls are also deferred so that other tasks run. Connections with a burst of calls share one
+//! allowance for each round of the tasks. The calls would otherwise pile up in front of the core,
+//! and the messages of other members behind them.
+//!
 //! Invariants: stored calls are counted per client and for all clients together, until the call
 //! begins or its stream ends. A client that reaches a limit is disconnected with the reason, and so
 //! is one that reads nothing while its calls occupy memory that other clients may need.
@@ -40,17 +44,24 @@ const PRUNE_LENGTH_MIN: usize = 64;
 
 /// Total size in bytes of the deferred calls of all clients. Clones share it.
 #[derive(Clone, Default, Debug)]
-pub struct DeferredBytes(Arc<AtomicUsize>);
+pub struct DeferredBytes(Arc<DeferredTotals>);
+
+#[derive(Default, Debug)]
+struct DeferredTotals {
+    bytes: AtomicUsize,
+    /// Number of connections that have used up their allowance in the last run of their task.
+    bursts: AtomicUsize,
+}
 
 impl DeferredBytes {
     pub(super) fn get(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
+        self.0.bytes.load(Ordering::Relaxed)
     }
 
     /// Adds the bytes of simulated other clients.
     #[cfg(test)]
     pub(super) fn add(&self, bytes: usize) {
-        self.0.fetch_add(bytes, Ordering::Relaxed);
+        self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
@@ -63,6 +74,8 @@ pub(super) struct DeferredCalls {
     total: DeferredBytes,
     /// Runs while `bytes` exceeds the minimum share. Restarted when the client reads.
     stall_timer: Option<Pin<Box<Sleep>>>,
+    /// Number of calls that may start before other tasks run.
+    allowance: usize,
 }
 
 /// Action required of the connection because of unread responses.
@@ -83,6 +96,21 @@ impl DeferredCalls {
             bytes: 0,
             total,
             stall_timer: None,
+            allowance: limits::CALLS_PER_POLL_MAX,
+        }
+    }
+
+    /// Renews the allowance, because other tasks have run.
+    pub fn on_poll(&mut self) {
+        self.end_burst();
+        let others = self.total.0.bursts.load(Ordering::Relaxed);
+        let share = limits::CALLS_PER_ROUND_MAX / (others + 1);
+        self.allowance = share.clamp(1, limits::CALLS_PER_POLL_MAX);
+    }
+
+    fn end_burst(&self) {
+        if self.allowance == 0 {
+            self.total.0.bursts.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
@@ -116,12 +144,12 @@ impl DeferredCalls {
     fn add(&mut self, id: u32, bytes: usize) {
         self.calls.push_back(id);
         self.bytes += bytes;
-        self.total.0.fetch_add(bytes, Ordering::Relaxed);
+        self.total.0.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     fn release(&mut self, bytes: usize) {
         self.bytes -= bytes;
-        self.total.0.fetch_sub(bytes, Ordering::Relaxed);
+        self.total.0.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     fn exceeds_limit(&self) -> bool {
@@ -134,6 +162,7 @@ impl DeferredCalls {
 impl Drop for DeferredCalls {
     fn drop(&mut self) {
         self.release(self.bytes);
+        self.end_burst();
     }
 }
 
@@ -162,9 +191,19 @@ impl<P: CallPlan> ConnectionState<P> {
         }
     }
 
+    /// Counts a call that has started. An urgent one may exceed the allowance.
+    pub fn on_call_started(&mut self) {
+        if self.deferred.allowance == 1 {
+            (self.deferred.total.0.bursts).fetch_add(1, Ordering::Relaxed);
+            // The next run of the task ends the burst, also if no call ever responds.
+            self.wake_driver();
+        }
+        self.deferred.allowance = self.deferred.allowance.saturating_sub(1);
+    }
+
     /// Returns true if a call may begin now.
     pub fn can_start_call(&self) -> bool {
-        self.calls_started < limits::CALLS_PER_POLL_MAX && self.client_is_reading()
+        self.deferred.allowance > 0 && self.client_is_reading()
     }
 
     /// Returns true if the client appears to read its responses.
@@ -211,5 +250,40 @@ impl<P: CallPlan> ConnectionState<P> {
             return Backpressure::None;
         };
         Backpressure::Disconnect(ConnectionError(ErrorCode::EnhanceYourCalm, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    /// Runs the task of a connection with more calls than it may start. Returns the started ones.
+    fn start_burst(state: &mut ConnectionState<String>) -> usize {
+        state.set_driver_waker(Waker::noop());
+        let start = || state.can_start_call().then(|| state.on_call_started());
+        std::iter::from_fn(start).count()
+    }
+
+    /// Goal: many connections together start no more calls in a round than the core takes, each
+    /// makes progress, and the limit ends with their bursts.
+    #[test]
+    fn connections_with_bursts_share_one_allowance() {
+        for count in [4, 100, 3000] {
+            let total = DeferredBytes::default();
+            let connect = |_| ConnectionState::new(total.clone());
+            let mut states: Vec<_> = (0..count).map(connect).collect();
+            let mut round = || states.iter_mut().map(start_burst).collect::<Vec<_>>();
+            assert!(round().iter().sum::<usize>() <= 8 * limits::CALLS_PER_ROUND_MAX);
+            let share = (limits::CALLS_PER_ROUND_MAX / count).max(1);
+            assert_eq!(round(), vec![share; count]);
+            // Half of them close, and the others have no further calls.
+            states.truncate(count / 2);
+            for state in &mut states {
+                state.set_driver_waker(Waker::noop());
+            }
+            assert_eq!(start_burst(&mut states[0]), limits::CALLS_PER_POLL_MAX);
+        }
     }
 }

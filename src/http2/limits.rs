@@ -22,6 +22,9 @@ pub const CLIENT_STALLED_RESPONSES_MAX: usize = 32;
 /// Calls that one connection starts before its task yields. Further calls are deferred to the next
 /// run of the task, when it is known whether the client reads the responses.
 pub const CALLS_PER_POLL_MAX: usize = 256;
+/// Calls that all connections with a burst start between two runs of another task, but at least one
+/// each. Equals the events that the core takes in one step.
+pub const CALLS_PER_ROUND_MAX: usize = 1024;
 /// Bytes buffered for writing to one client, including replies to control frames. Beyond it, the
 /// connection is closed with GOAWAY.
 pub const CLIENT_UNREAD_BYTES_MAX: usize = 1024 * 1024;

@@ -138,7 +138,6 @@ impl<V: CallService> FrameReader<V> {
                 RequestSink::Unary(..) => self.start_unary(&mut state, id, &prepared),
                 RequestSink::Chunks(..) | RequestSink::Handler(_) | RequestSink::Discard => {
                     self.spawn_slow_path(&mut state, id, &prepared);
-                    state.calls_started += 1;
                 }
             }
         }
@@ -307,7 +306,6 @@ impl<V: CallService> FrameReader<V> {
         if stream.deferred.is_some() {
             return; // The call is already deferred.
         }
-        state.calls_started += 1;
         let RequestSink::Unary(_, buffer) = &mut stream.inbound else {
             unreachable!("the stream buffers a unary request");
         };
@@ -328,7 +326,7 @@ impl<V: CallService> FrameReader<V> {
             stream.task = Some(task.abort_handle());
             stream.unread_bytes -= body.len();
             state.unread_bytes -= body.len();
-            return;
+            return state.on_call_started();
         }
         let pieces = match body.is_empty() {
             true => VecDeque::new(),
@@ -345,6 +343,7 @@ impl<V: CallService> FrameReader<V> {
         id: u32,
         prepared: &PreparedCall<V::Plan>,
     ) {
+        state.on_call_started();
         let stream = state.streams.get_mut(&id).expect("the stream is open");
         (stream.memory).on_slow_path(&mut state.stream_bytes, prepared);
         let body = Body::new(inbound::RequestBody::new(self.shared.clone(), id));
@@ -468,7 +467,6 @@ impl<V: CallService> FrameReader<V> {
         }
         if state.can_start_call() || self.service.is_urgent(&prepared.header) {
             self.spawn_slow_path(state, id, &prepared);
-            state.calls_started += 1;
         } else {
             state.defer(id, &prepared);
         }

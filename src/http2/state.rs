@@ -97,8 +97,6 @@ pub(super) struct ConnectionState<P: CallPlan> {
     last_ticket: u64,
     /// Calls deferred because the client does not read its responses.
     pub deferred: DeferredCalls,
-    /// Number of calls started since other tasks last ran.
-    pub calls_started: usize,
     /// Number of unary responses that wait because the client does not read.
     pub stalled: usize,
     driver: Option<Waker>,
@@ -228,7 +226,6 @@ impl<P: CallPlan> ConnectionState<P> {
             blocked: BTreeMap::new(),
             last_ticket: 0,
             deferred: DeferredCalls::new(deferred),
-            calls_started: 0,
             stalled: 0,
             driver: None,
             half_closed: BTreeSet::new(),
@@ -239,7 +236,7 @@ impl<P: CallPlan> ConnectionState<P> {
 
     /// Stores the waker of the driver. Called each time the driver is polled.
     pub fn set_driver_waker(&mut self, waker: &Waker) {
-        self.calls_started = 0;
+        self.deferred.on_poll();
         match &self.driver {
             Some(known) if known.will_wake(waker) => {}
             Some(_) | None => self.driver = Some(waker.clone()),
