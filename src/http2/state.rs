@@ -212,7 +212,7 @@ impl<P: CallPlan> Http2Stream<P> {
 pub(super) struct StreamClosed;
 
 impl<P: CallPlan> ConnectionState<P> {
-    fn new(deferred: DeferredBytes) -> Self {
+    pub(super) fn new(deferred: DeferredBytes) -> Self {
         Self {
             out: SendBuffer::default(),
             streams: BTreeMap::new(),
