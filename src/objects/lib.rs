@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod age;
+mod azure_batch;
 mod keys;
 mod providers;
 mod store;

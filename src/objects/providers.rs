@@ -13,6 +13,7 @@ use object_store::{
 };
 
 use crate::{
+    azure_batch::BatchConnector,
     store::OPERATION_TIME_MAX,
     url::{BackupUrl, Provider, is_endpoint, is_name},
 };
@@ -254,7 +255,9 @@ fn google(url: &BackupUrl, silence: Duration) -> Result<GoogleCloudStorageBuilde
 
 fn azure(url: &BackupUrl, silence: Duration) -> Result<MicrosoftAzureBuilder, String> {
     use AzureConfigKey::{AccessKey, AccountName, Client, ClientSecret, Endpoint, SasKey, Token};
-    let mut builder = MicrosoftAzureBuilder::from_env().with_container_name(&url.bucket);
+    let mut builder = MicrosoftAzureBuilder::from_env()
+        .with_container_name(&url.bucket)
+        .with_http_connector(BatchConnector);
     for (key, value) in timeouts("AZURE", silence) {
         builder = builder.with_config(Client(key), value);
     }
