@@ -26,7 +26,7 @@ use crate::BackupError;
 const MAGIC: &[u8] = b"fatedbak";
 const FORMAT: u8 = 1;
 /// Maximum size of a decompressed file. It is several times the largest that an uploader writes.
-const FILE_BYTES_MAX: u64 = 1 << 30;
+pub const FILE_BYTES_MAX: u64 = 1 << 30;
 /// Highest index, revision and time in a header. It leaves room for additions, and for the writes
 /// after a restore that has raised the revision to its limit, half of `i64::MAX`.
 const MOMENT_MAX: u64 = 3 << 61;

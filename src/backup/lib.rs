@@ -39,7 +39,7 @@ mod uploader;
 pub use agreement::RestoreAgreement;
 pub use catalog::{Catalog, RestorableRange, RestorePlan, RestoreTarget};
 pub use error::BackupError;
-pub use file::{Moment, parse_time, time_text};
+pub use file::{FILE_BYTES_MAX, Moment, parse_time, time_text};
 pub use journal::{Journal, JournalWriter};
 #[doc(hidden)]
 pub use layout::TIMELINES;

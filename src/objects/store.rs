@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use fated_backup::{BackupError, ObjectStore};
+use fated_backup::{BackupError, FILE_BYTES_MAX, ObjectStore};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use object_store::{Error, ObjectStoreExt, PutMode, path::Path};
 use tokio::{
@@ -33,9 +33,6 @@ pub(crate) const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
 const OPERATIONS_MAX: usize = 24;
 /// Number of files that one operation deletes, so that it stays far below its time limit.
 const DELETIONS_MAX: usize = 1000;
-/// Size above which a file counts as damaged and is not read, because the library allocates the
-/// reported size at once. Equals the limit for a decompressed file.
-const STORED_BYTES_MAX: u64 = 1 << 30;
 /// Time for which a drop waits for abandoned operations on a directory, which cannot be cancelled.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Time for which a directory that has lost all its files counts as unmounted, and not as emptied.
@@ -214,7 +211,8 @@ impl StoreAccess {
     async fn get(self: Arc<Self>, name: String) -> Result<Option<Bytes>, BackupError> {
         let path = self.path(&name)?;
         let read = match self.client.store.get(&path).await {
-            Ok(file) if file.meta.size > STORED_BYTES_MAX => {
+            // The library allocates the reported size at once.
+            Ok(file) if file.meta.size > FILE_BYTES_MAX => {
                 let reason = format!("it is too long, with {} bytes", file.meta.size);
                 return Err(BackupError::Damaged { name, reason });
             }
@@ -433,7 +431,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let url: BackupUrl = format!("file://{}", home.path().display()).parse().unwrap();
         let file = File::create(home.path().join("a")).unwrap();
-        file.set_len(STORED_BYTES_MAX + 1).unwrap();
+        file.set_len(FILE_BYTES_MAX + 1).unwrap();
         let store = BackupStore::open(&url, None).unwrap();
         let read = store.get("a").await;
         assert!(matches!(read, Err(BackupError::Damaged { .. })));
