@@ -16,7 +16,7 @@ use crate::{
 
 /// Overlap of the times of two consecutive timelines that is attributed to a difference between the
 /// clocks of two members. A greater one means that a clock was wrong.
-const TIME_OVERLAP_MS_MAX: u64 = 60_000;
+pub(crate) const TIME_OVERLAP_MS_MAX: u64 = 60_000;
 
 /// The state to restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

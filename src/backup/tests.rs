@@ -604,22 +604,22 @@ fn a_moment_is_not_taken_from_another_history() {
 /// Goal: a range that a wrong clock has stretched does not supply the state of another time.
 #[test]
 fn a_time_is_not_taken_from_the_range_of_a_wrong_clock() {
-    for days in [-20_000, 400] {
+    for minutes in [-20_000 * 24 * 60, -30, 30, 400 * 24 * 60] {
         let mut cluster = TestCluster::new(1);
         cluster.work(5);
         let before_ms = cluster.states[0].0;
-        for jump in [days, -days] {
-            cluster.jump_days(jump);
+        for jump in [minutes, -minutes] {
+            cluster.jump_minutes(jump);
             cluster.work(5);
         }
-        let (time_ms, timeline) = match days < 0 {
+        let (time_ms, timeline) = match minutes < 0 {
             true => (before_ms, 1),
             false => (cluster.now_ms() + 1000, 2),
         };
         let error = restored(&cluster.objects, Time(time_ms)).unwrap_err();
         assert!(error.to_string().contains("a clock was wrong"), "{error}");
         let named = complete(Catalog::load(&cluster.objects, Some(timeline))).unwrap();
-        assert_eq!(named.plan(Time(time_ms)).is_ok(), days < 0);
+        assert_eq!(named.plan(Time(time_ms)).is_ok(), minutes < 0);
         let found = restored(&cluster.objects, Latest).unwrap().0;
         assert_eq!(found, cluster.current());
     }

@@ -23,7 +23,7 @@ use fated_core::{backend::ReadSnapshot, kernel::Instant};
 use crate::{
     BackupError, BackupHost, BackupRole, Journal, Moment, ObjectStore, PinLimit, PinnedState,
     UploadEvent,
-    catalog::{ListScope, Timeline},
+    catalog::{ListScope, TIME_OVERLAP_MS_MAX, Timeline},
     change,
     file::{FileHeader, FileKind},
     journal::JournalMiss,
@@ -37,8 +37,9 @@ const CREATE_ATTEMPTS_MAX: u32 = 3;
 /// Number of ticks for which the uploader waits for the store or for its other task.
 const WAIT_TICKS_MAX: usize = 240;
 /// Lead of the times in a timeline over the clock from which a new timeline begins. Times never
-/// decrease, so one wrong clock would otherwise spoil all later ones.
-const CLOCK_LEAD_MS_MAX: u64 = 3_600_000;
+/// decrease, so one wrong clock would otherwise spoil all later ones. A restore detects a wrong
+/// clock only by the overlap of two timelines, so both limits are equal.
+const CLOCK_LEAD_MS_MAX: u64 = TIME_OVERLAP_MS_MAX;
 
 /// Settings of an uploader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -437,7 +438,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let ended = if has_other_history(&pinned.state, &tail.end, miss)? {
             TimelineEnd::different(tail)
         } else if is_ahead {
-            TimelineEnd::gap(tail, "its times are more than an hour ahead of the clock")
+            TimelineEnd::gap(tail, "its times are more than a minute ahead of the clock")
         } else if change::compact_revision(&pinned.state)? > tail.end.revision {
             TimelineEnd::gap(tail, "the changes after it have been compacted")
         } else {

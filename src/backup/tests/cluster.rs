@@ -389,7 +389,11 @@ impl TestCluster {
 
     /// Moves the wall clock forward or back.
     pub fn jump_days(&self, days: i64) {
-        let (host, jump_ms) = (&self.host, days * 86_400_000);
+        self.jump_minutes(days * 24 * 60);
+    }
+
+    pub fn jump_minutes(&self, minutes: i64) {
+        let (host, jump_ms) = (&self.host, minutes * 60_000);
         host.jumps_ms.set(host.jumps_ms.get() + jump_ms);
         let now_ms = self.now_ms().saturating_add_signed(jump_ms);
         host.now_ms.store(now_ms, Ordering::Relaxed);
