@@ -108,6 +108,11 @@ impl RestorableRange {
             && (start.time_ms..=end.time_ms).contains(&time_ms)
     }
 
+    /// Returns true if a later timeline continues the history of the range with earlier times.
+    pub(crate) fn is_set_back_by(&self, later: &Self) -> bool {
+        later.timeline() > self.timeline() && later.repeats_time(self, self.end().time_ms)
+    }
+
     /// Returns true if the range begins after a target.
     fn begins_after(&self, target: RestoreTarget) -> bool {
         match target {
@@ -608,6 +613,7 @@ impl Catalog {
             let writer = |range: &RestorableRange| (range.cluster(), range.last.is_external);
             (writer(range) != writer(latest) || !range.continues(latest))
                 && range.end().time_ms > latest.end().time_ms
+                && !self.ranges().any(|later| range.is_set_back_by(later))
         };
         match self.ranges().rfind(is_rival) {
             None => Ok(latest),

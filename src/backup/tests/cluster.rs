@@ -330,6 +330,12 @@ impl TestCluster {
         Self::create(id, objects, Memory::default(), self.now_ms(), adjust)
     }
 
+    /// Returns an empty cluster with another id and the same target.
+    pub fn replaced(&self, adjust: fn(&mut UploadSettings)) -> Self {
+        let (id, objects) = (self.host.cluster.get() + 1, self.objects.clone());
+        Self::create(id, objects, Memory::default(), self.now_ms(), adjust)
+    }
+
     /// Starts a cluster with an existing target, empty or restored from its first timeline.
     pub fn start(
         cluster: u64,

@@ -51,3 +51,23 @@ fn a_damaged_last_snapshot_does_not_admit_another_cluster() {
     other.work(3);
     assert_eq!(old.objects.names(), names);
 }
+
+/// Goal: a timeline that a wrong clock has ended in the future does not block the restore of a
+/// later cluster, and expires.
+#[test]
+fn a_future_end_of_an_earlier_cluster_is_ignored_and_expires() {
+    let mut old = TestCluster::new(1);
+    for days in [0, 400, -400] {
+        old.jump_days(days);
+        old.work(5);
+    }
+    let mut new = old.replaced(|settings| {
+        settings.retention = Duration::from_secs(20);
+        settings.accepts_other_cluster = true;
+    });
+    new.work(2);
+    assert_eq!(catalog(&old.objects).plan(Latest).unwrap().timeline, 3);
+    new.wait(100_000);
+    let found = catalog(&old.objects);
+    assert!(found.ranges().map(|range| range.timeline()).eq([3]));
+}

@@ -58,8 +58,11 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             let (number, end) = (range.timeline(), range.end());
             let is_successor = !is_own(range) && number > first_own;
             let is_same_history = range.last.lineage == verified.lineage;
-            // An end in the future is from a wrong clock. The true end precedes this timeline.
+            // An end in the future is from a wrong clock. The true end precedes the timelines that
+            // continue its history.
+            let mut expired = earlier.iter().filter(|it| it.end().time_ms < limit_ms);
             let is_expired = end.time_ms < limit_ms
+                || (end.time_ms > now_ms && expired.any(|later| range.is_set_back_by(later)))
                 || (is_same_history && end.time_ms > now_ms && oldest_needed.is_some());
             let is_ahead = is_same_history && end.index > verified.end.index;
             // An abandoned history may be the only copy of the data that this cluster has lost.
