@@ -8,7 +8,7 @@ use std::{
 
 use fated::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-    AuthUserGrantRoleRequest, auth_client::AuthClient,
+    AuthUserGrantRoleRequest, AuthenticateRequest, auth_client::AuthClient,
 };
 
 use crate::support::{Client, Cluster, Server, TIMEOUT, wait_for};
@@ -306,4 +306,37 @@ fn v2_requests_use_permissions_of_v3_users() {
     is_logged(&["Authenticate", "ann", "authentication failed"]);
     assert!(!calls.contains("secret"), "{calls}");
     assert!(!calls.contains("Watch/Watch"), "no client watches: {calls}");
+}
+
+/// Goal: with signed tokens, a concurrent change of other roles does not reject a valid password.
+#[test]
+fn changes_of_roles_do_not_reject_a_valid_password() {
+    let key = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(key.path(), [b'k'; 32]).unwrap();
+    let path = key.path().display();
+    let token = format!("--auth-token=jwt,sign-method=HS256,priv-key={path}");
+    let server = Server::single(&["--enable-v2", "--bcrypt-cost=4", &token]);
+    let client = server.client();
+    enable_users(&client);
+    let ann = "authorization: Basic YW5uOnNlY3JldA==\r\n";
+    let add_role = |name: String| {
+        let mut auth = AuthClient::new(client.channel());
+        let login = client.run(auth.authenticate(AuthenticateRequest {
+            name: "root".into(),
+            password: "secret".into(),
+        }));
+        let token = login.unwrap().token.parse().unwrap();
+        let mut request = tonic::Request::new(AuthRoleAddRequest { name });
+        request.metadata_mut().insert("token", token);
+        client.run(auth.role_add(request)).unwrap();
+    };
+    for round in 0..20 {
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let response = http_request(&server, "POST", "/v2/keys/a", ann, "value=1");
+                assert_contains(&response, &["201 Created"]);
+            });
+            add_role(format!("r{round}"));
+        });
+    }
 }

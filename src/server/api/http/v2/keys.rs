@@ -24,6 +24,7 @@ const METHODS: [Method; 5] = [
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// Operation of a request.
+#[derive(Clone)]
 enum KeyOperation {
     Read {
         recursive: bool,
@@ -73,7 +74,23 @@ async fn execute(
     let parse = |form| parse_operation(&parts.method, path.clone(), &form, now(services.handle()));
     let operation = operation.and_then(parse);
     let operation = operation.map_err(ExchangeError::Tree)?;
-    let credentials = auth::authenticate(services, &parts).await?;
+    loop {
+        let credentials = auth::authenticate(services, &parts).await?;
+        match run_operation(handle, credentials, path.clone(), operation.clone()).await {
+            // A change of any user or role since the login has outdated its signed token. The
+            // operation had no effect, and the timeout of the caller ends the repetition.
+            Err(ExchangeError::Store(ApiError::AuthOldRevision)) => {}
+            result => return result,
+        }
+    }
+}
+
+async fn run_operation(
+    handle: &Handle,
+    credentials: Credentials,
+    path: Path,
+    operation: KeyOperation,
+) -> Result<Response<Body>, ExchangeError> {
     let page = match operation {
         KeyOperation::Read { recursive, quorum } => {
             let create = || ReadExchange::new(path.clone(), recursive, quorum, now(handle));
