@@ -11,7 +11,7 @@
 //! part copies the position of the last commit. The copy computes its own digest, and is complete
 //! only if that equals the digest of the source. The two stores may have different data formats.
 
-use std::{ops::ControlFlow, path::Path};
+use std::{io, ops::ControlFlow, path::Path};
 
 use fated_core::{
     backend::{Bucket, ReadSnapshot, WriteBatch},
@@ -151,11 +151,19 @@ impl StoreCopy {
     }
 }
 
+/// Returns the free space of a file system in bytes, or `None` if it reports no size, as ramfs and
+/// a tmpfs without a limit do.
+#[doc(hidden)]
+pub fn available_bytes(dir: &Path) -> io::Result<Option<u64>> {
+    let stats = rustix::fs::statvfs(dir)?;
+    Ok((stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize)))
+}
+
 /// Returns an error if the file system would have less than `SPARE_BYTES` left after writing
 /// `bytes` bytes. The reserve matters because the member stops if the log cannot be written.
 pub fn check_free_space(dir: &Path, bytes: u64) -> Result<(), DiskError> {
-    let stats = rustix::fs::statvfs(dir).map_err(|error| disk_error(dir, &error.into()))?;
-    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+    let free = available_bytes(dir).map_err(|error| disk_error(dir, &error))?;
+    let free = free.unwrap_or(u64::MAX);
     if free >= bytes.saturating_add(SPARE_BYTES) {
         return Ok(());
     }
@@ -165,4 +173,19 @@ pub fn check_free_space(dir: &Path, bytes: u64) -> Result<(), DiskError> {
         dir.display()
     );
     Err(DiskError::new(DiskErrorKind::Full, detail))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Method: procfs reports zero blocks, as ramfs does.
+    #[test]
+    fn a_file_system_without_a_size_is_not_full() {
+        let dir = Path::new("/proc");
+        if dir.try_exists().unwrap() {
+            assert_eq!(available_bytes(dir).unwrap(), None);
+            check_free_space(dir, 1 << 30).unwrap();
+        }
+    }
 }

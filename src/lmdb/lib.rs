@@ -57,6 +57,7 @@ mod verify;
 
 pub use backend::Lmdb;
 pub use checksum::DataFormat;
+pub use defragmentation::available_bytes;
 pub use held::HeldDirectory;
 pub use layout::{sync_path, unshare_file};
 pub use os_error::{REREAD_PAUSE, disk_error, read_with_retry};

@@ -170,9 +170,11 @@ fn measure(
 
 /// Prints the needed and the available space. Returns an error if it does not suffice.
 fn check_space(data_dir: &Path, needed: u64) -> Result<(), String> {
-    let disk = rustix::fs::statvfs(data_dir);
-    let disk = disk.map_err(|error| format!("{}: {error}", data_dir.display()))?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let free = fated_lmdb::available_bytes(data_dir);
+    let Some(free) = free.map_err(|error| format!("{}: {error}", data_dir.display()))? else {
+        fact("disk space", format!("up to {} needed", size_text(needed)));
+        return Ok(());
+    };
     let sizes = format!(
         "up to {} needed, {} free",
         size_text(needed),

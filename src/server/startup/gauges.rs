@@ -11,7 +11,7 @@ use prometheus::{
     proto::MetricFamily,
 };
 
-use super::storage::{Store, free_bytes};
+use super::storage::Store;
 use crate::host::{metrics::register, wal::WalDir};
 
 const VALID: &str = "the metric name and label are valid";
@@ -44,7 +44,7 @@ impl DiskSpaceGauge {
     /// Measures both file systems, and blocks while one hangs. A failure keeps the last value.
     pub(super) fn update(&self) {
         for (label, path) in &self.dirs {
-            if let Some(bytes) = free_bytes(path) {
+            if let Ok(Some(bytes)) = fated_lmdb::available_bytes(path) {
                 self.gauge.with_label_values(&[*label]).set(bytes as f64);
             }
         }

@@ -8,7 +8,7 @@ use fated_core::{
     host::executor::Executor,
     kernel::{DiskError, DiskOp, DiskOutcome, Fault},
 };
-use fated_lmdb::{DataFormat, Lmdb};
+use fated_lmdb::{DataFormat, Lmdb, available_bytes};
 use fated_platform::{crash, restart};
 use serde_json::json;
 use tokio::sync::watch;
@@ -133,18 +133,13 @@ impl PinLimit for UploadPins {
     }
 }
 
-/// Returns the free space of a file system in bytes, unless it has failed.
-pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
-    let stats = rustix::fs::statvfs(dir).ok()?;
-    Some(stats.f_bavail.saturating_mul(stats.f_frsize))
-}
-
 /// Returns the bytes by which the file of the store can grow, unless its disk has failed. Under
 /// `ulimit -v`, the memory map can be full before the file system.
 fn growth_bytes(store: &Store) -> Option<u64> {
     let file_bytes = store.size().ok()?.file_bytes;
     let unused_map_bytes = store.capacity_bytes().saturating_sub(file_bytes);
-    Some(free_bytes(store.dir())?.min(unused_map_bytes))
+    let free_bytes = available_bytes(store.dir()).ok()?;
+    Some(free_bytes.unwrap_or(u64::MAX).min(unused_map_bytes))
 }
 
 /// Limits the free space that is lost while snapshots are pinned.
