@@ -26,7 +26,7 @@ use super::{
 use crate::{
     failure::Failure,
     flags::duration,
-    utl::{backup::KeyFlag, status},
+    utl::{backup::KeyFlag, file::sync_name, status},
 };
 
 /// Name of a snapshot, with the time in UTC. Names sort by age.
@@ -197,7 +197,7 @@ fn keep_before_setback(
     if now.is_none_or(|now| now < before) {
         let kept = format!("kept-{previous}");
         fs::rename(directory.join(previous), directory.join(&kept))?;
-        fs::File::open(directory)?.sync_all()?;
+        sync_name(&directory.join(&kept))?;
         let cause = match now {
             Some(now) => format!(
                 "the revision has fallen from {before} to {now}, as after a loss of data or a \

@@ -2,7 +2,7 @@
 //! restore.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::{self, Write},
     path::{Path, PathBuf},
 };
@@ -18,7 +18,7 @@ use super::{CommandContext, backup::Backup, global::Global, print::print_line};
 use crate::{
     failure::Failure,
     go, progress,
-    utl::file::{PartialFile, compare_digests, partial_path},
+    utl::file::{PartialFile, compare_digests, partial_path, sync_name},
 };
 
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
@@ -216,9 +216,6 @@ pub(super) async fn save_with(
     compare_digests(&part, &tail, digest.finish().as_ref()).map_err(Failure::interrupted)?;
     before_rename(&part)?;
     fs::rename(&part, path).map_err(|error| to_failure("rename", &error))?;
-    let parent = path
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()?;
+    sync_name(path)?;
     Ok(version)
 }

@@ -15,11 +15,10 @@ use fated_core::{
     backend::{Backend, ReadSnapshot, stream::read_chunk},
     kernel::{DiskErrorKind, Fault},
 };
-use fated_lmdb::sync_path;
 use fated_server::host::wal::segments;
 
 use super::{
-    file::{PartialFile, partial_path},
+    file::{PartialFile, partial_path, sync_name},
     offline::{MemberDirs, OfflineMember, lock_member},
 };
 use crate::progress;
@@ -86,7 +85,7 @@ pub fn save<S: ReadSnapshot>(snapshot: &S, filename: &Path, revision: i64) -> Re
     let partial = PartialFile::create(&part).map_err(|error| path_error(&part, &error))?;
     write_to(snapshot, (&partial.file, &part), None)?;
     fs::rename(&part, filename).map_err(|error| path_error(filename, &error))?;
-    sync_path(directory_of(filename)).map_err(|error| error.to_string())?;
+    sync_name(filename).map_err(|error| path_error(directory_of(filename), &error))?;
     println!("Snapshot saved at {}", filename.display());
     eprintln!("it holds revision {revision}");
     Ok(())
