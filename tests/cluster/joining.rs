@@ -69,7 +69,7 @@ fn an_empty_member_with_a_removed_initial_id_joins() {
     cluster.start_all();
     assert!(!first.wait_exit(TIMEOUT).success());
     first.wait_log("start this member again", TIMEOUT);
-    first.spawn();
+    first.spawn_with_long_inquiries();
     first.wait_log("this member was promoted to a voter", TIMEOUT * 2);
 }
 
@@ -101,7 +101,7 @@ fn a_member_with_a_removed_initial_id_and_an_empty_log_joins() {
     cluster.start_all();
     assert!(!first.wait_exit(TIMEOUT).success());
     cluster.settle();
-    first.spawn();
+    first.spawn_with_long_inquiries();
     first.wait_log("this member was promoted to a voter", TIMEOUT * 2);
 }
 
@@ -132,7 +132,7 @@ fn a_member_that_has_returned_with_a_removed_initial_id_joins() {
     cluster.start_all();
     assert!(!second.wait_exit(TIMEOUT).success());
     cluster.settle();
-    second.spawn();
+    second.spawn_with_long_inquiries();
     second.wait_log("this member was promoted to a voter", TIMEOUT * 2);
 }
 

@@ -66,6 +66,14 @@ impl Server {
         self.wait_log(READY_LINE, TIMEOUT);
     }
 
+    /// Starts the process with 9 s more for its inquiries at other members. After a timeout, it
+    /// would start as if they were stopped.
+    pub fn spawn_with_long_inquiries(&mut self) {
+        let flags = ["--heartbeat-interval=1000", "--election-timeout=10000"];
+        self.plan.flags.extend(flags.map(String::from));
+        self.spawn();
+    }
+
     /// Kills the process, starts it again and waits until it is ready.
     pub fn restart(&mut self) {
         self.kill();

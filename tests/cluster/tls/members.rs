@@ -118,7 +118,7 @@ fn members_verify_each_other() {
         .plan_mut()
         .flags
         .push("--auto-repair=false".to_owned());
-    members[2].spawn();
+    members[2].spawn_with_long_inquiries();
     assert_eq!(members[2].wait_exit(TIMEOUT).code(), Some(1));
     members[2].wait_log("has already been bootstrapped", TIMEOUT);
 }
