@@ -146,37 +146,43 @@ fn a_reset_ends_an_applied_write_and_the_watch_of_its_connection() {
     chaos.interrupt();
 }
 
+/// Method: repeats a run in which a busy machine has caused the election before any fault.
 #[test]
 fn faults_of_the_leader_cause_an_election_and_end() {
     for fault in ["leader-kill", "leader-pause", "leader-isolate"] {
-        let (chaos, clients) = ChaosProcess::serve(fault);
-        let term = clients[0].status().unwrap().raft_term;
         poll(|| {
-            clients[0]
-                .put("k", "v")
-                .ok()?
-                .header
-                .filter(|it| it.raft_term > term)
+            let (chaos, clients) = ChaosProcess::serve(fault);
+            let term = clients[0].status().unwrap().raft_term;
+            let put = || clients[0].put("k", "v").ok()?.header;
+            poll(|| put().filter(|it| it.raft_term > term));
+            poll(|| clients.iter().all(|it| has_key(it, "k")).then_some(()));
+            chaos.interrupt().find(&format!(": {fault} ("))
         });
-        poll(|| clients.iter().all(|it| has_key(it, "k")).then_some(()));
-        assert!(chaos.interrupt().contains(&format!(": {fault} (")));
     }
 }
 
-/// Method: lower bounds of the duration, which a slow machine cannot violate.
+/// Method: lower bounds of the duration, which a slow machine cannot violate. Repeats a run in
+/// which an election has prevented the fault or moved it to another member.
 #[test]
 fn faults_of_disks_delay_a_write_at_the_leader() {
     for (fault, millis_min) in [("disk-slow", 100), ("disk-stall", 1000)] {
-        let (chaos, clients) = ChaosProcess::serve(fault);
-        let is_leader = |client: &&Client| {
-            let status = client.status().unwrap();
-            status.leader == status.header.unwrap().member_id
-        };
-        let leader = poll(|| clients.iter().find(is_leader));
-        let start = std::time::Instant::now();
-        poll(|| leader.put("k", "v").ok());
-        assert!(start.elapsed().as_millis() >= millis_min, "{fault}");
-        chaos.interrupt();
+        poll(|| {
+            let (chaos, clients) = ChaosProcess::serve(fault);
+            let (leader, term) = poll(|| {
+                clients.iter().find_map(|client| {
+                    let status = client.status().unwrap();
+                    let is_leader = status.leader == status.header.unwrap().member_id;
+                    is_leader.then_some((client, status.raft_term))
+                })
+            });
+            let start = std::time::Instant::now();
+            let header = poll(|| leader.put("k", "v").ok()?.header);
+            let is_delayed = start.elapsed().as_millis() >= millis_min;
+            let has_fault = chaos.interrupt().contains(&format!(": {fault} ("));
+            let is_affected = has_fault && header.raft_term == term;
+            assert!(is_delayed || !is_affected, "{fault}");
+            is_delayed.then_some(())
+        });
     }
 }
 
@@ -187,7 +193,14 @@ fn a_new_member_serves_the_data_at_the_same_url() {
     let ids = || clients.iter().map(id).collect::<Option<Vec<_>>>();
     let before = poll(ids);
     poll(|| clients.iter().find_map(|client| client.put("k", "v").ok()));
-    poll(|| ids().filter(|ids| *ids != before));
+    poll(|| {
+        let is_replaced = ids()? != before;
+        if !is_replaced {
+            // A call during an election starts no fault, so the write may not have.
+            drop(clients[0].get("k"));
+        }
+        is_replaced.then_some(())
+    });
     poll(|| clients.iter().all(|it| has_key(it, "k")).then_some(()));
     chaos.interrupt();
 }
