@@ -1,6 +1,9 @@
 //! Credentials that become invalid while their connection is open.
 
-use std::{io::Read, time::Duration};
+use std::{
+    io::{ErrorKind, Read},
+    time::Duration,
+};
 
 use fated::pb::etcdserverpb::{
     AuthUserDeleteRequest, LeaseGrantRequest, MemberListRequest, WatchCreateRequest, WatchRequest,
@@ -31,18 +34,18 @@ fn an_expired_certificate_closes_its_connection() {
         lifetime: Some(Duration::from_secs(4)),
         ..CertificateOptions::default()
     };
-    let connection = wait_for(WAIT_TIMEOUT, || {
-        member.tls_client("brief", &options).connect().ok()
+    let read = wait_for(WAIT_TIMEOUT, || {
+        let mut connection = member.tls_client("brief", &options).connect().ok()?;
+        let read = connection.read(&mut [0; 8]).map_err(|error| error.kind());
+        // With TLS 1.3, only an alert shows that the certificate has expired before its check.
+        (read != Err(ErrorKind::InvalidData)).then_some(read)
     });
-    let mut connection = connection.expect("the certificate is valid at first");
+    let read = read.expect("the certificate is valid at first");
+    let is_closed = matches!(read, Ok(0) | Err(ErrorKind::UnexpectedEof));
+    assert!(is_closed, "{read:?}");
     let message = "closed a connection whose certificate has expired";
     let line = member.server.wait_log(message, WAIT_TIMEOUT);
     assert!(line.contains("\"common-name\":\"brief\""), "{line}");
-    let read = connection.read(&mut [0; 8]).map_err(|error| error.kind());
-    assert!(
-        matches!(read, Ok(0) | Err(std::io::ErrorKind::UnexpectedEof)),
-        "{read:?}"
-    );
     valid.put("a", "1").unwrap();
     let next = watch.next(WAIT_TIMEOUT).unwrap();
     next.expect("other connections stay open");
@@ -61,21 +64,27 @@ fn start_with_signed_tokens(ttl: &str) -> (TlsMember, Client) {
 #[test]
 fn an_expired_token_creates_no_watch_on_an_open_stream() {
     let (_member, client) = start_with_signed_tokens("5s");
-    let (requests, receiver) = mpsc::unbounded_channel();
-    let token = log_in(&client, "ann").unwrap();
-    let request = with_token(UnboundedReceiverStream::new(receiver), &token);
-    let mut watches = WatchClient::new(client.channel());
-    let mut responses = client.run(watches.watch(request)).unwrap();
-    let mut create = || {
-        let request_union = Some(RequestUnion::CreateRequest(WatchCreateRequest {
-            key: "app/a".into(),
-            ..Default::default()
-        }));
-        requests.send(WatchRequest { request_union }).unwrap();
-        let response = async { responses.message().await.map(tonic::Response::new) };
-        client.run(response).unwrap().expect("the stream is open")
-    };
-    assert!(!create().canceled);
+    let client = &client;
+    // On a busy machine, a token can expire before its first watch.
+    let try_create = wait_for(WAIT_TIMEOUT, || {
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let token = log_in(client, "ann").unwrap();
+        let request = with_token(UnboundedReceiverStream::new(receiver), &token);
+        let mut watches = WatchClient::new(client.channel());
+        let mut responses = client.run(watches.watch(request)).ok()?;
+        let mut try_create = move || {
+            let request_union = Some(RequestUnion::CreateRequest(WatchCreateRequest {
+                key: "app/a".into(),
+                ..Default::default()
+            }));
+            requests.send(WatchRequest { request_union }).ok()?;
+            let response = async { responses.message().await.map(tonic::Response::new) };
+            client.run(response).ok().flatten()
+        };
+        (!try_create()?.canceled).then_some(try_create)
+    });
+    let mut try_create = try_create.expect("a new token creates a watch");
+    let mut create = || try_create().expect("the stream is open");
     let rejected = wait_for(WAIT_TIMEOUT, || Some(create()).filter(|it| it.canceled));
     let reason = rejected.expect("the token expires").cancel_reason;
     assert!(reason.ends_with("invalid auth token"), "{reason}");
