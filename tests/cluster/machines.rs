@@ -17,7 +17,7 @@ use std::{
 use tonic::{Code, Status};
 
 use self::network::{Machine, Network};
-use crate::support::{Client, TIMEOUT, namespaces, wait_for};
+use crate::support::{Client, TIMEOUT, eventually, namespaces, wait_for};
 
 const NAME: &str = "cluster::machines::silent_machines_are_noticed_and_return_at_once";
 /// Maximum time until a recovered machine serves requests and accepts writes.
@@ -58,12 +58,16 @@ fn a_follower_loses_power(network: &mut Network, outage: Duration) {
     let ids = network.ids();
     // A successful addition shows that later rejections are caused only by the lost member.
     let client = network.machines[leader].client();
-    let added = wait_for(TIMEOUT, || {
-        client.member_add("http://10.77.0.8:2380", true).ok()
+    // During an election, a change can time out with or without effect, so the list decides.
+    let learner = eventually("all are healthy", || {
+        drop(client.member_add("http://10.77.0.8:2380", true));
+        let members = client.members().ok()?.members;
+        members.into_iter().find(|member| member.is_learner)
     });
-    let added = added.and_then(|added| added.member);
-    let removed = client.member_remove(added.expect("all are healthy").id);
-    removed.expect("a learner can always be removed");
+    eventually("a learner can always be removed", || {
+        drop(client.member_remove(learner.id));
+        (client.members().ok()?.members.len() == 3).then_some(())
+    });
     let begin = Instant::now();
     network.machines[lost].lose_power();
     for index in [leader, other] {

@@ -241,10 +241,11 @@ fn unix_sockets_support_tls() {
     members[0].client().put("a", "1").unwrap();
     assert_eq!(members[2].client().get("a").unwrap().unwrap(), "1");
     let tls_client = TlsClient::new(0, &authority.pem());
-    let response = tls_client
-        .get_over_unix_socket(&socket("clients-of-m1"), "/health")
-        .unwrap();
-    assert!(response.contains("\"health\":\"true\""), "{response}");
+    let healthy = wait_for(TIMEOUT, || {
+        let response = tls_client.get_over_unix_socket(&socket("clients-of-m1"), "/health");
+        response.unwrap().find("\"health\":\"true\"")
+    });
+    healthy.expect("the member is healthy outside of an election");
 }
 
 /// Goal: bootstrap through a discovery service works if the service requires client certificates.

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 
 use super::{TlsMember, visitor::TlsClient};
-use crate::support::Client;
+use crate::support::{Client, eventually};
 
 /// Goal: as with etcd, a TLS port that also serves HTTP accepts pings without an open call.
 #[test]
@@ -30,8 +30,11 @@ fn idle_clients_may_ping_on_a_tls_port() {
 #[test]
 fn a_call_without_tls_fails_with_the_cause() {
     let member = TlsMember::start(&[], |_, _| {});
-    let client = Client::new(&format!("http://127.0.0.1:{}", member.port()));
-    let status = client.get("a").unwrap_err();
-    assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");
+    let endpoint = format!("http://127.0.0.1:{}", member.port());
+    // The member waits only 750 ms for the call after the preface.
+    let status = eventually("the call fails with FailedPrecondition", || {
+        let status = Client::new(&endpoint).get("a").unwrap_err();
+        (status.code() == tonic::Code::FailedPrecondition).then_some(status)
+    });
     assert!(status.message().contains("HTTPS server"), "{status}");
 }
