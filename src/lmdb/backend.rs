@@ -154,6 +154,16 @@ impl Lmdb {
         &self.shared.layout.held
     }
 
+    /// Returns the path of the live store's file if nothing exists there any more.
+    #[doc(hidden)]
+    pub fn missing_file(&self) -> Option<PathBuf> {
+        let live_dir = || lock(&self.shared.live).store.dir().to_owned();
+        let path = live_dir().join(layout::DATA_FILE);
+        // The store may have been replaced and removed meanwhile.
+        (crate::is_present(&path).is_ok_and(|it| !it) && path.starts_with(live_dir()))
+            .then_some(path)
+    }
+
     /// Returns the size in bytes to which the file of the live store can grow.
     pub fn capacity_bytes(&self) -> u64 {
         self.live().store.map_bytes()

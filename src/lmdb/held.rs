@@ -12,7 +12,7 @@ use fated_core::kernel::{DiskError, DiskErrorKind};
 
 use super::os_error::disk_error;
 
-/// An open directory with its path. A volume may be mounted over it, or it may be moved or deleted.
+/// An open directory or file with its path. It may be covered by a mount, moved or deleted.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct HeldDirectory(Arc<(PathBuf, File)>);

@@ -198,6 +198,34 @@ fn a_member_stops_when_its_directory_is_replaced() {
     assert_eq!(member.client().get("key").unwrap(), Some("value".into()));
 }
 
+/// Goal: no write goes to a segment that a copy has replaced without the next start reporting it.
+#[test]
+fn a_member_stops_when_its_segment_is_replaced() {
+    let mut member = Server::single(&[]);
+    member.client().put("key", "value").unwrap();
+    let dir = member.plan().data_dir.join("member");
+    wait_for(TIMEOUT, || dir.join("identity.json").exists().then_some(())).unwrap();
+    let (segment, twin) = (dir.join("wal/0000000000000001.wal"), dir.join("twin"));
+    copy(&segment, &twin);
+    fs::rename(twin, segment).unwrap();
+    assert!(!member.wait_exit(TIMEOUT).success());
+    assert_exits(&mut member, "may include acknowledged writes");
+}
+
+#[test]
+fn a_deleted_file_is_logged_while_a_snapshot_can_be_saved() {
+    let store = "store-0000000000000001/data.mdb";
+    for name in ["wal/0000000000000001.wal", store] {
+        let member = Server::single(&[]);
+        member.client().put("key", "value").unwrap();
+        let dir = &member.plan().data_dir;
+        fs::remove_file(dir.join("member").join(name)).unwrap();
+        let line = member.wait_log("a file of this member was deleted", TIMEOUT);
+        assert!(line.contains(name), "{line}");
+        save(&member.client(), &dir.with_extension("saved"));
+    }
+}
+
 /// Goal: a member that has started alone on an empty mount point does not mark the volume of its
 /// cluster for a repair.
 #[test]

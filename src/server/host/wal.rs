@@ -54,6 +54,8 @@ pub struct WalDir {
     fsync: bool,
     io_mode: IoMode,
     bounds: Arc<Mutex<LogBounds>>,
+    /// The segment of `LogBounds::end`. It has its own lock, which a write that hangs leaves free.
+    active: Arc<Mutex<Option<HeldDirectory>>>,
 }
 
 /// The part of the log that must be on the disk. The workers update it, so that the log can be
@@ -94,6 +96,7 @@ impl WalDir {
             fsync: false,
             io_mode: IoMode::Cached,
             bounds: Arc::default(),
+            active: Arc::default(),
         })
     }
 
@@ -141,6 +144,11 @@ impl WalDir {
     /// Returns the directory as it was opened.
     pub(crate) fn held_dir(&self) -> &HeldDirectory {
         &self.held
+    }
+
+    /// Returns the segment that was extended last. It is not removed while the guard exists.
+    pub(crate) fn active_segment(&self) -> MutexGuard<'_, Option<HeldDirectory>> {
+        self.active.lock().expect("the lock is not poisoned")
     }
 
     fn bounds(&self) -> MutexGuard<'_, LogBounds> {
@@ -335,6 +343,10 @@ impl WalWriter {
         let mut bounds = self.dir.bounds();
         output.write_all_at(bytes, offset).map_err(to_error)?;
         if extends_log(bytes) {
+            if bounds.end.is_none_or(|end| end.segment != segment) {
+                // After a failure, only the scrub detects the loss of this segment.
+                *self.dir.active_segment() = HeldDirectory::open(&path()).ok();
+            }
             let offset = offset + bytes.len() as u64;
             bounds.end = Some(Position { segment, offset });
         }

@@ -1,11 +1,14 @@
-//! Detects directories that are covered, moved or deleted while the member runs.
+//! Detects directories and files that are covered, moved or deleted while the member runs.
 //!
 //! A member writes to its open files. If other data have taken their place, as after the late mount
 //! of a volume, it stops. If nothing has, it continues, because its files may be the only copy.
 //!
 //! Invariant: this process changes neither the store nor the log of the other data.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use fated_core::kernel::{Event, Fault, Signal};
 use fated_lmdb::HeldDirectory;
@@ -30,19 +33,24 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of checks after which the loss of a directory is logged again.
 const CHECKS_PER_WARNING: u64 = 60;
 
-/// The directories of the store and of the log.
+const DIRECTORY_LOST: &str = "the directory of this member was deleted or moved, and the member \
+                              stops when it needs a new file";
+const FILE_LOST: &str = "a file of this member was deleted or moved, and the next start lacks it";
+
+/// The directories of the store and of the log, and the log itself after the start.
 #[derive(Clone, Debug)]
-pub(super) struct OpenDirectories([HeldDirectory; 2]);
+pub(super) struct OpenDirectories([HeldDirectory; 2], Option<WalDir>);
 
 impl OpenDirectories {
     pub fn new(store: &Store, wal: &WalDir) -> Self {
-        Self([store.held_dir().clone(), wal.held_dir().clone()])
+        let dirs = [store.held_dir().clone(), wal.held_dir().clone()];
+        Self(dirs, Some(wal.clone()))
     }
 
     /// Holds the directories before the store is opened.
     pub fn at_start(member_dir: &Path, wal: &WalDir) -> Result<Self, Fault> {
         let member = HeldDirectory::open(member_dir)?;
-        Ok(Self([member, wal.held_dir().clone()]))
+        Ok(Self([member, wal.held_dir().clone()], None))
     }
 
     /// Ends a start whose findings and locks belong to a directory that other data have covered.
@@ -63,7 +71,25 @@ impl OpenDirectories {
                 return Err(Fault::State(error.detail));
             }
         }
-        Ok(())
+        // A copy that is renamed to the segment, as by rsync, receives none of the later writes.
+        let active = self.1.as_ref().map(WalDir::active_segment);
+        let segment = active.as_deref().and_then(Option::as_ref);
+        let checked = segment.map_or(Ok(()), HeldDirectory::check);
+        checked.map_err(|error| Fault::State(error.detail))
+    }
+
+    /// Returns the message and the path for a directory or an open file that is no longer in place.
+    fn find_lost(&self, store: &Store) -> Option<(&'static str, PathBuf)> {
+        let mut dirs = self.0.iter();
+        if let Some(dir) = dirs.find(|it| it.is_missing() || it.check().is_err()) {
+            return Some((DIRECTORY_LOST, dir.path().to_owned()));
+        }
+        let segment = self.1.as_ref().and_then(|wal| {
+            let active = wal.active_segment();
+            let missing = active.as_ref().filter(|it| it.is_missing());
+            missing.map(|it| it.path().to_owned())
+        });
+        Some((FILE_LOST, segment.or_else(|| store.missing_file())?))
     }
 
     /// Returns the reason for the end of a member that has halted with `fault`. A directory that
@@ -77,29 +103,27 @@ impl OpenDirectories {
         }
     }
 
-    /// Stops the member once `check` fails, and logs the loss of a directory. Also updates
-    /// `space`, on the blocking thread of each check.
-    pub async fn watch(self, space: DiskSpaceGauge, events: UnboundedSender<Event>, log: Log) {
+    /// Stops the member once `check` fails, and logs the loss of a directory or a file. Also
+    /// updates `space`, on the blocking thread of each check.
+    pub async fn watch(
+        self,
+        (store, space): (Store, DiskSpaceGauge),
+        events: UnboundedSender<Event>,
+        log: Log,
+    ) {
         let mut checks_since_loss = 0_u64;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let (own, space) = (self.clone(), space.clone());
+            let (own, store, space) = (self.clone(), store.clone(), space.clone());
             let find_lost = move || {
                 space.update();
-                let mut lost = own
-                    .0
-                    .iter()
-                    .filter(|it| it.is_missing() || it.check().is_err());
-                own.check()
-                    .map(|()| lost.next().map(|dir| json!(dir.path())))
+                own.check().map(|()| own.find_lost(&store))
             };
             match tokio::task::spawn_blocking(find_lost).await {
-                Ok(Ok(Some(path))) => {
+                Ok(Ok(Some((loss, path)))) => {
                     if checks_since_loss.is_multiple_of(CHECKS_PER_WARNING) {
-                        let message = "the directory of this member was deleted or moved, and the \
-                                       member stops when it needs a new file; without another \
-                                       copy, run `fatedctl snapshot save` now";
-                        log.error(message, &[("path", path)]);
+                        let remedy = "without another copy, run `fatedctl snapshot save` now";
+                        log.error(&format!("{loss}; {remedy}"), &[("path", json!(path))]);
                     }
                     checks_since_loss += 1;
                 }

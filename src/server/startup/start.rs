@@ -210,7 +210,7 @@ async fn run_member(
     let handle = create_handle(config, queue.0.clone(), (&registry, &metrics));
     let (audit, timeline) = reporting::start(&handle, &registry, &config.settings, log)?;
     let dirs = OpenDirectories::new(&store, &wal);
-    let space = DiskSpaceGauge::new(&registry, &store, &wal);
+    let watched = (store.clone(), DiskSpaceGauge::new(&registry, &store, &wal));
     let target = ScrubTarget {
         member: node_config.member,
         store,
@@ -221,7 +221,7 @@ async fn run_member(
     handle.start_tasks(&node_config);
     let member = (&mut node, &node_config, booted.pins);
     let mut backup = MemberBackup::start(member, config, &handle, &registry, log)?;
-    tokio::spawn(dirs.clone().watch(space, queue.0.clone(), log.clone()));
+    tokio::spawn(dirs.clone().watch(watched, queue.0.clone(), log.clone()));
     let identity = identity::maintain(&handle, (config, &dirs), &node_config, booted.repairs, log);
     let (configs, access) = ((config, &node_config), (peer_tls.clone(), source));
     let restart = InitialPeers::watch(configs, &node, access, (&handle, &signals.0, log));
