@@ -92,6 +92,27 @@ fn a_supervisor_is_notified_of_the_state() {
     assert_eq!(rest, None, "the message appears once");
 }
 
+/// Goal: a reload that never ends does not prevent the exit. Method: a named pipe without a reader
+/// replaces the log file, so that opening it blocks.
+#[test]
+fn a_blocked_reload_does_not_prevent_the_exit() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let (path, log) = (home.path().join("notify"), home.path().join("log"));
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let mut server = supervised_server(home.path(), &path.display().to_string(), &[]);
+    server.plan_mut().flags = vec![format!("--log-outputs=stderr,{}", log.display())];
+    server.spawn();
+    assert!(state(&socket).contains("READY=1"));
+    fs::remove_file(&log).unwrap();
+    let created = std::process::Command::new("mkfifo").arg(&log).status();
+    assert!(created.unwrap().success());
+    server.signal("HUP");
+    assert!(state(&socket).contains("RELOADING=1"));
+    assert!(server.terminate(TIMEOUT).success());
+}
+
 /// Goal: abstract sockets are supported, and the member sends no pings to a watchdog of another
 /// process.
 #[cfg(target_os = "linux")]

@@ -1,6 +1,6 @@
 //! Runs a server from its validated configuration to its shutdown.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use fated_core::{
     kernel::{ApiError, CallId, Credentials, Fault, Request, Response, StreamId, StreamItem},
@@ -59,6 +59,10 @@ use crate::{
     },
 };
 
+/// Time for which an exiting process waits for blocking tasks, such as the reopening of a log
+/// output that accepts nothing.
+const BLOCKING_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Runs a server until it has stopped. Returns the reason if it has failed.
 pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Result<(), String> {
     let mut takeover = Takeover::prepare(config, log).map_err(|fault| fault.to_string())?;
@@ -72,11 +76,12 @@ pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Res
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start the runtime: {error}"))?;
+    let is_embedded = lifecycle.embedder.is_some();
     let halted = serve(config, pending, log, lifecycle, &runtime);
     if let Ok(fault) = &halted {
         duplicates::record_fault(&config.data_dir, fault, log);
     }
-    match halted.unwrap_or_else(|fault| fault) {
+    let result = match halted.unwrap_or_else(|fault| fault) {
         fault if fault.is_damage() => Err(repair::quarantine(config, &fault, true, log)),
         Fault::Stopped => {
             log.info("closed the server", &[]);
@@ -92,7 +97,13 @@ pub(crate) fn run(config: &ServerConfig, log: &Log, lifecycle: Lifecycle) -> Res
             Err(format!("{}{advice}", Fault::Disk(error)))
         }
         fault @ (Fault::Disk(_) | Fault::Log(_) | Fault::State(_)) => Err(fault.to_string()),
+    };
+    // Dropping the runtime waits without a limit. The tasks of an embedded member must not outlive
+    // it, because they write to its directory.
+    if !is_embedded {
+        runtime.shutdown_timeout(BLOCKING_TASKS_TIMEOUT);
     }
+    result
 }
 
 /// Raises the soft limit of open files to the hard limit. Each client needs a file descriptor, and
