@@ -11,7 +11,7 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use fated_core::kernel::limits;
@@ -43,6 +43,8 @@ const TIMEOUT: Duration = Duration::from_secs(limits::TLS_HANDSHAKE_SECONDS_MAX)
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Delay after a failed accept, for example if no file descriptors are left.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// Minimum time between two warnings about a failed accept.
+const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Completed handshakes whose connections have not been accepted by the caller yet. Further ones
 /// wait.
 const READY_MAX: usize = 64;
@@ -225,10 +227,19 @@ impl HandshakeAcceptor {
     async fn run(mut self, listener: SocketListener) {
         let ready = self.ready.clone();
         let run = async {
+            let mut warned_at: Option<Instant> = None;
             loop {
                 match listener.accept().await {
                     Ok((socket, from)) => self.start_handshake(socket, from).await,
-                    Err(_) => sleep(ACCEPT_BACKOFF).await,
+                    Err(error) => {
+                        if warned_at.is_none_or(|at| at.elapsed() >= ACCEPT_WARNING_INTERVAL) {
+                            warned_at = Some(Instant::now());
+                            let message = "cannot accept a TLS connection";
+                            let fields = [("error", error.to_string().into())];
+                            self.context.report.warn(message, &fields);
+                        }
+                        sleep(ACCEPT_BACKOFF).await;
+                    }
                 }
             }
         };

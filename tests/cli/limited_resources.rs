@@ -120,6 +120,18 @@ fn connections_to_any_port_leave_descriptors_for_the_log() {
     }
 }
 
+/// Method: lowers the limit of a running member, so that connections reach its reserve.
+#[test]
+fn a_lack_of_descriptors_for_clients_is_logged() {
+    let server = Server::single(&[]);
+    let arguments = [format!("--pid={}", server.pid()), "--nofile=128:".into()];
+    let status = Command::new("prlimit").args(arguments).status();
+    assert!(status.unwrap().success());
+    let connect = |_| TcpStream::connect(("127.0.0.1", server.plan().client_port)).unwrap();
+    let _idle: Vec<_> = (0..100).map(connect).collect();
+    server.wait_log("cannot accept a client connection", WAIT_TIMEOUT);
+}
+
 /// Goal: a refused thread is an error and not a panic, also within tokio, whose message the
 /// programs match. Method: the default stack of a thread exceeds the address space.
 #[test]

@@ -53,7 +53,7 @@ impl InternalRequests {
         let _ = self.on_failure.set(callback);
     }
 
-    /// Reports the failure of a request that no client waits for.
+    /// Reports a failure that no client receives.
     pub(super) fn report_failure(&self, message: &str, error: &str) {
         if let Some(callback) = self.on_failure.get() {
             callback(message, error);

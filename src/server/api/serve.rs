@@ -163,7 +163,7 @@ impl ClientService {
                     self.clone().spawn(permit, socket, (None, None), stop);
                 }
                 Err(_) if *stop.borrow() => break,
-                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+                Err(error) => self.on_accept_error(&error).await,
             }
         }
         if let ClientListener::Unix(_, path) = &listener {
@@ -181,12 +181,13 @@ impl ClientService {
                 accepted = listener.accept() => accepted,
                 _ = stop.wait_for(|stop| *stop) => break,
             };
-            let Ok(accepted) = accepted else {
-                if *stop.borrow() {
-                    break;
+            let accepted = match accepted {
+                Ok(accepted) => accepted,
+                Err(_) if *stop.borrow() => break,
+                Err(error) => {
+                    self.on_accept_error(&error).await;
+                    continue;
                 }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
             };
             let tls::IncomingConnection {
                 transport,
@@ -209,6 +210,13 @@ impl ClientService {
             // The file may already have been removed.
             let _ = std::fs::remove_file(path);
         }
+    }
+
+    /// Reports the error, and returns the pause before the next attempt.
+    fn on_accept_error(&self, error: &io::Error) -> tokio::time::Sleep {
+        let internal = self.services.handle().internal();
+        internal.report_failure("cannot accept a client connection", &error.to_string());
+        tokio::time::sleep(ACCEPT_PAUSE)
     }
 
     /// Accepts a connection once a permit is free.
