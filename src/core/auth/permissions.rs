@@ -1,7 +1,8 @@
 //! Permissions of a user to read and write keys: the union of the grants of its roles.
 //!
 //! The grants of each role are merged once and shared by its users, so that the memory and the time
-//! for a change do not grow with grants times users.
+//! for a change do not grow with grants times users. Only a user with many roles has a merged copy
+//! of the small ones, because a check visits each role.
 //!
 //! Invariant: the merged ranges of a role are sorted and neither touch nor overlap. A lookup is
 //! therefore a binary search in each role.
@@ -13,6 +14,10 @@ use fated_proto::authpb::{Permission, permission::Type};
 
 /// Range end that selects all keys from the start key on.
 const OPEN_END: &[u8] = b"\0";
+/// Number of roles of a user above which its small roles are merged. Their visit takes about 3 µs.
+const SEPARATE_ROLES_MAX: usize = 64;
+/// Number of ranges for each kind of access up to which a role is small. Limits the size of a copy.
+const SMALL_ROLE_RANGES_MAX: usize = 8;
 
 /// Merged permissions of a user.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -52,9 +57,22 @@ impl Permissions {
         Self { roles }
     }
 
-    /// Returns the union of these permissions, which shares their ranges.
+    /// Returns the union of these permissions, which shares their ranges unless it merges them.
     pub(super) fn union<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
-        let roles = parts.flat_map(|part| &part.roles).cloned().collect();
+        let mut roles: Vec<_> = parts.flat_map(|part| &part.roles).cloned().collect();
+        if roles.len() > SEPARATE_ROLES_MAX {
+            let (mut read, mut write) = (Vec::new(), Vec::new());
+            roles.retain(|role| {
+                let is_small = role.read.0.len().max(role.write.0.len()) <= SMALL_ROLE_RANGES_MAX;
+                if is_small {
+                    read.extend_from_slice(&role.read.0);
+                    write.extend_from_slice(&role.write.0);
+                }
+                !is_small
+            });
+            let [read, write] = [read, write].map(PermittedRanges::merged);
+            roles.insert(0, Arc::new(RoleRanges { read, write }));
+        }
         Self { roles }
     }
 
@@ -214,6 +232,26 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
+
+    /// Goal: a user with many roles has its small ones in one, with the same permissions.
+    #[test]
+    fn many_small_roles_are_merged() {
+        let grant = |byte: u8| Permission {
+            perm_type: i32::from(byte % 3),
+            key: vec![byte].into(),
+            range_end: Bytes::new(),
+        };
+        let grants: Vec<Permission> = (1..=200).map(grant).collect();
+        let roles = grants[..100].chunks(1).chain([&grants[100..]]);
+        let roles: Vec<_> = roles.map(|it| Permissions::merged(it.iter())).collect();
+        let union = Permissions::union(roles.iter());
+        assert_eq!(union.roles.len(), 2);
+        let whole = Permissions::merged(grants.iter());
+        for key in (0..=u8::MAX).map(|byte| [byte]) {
+            assert_eq!(union.may_read(&key, b""), whole.may_read(&key, b""));
+            assert_eq!(union.may_write(&key, b""), whole.may_write(&key, b""));
+        }
+    }
 
     /// Goal: a check does not iterate over the roles once for each range. Method: each role has one
     /// of 100 adjacent ranges, in descending order.
