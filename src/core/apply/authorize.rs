@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use fated_proto::{
     etcdserverpb::{
         DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp,
@@ -19,23 +20,34 @@ use fated_proto::{
 use super::{StateMachine, identity::identity_of};
 use crate::{
     auth::User,
-    backend::Backend,
+    backend::{Backend, View},
     kernel::{Access, ApiError, AuthRequest, Identity, LeaseId, Request},
     lease::Lessor,
     mutant, requests,
 };
 
+/// Work of a check for each role of the user, in bytes for `View::count_read`.
+const ROLE_BYTES: usize = 128;
+/// Work of a check for each permitted range with keys of a lease, in the same unit.
+const LOOKUP_BYTES: usize = 1024;
+/// Number of such ranges that the check on arrival visits, because it has no budget.
+const ARRIVAL_LOOKUPS_MAX: usize = 64;
+
 /// Permissions of one client.
-enum Authorization<'a> {
+enum Authorization<'a, B: Backend> {
     /// All permissions: authentication is disabled, or the caller is the member itself.
     All,
     /// Permissions of a user.
-    User(Principal<'a>),
+    User(Principal<'a, B>),
 }
 
 /// The caller of a request.
-struct Principal<'a> {
+struct Principal<'a, B: Backend> {
     lessor: &'a Lessor,
+    /// Counts the work of the checks towards the budgets of a step.
+    view: &'a View<B>,
+    /// Number of lookups in a lease after which its remaining keys pass unchecked.
+    lookups_max: usize,
     /// User name. `None` without credentials.
     name: Option<&'a str>,
     /// Stored user. `None` if no user of this name exists.
@@ -49,6 +61,10 @@ type AuthResult = Result<(), ApiError>;
 impl<B: Backend> StateMachine<B> {
     /// Returns an error if the client may not make this request now.
     pub fn admits(&self, identity: &Identity, request: &Request) -> AuthResult {
+        self.admits_within(identity, request, usize::MAX)
+    }
+
+    fn admits_within(&self, identity: &Identity, request: &Request, lookups: usize) -> AuthResult {
         if !self.auth.is_enabled() {
             return Ok(());
         }
@@ -63,9 +79,10 @@ impl<B: Backend> StateMachine<B> {
         if access == Access::Public {
             return Ok(());
         }
-        let Authorization::User(caller) = self.authorization(identity)? else {
+        let Authorization::User(mut caller) = self.authorization(identity)? else {
             return Ok(());
         };
+        caller.lookups_max = lookups;
         // The user of a stale token may have been deleted or may have a new password. Commands in
         // the log are not checked this way, because members of all versions must agree on them.
         if caller.stale && !matches!(request, Request::Auth(AuthRequest::Status(_))) {
@@ -80,14 +97,15 @@ impl<B: Backend> StateMachine<B> {
     }
 
     /// Like `admits`, for a request that is checked again when it is served. Leaves the keys of
-    /// all leases to that check, which runs within the budget of a step.
+    /// all leases, and those of one lease beyond `ARRIVAL_LOOKUPS_MAX`, to that check, which runs
+    /// within the budget of a step.
     pub(crate) fn admits_on_arrival(&self, identity: &Identity, request: &Request) -> AuthResult {
         if matches!(request, Request::LeaseLeases(_)) {
             // Requires a valid user and nothing else.
             let time_to_live = Request::LeaseTimeToLive(LeaseTimeToLiveRequest::default());
             return self.admits(identity, &time_to_live);
         }
-        self.admits(identity, request)
+        self.admits_within(identity, request, ARRIVAL_LOOKUPS_MAX)
     }
 
     /// Returns an error if the client may not read this range.
@@ -147,7 +165,10 @@ impl<B: Backend> StateMachine<B> {
         }
     }
 
-    fn authorization<'a>(&'a self, identity: &'a Identity) -> Result<Authorization<'a>, ApiError> {
+    fn authorization<'a>(
+        &'a self,
+        identity: &'a Identity,
+    ) -> Result<Authorization<'a, B>, ApiError> {
         if !self.auth.is_enabled() {
             return Ok(Authorization::All);
         }
@@ -168,6 +189,8 @@ impl<B: Backend> StateMachine<B> {
         };
         Ok(Authorization::User(Principal {
             lessor: &self.lessor,
+            view: &self.view,
+            lookups_max: usize::MAX,
             name,
             user: name.and_then(|name| self.auth.user(name)),
             stale,
@@ -175,7 +198,7 @@ impl<B: Backend> StateMachine<B> {
     }
 }
 
-impl Principal<'_> {
+impl<'a, B: Backend> Principal<'a, B> {
     fn require_user(&self) -> AuthResult {
         self.name.map(|_| ()).ok_or(ApiError::UserEmpty)
     }
@@ -202,6 +225,8 @@ impl Principal<'_> {
 
     fn keys(&self, may: impl FnOnce(&User) -> bool) -> AuthResult {
         self.require_current_token()?;
+        let roles = self.user.map_or(0, |user| user.permissions().role_count());
+        self.view.count_read(roles * ROLE_BYTES);
         match self.user {
             Some(user) if user.is_root() || may(user) => Ok(()),
             Some(_) | None => Err(ApiError::PermissionDenied),
@@ -269,12 +294,22 @@ impl Principal<'_> {
             })
     }
 
+    /// Returns a function that finds the first key of a lease from a bound on.
+    fn lease_seeker(&self, lease: LeaseId) -> impl FnMut(Bytes) -> Option<&'a Bytes> {
+        let (lessor, view, mut lookups_left) = (self.lessor, self.view, self.lookups_max);
+        move |from| {
+            lookups_left = lookups_left.checked_sub(1)?;
+            view.count_read(LOOKUP_BYTES);
+            lessor.keys_from(lease, from).next()
+        }
+    }
+
     /// Returns an error if the user may not write every key of the lease.
     fn write_lease(&self, lease: LeaseId) -> AuthResult {
         if self.is_root() || self.lessor.keys(lease).next().is_none() {
             return Ok(());
         }
-        let seek = |from| self.lessor.keys_from(lease, from).next();
+        let seek = self.lease_seeker(lease);
         self.keys(|user| user.permissions().may_write_all(seek))
     }
 
@@ -289,7 +324,7 @@ impl Principal<'_> {
         if self.is_root() || self.lessor.keys(lease).next().is_none() {
             return Ok(());
         }
-        let seek = |from| self.lessor.keys_from(lease, from).next();
+        let seek = self.lease_seeker(lease);
         self.keys(|user| user.permissions().may_read_all(seek))
     }
 

@@ -83,6 +83,11 @@ impl Permissions {
         self.roles.iter().map(Arc::as_ptr).eq(others)
     }
 
+    /// Returns the number of roles that a check may visit.
+    pub(crate) fn role_count(&self) -> usize {
+        self.roles.len()
+    }
+
     /// Returns true if all keys of a request may be read.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
         covers(self.roles.iter().map(|role| &role.read), key, range_end)

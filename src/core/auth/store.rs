@@ -28,6 +28,8 @@ pub const REVISION_KEY: &[u8] = b"authRevision";
 const TOKEN: &[u8] = b"token/";
 /// Maximum number of tokens in a cluster. A login above it removes the oldest token.
 const TOKENS_MAX: usize = 200_000;
+/// Work of a change for each user, role or grant that it visits, in bytes for `View::count_read`.
+const VISIT_BYTES: usize = 512;
 
 /// User with its merged permissions.
 #[derive(Clone, Default, PartialEq, Debug)]
@@ -376,6 +378,7 @@ impl AuthStore {
         self.record_bytes -= role.encoded_len();
         self.role_permissions.remove(name);
         self.delete(view, Bucket::AuthRoles, name.as_bytes());
+        view.count_read(self.users.len() * VISIT_BYTES);
         for mut stored in self.stored_with(name) {
             stored.roles.retain(|own| own != name);
             self.put_user(view, stored);
@@ -495,6 +498,7 @@ impl AuthStore {
         let name = text(&stored.name).expect("names are valid UTF-8");
         let record = stored.encode_to_vec().into();
         self.put(view, Bucket::AuthUsers, name.as_bytes(), record);
+        view.count_read(stored.roles.len() * VISIT_BYTES);
         self.insert_user(name, stored);
     }
 
@@ -512,9 +516,11 @@ impl AuthStore {
     fn put_role<B: Backend>(&mut self, view: &mut View<B>, name: &str, role: Role) {
         let record = role.encode_to_vec().into();
         self.put(view, Bucket::AuthRoles, name.as_bytes(), record);
+        view.count_read((role.key_permission.len() + self.users.len()) * VISIT_BYTES);
         self.insert_role(name.to_owned(), role);
         let roles = &self.role_permissions;
         for user in self.users.values_mut().filter(|user| user.has_role(name)) {
+            view.count_read(user.stored.roles.len() * VISIT_BYTES);
             user.permissions = merged(roles, &user.stored);
         }
     }

@@ -263,3 +263,17 @@ fn a_permission_does_not_keep_its_log_entry() {
     assert_eq!(store.role("r").unwrap()[0], grant(Type::Read, "a", "b"));
     assert!(frame.is_unique());
 }
+
+/// Goal: a change of a role counts towards the budget of a step with the number of its users.
+#[test]
+fn a_change_of_a_role_counts_its_users() {
+    let (mut store, mut view) = initial_store();
+    for name in (0..100).map(|number| format!("u{number}")) {
+        store.add_user(&mut view, user(&name)).unwrap();
+        store.grant_role(&mut view, &name, "r").unwrap();
+    }
+    let before = view.read_bytes();
+    let permission = Some(grant(Type::Write, "m", "n"));
+    store.grant_permission(&mut view, "r", permission).unwrap();
+    assert!(view.read_bytes() - before > 100_000);
+}

@@ -25,7 +25,8 @@ pub struct View<B: Backend> {
     base: B::Snapshot,
     in_flight: VecDeque<Arc<WriteBatch>>,
     open: WriteBatch,
-    /// Wrapping sum of the sizes of the values that `find`, `find_all` and `range` have returned.
+    /// Wrapping sum of the sizes of the values that `find`, `find_all` and `range` have returned,
+    /// and of the other work that `count_read` was given.
     read_bytes: AtomicUsize,
     pub(crate) observer: Option<Box<dyn WriteObserver>>,
 }
@@ -183,7 +184,8 @@ impl<B: Backend> View<B> {
         self.read_bytes.load(Ordering::Relaxed)
     }
 
-    fn count_read(&self, bytes: usize) {
+    /// Adds to `read_bytes`. Work in memory counts as the bytes that take as long to read.
+    pub(crate) fn count_read(&self, bytes: usize) {
         // Only one thread uses a view, so this needs no locked instruction.
         let sum = self.read_bytes().wrapping_add(bytes);
         self.read_bytes.store(sum, Ordering::Relaxed);

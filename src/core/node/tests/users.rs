@@ -456,3 +456,68 @@ fn a_missing_leader_is_reported_before_an_unknown_token() {
     let end = StreamItem::End(ApiError::NoLeader);
     assert_eq!(world.streams, [(stream, end)]);
 }
+
+/// Goal: puts whose lease has keys in many permitted ranges take several steps, and a forbidden key
+/// is found also if the check on arrival does not reach it.
+#[test]
+fn costly_permission_checks_pause_the_applier() {
+    use fated_proto::authpb::{Permission, UserAddOptions, permission::Type};
+
+    let leased = |key: &str| {
+        let put = put(key, "v");
+        Request::Put(rpc::PutRequest { lease: 7, ..put })
+    };
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let add = rpc::AuthUserAddRequest {
+        name: "u".into(),
+        options: Some(UserAddOptions { no_password: true }),
+        ..Default::default()
+    };
+    let (user, role) = ("u".into(), "r".into());
+    let mut requests = vec![
+        Request::Auth(AuthRequest::UserAdd(add)),
+        Request::Auth(AuthRequest::RoleAdd(rpc::AuthRoleAddRequest {
+            name: "r".into(),
+        })),
+        Request::Auth(AuthRequest::UserGrantRole(rpc::AuthUserGrantRoleRequest {
+            user,
+            role,
+        })),
+        Request::LeaseGrant(rpc::LeaseGrantRequest { ttl: 600, id: 7 }),
+    ];
+    for key in (0..200).map(|number| format!("k{number:03}")) {
+        requests.push(leased(&key));
+        let perm = Some(Permission {
+            perm_type: Type::Write as i32,
+            key: key.into(),
+            range_end: Bytes::new(),
+        });
+        let name = "r".into();
+        let grant = rpc::AuthRoleGrantPermissionRequest { name, perm };
+        requests.push(Request::Auth(AuthRequest::RoleGrantPermission(grant)));
+    }
+    for request in requests {
+        world.call(0, request).unwrap();
+    }
+    world.enable_authentication(0);
+    let call = |id| Event::Call {
+        call: CallId::new(id),
+        credentials: Credentials {
+            identity: Identity::Certificate("u".into()),
+            ..Credentials::default()
+        },
+        request: leased("k000"),
+    };
+    world.step(0, (10_000..10_040).map(call).collect());
+    world.run_until("the pause", |world| {
+        world.members[0].node.as_ref().unwrap().applier.is_paused()
+    });
+    let revision = world.auth_revision(0);
+    world.call_signed(0, revision, leased("z")).unwrap();
+    world.step(0, vec![call(20_000)]);
+    world.run_for(SECOND);
+    assert!(world.replies[&CallId::new(10_039)].is_ok());
+    let denied = Err(ApiError::PermissionDenied);
+    assert_eq!(world.replies[&CallId::new(20_000)], denied);
+}
