@@ -50,6 +50,7 @@ use std::{
 };
 
 use clap::Parser;
+use fated_core::kernel::redact::redact;
 
 use crate::{
     flags::ChaosFlags,
@@ -73,7 +74,10 @@ pub fn main() -> ExitCode {
     }
     let flags = match ChaosFlags::try_parse_from(&arguments) {
         Ok(flags) => flags,
-        Err(error) if error.use_stderr() => error.exit(),
+        Err(error) if error.use_stderr() => {
+            print_line(redact(&error.to_string()).trim_end());
+            return ExitCode::from(2);
+        }
         Err(help) => return output_code(help.print()),
     };
     if let Err(reason) = flags.validate() {

@@ -50,9 +50,9 @@ pub(crate) fn to_stdout(text: Arguments<'_>, end: &str) {
     }
 }
 
-/// Writes to standard error, and ignores an error.
+/// Writes to standard error without secrets, and ignores an error.
 pub(crate) fn to_stderr(text: Arguments<'_>, end: &str) {
-    let _ = write!(io::stderr(), "{text}{end}");
+    let _ = write!(io::stderr(), "{}{end}", redact(&text.to_string()));
 }
 
 /// Prints the error and returns the exit code of the process. A command also fails if a part of its
@@ -64,7 +64,7 @@ pub(crate) fn exit_code(result: Result<(), Failure>) -> ExitCode {
         (Err(failure), _) => failure,
     };
     if let Some(text) = &failure.text {
-        to_stderr(format_args!("Error: {}", redact(text)), "\n");
+        to_stderr(format_args!("Error: {text}"), "\n");
     }
     ExitCode::from(failure.code)
 }

@@ -125,6 +125,8 @@ fn flag_errors_do_not_contain_secrets() {
         "gateway start --endpoints=root:SECRET@127.0.0.1:1 --listen-addr=300.0.0.1:1",
         "grpc-proxy start --endpoints=http://root:SECRET@127.0.0.1:x",
         "grpc-proxy start -pSECRET",
+        "gateway az://id:SECRET@c",
+        "az://c?sig=SECRET",
     ] {
         let arguments = secret(arguments);
         let arguments = match arguments.starts_with('g') {
@@ -138,6 +140,8 @@ fn flag_errors_do_not_contain_secrets() {
             home.path(),
         );
     }
+    let url = secret("az://id:SECRET@c");
+    check(FATED, &["chaos", &url], &[], home.path());
     for (name, value) in [
         ("ETCD_ROOT_PASSWORD", "SECRET"),
         ("ETCD_DISCOVERY_PASSWORD", "SECRET"),
@@ -358,6 +362,7 @@ fn tools_print_no_secret() {
         "snapshot restore db --name=a --initial-cluster=a=http://root:SECRET@a:1",
         "snapshot restore db --name=a --initial-advertise-peer-urls=http://root:SECRET@a:1",
         "snapshot status root:SECRET@a --pasword=SECRET",
+        "snapshot status az://c/p?sv=1&sig=SECRET",
     ] {
         let arguments = arguments.replace("SECRET", SECRET);
         check(

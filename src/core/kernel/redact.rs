@@ -1,7 +1,7 @@
 //! Removes secrets from texts before they are logged, returned as an error or printed.
 //!
-//! Passwords in URLs and private keys in PEM format are recognized anywhere in a text. Invariant: a
-//! text without either is returned unchanged.
+//! Credentials in URLs and private keys in PEM format are recognized anywhere in a text. Invariant:
+//! a text without either is returned unchanged.
 
 use std::borrow::Cow;
 
@@ -12,13 +12,17 @@ const SCHEME_SEPARATOR: &str = "://";
 const PEM_BEGIN: &str = "-----BEGIN ";
 const PEM_END: &str = "-----END ";
 const PEM_DASHES: &str = "-----";
+/// Parts of the names of query parameters that hold a credential, such as `X-Amz-Signature`.
+const SECRET_PARAMETERS: [&str; 6] = ["sig", "token", "secret", "pass", "key", "credential"];
 
-/// Replaces the user information of each URL in a text, and each private key in PEM format.
+/// Replaces the user information and the secret parameters of each URL in a text, and each private
+/// key in PEM format.
 pub fn redact(text: &str) -> Cow<'_, str> {
-    match text.contains(PEM_BEGIN) {
+    let text = match text.contains(PEM_BEGIN) {
         true => Cow::Owned(redact_urls(&redact_keys(text)).into_owned()),
         false => redact_urls(text),
-    }
+    };
+    redact_parameters(&text).map_or(text, Cow::Owned)
 }
 
 /// Replaces the user information of a text that is a single URL or address, with or without a
@@ -71,6 +75,25 @@ fn redact_urls(text: &str) -> Cow<'_, str> {
     }
 }
 
+/// Replaces the values of secret query parameters. Returns `None` if the text has none.
+fn redact_parameters(text: &str) -> Option<String> {
+    let first_url = text.find(SCHEME_SEPARATOR)?;
+    let is_end = |letter: char| letter.is_whitespace() || "?&\"'".contains(letter);
+    let (mut redacted, mut copied) = (String::new(), 0);
+    for (at, _) in text.match_indices(['?', '&']) {
+        let pair = text[at + 1..].split(is_end).next().unwrap_or_default();
+        let (name, value) = pair.split_once('=').unwrap_or_default();
+        let name = name.to_ascii_lowercase();
+        if at > first_url && SECRET_PARAMETERS.iter().any(|part| name.contains(part)) {
+            let end = at + 1 + pair.len();
+            redacted.push_str(&text[copied..end - value.len()]);
+            redacted.push_str(REDACTED);
+            copied = end;
+        }
+    }
+    (copied > 0).then(|| redacted + &text[copied..])
+}
+
 /// Replaces private keys in PEM format. A key without an end marker extends to the end of the text.
 fn redact_keys(text: &str) -> String {
     let mut redacted = String::new();
@@ -112,6 +135,9 @@ mod tests {
                 "{\"url\":\"http://***@a:1\"} x@y",
             ),
             ("http://u:p/w#@a:1 refused", "http://***@a:1 refused"),
+            ("s3://b?region=r&endpoint=e", "s3://b?region=r&endpoint=e"),
+            ("'az://c?sv=1&sig=a=': no", "'az://c?sv=1&sig=***': no"),
+            ("s3://u@b?A-Token=t&sig=s", "s3://***@b?A-Token=***&sig=***"),
         ] {
             assert_eq!(redact(text), redacted);
         }
