@@ -502,10 +502,17 @@ fn a_signal_removes_the_temporary_store() {
     assert!(Command::new("mkfifo").arg(part).status().unwrap().success());
     let mut command = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
     command.args(["snapshot", "restore", &url, "--snapshot-file=state.db"]);
-    let mut restoring = Process::new("restore");
-    restoring.launch(command.current_dir(&home)).unwrap();
-    let first_file = || fs::read_dir(&home).unwrap().next();
-    eventually("the store is created", first_file).unwrap();
-    assert_eq!(restoring.terminate(TIMEOUT).code(), None);
-    assert!(first_file().is_none());
+    crate::support::enable_hangups();
+    let folders = || Vec::from_iter(fs::read_dir(&home).unwrap().map(|it| it.unwrap().path()));
+    for (signal, remaining) in [("TERM", 0), ("KILL", 1), ("HUP", 0)] {
+        let (earlier, mut restoring) = (folders(), Process::new("restore"));
+        restoring.launch(command.current_dir(&home)).unwrap();
+        eventually("the store is created", || {
+            let folder = folders().into_iter().find(|it| !earlier.contains(it))?;
+            fs::read_dir(folder).ok()?.next().map(drop)
+        });
+        restoring.signal(signal);
+        assert_eq!(restoring.wait_exit(TIMEOUT).code(), None);
+        assert_eq!(folders().len(), remaining, "{signal}");
+    }
 }
