@@ -90,7 +90,8 @@ fn check_host(text: &str) -> Result<(), String> {
 
 /// Validates a user name, which becomes a file name.
 fn user(text: &str) -> Result<String, String> {
-    match text {
+    // File systems may ignore case, as on macOS.
+    match &*text.to_ascii_lowercase() {
         "ca" | "server" | "peer" => Err("the folder has other files of this name".to_owned()),
         _ if text.is_empty() || text.starts_with('.') || text.contains('/') => {
             Err("it cannot be the name of a file".to_owned())

@@ -202,7 +202,7 @@ fn existing_files_are_not_overwritten() {
     for right in ["m1", "m_1.example", "*.m.example", "::1", "10.0.0.1"] {
         assert_eq!(check_host(right), Ok(()));
     }
-    for wrong in ["", "ca", "peer", "../a", ".a"] {
+    for wrong in ["", "ca", "CA", "peer", "../a", ".a"] {
         assert!(user(wrong).is_err(), "{wrong}");
     }
 }
