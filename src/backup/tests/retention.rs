@@ -22,3 +22,16 @@ fn a_failed_retention_is_repeated_within_the_interval() {
     new.wait(700_000);
     assert!(failures(&new) > before);
 }
+
+/// Goal: damage that only the retention reads is reported.
+#[test]
+fn a_damaged_old_snapshot_is_reported() {
+    let mut cluster = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(60));
+    cluster.work(50);
+    let mut names = cluster.objects.names();
+    names.retain(|name| name.contains("snapshots"));
+    names.pop();
+    names.iter().for_each(|name| cluster.objects.damage(name));
+    cluster.work(150);
+    assert!(cluster.count(|event| matches!(event, UploadEvent::Failed(_))) > 0);
+}

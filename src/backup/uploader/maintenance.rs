@@ -110,7 +110,9 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
                 state.pruned_at.get_or_insert(self.host.now());
                 let pruned = self.prune(&snapshot).await;
                 state.prune_failed_at = pruned.is_err().then(|| self.host.now());
-                pruned?;
+                if let Err(error) = pruned {
+                    self.host.report_retention(error);
+                }
             }
             // A client sees changes of users only in snapshots.
             let interval = match tail.end.index > snapshot.end.index || tail.is_external {

@@ -83,7 +83,10 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         if self.oldest_verified.get() != (timeline, snapshot.sequence) {
             let file = BackupFile::read(&self.store, snapshot.name.clone());
             match async { file.await?.verify(&self.store).await }.await {
-                Err(BackupError::Damaged { .. }) => return Ok(false),
+                Err(error @ BackupError::Damaged { .. }) => {
+                    self.host.report_retention(error);
+                    return Ok(false);
+                }
                 // A file whose key was removed cannot be verified.
                 Ok(()) | Err(BackupError::Key(_)) => {}
                 Err(error) => return Err(error),

@@ -224,4 +224,8 @@ impl BackupHost for MemberHost {
         let _ = self.store.remove_replaced();
         self.reports.on_event(event, self.clock.now());
     }
+
+    fn report_retention(&self, error: BackupError) {
+        self.reports.on_retention_error(&error);
+    }
 }

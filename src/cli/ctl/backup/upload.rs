@@ -345,6 +345,10 @@ impl BackupHost for &ClientHost {
         getrandom::u64().expect("the system provides random numbers")
     }
 
+    fn report_retention(&self, error: BackupError) {
+        eprintln!("Warning: expired files remain: {error}");
+    }
+
     fn report(&self, event: UploadEvent) {
         let line = match event {
             UploadEvent::Continued { timeline, end } if !self.has_uploaded.get() => {

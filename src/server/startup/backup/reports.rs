@@ -161,6 +161,21 @@ impl BackupReports {
         }
     }
 
+    /// Records an error of the retention. No later upload counts as its recovery.
+    pub(super) fn on_retention_error(&self, error: &BackupError) {
+        let fields = [
+            ("url", self.url.clone()),
+            ("error", json!(error.to_string())),
+        ];
+        if let BackupError::Damaged { .. } = error {
+            self.damaged.inc();
+            return self.log.error("the backup has a damaged old file", &fields);
+        }
+        self.failures.inc();
+        let message = "the backup has failed to delete expired files";
+        self.log.error(message, &fields);
+    }
+
     fn on_failure(&self, error: &BackupError, now: Instant) {
         self.failures.inc();
         self.has_uploaded.set(false);
@@ -203,6 +218,9 @@ mod tests {
             assert!(reports.failure_logged_at.get().is_some(), "{event:?}");
         }
         reports.on_event(restorable, Instant::ZERO);
+        assert!(reports.failure_logged_at.get().is_none());
+        reports.on_retention_error(&BackupError::Storage("denied".to_owned()));
+        assert_eq!(reports.failures.get(), 3);
         assert!(reports.failure_logged_at.get().is_none());
     }
 }
