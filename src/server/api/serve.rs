@@ -237,6 +237,10 @@ impl ClientService {
         (client, certificate): (Option<SocketAddr>, Option<Arc<ClientCertificate>>),
         stop: watch::Receiver<bool>,
     ) {
+        if self.connection_permits.available_permits() == 0 {
+            let internal = self.services.handle().internal();
+            internal.report_failure("reached the limit of connections", "further clients wait");
+        }
         let Some(placement) = self.placement.take() else {
             tokio::spawn(permit.during(self.connection(socket, client, certificate, stop)));
             return;

@@ -15,7 +15,7 @@ use std::{
         mpsc::{Receiver, SyncSender, sync_channel},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use fated_core::kernel::{
@@ -29,6 +29,7 @@ use serde_json::Value;
 use super::{
     clock::Clock,
     journal_log::{self, SystemdJournal},
+    repeat_limiter::RepeatLimiter,
     rotate::RotatingFile,
 };
 
@@ -195,7 +196,8 @@ impl Log {
         self.write(LogLevel::Error, Caller::here(), message, fields);
     }
 
-    /// Logs each client connection that the API layer closes for a limit.
+    /// Logs each client connection that the API layer closes for a limit, and once a minute each
+    /// failure that no client receives.
     #[doc(hidden)]
     pub fn report_disconnects(&self, handle: &crate::api::Handle) {
         let log = self.clone();
@@ -204,6 +206,13 @@ impl Log {
             log.warn("closed the connection of a client", &fields);
         };
         (handle.instruments()).set_disconnect_callback(Box::new(on_disconnect));
+        let (log, repeats) = (self.clone(), RepeatLimiter::default());
+        let on_failure = move |message: &str, error: &str| {
+            if repeats.is_due(&format!("{message}: {error}"), Instant::now()) {
+                log.warn(message, &[("error", error.into())]);
+            }
+        };
+        handle.internal().set_failure_callback(Box::new(on_failure));
     }
 
     /// Waits until all previous lines are written, for at most about one second.

@@ -1,6 +1,6 @@
 //! Reports of a running server: slow requests, traces, the audit log and changes of the log level.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fated_core::kernel::{Fault, WallTime, effect::LogLevel};
 use prometheus::{IntCounter, Registry};
@@ -21,7 +21,6 @@ use crate::{
         clock::Clock,
         log::{Log, timestamp},
         metrics::register,
-        repeat_limiter::RepeatLimiter,
     },
 };
 
@@ -41,13 +40,6 @@ pub(crate) fn start(
     let recent = RecentSlowCalls::new(settings.slow_request, registry);
     handle.set_slow_log(slow_log.with_causes(timeline.clone(), recent));
     log.report_disconnects(handle);
-    let (failure_log, repeats) = (log.clone(), RepeatLimiter::default());
-    let on_failure = move |message: &str, error: &str| {
-        if repeats.is_due(&format!("{message}: {error}"), Instant::now()) {
-            failure_log.warn(message, &[("error", json!(error))]);
-        }
-    };
-    handle.internal().set_failure_callback(Box::new(on_failure));
     let level_log = log.clone();
     handle.on_log_level_change(move |level| set_level(&level_log, level));
     if let Some(tracing) = &settings.tracing {
