@@ -34,7 +34,8 @@ type OutputLines = Arc<Mutex<VecDeque<(Duration, String)>>>;
 pub(crate) struct StopSignals {
     interrupt: unix::Signal,
     terminate: unix::Signal,
-    hangup: unix::Signal,
+    /// `None` if SIGHUP is ignored. A handler would undo `nohup`, also for the command.
+    hangup: Option<unix::Signal>,
 }
 
 impl StopSignals {
@@ -45,15 +46,19 @@ impl StopSignals {
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
-            hangup: listen(SignalKind::hangup())?,
+            hangup: match fated_platform::is_hangup_ignored() {
+                true => None,
+                false => Some(listen(SignalKind::hangup())?),
+            },
         })
     }
 
     pub async fn next(&mut self) -> Signal {
+        let hangup = self.hangup.as_mut();
         tokio::select! {
             _ = self.interrupt.recv() => Signal::INT,
             _ = self.terminate.recv() => Signal::TERM,
-            _ = self.hangup.recv() => Signal::HUP,
+            Some(()) = async { hangup?.recv().await } => Signal::HUP,
         }
     }
 }

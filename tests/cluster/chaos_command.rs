@@ -287,6 +287,18 @@ fn exit_codes_are_those_of_a_shell() {
     chaos.assert_exit(128 + 15, "store: no calls");
 }
 
+#[test]
+fn a_run_and_its_command_ignore_a_hangup_under_nohup() {
+    let _permit = Permit::take(1);
+    let output = std::process::Command::new("/bin/sh")
+        .args(["-c", "trap '' HUP; exec \"$@\"", "sh"])
+        .args([env!("CARGO_BIN_EXE_fated"), "chaos", "--"])
+        .args(["/bin/sh", "-c", "kill -HUP $PPID $$"])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
 /// Method: the child holds a FIFO open for writing, so the reader ends only when the child has.
 #[test]
 fn a_timeout_kills_the_children_of_the_command() {
