@@ -90,6 +90,19 @@ fn the_log_names_the_commands_for_a_full_quota() {
     assert!(line.contains("fatedctl compaction"), "{line}");
 }
 
+#[test]
+fn the_limit_of_connections_is_logged() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let mut plan = MemberPlan::new("crowded", home.path(), &[]);
+    plan.prefix = vec!["prlimit".to_owned(), "--nofile=200".to_owned()];
+    let mut server = Server::new(plan);
+    server.start();
+    let address = ("127.0.0.1", server.plan().client_port);
+    let _idle = Vec::from_iter((0..100).map(|_| TcpStream::connect(address).unwrap()));
+    server.wait_log("reached the limit of connections", WAIT_TIMEOUT);
+}
+
 /// Goal: idle connections to the other ports leave descriptors for the next segments of the log.
 #[test]
 fn connections_to_any_port_leave_descriptors_for_the_log() {
