@@ -219,7 +219,8 @@ impl RequestTimer {
             (Some(Request::Txn(request)), _) if apply::is_read_only(request) => {
                 (read(apply::is_serializable(request)), Read, false)
             }
-            (_, "Compact" | "MemberAdd" | "MemberRemove" | "MemberUpdate") => (Commit, Apply, true),
+            (_, "Compact") => (CallBarrier::FirstCommit, Apply, true),
+            (_, "MemberAdd" | "MemberRemove" | "MemberUpdate") => (Commit, Apply, true),
             (_, "Defragment") => (Local, Apply, true),
             (_, "Hash" | "HashKV") => (Local, Read, true),
             (_, "Status" | "LeaseLeases" | "Prefixes") => (Local, Read, false),

@@ -63,6 +63,8 @@ pub(super) struct CallPath {
 pub(super) enum CallBarrier {
     None,
     Commit,
+    /// Commit of an entry whose work continues while later entries are applied.
+    FirstCommit,
     ReadIndex,
 }
 
@@ -141,6 +143,7 @@ impl CallAnalysis<'_> {
         let last = match path.barrier {
             CallBarrier::None => self.follow_read(entry),
             CallBarrier::Commit => self.follow_write(entry, is_answered),
+            CallBarrier::FirstCommit => self.follow_entry(entry, 0),
             CallBarrier::ReadIndex => {
                 let released = self.follow_barrier(entry);
                 self.follow_read(released)
@@ -171,13 +174,20 @@ impl CallAnalysis<'_> {
 
     /// Follows a write until its entry is applied, and returns that step.
     fn follow_write(&mut self, entry: usize, is_answered: bool) -> usize {
-        let (steps, received) = (self.steps, &self.steps[entry]);
+        let steps = self.steps;
         // The index of the entry is unknown. An answered write was among the entries that were
         // applied last, and all of them were committed and durable at about the same time.
         let applied = steps[steps.len() - 1].applied;
         let earlier = steps.partition_point(|step| step.applied < applied || !is_answered);
         let before = earlier.checked_sub(1).map_or(0, |at| steps[at].applied);
-        let index = (received.last + u64::from(!received.is_leader)).max(before + 1);
+        self.follow_entry(entry, before + 1)
+    }
+
+    /// Follows the first entry from `index_min` on that may belong to the call until it is applied,
+    /// and returns that step.
+    fn follow_entry(&mut self, entry: usize, index_min: u64) -> usize {
+        let received = &self.steps[entry];
+        let index = (received.last + u64::from(!received.is_leader)).max(index_min);
         let appended = self.first(entry, |step| step.last >= index);
         let durable = self.first(entry, |step| step.durable >= index);
         let committed = self.first(entry, |step| step.committed >= index);

@@ -101,6 +101,28 @@ fn a_write_waits_for_the_later_one_of_disk_and_quorum() {
 }
 
 #[test]
+fn a_compaction_does_not_wait_for_later_entries() {
+    let compaction = CallPath {
+        barrier: CallBarrier::FirstCommit,
+        is_long: true,
+        ..WRITE
+    };
+    let commit = |index: u64| {
+        move |it: &mut StepRecord| (it.last, it.durable, it.committed) = (index, index, index)
+    };
+    for (is_leader, wait) in [(true, "log-write"), (false, "quorum")] {
+        let script = appended(is_leader).step((11, 11), commit(6));
+        let script = script.step((500, 500), commit(7));
+        for is_answered in [true, false] {
+            let expected = format!("{wait} 10, apply 540");
+            assert_eq!(script.waits(551, compaction, is_answered), expected);
+        }
+    }
+    let uncommitted = appended(false).waits(551, compaction, false);
+    assert_eq!(uncommitted, "quorum 550, b");
+}
+
+#[test]
 fn a_wait_across_terms_is_an_election() {
     let script = appended(false).step((900, 900), |it| it.awaited = None);
     assert_eq!(script.waits(951, WRITE, false), "election 950");
