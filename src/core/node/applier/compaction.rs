@@ -28,6 +28,8 @@ const PAGE_BYTES: u64 = 4096;
 const REMOVAL_SHARE: u64 = 96;
 /// Number of pages that removals may always change, even in a small store.
 const PAGES_MIN: usize = 42;
+/// The same while a client waits for the compaction. Suffices for etcd's batch of 1,000 records.
+const PHYSICAL_PAGES_MIN: usize = 250;
 /// Pause between a commit and an early one for removals, as a multiple of the first one's duration.
 const PAUSE_FACTOR: u32 = 5;
 
@@ -46,6 +48,8 @@ pub(super) struct BatchRemovals {
     pub(super) quarters: usize,
     /// Earliest time at which the open batch may be committed early for more removals.
     pub(super) commit_at: Instant,
+    /// Revision of the latest physical compaction.
+    pub(super) physical: Option<i64>,
 }
 
 impl BatchRemovals {
@@ -63,6 +67,15 @@ impl<B: Backend> Applier<B> {
             || self.commits.iter().any(|it| it.compaction_done.is_some())
     }
 
+    /// Returns the limit for the removals of the open batch, in quarters of a page.
+    pub(in crate::node) fn batch_quarters_max(&self) -> usize {
+        let usual = quarters_max(self.size.used_bytes);
+        match self.removals.physical > Some(self.machine.store().compaction_finished()) {
+            true => usual.max(PHYSICAL_PAGES_MIN * QUARTERS_PER_PAGE),
+            false => usual,
+        }
+    }
+
     /// Returns the time of the next slice. Returns `None` if the slice has to wait for a commit,
     /// for an installation, or for a range or hash that still reads the revisions to be removed.
     pub(super) fn slice_at(&self) -> Option<Instant> {
@@ -72,7 +85,7 @@ impl<B: Backend> Applier<B> {
         if is_read || self.hashes.delays_compaction(store) || self.install.is_some() {
             return None;
         }
-        if self.removals.quarters < quarters_max(self.size.used_bytes) {
+        if self.removals.quarters < self.batch_quarters_max() {
             return Some(at);
         }
         let may_commit = self.commits.is_empty();
@@ -87,7 +100,7 @@ impl<B: Backend> Applier<B> {
         if self.slice_at().is_none_or(|at| at > cx.now) {
             return Ok(());
         }
-        let quarters_max = quarters_max(self.size.used_bytes);
+        let quarters_max = self.batch_quarters_max();
         if self.removals.quarters >= quarters_max {
             self.cut(cx);
         }

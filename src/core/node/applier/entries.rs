@@ -303,7 +303,10 @@ impl<B: Backend> Applier<B> {
         }
         for notice in applied.notices {
             match notice {
-                Notice::Compacted { .. } => {
+                Notice::Compacted { revision, physical } => {
+                    if physical {
+                        self.removals.physical = Some(revision);
+                    }
                     self.compaction_at = Some(cx.now);
                     cx.send(Mail::Watches(WatchesInput::Compacted));
                 }

@@ -433,3 +433,24 @@ fn a_defragmentation_delays_no_request() {
     world.boot(0);
     assert!(world.get(0, "k7").is_some());
 }
+
+/// Goal: in a small store, only a physical compaction removes as much in a batch as etcd does.
+#[test]
+fn a_physical_compaction_has_larger_batches_until_it_ends() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    for _ in 0..100 {
+        world.put(0, "k", "v").expect("written");
+    }
+    let state = |world: &TestCluster| {
+        let applier = &world.members[0].node.as_ref().expect("runs").applier;
+        (applier.is_compacting(), applier.batch_quarters_max())
+    };
+    for (revision, physical, quarters) in [(30, false, 168), (60, true, 1000), (90, false, 168)] {
+        let compact = rpc::CompactionRequest { revision, physical };
+        world.send(0, Request::Compact(compact));
+        world.run_until("the start", |world| state(world).0);
+        assert_eq!(state(&world).1, quarters);
+        world.run_until("the end", |world| !state(world).0);
+    }
+}
