@@ -40,6 +40,9 @@ const TOKENS_PER_ENTRY_MAX: usize = 1000;
 const REVOCATIONS_MAX: usize = 16;
 /// Time for which uses are collected before they are proposed.
 const USE_BATCH_DELAY: Duration = Duration::from_millis(500);
+/// Longest interval between two reports of a token in use: a quarter of the default TTL. The leader
+/// revokes tokens by its own TTL, which may be much shorter than that of this member.
+const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(75);
 /// Interval after which a proposal without effect is repeated.
 const REPROPOSE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -127,7 +130,8 @@ impl Tokens {
         let Some(last_use) = self.last_use.get(token) else {
             return;
         };
-        if self.estimated.remove(token) || last_use.after(self.time_to_live / 4) <= now {
+        let interval = (self.time_to_live / 4).min(REPORT_INTERVAL_MAX);
+        if self.estimated.remove(token) || last_use.after(interval) <= now {
             self.set_used(*token, now);
             self.unreported.push(*token);
             self.report_at.get_or_insert(now.after(USE_BATCH_DELAY));
@@ -293,6 +297,19 @@ mod tests {
             assert_eq!(tokens.unreported.len(), reports);
             tokens.check();
         }
+    }
+
+    /// Goal: a leader with the default TTL keeps a token that is used at a member with a long one.
+    #[test]
+    fn a_long_ttl_does_not_delay_the_report_of_a_use() {
+        let machine = StateMachine::load(Memory::default(), 1).unwrap();
+        let token = TokenDigest::new([7; TokenDigest::BYTES]);
+        let mut tokens = Tokens::new(&NodeConfig::default(), machine.auth());
+        let now = Instant::ZERO.after(tokens.time_to_live / 4);
+        tokens.time_to_live = Duration::from_secs(3600);
+        tokens.set_used(token, Instant::ZERO);
+        tokens.on_use(&Identity::Token(token), now);
+        assert_eq!(tokens.unreported.len(), 1);
     }
 
     /// Goal: the largest `--auth-token-ttl` does not end the member at the first login.
