@@ -98,12 +98,17 @@ impl<B: Backend> StateMachine<B> {
 
     /// Like `admits`, for a request that is checked again when it is served. Leaves the keys of
     /// all leases, and those of one lease beyond `ARRIVAL_LOOKUPS_MAX`, to that check, which runs
-    /// within the budget of a step.
+    /// within the budget of a step. Checks all keys for a renewal.
     pub(crate) fn admits_on_arrival(&self, identity: &Identity, request: &Request) -> AuthResult {
         if matches!(request, Request::LeaseLeases(_)) {
             // Requires a valid user and nothing else.
             let time_to_live = Request::LeaseTimeToLive(LeaseTimeToLiveRequest::default());
             return self.admits(identity, &time_to_live);
+        }
+        if matches!(request, Request::LeaseKeepAlive(_)) {
+            // A pending renewal already postpones the expiry, and a leader of an earlier version
+            // does not check it again.
+            return self.admits(identity, request);
         }
         self.admits_within(identity, request, ARRIVAL_LOOKUPS_MAX)
     }

@@ -3,8 +3,9 @@
 //! A member can lag behind. It then lacks a token that another member has just issued, or a role
 //! that was just granted. A rejected request therefore waits for a read barrier and is checked
 //! again, so that the decision includes everything committed before its arrival. Rejected writes
-//! and requests without valid credentials never enter the log. A lease call with a signed token
-//! always waits, because the token is not checked for staleness when its entry is applied.
+//! and requests without valid credentials never enter the log, except for writes that fail only at
+//! a key of a large lease. A lease call with a signed token always waits, because the token is not
+//! checked for staleness when its entry is applied.
 //!
 //! Invariants: at most one barrier is in progress. Requests of a held stream are queued behind it.
 //! The number and size of held requests are limited, and calls beyond the limits are decided on

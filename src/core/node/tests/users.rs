@@ -520,4 +520,8 @@ fn costly_permission_checks_pause_the_applier() {
     assert!(world.replies[&CallId::new(10_039)].is_ok());
     let denied = Err(ApiError::PermissionDenied);
     assert_eq!(world.replies[&CallId::new(20_000)], denied);
+    let machine = world.members[0].node.as_ref().unwrap().machine();
+    let renewal = Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id: 7 });
+    let verdict = machine.admits_on_arrival(&Identity::Certificate("u".into()), &renewal);
+    assert_eq!(verdict, Err(ApiError::PermissionDenied));
 }
