@@ -154,14 +154,14 @@ impl Lmdb {
         &self.shared.layout.held
     }
 
-    /// Returns the path of the live store's file if nothing exists there any more.
+    /// Returns the path of the live store's file if nothing or another file is there now.
     #[doc(hidden)]
     pub fn missing_file(&self) -> Option<PathBuf> {
-        let live_dir = || lock(&self.shared.live).store.dir().to_owned();
-        let path = live_dir().join(layout::DATA_FILE);
+        let live_file = || lock(&self.shared.live).store.file.clone();
+        let file = live_file()?;
+        let is_lost = file.is_missing() || file.check().is_err();
         // The store may have been replaced and removed meanwhile.
-        (crate::is_present(&path).is_ok_and(|it| !it) && path.starts_with(live_dir()))
-            .then_some(path)
+        (is_lost && live_file()?.path() == file.path()).then(|| file.path().to_owned())
     }
 
     /// Returns the size in bytes to which the file of the live store can grow.

@@ -23,6 +23,7 @@ use heed::{CommitOrAbort, Database, DatabaseOpener, Env, RoTxn, RwTxn, WithoutTl
 use super::{
     checksum::DataFormat,
     comparator::BytewiseComparator,
+    held::HeldDirectory,
     layout::DATA_FILE,
     lookup::{MapAddress, MappedTable},
     os_error::store_error,
@@ -39,6 +40,8 @@ pub struct Environment {
     tables: Tables,
     /// `None` if it is unknown. LMDB then finds each record.
     map: Option<MapAddress>,
+    /// The data file. `None` if it could not be opened again. Only the scrub then detects its loss.
+    pub file: Option<HeldDirectory>,
     /// Shared with the snapshots, so that its reference count reveals them.
     pub health: Arc<StoreHealth>,
     /// Repacking state of `Bucket::Key`, the only table from which many records are removed.
@@ -87,6 +90,7 @@ impl Environment {
         let (transaction, last_page) = newest_meta(&env);
         let store = Self {
             map: locate_map(&env, tables, &health.dir),
+            file: HeldDirectory::open(&health.dir.join(DATA_FILE)).ok(),
             env,
             tables,
             health,

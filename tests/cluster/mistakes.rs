@@ -215,11 +215,17 @@ fn a_member_stops_when_its_segment_is_replaced() {
 #[test]
 fn a_deleted_file_is_logged_while_a_snapshot_can_be_saved() {
     let store = "store-0000000000000001/data.mdb";
-    for name in ["wal/0000000000000001.wal", store] {
+    let segment = "wal/0000000000000001.wal";
+    for (name, is_replaced) in [(segment, false), (store, false), (store, true)] {
         let member = Server::single(&[]);
         member.client().put("key", "value").unwrap();
         let dir = &member.plan().data_dir;
-        fs::remove_file(dir.join("member").join(name)).unwrap();
+        let (file, twin) = (dir.join("member").join(name), dir.join("twin"));
+        copy(&file, &twin);
+        match is_replaced {
+            true => fs::rename(twin, file).unwrap(),
+            false => fs::remove_file(file).unwrap(),
+        }
         let line = member.wait_log("a file of this member was deleted", TIMEOUT);
         assert!(line.contains(name), "{line}");
         save(&member.client(), &dir.with_extension("saved"));

@@ -35,7 +35,8 @@ const CHECKS_PER_WARNING: u64 = 60;
 
 const DIRECTORY_LOST: &str = "the directory of this member was deleted or moved, and the member \
                               stops when it needs a new file";
-const FILE_LOST: &str = "a file of this member was deleted or moved, and the next start lacks it";
+const FILE_LOST: &str =
+    "a file of this member was deleted, moved or replaced, and the next start lacks it";
 
 /// The directories of the store and of the log, and the log itself after the start.
 #[derive(Clone, Debug)]
