@@ -9,6 +9,8 @@ use std::borrow::Cow;
 pub const REDACTED: &str = "***";
 
 const SCHEME_SEPARATOR: &str = "://";
+/// Schemes of URLs that name a file, whose path may contain `@`.
+const PATH_SCHEMES: [&str; 3] = ["file://", "unix://", "unixs://"];
 const PEM_BEGIN: &str = "-----BEGIN ";
 const PEM_END: &str = "-----END ";
 const PEM_DASHES: &str = "-----";
@@ -35,7 +37,8 @@ pub fn redact_url(url: &str) -> Cow<'_, str> {
         .find(SCHEME_SEPARATOR)
         .filter(|start| *start < at)
         .map_or(0, |start| start + SCHEME_SEPARATOR.len());
-    Cow::Owned(format!("{}{REDACTED}{}", &url[..start], &url[at..]))
+    let url = format!("{}{REDACTED}{}", &url[..start], &url[at..]);
+    Cow::Owned(redact_parameters(&url).unwrap_or(url))
 }
 
 /// Removes the user information of an address, which neither members nor clients use.
@@ -61,7 +64,8 @@ fn redact_urls(text: &str) -> Cow<'_, str> {
         redacted.push_str(before);
         let end = after.find(char::is_whitespace).unwrap_or(after.len());
         let end = after[..end].find(SCHEME_SEPARATOR).unwrap_or(end);
-        rest = match after[..end].rfind('@') {
+        let is_path = after.starts_with('/') && PATH_SCHEMES.iter().any(|it| before.ends_with(it));
+        rest = match after[..end].rfind('@').filter(|_| !is_path) {
             Some(at) => {
                 redacted.push_str(REDACTED);
                 &after[at..]
@@ -124,6 +128,7 @@ mod tests {
         for (text, redacted) in [
             ("http://a:1,http://b:2", "http://a:1,http://b:2"),
             ("mail me@x", "mail me@x"),
+            ("unix:///run/a@b.sock", "unix:///run/a@b.sock"),
             ("http://a:1 mail me@x", "http://a:1 mail me@x"),
             ("http://u:p@a:1", "http://***@a:1"),
             (
@@ -150,6 +155,7 @@ mod tests {
             ("u:p w@a:1", "***@a:1"),
             ("http://u:p w://x@a:1", "http://***@a:1"),
             ("u:p@a:1://", "***@a:1://"),
+            ("http://u:p@a:1?token=t", "http://***@a:1?token=***"),
         ] {
             assert_eq!(redact_url(text), redacted);
         }
