@@ -193,7 +193,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} has found a gap or a damaged file in the backup"
           runbook: >-
-            Cause: changes were compacted before they could be uploaded, or the target has lost or changed a file. Some
+            Cause: changes were compacted before they could be uploaded, the clock of the leader is more than a minute
+            behind the end of the backup, or the target has lost or changed a file. Some
             earlier moments cannot be restored; a new snapshot covers the current state. Remedy: `fatedutl backup verify`
             lists the ranges that remain. Check the target and its lifecycle rules.
       - alert: FatedBackupUnverified
