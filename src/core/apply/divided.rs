@@ -13,7 +13,7 @@
 
 use bytes::Bytes;
 use fated_proto::{
-    etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, TxnRequest},
+    etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, TxnRequest, request_op::Request},
     fated::command::LeaseRevoke,
     mvccpb::Event,
 };
@@ -31,6 +31,9 @@ use crate::{
     lease::Lessor,
     mvcc::{ReadBudget, SliceStart, WriteTxn, visits_per_key},
 };
+
+/// Number of operations or compares that count as one key of a slice, which so runs 4,096 of them.
+const PARTS_PER_KEY: usize = 4;
 
 /// Remaining work of a command that compares, deletes or reads keys.
 pub(super) enum DivisibleWrite {
@@ -70,16 +73,18 @@ pub(super) struct WriteSlice<'a, B: Backend> {
     pub budget: &'a mut ReadBudget,
     /// Number of keys that the slice may still delete or list. A large one counts as several.
     pub keys_left: usize,
+    /// Number of operations that the slice has begun.
+    pub operations: usize,
     /// Number of keys of the whole slice.
     keys_max: usize,
     start: SliceStart,
 }
 
 impl<B: Backend> WriteSlice<'_, B> {
-    /// Returns true if the operations so far have examined or read enough for one slice.
+    /// Returns true if the operations so far have done enough work for one slice.
     pub fn is_used_up(&self) -> bool {
         let visits = self.start.visits_since(self.budget, self.txn.reader().view);
-        visits / visits_per_key() >= self.keys_max
+        visits / visits_per_key() + self.operations / PARTS_PER_KEY >= self.keys_max
     }
 }
 
@@ -140,9 +145,9 @@ impl<B: Backend> StateMachine<B> {
         self.unfinished.as_ref().is_some_and(|it| it.hash.is_none())
     }
 
-    /// Returns the work of the compares in the latest slice, as a number of keys.
-    pub(crate) fn compared_keys(&self) -> usize {
-        self.compare_visits / visits_per_key()
+    /// Returns the work of the transaction in the latest slice, as a number of keys.
+    pub(crate) fn txn_keys(&self) -> usize {
+        self.txn_visits / visits_per_key()
     }
 
     /// Drops the events of the latest slice that belong to a revision with several slices. The
@@ -186,7 +191,7 @@ impl<B: Backend> StateMachine<B> {
                     keys_max.saturating_mul(visits_per_key()),
                 );
                 let path = self.checked_path(reader, request, progress, visits_max);
-                self.compare_visits += progress.visits;
+                self.txn_visits += progress.visits;
                 if let Some(mut path) = path? {
                     let run = BranchRun::new(std::mem::take(request), &mut path);
                     let write = DivisibleWrite::Txn(run, path);
@@ -218,21 +223,36 @@ impl<B: Backend> StateMachine<B> {
         revisions: &mut Vec<(i64, Vec<Event>)>,
         advance: impl FnOnce(&mut WriteSlice<'_, B>) -> Result<Option<T>, ApplyError>,
     ) -> Result<Option<T>, ApplyError> {
+        let visits_before = budget.used.keys;
         let mut slice = WriteSlice {
             start: SliceStart::new(budget, &self.view),
             txn: self.store.resume(&mut self.view),
             lessor: &mut self.lessor,
             budget,
             keys_left: keys_max,
+            operations: 0,
             keys_max,
         };
         let response = advance(&mut slice)?;
+        self.txn_visits += slice.budget.used.keys - visits_before;
         match response {
             Some(_) => kv::commit(slice.txn, revisions),
             None => suspend(slice.txn, revisions),
         }
         Ok(response)
     }
+}
+
+/// Returns the work of the compares and operations in all branches, as a number of index entries.
+/// Those that do not run are still decoded and checked.
+pub(super) fn part_visits(txn: &TxnRequest) -> usize {
+    let parts = txn.compare.len() + txn.success.len() + txn.failure.len();
+    let operations = txn.success.iter().chain(&txn.failure);
+    let nested = operations.map(|op| match &op.request {
+        Some(Request::RequestTxn(nested)) => part_visits(nested),
+        Some(_) | None => 0,
+    });
+    parts * visits_per_key() / PARTS_PER_KEY + nested.sum::<usize>()
 }
 
 /// Suspends a transaction and appends the events of its slice, unless that has only read.

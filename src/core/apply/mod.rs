@@ -89,8 +89,8 @@ pub struct StateMachine<B: Backend> {
     unfinished: Option<UnfinishedEntry>,
     /// Latest revision whose events were dropped.
     divided: Option<DividedRevision>,
-    /// Work of the compares in the latest slice, as a number of index entries.
-    compare_visits: usize,
+    /// Work of the transaction in the latest slice, as a number of index entries.
+    txn_visits: usize,
     min_ttl_seconds: i64,
 }
 
@@ -147,7 +147,7 @@ impl<B: Backend> StateMachine<B> {
             hash,
             unfinished: None,
             divided: None,
-            compare_visits: 0,
+            txn_visits: 0,
             min_ttl_seconds,
             view,
         })
@@ -232,7 +232,7 @@ impl<B: Backend> StateMachine<B> {
         let changes = entry.kind == EntryKind::ConfChange;
         let before = changes.then(|| self.conf_state());
         let (mut budget, mut begun) = (None, None);
-        self.compare_visits = 0;
+        self.txn_visits = 0;
         let outcome = match (self.unfinished.take(), entry.kind) {
             (Some(rest), _) => {
                 (applied.origin, applied.op) = (rest.origin, rest.op);
@@ -402,6 +402,7 @@ impl<B: Backend> StateMachine<B> {
                 return self.write_slice(write, limits, applied);
             }
             Body::Txn(request) => {
+                self.txn_visits += divided::part_visits(&request);
                 let write = DivisibleWrite::Compare(request, CompareProgress::default());
                 return self.write_slice(write, limits, applied);
             }

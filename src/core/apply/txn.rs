@@ -312,6 +312,7 @@ impl BranchRun {
                 self.answer.rest.header = header(slice.txn.revision_seen());
                 return Ok(Some(std::mem::replace(&mut self.answer, empty_response(0))));
             };
+            slice.operations += 1;
             match operation.request {
                 Some(Request::RequestRange(range)) => self.advance_range(range, None, slice)?,
                 Some(Request::RequestPut(put)) => {

@@ -268,9 +268,7 @@ impl<B: Backend> Applier<B> {
         let (_, written) = machine.view().open_size();
         let copied = written.saturating_sub(written_before + entry.data.len());
         (self.metrics).on_applied(&applied, leases, machine.lessor().len());
-        let stored_keys = machine
-            .compared_keys()
-            .max((read + copied) / bytes_per_key());
+        let stored_keys = machine.txn_keys().max((read + copied) / bytes_per_key());
         self.slices.count(&applied, stored_keys, cx.now);
         machine.drop_divided_events(&mut applied.revisions);
         if entry.id.term != self.term && !machine.has_unfinished_entry() {

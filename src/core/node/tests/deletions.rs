@@ -106,6 +106,36 @@ fn a_deletion_is_atomic_for_reads_and_restarts() {
     }
 }
 
+/// Goal: many small operations take several steps, in many transactions and in a single one.
+#[test]
+fn many_operations_are_applied_in_slices() {
+    use rpc::request_op::Request::{RequestPut, RequestTxn};
+
+    let txn_of = |operations: Vec<_>| rpc::TxnRequest {
+        success: Vec::from_iter(
+            operations
+                .into_iter()
+                .map(|it| rpc::RequestOp { request: it }),
+        ),
+        ..Default::default()
+    };
+    let puts = |prefix: usize, count: usize| {
+        let keys = (0..count).map(|number| format!("k{prefix}/{number}"));
+        txn_of(keys.map(|key| Some(RequestPut(put(&key, "v")))).collect())
+    };
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.send_burst(&Request::Txn(puts(0, 128)));
+    world.run_until("the pause", TestCluster::is_paused);
+    assert!(!world.is_deleting(0));
+    world.run_for(SECOND);
+    let nested = (0..64).map(|prefix| Some(RequestTxn(puts(prefix, 64))));
+    world.send(0, Request::Txn(txn_of(nested.collect())));
+    world.run_until("the first slice", |world| world.is_deleting(0));
+    let counted = world.call(0, count());
+    assert!(matches!(counted, Ok(Response::Range(it)) if it.count == 64 * 64 + 64));
+}
+
 /// Goal: a deletion of a few long keys takes several steps.
 #[test]
 fn long_keys_are_deleted_in_slices() {
