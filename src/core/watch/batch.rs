@@ -43,6 +43,8 @@ const PREV_KV_TAG: u32 = 3;
 pub(super) struct EventBatch {
     /// Header for shared responses, except for its revision.
     pub shared_header: rpc::ResponseHeader,
+    /// Total size of the previous values that steps have read for the batch, in bytes.
+    pub previous_bytes: usize,
     items: Vec<BatchEvent>,
     shared: Option<CachedResponse>,
 }
@@ -85,6 +87,7 @@ impl EventBatch {
         }
         Self {
             items,
+            previous_bytes: 0,
             shared: None,
             shared_header: rpc::ResponseHeader::default(),
         }
@@ -155,11 +158,22 @@ impl EventBatch {
                 kv.value = both;
             }
             if watcher.prev_kv {
-                item.keep_previous(store)?;
+                item.keep_previous(store, &mut self.previous_bytes)?;
             }
             taken.push(item.for_watch(watcher, store)?);
         }
         Ok(taken)
+    }
+
+    /// Returns the number of positions that a watch with `prev_kv` may take. Once the batch has
+    /// read `bytes_max`, they end before the first revision with an unread previous value.
+    pub fn count_readable(&self, positions: &[usize], bytes_max: usize) -> usize {
+        if self.previous_bytes >= bytes_max
+            && let Some((_, kv)) = self.without_previous(positions.iter().copied()).next()
+        {
+            return positions.partition_point(|it| self.items[*it].revision < kv.mod_revision);
+        }
+        positions.len()
     }
 
     /// Returns the number of positions after which the previous values reach `bytes_max`. Counts
@@ -183,7 +197,7 @@ impl EventBatch {
             } else if bytes - bytes_before >= revision_bytes_max {
                 return Ok(count_before);
             }
-            bytes += item.keep_previous(store)? - item.bytes;
+            bytes += item.keep_previous(store, &mut self.previous_bytes)? - item.bytes;
         }
         Ok(positions.len())
     }
@@ -302,10 +316,15 @@ impl BatchEvent {
     }
 
     /// Keeps the previous value for all watches. Returns the encoded size of the event with it.
-    fn keep_previous(&mut self, store: &dyn History) -> Result<usize, DiskError> {
+    /// Adds its size to `read` unless it was read before.
+    fn keep_previous(&mut self, store: &dyn History, read: &mut usize) -> Result<usize, DiskError> {
         let known = match self.previous.take() {
             Some(known) => known,
-            None => self.read_previous(store)?,
+            None => {
+                let known = self.read_previous(store)?;
+                *read += known.1 - self.bytes;
+                known
+            }
         };
         Ok(self.previous.insert(known).1)
     }

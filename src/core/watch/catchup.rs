@@ -23,6 +23,7 @@ use fated_proto::mvccpb::Event;
 
 use super::History;
 use super::batch::EventBatch;
+use super::delivery::PREVIOUS_BYTES_PER_VISIT;
 use super::hub::Hub;
 use super::large::{EventSelection, SharedFragments};
 use super::stream::ControlResponse;
@@ -125,7 +126,7 @@ impl Hub {
             };
             // The watch for which a worker has read the window may have ended.
             let is_first = !std::mem::replace(&mut has_visited, true) && next == current.from;
-            let small = self.large.small_events_max;
+            let (small, read_before) = (self.large.small_events_max, current.batch.previous_bytes);
             if !(current.from..current.end).contains(&next) {
                 skipped.entry(watch.stream).or_insert(watch.id);
             } else if !self.large.is_large(current) {
@@ -142,7 +143,8 @@ impl Hub {
                 }
             } else if let Some(work) = self.send_selection(*watch, current, small, store)? {
                 self.advance(*watch, current.end);
-                examined += work;
+                let read = current.batch.previous_bytes - read_before;
+                examined += work + read / PREVIOUS_BYTES_PER_VISIT;
             } else if !self.large.make_space() {
                 self.wait_for_memory(watch.stream);
                 skipped.entry(watch.stream).or_insert(watch.id);
@@ -327,7 +329,8 @@ impl Hub {
         let (batch, mut count) = (&mut window.batch, positions.len());
         if watcher.prev_kv {
             let limits = (self.settings.catchup_bytes, self.large.previous_bytes_max);
-            count = batch.count_within(&positions, limits, store)?;
+            count = batch.count_readable(&positions, self.large.previous_bytes_max);
+            count = batch.count_within(&positions[..count], limits, store)?;
         }
         if self.has_reduced_windows() {
             let bytes_max = self.reduced_response_bytes();

@@ -29,6 +29,8 @@ const STEP_VISITS_MAX: u64 = 32 * 1024;
 const VISITS_PER_CHANGE: u64 = 16;
 /// Size of a waiting request that permits one further visit.
 const REQUEST_BYTES_PER_VISIT: u64 = 256;
+/// Size of previous values that counts as one visit or one event, so that a step reads 4 MiB.
+pub(super) const PREVIOUS_BYTES_PER_VISIT: usize = 128;
 
 /// Work that may take several steps. It has no limit until `begin_step` is called.
 #[derive(Debug)]
@@ -84,6 +86,16 @@ impl Default for DividedWork {
 impl DividedWork {
     fn spend(&mut self, visits: u64) {
         self.visits_left = self.visits_left.saturating_sub(visits);
+    }
+}
+
+impl EventSource {
+    fn previous_bytes(&self) -> usize {
+        match self {
+            Self::Batch(batch) => batch.previous_bytes,
+            Self::Window(source) => source.window.batch.previous_bytes,
+            Self::History(_) => 0,
+        }
     }
 }
 
@@ -221,7 +233,7 @@ impl Hub {
             }
             self.work.spend(1);
             *served += hits.len();
-            let watch = hits[0].0;
+            let (watch, read_before) = (hits[0].0, source.previous_bytes());
             let (is_served, next) = match source {
                 EventSource::Batch(batch) => {
                     positions.clear();
@@ -234,6 +246,8 @@ impl Hub {
                 EventSource::Window(window) => (self.send_window(watch, window, store)?, None),
                 EventSource::History(next) => (false, Some(*next)),
             };
+            let visits = (source.previous_bytes() - read_before) / PREVIOUS_BYTES_PER_VISIT;
+            self.work.spend(visits as u64);
             if !is_served {
                 let is_open = self.fall_behind(watch, next.unwrap_or(self.revision));
                 self.fell_behind += u64::from(is_open && next.is_none());
@@ -293,7 +307,10 @@ impl Hub {
             return Ok(false);
         };
         let watcher = stream.watches.get_mut(&watch.id).expect("it is indexed");
-        if batch.is_heavy(positions, (watcher, self.large.previous_bytes_max), store)? {
+        let bytes_max = self.large.previous_bytes_max;
+        if (watcher.prev_kv && batch.count_readable(positions, bytes_max) == 0)
+            || batch.is_heavy(positions, (watcher, bytes_max), store)?
+        {
             return Ok(false);
         }
         let (recipient, limit) = ((watch.id, &*watcher), self.settings.fragment_bytes);

@@ -369,6 +369,39 @@ fn large_previous_values_are_read_in_slices() {
     }
 }
 
+/// Goal: the previous values of watches on different keys have a common limit in each step.
+#[test]
+fn watches_share_the_limit_on_previous_values() {
+    let mut fixture = filled_hub(1);
+    fixture.hub.settings.window_bytes = 1 << 20;
+    let large = &mut fixture.hub.large;
+    (large.small_events_max, large.previous_bytes_max) = (KEYS, 100);
+    let keys = keys();
+    for key in &keys {
+        let request = rpc::WatchCreateRequest {
+            key: key.clone().into(),
+            prev_kv: true,
+            ..Default::default()
+        };
+        fixture.create(A, request);
+    }
+    let deleted = Vec::from_iter(keys.iter().map(String::as_str));
+    fixture.log.write(&[], &deleted);
+    let log = CountingLog {
+        log: &fixture.log,
+        replayed: Cell::new(0),
+        lookups: Cell::new(0),
+        may_replay: true,
+    };
+    let events = fixture.log.events_at(3);
+    fixture.hub.on_revision(3, events, &log).unwrap();
+    for _ in 0..KEYS {
+        assert!(log.lookups.take() <= 10);
+        fixture.hub.catch_up(&log).unwrap();
+    }
+    assert_eq!(fixture.hub.counters().events_sent, KEYS as u64);
+}
+
 /// Goal: a response that no client could receive ends its stream, and fragments do not.
 #[test]
 fn a_response_above_the_limit_ends_its_stream() {
