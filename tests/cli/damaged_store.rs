@@ -52,6 +52,35 @@ fn value(server: &Server, key: &'static str) -> Option<String> {
     value.map(|value| super::text(&value))
 }
 
+/// Goal: the log of one run is not applied to the store of another run that has the same terms.
+#[test]
+fn a_store_does_not_continue_with_the_log_of_another_run() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let write = |keys: &[&'static str]| {
+        let server = start(dir, "m");
+        for key in keys {
+            server.client().put(*key, "v").unwrap();
+        }
+        stop_and_commit(dir, server);
+    };
+    write(&["base"]);
+    let segment = dir.join("m/member/wal/0000000000000001.wal");
+    let files = [data_file(dir), segment];
+    let copies = files.each_ref().map(|file| fs::read(file).unwrap());
+    write(&["a"]);
+    let other_store = fs::read(data_file(dir)).unwrap();
+    for (file, copy) in files.iter().zip(copies) {
+        fs::write(file, copy).unwrap();
+    }
+    write(&["b", "c", "d", "e"]);
+    fs::write(data_file(dir), other_store).unwrap();
+    assert_no_start(plan_in(dir, "m", &[]), "from different runs");
+    utl(dir, "doctor --data-dir m").assert_failure("from different runs");
+    utl(dir, "salvage s.db --data-dir m").assert_success("it holds revision 3");
+}
+
 /// Goal: the damaged keys are named, an older value is reported as such, and the writes that only
 /// the log has are saved too.
 #[test]

@@ -272,6 +272,7 @@ fn the_snapshot_stream_is_unchanged() {
     // The version that wrote the example had no id of the history.
     let mut batch = WriteBatch::default();
     batch.delete(Bucket::Meta, Bucket::HISTORY_KEY.into());
+    batch.delete(Bucket::Meta, Bucket::PUBLICATION_KEY.into());
     (batch.consistent, batch.state_hash) = (log.machine.applied(), log.machine.state_hash());
     log.backend.commit(&batch).unwrap();
     let snapshot = log.backend.snapshot().unwrap();

@@ -242,6 +242,7 @@ pub fn replay(
     let Some(log) = log else {
         return Ok(machine);
     };
+    machine.check_log(&log.entries)?;
     let applied = machine.applied().index;
     let missing = log.entries.iter().filter(|entry| entry.id.index > applied);
     let mut is_alone = true;

@@ -12,14 +12,14 @@ use fated_proto::{
 };
 use prost::Message;
 
-use super::{AppliedEntry, ApplyError, Notice, Origin, StateMachine, kv::header};
+use super::{AppliedEntry, ApplyError, Notice, Origin, StateMachine, decode_command, kv::header};
 use crate::{
     backend::{Backend, Bucket},
     kernel::{
         ApiError, ClusterId, Digest, EntryId, Fault, LogIndex, MemberId, RequestId, Response,
     },
     membership::{Cluster, Member, version::Version},
-    raft::{ChangeKind, ConfChange, LEAVE_JOINT, Transition},
+    raft::{ChangeKind, ConfChange, Entry, LEAVE_JOINT, Transition},
 };
 
 /// Member of the initial cluster configuration.
@@ -237,8 +237,34 @@ impl<B: Backend> StateMachine<B> {
             (self.view).put(Bucket::Meta, Bucket::HISTORY_KEY.into(), record.into());
             self.history_id = Some(request_id.get());
         }
+        let record = [self.applied.index.next().get(), request_id.get()];
+        let record = record.map(u64::to_be_bytes).concat();
+        (self.view).put(Bucket::Meta, Bucket::PUBLICATION_KEY.into(), record.into());
         notices.push(Notice::Members);
         Ok(())
+    }
+
+    /// Rejects a log that has another entry at the index of the last applied publication. Two runs
+    /// from the same copy of a member have equal terms, but each publishes with a random id.
+    #[doc(hidden)]
+    pub fn check_log(&self, entries: &[Entry]) -> Result<(), Fault> {
+        let record = self.view.get(Bucket::Meta, Bucket::PUBLICATION_KEY)?;
+        let record = record.as_deref().unwrap_or_default();
+        let (Some(index), Some(request)) = (record.first_chunk::<8>(), record.last_chunk::<8>())
+        else {
+            return Ok(());
+        };
+        let (index, request) = (u64::from_be_bytes(*index), u64::from_be_bytes(*request));
+        let Some(entry) = entries.iter().find(|entry| entry.id.index.get() == index) else {
+            return Ok(());
+        };
+        if decode_command(&entry.data).is_ok_and(|(command, _)| command.request_id == request) {
+            return Ok(());
+        }
+        Err(Fault::Log(format!(
+            "the store and the log are from different runs of this member, which differ in entry \
+             {index}; use a data directory and a --wal-dir that were copied together"
+        )))
     }
 
     pub(super) fn set_cluster_version(

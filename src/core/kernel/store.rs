@@ -39,6 +39,9 @@ impl Bucket {
     /// Key in `Meta` of the id of the history: 8 bytes, big-endian. It is the request id of the
     /// first publication of a member. Earlier versions neither write nor read it.
     pub const HISTORY_KEY: &[u8] = b"history";
+    /// Key in `Meta` of the index and the request id of the last publication of a member: 8 bytes
+    /// each, big-endian. Earlier versions keep the record of an earlier publication.
+    pub const PUBLICATION_KEY: &[u8] = b"publication";
     /// Key in `Meta` of the id of the source cluster: 8 bytes, big-endian. It exists only in saved
     /// snapshot files, not in the backend of a member.
     pub const SAVED_FROM_KEY: &[u8] = b"fatedClusterId";

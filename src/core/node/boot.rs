@@ -387,6 +387,7 @@ fn restore<B: Backend>(
         let text = "the data directory holds a log but no store";
         return Err(Fault::Log(text.to_owned()));
     }
+    machine.check_log(&log.entries)?;
     let encoder = Encoder::resume_with_amnesia(&log, config.segment_bytes, amnesia);
     let recovered = raft::RecoveredState {
         hard_state: log.hard_state,
