@@ -51,6 +51,8 @@ pub(super) struct LmdbState {
     layout: DirectoryLayout,
     map_size: MapSize,
     live: Mutex<LiveStore>,
+    /// Stores of earlier generations that the directory had when it was opened.
+    older: Vec<PathBuf>,
     staged: Mutex<Option<(SnapshotId, Environment)>>,
     /// The running defragmentation, or the error that prevents its completion.
     defragmentation: Mutex<Option<Result<StoreCopy, DiskError>>>,
@@ -90,6 +92,15 @@ impl Lmdb {
     /// Opens the store like [`open`](Self::open). If the address space of the process is limited,
     /// the store reserves only as much of it as data of `quota_bytes` need.
     pub fn open_with_quota(dir: &Path, quota_bytes: Option<u64>) -> Result<Self, DiskError> {
+        let store = Self::open_keeping_older(dir, quota_bytes)?;
+        store.remove_older()?;
+        Ok(store)
+    }
+
+    /// Like [`Self::open_with_quota`], but keeps the stores of earlier generations. If a copy was
+    /// written over another one, only one of these may match the log.
+    #[doc(hidden)]
+    pub fn open_keeping_older(dir: &Path, quota_bytes: Option<u64>) -> Result<Self, DiskError> {
         let map_size = MapSize::for_process(quota_bytes);
         let layout = DirectoryLayout::open(dir)?;
         let scan = layout.scan()?;
@@ -130,6 +141,7 @@ impl Lmdb {
             layout,
             map_size,
             live: Mutex::new(LiveStore { generation, store }),
+            older: scan.older,
             staged: Mutex::new(None),
             defragmentation: Mutex::new(None),
             replaced: Mutex::default(),
@@ -141,6 +153,12 @@ impl Lmdb {
         Ok(Self {
             shared: Arc::new(shared),
         })
+    }
+
+    /// Removes the stores that [`Self::open_keeping_older`] has kept.
+    #[doc(hidden)]
+    pub fn remove_older(&self) -> Result<(), DiskError> {
+        self.shared.layout.discard_all(&self.shared.older)
     }
 
     /// Returns the directory passed to `open`.

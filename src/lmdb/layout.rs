@@ -37,7 +37,9 @@ pub struct DirectoryScan {
     pub sealed: Option<SnapshotId>,
     /// Directories of staged and sealed snapshots.
     pub snapshots: Vec<PathBuf>,
-    /// Older stores and incomplete directories, which are removed at startup.
+    /// Stores of earlier generations.
+    pub older: Vec<PathBuf>,
+    /// Incomplete directories, which are removed at startup.
     pub obsolete: Vec<PathBuf>,
 }
 
@@ -110,7 +112,7 @@ impl DirectoryLayout {
             let newer = scan.generation.max(Some(generation));
             let older = scan.generation.min(Some(generation));
             scan.generation = newer;
-            scan.obsolete.extend(older.map(|older| self.store(older)));
+            scan.older.extend(older.map(|older| self.store(older)));
         } else if suffix("stage-").is_some() {
             scan.snapshots.push(path.clone());
             scan.obsolete.push(path);

@@ -259,6 +259,24 @@ fn salvage_applies_the_intact_writes_of_a_damaged_segment() {
     }
 }
 
+/// Goal: a leftover store with a higher generation does not cause the removal of the right one.
+#[test]
+fn an_older_store_is_kept_unless_the_newest_one_matches_the_log() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    stop(start(dir, "other"));
+    let server = start(dir, "m");
+    server.client().put("key", "value").unwrap();
+    stop(server);
+    let leftover = dir.join("m/member/store-0000000000000009");
+    fs::rename(dir.join("other/member/store-0000000000000001"), &leftover).unwrap();
+    assert_no_start(plan_in(dir, "m", &[]), "belongs to cluster");
+    utl(dir, "doctor --data-dir m").assert_failure("belongs to cluster");
+    fs::remove_dir_all(leftover).unwrap();
+    assert_eq!(value(&start(dir, "m"), "key").as_deref(), Some("value"));
+}
+
 /// Goal: a read of a truncated file does not end the member with a signal. It restarts, finds the
 /// damage without LMDB, and exits with a message.
 #[test]

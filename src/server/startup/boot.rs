@@ -155,6 +155,7 @@ pub(super) fn boot_locked(
     let aside = aside_dirs(&member_dir)?;
     node = node.with_discarded_entry(|| last_discarded_entry(&aside, &config.wal_dir, log));
     dirs.check_at_start()?;
+    store.remove_older()?;
     repair::unmark(&config.data_dir)?;
     log_location::record(config, log);
     // Each record has been read once, and most of them will not be needed soon.

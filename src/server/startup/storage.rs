@@ -44,7 +44,7 @@ pub(crate) fn open_store(directory: &Path, quota_bytes: i64, log: &Log) -> Resul
     if restart::is_prepared() {
         crash::install(Some(&directory.join("DAMAGED")));
     }
-    let store = Lmdb::open_with_quota(directory, quota)?;
+    let store = Lmdb::open_keeping_older(directory, quota)?;
     add_checksums(&store, log)?;
     if quota.is_some_and(|quota| store.capacity_bytes() < quota) {
         let message = "the address space of the process limits the store to less than the quota, \
