@@ -305,6 +305,24 @@ fn a_copy_of_a_running_member_does_not_start() {
     assert_exits(&mut second, "is a copy of the directory");
 }
 
+/// Goal: a copy does not take the id of a member that starts later.
+#[test]
+fn a_member_does_not_start_with_the_directory_of_another() {
+    let mut cluster = Cluster::builder(2).start();
+    cluster.settle();
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+    }
+    let [from, to] = [0, 1].map(|at| cluster.members[at].plan().data_dir.clone());
+    // Applies the publications in the log to the store.
+    let mut doctor = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
+    let report = doctor.args(["doctor", "--data-dir"]).arg(&from).output();
+    assert!(report.unwrap().status.success());
+    fs::remove_dir_all(&to).unwrap();
+    copy(&from, &to);
+    assert_exits(&mut cluster.members[1], "holds the data of member");
+}
+
 /// Goal: the flag neither splits the members that have it together, nor removes later members.
 #[test]
 fn a_forgotten_force_removes_no_member() {

@@ -122,7 +122,8 @@ pub(super) fn reject_duplicate(node: &NodeConfig, access: PeerAccess<'_>) -> Res
     }
 }
 
-/// Rejects a copy of the directory of a member that still runs at its own peer URLs.
+/// Rejects a copy of the directory of a member that still runs at its own peer URLs, and a
+/// directory that is started with the flags of another member.
 pub(super) fn reject_copy(
     config: &ServerConfig,
     cluster: &Cluster,
@@ -130,6 +131,25 @@ pub(super) fn reject_copy(
     access: PeerAccess<'_>,
 ) -> Result<(), Fault> {
     let advertised = Vec::from_iter(config.advertise_peer.iter().map(ToString::to_string));
+    // The original may be stopped now, and start later.
+    if let Some(own) = cluster.get(node.member)
+        && own.name != node.name
+        && !node.force_new_cluster
+        && cluster.members().any(|other| {
+            other.name == node.name && other.peer_urls.iter().any(|url| advertised.contains(url))
+        })
+    {
+        return Err(Fault::State(format!(
+            "{} holds the data of member {}, but the name and the peer URL are those of member {}; \
+             give each member its own directory, or empty a copy so that the leader refills it. \
+             To move {} here, set --name={}",
+            config.data_dir.display(),
+            own.name,
+            node.name,
+            own.name,
+            own.name
+        )));
+    }
     let stored = cluster.get(node.member).map(|own| &own.peer_urls);
     let mut former = stored.into_iter().flatten();
     let runs_there = |url: &&String| {
