@@ -19,10 +19,10 @@ use std::{
 };
 
 use fated_core::{
-    kernel::{DiskErrorKind, Fault, MemberId, effect::LogLevel},
+    kernel::{DiskError, DiskErrorKind, Fault, MemberId, effect::LogLevel},
     node::InitialMember,
 };
-use fated_lmdb::{if_present, is_directory};
+use fated_lmdb::{disk_error, if_present, is_directory, sync_path};
 use serde_json::json;
 
 pub(super) use self::pending::PendingTakeover;
@@ -92,6 +92,7 @@ impl<'a> Takeover<'a> {
                 if let Some(reason) = v2_conflict(config, &directory) {
                     return Err(Fault::State(reason));
                 }
+                sync_log(&paths.wal_dir)?;
                 Some(PendingTakeover::new(directory, &own)?)
             }
         };
@@ -140,6 +141,15 @@ fn is_due(
 
 fn has_log(paths: &EtcdPaths) -> bool {
     segments(&paths.wal_dir).is_ok_and(|segments| !segments.is_empty())
+}
+
+/// Makes etcd's log durable, because the record and the vote refer to its end. If a loss of power
+/// removed the last write of a killed etcd, the next start would conclude that etcd has run again.
+fn sync_log(wal_dir: &Path) -> Result<(), DiskError> {
+    for (path, _) in segments(wal_dir).map_err(|error| disk_error(wal_dir, &error))? {
+        sync_path(&path)?;
+    }
+    sync_path(wal_dir)
 }
 
 /// Returns the reason if etcd serves keys over its v2 API, which a takeover would lose.
@@ -261,4 +271,20 @@ pub(super) fn initial_members(folder: &Path) -> Result<Vec<InitialMember>, Fault
 /// Returns the content of [`TAKEOVER_PATH`] for a running member, if it has taken over.
 pub(super) fn page(folder: &Path) -> Option<String> {
     origin(folder).map(|origin| json!(TakeoverPage::Finished(origin)).to_string())
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    /// Method: a sync of `/dev/null` fails, which shows that it was attempted.
+    #[test]
+    fn the_segments_of_etcd_are_synced() {
+        let home = tempfile::tempdir().unwrap();
+        let segment = |number: u64| home.path().join(format!("{number:016x}-{number:016x}.wal"));
+        std::fs::write(segment(0), "").unwrap();
+        sync_log(home.path()).unwrap();
+        std::os::unix::fs::symlink("/dev/null", segment(1)).unwrap();
+        assert!(sync_log(home.path()).unwrap_err().detail.contains("1.wal"));
+    }
 }
