@@ -277,7 +277,12 @@ impl StoreAccess {
                 Err(error) => return Err(self.error("delete from", &error)),
             }
         }
-        Ok(())
+        let Some(directory) = self.url.directory() else {
+            return Ok(());
+        };
+        let sync = move || sync_deletions(&directory, &names);
+        let synced = async { tokio::task::spawn_blocking(sync).await? }.await;
+        synced.map_err(|error| BackupError::Storage(format!("cannot sync {}: {error}", self.url)))
     }
 }
 
@@ -352,6 +357,20 @@ fn list_directory(path: &std::path::Path, after: &str) -> io::Result<Vec<String>
     })
 }
 
+/// Makes deletions durable, which `object_store` does not. After a loss of power, a file could
+/// otherwise return without the files that it refers to. Emptied folders no longer exist.
+fn sync_deletions(directory: &std::path::Path, names: &[String]) -> io::Result<()> {
+    let mut folders = BTreeSet::new();
+    for path in names.iter().map(|name| directory.join(name)) {
+        let folder = path.ancestors().skip(1).find(|folder| folder.is_dir());
+        folders.extend(folder.map(std::path::Path::to_owned));
+    }
+    for folder in folders {
+        File::open(folder)?.sync_all()?;
+    }
+    Ok(())
+}
+
 /// Creates a directory and its parents durably, with `mode` less the umask.
 pub fn create_durable(path: &std::path::Path, mode: u32) -> io::Result<()> {
     let may_be_missing = |path: &&std::path::Path| !path.try_exists().unwrap_or(false);
@@ -394,6 +413,19 @@ mod tests {
         let expired = DirectoryState::Lost(Instant::now() - REMOUNT_TIME_MAX);
         *store.shared.directory.lock().unwrap() = expired;
         assert_eq!(create("d").await, Ok(true));
+    }
+
+    /// Goal: the sync after a deletion does not depend on the folder that was removed with it.
+    #[tokio::test]
+    async fn the_last_file_of_a_folder_can_be_deleted() {
+        let home = tempfile::tempdir().unwrap();
+        let url: BackupUrl = format!("file://{}", home.path().display()).parse().unwrap();
+        let store = BackupStore::open(&url, None).unwrap();
+        for name in ["kept", "a/b/1"] {
+            assert_eq!(store.create(name, Bytes::new()).await, Ok(true));
+        }
+        assert_eq!(store.delete(&["a/b/1".to_owned()]).await, Ok(()));
+        assert!(!home.path().join("a").exists());
     }
 
     #[tokio::test]
