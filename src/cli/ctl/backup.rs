@@ -237,13 +237,14 @@ fn delete_partial_files(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Points the link to a snapshot. Fails on file systems without symbolic links.
+/// Points the link to a snapshot, durably. Fails on file systems without symbolic links.
 fn link_latest(directory: &Path, name: &str) -> io::Result<()> {
     let link = directory.join(LATEST_NAME);
     if link.is_symlink() {
         fs::remove_file(&link)?;
     }
-    symlink(name, link)
+    symlink(name, &link)?;
+    sync_name(&link)
 }
 
 #[cfg(test)]
