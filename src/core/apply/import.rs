@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, fmt, ops::ControlFlow};
 use bytes::Bytes;
 
 use crate::{
+    auth::normalized_role,
     backend::{Backend, Bucket, View, WriteBatch},
     bolt::{ReadError, Reader, Source},
     kernel::{ClusterId, Digest, DiskError, DiskErrorKind, EntryId},
@@ -226,7 +227,12 @@ impl<'b, B: Backend> Import<'b, B> {
                 return Ok(());
             }
             Bucket::Auth if key.starts_with(b"auth") => {}
-            Bucket::AuthUsers | Bucket::AuthRoles => {}
+            Bucket::AuthUsers => {}
+            Bucket::AuthRoles => {
+                if let Some(role) = normalized_role(value) {
+                    return self.put(bucket, key, role);
+                }
+            }
             Bucket::Cluster => {
                 let id = membership::recorded_id(key, value);
                 self.saved_from = id.unwrap_or(self.saved_from);

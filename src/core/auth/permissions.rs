@@ -10,7 +10,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use fated_proto::authpb::{Permission, permission::Type};
+use fated_proto::authpb::{Permission, Role, permission::Type};
+use prost::Message;
 
 /// Range end that selects all keys from the start key on.
 const OPEN_END: &[u8] = b"\0";
@@ -113,6 +114,33 @@ impl Permissions {
 pub fn is_grantable(permission: &Permission) -> bool {
     let Permission { key, range_end, .. } = permission;
     !key.is_empty() && (range_end.is_empty() || range_end[..] == *OPEN_END || key < range_end)
+}
+
+/// Returns the record of a role with the access that etcd gives it, and one permission for each
+/// range. Returns `None` if the record needs no change or cannot be decoded.
+///
+/// Early releases of etcd store permissions with an empty key, which grant nothing there. etcd also
+/// stores a range several times, and a later grant here would replace only the first of them.
+pub(crate) fn normalized_role(record: &[u8]) -> Option<Bytes> {
+    let mut role = Role::decode(record).ok()?;
+    let stored = std::mem::take(&mut role.key_permission);
+    let mut positions = BTreeMap::new();
+    for permission in stored.iter().filter(|it| !it.key.is_empty()) {
+        let kept = &mut role.key_permission;
+        let range = (&permission.key, &permission.range_end);
+        let position = *positions.entry(range).or_insert(kept.len());
+        let Some(own) = kept.get_mut(position) else {
+            kept.push(permission.clone());
+            continue;
+        };
+        let types = [own.perm_type, permission.perm_type].map(Type::try_from);
+        match types {
+            [Ok(first), Ok(second)] if first != second => own.perm_type = Type::Readwrite as i32,
+            [Err(_), _] => own.perm_type = permission.perm_type,
+            [Ok(_), _] => {}
+        }
+    }
+    (role.key_permission.len() < stored.len()).then(|| role.encode_to_vec().into())
 }
 
 /// Range of keys.

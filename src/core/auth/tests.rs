@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use fated_proto::{
-    authpb::{Permission, UserAddOptions, permission::Type},
+    authpb::{Permission, Role, UserAddOptions, permission::Type},
     etcdserverpb::AuthUserAddRequest,
 };
+use prost::Message;
 
 use super::{AuthStore, Permissions, ROOT};
 use crate::{
-    backend::{Memory, View},
+    apply::import::Import,
+    backend::{Bucket, Memory, View, WriteBatch},
     kernel::{ApiError, Entropy, LogIndex, Login, TokenDigest},
 };
 
@@ -276,4 +278,26 @@ fn a_change_of_a_role_counts_its_users() {
     let permission = Some(grant(Type::Write, "m", "n"));
     store.grant_permission(&mut view, "r", permission).unwrap();
     assert!(view.read_bytes() - before > 100_000);
+}
+
+/// Goal: an import omits permissions with an empty key, and merges those for the same range.
+#[test]
+fn an_imported_role_has_the_access_that_it_has_in_etcd() {
+    let role = Role {
+        name: "r".into(),
+        key_permission: vec![
+            grant(Type::Readwrite, "", "\0"),
+            grant(Type::Read, "a", "b"),
+            grant(Type::Read, "a", ""),
+            grant(Type::Write, "a", "b"),
+        ],
+    };
+    let (backend, mut batch) = (Memory::default(), WriteBatch::default());
+    batch.put(Bucket::AuthRoles, "r".into(), role.encode_to_vec().into());
+    let mut import = Import::new(&backend);
+    import.add(&batch).unwrap();
+    import.finish(0).unwrap();
+    let store = AuthStore::load(&View::new(backend).unwrap()).unwrap();
+    let expected = [grant(Type::Readwrite, "a", "b"), grant(Type::Read, "a", "")];
+    assert_eq!(store.role("r").unwrap(), expected);
 }
