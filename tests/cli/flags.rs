@@ -5,6 +5,7 @@
 use std::process::Command;
 
 use super::{fated, text};
+use crate::support::Server;
 
 /// Flags in `etcd --help`, version 3.7, except two that etcd lists but does not accept.
 const FLAGS: &str = "\
@@ -169,4 +170,21 @@ fn every_key_of_etcds_file_is_known() {
     assert_eq!(refused.status.code(), Some(1));
     assert!(log.contains("--election-timeout[1ms]"), "{log}");
     assert!(!log.contains("unknown configuration key ignored"), "{log}");
+}
+
+/// Goal: `ETCDCTL_CLUSTER` sets `endpoint --cluster`. Method: only the member list has the scheme.
+#[test]
+fn a_variable_selects_all_members() {
+    let server = Server::single(&[]);
+    let url = server.endpoint();
+    let output = Command::new(env!("CARGO_BIN_EXE_fatedctl"))
+        .args(["--endpoints", url.trim_start_matches("http://")])
+        .args(["--dial-timeout=60s", "--command-timeout=60s"])
+        .args(["endpoint", "status"])
+        .env_clear()
+        .env("ETCDCTL_CLUSTER", "true")
+        .output()
+        .expect("the binary was built with this test");
+    assert_eq!(text(&output.stderr), "");
+    assert!(text(&output.stdout).starts_with(&url));
 }

@@ -119,8 +119,9 @@ impl Global {
     }
 }
 
-/// Takes the defaults of global flags from the environment.
+/// Takes the defaults of global flags from the environment, including `endpoint --cluster`.
 pub fn with_environment(command: Command) -> Command {
+    let command = command.mut_subcommands(with_environment);
     command.mut_args(|arg| match variable_name(&arg).and_then(env::var_os) {
         Some(value) if !value.is_empty() => arg.default_value(value),
         Some(_) | None => arg,
@@ -149,11 +150,15 @@ fn variable_name(arg: &Arg) -> Option<String> {
 
 /// Rejects a setting that has both a flag and a variable. Warns about unknown variables.
 pub fn check_environment(command: &Command, matches: &ArgMatches) -> Result<(), Failure> {
-    let arguments = command.get_arguments();
-    let variables: Vec<_> = arguments
-        .filter_map(|arg| Some((variable_name(arg)?, arg)))
-        .collect();
-    for (name, arg) in &variables {
+    let nested = matches
+        .subcommand()
+        .and_then(|(name, matches)| Some((command.find_subcommand(name)?, matches)));
+    let mut variables = Vec::new();
+    for (command, matches) in [(command, matches)].into_iter().chain(nested) {
+        let arguments = command.get_arguments();
+        variables.extend(arguments.filter_map(|arg| Some((variable_name(arg)?, arg, matches))));
+    }
+    for (name, arg, matches) in &variables {
         let is_given =
             matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
         if is_given && env::var_os(name).is_some() {
@@ -166,7 +171,7 @@ pub fn check_environment(command: &Command, matches: &ArgMatches) -> Result<(), 
     }
     for (name, _) in env::vars_os() {
         let name = name.to_string_lossy();
-        let is_known = variables.iter().any(|(known, _)| *known == name);
+        let is_known = variables.iter().any(|(known, ..)| *known == name);
         if name.starts_with(PREFIX) && !is_known && !WATCH_VARIABLES.contains(&&*name) {
             eprintln!("Warning: unrecognized environment variable {name}");
         }
