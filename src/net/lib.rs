@@ -22,7 +22,7 @@ mod tunnel;
 pub use self::{
     dial::Dialer,
     listen::{ListenOptions, TcpListener, accept_unix, listen_unix},
-    lookup::is_missing_address,
+    lookup::{is_missing_address, lookup},
     socket::{Socket, prepare},
     tunnel::ProxyRules,
 };

@@ -49,7 +49,7 @@ struct PendingLookups {
 
 /// Returns the addresses of a host. Repeats the lookup at `interval`, because its packets can be
 /// lost.
-pub(crate) async fn lookup(host: &str, port: u16, interval: Duration) -> LookupResult {
+pub async fn lookup(host: &str, port: u16, interval: Duration) -> LookupResult {
     let resolve = |address: &HostPort| address.to_socket_addrs().map(Iterator::collect);
     loop {
         let next = subscribe((host.to_owned(), port), resolve);

@@ -3,7 +3,8 @@
 //!
 //! Both the names of the address (reverse lookup) and the addresses of the names are looked up.
 //! Names with a wildcard can only match by a reverse lookup. A certificate without addresses and
-//! names matches every address.
+//! names matches every address. The lookups overlap, because one without a reply takes as long as
+//! the time limit of the handshake.
 //!
 //! A successful check is cached for a minute. Members redial immediately and give up after an
 //! election timeout, but a name server can take longer than that.
@@ -15,7 +16,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{net::lookup_host, task::spawn_blocking};
+use fated_net::lookup;
+use tokio::{task::JoinSet, time::timeout};
 
 use super::certificate::ClientCertificate;
 
@@ -25,6 +27,10 @@ pub type ReverseLookup = fn(IpAddr) -> Result<Vec<String>, String>;
 const ORIGIN_CACHE_TIME: Duration = Duration::from_secs(60);
 /// Maximum number of cached checks. Beyond it, the cache is cleared.
 const CACHE_ENTRIES_MAX: usize = 1000;
+/// Time after which the next lookup starts beside an unanswered one. Ten fit in half a dial.
+const LOOKUP_DELAY: Duration = Duration::from_millis(50);
+/// Interval at which the unanswered lookup of a name is repeated.
+const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Cache of successful checks with their times.
 #[derive(Default, Debug)]
@@ -87,24 +93,27 @@ async fn check(
             list(ip_addresses)
         ));
     }
-    let resolved = spawn_blocking(move || reverse_lookup(address)).await;
-    let resolved = resolved.unwrap_or_else(|error| Err(error.to_string()));
-    let mut last_error = resolved.as_ref().err().cloned();
-    let resolved = resolved.unwrap_or_default();
-    if resolved
-        .iter()
-        .any(|name| dns_names.iter().any(|pattern| matches_name(pattern, name)))
-    {
-        return Ok(());
-    }
-    for name in dns_names.iter().filter(|name| !name.starts_with("*.")) {
-        match lookup_host((name.as_str(), 0)).await {
-            Ok(mut resolved) => {
-                if resolved.any(|candidate| candidate.ip().to_canonical() == address) {
-                    return Ok(());
-                }
+    let patterns = dns_names.clone();
+    let is_listed = move |name: &String| patterns.iter().any(|it| matches_name(it, name));
+    let mut lookups = JoinSet::<Result<bool, String>>::new();
+    lookups.spawn_blocking(move || Ok(reverse_lookup(address)?.iter().any(is_listed)));
+    let mut names = dns_names.clone();
+    names.retain(|name| !name.starts_with("*."));
+    let (mut names, mut last_error) = (names.into_iter(), None);
+    while !lookups.is_empty() {
+        if let Ok(Some(result)) = timeout(LOOKUP_DELAY, lookups.join_next()).await {
+            match result.unwrap_or_else(|error| Err(error.to_string())) {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(error) => last_error = Some(error),
             }
-            Err(error) => last_error = Some(format!("lookup {name}: {error}")),
+        }
+        if let Some(name) = names.next() {
+            lookups.spawn(async move {
+                let found = lookup(&name, 0, RESEND_INTERVAL).await;
+                let found = found.map_err(|error| format!("lookup {name}: {error}"))?;
+                Ok(found.iter().any(|it| it.ip().to_canonical() == address))
+            });
         }
     }
     let last_error = last_error.map_or_else(String::new, |reason| format!(" ({reason})"));
@@ -138,6 +147,23 @@ mod tests {
             "10.0.0.1" => Ok(vec!["etcd-0.etcd.blue.svc.".to_owned()]),
             other => Err(format!("lookup {other}: no such host")),
         }
+    }
+
+    #[tokio::test]
+    async fn an_unanswered_lookup_does_not_block_the_others() {
+        static GATE: std::sync::OnceLock<()> = std::sync::OnceLock::new();
+        fn blocked(_: IpAddr) -> Result<Vec<String>, String> {
+            GATE.wait();
+            Ok(Vec::new())
+        }
+        let certificate = ClientCertificate {
+            dns_names: vec!["localhost".to_owned()],
+            ..ClientCertificate::default()
+        };
+        let checked = check(&certificate, IpAddr::from([127, 0, 0, 1]), blocked);
+        let checked = timeout(Duration::from_secs(60), checked).await;
+        GATE.set(()).unwrap();
+        assert_eq!(checked, Ok(Ok(())));
     }
 
     /// Goal: the rules are those of etcd. The test only looks up addresses and `localhost`.
