@@ -256,6 +256,31 @@ fn an_interrupted_refill_continues_in_a_grown_cluster() {
     assert_eq!(value, Some("1".into()));
 }
 
+/// Goal: an empty member with `--join-fallback` returns to its cluster although the address of
+/// another initial member leads to an unrelated cluster.
+#[test]
+fn an_empty_member_ignores_an_unrelated_cluster() {
+    let mut cluster = Cluster::builder(3).start();
+    cluster.settle();
+    cluster.members[0].kill();
+    cluster.members[2].kill();
+    let home = tempfile::tempdir().unwrap();
+    let flag = format!(
+        "--listen-peer-urls={}",
+        cluster.members[0].plan().peer_url()
+    );
+    let plan = crate::support::launcher::MemberPlan::new("other", home.path(), &[flag]);
+    let mut other = crate::support::Server::new(plan);
+    other.start();
+    let empty = &mut cluster.members[2];
+    fs::remove_dir_all(&empty.plan().data_dir).unwrap();
+    let flag = format!("--join-fallback={}", other.endpoint());
+    empty.plan_mut().flags.push(flag);
+    empty.spawn_with_long_inquiries();
+    empty.wait_log("the leader will refill it", TIMEOUT);
+    assert_eq!(other.client().members().unwrap().members.len(), 1);
+}
+
 /// Goal: a conflicting name or URL is rejected with the remedy, and no member is added. A member
 /// that an interrupted attempt has added is reused.
 #[test]

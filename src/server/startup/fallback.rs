@@ -112,7 +112,7 @@ impl InitialPeers {
     pub fn choose_path(&self, access: PeerAccess<'_>, log: &Log) -> StartPath {
         let is_first = self.others.iter().all(|it| it.name >= self.local.name);
         let mut retry_log = JoinRetryLog::new(log);
-        let reports = loop {
+        let mut reports = loop {
             match self.inquire(access) {
                 Ok(reports) => break reports,
                 Err(_) if is_first => return StartPath::Flags,
@@ -122,6 +122,15 @@ impl InitialPeers {
             }
             thread::sleep(RETRY_DELAY);
         };
+        // An outdated address of a name can lead to an unrelated cluster.
+        let urls = self.urls();
+        let is_related = |report: &RunningCluster| {
+            let mut listed = report.members.iter().flat_map(|it| &it.peer_urls);
+            listed.any(|url| urls.contains(url))
+        };
+        if reports.iter().any(is_related) {
+            reports.retain(is_related);
+        }
         let expects = |it: &RunningCluster| it.cluster == self.cluster && it.expects(self.local.id);
         // A request to be added needs a quorum, which may depend on this member.
         match find_former(&reports, &self.local).filter(|_| self.may_return) {
