@@ -73,6 +73,31 @@ fn an_empty_member_with_a_removed_initial_id_joins() {
     first.wait_log("this member was promoted to a voter", TIMEOUT * 2);
 }
 
+/// Goal: such a member joins at once if only its first inquiry fails. Method: holds the connection
+/// of that inquiry until the other members run.
+#[test]
+fn a_member_with_a_removed_initial_id_joins_after_a_failed_inquiry() {
+    let mut cluster = Cluster::builder(3).start();
+    let mut plan = cluster.members[0].plan().clone();
+    cluster.remove_member(0);
+    cluster.settle();
+    let urls = cluster.endpoints().join(",");
+    for member in &mut cluster.members {
+        member.terminate(TIMEOUT);
+    }
+    fs::remove_dir_all(&plan.data_dir).unwrap();
+    plan.flags.push(format!("--join-fallback={urls}"));
+    let ports = cluster.members.iter().map(|it| it.plan().peer_port);
+    let bind = |port: u16| std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let listeners = Vec::from_iter(ports.map(bind));
+    let mut first = crate::support::Server::new(plan);
+    first.spawn_with_long_inquiries();
+    let held = Vec::from_iter(listeners.into_iter().map(|it| it.accept().unwrap()));
+    cluster.start_all();
+    drop(held);
+    first.wait_log("this member was promoted to a voter", TIMEOUT * 2);
+}
+
 /// Goal: such a member also joins if it has written a log with the removed id. Method: a member
 /// that has missed the removal reports that the id has run before.
 #[test]

@@ -341,10 +341,7 @@ fn start_without_data(
             let (running, member) = (&slot.running, slot.member);
             enter_cluster(Placement { running, member }, node)
         }
-        StartPath::Flags => {
-            let resolved = bootstrap::resolve(config, log)?;
-            bootstrap_member(&resolved, access, node, &mut PeerUrlResolver::new(log))?
-        }
+        StartPath::Flags => bootstrap_member(config, tls, access, node, log)?,
     };
     if has_run {
         duplicates::reject_duplicate(node, access)?;
@@ -450,31 +447,28 @@ fn maybe_defragment(config: &ServerConfig, store: &Store, log: &Log) -> Result<(
 /// member has run before.
 fn bootstrap_member(
     config: &ServerConfig,
+    tls: &LoadedTls,
     access: PeerAccess<'_>,
     node: &mut NodeConfig,
-    resolver: &mut PeerUrlResolver<'_>,
+    log: &Log,
 ) -> Result<bool, Fault> {
+    let config = &bootstrap::resolve(config, log)?;
+    let resolver = &mut PeerUrlResolver::new(log);
     if config.cluster_state == ClusterState::Existing {
         return join_cluster(config, access, node, resolver);
     }
     let (cluster, mut members) =
         configured_members(config, Some(resolver)).map_err(Fault::State)?;
-    let local = members
-        .iter()
-        .find(|member| member.name == config.node.name);
+    let local = members.iter().find(|it| it.name == config.node.name);
     let local = local.expect("the local name was verified");
-    node.member = local.id;
-    node.cluster = cluster;
+    (node.cluster, node.member) = (cluster, local.id);
     let others = members.iter().filter(|member| member.id != node.member);
     let urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
     let mut reports = cluster_info::fetch(&urls, access, INITIAL_TIMEOUT).unwrap_or_default();
     // A cluster that lacks one of the initial members is being replaced.
     reports.retain(|it| it.cluster == cluster || it.expects(node.member) || it.has_urls(&urls));
-    match admission::place_initial(
-        &reports,
-        (cluster, node.member),
-        config.settings.auto_repair,
-    ) {
+    let may_return = config.settings.auto_repair;
+    match admission::place_initial(&reports, (cluster, node.member), may_return) {
         Ok(Some(placement)) => {
             // After two members have exchanged their URLs, the flags define the id of the other.
             let is_other = |it: &Member| {
@@ -490,6 +484,10 @@ fn bootstrap_member(
             return Ok(enter_cluster(placement, node));
         }
         Ok(None) => {}
+        // `choose_path` has missed these reports, and would have selected a join.
+        Err(_) if config.join_options.is_fallback => {
+            return add_self_to_cluster(config, tls, node, log);
+        }
         Err(refusal) => return Err(Fault::State(refusal.to_string())),
     }
     if matches!(config.bootstrap, Bootstrap::Srv { .. }) {

@@ -13,12 +13,8 @@ fn bootstrap_config(arguments: &[&str]) -> Result<NodeConfig, String> {
     let config = ServerConfig::from_args(&Args::parse(arguments, []).unwrap()).unwrap();
     let mut node = config.node.clone();
     let log = Log::open(LogLevel::Error, LogFormat::Json, &[LogOutput::Stderr]).unwrap();
-    let founded = bootstrap_member(
-        &config,
-        PeerAccess::default(),
-        &mut node,
-        &mut PeerUrlResolver::new(&log),
-    );
+    let tls = config.security.open(&log).unwrap();
+    let founded = bootstrap_member(&config, &tls, PeerAccess::default(), &mut node, &log);
     founded.map_err(|fault| fault.to_string())?;
     Ok(node)
 }
