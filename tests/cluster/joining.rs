@@ -161,6 +161,26 @@ fn a_member_that_has_returned_with_a_removed_initial_id_joins() {
     second.wait_log("this member was promoted to a voter", TIMEOUT * 2);
 }
 
+/// Goal: an empty member starts although its own peer URL still leads to another member.
+#[test]
+fn another_member_at_the_own_url_is_no_duplicate() {
+    let mut cluster = Cluster::builder(3).start();
+    cluster.settle();
+    cluster.members[0].kill();
+    let former = cluster.members[0].plan().peer_url();
+    let plan = cluster.members[1].plan_mut();
+    let flag = format!("--listen-peer-urls={},{former}", plan.peer_url());
+    plan.flags.push(flag);
+    cluster.members[1].restart();
+    let plan = cluster.members[0].plan_mut();
+    fs::remove_dir_all(&plan.data_dir).unwrap();
+    let port = crate::support::ports::free_port();
+    let flag = format!("--listen-peer-urls=http://127.0.0.1:{port}");
+    plan.flags.push(flag);
+    cluster.members[0].spawn_with_long_inquiries();
+    cluster.members[0].wait_log("the leader will refill it", TIMEOUT);
+}
+
 /// Goal: a member joins a cluster with authentication, but only as a user with the role `root`.
 #[test]
 fn joining_with_authentication_requires_root() {

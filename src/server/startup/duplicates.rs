@@ -106,20 +106,23 @@ pub(super) fn was_forced(data_dir: &Path) -> Result<bool, DiskError> {
 
 /// Rejects a member without data whose id belongs to a process that still runs. Both could vote.
 pub(super) fn reject_duplicate(node: &NodeConfig, access: PeerAccess<'_>) -> Result<(), Fault> {
-    let own = node
-        .initial_members
-        .iter()
-        .filter(|own| own.id == node.member);
-    let urls: Vec<String> = own.flat_map(|own| own.peer_urls.clone()).collect();
-    match cluster_info::fetch(&urls, access, INITIAL_TIMEOUT) {
-        Ok(_) => Err(Fault::State(format!(
-            "member {:x} has already been bootstrapped, and runs at {}; give this process its own \
-             --name and --initial-advertise-peer-urls",
-            node.member.get(),
-            urls.join(",")
+    let own = node.initial_members.iter().find(|it| it.id == node.member);
+    let mut urls = own.into_iter().flat_map(|own| &own.peer_urls);
+    match urls.find(|url| runs_at(url, node, access)) {
+        Some(url) => Err(Fault::State(format!(
+            "member {:x} has already been bootstrapped, and runs at {url}; give this process its \
+             own --name and --initial-advertise-peer-urls",
+            node.member.get()
         ))),
-        Err(_) => Ok(()),
+        None => Ok(()),
     }
+}
+
+/// Returns true if a process with the ids of `node` responds at `url`. An outdated address of a
+/// name can lead to any other member.
+fn runs_at(url: &str, node: &NodeConfig, access: PeerAccess<'_>) -> bool {
+    cluster_info::inquire(url, access, INITIAL_TIMEOUT)
+        .is_ok_and(|(running, id)| (running.cluster, id) == (node.cluster, node.member))
 }
 
 /// Rejects a copy of the directory of a member that still runs at its own peer URLs, and a
@@ -152,11 +155,7 @@ pub(super) fn reject_copy(
     }
     let stored = cluster.get(node.member).map(|own| &own.peer_urls);
     let mut former = stored.into_iter().flatten();
-    let runs_there = |url: &&String| {
-        !advertised.contains(url)
-            && cluster_info::inquire(url, access, INITIAL_TIMEOUT)
-                .is_ok_and(|(running, id)| (running.cluster, id) == (node.cluster, node.member))
-    };
+    let runs_there = |url: &&String| !advertised.contains(url) && runs_at(url, node, access);
     former.find(runs_there).map_or(Ok(()), |url| {
         Err(Fault::State(format!(
             "{} is a copy of the directory of member {:x}, which runs at {url}; to add a member, \
