@@ -296,7 +296,10 @@ fn a_crash_in_the_store_ends_with_a_message() {
     server.wait_log("has no meta page", WAIT_TIMEOUT);
     assert!(dir.join("m/member/DAMAGED").exists());
     utl(dir, "doctor --data-dir m").assert_failure("has no meta page");
-    utl(dir, "salvage rest.db --data-dir m").assert_failure("has no meta page");
+    let salvage = utl(dir, "salvage rest.db --data-dir m");
+    salvage.assert_success("has no meta page");
+    salvage.assert_success("only the writes of the log");
+    salvage.assert_success("it holds revision 2");
 }
 
 /// Goal: no command presents files as complete that an earlier run has found to be wrong.

@@ -179,7 +179,7 @@ fn warn_of_damage(consequence: &str, result: Result<(), Fault>) -> Result<(), St
 }
 
 /// Checks the store with which the member would start. That is a received snapshot if the log has
-/// recorded it, and an empty store if there is none.
+/// recorded it, and an empty store if there is none or nothing of it can be read.
 fn inspect_current(
     dirs: &MemberDirs,
     visit: &mut dyn FnMut(StoreItem<'_>),
@@ -193,13 +193,17 @@ fn inspect_current(
         return fated_lmdb::inspect_sealed(&dir, visit);
     }
     match fated_lmdb::inspect(&dir, visit) {
-        Err(error) if error.kind == DiskErrorKind::Missing => Ok(StoreReport {
-            format: None,
-            position: Some((EntryId::ZERO, 0)),
-            incomplete: Vec::new(),
-        }),
-        result => result,
+        Err(error) if error.kind == DiskErrorKind::Missing => {}
+        Err(error) if error.kind == DiskErrorKind::Corrupt => {
+            visit(StoreItem::Damage(&error.detail));
+        }
+        result => return result,
     }
+    Ok(StoreReport {
+        format: None,
+        position: Some((EntryId::ZERO, 0)),
+        incomplete: Vec::new(),
+    })
 }
 
 /// Copies the intact records of the store of a member, with its position in the log.
