@@ -16,7 +16,6 @@ use fated_core::{
     },
     wal::{RecoveredLog, Remains, read_log},
 };
-use fated_lmdb::sync_path;
 use fated_platform::failpoint;
 use serde_json::{Value, json};
 
@@ -114,9 +113,7 @@ pub(super) fn boot_locked(
     // Damage of a covered directory must not mark the data that have taken its place.
     let explain = |fault: Fault| dirs.check_at_start().err().unwrap_or(fault);
     if config.fsync {
-        for directory in [config.data_dir.as_path(), &member_dir] {
-            sync_path(directory)?;
-        }
+        super::data_dir::sync_with_parents(&[&config.data_dir, &member_dir, &config.wal_dir])?;
     }
     duplicates::reject_recorded(config, log)?;
     log_location::check(config, log)?;

@@ -5,6 +5,7 @@
 //! decision.
 
 use std::{
+    collections::BTreeSet,
     fs,
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
@@ -15,7 +16,7 @@ use fated_core::{
     kernel::{DiskErrorKind, Fault},
     wal::parse_segment_name,
 };
-use fated_lmdb::{disk_error, if_present, is_directory};
+use fated_lmdb::{disk_error, if_present, is_directory, sync_path};
 use serde_json::json;
 
 pub use super::{
@@ -110,6 +111,30 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         }
     }
     reject_foreign_data(config, log)
+}
+
+/// Syncs directories and their parents. An operator may have just created or renamed one of them,
+/// and a loss of power would then remove it with all writes. Errors of parents are ignored.
+pub(super) fn sync_with_parents(dirs: &[&Path]) -> Result<(), Fault> {
+    dirs.iter().copied().try_for_each(sync_path)?;
+    for parent in parents_on_volume(dirs) {
+        // It may be unreadable, or on a read-only mount.
+        let _ = sync_path(&parent);
+    }
+    Ok(())
+}
+
+/// Returns the directories above `dirs`, up to the roots of their file systems.
+fn parents_on_volume(dirs: &[&Path]) -> BTreeSet<PathBuf> {
+    let device = |path: &Path| fs::metadata(path).ok().map(|file| file.dev());
+    let mut found = BTreeSet::new();
+    for &dir in dirs {
+        let real = fs::canonicalize(dir).unwrap_or_default();
+        let parents = real.ancestors().skip(1);
+        let parents = parents.take_while(|&parent| device(parent) == device(dir));
+        found.extend(parents.map(Path::to_owned));
+    }
+    found
 }
 
 /// Warns if the store or the log still has other hard links after it was opened.
@@ -375,6 +400,18 @@ pub(super) fn names(dir: &Path) -> Result<Vec<String>, Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_parents_of_a_linked_directory_are_synced() {
+        let home = tempfile::tempdir().unwrap();
+        let root = home.path().canonicalize().unwrap();
+        let [real, link] = ["volume/data", "link"].map(|name| root.join(name));
+        fs::create_dir_all(&real).unwrap();
+        std::os::unix::fs::symlink(&real, &link).unwrap();
+        let parents = parents_on_volume(&[&link]);
+        assert!(parents.contains(&root.join("volume")) && parents.contains(&root));
+        sync_with_parents(&[&link]).unwrap();
+    }
 
     #[test]
     fn hard_links_of_the_store_and_the_log_are_found() {
