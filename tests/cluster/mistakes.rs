@@ -212,6 +212,29 @@ fn a_member_stops_when_its_segment_is_replaced() {
     assert_exits(&mut member, "may include acknowledged writes");
 }
 
+/// Goal: a member whose open files are the only copy keeps them until it is stopped.
+#[test]
+fn a_member_continues_when_its_store_and_its_segment_are_replaced() {
+    let mut member = Server::single(&[]);
+    member.client().put("key", "value").unwrap();
+    let dir = member.plan().data_dir.join("member");
+    wait_for(TIMEOUT, || dir.join("identity.json").exists().then_some(())).unwrap();
+    for name in [
+        "store-0000000000000001/data.mdb",
+        "wal/0000000000000001.wal",
+    ] {
+        copy(&dir.join(name), &dir.join("twin"));
+        fs::rename(dir.join("twin"), dir.join(name)).unwrap();
+    }
+    member.wait_log("a file of this member was deleted", TIMEOUT);
+    save(
+        &member.client(),
+        &member.plan().data_dir.with_extension("saved"),
+    );
+    assert!(!member.terminate(TIMEOUT).success());
+    assert_exits(&mut member, "may include acknowledged writes");
+}
+
 #[test]
 fn a_deleted_file_is_logged_while_a_snapshot_can_be_saved() {
     let store = "store-0000000000000001/data.mdb";

@@ -63,6 +63,11 @@ impl OpenDirectories {
 
     /// Returns a fault if another store or log has taken the place of this member's.
     pub fn check(&self) -> Result<(), Fault> {
+        self.check_directories()?;
+        self.check_segment()
+    }
+
+    fn check_directories(&self) -> Result<(), Fault> {
         let checks = [has_store, has_segments];
         let has_data = |dir| checks.iter().any(|has| has(dir).unwrap_or(false));
         for dir in &self.0 {
@@ -72,7 +77,11 @@ impl OpenDirectories {
                 return Err(Fault::State(error.detail));
             }
         }
-        // A copy that is renamed to the segment, as by rsync, receives none of the later writes.
+        Ok(())
+    }
+
+    /// Fails if a copy was renamed to the segment, as by rsync. It lacks the later writes.
+    fn check_segment(&self) -> Result<(), Fault> {
         let active = self.1.as_ref().map(WalDir::active_segment);
         let segment = active.as_deref().and_then(Option::as_ref);
         let checked = segment.map_or(Ok(()), HeldDirectory::check);
@@ -104,7 +113,7 @@ impl OpenDirectories {
         }
     }
 
-    /// Stops the member once `check` fails, and logs the loss of a directory or a file. Also
+    /// Stops the member once it is replaced, and logs the loss of a directory or a file. Also
     /// updates `space`, on the blocking thread of each check.
     pub async fn watch(
         self,
@@ -118,7 +127,12 @@ impl OpenDirectories {
             let (own, store, space) = (self.clone(), store.clone(), space.clone());
             let find_lost = move || {
                 space.update();
-                own.check().map(|()| own.find_lost(&store))
+                // Without the file of the store, a stop would close the only copy of the data.
+                let checked = match store.missing_file() {
+                    Some(_) => own.check_directories(),
+                    None => own.check(),
+                };
+                checked.map(|()| own.find_lost(&store))
             };
             match tokio::task::spawn_blocking(find_lost).await {
                 Ok(Ok(Some((loss, path)))) => {
