@@ -60,11 +60,6 @@ pub trait BackupHost {
 
     /// Receives an event for logs and metrics.
     fn report(&self, event: UploadEvent);
-
-    /// Receives an error of the retention. Uploads and the newest snapshot are not affected.
-    fn report_retention(&self, error: BackupError) {
-        self.report(UploadEvent::Failed(error));
-    }
 }
 
 /// Limits the time for which an upload keeps a state pinned.

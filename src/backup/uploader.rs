@@ -93,6 +93,8 @@ pub struct Uploader<H, S> {
     settings: UploadSettings,
     /// The wrapper keeps the uploader `UnwindSafe`.
     pin_limit: Option<AssertUnwindSafe<Box<dyn PinLimit>>>,
+    /// Reports an error of the retention, which affects neither uploads nor the newest snapshot.
+    report_retention: fn(&H, BackupError),
     /// Last file of the timeline, once it is known to belong to the history of this cluster.
     tail: Cell<Option<FileHeader>>,
     /// First snapshot of a new timeline, until the maintenance takes it.
@@ -162,6 +164,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             oldest_verified: Cell::new((0, 0)),
             settings,
             pin_limit: None,
+            report_retention: |host, error| host.report(UploadEvent::Failed(error)),
             tail: Cell::new(None),
             first_snapshot: Cell::new(None),
             awaited_index: Cell::new(0),
@@ -176,6 +179,14 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     #[must_use]
     pub fn with_pin_limit(mut self, limit: Box<dyn PinLimit>) -> Self {
         self.pin_limit = Some(AssertUnwindSafe(limit));
+        self
+    }
+
+    /// Sets the function for errors of the retention. By default they are reported as failures.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_retention_report(mut self, report: fn(&H, BackupError)) -> Self {
+        self.report_retention = report;
         self
     }
 

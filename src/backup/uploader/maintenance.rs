@@ -111,7 +111,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
                 let pruned = self.prune(&snapshot).await;
                 state.prune_failed_at = pruned.is_err().then(|| self.host.now());
                 if let Err(error) = pruned {
-                    self.host.report_retention(error);
+                    (self.report_retention)(&self.host, error);
                 }
             }
             // A client sees changes of users only in snapshots.

@@ -84,7 +84,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             let file = BackupFile::read(&self.store, snapshot.name.clone());
             match async { file.await?.verify(&self.store).await }.await {
                 Err(error @ BackupError::Damaged { .. }) => {
-                    self.host.report_retention(error);
+                    (self.report_retention)(&self.host, error);
                     return Ok(false);
                 }
                 // A file whose key was removed cannot be verified.

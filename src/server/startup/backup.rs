@@ -89,7 +89,9 @@ impl MemberBackup {
             reports,
         };
         let uploader = Uploader::new(host, store, journal, settings.upload);
-        let uploader = uploader.with_pin_limit(Box::new(pins));
+        let uploader = uploader
+            .with_pin_limit(Box::new(pins))
+            .with_retention_report(|host, error| host.reports.on_retention_error(&error));
         let failed = |error| thread_error("the backup", &error);
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().build().map_err(failed)?;
@@ -223,9 +225,5 @@ impl BackupHost for MemberHost {
         // defragmentation has replaced. The next start removes one that remains.
         let _ = self.store.remove_replaced();
         self.reports.on_event(event, self.clock.now());
-    }
-
-    fn report_retention(&self, error: BackupError) {
-        self.reports.on_retention_error(&error);
     }
 }

@@ -65,7 +65,12 @@ pub(super) async fn upload_once(
     (host.journal.writer(Clock::wall)).on_state(index, 0, revision);
     host.only_state = Some((state, revision));
     let uploader = Uploader::new(&host, store, host.journal.clone(), settings);
+    let uploader = uploader.with_retention_report(warn_of_retention);
     uploader.run_once().await.map_err(Failure::error)
+}
+
+fn warn_of_retention(_: &&ClientHost, error: BackupError) {
+    eprintln!("Warning: expired files remain: {error}");
 }
 
 /// Passes a signal to the running attempt of [`upload_continuously`]. Returns an error if none is
@@ -104,7 +109,8 @@ pub(super) async fn upload_continuously(
     });
     loop {
         // A new uploader compares the history of the cluster with the backup.
-        let uploader = Uploader::new(&host, open_store()?, host.journal.clone(), settings);
+        let uploader = Uploader::new(&host, open_store()?, host.journal.clone(), settings)
+            .with_retention_report(warn_of_retention);
         host.restorable_index.set(0);
         tokio::select! {
             () = uploader.run() => break,
@@ -343,10 +349,6 @@ impl BackupHost for &ClientHost {
 
     fn random(&self) -> u64 {
         getrandom::u64().expect("the system provides random numbers")
-    }
-
-    fn report_retention(&self, error: BackupError) {
-        eprintln!("Warning: expired files remain: {error}");
     }
 
     fn report(&self, event: UploadEvent) {
