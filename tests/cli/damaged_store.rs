@@ -52,7 +52,8 @@ fn value(server: &Server, key: &'static str) -> Option<String> {
     value.map(|value| super::text(&value))
 }
 
-/// Goal: the log of one run is not applied to the store of another run that has the same terms.
+/// Goal: the log of one run is not applied to the store of another run that has the same terms,
+/// and the right store is kept beside it.
 #[test]
 fn a_store_does_not_continue_with_the_log_of_another_run() {
     let _permit = Permit::take(1);
@@ -75,10 +76,14 @@ fn a_store_does_not_continue_with_the_log_of_another_run() {
         fs::write(file, copy).unwrap();
     }
     write(&["b", "c", "d", "e"]);
-    fs::write(data_file(dir), other_store).unwrap();
+    let leftover = dir.join("m/member/store-0000000000000009");
+    fs::create_dir(&leftover).unwrap();
+    fs::write(leftover.join("data.mdb"), other_store).unwrap();
     assert_no_start(plan_in(dir, "m", &[]), "from different runs");
     utl(dir, "doctor --data-dir m").assert_failure("from different runs");
     utl(dir, "salvage s.db --data-dir m").assert_success("it holds revision 3");
+    fs::remove_dir_all(leftover).unwrap();
+    assert_eq!(value(&start(dir, "m"), "e").as_deref(), Some("v"));
 }
 
 /// Goal: the damaged keys are named, an older value is reported as such, and the writes that only

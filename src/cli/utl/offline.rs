@@ -145,13 +145,11 @@ impl OfflineMember {
 
     /// Recovers a directory that [`lock_member`] has locked.
     pub fn open_locked(dirs: &MemberDirs, lock: DirLock) -> Result<Self, Fault> {
+        // Only a start removes older stores, because it has completed all checks against the log.
         let store = Lmdb::open_keeping_older(&dirs.store(), None)?;
         let recovery = dirs.read_own_log(Some(&store), true)?;
         let log = finish_recovery(recovery, &store);
         let log = log.map_err(|fault| explain_missing_log(&dirs.log(), fault))?;
-        if log.is_some() {
-            store.remove_older()?;
-        }
         Ok(Self {
             store,
             log,
