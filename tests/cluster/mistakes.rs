@@ -396,3 +396,38 @@ fn a_force_without_data_removes_no_later_member() {
     let dir = cluster.members[0].plan().data_dir.join("member");
     assert!(!dir.join("FORCED").exists() && !dir.join("FORCED.earlier").exists());
 }
+
+/// Goal: members that were forced one after the other, or that were each restored as the only
+/// member, do not serve side by side under one cluster id.
+#[test]
+fn a_second_cluster_with_the_same_id_does_not_start() {
+    let mut cluster = Cluster::builder(2).start();
+    let file = cluster.members[0].plan().data_dir.with_extension("db");
+    cluster.settle();
+    save(&cluster.members[0].client(), &file);
+    cluster.kill_all();
+    for member in &mut cluster.members {
+        member.plan_mut().flags.push(FORCE.to_owned());
+        member.start();
+        member.client().put("key", "value").unwrap();
+        member.plan_mut().flags.pop();
+        member.terminate(TIMEOUT);
+    }
+    cluster.members[0].start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    let second = &mut cluster.members[1];
+    second.spawn_with_long_inquiries();
+    assert!(!second.wait_exit(TIMEOUT).success());
+    second.wait_log("a separate cluster", TIMEOUT);
+
+    cluster.members[0].kill();
+    let mut single = cluster.joining_member().plan().clone();
+    single.initial_cluster = format!("{}={}", single.name, single.peer_url());
+    for member in &cluster.members {
+        single.data_dir = member.plan().data_dir.clone();
+        fs::remove_dir_all(&single.data_dir).unwrap();
+        assert!(restore(&file, &single, &[]).status.success());
+    }
+    cluster.members[0].start();
+    assert_exits(&mut cluster.members[1], "a separate cluster");
+}

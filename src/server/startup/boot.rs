@@ -252,6 +252,7 @@ fn identify_member(
     }
     if recovered.is_some() {
         duplicates::reject_copy(config, &cluster, &node_config, access)?;
+        duplicates::reject_split(config, &cluster, &node_config, access)?;
         duplicates::check_force(config, &cluster, &node_config, access)?;
         if config.node.force_new_cluster {
             log.warn("forcing restart member", &ids(&node_config));

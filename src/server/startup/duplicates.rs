@@ -19,7 +19,7 @@ use std::{
 
 use fated_core::{
     kernel::{DiskError, Fault, MemberId},
-    membership::Cluster,
+    membership::{Cluster, parse_initial_cluster},
     node::{NodeConfig, OUTDATED_PREFIX},
 };
 use fated_lmdb::{disk_error, if_present, is_present, sync_path};
@@ -165,6 +165,43 @@ pub(super) fn reject_copy(
             node.member.get()
         )))
     })
+}
+
+/// Rejects a single or newly forced member if a separate cluster with the same id runs at a URL of
+/// `--initial-cluster`. Neither side has that URL of the other, so no ping would show the split.
+pub(super) fn reject_split(
+    config: &ServerConfig,
+    cluster: &Cluster,
+    node: &NodeConfig,
+    access: PeerAccess<'_>,
+) -> Result<(), Fault> {
+    // After a force, the removal of the other members may be only in the log.
+    let is_forced = node.force_new_cluster || is_present(&marker(&config.data_dir, FORCED))?;
+    if !is_forced && !cluster.members().map(|it| it.id).eq([node.member]) {
+        return Ok(());
+    }
+    let advertised = Vec::from_iter(config.advertise_peer.iter().map(ToString::to_string));
+    let initial = parse_initial_cluster(&config.initial_cluster).unwrap_or_default();
+    let urls = initial.values().flatten();
+    for url in urls.filter(|url| !advertised.contains(url)) {
+        let Ok((running, id)) = cluster_info::inquire(url, access, INITIAL_TIMEOUT) else {
+            continue;
+        };
+        // The list of a new member is incomplete until that has applied its own publication.
+        let is_omitted =
+            running.has_run(id) && running.members.iter().all(|it| it.id != node.member);
+        if running.cluster == node.cluster && (id == node.member || is_omitted) {
+            return Err(Fault::State(format!(
+                "member {:x} at {url} still runs as a separate cluster with the same id, so both \
+                 would accept writes; if the restore lacked --initial-cluster, restore all members \
+                 again with it. Otherwise stop that member permanently, or move {} away and start \
+                 this member with --join",
+                id.get(),
+                config.data_dir.display()
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Records `--force-new-cluster` at a start without data, so that [`check_force`] rejects the flag
