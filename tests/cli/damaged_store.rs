@@ -136,6 +136,10 @@ fn salvage_saves_the_intact_records_and_names_the_others() {
     );
     assert!(fs::read(data_file(dir)).unwrap() == damaged);
     assert_eq!(names(dir), ["m", "rest.db", "whole.db"]);
+    let whole = fs::read(dir.join("whole.db")).unwrap();
+    utl(dir, "salvage whole.db --data-dir m").assert_success("remains as whole.db.kept-1");
+    utl(dir, "salvage whole.db --data-dir m").assert_success("remains as whole.db.kept-2");
+    assert!(fs::read(dir.join("whole.db.kept-1")).unwrap() == whole);
 
     utl(dir, "snapshot restore rest.db --data-dir new").assert_success("restored revision 8");
     let server = start(dir, "new");

@@ -89,3 +89,22 @@ fn a_snapshot_does_not_replace_the_files_of_a_member() {
     }
     assert_eq!(names(&dir.join(store)), ["data.mdb"]);
 }
+
+/// Goal: the snapshot of a cluster that has lost its data does not replace the last good one.
+#[test]
+fn a_snapshot_with_a_higher_revision_is_kept() {
+    let home = tempfile::tempdir().unwrap();
+    let (dir, full) = (home.path(), Server::single(&[]));
+    full.client().put("key", "value").unwrap();
+    for file in ["a.db", "a.db", "b.db"] {
+        ctl(dir, &full, &format!("snapshot save {file}")).assert_success("Snapshot saved");
+    }
+    drop(full);
+    let mut empty = Server::single(&[]);
+    ctl(dir, &empty, "snapshot save a.db").assert_success("with revision 2");
+    empty.terminate(WAIT_TIMEOUT);
+    let data_dir = empty.plan().data_dir.display();
+    let export = format!("snapshot export b.db --data-dir {data_dir}");
+    run(dir, FATEDUTL, &export).assert_success("with revision 2");
+    assert_eq!(names(dir), ["a.db", "a.db.kept-1", "b.db", "b.db.kept-1"]);
+}

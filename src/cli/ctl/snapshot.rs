@@ -18,7 +18,10 @@ use super::{CommandContext, backup::Backup, global::Global, print::print_line};
 use crate::{
     failure::Failure,
     go, progress,
-    utl::file::{PartialFile, compare_digests, partial_path, sync_name},
+    utl::{
+        file::{PartialFile, compare_digests, keep_better_snapshot, partial_path, sync_name},
+        status,
+    },
 };
 
 /// Unit of the length of a snapshot in bytes, without the SHA-256 at its end.
@@ -162,7 +165,10 @@ async fn request_snapshot(
 /// Saves a snapshot to a temporary file and renames that when it is complete. Returns the version
 /// of the server.
 pub async fn save(client: &Client, path: &Path) -> Result<String, Failure> {
-    save_with(client, path, |_| Ok(())).await
+    let keep = |part: &Path| {
+        keep_better_snapshot(path, || status::revision(part)).map_err(Failure::interrupted)
+    };
+    save_with(client, path, keep).await
 }
 
 /// Like [`save`], but first passes the complete temporary file to `before_rename`.

@@ -18,7 +18,7 @@ use fated_core::{
 use fated_server::host::wal::segments;
 
 use super::{
-    file::{PartialFile, partial_path, sync_name},
+    file::{PartialFile, keep_better_snapshot, partial_path, sync_name},
     offline::{MemberDirs, OfflineMember, lock_member},
 };
 use crate::progress;
@@ -84,6 +84,8 @@ pub fn save<S: ReadSnapshot>(snapshot: &S, filename: &Path, revision: i64) -> Re
     let part = partial_path(filename)?;
     let partial = PartialFile::create(&part).map_err(|error| path_error(&part, &error))?;
     write_to(snapshot, (&partial.file, &part), None)?;
+    let kept = keep_better_snapshot(filename, || Some(revision));
+    kept.map_err(|error| path_error(filename, &error))?;
     fs::rename(&part, filename).map_err(|error| path_error(filename, &error))?;
     sync_name(filename).map_err(|error| path_error(directory_of(filename), &error))?;
     println!("Snapshot saved at {}", filename.display());

@@ -15,7 +15,7 @@ use fated_core::{
 };
 use indicatif::ProgressBar;
 
-use super::export::directory_of;
+use super::{export::directory_of, status};
 use crate::{go::file_error, progress};
 
 const DIGEST_BYTES: u64 = 32;
@@ -161,6 +161,35 @@ impl Drop for PartialFile {
 fn has_path(file: &File, path: &Path) -> bool {
     let id = |found: fs::Metadata| (found.dev(), found.ino());
     (file.metadata().map(id)).is_ok_and(|own| path.metadata().map(id).ok() == Some(own))
+}
+
+/// Renames the snapshot at `path` to `PATH.kept-N` if its replacement has a lower revision, because
+/// it may be the last good copy. `revision` returns `None` if the replacement may lack records.
+pub(crate) fn keep_better_snapshot(
+    path: &Path,
+    revision: impl FnOnce() -> Option<i64>,
+) -> io::Result<()> {
+    let Some(before) = status::revision(path) else {
+        return Ok(());
+    };
+    if revision().is_some_and(|now| now >= before) {
+        return Ok(());
+    }
+    for number in 1_u64.. {
+        let mut kept = path.as_os_str().to_owned();
+        kept.push(format!(".kept-{number}"));
+        let kept = PathBuf::from(kept);
+        if !kept.try_exists()? {
+            fs::rename(path, &kept)?;
+            eprintln!(
+                "Warning: the new snapshot has a lower revision or lacks records; the previous \
+                 one, with revision {before}, remains as {} until you delete it",
+                kept.display()
+            );
+            break;
+        }
+    }
+    sync_name(path)
 }
 
 /// Makes the name of a snapshot durable, unless the file system cannot sync directories. Some

@@ -28,7 +28,7 @@ use fated_server::startup::data_dir::{explain_missing_log, salvage_advice};
 use super::{
     damage::{DamagedRecord, StoreDamage, key_of},
     export,
-    file::partial_path,
+    file::{keep_better_snapshot, partial_path},
     offline::{self, MemberDirs},
     scratch::temporary_store,
 };
@@ -106,6 +106,10 @@ impl Salvage {
             return Err(format!(
                 "the store has no intact keys; restore a backup{earlier_files}"
             ));
+        }
+        if is_lost || !report.incomplete.is_empty() {
+            let kept = keep_better_snapshot(&self.filename, || None);
+            kept.map_err(|error| format!("{}: {error}", self.filename.display()))?;
         }
         export::save(view.base(), &self.filename, revision)
     }
