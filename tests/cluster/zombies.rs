@@ -40,7 +40,8 @@ fn a_removed_member_exits_after_a_restart() {
     fs::remove_dir_all(&removed.plan().data_dir).unwrap();
     removed.spawn();
     assert!(!removed.wait_exit(TIMEOUT).success());
-    removed.wait_log("was removed from the running cluster", TIMEOUT);
+    let line = removed.wait_log("was removed from the running cluster", TIMEOUT);
+    assert!(line.contains("If the cluster has no member at"), "{line}");
     assert_eq!(
         leader_and_term(&client),
         before,

@@ -257,8 +257,9 @@ impl fmt::Display for StartRefusal {
             ),
             Self::Removed(id) => write!(
                 f,
-                "member {:x} was removed from the running cluster; add a new member and start it \
-                 with --initial-cluster-state=existing",
+                "member {:x} was removed from the running cluster, and these flags define its id; \
+                 start with --initial-cluster-state=existing and the current members in \
+                 --initial-cluster. If the cluster has no member at this peer URL, add one first",
                 id.get()
             ),
             Self::HasRun(id) => write!(
