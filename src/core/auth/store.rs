@@ -602,8 +602,13 @@ fn scan<B: Backend>(
     let mut damaged = None;
     view.range(bucket, &[], None, &mut |key, value| {
         if take(key, value).is_none() {
+            let remedy = match bucket != Bucket::Auth && text(key).is_none() {
+                true => "; its name is not UTF-8, so if it comes from etcd, delete it there",
+                false => "",
+            };
             // The error omits the value, which may contain secrets.
-            let detail = format!("{} record {key:02x?} cannot be read", bucket.name());
+            let (table, key) = (bucket.name(), key.escape_ascii());
+            let detail = format!("{table} record \"{key}\" cannot be read{remedy}");
             damaged = Some(DiskError::new(DiskErrorKind::Corrupt, detail));
             return ControlFlow::Break(());
         }

@@ -125,16 +125,7 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
             ImportError::Store(error) => damaged(&error.detail),
             ImportError::File(error) => damaged(&error),
         })?;
-        // `etcdctl migrate` stores each key of the v2 store at its v2 index, which leaves gaps.
-        if !self.members.has_v2_keys
-            && let Some(revision) = import.lost_revision()
-        {
-            let cause = format!(
-                "it lacks revision {revision}, so it is damaged unless `etcdctl migrate` wrote the \
-                 next one; only in that case, run `etcdctl compaction {revision}` on etcd"
-            );
-            return Err(damaged(&cause));
-        }
+        self.check_revisions(&import)?;
         import.finish(0).map_err(EtcdError::conversion)?;
         let machine = StateMachine::load(backend.clone(), settings.min_ttl_seconds);
         let mut machine = machine.map_err(EtcdError::conversion)?;
@@ -149,6 +140,21 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
             apply(&mut machine, &command(Body::Alarm(request), None))?;
         }
         Ok(machine)
+    }
+
+    /// Returns an error if the imported records lack a revision.
+    fn check_revisions<B: Backend>(&self, import: &Import<'_, B>) -> Result<(), EtcdError> {
+        // `etcdctl migrate` stores each key of the v2 store at its v2 index, which leaves gaps.
+        if !self.members.has_v2_keys
+            && let Some(revision) = import.lost_revision()
+        {
+            let cause = format!(
+                "it lacks revision {revision}, so it is damaged unless `etcdctl migrate` wrote the \
+                 next one; only in that case, run `etcdctl compaction {revision}` on etcd"
+            );
+            return Err(EtcdError::unreadable(&self.store_path, cause));
+        }
+        Ok(())
     }
 
     fn store_members<B: Backend>(&self, backend: &B, applied: EntryId) -> Result<(), EtcdError> {
@@ -167,7 +173,7 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
     }
 
     /// Converts the first records of the keys, up to about `bytes_max`, to measure the cost of a
-    /// conversion. Returns their size, and whether they are all.
+    /// conversion. Returns their size, and whether they are all. Also converts users and roles.
     pub fn convert_sample<B: Backend>(
         &mut self,
         backend: &B,
@@ -185,11 +191,21 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
             }
         });
         visited.map_err(|error| EtcdError::unreadable(&self.store_path, error))?;
+        let bytes = sample.bytes;
+        for small in [Bucket::Meta, Bucket::AuthUsers, Bucket::AuthRoles] {
+            let records = bucket(&mut self.store, small.name());
+            let records =
+                records.map_err(|error| EtcdError::unreadable(&self.store_path, error))?;
+            for (key, value) in records.into_iter().filter(|(key, _)| !key.is_empty()) {
+                sample.put(small, Bytes::from(key), Bytes::from(value));
+            }
+        }
         let mut import = Import::new(backend);
         import.add(&sample).map_err(EtcdError::conversion)?;
+        self.check_revisions(&import)?;
         import.finish(0).map_err(EtcdError::conversion)?;
         StateMachine::load(backend.clone(), 1).map_err(EtcdError::conversion)?;
-        Ok((sample.bytes, sample.bytes < bytes_max))
+        Ok((bytes, bytes < bytes_max))
     }
 }
 

@@ -277,6 +277,27 @@ fn damaged_buckets_and_lost_revisions_are_rejected() {
     }
 }
 
+/// Goal: a dry run finds the names and the gaps between revisions that a takeover refuses.
+#[test]
+fn a_sample_has_the_roles_and_the_compactions() {
+    let dir = TestDirectory::new();
+    let mut records = store_records(&members(), APPLIED, Version::new(3, 5, 0));
+    let mut sample_with = |bucket: &'static str, key: &[u8], value: &[u8]| {
+        let table = records.entry(bucket).or_default();
+        table.insert(key.to_vec(), value.to_vec());
+        fs::write(dir.paths.store(), store_file(records.clone())).unwrap();
+        let sampled = dir.open().unwrap().convert_sample(&Memory::default(), 100);
+        sampled.map_err(|error| error.to_string())
+    };
+    let revision = [&9_u64.to_be_bytes()[..], b"_", &[0; 8]].concat();
+    let error = sample_with("key", &revision, &[10, 1, b'k', 16, 4, 24, 9, 32, 1]).unwrap_err();
+    assert!(error.contains("lacks revision 8"), "{error}");
+    sample_with("meta", b"finishedCompactRev", &revision).unwrap();
+    let error = sample_with("authRoles", b"b\xfcro", b"\x0a\x04b\xfcro").unwrap_err();
+    assert!(error.contains(r"b\xfcro"), "{error}");
+    assert!(error.contains("not UTF-8"), "{error}");
+}
+
 /// Goal: the gaps that `etcdctl migrate` leaves between revisions do not count as damage.
 #[test]
 fn a_store_that_was_migrated_from_v2_may_lack_revisions() {
