@@ -173,7 +173,7 @@ impl<'b, B: Backend> Import<'b, B> {
         self.put(Bucket::Meta, Bucket::RESTORED_KEY, digest)?;
         self.commit()?;
         let mut view = View::new(self.backend.clone())?;
-        let (store, attached) = mvcc::Store::load_with_leases(&view)?;
+        let (store, attached) = mvcc::Store::load_with_leases(&view).map_err(with_remedy)?;
         // etcd keeps keys whose lease no longer exists. Here they are detached from it.
         for (key, _) in attached.iter().filter(|(_, id)| !self.leases.contains(id)) {
             store.forget_lease(&mut view, key)?;
@@ -265,6 +265,20 @@ impl<'b, B: Backend> Import<'b, B> {
         );
         self.backend.commit(&batch).map(drop)
     }
+}
+
+/// Adds the remedy for contradicting records of a key. etcd serves the newest one, and derives the
+/// version of the next one from the oldest that it loaded at its start.
+fn with_remedy(error: DiskError) -> DiskError {
+    if error.kind != DiskErrorKind::Corrupt {
+        return error;
+    }
+    let detail = format!(
+        "{}; if etcd serves these data, run `etcdctl compaction --physical` with its current \
+         revision while no client writes, restart etcd, and try again",
+        error.detail
+    );
+    DiskError::new(error.kind, detail)
 }
 
 /// Rejects a file that has an unknown bucket and lacks one of etcd's. A missing bucket counts as

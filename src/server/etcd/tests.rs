@@ -225,6 +225,22 @@ fn missing_and_unknown_data_are_rejected() {
     rejected(&|dir| fs::write(dir.paths.store(), &store).unwrap(), "3.8");
 }
 
+/// Goal: the error for a key that `etcdctl migrate` has written twice names the remedy.
+#[test]
+fn contradicting_records_need_a_compaction() {
+    let dir = TestDirectory::new();
+    let record = |main: u8| {
+        let key = [&u64::from(main).to_be_bytes()[..], b"_", &[0; 8]].concat();
+        (key, vec![10, 1, b'k', 16, main, 24, main, 32, 1])
+    };
+    let mut records = store_records(&members(), APPLIED, Version::new(3, 5, 0));
+    records.insert("key", [record(2), record(3)].into());
+    fs::write(dir.paths.store(), store_file(records)).unwrap();
+    let converted = dir.open().unwrap().convert(&Memory::default(), SETTINGS);
+    let error = converted.unwrap_err().to_string();
+    assert!(error.contains("etcdctl compaction --physical"), "{error}");
+}
+
 #[test]
 fn a_damaged_lease_is_rejected() {
     let dir = TestDirectory::new();
