@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 use tonic::{Status, body::Body};
 
 use super::{
+    converter::JsonConverter,
     pacer::Pacer,
     shares::{BudgetQueue, ClientShare, SharedPermit, SharedPermits, SharedResource},
     unsent::{UnsentBudget, UnsentResponse},
@@ -47,6 +48,7 @@ pub struct LargeReadPermits {
     snapshots: Arc<SharedPermits>,
     quick_retries: Arc<SharedPermits>,
     unsent: Arc<UnsentBudget>,
+    converter: Arc<JsonConverter>,
     pacer: Pacer,
 }
 
@@ -59,6 +61,7 @@ impl Default for LargeReadPermits {
             snapshots: permits(SharedResource::Snapshot, limits::SNAPSHOTS_OPEN_MAX),
             quick_retries: permits(SharedResource::QuickRetry, QUICK_RETRIES_MAX),
             unsent: Arc::default(),
+            converter: Arc::default(),
             pacer: Pacer::default(),
         }
     }
@@ -75,6 +78,7 @@ impl LargeReadPermits {
             snapshots: Arc::clone(&self.snapshots),
             quick_retries: Arc::clone(&self.quick_retries),
             unsent: Arc::clone(&self.unsent),
+            converter: Arc::clone(&self.converter),
             pacer: Pacer::default(),
         }
     }
@@ -97,6 +101,11 @@ impl LargeReadPermits {
     /// Returns the budget of the responses that wait for their clients.
     pub(super) fn unsent(&self) -> &Arc<UnsentBudget> {
         &self.unsent
+    }
+
+    /// Returns the queue of the responses that wait for their conversion to JSON.
+    pub(super) fn converter(&self) -> &Arc<JsonConverter> {
+        &self.converter
     }
 
     /// Returns the queue for large messages of this thread.

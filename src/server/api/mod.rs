@@ -10,6 +10,7 @@ pub(crate) mod backlog;
 mod bodies;
 mod client;
 mod compression;
+mod converter;
 mod estimates;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;

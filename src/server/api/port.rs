@@ -39,7 +39,7 @@ impl ApiSystem for OperatingSystem {
         let run = move || std::iter::from_fn(|| jobs.blocking_recv()).for_each(|job| job());
         // A failure drops the receiver, and the callers reject their requests.
         let _ = thread::Builder::new()
-            .name("passwords".to_owned())
+            .name("api-worker".to_owned())
             .spawn(run);
     }
 }

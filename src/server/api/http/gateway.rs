@@ -125,8 +125,11 @@ impl GatewayCall {
             .max_decoding_message_size(usize::MAX)
             .max_encoding_message_size(usize::MAX);
         let (path, codec) = (self.path(), DynamicCodec(self.method.output()));
-        let reply = grpc.unary(self.request(message), path, codec).await?;
-        let (metadata, body, _) = reply.into_parts();
+        let reply = grpc.unary(self.request(message), path, codec.clone());
+        let (metadata, encoded, _) = reply.await?.into_parts();
+        let (handle, bytes) = (self.services.handle(), encoded.len());
+        let body = handle.convert(bytes, move || codec.to_json(encoded)).await;
+        let body = body.map_err(status::from_error)??;
         let mut response = Response::new(Body::new(Full::new(Bytes::from(body))));
         response.headers_mut().insert(header::CONTENT_TYPE, JSON);
         add_metadata_headers(metadata, response.headers_mut());

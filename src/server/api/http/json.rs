@@ -234,7 +234,7 @@ impl ObjectSplitter {
     }
 }
 
-/// gRPC codec that sends encoded requests, and returns responses of this type as JSON.
+/// gRPC codec that passes encoded messages on. Also converts responses of this type to JSON.
 #[derive(Clone, Debug)]
 pub struct DynamicCodec(pub MessageDescriptor);
 
@@ -251,7 +251,7 @@ impl DynamicCodec {
 
 impl Codec for DynamicCodec {
     type Encode = Bytes;
-    type Decode = Vec<u8>;
+    type Decode = Bytes;
     type Encoder = Self;
     type Decoder = Self;
 
@@ -275,11 +275,11 @@ impl Encoder for DynamicCodec {
 }
 
 impl Decoder for DynamicCodec {
-    type Item = Vec<u8>;
+    type Item = Bytes;
     type Error = Status;
 
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-        self.to_json(from.copy_to_bytes(from.remaining())).map(Some)
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(from.copy_to_bytes(from.remaining())))
     }
 }
 

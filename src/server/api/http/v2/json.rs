@@ -86,7 +86,8 @@ pub fn text(value: &[u8], out: &mut Vec<u8>) {
 }
 
 fn escape(character: char, out: &mut Vec<u8>) {
-    out.extend_from_slice(format!("\\u{:04x}", u32::from(character)).as_bytes());
+    let digit = |shift: u32| b"0123456789abcdef"[((u32::from(character) >> shift) & 15) as usize];
+    out.extend_from_slice(&[b'\\', b'u', digit(12), digit(8), digit(4), digit(0)]);
 }
 
 /// Returns the body of an error response.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, Credentials, limits};
 use fated_proto::fated::v2::event::Action;
-use fated_v2::{Code, Condition, Error, Path, ReadExchange, Write, WriteKind};
+use fated_v2::{Code, Condition, Error, NodeListing, Path, ReadExchange, Write, WriteKind};
 use http::{Method, Request as Incoming, Response, StatusCode};
 use http_body_util::Full;
 use tonic::body::Body;
@@ -100,8 +100,10 @@ async fn run_operation(
                 .counts
                 .record(StatsOperation::Get, found.is_ok());
             let (found, _permit) = found?;
-            let mut page = json_page(StatusCode::OK, json::found(&found.listed));
-            add_index_headers(handle, found.index, &mut page).await;
+            let (listed, index) = (found.listed, found.index);
+            let body = handle.convert(listing_bytes(&listed), move || json::found(&listed));
+            let mut page = json_page(StatusCode::OK, body.await.map_err(ExchangeError::Store)?);
+            add_index_headers(handle, index, &mut page).await;
             page
         }
         KeyOperation::Wait {
@@ -114,6 +116,13 @@ async fn run_operation(
         }
     };
     Ok(page.map(Body::new))
+}
+
+/// Returns the size of a listing in memory.
+fn listing_bytes(listed: &NodeListing) -> usize {
+    let value = listed.shown.node.as_ref().and_then(|it| it.value.as_ref());
+    let own = size_of::<NodeListing>() + listed.shown.path.len() + value.map_or(0, Bytes::len);
+    own + listed.nodes.iter().map(listing_bytes).sum::<usize>()
 }
 
 async fn write_and_respond(
