@@ -98,7 +98,10 @@ fn parse_message(text: &mut Parser<'_>, kind: &MessageDescriptor) -> Result<Vec<
         Ok(())
     })?;
     let mut encoded = message.encode_to_vec();
-    encoded.extend(nested.into_values().flatten());
+    // Each level copies all levels below it, which would take a second byte by byte.
+    for field in nested.values() {
+        encoded.extend_from_slice(field);
+    }
     Ok(encoded)
 }
 
