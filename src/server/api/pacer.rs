@@ -68,6 +68,11 @@ impl Pacer {
         grant
     }
 
+    /// Like `enqueue`, for work that ends its round.
+    pub fn enqueue_for_round(&self) -> oneshot::Receiver<usize> {
+        self.enqueue_for(PIECES_MAX)
+    }
+
     async fn run_rounds(self) {
         let mut pieces = 1;
         while let Some(granted) = self.round(pieces) {

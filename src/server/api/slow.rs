@@ -367,7 +367,9 @@ fn describe(slow: &mut SlowRequest, request: &Request, response: Option<&Respons
 
 /// Appends a bytes field in the text format of protobuf.
 fn put_bytes(out: &mut String, name: &str, bytes: &[u8]) {
-    if !bytes.is_empty() {
+    // The report cuts the text, so the rest of long keys is not escaped.
+    if !bytes.is_empty() && out.len() <= CONTENT_BYTES_MAX {
+        let bytes = &bytes[..bytes.len().min(CONTENT_BYTES_MAX)];
         let gap = if out.is_empty() || out.ends_with('<') {
             ""
         } else {
@@ -423,6 +425,9 @@ fn put_txn(out: &mut String, txn: &TxnRequest) {
 
 fn put_operations(out: &mut String, operations: &[RequestOp]) {
     for operation in operations {
+        if out.len() > CONTENT_BYTES_MAX {
+            return;
+        }
         let (name, content) = match &operation.request {
             Some(request_op::Request::RequestRange(range)) => {
                 let mut content = String::new();
@@ -510,6 +515,18 @@ mod tests {
         let response = Response::Put(PutResponse::default());
         let slow = report(Duration::ZERO, &request, response).unwrap();
         assert_eq!(&slow.content[CONTENT_BYTES_MAX..], "...");
+    }
+
+    #[test]
+    fn text_beyond_the_limit_is_not_built() {
+        let put = PutRequest {
+            key: vec![b'k'; 100_000].into(),
+            ..put()
+        };
+        let request = Some(request_op::Request::RequestPut(put));
+        let mut content = String::new();
+        put_operations(&mut content, &vec![RequestOp { request }; 100]);
+        assert!(content.len() < 2 * CONTENT_BYTES_MAX);
     }
 
     #[test]

@@ -22,6 +22,9 @@ const METHODS: [Method; 5] = [
     Method::DELETE,
 ];
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
+/// Total size of the directories on a path from which a request waits for the pacer. The request
+/// builds and looks up a key for each of them.
+const PACED_PATH_BYTES_MIN: usize = 256 * 1024;
 
 /// Operation of a request.
 #[derive(Clone)]
@@ -76,6 +79,10 @@ async fn execute(
     let operation = operation.map_err(ExchangeError::Tree)?;
     loop {
         let credentials = auth::authenticate(services, &parts).await?;
+        if path.parts() * path.bytes().len() >= PACED_PATH_BYTES_MIN {
+            // Fails only when the runtime shuts down.
+            let _ = handle.large_reads().pacer().enqueue_for_round().await;
+        }
         match run_operation(handle, credentials, path.clone(), operation.clone()).await {
             // A change of any user or role since the login has outdated its signed token. The
             // operation had no effect, and the timeout of the caller ends the repetition.
