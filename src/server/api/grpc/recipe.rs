@@ -28,6 +28,7 @@ use fated_proto::{
     },
     mvccpb::{KeyValue, event::EventType},
 };
+use prost::Message;
 use tokio::{runtime::Handle as Runtime, task::JoinHandle};
 use tokio_stream::StreamExt;
 use tonic::{Code, Status};
@@ -36,12 +37,15 @@ use crate::api::{
     Handle,
     drain::HoldSuspension,
     login::CachedCredentials,
+    pacer::Pacer,
     status,
     streams::{StreamItems, StreamRequests},
 };
 
 /// TTL of the lease for a caller that provides none. It is never renewed.
 const SESSION_SECONDS: i64 = 60;
+/// Size from which an event waits for the pacer. Its copy takes about as long as a piece.
+const PACED_BYTES_MIN: usize = 32 * 1024;
 /// Log message for a cleanup request that has failed.
 const CLEANUP_FAILED: &str =
     "cannot remove the key or lease of a failed Lock or Election call; it ends with the lease";
@@ -172,6 +176,7 @@ impl RecipeClient {
         });
         Ok(Watch {
             items,
+            pacer: self.handle.large_reads().pacer().clone(),
             _requests: requests,
         })
     }
@@ -193,6 +198,7 @@ impl RecipeClient {
 /// Watch of one call.
 pub(super) struct Watch {
     items: StreamItems,
+    pacer: Pacer,
     _requests: StreamRequests,
 }
 
@@ -203,7 +209,14 @@ impl Watch {
         match self.items.next().await {
             Some(Ok(response)) if response.compact_revision != 0 => Ok(None),
             Some(Ok(response)) if response.canceled => Err(Status::unknown(response.cancel_reason)),
-            Some(Ok(response)) => Ok(Some(response)),
+            Some(Ok(response)) => {
+                // Thousands of observers would all copy one event before the core runs again.
+                if response.encoded_len() >= PACED_BYTES_MIN {
+                    // Fails only when the runtime shuts down.
+                    let _ = self.pacer.enqueue().await;
+                }
+                Ok(Some(response))
+            }
             Some(Err(status)) if status.code() == Code::Unavailable => Err(status),
             Some(Err(status)) => Err(Status::unknown(status.message())),
             None => Err(Status::unknown("lost watcher waiting for delete")),
@@ -481,6 +494,26 @@ mod tests {
             handle.reply(call, Ok(Response::Txn(TxnResponse::default())));
             assert_eq!(failed.await.unwrap_err().message(), error.text());
         }
+    }
+
+    /// Goal: other tasks run before an observer receives a large event.
+    #[tokio::test]
+    async fn large_events_wait_for_the_pacer() {
+        let (sender, mut events) = unbounded_channel();
+        let handle = Handle::new(sender, ApiLimits::default());
+        let client = RecipeClient::new(handle.clone(), Credentials::default());
+        let mut watch = client.watch(Bytes::new(), Bytes::new(), 1).unwrap();
+        let Some(Event::StreamOpened { stream, .. }) = events.recv().await else {
+            panic!("no stream is opened");
+        };
+        let response = Box::new(WatchResponse {
+            cancel_reason: "a".repeat(PACED_BYTES_MIN),
+            ..Default::default()
+        });
+        handle.stream_item(stream, StreamItem::Watch { response, bytes: 1 });
+        let mut next = Box::pin(watch.next());
+        assert!(next.as_mut().now_or_never().is_none());
+        assert!(next.await.unwrap().is_some());
     }
 
     async fn next_range_call(events: &mut UnboundedReceiver<Event>) -> (CallId, RangeRequest) {
