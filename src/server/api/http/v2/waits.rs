@@ -20,7 +20,7 @@ use super::{
     ExchangeError, StatusCode, add_index_headers, dispatcher::EventSubscription, json, json_page,
     run,
 };
-use crate::api::Handle;
+use crate::api::{Handle, memory::MemoryCharge};
 
 /// A client that waits for a change.
 struct LongPoll {
@@ -30,6 +30,8 @@ struct LongPoll {
     recursive: bool,
     stream: bool,
     lines: mpsc::Sender<Result<Frame<Bytes>, Infallible>>,
+    /// Counts the lines of stored events, which no other client shares.
+    charge: MemoryCharge,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -55,6 +57,7 @@ pub(super) async fn respond(
         recursive,
         stream,
         lines,
+        charge: MemoryCharge::current(),
         _permit: permit,
     };
     tokio::spawn(async move {
@@ -76,8 +79,10 @@ impl LongPoll {
         mut waited: WaitResult,
     ) {
         loop {
-            let resubscribe = match &waited.event {
-                Some(event) => self.send_event(json::event(event, true)).await,
+            // The event would keep its page of the history in memory until the client reads.
+            let stored = waited.event.take().map(|event| json::event(&event, true));
+            let resubscribe = match stored {
+                Some(line) => self.send_event(self.charge.count_until_dropped(line)).await,
                 None => {
                     self.listen(&mut subscription, &waiting, &mut waited.next)
                         .await
@@ -144,5 +149,50 @@ impl LongPoll {
             Ok(CoreResponse::Range(range)) => range.count > 0,
             Ok(_) | Err(_) => true,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_proto::fated::v2::{Event, Shown};
+
+    use super::*;
+    use crate::api::{ApiLimits, memory::ClientMemory, metrics::ApiMetrics};
+
+    #[tokio::test]
+    async fn a_stored_event_counts_until_it_is_sent() {
+        let (events, _queue) = mpsc::unbounded_channel();
+        let handle = Handle::new(events, ApiLimits::default());
+        let memory = ClientMemory::new(ApiMetrics::default().memory_gauges());
+        let (lines, mut receiver) = mpsc::channel(1);
+        let long_poll = LongPoll {
+            handle: handle.clone(),
+            credentials: Credentials::default(),
+            path: Path::default(),
+            recursive: true,
+            stream: false,
+            lines,
+            charge: memory.open_account().charge(),
+            _permit: Arc::clone(&handle.v2().waits).try_acquire_owned().unwrap(),
+        };
+        let node = Some(Shown {
+            path: vec![b'a'; 1 << 20].into(),
+            ..Shown::default()
+        });
+        let event = Some(Event {
+            node,
+            ..Event::default()
+        });
+        let waited = WaitResult {
+            index: 1,
+            event,
+            next: 2,
+        };
+        let subscription = EventSubscription::new(&handle, &Path::default(), true);
+        let waiting = WaitExchange::new(Path::default(), true, 1);
+        long_poll.wait(subscription, waiting, waited).await;
+        assert_eq!(memory.bytes(), 1 << 20);
+        drop(receiver.recv().await);
+        assert_eq!(memory.bytes(), 0);
     }
 }
