@@ -42,6 +42,9 @@ const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(20);
 const FILTERED_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Estimated memory overhead of a response in bytes, in addition to its encoded size.
 const RESPONSE_OVERHEAD_BYTES: u64 = 200;
+/// Size of the copies of one response, for watches with other starts or filters, from which on
+/// further such watches are suspended. Equals what resuming watches may reserve together.
+const COPIED_BYTES_MAX: u64 = 4 * limits::STREAM_WINDOW_BYTES;
 
 /// All watches of clients.
 #[derive(Debug, Default)]
@@ -429,6 +432,8 @@ impl ProxyWatches {
         let reserving_watch = self.resumptions.reserving_watch(id);
         // Watches with the same start and the same filters share their responses.
         let mut selections: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let whole_bytes: u64 = parts.iter().map(|(_, bytes)| bytes).sum();
+        let mut copied_bytes = 0;
         for key in watches {
             let stream = self
                 .streams
@@ -439,13 +444,18 @@ impl ProxyWatches {
                 .get_mut(&key.1)
                 .expect("sources refer to open watches");
             let selection = (watch.next.max(first), watch.no_put, watch.no_delete);
-            let responses: &Vec<_> = match selection == (first, false, false) {
+            let is_whole = selection == (first, false, false);
+            let needs_copy = !is_whole && watch.next < next && !selections.contains_key(&selection);
+            if needs_copy && copied_bytes >= COPIED_BYTES_MAX && reserving_watch != Some(key) {
+                self.suspend(key, first, Some(whole_bytes), out);
+                continue;
+            }
+            let responses: &Vec<_> = match is_whole {
                 true => &parts,
                 false => selections.entry(selection).or_insert_with(|| {
-                    matching_events(&parts, watch)
-                        .into_iter()
-                        .map(sized)
-                        .collect()
+                    let copies = matching_events(&parts, watch).into_iter().map(sized);
+                    let copies = copies.inspect(|(_, bytes)| copied_bytes += *bytes);
+                    copies.collect()
                 }),
             };
             // Other watches may have filled the space that this one has reserved.

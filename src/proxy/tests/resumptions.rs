@@ -60,6 +60,24 @@ fn end_all(
     tried.step(sources.iter().map(end).collect())
 }
 
+/// Goal: the copies of a response for different start revisions are limited, and the other watches
+/// resume at their own revisions.
+#[test]
+fn copies_for_different_starts_are_limited() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 1))[0];
+    tried.watch_event(source, created(30));
+    for stream in 2..=20 {
+        assert_eq!(opened(&tried.watch(stream, stream.cast_signed())), []);
+    }
+    let mut response = large_event(30);
+    response.events.insert(0, events(&[1]).events.remove(0));
+    let effects = tried.watch_event(source, response);
+    assert_eq!(opened(&effects)[0].1, 18);
+    let received = delivered(effects);
+    assert_eq!(received.iter().filter(|it| !it.1.is_empty()).count(), 17);
+}
+
 #[test]
 fn a_missed_response_is_read_only_once_more() {
     let (mut tried, _) = blocked(20);
