@@ -24,6 +24,8 @@ const AGE_MAX: Duration = Duration::from_millis(limits::PROXY_CACHE_MILLIS_MAX);
 /// Size of the keys of a read or write that the cache keeps. `order` and `written` do not count
 /// towards its size, and also keep the keys of requests without a cached response.
 const KEY_BYTES_MAX: usize = 4096;
+/// Number of writes above which a transaction empties the cache. Each write visits all responses.
+const TXN_WRITES_MAX: usize = 16;
 
 /// Token digest of the client, and the encoded request.
 pub(super) type CacheKey = (Option<TokenDigest>, Bytes);
@@ -234,6 +236,17 @@ impl Cache {
 
     /// Records all writes of a transaction.
     pub fn on_txn(&mut self, request: &TxnRequest, response: &TxnResponse, revision: i64) {
+        let mut spans = Vec::new();
+        Self::collect_writes(request, response, &mut spans);
+        if spans.len() > TXN_WRITES_MAX {
+            spans = vec![CacheSpan::ALL];
+        }
+        for span in spans {
+            self.on_written(span, revision);
+        }
+    }
+
+    fn collect_writes(request: &TxnRequest, response: &TxnResponse, spans: &mut Vec<CacheSpan>) {
         let ops = match response.succeeded {
             true => &request.success,
             false => &request.failure,
@@ -241,15 +254,15 @@ impl Cache {
         for (RequestOp { request }, answer) in ops.iter().zip(&response.responses) {
             match (request, &answer.response) {
                 (Some(request_op::Request::RequestPut(put)), _) => {
-                    self.on_written(CacheSpan::new(&put.key, &Bytes::new()), revision);
+                    spans.push(CacheSpan::new(&put.key, &Bytes::new()));
                 }
                 (Some(request_op::Request::RequestDeleteRange(delete)), _) => {
-                    self.on_written(CacheSpan::new(&delete.key, &delete.range_end), revision);
+                    spans.push(CacheSpan::new(&delete.key, &delete.range_end));
                 }
                 (
                     Some(request_op::Request::RequestTxn(inner)),
                     Some(response_op::Response::ResponseTxn(answer)),
-                ) => self.on_txn(inner, answer, revision),
+                ) => Self::collect_writes(inner, answer, spans),
                 (Some(request_op::Request::RequestRange(_)), _)
                 | (Some(request_op::Request::RequestTxn(_)), _)
                 | (None, _) => {}
@@ -266,7 +279,7 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
-    use fated_proto::etcdserverpb::ResponseHeader;
+    use fated_proto::etcdserverpb::{PutRequest, ResponseHeader, ResponseOp};
 
     use super::*;
 
@@ -298,5 +311,21 @@ mod tests {
             );
             assert_eq!(cache.order.len(), cached);
         }
+    }
+
+    #[test]
+    fn a_large_transaction_is_one_write_of_all_keys() {
+        let request = Some(request_op::Request::RequestPut(PutRequest::default()));
+        let request = TxnRequest {
+            failure: vec![RequestOp { request }; 100],
+            ..TxnRequest::default()
+        };
+        let response = TxnResponse {
+            responses: vec![ResponseOp::default(); 100],
+            ..TxnResponse::default()
+        };
+        let mut cache = Cache::default();
+        cache.on_txn(&request, &response, 5);
+        assert_eq!(cache.written, [(5, CacheSpan::ALL)]);
     }
 }
