@@ -5,7 +5,7 @@ use std::{
     io::{self, BufRead, Read},
 };
 
-use bytes::{Buf, Bytes, BytesMut, buf::Reader};
+use bytes::{Buf, Bytes, BytesMut};
 use fated_core::kernel::limits::COMPRESSION_SLICE_BYTES;
 use fated_http2::framing::{COMPRESSED, PREFIX_BYTES, UNCOMPRESSED, encode_prefix};
 use flate2::{Compress, Compression, Crc, FlushCompress, Status as Progress, bufread::GzDecoder};
@@ -14,6 +14,9 @@ use tonic::Status;
 /// Number of gzip members that one slice of a message may begin. Messages usually have a single
 /// one.
 const MEMBERS_PER_SLICE: usize = 16;
+/// Compressed bytes that one slice may consume. Empty deflate blocks produce no output, and this
+/// many bytes of them take about 20 ms.
+pub(super) const SLICE_INPUT_BYTES: usize = 8 * 1024;
 /// Number of idle compressors kept per thread. Each takes 300 KiB, which is expensive to allocate
 /// for a short message.
 const POOL_SIZE_MAX: usize = 2;
@@ -28,10 +31,39 @@ thread_local! {
     static COMPRESSOR_POOL: RefCell<Vec<Compress>> = const { RefCell::new(Vec::new()) };
 }
 
+/// Compressed input that fails with `WouldBlock` at the end of a slice, where the decoder resumes.
+struct SlicedInput {
+    bytes: Bytes,
+    /// Number of bytes that the current slice may still consume.
+    allowance: usize,
+}
+
+impl BufRead for SlicedInput {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.allowance == 0 && !self.bytes.is_empty() {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        Ok(&self.bytes[..self.allowance.min(self.bytes.len())])
+    }
+
+    fn consume(&mut self, count: usize) {
+        self.bytes.advance(count);
+        self.allowance -= count;
+    }
+}
+
+impl Read for SlicedInput {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let count = self.fill_buf()?.read(into)?;
+        self.consume(count);
+        Ok(count)
+    }
+}
+
 /// A message that is being decompressed.
 pub(super) struct Decompressor {
     /// `None` only while switching to the next member.
-    member: Option<GzDecoder<Reader<Bytes>>>,
+    member: Option<GzDecoder<SlicedInput>>,
     is_first: bool,
     /// Decompressed part of the message, with space for its prefix.
     out: BytesMut,
@@ -43,7 +75,10 @@ impl Decompressor {
         let mut out = BytesMut::new();
         out.resize(PREFIX_BYTES, 0);
         Self {
-            member: Some(GzDecoder::new(compressed.reader())),
+            member: Some(GzDecoder::new(SlicedInput {
+                bytes: compressed,
+                allowance: SLICE_INPUT_BYTES,
+            })),
             is_first: true,
             out,
             bytes_max,
@@ -61,14 +96,16 @@ impl Decompressor {
         // One byte more than allowed shows that the message is too long.
         let end = (filled + COMPRESSION_SLICE_BYTES).min(PREFIX_BYTES + self.bytes_max + 1);
         self.out.resize(end, 0);
+        let member = self.member.as_mut().expect("the decoder is set");
+        member.get_mut().allowance = SLICE_INPUT_BYTES;
         let mut members = 0;
         while filled < end && members < MEMBERS_PER_SLICE {
             let member = self.member.as_mut().expect("the decoder is set");
             let in_header = self.is_first && member.header().is_none();
             match member.read(&mut self.out[filled..]) {
                 Ok(0) => {
-                    let mut rest = self.member.take().expect("the decoder is set").into_inner();
-                    let at_end = rest.fill_buf().is_ok_and(<[u8]>::is_empty);
+                    let rest = self.member.take().expect("the decoder is set").into_inner();
+                    let at_end = rest.bytes.is_empty();
                     self.member = Some(GzDecoder::new(rest));
                     if at_end {
                         self.out.truncate(filled);
@@ -80,6 +117,7 @@ impl Decompressor {
                     members += 1;
                 }
                 Ok(count) => filled += count,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => return Err(corruption_status(&error, in_header)),
             }
         }

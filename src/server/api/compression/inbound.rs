@@ -3,16 +3,21 @@
 use std::{
     pin::Pin,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::{Buf, Bytes, BytesMut};
 use fated_http2::framing::{COMPRESSED, PREFIX_BYTES, UNCOMPRESSED, read_prefix};
 use hyper::body::{Body as HttpBody, Frame};
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 use tonic::{Status, body::Body};
 
 use super::gzip::Decompressor;
 use crate::api::{memory::MemoryCharge, pacer::Pacer};
+
+/// Duration of a slice from which the next one waits for a round of the pacer. Only data with very
+/// short deflate blocks takes this long.
+const SLOW_SLICE_TIME: Duration = Duration::from_millis(2);
 
 /// Request body that returns each message uncompressed.
 pub(super) struct DecompressingBody {
@@ -24,6 +29,8 @@ pub(super) struct DecompressingBody {
     /// Position in the queue of `pacer`, and the compressed message that waits there.
     waiting: Option<(oneshot::Receiver<usize>, Bytes)>,
     running: Option<Decompressor>,
+    /// Position of `running` in the queue of `pacer`, after a slow slice.
+    pause: Option<oneshot::Receiver<usize>>,
     ended: bool,
     /// Largest size of `buffer`, whose memory is reused.
     peak_bytes: usize,
@@ -40,6 +47,7 @@ impl DecompressingBody {
             pacer,
             waiting: None,
             running: None,
+            pause: None,
             ended: false,
             peak_bytes: 0,
             charge: MemoryCharge::current(),
@@ -103,8 +111,16 @@ impl HttpBody for DecompressingBody {
                 self.waiting = None;
                 continue;
             }
+            if let Some(grant) = &mut self.pause {
+                let _ = ready!(Pin::new(grant).poll(cx));
+                self.pause = None;
+            }
             if let Some(running) = &mut self.running {
+                let started = Instant::now();
                 let Some(message) = running.process_slice()? else {
+                    if started.elapsed() >= SLOW_SLICE_TIME {
+                        self.pause = Some(self.pacer.enqueue_for_round());
+                    }
                     // Yield to other tasks between two slices.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;

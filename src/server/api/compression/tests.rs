@@ -216,6 +216,23 @@ async fn oversized_messages_are_rejected_early() {
     assert_eq!(&got[..], framed(UNCOMPRESSED, b""));
 }
 
+/// Goal: input without output is divided into slices too, wherever in a member a slice ends.
+#[test]
+fn empty_blocks_take_several_slices() {
+    let whole = gzip(b"text");
+    let (header, rest) = whole.split_at(10);
+    let count = 2 * gzip::SLICE_INPUT_BYTES / 5;
+    for count in count - 10..count + 10 {
+        // Four empty blocks with fixed codes fill five bytes.
+        let blocks = [0x02_u8, 0x08, 0x20, 0x80, 0x00].repeat(count);
+        let message = [header, &blocks[..], rest, &whole[..]].concat();
+        let mut running = gzip::Decompressor::new(message.into(), BYTES_MAX);
+        assert!(running.process_slice().unwrap().is_none());
+        let message = (0..2).find_map(|_| running.process_slice().unwrap());
+        assert_eq!(&message.unwrap()[..], framed(UNCOMPRESSED, b"texttext"));
+    }
+}
+
 #[tokio::test]
 async fn encodings_are_known_or_refused_by_name() {
     let mut request = Request::new(Body::empty());
