@@ -29,6 +29,14 @@ pub(super) struct JsonConverter {
     queued_bytes: AtomicUsize,
 }
 
+#[cfg(test)]
+impl JsonConverter {
+    /// Returns true if a response has started the worker.
+    pub(super) fn has_started(&self) -> bool {
+        self.jobs.get().is_some()
+    }
+}
+
 impl Handle {
     /// Runs the conversion of a response of `bytes` bytes, on the worker if it is large.
     pub(super) async fn convert<T: Send + 'static>(

@@ -44,8 +44,8 @@ use super::{
     paths,
 };
 use crate::api::{
-    client::RemoteClient, estimates::PrefixScanner, grpc::GrpcServices, memory::MemoryCharge,
-    pacer::Pacer, response_reader::ResponseReader, status,
+    Handle, client::RemoteClient, estimates::PrefixScanner, grpc::GrpcServices,
+    memory::MemoryCharge, pacer::Pacer, response_reader::ResponseReader, status,
 };
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -81,7 +81,8 @@ pub async fn call(
     let call = GatewayCall::new(services, method, timeout, (client, request.headers()));
     let limits = call.services.handle().limits();
     let bytes_max = JSON_FACTOR * (limits.request_bytes_max + limits::REQUEST_OVERHEAD_BYTES);
-    let messages = MessageReader::new(request.into_body(), call.method.input(), bytes_max);
+    let pacer = call.services.handle().large_reads().pacer().clone();
+    let messages = MessageReader::new(request.into_body(), call.method.input(), bytes_max, pacer);
     match (
         call.method.is_client_streaming(),
         call.method.is_server_streaming(),
@@ -177,14 +178,15 @@ impl GatewayCall {
     ) -> Response<Body> {
         let charge = Arc::new(MemoryCharge::current());
         charge.set(STREAM_BYTES);
-        let pacer = self.services.handle().large_reads().pacer().clone();
+        let handle = self.services.handle().clone();
+        let pacer = handle.large_reads().pacer().clone();
         let mut deadline = self.timeout.map(|timeout| Box::pin(sleep(timeout)));
         let request = self.stream_request(requests);
         let reply = self.services.call(request).await;
         let metadata = MetadataMap::from_headers(reply.headers().clone());
         let reply = reply.map(|body| pace_messages(body, Arc::clone(&charge), pacer));
         let mut messages = match ResponseReader::new(reply, usize::MAX).await {
-            Ok(reader) => message_lines(reader, DynamicCodec(self.method.output()), charge),
+            Ok(reader) => message_lines(reader, DynamicCodec(self.method.output()), charge, handle),
             Err(status) => return stream_error_response(&status),
         };
         // The status code of the response depends on whether the stream begins with an error.
@@ -296,14 +298,21 @@ fn message_lines(
     reader: ResponseReader,
     codec: DynamicCodec,
     charge: Arc<MemoryCharge>,
+    handle: Handle,
 ) -> LineStream {
     let messages = try_unfold(reader, |mut reader: ResponseReader| async move {
         let message = reader.encoded().await?;
         Ok::<_, Status>(message.map(|message| (message, reader)))
     });
-    Box::pin(messages.map(move |message: Result<Bytes, Status>| {
-        let json = codec.to_json(message?)?;
-        Ok::<_, Status>(charge.count_until_dropped(line(&json)))
+    Box::pin(messages.and_then(move |message: Bytes| {
+        let (codec, charge, handle) = (codec.clone(), Arc::clone(&charge), handle.clone());
+        async move {
+            let bytes = message.len();
+            let work = move || codec.to_json(message).map(|json| line(&json));
+            let converted = handle.convert(bytes, work).await;
+            let converted = converted.map_err(status::from_error)??;
+            Ok::<_, Status>(charge.count_until_dropped(converted))
+        }
     }))
 }
 
@@ -492,7 +501,7 @@ mod tests {
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
     use super::*;
-    use crate::api::{memory::ClientMemory, metrics::ApiMetrics};
+    use crate::api::{ApiLimits, memory::ClientMemory, metrics::ApiMetrics};
 
     /// Goal: a small message passes at once. Other tasks run before a large one is converted, and
     /// it counts only while the stream holds its frame or the connection its line.
@@ -506,7 +515,9 @@ mod tests {
         let body = pace_messages(body, Arc::clone(&charge), Pacer::default());
         let reader = ResponseReader::new(Response::new(body), usize::MAX).await;
         let codec = DynamicCodec(paths::find("/v3/watch").unwrap().output());
-        let mut lines = message_lines(reader.unwrap(), codec, charge);
+        let (events, _queue) = mpsc::unbounded_channel();
+        let handle = Handle::new(events, ApiLimits::default());
+        let mut lines = message_lines(reader.unwrap(), codec, charge, handle.clone());
         // Sends a message in two frames. The first has `first_bytes` after the prefix.
         let send = |text_bytes: usize, first_bytes: usize| {
             let message = WatchResponse {
@@ -531,5 +542,6 @@ mod tests {
             drop(line);
             assert_eq!(memory.bytes(), 0);
         }
+        assert!(handle.large_reads().converter().has_started());
     }
 }

@@ -19,10 +19,21 @@ use tonic::{
 };
 
 use self::{charset::Transcoder, parser::JsonError};
-use crate::api::memory::MemoryCharge;
+use crate::api::{memory::MemoryCharge, pacer::Pacer};
 
 /// Error text for an incomplete message.
 const UNEXPECTED_EOF: &str = "unexpected EOF";
+/// Bytes of a request that count as one piece of the pacer. With many short fields, they take 3 ms
+/// to parse.
+const PIECE_BYTES: usize = 16 * 1024;
+
+/// Waits for the pacer if a text is long, so that the core runs between two such texts.
+async fn pace(pacer: &Pacer, bytes: usize) {
+    if bytes >= PIECE_BYTES {
+        // Fails only when the runtime shuts down.
+        let _ = pacer.enqueue_for(bytes / PIECE_BYTES).await;
+    }
+}
 
 /// Converts a JSON message that begins at this position of the body to protobuf.
 fn decode(
@@ -84,13 +95,14 @@ pub struct MessageReader {
     descriptor: MessageDescriptor,
     bytes_max: usize,
     ended: bool,
+    pacer: Pacer,
     /// Largest size of the buffer of `splitter`.
     charge: MemoryCharge,
 }
 
 impl MessageReader {
     /// Creates a reader for messages of this type with at most `bytes_max` bytes each.
-    pub fn new(body: Body, descriptor: MessageDescriptor, bytes_max: usize) -> Self {
+    pub fn new(body: Body, descriptor: MessageDescriptor, bytes_max: usize, pacer: Pacer) -> Self {
         Self {
             body,
             charset: Transcoder::default(),
@@ -98,6 +110,7 @@ impl MessageReader {
             descriptor,
             bytes_max,
             ended: false,
+            pacer,
             charge: MemoryCharge::current(),
         }
     }
@@ -106,6 +119,7 @@ impl MessageReader {
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some((text, position)) = self.splitter.object()? {
+                pace(&self.pacer, text.len()).await;
                 return decode(&text, &self.descriptor, position).map(Some);
             }
             let buffered = self.splitter.buffer.len();
@@ -116,6 +130,7 @@ impl MessageReader {
                 return Err(Status::resource_exhausted(text));
             }
             if self.ended {
+                pace(&self.pacer, buffered).await;
                 return match buffered {
                     0 => Ok(None),
                     // `decode` finds the specific error, for example an unterminated string.
@@ -285,6 +300,7 @@ impl Decoder for DynamicCodec {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use http_body_util::Full;
     use proptest::{collection::vec, prelude::*, sample::select};
     use prost_reflect::Kind;
@@ -465,7 +481,8 @@ mod tests {
     async fn all(text: &'static [u8], bytes_max: usize) -> (Vec<String>, Result<(), Status>) {
         let body = Body::new(Full::new(Bytes::from_static(text)));
         let descriptor = input("LeaseKeepAlive");
-        let mut messages = MessageReader::new(body, descriptor.clone(), bytes_max);
+        let pacer = Pacer::default();
+        let mut messages = MessageReader::new(body, descriptor.clone(), bytes_max, pacer);
         let mut read = Vec::new();
         loop {
             match messages.next().await {
@@ -474,6 +491,15 @@ mod tests {
                 Err(status) => return (read, Err(status)),
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_long_message_waits_for_the_pacer() {
+        let body = Body::new(format!("{{{}}}", " ".repeat(PIECE_BYTES)));
+        let mut messages = MessageReader::new(body, input("Range"), usize::MAX, Pacer::default());
+        let mut next = Box::pin(messages.next());
+        assert!(next.as_mut().now_or_never().is_none());
+        assert!(next.await.unwrap().is_some());
     }
 
     #[tokio::test]
