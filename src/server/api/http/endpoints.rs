@@ -58,6 +58,8 @@ async fn storage_version(handle: &Handle) -> Option<String> {
 /// Serves `/metrics` for any method. If the core does not respond, only its own metrics are
 /// missing.
 pub async fn metrics(handle: &Handle, request_headers: &HeaderMap) -> Page {
+    // The page takes milliseconds, and needs no login. Fails only when the runtime shuts down.
+    let _ = handle.large_reads().pacer().enqueue_for_round().await;
     let core = core_metrics(handle).await.unwrap_or_default();
     let text = handle.instruments().text(&core);
     match gzip::accepts_gzip(request_headers) {
@@ -146,7 +148,18 @@ fn hide_user(argument: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+    use crate::api::ApiLimits;
+
+    #[tokio::test]
+    async fn a_scrape_waits_for_the_pacer() {
+        let (sender, mut events) = tokio::sync::mpsc::unbounded_channel();
+        let handle = Handle::new(sender, ApiLimits::default());
+        assert!(metrics(&handle, &HeaderMap::new()).now_or_never().is_none());
+        assert!(events.try_recv().is_err());
+    }
 
     #[test]
     fn a_command_line_shows_no_password() {
