@@ -214,6 +214,7 @@ impl CoreService {
                 return Err(status::from_error(ApiError::AuthFailed));
             }
             if let Some(signer) = logins.signer() {
+                signer.wait_to_sign(self.handle.large_reads().pacer()).await;
                 let token = signer.sign(&name, stored.revision);
                 return Ok(AuthenticateResponse {
                     header: stored.header,

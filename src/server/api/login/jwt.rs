@@ -19,7 +19,10 @@ use fated_core::kernel::Identity;
 use serde_json::{Value, json};
 
 use self::keys::{SigningKeys, SigningMethod};
-use crate::api::port::{ApiSystem, OperatingSystem};
+use crate::api::{
+    pacer::Pacer,
+    port::{ApiSystem, OperatingSystem},
+};
 
 /// Maximum number of verified tokens in the cache.
 const CACHE_ENTRIES_MAX: usize = 10_000;
@@ -32,7 +35,9 @@ pub struct Signer {
     keys: SigningKeys,
     time_to_live: Duration,
     system: Arc<dyn ApiSystem>,
-    verified: Mutex<BTreeMap<[u8; 32], Claims>>,
+    /// Claims by the digest of their token, or `None` for an invalid token. HTTP/2 repeats a header
+    /// in one byte, so a single read can contain thousands of calls with the same token.
+    verified: Mutex<BTreeMap<[u8; 32], Option<Claims>>>,
 }
 
 /// Signers are equal only if they are the same instance, because each has its own keys.
@@ -111,6 +116,15 @@ impl Signer {
         self.encode_signed(header.to_string().as_bytes(), claims.to_string().as_bytes())
     }
 
+    /// Waits for a round of the pacer if the method is slow. An RSA signature with 4,096 bits takes
+    /// up to 10 ms, and a burst of logins with a cached password would otherwise stop the core.
+    pub(in crate::api) async fn wait_to_sign(&self, pacer: &Pacer) {
+        if !matches!(&*self.name, "HS256" | "HS384" | "HS512" | "ES256" | "EdDSA") {
+            // Fails only when the runtime shuts down.
+            let _ = pacer.enqueue_for_round().await;
+        }
+    }
+
     /// Returns a token with this header and these claims and a valid signature.
     pub(super) fn encode_signed(
         &self,
@@ -132,7 +146,7 @@ impl Signer {
     pub(super) fn claims(&self, token: &str) -> Option<Claims> {
         let digest = super::sha256(token.as_bytes());
         let known = self.verified().get(&digest).cloned();
-        known.or_else(|| Some(self.cache_claims(digest, self.verify(token)?)))
+        known.unwrap_or_else(|| self.cache_claims(digest, self.verify(token)))
     }
 
     fn verify(&self, token: &str) -> Option<Claims> {
@@ -168,7 +182,7 @@ impl Signer {
         })
     }
 
-    fn cache_claims(&self, digest: [u8; 32], claims: Claims) -> Claims {
+    fn cache_claims(&self, digest: [u8; 32], claims: Option<Claims>) -> Option<Claims> {
         let mut verified = self.verified();
         if verified.len() >= fated_core::bound!("login cache_entries", CACHE_ENTRIES_MAX) {
             verified.clear();
@@ -177,7 +191,7 @@ impl Signer {
         claims
     }
 
-    fn verified(&self) -> MutexGuard<'_, BTreeMap<[u8; 32], Claims>> {
+    fn verified(&self) -> MutexGuard<'_, BTreeMap<[u8; 32], Option<Claims>>> {
         self.verified.lock().expect("lock is not poisoned")
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use futures_util::FutureExt;
 use rcgen::{KeyPair, SignatureAlgorithm};
 
 use super::*;
@@ -120,6 +121,25 @@ fn claims_are_validated() {
         json!(["ann"]),
     ] {
         assert_eq!(identity_of(wrong.clone()), Identity::Forged, "{wrong}");
+    }
+}
+
+#[test]
+fn an_invalid_token_is_cached_as_invalid() {
+    let signer = signer("HS256", Some("secret"), None).unwrap();
+    for _ in 0..2 {
+        assert_eq!(signer.identity("a.b.c"), Identity::Forged);
+        assert_eq!(signer.verified().len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn slow_methods_wait_for_the_pacer() {
+    let (private, _) = pair(&rcgen::PKCS_ECDSA_P521_SHA512);
+    for (method, waits) in [("HS256", false), ("ES512", true)] {
+        let signer = signer(method, Some(&private), None).unwrap();
+        let waited = signer.wait_to_sign(&Pacer::default()).now_or_never();
+        assert_eq!(waited.is_none(), waits, "{method}");
     }
 }
 
