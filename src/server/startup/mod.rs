@@ -17,6 +17,7 @@ mod identity;
 mod join;
 mod listen;
 mod log_location;
+mod member_ids;
 mod outage;
 mod process;
 mod repair;

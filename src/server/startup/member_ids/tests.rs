@@ -6,6 +6,7 @@ use super::*;
 use crate::{
     config::args::Args,
     host::log::{LogFormat, LogOutput},
+    size_text,
 };
 
 fn bootstrap_config(arguments: &[&str]) -> Result<NodeConfig, String> {
