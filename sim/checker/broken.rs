@@ -10,6 +10,7 @@
 //!   violation.
 //! - The trials are the same in every run.
 
+use self::recording::{base, with_watch, without_log};
 use crate::history::*;
 use crate::{CheckOptions, Guarantee, Weakness};
 
@@ -21,14 +22,9 @@ pub(crate) mod recording;
 mod tests;
 mod watch;
 
-/// A wrong history: its name, its constructor, the guarantee it breaks, and the weaknesses that
-/// make the checkers miss it.
-type TrialCase = (
-    &'static str,
-    fn() -> History,
-    Guarantee,
-    &'static [Weakness],
-);
+/// A wrong history: its name, the change to a correct history or recording that produces it, the
+/// guarantee it breaks, and the weaknesses that make the checkers miss it.
+type TrialCase<T = History> = (&'static str, fn(&mut T), Guarantee, &'static [Weakness]);
 
 /// A history with its expected verdict.
 pub struct CheckerTrial {
@@ -101,27 +97,35 @@ fn guided_only() -> CheckOptions {
 
 /// Returns all trials.
 pub fn trials() -> Vec<CheckerTrial> {
-    let cases = [
-        order::order_cases(),
-        order::log_cases(),
-        order::stale_cases(),
-        watch::watch_cases(),
-        lease::lease_cases(),
-        order::format_cases(),
+    let groups = [
+        trials_of(|| without_log(base()), order::order_cases()),
+        trials_of(|| base().history, order::log_cases()),
+        trials_of(order::with_stale_read, order::stale_cases()),
+        trials_of(|| without_log(with_watch()), watch::watch_cases()),
+        trials_of(base, lease::lease_cases()),
+        trials_of(|| without_log(base()), order::format_cases()),
+        order::verdict_trials(),
     ];
-    let handwritten = cases.into_iter().flatten().map(|case| {
-        let (name, make, guarantee, needs) = case;
+    groups.into_iter().flatten().collect()
+}
+
+/// Applies the change of each case to a new result of `correct`.
+fn trials_of<T: Into<History>>(
+    correct: impl Fn() -> T,
+    cases: Vec<TrialCase<T>>,
+) -> Vec<CheckerTrial> {
+    let trials = cases.into_iter().map(|(name, change, guarantee, needs)| {
+        let mut history = correct();
+        change(&mut history);
         CheckerTrial {
             name: name.into(),
-            history: make(),
+            history: history.into(),
             expected: Some(guarantee),
             needs: needs.to_vec(),
             options: guided_only(),
         }
     });
-    let mut trials: Vec<CheckerTrial> = handwritten.collect();
-    trials.extend(order::verdict_trials());
-    trials
+    trials.collect()
 }
 
 /// Checks all trials with intact checkers and with each weakness.

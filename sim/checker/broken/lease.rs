@@ -5,7 +5,7 @@ use super::recording::*;
 use crate::history::*;
 use crate::{Guarantee, Weakness};
 
-pub(super) fn lease_cases() -> Vec<TrialCase> {
+pub(super) fn lease_cases() -> Vec<TrialCase<Recording>> {
     use Guarantee::*;
     fn keep_alive(id: i64) -> Request {
         Request::LeaseKeepAlive(LeaseRequest { id })
@@ -23,125 +23,112 @@ pub(super) fn lease_cases() -> Vec<TrialCase> {
     vec![
         (
             "the log shows that a lease expires early",
-            || {
-                let mut recording = base();
+            |recording| {
                 recording.time += SECOND;
                 recording.expire(7);
-                recording.history
             },
             LeaseEarly,
             &[Weakness::NoLeaseEarly],
         ),
         (
             "a client observes that a lease expires early",
-            || {
-                let mut recording = base();
+            |recording| {
                 recording.time += SECOND;
                 recording.expire(7);
                 recording.execute(get("l"));
-                without_log(recording)
+                recording.history.commits.clear();
             },
             LeaseEarly,
             &[Weakness::NoLeaseEarly],
         ),
         (
             "a renewal is lost",
-            || {
-                let mut recording = base();
+            |recording| {
                 recording.time += 4 * SECOND;
                 recording.execute(keep_alive(7));
                 recording.time += 2 * SECOND;
                 recording.expire(7);
-                recording.history
             },
             LeaseEarly,
             &[Weakness::NoLeaseEarly],
         ),
         (
             "a lease expires late",
-            || {
-                let mut recording = base();
+            |recording| {
                 recording.time += 7 * SECOND;
                 recording.execute(get("l"));
-                recording.history
             },
             LeaseLate,
             &[Weakness::NoLeaseLate],
         ),
         (
             "a client observes that a lease expires late",
-            || {
-                let mut recording = base();
+            |recording| {
                 recording.time += 7 * SECOND;
                 recording.execute(put("c", "c8"));
                 recording.execute(get("l"));
-                without_log(recording)
+                recording.history.commits.clear();
             },
             LeaseLate,
             &[Weakness::NoLeaseLate],
         ),
         (
             "an expired lease is renewed",
-            || {
-                let mut recording = base();
+            |recording| {
                 recording.execute(Request::LeaseRevoke(LeaseRequest { id: 7 }));
                 let at = recording.execute(keep_alive(7));
                 set_ttl(&mut recording.history.ops[at], 5);
-                without_log(recording)
+                recording.history.commits.clear();
             },
             LeaseAnswer,
             &[Weakness::NoLeaseAnswer],
         ),
         (
             "an active lease is reported as expired",
-            || {
-                let mut recording = base();
+            |recording| {
                 let at = recording.execute(keep_alive(7));
                 set_ttl(&mut recording.history.ops[at], 0);
                 recording.execute(put("c", "c8"));
-                without_log(recording)
+                recording.history.commits.clear();
             },
             LeaseAnswer,
             &[Weakness::NoLeaseAnswer],
         ),
         (
             "a lease response has the wrong id",
-            || {
-                let mut recording = base();
+            |recording| {
                 let at = recording.execute(keep_alive(7));
                 let Outcome::Ok(response) = &mut recording.history.ops[at].outcome else {
                     panic!()
                 };
                 response.reply = Reply::LeaseKeepAlive(LeaseReply { id: 8, ttl: 5 });
-                without_log(recording)
+                recording.history.commits.clear();
             },
             LeaseAnswer,
             &[Weakness::NoLeaseAnswer],
         ),
         (
             "a lease has a TTL that was not granted",
-            || {
-                let mut recording = base();
+            |recording| {
                 let at = recording.execute(Request::LeaseTimeToLive(LeaseTimeToLiveRequest {
                     id: 7,
                     keys: true,
                 }));
                 set_ttl(&mut recording.history.ops[at], 6);
-                without_log(recording)
+                recording.history.commits.clear();
             },
             LeaseAnswer,
             &[Weakness::NoLeaseAnswer],
         ),
         (
             "a lease is listed that was never granted",
-            || {
-                let mut recording = base();
+            |recording| {
                 let at = recording.execute(Request::LeaseLeases);
                 let Outcome::Ok(response) = &mut recording.history.ops[at].outcome else {
                     panic!()
                 };
                 response.reply = Reply::LeaseLeases(LeaseLeasesReply { leases: vec![7, 8] });
-                without_log(recording)
+                recording.history.commits.clear();
             },
             LeaseAnswer,
             &[Weakness::NoLeaseAnswer],

@@ -12,79 +12,55 @@ pub(super) fn order_cases() -> Vec<TrialCase> {
     vec![
         (
             "a read misses a write that had returned",
-            || {
-                let mut history = without_log(base());
+            |history| {
                 let old = history.ops[3].outcome.clone();
                 history.ops[5].outcome = old;
-                history
             },
             Linearizable,
             &[Weakness::NoRealTime],
         ),
         (
             "a read returns a value that was never written",
-            || {
-                let mut history = without_log(base());
-                range_reply(&mut history.ops[3]).kvs[0].value = "other".into();
-                history
-            },
+            |history| range_reply(&mut history.ops[3]).kvs[0].value = "other".into(),
             Linearizable,
             &[Weakness::KeysOnly],
         ),
         (
             "a read shows a wrong version",
-            || {
-                let mut history = without_log(base());
-                range_reply(&mut history.ops[3]).kvs[0].version += 1;
-                history
-            },
+            |history| range_reply(&mut history.ops[3]).kvs[0].version += 1,
             Linearizable,
             &[Weakness::KeysOnly],
         ),
         (
             "a read shows a key that was deleted",
-            || {
-                let mut history = without_log(base());
+            |history| {
                 let old = range_reply(&mut history.ops[3]).clone();
                 *range_reply(&mut history.ops[5]) = old;
-                history
             },
             Linearizable,
             &[],
         ),
         (
             "the revision of a read does not match its data",
-            || {
-                let mut history = without_log(base());
-                *header(&mut history.ops[9]) = 6;
-                history
-            },
+            |history| *header(&mut history.ops[9]) = 6,
             Linearizable,
             &[Weakness::NoHeaders],
         ),
         (
             "a count is wrong",
-            || {
-                let mut history = without_log(base());
-                range_reply(&mut history.ops[3]).count = 2;
-                history
-            },
+            |history| range_reply(&mut history.ops[3]).count = 2,
             Linearizable,
             &[],
         ),
         (
             "two writes produce the same revision",
-            || {
-                let mut history = without_log(base());
-                *header(&mut history.ops[1]) = 2;
-                history
-            },
+            |history| *header(&mut history.ops[1]) = 2,
             Linearizable,
             &[],
         ),
         (
             "two conflicting conditional writes succeed",
-            || {
+            |history| {
                 let mut recording = Recording::new();
                 recording.execute(put("a", "a2"));
                 let compare = Compare {
@@ -100,99 +76,82 @@ pub(super) fn order_cases() -> Vec<TrialCase> {
                         failure: vec![],
                     }));
                 }
-                let mut history = without_log(recording);
+                *history = without_log(recording);
                 let mut success_outcome = history.ops[1].outcome.clone();
                 std::mem::swap(&mut success_outcome, &mut history.ops[2].outcome);
                 *header(&mut history.ops[2]) = 4;
-                history
             },
             Linearizable,
             &[],
         ),
         (
             "a rejected write is read",
-            || {
-                let mut history = without_log(base());
-                history.ops[6].outcome = failed("etcdserver: no leader");
-                history
-            },
+            |history| history.ops[6].outcome = failed("etcdserver: no leader"),
             Linearizable,
             &[],
         ),
         (
             "an unknown write takes effect twice",
-            || {
+            |history| {
                 let mut recording = Recording::new();
                 for value in ["once", "other", "once"] {
                     recording.execute(put("k", value));
                     recording.execute(get("k"));
                 }
-                let mut history = without_log(recording);
+                *history = without_log(recording);
                 drop_response(&mut history.ops[0]);
                 history.ops.remove(4);
-                history
             },
             Linearizable,
             &[],
         ),
         (
             "a write is read before it is called",
-            || {
-                let mut history = without_log(base());
+            |history| {
                 drop_response(&mut history.ops[6]);
                 history.ops[6].client = 2;
                 history.ops[6].call = history.ops[9].ret.unwrap() + 1;
-                history
             },
             Linearizable,
             &[Weakness::NoRealTime],
         ),
         (
             "an existing key is reported as missing",
-            || {
+            |history| {
                 let mut recording = base();
                 let at = recording.execute(Request::Put(PutRequest {
                     key: "a".into(),
                     ignore_value: true,
                     ..PutRequest::default()
                 }));
-                let mut history = without_log(recording);
+                *history = without_log(recording);
                 history.ops[at].outcome = refused(Refusal::KeyNotFound);
-                history
             },
             Linearizable,
             &[Weakness::NoErrors],
         ),
         (
             "an available revision is reported as compacted",
-            || {
-                let mut history = without_log(base());
+            |history| {
                 let Request::Range(range) = &mut history.ops[9].request else {
                     panic!()
                 };
                 range.revision = 3;
                 history.ops[9].outcome = refused(Refusal::Compacted);
-                history
             },
             Linearizable,
             &[Weakness::NoErrors],
         ),
         (
             "a valid request is rejected as malformed",
-            || {
-                let mut history = without_log(base());
-                history.ops[9].outcome = refused(Refusal::EmptyKey);
-                history
-            },
+            |history| history.ops[9].outcome = refused(Refusal::EmptyKey),
             Linearizable,
             &[],
         ),
         (
             "no operation explains a revision",
-            || {
-                let mut history = without_log(base());
+            |history| {
                 history.ops.remove(6);
-                history
             },
             Linearizable,
             &[],
@@ -205,64 +164,48 @@ pub(super) fn log_cases() -> Vec<TrialCase> {
     vec![
         (
             "an acknowledged write is lost",
-            || {
-                let mut history = base().history;
+            |history| {
                 history.commits.pop();
                 history.ops.pop();
-                history
             },
             Committed,
             &[Weakness::NoCommitted],
         ),
         (
             "a write is in the log twice",
-            || {
-                let mut history = base().history;
+            |history| {
                 let mut duplicate = history.commits[0].clone();
                 duplicate.index = 1000;
                 history.commits.push(duplicate);
-                history
             },
             Committed,
             &[Weakness::NoCommitted],
         ),
         (
             "a rejected write is in the log",
-            || {
-                let mut history = base().history;
-                history.ops[8].outcome = failed("etcdserver: no leader");
-                history
-            },
+            |history| history.ops[8].outcome = failed("etcdserver: no leader"),
             Committed,
             &[Weakness::NoCommitted],
         ),
         (
             "a write is acknowledged before it is applied",
-            || {
-                let mut history = base().history;
-                history.commits[0].time = history.ops[0].ret.map(|ret| ret + 1);
-                history
-            },
+            |history| history.commits[0].time = history.ops[0].ret.map(|ret| ret + 1),
             Committed,
             &[Weakness::NoCommitted],
         ),
         (
             "the log contains a different request",
-            || {
-                let mut history = base().history;
-                history.commits[0].request = put("a", "other");
-                history
-            },
+            |history| history.commits[0].request = put("a", "other"),
             Committed,
             &[Weakness::NoCommitted],
         ),
         (
             "the log order contradicts real time",
-            || {
+            |history| {
                 let mut recording = Recording::new();
                 recording.execute(put("a", "1"));
                 recording.execute(put("b", "2"));
-                let mut history = recording.history;
+                *history = recording.history;
                 for op in &mut history.ops {
                     let swapped = 5 - *header(op);
                     *header(op) = swapped;
@@ -271,20 +214,18 @@ pub(super) fn log_cases() -> Vec<TrialCase> {
                 for (at, commit) in history.commits.iter_mut().enumerate() {
                     (commit.index, commit.time) = (at as u64, None);
                 }
-                history
             },
             Linearizable,
             &[Weakness::NoRealTime],
         ),
         (
             "a lease in the log is reported as missing",
-            || {
+            |history| {
                 let mut recording = base();
                 let at = recording.execute(attach("m", "m8", 7));
-                let mut history = recording.history;
+                *history = recording.history;
                 history.commits.pop();
                 history.ops[at].outcome = refused(Refusal::LeaseNotFound);
-                history
             },
             Linearizable,
             &[Weakness::NoErrors],
@@ -292,64 +233,49 @@ pub(super) fn log_cases() -> Vec<TrialCase> {
     ]
 }
 
+/// Returns the history of [`base`] without its log, and a serializable read of b as operation 10.
+pub(super) fn with_stale_read() -> History {
+    let mut recording = base();
+    recording.execute(Request::Range(RangeRequest {
+        key: "b".into(),
+        serializable: true,
+        ..RangeRequest::default()
+    }));
+    without_log(recording)
+}
+
 pub(super) fn stale_cases() -> Vec<TrialCase> {
     use Guarantee::Serializable;
-    fn with_read(
-        change: impl FnOnce(&mut RangeRequest),
-        wrong: impl FnOnce(&mut Operation),
-    ) -> History {
-        let mut recording = base();
-        let mut range = RangeRequest {
-            key: "b".into(),
-            ..RangeRequest::default()
-        };
-        change(&mut range);
-        let at = recording.execute(Request::Range(range));
-        wrong(&mut recording.history.ops[at]);
-        without_log(recording)
-    }
     vec![
         (
             "a stale read returns a state that never existed",
-            || {
-                with_read(
-                    |range| range.serializable = true,
-                    |op| range_reply(op).kvs[0].value = "other".into(),
-                )
-            },
+            |history| range_reply(&mut history.ops[10]).kvs[0].value = "other".into(),
             Serializable,
             &[Weakness::NoSerializable],
         ),
         (
             "a stale read mixes two revisions",
-            || with_read(|range| range.serializable = true, |op| *header(op) = 3),
+            |history| *header(&mut history.ops[10]) = 3,
             Serializable,
             &[Weakness::NoSerializable],
         ),
         (
             "a stale read is from the future",
-            || {
-                let mut history = with_read(|range| range.serializable = true, |_| ());
+            |history| {
                 let mut read = history.ops.pop().unwrap();
                 (read.client, read.call, read.ret) = (2, 10, Some(20));
                 history.ops.insert(0, read);
-                history
             },
             Serializable,
             &[Weakness::NoSerializable],
         ),
         (
             "a read at an old revision returns current data",
-            || {
-                with_read(
-                    |_| (),
-                    |op| {
-                        let Request::Range(range) = &mut op.request else {
-                            panic!()
-                        };
-                        range.revision = 3;
-                    },
-                )
+            |history| {
+                let Request::Range(range) = &mut history.ops[10].request else {
+                    panic!()
+                };
+                (range.serializable, range.revision) = (false, 3);
             },
             Serializable,
             &[Weakness::NoSerializable],
@@ -361,30 +287,21 @@ pub(super) fn format_cases() -> Vec<TrialCase> {
     vec![
         (
             "an id is used twice",
-            || {
-                let mut history = without_log(base());
-                history.ops[1].id = 1;
-                history
-            },
+            |history| history.ops[1].id = 1,
             Guarantee::Format,
             &[],
         ),
         (
             "operations of one process overlap",
-            || {
-                let mut history = without_log(base());
-                history.ops[1].call = history.ops[0].call + 1;
-                history
-            },
+            |history| history.ops[1].call = history.ops[0].call + 1,
             Guarantee::Format,
             &[],
         ),
         (
             "the log is out of order",
-            || {
-                let mut history = base().history;
+            |history| {
+                *history = base().history;
                 history.commits[1].index = 1;
-                history
             },
             Guarantee::Format,
             &[],

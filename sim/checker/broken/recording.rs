@@ -10,6 +10,12 @@ pub(crate) struct Recording {
     pub(crate) time: Time,
 }
 
+impl From<Recording> for History {
+    fn from(recording: Recording) -> History {
+        recording.history
+    }
+}
+
 pub(crate) const SECOND: Time = 1_000_000_000;
 
 pub(crate) fn put(key: &str, value: &str) -> Request {
