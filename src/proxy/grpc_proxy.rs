@@ -13,7 +13,6 @@ use fated_core::kernel::{
 };
 use fated_proto::etcdserverpb::{
     LeaseKeepAliveRequest, MemberListRequest, RangeRequest, ResponseHeader,
-    range_request::{SortOrder, SortTarget},
     watch_request::RequestUnion,
 };
 
@@ -306,7 +305,8 @@ impl Proxy {
                 (RequestPurpose::Read(call, key), Request::Range(range))
             }
             Request::RangeChunk(chunk) => {
-                let range = Request::Range(chunk_range_request(&chunk));
+                // Older members do not support RangeStream.
+                let range = Request::Range(chunk.range_request());
                 (RequestPurpose::Chunk(call, Box::new(chunk)), range)
             }
             Request::LeaseKeepAlive(LeaseKeepAliveRequest { id }) => {
@@ -622,25 +622,4 @@ fn prefix_range(prefix: &bytes::Bytes) -> RangeRequest {
         range_end: end,
         ..RangeRequest::default()
     }
-}
-
-/// Returns the Range request for a chunk of a RangeStream, which older members do not support.
-fn chunk_range_request(chunk: &RangeChunk) -> RangeRequest {
-    let mut range = chunk.request.clone();
-    range.sort_order = SortOrder::None as i32;
-    range.sort_target = SortTarget::Key as i32;
-    if range.count_only {
-        return range;
-    }
-    if let Some(after) = &chunk.after {
-        let mut next = after.to_vec();
-        next.push(0); // the immediate successor of the key
-        range.key = next.into();
-    }
-    let keys_max = i64::try_from(chunk.keys_max.max(1)).unwrap_or(i64::MAX);
-    range.limit = match range.limit {
-        ..=0 => keys_max,
-        limit => limit.min(keys_max),
-    };
-    range
 }

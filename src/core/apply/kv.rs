@@ -4,8 +4,7 @@ use bytes::Bytes;
 use fated_proto::{
     etcdserverpb::{
         CompactionRequest, CompactionResponse, PutRequest, PutResponse, RangeRequest,
-        RangeResponse, ResponseHeader, ResponseOp,
-        range_request::{SortOrder, SortTarget},
+        RangeResponse, ResponseHeader, ResponseOp, range_request::SortTarget,
         response_op::Response as OpResponse,
     },
     mvccpb::{Event, KeyValue},
@@ -177,11 +176,7 @@ impl<B: Backend> StateMachine<B> {
 
     /// Returns the range that a chunk reads from the current state.
     pub(crate) fn plan_chunk(&self, chunk: &RangeChunk) -> ChunkPlan {
-        let mut request = chunk.request.clone();
-        // Chunks are ordered by key. The API layer rejects other orders. A sort target without an
-        // order would sort only within each chunk and so yield a wrong start key for the next one.
-        request.sort_order = SortOrder::None as i32;
-        request.sort_target = SortTarget::Key as i32;
+        let mut request = chunk.range_request();
         let current = self.store.revision();
         let revision = if request.revision > 0 {
             request.revision
@@ -190,18 +185,6 @@ impl<B: Backend> StateMachine<B> {
         };
         if chunk.after.is_some() {
             request.revision = revision;
-        }
-        if !request.count_only {
-            if let Some(after) = &chunk.after {
-                // The smallest key greater than the last one sent.
-                request.key = [&after[..], &[0]].concat().into();
-            }
-            let keys_max = i64::try_from(chunk.keys_max.max(1)).unwrap_or(i64::MAX);
-            request.limit = if request.limit > 0 {
-                request.limit.min(keys_max)
-            } else {
-                keys_max
-            };
         }
         ChunkPlan {
             request,

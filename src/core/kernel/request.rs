@@ -76,6 +76,30 @@ pub struct RangeChunk {
     pub keys_max: u64,
 }
 
+impl RangeChunk {
+    /// Returns the Range request that reads the keys of this chunk.
+    pub fn range_request(&self) -> messages::RangeRequest {
+        let mut range = self.request.clone();
+        // Chunks are ordered by key. The API layer rejects other orders. A sort target without an
+        // order would sort only within each chunk and so yield a wrong start key for the next one.
+        range.set_sort_order(messages::range_request::SortOrder::None);
+        range.set_sort_target(messages::range_request::SortTarget::Key);
+        if range.count_only {
+            return range;
+        }
+        if let Some(after) = &self.after {
+            // The smallest key greater than the last one sent.
+            range.key = [&after[..], &[0]].concat().into();
+        }
+        let keys_max = i64::try_from(self.keys_max.max(1)).unwrap_or(i64::MAX);
+        range.limit = match range.limit {
+            ..=0 => keys_max,
+            limit => limit.min(keys_max),
+        };
+        range
+    }
+}
+
 /// Properties of a kind of request. [`Request::kind`] has one row for each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestProperties {
