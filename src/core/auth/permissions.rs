@@ -163,17 +163,10 @@ impl PermittedRange {
 /// Returns the exclusive end of a request or a grant. `None` if it is unbounded.
 fn exclusive_end(key: &Bytes, range_end: &Bytes) -> Option<Bytes> {
     if range_end.is_empty() {
-        return Some(successor(key));
+        // The smallest key greater than `key`.
+        return Some([&key[..], &[0]].concat().into());
     }
     (range_end[..] != *OPEN_END).then(|| range_end.clone())
-}
-
-/// Returns the smallest key greater than `key`.
-pub(super) fn successor(key: &[u8]) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next.into()
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

@@ -91,7 +91,8 @@ pub fn read_chunk<S: ReadSnapshot>(
             encoder.header(format_version(snapshot)?);
             (0, Bytes::new())
         }
-        Some(cursor) => (cursor.bucket, successor(&cursor.key)),
+        // Continues at the smallest key greater than that of the cursor.
+        Some(cursor) => (cursor.bucket, Bytes::from([&cursor.key[..], &[0]].concat())),
     };
     let mut skips_record = cursor.is_some() && mutant!("record-between-chunks-lost");
     for bucket in Bucket::ALL {
@@ -587,14 +588,6 @@ fn put_varint(out: &mut Vec<u8>, mut value: usize) {
 fn varint_bytes(value: usize) -> usize {
     let bits = usize::BITS - value.leading_zeros();
     (bits.max(1)).div_ceil(7) as usize
-}
-
-/// Returns the smallest key greater than this one.
-fn successor(key: &[u8]) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.put_slice(key);
-    next.put_u8(0);
-    next.freeze()
 }
 
 fn read_u32(bytes: &[u8]) -> u32 {
