@@ -23,6 +23,7 @@ use super::{
     reader::FrameReader,
     shutdown::GoAwayPhase,
     state::SharedConnection,
+    time_budget,
 };
 use crate::limits;
 
@@ -74,8 +75,10 @@ struct Driver<S, V: CallService> {
     socket: S,
     reader: FrameReader<V>,
     shared: SharedConnection<V::Plan>,
-    /// Received part of an incomplete frame.
+    /// Received part of an incomplete frame, or the rest of a paused read.
     partial_frame: Vec<u8>,
+    /// Start of the current run of the task.
+    poll_started: Instant,
     keepalive: KeepAliveTimer,
     phase: GoAwayPhase,
     /// Set once the final GOAWAY is queued. Only queued output is still written.
@@ -115,6 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             reader: FrameReader::new(service, config, shared.clone()),
             shared,
             partial_frame: initial_bytes,
+            poll_started: Instant::now(),
             phase: GoAwayPhase::Serving,
             closing: false,
             closed_with_error: false,
@@ -131,7 +135,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             // A dropped sender also means that the server stops.
             let _ = stop.wait_for(|stop| *stop).await;
         });
+        let mut was_slow = false;
         poll_fn(|cx| {
+            // Other connections never wait, so that their calls on the fast path are not delayed.
+            // A long header block is decoded at once when it ends.
+            if was_slow || self.reader.memory_bytes() > READ_BYTES {
+                ready!(time_budget::poll_ready(cx));
+            }
+            self.poll_started = Instant::now();
             if let Some(initial_bytes) = first.take() {
                 self.process(&initial_bytes);
             }
@@ -140,9 +151,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
                 self.phase = GoAwayPhase::announce(&self.shared);
             }
             let closed = self.poll(cx);
-            if !self.closing {
+            if !self.closing && !self.reader.is_paused {
                 self.phase.advance(&mut self.reader, &self.shared, cx);
             }
+            was_slow = time_budget::charge(self.poll_started.elapsed());
             closed
         })
         .await;
@@ -270,6 +282,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
 
     /// Reads once and processes the data. Returns true if more data may be available at once.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ConnectionLost>> {
+        if self.reader.is_paused {
+            let rest = std::mem::take(&mut self.partial_frame);
+            self.keepalive.on_data();
+            self.process(&rest);
+            return Poll::Ready(Ok(true));
+        }
         READ_BUFFER.with_borrow_mut(|buffer| {
             let start = self.partial_frame.len();
             buffer[..start].copy_from_slice(&self.partial_frame);
@@ -283,12 +301,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             self.keepalive.on_data();
             let full = buf.remaining() == 0;
             self.process(&buffer[..start + received]);
-            Poll::Ready(Ok(full))
+            Poll::Ready(Ok(full || self.reader.is_paused))
         })
     }
 
     fn process(&mut self, bytes: &[u8]) {
-        match self.reader.process(bytes) {
+        match self.reader.process(bytes, self.poll_started) {
             Ok(rest) => self.partial_frame.extend_from_slice(rest),
             Err(error) => self.close_with_goaway(error),
         }

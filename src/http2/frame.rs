@@ -136,6 +136,14 @@ pub(super) fn put_goaway(out: &mut BytesMut, last: u32, reason: ErrorCode, messa
     out.extend_from_slice(message);
 }
 
+/// Returns the stream on which a priority depends.
+pub(super) fn stream_dependency(priority: &[u8]) -> u32 {
+    let [a, b, c, d, ..] = *priority else {
+        return 0;
+    };
+    u32::from_be_bytes([a, b, c, d]) & (u32::MAX >> 1)
+}
+
 /// Returns the payload without its padding, or `None` if the padding is longer than the payload.
 pub(super) fn unpadded(header: FrameHeader, payload: &[u8]) -> Option<&[u8]> {
     if !header.has(PADDED) {

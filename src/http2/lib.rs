@@ -15,7 +15,7 @@
 //! driver and the response tasks. `responder` sends responses. `inbound` is the body of a request.
 //! `handler` serves streams on the fast path. `deferred` stores calls of clients that do not read
 //! their responses. `memory` estimates what a connection holds. `shutdown` ends a connection
-//! without a failed call.
+//! without a failed call. `time_budget` limits the processor time of clients in a round of tasks.
 //!
 //! Invariants:
 //! - An invalid frame ends its stream or the connection with the error code of the RFC. No input
@@ -49,6 +49,7 @@ mod service;
 mod settings;
 mod shutdown;
 mod state;
+mod time_budget;
 
 pub use self::{
     deferred::DeferredBytes,
@@ -57,6 +58,7 @@ pub use self::{
     handler::{ResponseSink, StreamCloser, StreamHandler},
     request_header::RequestHeader,
     service::{CallPlan, CallService, ConnectionConfig, Reply},
+    time_budget::throttle,
 };
 
 #[cfg(test)]

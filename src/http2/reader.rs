@@ -4,13 +4,14 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::{Buf, BytesMut};
 use http::{HeaderMap, StatusCode};
+use tokio::time::Instant;
 use tonic::body::Body;
 
 use super::{
     CallService, ConnectionConfig,
     deferred::Backpressure,
     driver::ConnectionError,
-    frame::{self, ErrorCode, FrameHeader, setting},
+    frame::{self, ErrorCode, FrameHeader, setting, stream_dependency},
     handler::HandlerStream,
     hpack::{DecodedFields, Field, FieldName, HeaderDecoder},
     inbound,
@@ -26,6 +27,7 @@ use super::{
 use crate::{
     framing::{PREFIX_BYTES, is_one_message},
     limits,
+    time_budget::is_exceeded_by,
 };
 
 /// Maximum size in bytes of a request on the fast path.
@@ -81,6 +83,10 @@ pub(super) struct FrameReader<V: CallService> {
     /// Number of SETTINGS frames in the current read.
     settings: u32,
     rapid_resets: RapidResetCounter,
+    /// Whether the previous frame may have taken long. Reading the clock for all would be slow.
+    may_be_slow: bool,
+    /// Whether the current read has unprocessed frames, because the time budget is used up.
+    pub is_paused: bool,
 }
 
 const fn connection_error(reason: ErrorCode) -> ConnectionError {
@@ -107,6 +113,8 @@ impl<V: CallService> FrameReader<V> {
             closing: false,
             settings: 0,
             rapid_resets: RapidResetCounter::default(),
+            may_be_slow: false,
+            is_paused: false,
         }
     }
 
@@ -161,10 +169,16 @@ impl<V: CallService> FrameReader<V> {
         self.closing && self.shared.lock().streams.is_empty()
     }
 
-    /// Processes received data. Returns the part that belongs to an incomplete frame.
-    pub fn process<'a>(&mut self, mut bytes: &'a [u8]) -> Result<&'a [u8], ConnectionError> {
-        self.settings = 0;
-        self.rapid_resets.on_read(self.last_stream_id);
+    /// Processes received data in a poll that has begun at `started`. Returns the unprocessed part.
+    pub fn process<'a>(
+        &mut self,
+        mut bytes: &'a [u8],
+        started: Instant,
+    ) -> Result<&'a [u8], ConnectionError> {
+        if !std::mem::take(&mut self.is_paused) {
+            self.settings = 0;
+            self.rapid_resets.on_read(self.last_stream_id);
+        }
         let expected = &super::PREFACE[self.preface..];
         if !expected.is_empty() {
             let count = expected.len().min(bytes.len());
@@ -182,6 +196,10 @@ impl<V: CallService> FrameReader<V> {
             else {
                 break;
             };
+            if std::mem::take(&mut self.may_be_slow) && is_exceeded_by(started.elapsed()) {
+                self.is_paused = true;
+                break;
+            }
             bytes = rest;
             self.on_frame(header, &frame[frame::HEADER_BYTES..])?;
         }
@@ -350,10 +368,10 @@ impl<V: CallService> FrameReader<V> {
         let method = prepared.header.method.clone();
         let response = Box::pin(self.service.respond(prepared.header.request(body)));
         let responder = StreamResponder::new(self.shared.clone(), id);
-        let task = tokio::spawn(async move {
+        let task = tokio::spawn(crate::throttle(Box::pin(async move {
             let (response, _permit) = response.await;
             responder.response(response, &method).await;
-        });
+        })));
         stream.task = Some(task.abort_handle());
     }
 
@@ -500,6 +518,7 @@ impl<V: CallService> FrameReader<V> {
     }
 
     fn decode(&mut self, block: &[u8]) -> Result<DecodedFields, ConnectionError> {
+        self.may_be_slow = true;
         let read = self.decoder.read(block, limits::HEADER_FIELDS_BYTES_MAX);
         let fields = read.map_err(|_| connection_error(ErrorCode::Compression))?;
         if fields.changed {
@@ -606,6 +625,7 @@ impl<V: CallService> FrameReader<V> {
         }
         // Each change updates all streams, so only the last value is applied.
         if let Some(window) = window {
+            self.may_be_slow = true;
             set_window(&mut state, i64::from(window))?;
         }
         frame::put_settings_ack(state.out.frame_buffer());
@@ -623,7 +643,7 @@ impl<V: CallService> FrameReader<V> {
         }
         let mut state = self.shared.lock();
         let context = PingContext {
-            now: tokio::time::Instant::now(),
+            now: Instant::now(),
             sent_since_ping: std::mem::take(&mut state.sent_since_ping),
             busy: !state.streams.is_empty(),
         };
@@ -673,11 +693,4 @@ impl<V: CallService> FrameReader<V> {
         }
         Ok(())
     }
-}
-
-fn stream_dependency(priority: &[u8]) -> u32 {
-    let [a, b, c, d, ..] = *priority else {
-        return 0;
-    };
-    u32::from_be_bytes([a, b, c, d]) & (u32::MAX >> 1)
 }

@@ -1,7 +1,7 @@
 //! Tests that the calls of one connection do not block each other.
 
 use super::{super::frame::*, raw::*, *};
-use crate::limits;
+use crate::{limits, reader::FrameReader, state::SharedConnection};
 
 /// Number of full frames in the window of a new stream.
 const WINDOW_FRAMES: usize = STREAM_WINDOW_BYTES_MIN as usize / FRAME_BYTES_MAX;
@@ -76,6 +76,20 @@ async fn large_responses_share_the_connection_window() {
     }
     assert!(streams.contains(&1) && streams.contains(&3), "{streams:?}");
     raw.disconnect().await;
+}
+
+/// Goal: a read that has used up the time budget pauses after each decoded header block.
+#[tokio::test]
+async fn slow_reads_pause() {
+    let shared = SharedConnection::new(DeferredBytes::default());
+    let mut reader = FrameReader::new(Echo::default(), config(), shared);
+    let started = tokio::time::Instant::now() - Duration::from_secs(1);
+    let (first, second) = (open(1, "/short/a", false), open(3, "/short/b", false));
+    let read = [PREFACE.to_vec(), settings(&[]), first, second.clone()].concat();
+    assert_eq!(reader.process(&read, started), Ok(&second[..]));
+    assert!(reader.is_paused);
+    assert!(reader.process(&second, started).unwrap().is_empty());
+    assert_eq!((reader.is_paused, reader.last_stream()), (false, 3));
 }
 
 /// Goal: an urgent call starts although the client does not read.

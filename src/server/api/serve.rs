@@ -321,12 +321,13 @@ impl ClientService {
         let handle = self.services.handle().clone();
         let remote = Arc::new(RemoteClient::new(&handle, client, certificate));
         let input = Arc::new(InputEstimate::new(account.charge()));
+        let serving = Box::pin(self.serve_http1(socket, (remote, share, input), hold, stop));
         tokio::select! {
             biased;
             reason = poll_fn(|cx| account.poll_eviction(cx)) => {
                 report_disconnect(&handle, client, reason);
             }
-            () = self.serve_http1(socket, (remote, share, input), hold, stop) => {}
+            () = http2::throttle(serving) => {}
         }
     }
 

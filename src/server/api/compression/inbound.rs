@@ -1,7 +1,8 @@
 //! Decompresses the messages in the body of a request.
 
 use std::{
-    pin::Pin,
+    future::poll_fn,
+    pin::{Pin, pin},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -15,9 +16,9 @@ use tonic::{Status, body::Body};
 use super::gzip::Decompressor;
 use crate::api::{memory::MemoryCharge, pacer::Pacer};
 
-/// Duration of a slice from which the next one waits for a round of the pacer. Only data with very
-/// short deflate blocks takes this long.
-const SLOW_SLICE_TIME: Duration = Duration::from_millis(2);
+/// Time of first slices after which the task yields. Its reader may take hundreds of short messages
+/// in one poll.
+const BUSY_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// Request body that returns each message uncompressed.
 pub(super) struct DecompressingBody {
@@ -29,8 +30,8 @@ pub(super) struct DecompressingBody {
     /// Position in the queue of `pacer`, and the compressed message that waits there.
     waiting: Option<(oneshot::Receiver<usize>, Bytes)>,
     running: Option<Decompressor>,
-    /// Position of `running` in the queue of `pacer`, after a slow slice.
-    pause: Option<oneshot::Receiver<usize>>,
+    /// Time of first slices since the last yield because of them.
+    busy: Duration,
     ended: bool,
     /// Largest size of `buffer`, whose memory is reused.
     peak_bytes: usize,
@@ -47,7 +48,7 @@ impl DecompressingBody {
             pacer,
             waiting: None,
             running: None,
-            pause: None,
+            busy: Duration::ZERO,
             ended: false,
             peak_bytes: 0,
             charge: MemoryCharge::current(),
@@ -83,22 +84,16 @@ impl DecompressingBody {
             let text = "grpc: failed to decompress the message: EOF";
             return Err(Status::internal(text));
         }
+        let started = Instant::now();
         let complete = Decompressor::new(message.clone(), self.bytes_max).process_slice()?;
+        self.busy += started.elapsed();
         if complete.is_none() {
             self.waiting = Some((self.pacer.enqueue(), message));
         }
         Ok(complete)
     }
-}
 
-impl HttpBody for DecompressingBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
             self.peak_bytes = self.peak_bytes.max(self.buffer.capacity());
             let running_bytes = self.running.as_ref().map_or(0, Decompressor::memory_bytes);
@@ -111,22 +106,19 @@ impl HttpBody for DecompressingBody {
                 self.waiting = None;
                 continue;
             }
-            if let Some(grant) = &mut self.pause {
-                let _ = ready!(Pin::new(grant).poll(cx));
-                self.pause = None;
-            }
             if let Some(running) = &mut self.running {
-                let started = Instant::now();
                 let Some(message) = running.process_slice()? else {
-                    if started.elapsed() >= SLOW_SLICE_TIME {
-                        self.pause = Some(self.pacer.enqueue_for_round());
-                    }
                     // Yield to other tasks between two slices.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 };
                 self.running = None;
                 return Poll::Ready(Some(Ok(Frame::data(message))));
+            }
+            if self.busy >= BUSY_TIME_MAX && !self.buffer.is_empty() {
+                self.busy = Duration::ZERO;
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
             }
             if let Some(message) = self.next()? {
                 return Poll::Ready(Some(Ok(Frame::data(message))));
@@ -150,5 +142,19 @@ impl HttpBody for DecompressingBody {
                 None => self.ended = true,
             }
         }
+    }
+}
+
+impl HttpBody for DecompressingBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        // The reflection service reads its body in a task that is not throttled.
+        let next = fated_http2::throttle(poll_fn(|cx| self.poll_message(cx)));
+        pin!(next).poll(cx)
     }
 }

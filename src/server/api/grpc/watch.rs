@@ -30,13 +30,13 @@ impl Watch for CoreService {
         let (requests, items) = opened.map_err(status::from_error)?;
         let rpcs = self.handle.instruments().rpcs().clone();
         let trace_context = Context::current();
-        tokio::spawn(forward(
+        tokio::spawn(fated_http2::throttle(Box::pin(forward(
             incoming.into_inner(),
             requests,
             credentials,
             rpcs,
             trace_context,
-        ));
+        ))));
         Ok(BodyOverride::streaming(StreamBody::new(items)))
     }
 }

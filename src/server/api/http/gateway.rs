@@ -154,7 +154,7 @@ impl GatewayCall {
         };
         let mut first = Some(first.unwrap_or_else(|_| Err(deadline_exceeded()))?);
         let (sender, requests) = mpsc::channel(1);
-        tokio::spawn(async move {
+        tokio::spawn(fated_http2::throttle(Box::pin(async move {
             loop {
                 let message = match first.take() {
                     Some(first) => Ok(first),
@@ -168,7 +168,7 @@ impl GatewayCall {
                     return;
                 }
             }
-        });
+        })));
         Ok(self.stream_response(ReceiverStream::new(requests)).await)
     }
 
