@@ -68,6 +68,8 @@ impl ResponseBacklog {
         let total = Arc::clone(&self.total);
         total.fetch_add(batch, Ordering::Relaxed);
         runtime.spawn(async move {
+            // The tasks of the responses may wait for the time budget for many passes.
+            fated_http2::throttle(std::future::ready(())).await;
             for _ in 1..PASSES {
                 yield_now().await;
             }
@@ -115,5 +117,20 @@ mod tests {
             yield_now().await;
         }
         assert_eq!(backlog.total.load(Ordering::Relaxed), 0);
+    }
+
+    /// Goal: a response also counts while its task waits behind tasks that use up the time budget.
+    #[tokio::test]
+    async fn the_backlog_ends_after_throttled_tasks() {
+        for _ in 0..2 * PASSES {
+            let slow = async { std::thread::sleep(Duration::from_millis(10)) };
+            tokio::spawn(fated_http2::throttle(Box::pin(slow)));
+        }
+        let backlog = ResponseBacklog::default();
+        let other = backlog.share();
+        let call = Box::pin(async move { other.delay().is_some() });
+        let call = tokio::spawn(fated_http2::throttle(call));
+        (0..2).for_each(|_| backlog.add(BACKLOG_BYTES_MAX / 2));
+        assert!(call.await.unwrap());
     }
 }
