@@ -202,7 +202,7 @@ async fn connections_end_for_the_right_reason() {
 #[tokio::test]
 async fn streams_end_for_the_right_reason() {
     let pseudo = [&block("/")[..], &[0x84]].concat();
-    let long = [&block("/")[..], b"\x00\x0econtent-length\x014"].concat();
+    let long = [&block("/wait")[..], b"\x00\x0econtent-length\x014"].concat();
     let with_length = |data: &[u8]| {
         let header = frame(HEADERS, END_HEADERS, 1, &long);
         [header, frame(DATA, END_STREAM, 1, data)].concat()
