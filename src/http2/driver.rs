@@ -286,7 +286,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             let rest = std::mem::take(&mut self.partial_frame);
             self.keepalive.on_data();
             self.process(&rest);
-            return Poll::Ready(Ok(true));
+            // The socket is read before a stop advances, because it may hold further calls.
+            return Poll::Ready(Ok(self.reader.is_paused));
         }
         READ_BUFFER.with_borrow_mut(|buffer| {
             let start = self.partial_frame.len();
