@@ -128,10 +128,10 @@ impl OpenDirectories {
             let find_lost = move || {
                 space.update();
                 // Without the file of the store, a stop would close the only copy of the data.
-                let checked = match store.missing_file() {
+                let checked = own.check().or_else(|fault| match store.missing_file() {
                     Some(_) => own.check_directories(),
-                    None => own.check(),
-                };
+                    None => Err(fault),
+                });
                 checked.map(|()| own.find_lost(&store))
             };
             match tokio::task::spawn_blocking(find_lost).await {
