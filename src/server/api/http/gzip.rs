@@ -10,13 +10,16 @@ use http_body_util::Full;
 use super::Page;
 
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
+/// Number of accepted encodings that are examined. A short request can expand to a million.
+const ENCODINGS_MAX: usize = 64;
 
 /// Returns true if the client accepts gzip.
 pub fn accepts_gzip(request_headers: &HeaderMap) -> bool {
     let values = request_headers.get_all(header::ACCEPT_ENCODING).iter();
     let mut encodings = values
         .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','));
+        .flat_map(|value| value.split(','))
+        .take(ENCODINGS_MAX);
     encodings.any(|encoding| {
         let (name, weight) = encoding.split_once(';').unwrap_or((encoding, ""));
         let weight = weight.trim().trim_start_matches("q=");
@@ -57,11 +60,12 @@ mod tests {
             ("deflate, GZIP;q=0.5, br", true),
             ("gzip;q=1.0", true),
             ("gzip;q=0", false),
+            (&*format!("{}gzip", ",".repeat(ENCODINGS_MAX)), false),
             ("gzip; q=0.0", false),
             ("identity, x-gzip", false),
             ("", false),
         ] {
-            let value = HeaderValue::from_static(provided);
+            let value = HeaderValue::from_str(provided).unwrap();
             let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, value)]);
             assert_eq!(accepts_gzip(&headers), takes, "{provided}");
         }
