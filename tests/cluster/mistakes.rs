@@ -331,19 +331,21 @@ fn a_copy_of_a_running_member_does_not_start() {
 /// Goal: a copy does not take the id of a member that starts later.
 #[test]
 fn a_member_does_not_start_with_the_directory_of_another() {
-    let mut cluster = Cluster::builder(2).start();
-    cluster.settle();
-    for member in &mut cluster.members {
-        member.terminate(TIMEOUT);
+    for has_stored_names in [false, true] {
+        let builder = Cluster::builder(2).flag("--backend-batch-interval=1h");
+        let mut cluster = builder.start();
+        cluster.settle();
+        if has_stored_names {
+            // A defragmentation commits the open batch, which has the publications.
+            let client = cluster.members[0].client();
+            client.defragment().unwrap();
+        }
+        cluster.kill_all();
+        let [from, to] = [0, 1].map(|at| cluster.members[at].plan().data_dir.clone());
+        fs::remove_dir_all(&to).unwrap();
+        copy(&from, &to);
+        assert_exits(&mut cluster.members[1], "holds the data of member m0");
     }
-    let [from, to] = [0, 1].map(|at| cluster.members[at].plan().data_dir.clone());
-    // Applies the publications in the log to the store.
-    let mut doctor = Command::new(env!("CARGO_BIN_EXE_fatedutl"));
-    let report = doctor.args(["doctor", "--data-dir"]).arg(&from).output();
-    assert!(report.unwrap().status.success());
-    fs::remove_dir_all(&to).unwrap();
-    copy(&from, &to);
-    assert_exits(&mut cluster.members[1], "holds the data of member");
 }
 
 /// Goal: the flag neither splits the members that have it together, nor removes later members.

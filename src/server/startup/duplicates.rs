@@ -19,7 +19,7 @@ use std::{
 
 use fated_core::{
     kernel::{DiskError, Fault, MemberId},
-    membership::{Cluster, parse_initial_cluster},
+    membership::{Cluster, Member, parse_initial_cluster},
     node::{NodeConfig, OUTDATED_PREFIX},
 };
 use fated_lmdb::{disk_error, if_present, is_present, sync_path};
@@ -135,22 +135,20 @@ pub(super) fn reject_copy(
 ) -> Result<(), Fault> {
     let advertised = Vec::from_iter(config.advertise_peer.iter().map(ToString::to_string));
     // The original may be stopped now, and start later.
-    if let Some(own) = cluster.get(node.member)
-        && own.name != node.name
+    if let Some(own) = cluster.get(node.member).map(|own| member_name(own, node))
+        && own != node.name
         && !node.force_new_cluster
         && cluster.members().any(|other| {
-            other.name == node.name && other.peer_urls.iter().any(|url| advertised.contains(url))
+            member_name(other, node) == node.name
+                && other.peer_urls.iter().any(|url| advertised.contains(url))
         })
     {
         return Err(Fault::State(format!(
-            "{} holds the data of member {}, but the name and the peer URL are those of member {}; \
-             give each member its own directory, or empty a copy so that the leader refills it. \
-             To move {} here, set --name={}",
+            "{} holds the data of member {own}, but the name and the peer URL are those of member \
+             {}; give each member its own directory, or empty a copy so that the leader refills \
+             it. To move {own} here, set --name={own}",
             config.data_dir.display(),
-            own.name,
-            node.name,
-            own.name,
-            own.name
+            node.name
         )));
     }
     let stored = cluster.get(node.member).map(|own| &own.peer_urls);
@@ -165,6 +163,17 @@ pub(super) fn reject_copy(
             node.member.get()
         )))
     })
+}
+
+/// Returns the stored name of a member, or else that of `--initial-cluster`, or else its id. The
+/// store has no name until it has committed the member's first publication.
+fn member_name(member: &Member, node: &NodeConfig) -> String {
+    let initial = node.initial_members.iter().find(|it| it.id == member.id);
+    match (member.name.as_str(), initial) {
+        ("", Some(initial)) if !initial.name.is_empty() => initial.name.clone(),
+        ("", _) => format!("{:x}", member.id.get()),
+        (stored, _) => stored.to_owned(),
+    }
 }
 
 /// Rejects a single or newly forced member if a separate cluster with the same id runs at a URL of
