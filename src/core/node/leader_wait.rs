@@ -42,7 +42,7 @@ impl LeaderWait {
 
     /// Returns the event unless it is held.
     pub fn intercept(&mut self, event: Event) -> Option<Event> {
-        if self.until.is_none() || !self.must_hold(&event) {
+        if !self.is_active() || !self.must_hold(&event) {
             return Some(event);
         }
         if let Event::Call { request, .. } = &event {
@@ -52,6 +52,11 @@ impl LeaderWait {
         }
         self.events.push(event);
         None
+    }
+
+    /// Returns true if `intercept` may hold events. The node saves two copies of each otherwise.
+    pub fn is_active(&self) -> bool {
+        self.until.is_some()
     }
 
     fn must_hold(&mut self, event: &Event) -> bool {

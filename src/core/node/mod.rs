@@ -173,7 +173,9 @@ impl<B: Backend> Node<B> {
                 self.reply_with_metrics(call, &mut cx);
                 continue;
             }
-            if let Some(event) = self.leader_wait.intercept(event) {
+            if !self.leader_wait.is_active() {
+                self.accept_event(event, &mut cx);
+            } else if let Some(event) = self.leader_wait.intercept(event) {
                 self.accept_event(event, &mut cx);
             }
         }
@@ -250,11 +252,9 @@ impl<B: Backend> Node<B> {
             }
             return deliver_event(event, cx);
         }
-        let event = match self.frontend.is_published() {
-            true => Some(event),
-            false => self.early_streams.intercept(event, cx),
-        };
-        if let Some(event) = event {
+        if self.frontend.is_published() {
+            self.authorize_event(event, cx);
+        } else if let Some(event) = self.early_streams.intercept(event, cx) {
             self.authorize_event(event, cx);
         }
     }
@@ -267,7 +267,9 @@ impl<B: Backend> Node<B> {
             self.tokens.on_use(&credentials.identity, cx.now);
         }
         let state = (self.applier.machine(), self.frontend.has_data());
-        if let Some(event) = self.refusals.intercept(event, state, cx) {
+        if !self.refusals.may_intercept(&event, state.0) {
+            deliver_event(event, cx);
+        } else if let Some(event) = self.refusals.intercept(event, state, cx) {
             deliver_event(event, cx);
         }
     }

@@ -71,9 +71,6 @@ impl Refusals {
         cx: &mut Context<'_, Mail>,
     ) -> Option<Event> {
         let needs_current_state = is_signed_lease_write(&event);
-        if !machine.auth().is_enabled() && self.round_end.is_none() && !needs_current_state {
-            return Some(event);
-        }
         let deferred = match event {
             Event::Call {
                 call,
@@ -206,6 +203,15 @@ impl Refusals {
         needs_barrier
             && self.has_space()
             && self.bytes + request.payload_bytes() <= limits::HELD_BYTES_MAX
+    }
+
+    /// Returns true if the event must pass `intercept`.
+    pub(super) fn may_intercept<B: Backend>(
+        &self,
+        event: &Event,
+        machine: &StateMachine<B>,
+    ) -> bool {
+        machine.auth().is_enabled() || self.round_end.is_some() || is_signed_lease_write(event)
     }
 
     fn has_space(&self) -> bool {

@@ -430,11 +430,11 @@ impl Frontend {
     pub(super) fn reply(
         &mut self,
         call: CallId,
-        result: Result<Response, ApiError>,
+        mut result: Result<Response, ApiError>,
         cx: &mut Context<'_, Mail>,
     ) {
         self.shutdown.on_activity(cx.now);
-        let Some(waiting) = self.remove_call(call) else {
+        let Some(waiting) = &self.remove_call(call) else {
             // The call is gone, so the snapshot pinned for it is released.
             if let Ok(Response::SnapshotOpened { id, .. }) = result {
                 cx.send(Mail::Snapshots(SnapshotsInput::Close { call: None, id }));
@@ -442,13 +442,12 @@ impl Frontend {
             return;
         };
         self.metrics
-            .on_reply(&waiting, &result, &self.member, cx.now);
+            .on_reply(waiting, &result, &self.member, cx.now);
         match waiting.recipient {
             ResponseRecipient::Client => {
-                let result = result.map(|mut response| {
-                    self.member.fill_response(&mut response);
-                    response
-                });
+                if let Ok(response) = &mut result {
+                    self.member.fill_response(response);
+                }
                 cx.emit(Effect::Reply { call, result });
             }
             ResponseRecipient::Peer(to, id) => {
@@ -467,11 +466,11 @@ impl Frontend {
 
     /// Removes a call. Its proposal is not resent anymore.
     pub(super) fn remove_call(&mut self, call: CallId) -> Option<PendingCall> {
-        let waiting = self.pending.remove(call)?;
-        if let CallWait::Write(request) = waiting.kind {
+        let waiting = self.pending.remove(call);
+        if let Some(CallWait::Write(request)) = waiting.as_ref().map(|it| it.kind) {
             self.proposer.resends.remove(request);
         }
-        Some(waiting)
+        waiting
     }
 
     /// Fails a call whose deadline has passed.
