@@ -280,7 +280,7 @@ impl<'p> PageSearch<'p> {
     fn count_up_to(&self, key: &[u8], skipped: usize) -> Option<usize> {
         let mut nodes = skipped..self.node_count;
         let mut probe = self.estimate(key).max(skipped);
-        // Records of one revision have the same head.
+        // The later records of a large revision have the same head.
         let mut step = 1 + self.nodes_per_head as usize / 4;
         while !nodes.is_empty() {
             if !nodes.contains(&probe) {
@@ -308,10 +308,13 @@ impl<'p> PageSearch<'p> {
     }
 }
 
-/// Returns the first eight bytes of a key as a number, which is the main revision of a record.
+/// Returns the revision of a record as one number. Each main revision has room for the 128
+/// operations that a transaction may have by default.
 #[inline]
 fn head(key: &[u8]) -> u64 {
-    key.first_chunk().copied().map_or(0, u64::from_be_bytes)
+    let number = |at| Some(u64::from_be_bytes(*key.get(at..)?.first_chunk()?));
+    let [main, sub] = [0, 9].map(|at: usize| number(at).unwrap_or(0));
+    main << 7 | sub.min(127)
 }
 
 /// Prefetches the cache lines of a slice.
