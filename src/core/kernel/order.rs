@@ -36,8 +36,14 @@ pub fn compare(left: &[u8], right: &[u8]) -> Ordering {
 /// Returns the first eight bytes of a key as a number, which never decreases in key order.
 #[inline]
 pub(crate) fn head(key: &[u8]) -> u64 {
-    let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
-    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
+    if let Some(word) = key.first_chunk() {
+        return u64::from_be_bytes(*word);
+    }
+    // A copy into a padded array would stall the load of the number.
+    let bytes = key.iter().enumerate();
+    bytes.fold(0, |head, (at, byte)| {
+        head | u64::from(*byte) << (56 - 8 * at)
+    })
 }
 
 /// Compares two slices of less than eight bytes.

@@ -77,8 +77,13 @@ impl Writes {
     #[inline]
     fn get_rising(&self, key: &[u8]) -> Option<&Option<Bytes>> {
         let (heads, head) = (&self.heads, head(key));
-        if head < *heads.first()? {
-            return None;
+        // If each revision has one record, its distance from the first one is its position.
+        let distance = head.checked_sub(*heads.first()?)?;
+        let likely = usize::try_from(distance)
+            .ok()
+            .and_then(|at| self.rising.get(at));
+        if let Some((_, write)) = likely.filter(|(at, _)| compare(at, key).is_eq()) {
+            return Some(write);
         }
         let start = heads.partition_point(|at| *at < head);
         let pairs = &self.rising[start..][..heads[start..].partition_point(|at| *at == head)];
