@@ -20,10 +20,11 @@ use prost::{
     encoding::{self, DecodeContext},
 };
 
-use crate::kernel::LogIndex;
+use crate::{check::next_message, kernel::LogIndex};
 
 const PREFIX: [u8; 2] = [0, 4];
-/// Field number of `Command.txn`.
+/// Field numbers of `Command.put` and `Command.txn`.
+const PUT_TAG: u32 = 10;
 const TXN_TAG: u32 = 12;
 /// Size of the envelope in bytes.
 pub(crate) const ENVELOPE_BYTES: usize = PREFIX.len() + size_of::<u64>();
@@ -49,6 +50,24 @@ pub fn decode_command(data: &Bytes) -> Result<(Command, Option<LogIndex>), Decod
             Ok((decode(data.slice(ENVELOPE_BYTES..))?, Some(session)))
         }
         None => Ok((decode(data.clone())?, None)),
+    }
+}
+
+/// Returns the key of a put or of the first compare of a transaction, without decoding the entry.
+/// The result may be wrong for an encoding that no member produces.
+pub(crate) fn first_key(data: &[u8]) -> Option<&[u8]> {
+    /// Returns the first field with a length if it has this number.
+    fn first(mut message: &[u8], number: u32) -> Option<&[u8]> {
+        let (tag, field) = next_message(&mut message)?;
+        (tag == number).then_some(field)
+    }
+    let mut rest = data.get(usize::from(data.starts_with(&PREFIX)) * ENVELOPE_BYTES..)?;
+    loop {
+        match next_message(&mut rest)? {
+            (PUT_TAG, put) => return first(put, 1),
+            (TXN_TAG, txn) => return first(first(txn, 1)?, 3),
+            _ => {}
+        }
     }
 }
 
@@ -85,6 +104,26 @@ mod tests {
         for session in [None, Some(LogIndex::new(300))] {
             let data = encode(&command(), session);
             assert_eq!(decode_command(&data), Ok((command(), session)));
+        }
+    }
+
+    #[test]
+    fn the_first_key_is_found_without_decoding() {
+        use fated_proto::etcdserverpb::{Compare, PutRequest};
+        let (mut put, mut compare) = (PutRequest::default(), Compare::default());
+        (put.key, put.value) = ("key".into(), "value".into());
+        (compare.key, compare.target) = ("key".into(), 2);
+        let mut txn = TxnRequest::default();
+        txn.compare.push(compare);
+        for body in [Some(Body::Put(put)), Some(Body::Txn(txn)), None] {
+            let expected = body.as_ref().map(|_| &b"key"[..]);
+            let mut command = command();
+            (command.user, command.body) = ("user".into(), body);
+            for session in [None, Some(LogIndex::new(300))] {
+                let data = encode(&command, session);
+                assert_eq!(first_key(&data), expected);
+                assert!((0..data.len()).all(|end| first_key(&data[..end]).is_none()));
+            }
         }
     }
 

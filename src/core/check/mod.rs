@@ -14,6 +14,7 @@ use fated_proto::etcdserverpb::{
 };
 
 pub use self::shape::encoded_txn;
+pub(crate) use self::shape::next_message;
 use crate::{kernel::ApiError, mutant};
 
 /// Rejects a Range without a key or with unknown sort options.

@@ -66,7 +66,7 @@ pub fn encoded_txn(message: &[u8], ops_max: usize) -> Result<(), ApiError> {
 }
 
 /// Returns the next length-delimited field, or `None` at the end or at malformed bytes.
-fn next_message<'a>(rest: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+pub(crate) fn next_message<'a>(rest: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     while !rest.is_empty() {
         let (tag, wire_type) = decode_key(rest).ok()?;
         if wire_type == WireType::LengthDelimited {

@@ -44,10 +44,9 @@ impl Index {
         Some(self.keys.get(key)?.1)
     }
 
-    /// Returns the result of `at` for each key, and is faster for many keys.
-    pub fn all_at(&self, keys: &[&[u8]], main: i64) -> impl Iterator<Item = Option<KeyMeta>> {
-        let entries = self.keys.get_all(keys).into_iter();
-        entries.map(move |entry| entry?.at(main))
+    /// Returns the result of `history` for each key, and is faster for many keys.
+    pub fn histories(&self, keys: &[&[u8]]) -> Vec<Option<&KeyIndex>> {
+        self.keys.get_all(keys)
     }
 
     /// Returns the current metadata of a key, or `None` if it does not exist.

@@ -52,8 +52,8 @@ pub(super) enum KeyIndex {
 pub(super) struct KeyHistory {
     /// Metadata after the last change. `None` if the key is deleted or there is no change.
     latest: Option<KeyMeta>,
-    /// Revision of the last change. Meaningless if there is no change.
-    last: Revision,
+    /// Copy of the last change. Meaningless if there is no change.
+    last: KeyChange,
     changes: VecDeque<KeyChange>,
     /// Number of changes removed by compactions. The position of a change is `dropped` plus its
     /// index in `changes` and never changes.
@@ -63,7 +63,7 @@ pub(super) struct KeyHistory {
     generations: VecDeque<Generation>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 struct KeyChange {
     main: i64,
     sub: u32,
@@ -175,6 +175,7 @@ impl KeyIndex {
     pub fn value_bytes(&self, main: i64) -> usize {
         match self {
             Self::One { size, .. } => size.bytes(),
+            Self::Many(history) if history.last.main <= main => history.last.size.bytes(),
             Self::Many(history) => history.changes[history.count_up_to(main) - 1].size.bytes(),
         }
     }
@@ -185,6 +186,15 @@ impl KeyIndex {
         match self {
             Self::One { .. } => 0,
             Self::Many(history) => history.last.main ^ history.latest.map_or(0, |meta| meta.create),
+        }
+    }
+
+    /// Reads the end of the list of changes, which brings it into the cache.
+    #[inline]
+    pub fn load_last_change(&self) -> i64 {
+        match self {
+            Self::One { .. } => 0,
+            Self::Many(history) => history.changes.back().map_or(0, |change| change.main),
         }
     }
 
@@ -289,7 +299,7 @@ impl KeyIndex {
                 main, sub_revision, ..
             } => Revision::new(*main, sub_revision.sub()),
             Self::Many(history) if history.changes.is_empty() => Revision::default(),
-            Self::Many(history) => history.last,
+            Self::Many(history) => history.last.revision(),
         }
     }
 
@@ -398,7 +408,12 @@ impl KeyChange {
 impl KeyHistory {
     /// Returns the number of changes up to a main revision.
     fn count_up_to(&self, main: i64) -> usize {
-        self.changes.partition_point(|change| change.main <= main)
+        let is_up_to = |change: &KeyChange| change.main <= main;
+        // The previous value of a new event is the last change but one.
+        match self.changes.iter().rev().take(2).position(is_up_to) {
+            Some(later) => self.changes.len() - later,
+            None => self.changes.partition_point(is_up_to),
+        }
     }
 
     /// Returns the metadata after a change, or `None` if it is a tombstone.
@@ -452,7 +467,7 @@ impl KeyHistory {
             }),
             None => self.meta(self.changes.len() - 1),
         };
-        self.last = change.revision();
+        self.last = change;
     }
 
     /// Returns the number of changes that a compaction removes, counted from the oldest.

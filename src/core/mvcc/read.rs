@@ -1,6 +1,6 @@
 //! Reads at a revision. The index determines which keys exist, and the view provides their records.
 
-use std::{fmt, ops::ControlFlow};
+use std::{fmt, hint::black_box, ops::ControlFlow};
 
 use bytes::Bytes;
 use fated_proto::mvccpb::KeyValue;
@@ -9,6 +9,7 @@ use super::{
     key::KeyRange,
     key_index::KeyMeta,
     read_many::{self, RecordLookup},
+    record,
     revision::RecordKey,
     store::Store,
 };
@@ -100,36 +101,41 @@ impl Store {
         }
     }
 
-    /// Reads the current records of single keys. Returns a list of at most one record for each key,
-    /// and `None` for each `None`. Records after the first `bytes_max` bytes are `None` as well.
+    /// Reads the current records of single keys. Omits the keys after the first `bytes_max` bytes.
     pub(crate) fn get_many<B: Backend>(
         &self,
         view: &View<B>,
-        keys: &[Option<&[u8]>],
+        keys: &[&[u8]],
         bytes_max: usize,
-    ) -> Result<Vec<Option<Vec<KeyValue>>>, DiskError> {
+    ) -> Result<Vec<Option<KeyValue>>, DiskError> {
         let mut lookups = Vec::with_capacity(keys.len());
-        let mut positions = Vec::with_capacity(keys.len());
-        let present: Vec<&[u8]> = keys.iter().flatten().copied().collect();
-        let mut metas = self.index.all_at(&present, self.revision);
-        for (position, key) in keys.iter().enumerate() {
-            if let Some(key) = key
-                && let Some(meta) = metas.next().flatten()
-            {
+        let (mut exists, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        let at = self.revision;
+        for (key, history) in keys.iter().zip(self.index.histories(keys)) {
+            if bytes >= bytes_max {
+                break;
+            }
+            let found = history.and_then(|it| Some((it.at(at)?, it.value_bytes(at))));
+            exists.push(found.is_some());
+            if let Some((meta, value_bytes)) = found {
+                bytes += record::response_bytes(key, meta, value_bytes);
                 lookups.push(RecordLookup { key, meta });
-                positions.push(position);
             }
         }
-        let mut records = read_many::find_within(view, &lookups, bytes_max)?.into_iter();
-        let mut results: Vec<_> = keys.iter().map(|key| key.map(|_| Vec::new())).collect();
-        let mut bytes = 0;
-        for (lookup, position) in lookups.iter().zip(positions) {
-            let record = records.next().filter(|_| bytes < bytes_max);
-            bytes += record.map_or(0, <[u8]>::len);
-            let copied = record.map(|record| copy_record(lookup, record));
-            results[position] = copied.transpose()?.map(|kv| vec![kv]);
+        let records = lookups.iter().zip(read_many::find(view, &lookups)?);
+        let mut copies = records.map(|(lookup, record)| copy_record(lookup, record));
+        let mut results = Vec::with_capacity(exists.len());
+        for exists in exists {
+            results.push(exists.then(|| copies.next()).flatten().transpose()?);
         }
         Ok(results)
+    }
+
+    /// Brings the index entries of keys into the processor's cache, before they are written.
+    pub(crate) fn preload(&self, keys: &[&[u8]]) {
+        for history in self.index.histories(keys).into_iter().flatten() {
+            black_box(history.load_last_change());
+        }
     }
 
     /// Reads a range with `current` as the current revision. Within a write transaction that made

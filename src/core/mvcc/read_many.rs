@@ -248,7 +248,7 @@ pub(super) fn append_keys<B: Backend>(
 
 /// Returns the first records, until they have about `bytes_max` bytes. A lookup verifies the whole
 /// record, so only those are looked up that probably fit.
-pub(super) fn find_within<'v, B: Backend>(
+fn find_within<'v, B: Backend>(
     view: &'v View<B>,
     requested: &[RecordLookup<'_>],
     bytes_max: usize,
@@ -271,7 +271,7 @@ pub(super) fn find_within<'v, B: Backend>(
 }
 
 /// Returns references to the stored records in the given order.
-fn find<'v, B: Backend>(
+pub(super) fn find<'v, B: Backend>(
     view: &'v View<B>,
     requested: &[RecordLookup<'_>],
 ) -> Result<Vec<&'v [u8]>, DiskError> {

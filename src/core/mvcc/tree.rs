@@ -122,11 +122,24 @@ impl Tree {
     /// Returns the entries of several keys. Each loop lets the processor load the memory for
     /// many of them in parallel.
     pub fn get_all(&self, keys: &[&[u8]]) -> Vec<Option<&KeyIndex>> {
-        let candidate = |key: &&[u8]| {
-            let (entries, prints) = self.leaf_of(key);
-            prints.candidates(entries, key).next().map(|(_, it)| it)
-        };
-        let candidates: Vec<_> = keys.iter().map(candidate).collect();
+        let mut level = vec![&self.root; keys.len()];
+        let mut candidates = Vec::with_capacity(level.len());
+        // All leaves have the same depth, so the last round finds all candidates.
+        while candidates.len() < level.len() {
+            for node in &level {
+                black_box(node.load());
+            }
+            for (key, node) in keys.iter().zip(&mut level) {
+                match node {
+                    TreeNode::Branch(children, heads) => {
+                        *node = &children[heads.find(children, key)].node;
+                    }
+                    TreeNode::Leaf(entries, prints) => {
+                        candidates.push(prints.candidates(entries, key).next().map(|it| it.1));
+                    }
+                }
+            }
+        }
         for (key, entry) in candidates.iter().flatten() {
             black_box((load(key.as_slice()), entry.load()));
         }
@@ -253,6 +266,14 @@ impl TreeNode {
     fn branch(children: Vec<Child>) -> Self {
         let heads = KeyHeads::new(&children);
         Self::Branch(children, heads)
+    }
+
+    /// Reads the summary that a search needs first, which brings it into the cache.
+    fn load(&self) -> u8 {
+        match self {
+            Self::Leaf(_, prints) => prints.load(),
+            Self::Branch(_, heads) => heads.load(),
+        }
     }
 
     /// Checks a node and adds its keys to `keys`. Returns its depth.

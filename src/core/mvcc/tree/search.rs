@@ -10,13 +10,19 @@ use std::{cmp::Ordering, hint::black_box};
 
 use super::{Child, LeafEntry, NODE_MAX};
 use crate::{
-    kernel::{Digest, order::compare},
+    kernel::order::{compare, head},
     mvcc::key::Key,
 };
 
 /// Number of items between two keys that the first round of a search compares. The square root of
 /// `NODE_MAX` gives both rounds the same size.
 const BLOCK_ITEMS: usize = NODE_MAX.isqrt();
+
+/// Multiplier that moves the lowest bit of each byte of a word into its highest byte.
+const GATHER_BITS: u64 = 0x0102_0408_1020_4080;
+const _: () = assert!(NODE_MAX <= u64::BITS as usize);
+/// Multiplier of the fingerprints: 2^64 divided by the golden ratio.
+const SPREAD_BITS: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// One byte of the hash of each key of a leaf, in the order of its entries. The rest is zero.
 ///
@@ -48,9 +54,23 @@ impl Fingerprints {
         key: &[u8],
     ) -> impl Iterator<Item = (usize, &'e LeafEntry)> {
         let wanted = fingerprint(key);
-        let prints = self.0[..entries.len()].iter().enumerate();
-        let equal = prints.filter(move |(_, print)| **print == wanted);
-        equal.map(|(at, _)| (at, &entries[at]))
+        // Collects one bit for each equal fingerprint. A loop that stops at the first would
+        // mispredict its end in most searches.
+        let mut equal = [0; u64::BITS as usize];
+        for (equal, print) in equal.iter_mut().zip(&self.0) {
+            *equal = u8::from(*print == wanted);
+        }
+        let words = equal.as_chunks().0.iter().map(|it| u64::from_le_bytes(*it));
+        let mut bits = words.rfold(0, |bits, it| bits << 8 | it.wrapping_mul(GATHER_BITS) >> 56);
+        std::iter::from_fn(move || {
+            let at = bits.trailing_zeros() as usize;
+            bits &= bits.wrapping_sub(1);
+            Some((at, entries.get(at)?))
+        })
+    }
+
+    pub fn load(&self) -> u8 {
+        load(&self.0)
     }
 
     /// Returns the position of a key.
@@ -122,6 +142,12 @@ impl KeyHeads {
         }
     }
 
+    pub fn load(&self) -> u8 {
+        let (blocks, _) = self.heads.as_chunks::<BLOCK_ITEMS>();
+        let ends = blocks.iter().map(|[.., last]| *last as u8);
+        ends.fold(load(self.prefix.as_slice()), |sum, end| sum ^ end)
+    }
+
     /// Returns the number of lower heads. Unlike a binary search, each of the two rounds loads its
     /// cache lines in parallel.
     fn count_below(&self, head: u128) -> usize {
@@ -135,18 +161,15 @@ impl KeyHeads {
 /// Returns the first sixteen bytes of a key as a number, which never decreases in key order.
 #[inline]
 fn wide_head(key: &[u8]) -> u128 {
-    let padded = || {
-        let mut bytes = [0; size_of::<u128>()];
-        bytes[..key.len()].copy_from_slice(key);
-        bytes
-    };
-    u128::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
+    let rest = key.get(size_of::<u64>()..).unwrap_or_default();
+    u128::from(head(key)) << u64::BITS | u128::from(head(rest))
 }
 
 fn fingerprint(key: &[u8]) -> u8 {
-    let mut digest = Digest::EMPTY;
-    digest.bytes(key);
-    digest.value().to_be_bytes()[0]
+    let mix = |hash: u64, word: u64| (hash.rotate_left(29) ^ word).wrapping_mul(SPREAD_BITS);
+    let (words, rest) = key.as_chunks();
+    let words = words.iter().map(|word| u64::from_le_bytes(*word));
+    mix(words.fold(key.len() as u64, mix), head(rest)).to_be_bytes()[0]
 }
 
 /// Returns the number of items whose keys are not above `key`.

@@ -14,7 +14,7 @@ use fated_proto::mvccpb::{Event, event::EventType};
 
 use super::Applier;
 use crate::{
-    apply::{AppliedEntry, Notice, Origin, read_limits::Callers},
+    apply::{AppliedEntry, Notice, Origin, envelope, read_limits::Callers},
     backend::Backend,
     bound,
     kernel::{Context, Fault, Instant, LogIndex, Response},
@@ -31,6 +31,9 @@ use crate::{
 const SLICE_KEYS: usize = 1024;
 /// Time from the start of one slice to the next, which lets waiting events in.
 const SLICE_INTERVAL: Duration = Duration::from_micros(100);
+/// Number of entries whose keys are looked up together. A processor has about as many loads in
+/// flight.
+const PRELOAD_ENTRIES: usize = 32;
 
 /// Work that waits for the next slice.
 #[derive(Debug)]
@@ -211,6 +214,9 @@ impl<B: Backend> Applier<B> {
         }));
         let mut entries = VecDeque::from(entries);
         while let Some(entry) = entries.front().filter(|_| !self.slices.is_used_up(cx.now)) {
+            if hashes.len().is_multiple_of(PRELOAD_ENTRIES) && entries.len() > 2 {
+                self.preload_keys(&entries);
+            }
             self.apply_slice(entry, &mut callers, &mut revisions, cx)?;
             if self.machine.has_unfinished_entry() {
                 self.slices.unfinished_since.get_or_insert(cx.now);
@@ -248,6 +254,16 @@ impl<B: Backend> Applier<B> {
             self.commit_or_schedule_batch(cx);
         }
         Ok(())
+    }
+
+    /// Looks up the keys of the next entries together, so that their waits for memory overlap.
+    fn preload_keys(&self, entries: &VecDeque<Entry>) {
+        let next = entries.iter().take(PRELOAD_ENTRIES);
+        let found = next.filter_map(|entry| envelope::first_key(&entry.data));
+        let mut keys = Vec::with_capacity(PRELOAD_ENTRIES);
+        // No budget counts this work, which a long key would multiply.
+        keys.extend(found.filter(|key| key_weight(key) == 1));
+        self.machine.store().preload(&keys);
     }
 
     /// Applies an entry or its next slice, and appends the revisions that are complete in it.

@@ -39,22 +39,24 @@ impl<B: Backend> Applier<B> {
         reads: &mut Vec<LocalRead>,
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
-        let machine = &self.machine;
-        let keys = reads.iter().map(|read| {
-            let request = point_read(&read.request)?;
-            machine.admits(&read.identity, &read.request).ok()?;
-            Some(&request.key[..])
-        });
-        let keys: Vec<Option<&[u8]>> = keys.collect();
+        let (machine, revision) = (&self.machine, self.machine.store().revision());
+        let mut keys = Vec::with_capacity(reads.len());
+        let is_selected = Vec::from_iter(reads.iter().map(|read| {
+            let is_permitted = |_: &_| machine.admits(&read.identity, &read.request).is_ok();
+            let request = point_read(&read.request).filter(is_permitted);
+            keys.extend(request.map(|request| &request.key[..]));
+            request.is_some()
+        }));
         let bytes_max = self.step_budget.bytes_left(cx.now);
-        let results = (machine.store()).get_many(machine.view(), &keys, bytes_max)?;
-        let mut results = results.into_iter();
-        let revision = machine.store().revision();
+        let records = (machine.store()).get_many(machine.view(), &keys, bytes_max)?;
+        let mut records = records.into_iter();
+        let mut results = is_selected.iter().map(|it| it.then(|| records.next())?);
         reads.retain(|read| {
-            let (Some(kvs), Request::Range(request)) = (results.next().flatten(), &read.request)
+            let (Some(kv), Request::Range(request)) = (results.next().flatten(), &read.request)
             else {
                 return true;
             };
+            let kvs = Vec::from_iter(kv);
             let count = kvs.len() as u64;
             let found = RangeResult {
                 kvs,
