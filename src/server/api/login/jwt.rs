@@ -184,8 +184,13 @@ impl Signer {
 
     fn cache_claims(&self, digest: [u8; 32], claims: Option<Claims>) -> Option<Claims> {
         let mut verified = self.verified();
-        if verified.len() >= fated_core::bound!("login cache_entries", CACHE_ENTRIES_MAX) {
-            verified.clear();
+        let entries_max = fated_core::bound!("login cache_entries", CACHE_ENTRIES_MAX);
+        if verified.len() >= entries_max {
+            // Invalid tokens need no login, so they go first. Each pass frees half of the cache.
+            verified.retain(|_, claims| claims.is_some());
+            if verified.len() > entries_max / 2 {
+                verified.clear();
+            }
         }
         verified.insert(digest, claims.clone());
         claims

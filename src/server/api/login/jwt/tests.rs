@@ -133,6 +133,15 @@ fn an_invalid_token_is_cached_as_invalid() {
     }
 }
 
+#[test]
+fn invalid_tokens_do_not_evict_a_valid_one() {
+    let signer = signer("HS256", Some("secret"), None).unwrap();
+    assert!(signer.claims(&signer.sign("user", 1).unwrap()).is_some());
+    assert!((0..=CACHE_ENTRIES_MAX).all(|number| signer.claims(&number.to_string()).is_none()));
+    assert!(signer.verified().len() <= CACHE_ENTRIES_MAX);
+    assert_eq!(signer.verified().values().flatten().count(), 1);
+}
+
 #[tokio::test]
 async fn slow_methods_wait_for_the_pacer() {
     let (private, _) = pair(&rcgen::PKCS_ECDSA_P521_SHA512);
