@@ -63,4 +63,7 @@ pub use layout::{sync_path, unshare_file};
 pub use os_error::{REREAD_PAUSE, disk_error, read_with_retry};
 pub use presence::{if_present, is_directory, is_present};
 pub use snapshot::LmdbSnapshot;
-pub use verify::{StoreItem, StoreReport, Verified, inspect, inspect_applied, inspect_sealed};
+pub use verify::{
+    StoreItem, StoreReport, Verified, inspect, inspect_applied, inspect_sealed,
+    newest_of_several_stores,
+};

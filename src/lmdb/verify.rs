@@ -102,6 +102,14 @@ pub fn inspect_applied(dir: &Path) -> Option<EntryId> {
     Some(report.position.filter(|_| is_credible)?.0)
 }
 
+/// Returns the store that [`inspect`] reads, if the directory also has one with a lower number.
+#[doc(hidden)]
+pub fn newest_of_several_stores(dir: &Path) -> Option<PathBuf> {
+    let layout = DirectoryLayout::open(dir).ok()?;
+    let scan = layout.scan().ok().filter(|scan| !scan.older.is_empty())?;
+    Some(layout.store(scan.generation?))
+}
+
 fn live_store(dir: &Path) -> Result<PathBuf, DiskError> {
     let layout = DirectoryLayout::open(dir)?;
     let Some(generation) = layout.scan()?.generation else {

@@ -81,8 +81,11 @@ fn a_store_does_not_continue_with_the_log_of_another_run() {
     fs::write(leftover.join("data.mdb"), other_store).unwrap();
     assert_no_start(plan_in(dir, "m", &[]), "from different runs");
     utl(dir, "doctor --data-dir m").assert_failure("from different runs");
-    utl(dir, "salvage s.db --data-dir m").assert_success("it holds revision 3");
+    let salvage = utl(dir, "salvage s.db --data-dir m");
+    salvage.assert_success("it holds revision 3");
+    salvage.assert_success("store-0000000000000009 was read");
     fs::remove_dir_all(leftover).unwrap();
+    utl(dir, "salvage other.db --data-dir m").assert_success("it holds revision 6");
     assert_eq!(value(&start(dir, "m"), "e").as_deref(), Some("v"));
 }
 

@@ -94,6 +94,13 @@ impl Salvage {
         warn_of_damage("users and roles cannot be read", replaced)?;
         let is_lost = report.position.is_none() || offline::lacks_members(&store);
         let applied = self.apply_log(&store, &report);
+        if let Some(newest) = fated_lmdb::newest_of_several_stores(&self.dirs.store()) {
+            println!(
+                "warning: only {0} was read, and a store with a lower number may have more of the \
+                 data; to compare, move {0} away and salvage to another file",
+                newest.display()
+            );
+        }
         warn_of_damage(
             "the last writes may be missing, and their keys outdated",
             applied,
