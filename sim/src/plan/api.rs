@@ -28,6 +28,7 @@ const BOUNDS: &[(&str, u64, u64)] = &[
     ("long transfer", 64, 64),
     ("lock scans", 1, 3),
     ("backlog bytes", 1 << 10, 16 << 10),
+    ("txn narrow_parts", 1, 8),
 ];
 
 /// Settings of the API layer, and its clients.

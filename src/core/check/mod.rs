@@ -13,8 +13,8 @@ use fated_proto::etcdserverpb::{
     request_op::Request,
 };
 
-pub use self::shape::encoded_txn;
 pub(crate) use self::shape::next_message;
+pub use self::shape::{encoded_txn, has_more_parts};
 use crate::{kernel::ApiError, mutant};
 
 /// Rejects a Range without a key or with unknown sort options.

@@ -50,6 +50,18 @@ pub(super) fn decoded_txn(txn: &TxnRequest, ops_max: usize) -> Result<(), ApiErr
 /// Rejects an encoded `TxnRequest` that is nested too deeply or has too many parts in total,
 /// without allocating memory. Leaves malformed messages to the decoder.
 pub fn encoded_txn(message: &[u8], ops_max: usize) -> Result<(), ApiError> {
+    encoded_within(message, PartsLeft::new(ops_max))
+}
+
+/// Returns true if an encoded `TxnRequest` has more than this number of compares and operations.
+/// May also return true for one that is nested too deeply.
+#[doc(hidden)]
+pub fn has_more_parts(message: &[u8], parts: usize) -> bool {
+    // Each part has at least two bytes.
+    message.len() / 2 > parts && encoded_within(message, PartsLeft(parts)).is_err()
+}
+
+fn encoded_within(message: &[u8], mut left: PartsLeft) -> Result<(), ApiError> {
     fn visit(mut txn: &[u8], depth: usize, left: &mut PartsLeft) -> Result<(), ApiError> {
         while let Some((tag, mut part)) = next_message(&mut txn) {
             let is_operation = BRANCH_TAGS.contains(&tag);
@@ -62,7 +74,7 @@ pub fn encoded_txn(message: &[u8], ops_max: usize) -> Result<(), ApiError> {
         }
         Ok(())
     }
-    visit(message, 0, &mut PartsLeft::new(ops_max))
+    visit(message, 0, &mut left)
 }
 
 /// Returns the next length-delimited field, or `None` at the end or at malformed bytes.

@@ -29,7 +29,9 @@ use tonic::{Status, body::Body};
 use super::{
     converter::JsonConverter,
     pacer::Pacer,
-    shares::{BudgetQueue, ClientShare, SharedPermit, SharedPermits, SharedResource},
+    shares::{
+        BudgetQueue, ClientShare, SharedPermit, SharedPermits, SharedResource, WIDE_TXNS_MAX,
+    },
     unsent::{UnsentBudget, UnsentResponse},
 };
 
@@ -47,6 +49,7 @@ pub struct LargeReadPermits {
     ranges: Arc<SharedPermits>,
     snapshots: Arc<SharedPermits>,
     quick_retries: Arc<SharedPermits>,
+    wide_txns: Arc<SharedPermits>,
     unsent: Arc<UnsentBudget>,
     converter: Arc<JsonConverter>,
     pacer: Pacer,
@@ -60,6 +63,7 @@ impl Default for LargeReadPermits {
             ranges: permits(SharedResource::LargeRead, bound!(limits::LARGE_READS_MAX)),
             snapshots: permits(SharedResource::Snapshot, limits::SNAPSHOTS_OPEN_MAX),
             quick_retries: permits(SharedResource::QuickRetry, QUICK_RETRIES_MAX),
+            wide_txns: permits(SharedResource::WideTxn, WIDE_TXNS_MAX),
             unsent: Arc::default(),
             converter: Arc::default(),
             pacer: Pacer::default(),
@@ -77,6 +81,7 @@ impl LargeReadPermits {
             ranges: Arc::clone(&self.ranges),
             snapshots: Arc::clone(&self.snapshots),
             quick_retries: Arc::clone(&self.quick_retries),
+            wide_txns: Arc::clone(&self.wide_txns),
             unsent: Arc::clone(&self.unsent),
             converter: Arc::clone(&self.converter),
             pacer: Pacer::default(),
@@ -91,6 +96,11 @@ impl LargeReadPermits {
     /// Returns the permits for snapshot downloads.
     pub(super) fn snapshots(&self) -> &Arc<SharedPermits> {
         &self.snapshots
+    }
+
+    /// Returns the permits for transactions with many compares and operations.
+    pub(super) fn wide_txns(&self) -> &SharedPermits {
+        &self.wide_txns
     }
 
     /// Returns the permits for paced requests that keep the shortest pause.

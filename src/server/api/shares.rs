@@ -50,6 +50,8 @@ const CLIENT_FAST_PATH_BYTES_MAX: usize = limits::PROPOSAL_BYTES_MAX / 8;
 pub(super) const PIPELINED_RENEWALS_MAX: usize = limits::VITAL_CALLS_MAX / 8;
 /// Share of one connection in `PIPELINED_RENEWALS_MAX`.
 pub(super) const CLIENT_PIPELINED_RENEWALS_MAX: usize = 1000;
+/// Wide transactions that are decoded at a time. Each takes up to about 10 MiB.
+pub(super) const WIDE_TXNS_MAX: usize = 8;
 
 tokio::task_local! {
     /// Share of the connection whose call the current task serves.
@@ -75,10 +77,12 @@ pub(super) enum SharedResource {
     PipelinedRenewal,
     /// Paced request that is retried after the shortest pause.
     QuickRetry,
+    /// Decoded transaction with many compares and operations.
+    WideTxn,
 }
 
 /// Returns the number that one connection may hold, in the order of [`SharedResource`].
-fn shares() -> [usize; 8] {
+fn shares() -> [usize; 9] {
     let large_reads = bound!(limits::LARGE_READS_MAX) * 3 / 4;
     let snapshots = limits::SNAPSHOTS_OPEN_MAX / 4;
     let chunks = bound!(limits::CLIENT_RESPONSES_MAX);
@@ -91,13 +95,14 @@ fn shares() -> [usize; 8] {
         chunks,
         CLIENT_PIPELINED_RENEWALS_MAX,
         1,
+        WIDE_TXNS_MAX / 2,
     ]
 }
 
 /// Resources that one connection holds.
 #[derive(Debug)]
 pub(super) struct ClientShare {
-    permits: [Arc<Semaphore>; 8],
+    permits: [Arc<Semaphore>; 9],
     /// One permit for each byte of `CLIENT_FAST_PATH_BYTES_MAX`.
     fast_path_bytes: Arc<Semaphore>,
     pub unsent: Arc<UnsentResponses>,

@@ -23,10 +23,11 @@ impl Handle {
     #[doc(hidden)]
     pub fn budget_levels(&self) -> [(&'static str, usize); 9] {
         let large_reads = self.large_reads();
+        let permits = large_reads.ranges().free() + large_reads.wide_txns().free();
         [
             ("open calls and streams", self.open_count()),
             ("unsent bytes", large_reads.unsent().bytes()),
-            ("free range permits", large_reads.ranges().free()),
+            ("free range and transaction permits", permits),
             ("free snapshot permits", large_reads.snapshots().free()),
             ("free scan permits", self.internal().free_scans()),
             ("free renewal permits", self.renewal_permits().free()),

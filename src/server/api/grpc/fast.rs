@@ -5,10 +5,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use fated_core::{
-    check,
-    kernel::{ApiError, Credentials, Request, limits},
-};
+use fated_core::kernel::{ApiError, Credentials, Request};
 use fated_http2::{
     Reply, RequestHeader, StreamHandler,
     framing::{PREFIX_BYTES, grpc_timeout},
@@ -21,7 +18,8 @@ use prost::Message;
 use tonic::Status;
 
 use super::{
-    CoreService, GrpcServices, keep_alive::KeepAliveHandler, kv::ReadResponse, message, unary,
+    CoreService, GrpcServices, keep_alive::KeepAliveHandler, kv::ReadResponse, message,
+    txn_codec::is_wide, unary,
 };
 use crate::api::{
     Handle,
@@ -113,12 +111,6 @@ impl GrpcServices {
         }
     }
 
-    /// Returns true if a transaction has too many parts to be decoded. Each has at least two bytes.
-    fn is_oversized_txn(&self, message: &[u8]) -> bool {
-        let ops_max = self.api.handle.limits().txn_ops_max;
-        message.len() > 2 * limits::TXN_PARTS_MAX && check::encoded_txn(message, ops_max).is_err()
-    }
-
     /// Serves a unary call. Returns the message if it is invalid or too large, and the call then
     /// takes the slow path.
     pub fn begin(
@@ -133,7 +125,7 @@ impl GrpcServices {
         let call = match plan.action {
             FastPathMethod::Range => RangeRequest::decode(message.clone()).map(UnaryRequest::Range),
             FastPathMethod::Put => PutRequest::decode(message.clone()).map(UnaryRequest::Put),
-            FastPathMethod::Txn if self.is_oversized_txn(&message) => return Err(message),
+            FastPathMethod::Txn if is_wide(&message) => return Err(message),
             FastPathMethod::Txn => TxnRequest::decode(message.clone()).map(UnaryRequest::Txn),
             FastPathMethod::DeleteRange => {
                 DeleteRangeRequest::decode(message.clone()).map(UnaryRequest::DeleteRange)
