@@ -53,15 +53,7 @@ impl Fingerprints {
         entries: &'e [LeafEntry],
         key: &[u8],
     ) -> impl Iterator<Item = (usize, &'e LeafEntry)> {
-        let wanted = fingerprint(key);
-        // Collects one bit for each equal fingerprint. A loop that stops at the first would
-        // mispredict its end in most searches.
-        let mut equal = [0; u64::BITS as usize];
-        for (equal, print) in equal.iter_mut().zip(&self.0) {
-            *equal = u8::from(*print == wanted);
-        }
-        let words = equal.as_chunks().0.iter().map(|it| u64::from_le_bytes(*it));
-        let mut bits = words.rfold(0, |bits, it| bits << 8 | it.wrapping_mul(GATHER_BITS) >> 56);
+        let mut bits = equal_bits(&self.0, fingerprint(key));
         std::iter::from_fn(move || {
             let at = bits.trailing_zeros() as usize;
             bits &= bits.wrapping_sub(1);
@@ -163,6 +155,18 @@ impl KeyHeads {
 fn wide_head(key: &[u8]) -> u128 {
     let rest = key.get(size_of::<u64>()..).unwrap_or_default();
     u128::from(head(key)) << u64::BITS | u128::from(head(rest))
+}
+
+/// Returns one bit for each fingerprint that is equal. A loop that stops at the first one would
+/// mispredict its end in most searches.
+#[inline]
+pub(super) fn equal_bits<const N: usize>(prints: &[u8; N], wanted: u8) -> u64 {
+    let mut equal = [0; u64::BITS as usize];
+    for (equal, print) in equal.iter_mut().zip(prints) {
+        *equal = u8::from(*print == wanted);
+    }
+    let words = equal.as_chunks().0.iter().map(|it| u64::from_le_bytes(*it));
+    words.rfold(0, |bits, it| bits << 8 | it.wrapping_mul(GATHER_BITS) >> 56)
 }
 
 fn fingerprint(key: &[u8]) -> u8 {

@@ -146,6 +146,14 @@ proptest! {
         }
     }
 
+    /// Goal: each position of a leaf of full size is found. The other tests have small leaves.
+    #[test]
+    fn equal_fingerprints_are_found(bits: u64, wanted: u8, difference in 1..=u8::MAX) {
+        let print = |at| if bits >> at & 1 == 1 { wanted } else { wanted ^ difference };
+        let prints: [u8; 64] = std::array::from_fn(print);
+        prop_assert_eq!(search::equal_bits(&prints, wanted), bits);
+    }
+
     /// Goal: keys are found and ordered if they share prefixes and heads, end within either, or end
     /// in zeros like the padding of a head. Method: keys of runs of two bytes.
     #[test]
