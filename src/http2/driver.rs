@@ -154,7 +154,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
             if !self.closing && !self.reader.is_paused {
                 self.phase.advance(&mut self.reader, &self.shared, cx);
             }
-            was_slow = time_budget::charge(self.poll_started.elapsed());
+            was_slow = time_budget::charge(time_budget::poll_time(self.poll_started));
             closed
         })
         .await;

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     framing::{PREFIX_BYTES, is_one_message},
     limits,
-    time_budget::is_exceeded_by,
+    time_budget::{is_exceeded_by, poll_time},
 };
 
 /// Maximum size in bytes of a request on the fast path.
@@ -196,7 +196,7 @@ impl<V: CallService> FrameReader<V> {
             else {
                 break;
             };
-            if std::mem::take(&mut self.may_be_slow) && is_exceeded_by(started.elapsed()) {
+            if std::mem::take(&mut self.may_be_slow) && is_exceeded_by(poll_time(started)) {
                 self.is_paused = true;
                 break;
             }

@@ -29,6 +29,13 @@ thread_local! {
     static USAGE: Arc<Mutex<BudgetUsage>> = Arc::default();
 }
 
+#[cfg(test)]
+thread_local! {
+    /// Replaces the measured time of each poll, which depends on the load of the machine.
+    pub(super) static FIXED_POLL_TIME: std::cell::Cell<Option<Duration>> =
+        const { std::cell::Cell::new(None) };
+}
+
 #[derive(Default)]
 struct BudgetUsage {
     spent: Duration,
@@ -45,9 +52,18 @@ pub fn throttle<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Out
         ready!(poll_ready(cx));
         let started = Instant::now();
         let output = Pin::new(&mut future).poll(cx);
-        charge(started.elapsed());
+        charge(poll_time(started));
         output
     })
+}
+
+/// Returns the time for which the current poll has run.
+pub(super) fn poll_time(started: Instant) -> Duration {
+    #[cfg(test)]
+    if let Some(time) = FIXED_POLL_TIME.get() {
+        return time;
+    }
+    started.elapsed()
 }
 
 /// Ready while the budget is not used up.

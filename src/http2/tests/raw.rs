@@ -10,6 +10,7 @@ use super::{
     super::{
         frame::{FrameHeader, *},
         hpack::HeaderDecoder,
+        time_budget::FIXED_POLL_TIME,
     },
     *,
 };
@@ -75,8 +76,10 @@ pub fn call(stream: u32, path: &str, message: &[u8]) -> Vec<u8> {
 }
 
 impl RawClient {
-    /// Creates a client that has sent nothing.
+    /// Creates a client that has sent nothing. Polls on this thread then use no time budget, so the
+    /// order of frames is the same in every run.
     pub fn silent(config: ConnectionConfig) -> Self {
+        FIXED_POLL_TIME.set(Some(Duration::ZERO));
         let (near, far) = duplex(PIPE_BYTES);
         let (stop, stopped) = watch::channel(false);
         let echo = Echo::default();

@@ -1,7 +1,7 @@
 //! Tests that the calls of one connection do not block each other.
 
 use super::{super::frame::*, raw::*, *};
-use crate::{limits, reader::FrameReader, state::SharedConnection};
+use crate::{limits, reader::FrameReader, state::SharedConnection, time_budget::FIXED_POLL_TIME};
 
 /// Number of full frames in the window of a new stream.
 const WINDOW_FRAMES: usize = STREAM_WINDOW_BYTES_MIN as usize / FRAME_BYTES_MAX;
@@ -90,6 +90,21 @@ async fn slow_reads_pause() {
     assert!(reader.is_paused);
     assert!(reader.process(&second, started).unwrap().is_empty());
     assert_eq!((reader.is_paused, reader.last_stream()), (false, 3));
+}
+
+/// Goal: paused reads and throttled calls continue without further data from the client. Method:
+/// each poll uses up the time budget.
+#[tokio::test]
+async fn paused_reads_continue() {
+    let mut raw = RawClient::begin(&[]).await;
+    FIXED_POLL_TIME.set(Some(Duration::from_secs(1)));
+    let calls = [call(1, "/short/a", b"a"), call(3, "/short/b", b"b")];
+    raw.send(&calls.concat()).await;
+    assert_eq!(raw.expect_response(1).await, framed(b"a"));
+    assert_eq!(raw.expect_response(3).await, framed(b"b"));
+    raw.send(&call(5, "/echo", b"c")).await;
+    assert_eq!(raw.expect_response(5).await, framed(b"c"));
+    raw.disconnect().await;
 }
 
 /// Goal: an urgent call starts although the client does not read.
