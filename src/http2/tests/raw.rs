@@ -38,6 +38,16 @@ pub struct RawClient {
     pub deferred: DeferredBytes,
 }
 
+/// Runs a test whose timers fire only while no task is ready. A stall of the machine then cannot
+/// expire a timer of the server between a frame and the immediate reply of the client.
+pub fn run_with_idle_timers(test: impl Future<Output = ()> + Send + 'static) {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_time().event_interval(10_000);
+    let runtime = builder.build().unwrap();
+    // The runtime fires timers before each poll of the main future, so the test is a task.
+    runtime.block_on(runtime.spawn(test)).unwrap();
+}
+
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     let header = [&length[1..], &[kind, flags], &stream.to_be_bytes()].concat();

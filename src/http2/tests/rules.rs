@@ -354,24 +354,26 @@ async fn too_many_pings_close_the_connection() {
     assert_eq!(raw.next().await, None);
 }
 
-#[tokio::test]
-async fn an_unresponsive_client_is_disconnected() {
-    let brief = ConnectionConfig {
-        keepalive_interval: Some(Duration::from_millis(100)),
-        ping_timeout: Duration::from_millis(100),
-        ..config()
-    };
-    let mut raw = RawClient::silent(brief);
-    raw.send(&[PREFACE.to_vec(), settings(&[])].concat()).await;
-    for _ in 0..3 {
-        raw.receive().await;
-    }
-    for _ in 0..3 {
-        let ping = raw.receive().await;
-        assert_eq!((ping.kind, ping.flags), (PING, 0));
-        raw.send(&frame(PING, ACK, 0, &ping.payload)).await;
-    }
-    assert_eq!(raw.receive().await.kind, PING);
-    assert_eq!(raw.next().await, None, "nobody answered");
-    raw.server.await.unwrap();
+#[test]
+fn an_unresponsive_client_is_disconnected() {
+    run_with_idle_timers(async {
+        let brief = ConnectionConfig {
+            keepalive_interval: Some(Duration::from_millis(100)),
+            ping_timeout: Duration::from_millis(100),
+            ..config()
+        };
+        let mut raw = RawClient::silent(brief);
+        raw.send(&[PREFACE.to_vec(), settings(&[])].concat()).await;
+        for _ in 0..3 {
+            raw.receive().await;
+        }
+        for _ in 0..3 {
+            let ping = raw.receive().await;
+            assert_eq!((ping.kind, ping.flags), (PING, 0));
+            raw.send(&frame(PING, ACK, 0, &ping.payload)).await;
+        }
+        assert_eq!(raw.receive().await.kind, PING);
+        assert_eq!(raw.next().await, None, "nobody answered");
+        raw.server.await.unwrap();
+    });
 }

@@ -185,16 +185,18 @@ async fn announce_stop(raw: &mut RawClient) -> Vec<u8> {
     ping.payload.to_vec()
 }
 
-#[tokio::test]
-async fn shutdown_accepts_calls_until_the_acknowledgement() {
-    let mut raw = RawClient::begin(&[]).await;
-    let payload = announce_stop(&mut raw).await;
-    raw.send(&open(1, "/echo", false)).await;
-    assert_eq!(raw.receive().await.kind, HEADERS);
-    let ack = frame(crate::frame::PING, crate::frame::ACK, 0, &payload);
-    raw.send(&[ack, open(3, "/echo", false)].concat()).await;
-    let frames = [raw.receive().await, raw.receive().await];
-    assert!(frames.contains(&received_frame(GOAWAY, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 0])));
+#[test]
+fn shutdown_accepts_calls_until_the_acknowledgement() {
+    run_with_idle_timers(async {
+        let mut raw = RawClient::begin(&[]).await;
+        let payload = announce_stop(&mut raw).await;
+        raw.send(&open(1, "/echo", false)).await;
+        assert_eq!(raw.receive().await.kind, HEADERS);
+        let ack = frame(crate::frame::PING, crate::frame::ACK, 0, &payload);
+        raw.send(&[ack, open(3, "/echo", false)].concat()).await;
+        let frames = [raw.receive().await, raw.receive().await];
+        assert!(frames.contains(&received_frame(GOAWAY, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 0])));
+    });
 }
 
 #[tokio::test]
