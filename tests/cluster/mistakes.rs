@@ -325,7 +325,9 @@ fn a_copy_of_a_running_member_does_not_start() {
     assert!(original.terminate(TIMEOUT).success());
     copy(&original.plan().data_dir, &second.plan().data_dir);
     original.start();
-    assert_exits(&mut second, "is a copy of the directory");
+    second.spawn_with_long_inquiries();
+    assert!(!second.wait_exit(TIMEOUT).success());
+    second.wait_log("is a copy of the directory", TIMEOUT);
 }
 
 /// Goal: a copy does not take the id of a member that starts later.

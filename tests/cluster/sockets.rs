@@ -50,7 +50,7 @@ fn members_reach_each_other_by_unix_sockets() {
         .plan_mut()
         .flags
         .push("--auto-repair=false".to_owned());
-    members[1].spawn();
+    members[1].spawn_with_long_inquiries();
     assert_eq!(members[1].wait_exit(TIMEOUT).code(), Some(1));
     members[1].wait_log("has already been bootstrapped", TIMEOUT);
 }

@@ -38,7 +38,7 @@ fn a_removed_member_exits_after_a_restart() {
         removed.wait_log(REMOVED, TIMEOUT);
     }
     fs::remove_dir_all(&removed.plan().data_dir).unwrap();
-    removed.spawn();
+    removed.spawn_with_long_inquiries();
     assert!(!removed.wait_exit(TIMEOUT).success());
     let line = removed.wait_log("was removed from the running cluster", TIMEOUT);
     assert!(line.contains("If the cluster has no member at"), "{line}");
@@ -69,7 +69,7 @@ fn a_removed_member_exits_after_a_restart() {
     lost.kill();
     fs::remove_dir_all(&lost.plan().data_dir).unwrap();
     lost.plan_mut().flags.push("--auto-repair=false".to_owned());
-    lost.spawn();
+    lost.spawn_with_long_inquiries();
     assert!(!lost.wait_exit(TIMEOUT).success());
     lost.wait_log("has already been bootstrapped", TIMEOUT);
     assert_eq!(
