@@ -92,7 +92,12 @@ fn a_member_with_a_removed_initial_id_joins_after_a_failed_inquiry() {
     let listeners = Vec::from_iter(ports.map(bind));
     let mut first = crate::support::Server::new(plan);
     first.spawn_with_long_inquiries();
-    let held = Vec::from_iter(listeners.into_iter().map(|it| it.accept().unwrap()));
+    let held = Vec::from_iter(listeners.iter().map(|it| it.accept().unwrap()));
+    for listener in listeners {
+        // A child process of another test holds a copy until its `exec`, so a socket that is only
+        // closed would keep the port. Systems other than Linux may reject the call.
+        let _ = rustix::net::shutdown(&listener, rustix::net::Shutdown::Read);
+    }
     cluster.start_all();
     drop(held);
     first.wait_log("this member was promoted to a voter", TIMEOUT * 2);
