@@ -299,7 +299,10 @@ fn a_crash_in_the_store_ends_with_a_message() {
     let server = start(dir, "m");
     server.client().put("key", "value").unwrap();
     stop_and_commit(dir, server);
-    let mut server = start(dir, "m");
+    // A concurrent commit could extend the file again, so that the read finds zeros.
+    let flags = ["--backend-batch-interval=1h".to_owned()];
+    let mut server = Server::new(plan_in(dir, "m", &flags));
+    server.start();
     let file = File::options().write(true).open(data_file(dir)).unwrap();
     file.set_len(0).unwrap();
     assert!(server.client().get("key").is_err());
