@@ -95,11 +95,12 @@ fn the_limit_of_connections_is_logged() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
     let mut plan = MemberPlan::new("crowded", home.path(), &[]);
-    plan.prefix = vec!["prlimit".to_owned(), "--nofile=200".to_owned()];
+    // Allows 150 connections, and leaves 86 descriptors outside of the reserve for other uses.
+    plan.prefix = vec!["prlimit".to_owned(), "--nofile=300".to_owned()];
     let mut server = Server::new(plan);
     server.start();
     let address = ("127.0.0.1", server.plan().client_port);
-    let _idle = Vec::from_iter((0..100).map(|_| TcpStream::connect(address).unwrap()));
+    let _idle = Vec::from_iter((0..150).map(|_| TcpStream::connect(address).unwrap()));
     server.wait_log("reached the limit of connections", WAIT_TIMEOUT);
 }
 
