@@ -350,6 +350,30 @@ fn a_member_does_not_start_with_the_directory_of_another() {
     }
 }
 
+/// Goal: a directory that was forced on the machine of a lost member starts without the flag, even
+/// if the store has not committed the removal of that member.
+#[test]
+fn a_forced_directory_keeps_the_flags_of_a_lost_member() {
+    let builder = Cluster::builder(2).flag("--backend-batch-interval=1h");
+    let mut cluster = builder.start();
+    cluster.settle();
+    cluster.kill_all();
+    let [from, to] = [0, 1].map(|at| cluster.members[at].plan().data_dir.clone());
+    fs::remove_dir_all(&to).unwrap();
+    copy(&from, &to);
+    let member = &mut cluster.members[1];
+    member.plan_mut().flags.push(FORCE.to_owned());
+    member.start();
+    member.client().put("key", "value").unwrap();
+    member.plan_mut().flags.pop();
+    // The first of these starts renames `FORCED`.
+    for _ in 0..2 {
+        member.kill();
+        member.start();
+        assert_eq!(member.client().get("key").unwrap(), Some("value".into()));
+    }
+}
+
 /// Goal: the flag neither splits the members that have it together, nor removes later members.
 #[test]
 fn a_forgotten_force_removes_no_member() {

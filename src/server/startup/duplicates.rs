@@ -99,9 +99,15 @@ fn read_exclusion(data_dir: &Path) -> Result<Option<String>, DiskError> {
 
 /// Returns true if an operator has ever declared the other members of these data lost.
 pub(super) fn was_forced(data_dir: &Path) -> Result<bool, DiskError> {
+    let texts = read_forces(data_dir)?;
+    Ok(texts.iter().any(|text| !text.starts_with(UNUSED_LINE)))
+}
+
+/// Returns the texts of `FORCED` and `FORCED.earlier`. That of an unreadable file is empty.
+fn read_forces(data_dir: &Path) -> Result<Vec<String>, DiskError> {
     let read = |name| read_marker(&marker(data_dir, name));
-    let mut texts = read(FORCED)?.into_iter().chain(read(FORCED_EARLIER)?);
-    Ok(texts.any(|text| !text.unwrap_or_default().starts_with(UNUSED_LINE)))
+    let texts = read(FORCED)?.into_iter().chain(read(FORCED_EARLIER)?);
+    Ok(texts.map(Result::unwrap_or_default).collect())
 }
 
 /// Rejects a member without data whose id belongs to a process that still runs. Both could vote.
@@ -134,12 +140,16 @@ pub(super) fn reject_copy(
     access: PeerAccess<'_>,
 ) -> Result<(), Fault> {
     let advertised = Vec::from_iter(config.advertise_peer.iter().map(ToString::to_string));
+    // After a force, the removal of the other members may be only in the log.
+    let forced = read_forces(&config.data_dir)?.join("\n");
+    let is_lost = |id: MemberId| forced.lines().any(|it| it == format!("{:x}", id.get()));
     // The original may be stopped now, and start later.
     if let Some(own) = cluster.get(node.member).map(|own| member_name(own, node))
         && own != node.name
         && !node.force_new_cluster
         && cluster.members().any(|other| {
             member_name(other, node) == node.name
+                && !is_lost(other.id)
                 && other.peer_urls.iter().any(|url| advertised.contains(url))
         })
     {
