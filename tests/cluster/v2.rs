@@ -330,12 +330,21 @@ fn changes_of_roles_do_not_reject_a_valid_password() {
         request.metadata_mut().insert("token", token);
         client.run(auth.role_add(request)).unwrap();
     };
+    let root = "authorization: Basic cm9vdDpzZWNyZXQ=\r\n";
+    let server = &server;
     for round in 0..20 {
         thread::scope(|scope| {
-            scope.spawn(|| {
-                let response = http_request(&server, "POST", "/v2/keys/a", ann, "value=1");
-                assert_contains(&response, &["201 Created"]);
-            });
+            for (method, path, user, form, expected) in [
+                ("POST", "/v2/keys/a", ann, "value=1", "201 Created"),
+                ("GET", "/v2/machines", ann, "", "200 OK"),
+                ("GET", "/v2/members", ann, "", "200 OK"),
+                ("DELETE", "/v2/members/1", root, "", "No such member"),
+            ] {
+                scope.spawn(move || {
+                    let response = http_request(server, method, path, user, form);
+                    assert_contains(&response, &[expected]);
+                });
+            }
             add_role(format!("r{round}"));
         });
     }

@@ -6,12 +6,38 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use fated_core::kernel::{ApiError, Credentials, Identity};
 use fated_v2::ExchangeError;
 use http::{HeaderMap, header, request::Parts};
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::api::{client::RemoteClient, grpc::GrpcServices};
 
+/// Runs an operation with the credentials of a request.
+///
+/// A change of any user or role outdates the signed token of a login. The rejected operation has no
+/// effect, so both are repeated, for as long as the timeout of a request.
+pub(super) async fn with_credentials<T, F>(
+    services: &GrpcServices,
+    request: &Parts,
+    operation: impl Fn(Credentials) -> F,
+) -> Result<T, ExchangeError>
+where
+    F: Future<Output = Result<T, ExchangeError>>,
+{
+    let started = Instant::now();
+    loop {
+        let credentials = authenticate(services, request).await?;
+        match operation(credentials).await {
+            Err(ExchangeError::Store(ApiError::AuthOldRevision)) => {}
+            result => return result,
+        }
+        if started.elapsed() >= services.handle().limits().health_timeout {
+            return Err(ExchangeError::Store(ApiError::Timeout));
+        }
+    }
+}
+
 /// Returns the credentials of a request.
-pub(super) async fn authenticate(
+async fn authenticate(
     services: &GrpcServices,
     request: &Parts,
 ) -> Result<Credentials, ExchangeError> {

@@ -77,19 +77,15 @@ async fn execute(
     let parse = |form| parse_operation(&parts.method, path.clone(), &form, now(services.handle()));
     let operation = operation.and_then(parse);
     let operation = operation.map_err(ExchangeError::Tree)?;
-    loop {
-        let credentials = auth::authenticate(services, &parts).await?;
+    let (path, operation) = (&path, &operation);
+    let attempt = |credentials| async move {
         if path.parts() * path.bytes().len() >= PACED_PATH_BYTES_MIN {
             // Fails only when the runtime shuts down.
             let _ = handle.large_reads().pacer().enqueue_for_round().await;
         }
-        match run_operation(handle, credentials, path.clone(), operation.clone()).await {
-            // A change of any user or role since the login has outdated its signed token. The
-            // operation had no effect, and the timeout of the caller ends the repetition.
-            Err(ExchangeError::Store(ApiError::AuthOldRevision)) => {}
-            result => return result,
-        }
-    }
+        run_operation(handle, credentials, path.clone(), operation.clone()).await
+    };
+    auth::with_credentials(services, &parts, attempt).await
 }
 
 async fn run_operation(

@@ -25,11 +25,8 @@ pub(super) async fn machines(services: &GrpcServices, request: &Parts) -> Page {
     if let Some(rejection) = reject_method(&[Method::GET, Method::HEAD], &request.method) {
         return rejection;
     }
-    let members = match auth::authenticate(services, request).await {
-        Ok(credentials) => members(services.handle(), credentials).await,
-        Err(failure) => Err(failure),
-    };
-    let members = match members {
+    let list = |credentials| members(services.handle(), credentials);
+    let members = match auth::with_credentials(services, request, list).await {
         Ok(members) => members,
         Err(failure) => return error_page(failure),
     };
@@ -49,23 +46,15 @@ pub(super) async fn respond(
         return rejection;
     }
     let (parts, body) = request.into_parts();
-    let mut response = match auth::authenticate(services, &parts).await {
-        Ok(credentials) => execute(services.handle(), credentials, suffix, (parts, body)).await,
-        Err(failure) => error_page(failure),
-    };
+    let mut response = execute(services, suffix, &parts, body).await;
     add_cluster_header(services.handle(), &mut response).await;
     response
 }
 
-async fn execute(
-    handle: &Handle,
-    credentials: Credentials,
-    suffix: &[u8],
-    (parts, body): (Parts, Body),
-) -> Page {
+async fn execute(services: &GrpcServices, suffix: &[u8], parts: &Parts, body: Body) -> Page {
     let name = String::from_utf8_lossy(suffix.strip_prefix(b"/").unwrap_or(suffix)).into_owned();
     match parts.method {
-        Method::GET => return get_members(handle, credentials, &name).await,
+        Method::GET => return get_members(services, parts, &name).await,
         Method::POST => {
             let urls = match urls(&parts.headers, body).await {
                 Ok(urls) => urls,
@@ -75,14 +64,14 @@ async fn execute(
                 peer_ur_ls: urls,
                 is_learner: false,
             });
-            return match handle.call(credentials, add).await {
+            return match call(services, parts, &add).await {
                 Ok(Response::MemberAdd(added)) => {
                     let mut line = member_json(&added.member.unwrap_or_default());
                     line.push(b'\n');
                     json_page(StatusCode::CREATED, line.into())
                 }
                 Ok(_) => error_page(ExchangeError::Store(ApiError::UnknownMethod)),
-                Err(error) => error_page(ExchangeError::Store(error)),
+                Err(failure) => error_page(failure),
             };
         }
         _ if name.is_empty() => {
@@ -102,19 +91,34 @@ async fn execute(
             Err(rejection) => return rejection,
         },
     };
-    match handle.call(credentials, change).await {
+    match call(services, parts, &change).await {
         Ok(_) => {
             let mut done = page(StatusCode::NO_CONTENT, TEXT, String::new());
             done.headers_mut().remove(header::CONTENT_TYPE);
             done
         }
-        Err(ApiError::MemberNotFound) => missing(&format!("{id:x}")),
-        Err(error) => error_page(ExchangeError::Store(error)),
+        Err(ExchangeError::Store(ApiError::MemberNotFound)) => missing(&format!("{id:x}")),
+        Err(failure) => error_page(failure),
     }
 }
 
-async fn get_members(handle: &Handle, credentials: Credentials, name: &str) -> Page {
-    let members = match members(handle, credentials).await {
+/// Sends a change to the core with the credentials of an HTTP request.
+async fn call(
+    services: &GrpcServices,
+    parts: &Parts,
+    change: &Request,
+) -> Result<Response, ExchangeError> {
+    let attempt = |credentials| {
+        let result = services.handle().call(credentials, change.clone());
+        async move { result.await.map_err(ExchangeError::Store) }
+    };
+    auth::with_credentials(services, parts, attempt).await
+}
+
+async fn get_members(services: &GrpcServices, parts: &Parts, name: &str) -> Page {
+    let handle = services.handle();
+    let list = |credentials| members(handle, credentials);
+    let members = match auth::with_credentials(services, parts, list).await {
         Ok(members) => members,
         Err(failure) => return error_page(failure),
     };
