@@ -205,7 +205,8 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             self.tail.set(Some(tail));
             tail = self.take_snapshot(tail).await?;
         }
-        self.maintain_once(tail).await
+        self.read_back(&tail).await?;
+        self.prune(&tail).await
     }
 
     async fn upload_changes(&self) {

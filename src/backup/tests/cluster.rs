@@ -108,6 +108,7 @@ struct StoredObjects {
     /// File that cannot be decrypted.
     locked: Option<String>,
     ignores_conditions: bool,
+    rejects_deletions: bool,
     requests: u64,
 }
 
@@ -154,6 +155,10 @@ impl MemoryObjects {
 
     pub fn archive(&self, folder: &'static str) {
         self.0.borrow_mut().archived = Some(folder);
+    }
+
+    pub fn reject_deletions(&self) {
+        self.0.borrow_mut().rejects_deletions = true;
     }
 
     pub fn lock(&self, name: &str) {
@@ -219,6 +224,9 @@ impl ObjectStore for MemoryObjects {
     }
 
     async fn delete(&self, names: &[String]) -> Result<(), BackupError> {
+        if self.0.borrow().rejects_deletions {
+            return Err(BackupError::Storage("denied".to_owned()));
+        }
         self.request(|stored| stored.files.retain(|name, _| !names.contains(name)))
     }
 }
@@ -231,6 +239,8 @@ struct TestHost {
     jumps_ms: Cell<i64>,
     role: Cell<BackupRole>,
     events: RefCell<Vec<UploadEvent>>,
+    /// Number of the failures in `events` that were reported as errors of the retention.
+    retention_errors: Cell<usize>,
     first_restorable: Cell<Option<crate::Moment>>,
 }
 
@@ -369,6 +379,7 @@ impl TestCluster {
             jumps_ms: Cell::new(0),
             role: Cell::new(BackupRole::Active),
             events: RefCell::default(),
+            retention_errors: Cell::new(0),
             first_restorable: Cell::new(None),
         });
         let mut settings = UploadSettings::new(Duration::from_secs(10), Duration::ZERO);
@@ -377,6 +388,10 @@ impl TestCluster {
         let uploader = Uploader::new(Rc::clone(&host), objects.clone(), journal, settings);
         let is_full = Arc::new(AtomicBool::new(false));
         let uploader = uploader.with_pin_limit(Box::new(Arc::clone(&is_full)));
+        let uploader = uploader.with_retention_report(|host, error| {
+            host.retention_errors.set(host.retention_errors.get() + 1);
+            host.report(UploadEvent::Failed(error));
+        });
         let mut cluster = Self {
             is_full,
             objects,
@@ -415,6 +430,10 @@ impl TestCluster {
 
     pub fn count(&self, is_counted: impl Fn(&&UploadEvent) -> bool) -> usize {
         self.host.events.borrow().iter().filter(is_counted).count()
+    }
+
+    pub fn retention_errors(&self) -> usize {
+        self.host.retention_errors.get()
     }
 
     pub fn first_restorable(&self) -> Option<crate::Moment> {

@@ -35,3 +35,17 @@ fn a_damaged_old_snapshot_is_reported() {
     cluster.work(150);
     assert!(cluster.count(|event| matches!(event, UploadEvent::Failed(_))) > 0);
 }
+
+/// Goal: a failed deletion is an error of the retention also while no timeline has segments.
+/// Method: each snapshot stalls until a compaction has overtaken it.
+#[test]
+fn a_failed_deletion_without_segments_is_an_error_of_the_retention() {
+    let mut cluster = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(20));
+    cluster.objects.reject_deletions();
+    for folder in ["1/parts", "2/parts", "3/parts", "4/parts"] {
+        cluster.objects.set_stalled(Some(folder));
+        (0..30).for_each(|_| cluster.put(1000));
+        cluster.compact();
+    }
+    assert!(cluster.retention_errors() > 0);
+}

@@ -48,9 +48,12 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
                 // There is never a tail if a compaction overtakes each first snapshot.
                 if let Some(snapshot) = first_snapshot
                     && self.host.role().await == BackupRole::Active
-                    && let Err(error) = self.maintain_once(snapshot).await
                 {
-                    self.host.report(UploadEvent::Failed(error));
+                    if let Err(error) = self.read_back(&snapshot).await {
+                        self.host.report(UploadEvent::Failed(error));
+                    } else if let Err(error) = self.prune(&snapshot).await {
+                        (self.report_retention)(&self.host, error);
+                    }
                 }
                 continue;
             };
@@ -66,11 +69,11 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         }
     }
 
-    /// Reads a snapshot back and applies the retention.
-    pub(super) async fn maintain_once(&self, snapshot: FileHeader) -> Result<(), BackupError> {
-        self.verify_snapshot(&snapshot).await?;
+    /// Reads a snapshot back, and reports it as verified.
+    pub(super) async fn read_back(&self, snapshot: &FileHeader) -> Result<(), BackupError> {
+        self.verify_snapshot(snapshot).await?;
         self.host.report(UploadEvent::Verified(snapshot.end));
-        self.prune(&snapshot).await
+        Ok(())
     }
 
     /// Does the work that is due. Returns true if the newest snapshot is known to be intact.
