@@ -3,6 +3,7 @@
 use std::{fmt::Display, io};
 
 use fated_client::ClientError;
+use fated_core::kernel::ApiError;
 use tonic::{Code, Status};
 
 /// Text of etcd's client for every timeout.
@@ -79,6 +80,11 @@ impl Failure {
     /// Returns true if a member was unreachable or did not respond in time.
     pub fn is_timeout(&self) -> bool {
         self.text.as_deref() == Some(DEADLINE_TEXT)
+    }
+
+    /// Returns true if the member has rejected the call or the login because it is a learner.
+    pub(crate) fn is_learner_rejection(&self) -> bool {
+        self.text.as_deref() == Some(ApiError::NotSupportedForLearner.text())
     }
 
     /// Adds a remedy or cause.

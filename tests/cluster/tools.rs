@@ -356,6 +356,27 @@ fn maintenance_commands_continue_after_an_unreachable_member() {
     transfer.wait_line("Leadership transferred", TIMEOUT);
 }
 
+/// Goal: a learner, which accepts no login, does not keep these commands from the voters.
+#[test]
+fn maintenance_commands_with_a_user_continue_after_a_learner() {
+    let mut cluster = Cluster::builder(1).flag("--bcrypt-cost=4").start();
+    cluster.add_member(true);
+    cluster.settle();
+    let client = cluster.members[0].client();
+    let id = format!("{:x}", client.status().unwrap().leader);
+    enable_users(&client).unwrap();
+    let (voter, learner) = (cluster.members[0].endpoint(), cluster.members[1].endpoint());
+    let endpoints = format!("--endpoints={learner},{voter}");
+    let limits = ["--dial-timeout=60s", "--command-timeout=60s"];
+    let flags = [&["--user=root:secret of root", &endpoints][..], &limits].concat();
+    let (code, text) = Tool::run(&[&flags[..], &["move-leader", &id]].concat());
+    assert_eq!(code, 0, "{text}");
+    let (code, text) = Tool::run(&[&flags[..], &["defrag"]].concat());
+    assert_eq!(code, 2, "{text}");
+    assert!(text.contains(&format!("Failed to defragment etcd member[{learner}]")));
+    assert!(text.contains(&format!("Finished defragmenting etcd member[{voter}]")));
+}
+
 /// Goal: a wrong flag for the destination is reported, and its password is read only once.
 #[test]
 fn errors_of_the_destination_are_reported() {

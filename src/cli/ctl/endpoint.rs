@@ -287,7 +287,9 @@ impl Defrag {
             let start = Instant::now();
             let attempt = match context.global.connect_endpoint(&endpoint, &login).await {
                 Ok(client) => context.call(&client, DefragmentRequest {}).await,
-                Err(failure) if failure.is_timeout() => Err(failure),
+                Err(failure) if failure.is_timeout() || failure.is_learner_rejection() => {
+                    Err(failure)
+                }
                 Err(failure) => return Err(failure),
             };
             let took = go::duration(start.elapsed());

@@ -72,6 +72,8 @@ pub async fn move_leader(context: &CommandContext, words: &[String]) -> Result<(
                 unreachable.get_or_insert(failure);
                 continue;
             }
+            // A learner accepts no login, and is never the leader.
+            Err(failure) if failure.is_learner_rejection() => continue,
             connected => connected?,
         };
         let status = context.call(&client, StatusRequest {}).await?;
