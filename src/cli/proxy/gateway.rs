@@ -13,17 +13,19 @@ use fated_core::{
     kernel::{Event, Fault, Instant, LinkId, WallTime},
     reactor,
 };
-use fated_net::{Dialer, ListenOptions, TcpListener};
+use fated_net::{Dialer, ListenOptions, TcpListener, lookup};
 use fated_proxy::{Gateway, GatewayEffect, GatewayEvent, Target};
 use fated_server::{
     host::{clock::Clock, events, log::Log, signal, supervisor::Supervisor, thread_limit},
     startup::srv::ClientTarget,
 };
+use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::{
     io::copy_bidirectional,
     net::{TcpSocket, TcpStream},
     sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+    time::timeout,
 };
 
 use super::endpoints;
@@ -65,7 +67,6 @@ impl GatewayFlags {
         let (domain, service) = (&self.discovery_srv, &self.discovery_srv_name);
         let found = endpoints(domain, service, &self.endpoints, log)?;
         let targets: Vec<Target> = found.iter().map(target).collect::<Result<_, _>>()?;
-        reject_own_address(&self.listen_addr, &targets)?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -80,10 +81,11 @@ impl GatewayFlags {
         supervisor: &Supervisor,
     ) -> Result<Fault, String> {
         let address = &self.listen_addr;
+        thread_limit::keep_pool_thread();
+        reject_own_address(address, &targets, resolve_endpoint).await?;
         let listener = TcpListener::bind(address, ListenOptions::default()).await;
         let listener = listener.map_err(|error| format!("cannot listen on {address}: {error}"))?;
         let signals = events();
-        thread_limit::keep_pool_thread();
         signal::listen(signals.0, log.clone(), supervisor.clone())
             .map_err(|error| format!("cannot listen for signals: {error}"))?;
         let addresses: Vec<&str> = targets.iter().map(|target| &*target.address).collect();
@@ -146,8 +148,12 @@ fn target(found: &ClientTarget) -> Result<Target, String> {
 }
 
 /// Rejects endpoints that resolve to the address of the gateway. It would connect to itself until
-/// no file descriptors are left.
-fn reject_own_address(listen: &str, targets: &[Target]) -> Result<(), String> {
+/// no file descriptors are left. The lookups run concurrently, so that their delays do not add up.
+async fn reject_own_address(
+    listen: &str,
+    targets: &[Target],
+    resolve: impl AsyncFn(&str) -> Option<Vec<SocketAddr>>,
+) -> Result<(), String> {
     let address = match listen.strip_prefix(':') {
         Some(port) => format!("0.0.0.0:{port}"),
         None => listen.to_owned(),
@@ -161,17 +167,30 @@ fn reject_own_address(listen: &str, targets: &[Target]) -> Result<(), String> {
             *own == target || is_own && own.port() == target.port()
         })
     };
-    for target in targets {
+    let resolve = &resolve;
+    let checks = targets.iter().map(|target| async move {
+        let endpoint: &str = &target.address;
         // A name that does not resolve yet may resolve later.
-        let mut found = target.address.to_socket_addrs().into_iter().flatten();
-        if found.any(is_loop) {
-            return Err(format!(
-                "endpoint {} should not resolve to the gateway listen addr ({listen})",
-                target.address
-            ));
+        let found = resolve(endpoint).await.unwrap_or_default();
+        match found.into_iter().any(is_loop) {
+            true => Err(format!(
+                "endpoint {endpoint} should not resolve to the gateway listen addr ({listen})"
+            )),
+            false => Ok(()),
         }
+    });
+    try_join_all(checks).await.map(drop)
+}
+
+/// Returns the addresses of `host:port`, or `None` if its lookup fails or exceeds the timeout of a
+/// connection.
+async fn resolve_endpoint(endpoint: &str) -> Option<Vec<SocketAddr>> {
+    if let Ok(literal) = endpoint.parse::<SocketAddr>() {
+        return Some(vec![literal]);
     }
-    Ok(())
+    let (host, port) = endpoint.rsplit_once(':')?;
+    let found = lookup(host, port.parse().ok()?, CONNECT_TIMEOUT);
+    timeout(CONNECT_TIMEOUT, found).await.ok()?.ok()
 }
 
 /// Input of the event loop.
@@ -296,4 +315,32 @@ impl Host<GatewayEvent, GatewayEffect> for GatewayHost {
 
 async fn connect(address: &str) -> io::Result<TcpStream> {
     Dialer::with_timeout(CONNECT_TIMEOUT).connect(address).await
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    const LISTEN: &str = "127.0.0.1:1";
+
+    async fn resolve_or_hang(endpoint: &str) -> Option<Vec<SocketAddr>> {
+        match endpoint {
+            "hangs:1" => std::future::pending().await,
+            _ => Some(vec![LISTEN.parse().unwrap()]),
+        }
+    }
+
+    #[test]
+    fn a_lookup_that_hangs_delays_no_other_one() {
+        let targets = ["hangs:1", "own:1"].map(|address| Target {
+            address: address.into(),
+            priority: 0,
+            weight: 0,
+        });
+        let checked = reject_own_address(LISTEN, &targets, resolve_or_hang).now_or_never();
+        let error = checked.expect("the check does not wait").unwrap_err();
+        assert!(error.starts_with("endpoint own:1 "), "{error}");
+    }
 }
