@@ -37,6 +37,19 @@ fn a_start_without_a_data_directory_finds_a_restore_without_one() {
     server.wait_log("another default directory", WAIT_TIMEOUT);
 }
 
+/// Goal: a configuration file without `data-dir` does not hide the member of the systemd unit.
+#[test]
+fn a_start_without_a_data_directory_founds_no_member_inside_another() {
+    let home = tempfile::tempdir().unwrap();
+    save_snapshot(home.path());
+    restore(home.path(), "--data-dir a").assert_success("restored");
+    let dir = home.path().join("a");
+    let before = names(&dir);
+    assert_no_start(plan_in(&dir, "", &[]), "data-dir is not set");
+    assert_eq!(names(&dir), before);
+    assert_restored(plan_in(&dir, ".", &[]));
+}
+
 /// Goal: the member can start after root has inspected its restored directory.
 #[test]
 fn a_new_lock_file_belongs_to_the_owner_of_the_directory() {

@@ -101,6 +101,16 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         )));
     }
     if config.settings.data_dir_is_default {
+        // The systemd unit runs in the data directory, and a configuration file replaces the
+        // variable with which the unit names it.
+        if skip_refused(has_member(Path::new(".")))? {
+            return Err(Fault::State(format!(
+                "the working directory {} holds a member, but data-dir is not set; set it to that \
+                 directory, in the configuration file if one is used, or to {} for a new member",
+                std::env::current_dir().unwrap_or_default().display(),
+                dir.display()
+            )));
+        }
         let etcd_dir = etcd_default_data_dir(&config.node.name);
         if let Some(etcd_path) = find_etcd_data(&etcd_dir)? {
             let hint = format!(
