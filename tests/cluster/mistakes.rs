@@ -255,6 +255,16 @@ fn a_deleted_file_is_logged_while_a_snapshot_can_be_saved() {
     }
 }
 
+#[test]
+fn a_truncated_segment_is_logged_while_a_snapshot_can_be_saved() {
+    let member = Server::single(&[]);
+    member.client().put("key", "value").unwrap();
+    let dir = &member.plan().data_dir;
+    fs::write(dir.join("member/wal/0000000000000001.wal"), "").unwrap();
+    member.wait_log("the current segment of the log was truncated", TIMEOUT);
+    save(&member.client(), &dir.with_extension("saved"));
+}
+
 /// Goal: a member that has started alone on an empty mount point does not mark the volume of its
 /// cluster for a repair.
 #[test]

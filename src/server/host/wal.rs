@@ -55,7 +55,28 @@ pub struct WalDir {
     io_mode: IoMode,
     bounds: Arc<Mutex<LogBounds>>,
     /// The segment of `LogBounds::end`. It has its own lock, which a write that hangs leaves free.
-    active: Arc<Mutex<Option<HeldDirectory>>>,
+    active: Arc<Mutex<Option<ActiveSegment>>>,
+}
+
+/// The file of the segment that was extended last.
+#[derive(Debug)]
+pub(crate) struct ActiveSegment {
+    pub held: HeldDirectory,
+    /// Size of the file after this process first wrote to it. No write changes it.
+    bytes: u64,
+}
+
+impl ActiveSegment {
+    fn open(path: &Path) -> Option<Self> {
+        let held = HeldDirectory::open(path).ok()?;
+        let bytes = fs::metadata(path).map_or(0, |file| file.len());
+        Some(Self { held, bytes })
+    }
+
+    /// Returns true if another process has shortened the file.
+    pub fn is_truncated(&self) -> bool {
+        fs::metadata(self.held.path()).is_ok_and(|file| file.len() < self.bytes)
+    }
 }
 
 /// The part of the log that must be on the disk. The workers update it, so that the log can be
@@ -147,7 +168,7 @@ impl WalDir {
     }
 
     /// Returns the segment that was extended last. It is not removed while the guard exists.
-    pub(crate) fn active_segment(&self) -> MutexGuard<'_, Option<HeldDirectory>> {
+    pub(crate) fn active_segment(&self) -> MutexGuard<'_, Option<ActiveSegment>> {
         self.active.lock().expect("the lock is not poisoned")
     }
 
@@ -345,7 +366,7 @@ impl WalWriter {
         if extends_log(bytes) {
             if bounds.end.is_none_or(|end| end.segment != segment) {
                 // After a failure, only the scrub detects the loss of this segment.
-                *self.dir.active_segment() = HeldDirectory::open(&path()).ok();
+                *self.dir.active_segment() = ActiveSegment::open(&path());
             }
             let offset = offset + bytes.len() as u64;
             bounds.end = Some(Position { segment, offset });

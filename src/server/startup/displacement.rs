@@ -1,4 +1,4 @@
-//! Detects directories and files that are covered, moved or deleted while the member runs.
+//! Detects directories and files that are covered, moved, deleted or truncated at run time.
 //!
 //! A member writes to its open files. If other data have taken their place, as after the late mount
 //! of a volume, it stops. If nothing has, it continues, because its files may be the only copy.
@@ -37,6 +37,8 @@ const DIRECTORY_LOST: &str = "the directory of this member was deleted or moved,
                               stops when it needs a new file";
 const FILE_LOST: &str =
     "a file of this member was deleted, moved or replaced, and the next start lacks it";
+const SEGMENT_TRUNCATED: &str =
+    "the current segment of the log was truncated, and the next start finds the log damaged";
 
 /// The directories of the store and of the log, and the log itself after the start.
 #[derive(Clone, Debug)]
@@ -84,7 +86,7 @@ impl OpenDirectories {
     fn check_segment(&self) -> Result<(), Fault> {
         let active = self.1.as_ref().map(WalDir::active_segment);
         let segment = active.as_deref().and_then(Option::as_ref);
-        let checked = segment.map_or(Ok(()), HeldDirectory::check);
+        let checked = segment.map_or(Ok(()), |it| it.held.check());
         checked.map_err(|error| Fault::State(error.detail))
     }
 
@@ -96,10 +98,12 @@ impl OpenDirectories {
         }
         let segment = self.1.as_ref().and_then(|wal| {
             let active = wal.active_segment();
-            let missing = active.as_ref().filter(|it| it.is_missing());
-            missing.map(|it| it.path().to_owned())
+            let segment = active.as_ref()?;
+            let missing = segment.held.is_missing().then_some(FILE_LOST);
+            let truncated = segment.is_truncated().then_some(SEGMENT_TRUNCATED);
+            Some((missing.or(truncated)?, segment.held.path().to_owned()))
         });
-        Some((FILE_LOST, segment.or_else(|| store.missing_file())?))
+        segment.or_else(|| store.missing_file().map(|path| (FILE_LOST, path)))
     }
 
     /// Returns the reason for the end of a member that has halted with `fault`. A directory that
