@@ -385,7 +385,8 @@ pub enum WatchesInput {
         revision: i64,
     },
     Role(RoleChange),
-    /// Ends every stream, because the member stops or refuses to serve.
+    /// Ends every stream, because the member stops or refuses to serve. `Corrupt` also ends the
+    /// streams that are opened later.
     End(ApiError),
 }
 

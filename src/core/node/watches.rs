@@ -63,6 +63,8 @@ pub struct Watches {
     leaderless_max: Duration,
     leaderless_since: Option<Instant>,
     has_leader: bool,
+    /// Whether the states of the members differ, so that the history of this one may be wrong.
+    is_corrupt: bool,
     catch_up_at: Option<Instant>,
     /// Time before which the result of a worker starts no slice.
     delayed_until: Instant,
@@ -109,6 +111,7 @@ impl Watches {
             leaderless_max: config.election.saturating_mul(3),
             leaderless_since: None,
             has_leader: false,
+            is_corrupt: false,
             catch_up_at: None,
             delayed_until: Instant::ZERO,
             read_start: (Instant::ZERO, 0),
@@ -132,6 +135,10 @@ impl Watches {
             self.hub.begin_step();
         }
         match input {
+            WatchesInput::Opened { stream, .. } if self.is_corrupt => {
+                let item = StreamItem::End(ApiError::Corrupt);
+                cx.emit(Effect::Stream { stream, item });
+            }
             WatchesInput::Opened {
                 stream,
                 credentials,
@@ -186,7 +193,10 @@ impl Watches {
                 self.held.push_back(OrderedInput::Installed(revision))
             }
             WatchesInput::Role(role) => self.on_role(role, cx.now),
-            WatchesInput::End(error) => self.hub.cancel_all(error),
+            WatchesInput::End(error) => {
+                self.is_corrupt |= error == ApiError::Corrupt;
+                self.hub.cancel_all(error);
+            }
         }
         match self.is_paused() {
             true => self.resume(store, cx),

@@ -337,6 +337,24 @@ fn a_stopping_leader_transfers_leadership() {
     );
 }
 
+/// Simulates damage that no checksum detects: the store has a different state hash.
+fn restart_with_other_hash(world: &mut TestCluster, at: usize) {
+    world.kill(at);
+    let snapshot = world.members[at].disk.backend.contents();
+    let consistent = crate::backend::ReadSnapshot::consistent(&snapshot).expect("memory");
+    let batch = crate::kernel::WriteBatch {
+        consistent,
+        state_hash: 1,
+        ..Default::default()
+    };
+    world.members[at]
+        .disk
+        .backend
+        .commit(&batch)
+        .expect("memory");
+    world.boot(at);
+}
+
 #[test]
 fn a_member_that_differs_from_the_majority_halts_for_a_repair() {
     let mut world = TestCluster::new(3, NodeConfig::default());
@@ -344,21 +362,7 @@ fn a_member_that_differs_from_the_majority_halts_for_a_repair() {
     world.put(0, "a", "1").expect("written");
     world.run_for(1_000_000_000);
     let wrong = (world.leader().expect("a leader") + 1) % 3;
-    world.kill(wrong);
-    // Simulates damage that no checksum detects: the store has a different state hash.
-    let snapshot = world.members[wrong].disk.backend.contents();
-    let consistent = crate::backend::ReadSnapshot::consistent(&snapshot).expect("memory");
-    let batch = crate::kernel::WriteBatch {
-        consistent,
-        state_hash: 1,
-        ..Default::default()
-    };
-    world.members[wrong]
-        .disk
-        .backend
-        .commit(&batch)
-        .expect("memory");
-    world.boot(wrong);
+    restart_with_other_hash(&mut world, wrong);
     world
         .put((wrong + 1) % 3, "b", "2")
         .expect("the others go on");
@@ -373,6 +377,32 @@ fn a_member_that_differs_from_the_majority_halts_for_a_repair() {
     let healthy = (0..3).filter(|at| *at != wrong);
     for at in healthy {
         assert!(!world.members[at].node.as_ref().expect("runs").is_corrupt());
+    }
+}
+
+/// Goal: a client that opens its watch stream again receives no history that may be wrong.
+#[test]
+fn members_without_a_majority_state_end_new_watch_streams() {
+    let mut world = TestCluster::new(2, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.put(0, "a", "1").expect("written");
+    world.run_for(SECOND);
+    let follower = 1 - world.leader().expect("a leader");
+    restart_with_other_hash(&mut world, follower);
+    // The start of the follower appends an entry, after which both members send their hashes.
+    let is_corrupt = |member: &Member| member.node.as_ref().is_some_and(Node::is_corrupt);
+    world.run_until("found out", |world| {
+        world.all_ready() && world.members.iter().all(is_corrupt)
+    });
+    for at in 0..2 {
+        let stream = StreamId::new(1);
+        let opened = Event::StreamOpened {
+            stream,
+            credentials: Credentials::default(),
+        };
+        world.step(at, vec![opened]);
+        let item = world.streams.pop().map(|(_, item)| item);
+        assert!(matches!(item, Some(StreamItem::End(ApiError::Corrupt))));
     }
 }
 
