@@ -2,7 +2,8 @@
 //! expired.
 //!
 //! Each stream requires a leader, because a member that is cut off would keep it open without
-//! events.
+//! events. The watch is cancelled if it resumes in another cluster, as after a restore, because
+//! that cluster may reuse the revisions that the watch skips.
 
 use std::time::Duration;
 
@@ -23,11 +24,16 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Time without a response before progress is requested. It is shorter than the three election
 /// timeouts after which a member without a leader ends the stream.
 const PROGRESS_DELAY: Duration = Duration::from_millis(500);
+/// Reason for the cancellation of a watch that has resumed in another cluster.
+pub(super) const OTHER_CLUSTER_REASON: &str =
+    "the cluster ID has changed, as after a restore; read the keys again";
 
 /// Stream of watch responses that survives the loss of connections.
 pub struct ResumableWatch {
     client: Client,
     create: WatchCreateRequest,
+    /// ID of the cluster that has first created the watch.
+    cluster: Option<u64>,
     /// Whether a member without a leader ends the watch, which otherwise moves to another one.
     needs_leader: bool,
     /// Whether a resumed watch begins with the last revision that was returned.
@@ -53,6 +59,7 @@ impl ResumableWatch {
         Self {
             client: client.clone(),
             create,
+            cluster: None,
             needs_leader,
             repeats_last: false,
             requests_progress: false,
@@ -129,6 +136,16 @@ impl ResumableWatch {
             }
             match response {
                 Ok(Some(response)) if response.created && !response.canceled => {
+                    let id = response.header.map_or(0, |header| header.cluster_id);
+                    if id != 0 && *self.cluster.get_or_insert(id) != id {
+                        self.stream = None;
+                        return Ok(WatchResponse {
+                            created: false,
+                            canceled: true,
+                            cancel_reason: OTHER_CLUSTER_REASON.to_owned(),
+                            ..response
+                        });
+                    }
                     // A resumed watch also returns the events from now on.
                     if let (0, Some(header)) = (self.create.start_revision, response.header) {
                         self.create.start_revision = header.revision + 1;
@@ -248,9 +265,13 @@ pub fn cancel_reason(response: &WatchResponse) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    };
 
     use fated_client::{ClientOptions, Login};
+    use fated_proto::etcdserverpb::ResponseHeader;
     use futures_util::{FutureExt, StreamExt};
     use prost::Message;
     use tokio::sync::Notify;
@@ -269,6 +290,35 @@ mod tests {
             }
         };
         with_server(Duration::ZERO, |_: &str| Ok(Vec::new()), test).await;
+    }
+
+    /// Goal: a watch does not wait for its former revision in a restored cluster. A header without
+    /// a cluster ID shows no change.
+    #[tokio::test]
+    async fn a_watch_is_cancelled_in_another_cluster() {
+        let streams = Arc::new(AtomicUsize::new(0));
+        let respond = move |_: &str| {
+            let ids = [0, 7, 0, 7];
+            let id = ids.get(streams.fetch_add(1, Ordering::Relaxed));
+            let created = WatchResponse {
+                header: Some(ResponseHeader {
+                    cluster_id: id.copied().unwrap_or(8),
+                    ..Default::default()
+                }),
+                created: true,
+                ..Default::default()
+            };
+            Ok(created.encode_to_vec())
+        };
+        let test = async |options: ClientOptions| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let mut watch = ResumableWatch::new(&client, WatchCreateRequest::default(), false);
+            let response = watch.next().await.unwrap();
+            assert!(response.canceled);
+            assert_eq!(cancel_reason(&response), OTHER_CLUSTER_REASON);
+            assert_eq!(response.header.unwrap().cluster_id, 8);
+        };
+        with_server(Duration::ZERO, respond, test).await;
     }
 
     /// Goal: after a cancelled login, the next call does not wait on a stream without a watch.

@@ -34,7 +34,13 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::{CommandContext, kv::bytes, lease, range::prefix_end, resumable_watch::ResumableWatch};
+use super::{
+    CommandContext,
+    kv::bytes,
+    lease,
+    range::prefix_end,
+    resumable_watch::{OTHER_CLUSTER_REASON, ResumableWatch},
+};
 use crate::{failure::Failure, flags::number, go};
 
 const DEFAULT_TTL: i64 = 60;
@@ -514,8 +520,11 @@ async fn observe(
                 );
                 let first = loop {
                     let response = events.next().await?;
-                    // After an outage, the watch resumes at a revision that may be compacted.
-                    if response.compact_revision != 0 {
+                    // After an outage, the watch resumes at a revision that may be compacted, or in
+                    // a restored cluster.
+                    if response.compact_revision != 0
+                        || response.cancel_reason == OTHER_CLUSTER_REASON
+                    {
                         continue 'election;
                     }
                     if response.canceled {
