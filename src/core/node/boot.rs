@@ -18,7 +18,7 @@ use super::{
     mail::Mail,
     maintenance::Maintenance,
     peers::Peers,
-    refill::Refill,
+    refill::{Refill, promoted_members},
     refusals::Refusals,
     respond::MemberNames,
     snapshots::Snapshots,
@@ -83,11 +83,13 @@ impl<B: Backend> Node<B> {
         let amnesia = amnesia.or(new.then_some(Amnesia::Total));
         let recorded = log.as_ref().and_then(RecoveredLog::recorded_amnesia);
         let forces_new_cluster = force_new_cluster::prepare(config, log.as_mut(), &machine)?;
+        let may_have_grown = has_promotion(log.as_ref(), machine.applied_index());
+        let is_sole = |it: &StateMachine<B>| !may_have_grown && is_sole_voter(config.member, it);
         let (snapshot_at, log_bytes) = log_usage(log.as_ref(), machine.applied_index());
         let (recovered, journal) = match log {
             None => create(config, &mut machine)?,
             Some(log) => {
-                let is_alone = forces_new_cluster || is_sole_voter(config.member, &machine);
+                let is_alone = forces_new_cluster || is_sole(&machine);
                 let lasting = if is_alone { recorded } else { amnesia };
                 restore(config, log, lasting, &machine)?
             }
@@ -103,7 +105,7 @@ impl<B: Backend> Node<B> {
         let mut raft = Raft::new(raft_config, recovered, entropy.fork("raft"));
         if forces_new_cluster {
             raft.force_new_cluster();
-        } else if let Some(amnesia) = amnesia.filter(|_| !is_sole_voter(config.member, &machine)) {
+        } else if let Some(amnesia) = amnesia.filter(|_| !is_sole(&machine)) {
             raft.set_amnesia(amnesia);
         }
         let (first_request, first_forward) = random_first_ids(&entropy);
@@ -217,6 +219,13 @@ impl<B: Backend> Node<B> {
 pub fn is_sole_voter<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> bool {
     let conf = machine.conf_state();
     conf.voters.union(&conf.voters_outgoing).eq([&own])
+}
+
+/// Returns true if the log promotes a learner after `applied`. No other change can give a single
+/// voter a second one that has entries, because the snapshot for an added member commits the store.
+fn has_promotion(log: Option<&RecoveredLog>, applied: LogIndex) -> bool {
+    let entries = log.into_iter().flat_map(|log| &log.entries);
+    !promoted_members(entries.filter(|entry| entry.id.index > applied)).is_empty()
 }
 
 /// Creates the actor that compares this member's state with those of all voters.

@@ -38,7 +38,11 @@ use std::{
     time::Duration,
 };
 
-use fated_proto::fated::peer::{Position, PositionRequest, peer_message};
+use fated_proto::fated::{
+    command::{ConfChangeCommand, conf_change_command::Kind},
+    peer::{Position, PositionRequest, peer_message},
+};
+use prost::Message as _;
 
 use super::{
     NodeConfig,
@@ -52,7 +56,7 @@ use crate::{
     membership::Cluster,
     mutant,
     raft::{
-        Amnesia, Body, ConfState, EntryKind, Message, Raft,
+        Amnesia, Body, ConfState, Entry, EntryKind, Message, Raft,
         quorum::{self, VoteResult},
     },
 };
@@ -582,7 +586,15 @@ fn newest_conf(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> ConfState
 /// configuration. A quorum of that configuration has the entry of such a change.
 fn possible_voters(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> Vec<MemberId> {
     let Some(newest) = newest_report(raft, reports) else {
-        return Vec::new();
+        if !raft.conf_state().voters.iter().eq([&raft.id()]) {
+            return Vec::new();
+        }
+        // The only voter is that quorum. It may have lost the commit index of a promotion.
+        let applied = raft.applied().max(raft.first().index);
+        let pending = raft.entries(applied.next(), raft.last().index, usize::MAX);
+        let mut ids = promoted_members(pending.iter());
+        ids.retain(|id| raft.conf_state().learners.contains(id) && !reports.contains_key(id));
+        return ids;
     };
     let learners = newest_conf(raft, reports).learners;
     let has_change =
@@ -590,6 +602,16 @@ fn possible_voters(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> Vec<M
     let may_promote = reports.values().any(has_change);
     let ids = newest.non_voters.iter().copied().map(MemberId::new);
     ids.filter(|id| !reports.contains_key(id) && (may_promote || !learners.contains(id)))
+        .collect()
+}
+
+/// Returns the learners that these entries promote.
+pub(super) fn promoted_members<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<MemberId> {
+    entries
+        .filter(|entry| entry.kind == EntryKind::ConfChange)
+        .filter_map(|entry| ConfChangeCommand::decode(entry.data.clone()).ok())
+        .filter(|change| change.kind() == Kind::Promote)
+        .map(|change| MemberId::new(change.member_id))
         .collect()
 }
 

@@ -23,7 +23,7 @@ pub(super) fn remove(id: MemberId) -> Request {
     Request::MemberRemove(rpc::MemberRemoveRequest { id: id.get() })
 }
 
-fn promote(id: MemberId) -> Request {
+pub(super) fn promote(id: MemberId) -> Request {
     Request::MemberPromote(rpc::MemberPromoteRequest { id: id.get() })
 }
 

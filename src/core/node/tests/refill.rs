@@ -253,6 +253,39 @@ fn after_a_torn_write_the_report_of_the_leader_is_enough() {
     assert!(world.get(follower, "next").is_some());
 }
 
+/// Goal: the first member of a grown cluster does not drop a torn write as if it were the only
+/// voter. Method: only its log has the promotions, and a member without the write returns.
+#[test]
+fn a_torn_write_is_kept_if_only_the_log_has_the_promotions() {
+    let config = NodeConfig {
+        batch_interval: Duration::from_secs(3600),
+        learners_max: 2,
+        ..members::quick()
+    };
+    let mut world = TestCluster::new(1, config);
+    world.run_until("ready", TestCluster::all_ready);
+    for _ in 0..2 {
+        world.join(0, true);
+        world.run_for(3 * SECOND);
+    }
+    for at in [1, 2] {
+        let request = members::promote(world.members[at].id);
+        world.call(0, request).expect("promoted");
+        world.run_for(3 * SECOND);
+    }
+    world.put(0, "earlier", "y").expect("written");
+    world.kill(2);
+    world.put(0, "paid", &"y".repeat(2000)).expect("written");
+    world.kill(0);
+    world.kill(1);
+    world.tear(0);
+    world.boot(0);
+    world.boot(2);
+    world.assert_stays_without_leader(10);
+    world.boot(1);
+    world.assert_heals();
+}
+
 #[test]
 fn the_timeout_for_torn_writes_lets_a_majority_go_on() {
     let (mut world, [_, b, c]) = with_a_write_on_two(NodeConfig {
