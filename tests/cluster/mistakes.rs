@@ -411,6 +411,22 @@ fn a_forgotten_force_removes_no_member() {
     cluster.members[0].start();
 }
 
+/// Goal: the flag removes no later member whose addition is only in the log.
+#[test]
+fn a_forgotten_force_removes_no_member_of_the_log() {
+    let builder = Cluster::builder(1).flag("--backend-batch-interval=1h");
+    let mut cluster = builder.start();
+    // A member that never starts needs no snapshot, which would commit the store.
+    let url = cluster.joining_member().plan().peer_url();
+    let member = &mut cluster.members[0];
+    member.kill();
+    member.plan_mut().flags.push(FORCE.to_owned());
+    member.start();
+    wait_for(TIMEOUT, || member.client().member_add(&url, true).ok()).unwrap();
+    member.kill();
+    assert_exits(member, "is still set");
+}
+
 /// Goal: the flag removes no later member if it has been set since a start without data.
 #[test]
 fn a_force_without_data_removes_no_later_member() {

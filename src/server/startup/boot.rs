@@ -250,7 +250,8 @@ fn identify_member(
             return Ok(None);
         }
     }
-    if recovered.is_some() {
+    if let Some(stored) = &recovered {
+        let cluster = duplicates::with_logged_changes(cluster, view, stored)?;
         duplicates::reject_copy(config, &cluster, &node_config, access)?;
         duplicates::reject_split(config, &cluster, &node_config, access)?;
         duplicates::check_force(config, &cluster, &node_config, access)?;

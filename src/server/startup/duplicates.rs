@@ -18,11 +18,16 @@ use std::{
 };
 
 use fated_core::{
+    backend::View,
     kernel::{DiskError, Fault, MemberId},
     membership::{Cluster, Member, parse_initial_cluster},
     node::{NodeConfig, OUTDATED_PREFIX},
+    raft::EntryKind,
+    wal::RecoveredLog,
 };
 use fated_lmdb::{disk_error, if_present, is_present, sync_path};
+use fated_proto::fated::command::{ConfChangeCommand, conf_change_command::Kind};
+use prost::Message;
 use serde_json::json;
 
 use super::{
@@ -30,6 +35,7 @@ use super::{
     boot::{INITIAL_TIMEOUT, JOIN_TIMEOUT},
     cluster_info::{self, IS_FORCED, PeerAccess},
     identity::{read_marker, replace_file, write_marker},
+    storage::Store,
 };
 use crate::{
     config::ServerConfig,
@@ -129,6 +135,48 @@ pub(super) fn reject_duplicate(node: &NodeConfig, access: PeerAccess<'_>) -> Res
 fn runs_at(url: &str, node: &NodeConfig, access: PeerAccess<'_>) -> bool {
     cluster_info::inquire(url, access, INITIAL_TIMEOUT)
         .is_ok_and(|(running, id)| (running.cluster, id) == (node.cluster, node.member))
+}
+
+/// Returns the members of the store after the changes that only the log has. A removal counts only
+/// if it is known to be committed, because its member may still vote. The store remains unchanged.
+pub(super) fn with_logged_changes(
+    mut cluster: Cluster,
+    mut view: View<Store>,
+    log: &RecoveredLog,
+) -> Result<Cluster, Fault> {
+    // The node rejects a log without a store.
+    if cluster.members().next().is_none() {
+        return Ok(cluster);
+    }
+    let applied = view.consistent_durable()?.index;
+    let later = log.entries.iter().filter(|entry| entry.id.index > applied);
+    for entry in later.filter(|entry| entry.kind == EntryKind::ConfChange) {
+        let Ok(change) = ConfChangeCommand::decode(entry.data.clone()) else {
+            continue;
+        };
+        let (kind, id) = (change.kind(), MemberId::new(change.member_id));
+        // The state machine skips an invalid change too.
+        let _ = match kind {
+            Kind::AddVoter | Kind::AddLearner => {
+                let member = Member {
+                    id,
+                    name: change.name,
+                    peer_urls: change.peer_urls,
+                    client_urls: change.client_urls,
+                    learner: kind == Kind::AddLearner,
+                };
+                cluster.apply_add(&mut view, member)
+            }
+            Kind::Promote => cluster.apply_promote(&mut view, id),
+            Kind::Update => cluster.apply_update(&mut view, id, change.peer_urls),
+            Kind::Remove | Kind::ForceNewCluster if entry.id.index > log.hard_state.commit => {
+                continue;
+            }
+            Kind::Remove => cluster.apply_remove(&mut view, id),
+            Kind::ForceNewCluster => cluster.apply_force_new_cluster(&mut view, id),
+        };
+    }
+    Ok(cluster)
 }
 
 /// Rejects a copy of the directory of a member that still runs at its own peer URLs, and a
