@@ -22,7 +22,7 @@ use crate::{
     backend::Backend,
     kernel::{Fault, LogIndex, MemberId, RequestId},
     node::mail::encode_change,
-    raft::{Entry, EntryKind},
+    raft::{Entry, EntryKind, Raft},
     wal::RecoveredLog,
 };
 
@@ -73,6 +73,20 @@ pub(super) fn proposal(own_id: MemberId) -> Bytes {
         ..ConfChangeCommand::default()
     };
     encode_change(RequestId::ZERO, own_id, change)
+}
+
+/// Treats all other members as removed while the force is pending. The entries before it can list
+/// them again, and their leader would keep this member from being elected.
+pub(super) fn exclude_others(
+    raft: &Raft,
+    members: &mut Vec<(MemberId, Vec<String>)>,
+    removed: &mut Vec<MemberId>,
+) {
+    if raft.is_forced() {
+        let ids = members.iter().map(|(id, _)| *id);
+        removed.extend(ids.filter(|id| *id != raft.id()));
+        members.retain(|(id, _)| *id == raft.id());
+    }
 }
 
 fn removes(entry: &Entry, own_id: MemberId) -> bool {

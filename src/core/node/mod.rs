@@ -380,8 +380,9 @@ impl<B: Backend> Node<B> {
                 self.watches.on_input(input, self.applier.machine(), cx);
             }
             Mail::Leases(input) => self.leases.on_input(input, self.applier.machine_mut(), cx),
-            Mail::Peers(input) => {
-                if matches!(input, PeersInput::Members { .. }) {
+            Mail::Peers(mut input) => {
+                if let PeersInput::Members { members, removed } = &mut input {
+                    force_new_cluster::exclude_others(self.consensus.raft(), members, removed);
                     let conf = self.consensus.raft().conf_state();
                     self.peers.update_history(self.applier.machine(), conf, cx);
                 }

@@ -347,6 +347,28 @@ fn one_member_can_force_a_new_cluster() {
     }
 }
 
+/// Goal: a forced member does not follow a running member whose addition is only in its log.
+#[test]
+fn a_forced_member_ignores_a_member_of_its_log() {
+    let config = NodeConfig {
+        batch_interval: Duration::from_secs(3600),
+        ..quick()
+    };
+    let mut world = TestCluster::new(2, config);
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(3 * SECOND);
+    let leader = world.leader().expect("there is a leader");
+    world.join(leader, false);
+    world.run_for(3 * SECOND);
+    let own = 1 - leader;
+    world.put(own, "a", "1").expect("acknowledged");
+    (0..2).for_each(|at| world.kill(at));
+    world.config.force_new_cluster = true;
+    world.boot(own);
+    world.run_until("it serves", |world| world.members[own].ready);
+    assert_eq!(world.leader(), Some(own));
+}
+
 /// Goal: a removed member cannot force a new cluster, and reports the reason.
 #[test]
 fn a_removed_member_does_not_force_new_cluster() {
