@@ -236,7 +236,8 @@ fn alarms(status: &StatusResponse) -> Vec<AlarmType> {
 }
 
 /// Reads a key to test that the core responds. A serializable read that is rejected with
-/// `TooManyRequests` counts as a success, because a busy member is alive.
+/// `TooManyRequests` counts as a success, because a busy member is alive. So does one rejected with
+/// `Corrupt`: after a restart, that member would serve its state until all voters have reported.
 async fn read(handle: &Handle, serializable: bool) -> Result<(), String> {
     let request = Request::Range(RangeRequest {
         key: Bytes::from_static(b"\0"),
@@ -248,7 +249,7 @@ async fn read(handle: &Handle, serializable: bool) -> Result<(), String> {
     match handle.call(Credentials::MEMBER, request).await {
         // A proxy has no credentials, and the rejection shows that its member serves.
         Ok(_) | Err(ApiError::UserEmpty) => Ok(()),
-        Err(ApiError::TooManyRequests) if serializable => Ok(()),
+        Err(ApiError::TooManyRequests | ApiError::Corrupt) if serializable => Ok(()),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -189,6 +189,18 @@ async fn a_member_is_alive_and_not_ready_during_a_refill() {
     assert!(message.contains(failed), "{message}");
 }
 
+/// Goal: a liveness probe does not restart a member that refuses to serve a doubtful state.
+#[tokio::test]
+async fn without_a_majority_state_a_member_is_alive_and_not_ready() {
+    let handle = start(Core {
+        reads: [Some(Err(ApiError::Corrupt)); 2],
+        ..healthy()
+    });
+    assert_eq!(fetch(&handle, "/livez").await.0, 200);
+    assert_eq!(fetch(&handle, "/readyz").await.0, 503);
+    assert_eq!(fetch(&handle, "/health").await.0, 503);
+}
+
 #[tokio::test]
 async fn a_disk_that_hangs_fails_livez_only_after_the_bound() {
     let mut core = healthy();
