@@ -174,13 +174,15 @@ fn an_export_needs_the_log() {
 fn a_member_without_data_is_not_exported() {
     let home = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::builder(3).start();
+    // The remaining member must report that the empty one has run.
+    cluster.settle();
     let [empty, others @ ..] = &mut cluster.members[..] else {
         unreachable!("the cluster has three members");
     };
     empty.kill();
     others[0].kill();
     std::fs::remove_dir_all(&empty.plan().data_dir).unwrap();
-    empty.spawn();
+    empty.spawn_with_long_inquiries();
     empty.wait_log("does not vote until these members report", WAIT_TIMEOUT);
     empty.kill();
     let data_dir = empty.plan().data_dir.display();

@@ -318,8 +318,9 @@ fn a_member_that_lost_its_volume_returns_under_its_id() {
         let response = client.put("key", "value").unwrap();
         revision = response.header.unwrap().revision;
     }
-    // An initial member, whose flags do not list the fourth one, and a member with `--join`.
-    for at in [cluster.leader(), 3] {
+    // A member with `--join`, and an initial member, whose flags do not list the fourth one. That
+    // one comes last, because it must not lead with the heartbeat interval of long inquiries.
+    for at in [3, cluster.leader()] {
         cluster.settle();
         let member = &mut cluster.members[at];
         let before = id(member);
@@ -329,7 +330,10 @@ fn a_member_that_lost_its_volume_returns_under_its_id() {
             assert_log_is_salvaged(member, revision);
         }
         fs::remove_dir_all(&member.plan().data_dir).unwrap();
-        member.spawn();
+        match member.plan().join.is_some() {
+            true => member.spawn(),
+            false => member.spawn_with_long_inquiries(),
+        }
         member.wait_log("this member has run before and has no data", TIMEOUT);
         assert_refilled(member);
         assert_eq!(id(member), before);
