@@ -1,6 +1,6 @@
 //! Starts with a directory or a flag that would split a cluster.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, net::TcpListener, path::Path, process::Command, time::Instant};
 
 use fated::pb::etcdserverpb::DefragmentRequest;
 
@@ -484,4 +484,18 @@ fn a_second_cluster_with_the_same_id_does_not_start() {
     }
     cluster.members[0].start();
     assert_exits(&mut cluster.members[1], "a separate cluster");
+}
+
+/// Goal: a single member does not miss a separate cluster that replies late. Method: a listener
+/// never replies, so the start must last for the whole timeout of 3 s.
+#[test]
+fn a_single_member_waits_for_the_reply_of_another_initial_member() {
+    let mut member = Server::single(&[]);
+    assert!(member.terminate(TIMEOUT).success());
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let other = format!(",other=http://{}", silent.local_addr().unwrap());
+    member.plan_mut().initial_cluster.push_str(&other);
+    let start = Instant::now();
+    member.start();
+    assert!(start.elapsed().as_secs() >= 2);
 }

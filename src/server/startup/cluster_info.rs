@@ -109,6 +109,16 @@ pub(super) type InquiryResult = Result<(RunningCluster, MemberId), String>;
 
 /// Sends a request to one URL.
 pub(super) fn inquire(url: &str, access: PeerAccess<'_>, timeout: Duration) -> InquiryResult {
+    inquire_with_timeouts(url, access, timeout, timeout)
+}
+
+/// Runs [`inquire`] with at least `reply_timeout` for a process that has accepted the connection.
+pub(super) fn inquire_with_timeouts(
+    url: &str,
+    access: PeerAccess<'_>,
+    timeout: Duration,
+    reply_timeout: Duration,
+) -> InquiryResult {
     let address = PeerAddress::parse(url);
     let address = address.ok_or("only http(s)://host:port and unix(s)://path are supported")?;
     let (tls, timeout) = match address.is_secure {
@@ -120,6 +130,7 @@ pub(super) fn inquire(url: &str, access: PeerAccess<'_>, timeout: Duration) -> I
         true => Err(NO_TLS_ERROR),
         false => Ok(tls),
     };
+    let reply_timeout = Some(timeout.max(reply_timeout) + access.extra_time);
     let timeout = timeout + access.extra_time;
     let host = address.host();
     let text = |error: std::io::Error| error.to_string();
@@ -129,14 +140,14 @@ pub(super) fn inquire(url: &str, access: PeerAccess<'_>, timeout: Duration) -> I
                 .with_retry_interval(timeout / 4)
                 .from(access.source);
             let stream = dialer.connect_blocking(target).map_err(text)?;
-            stream.set_read_timeout(Some(timeout)).map_err(text)?;
-            stream.set_write_timeout(Some(timeout)).map_err(text)?;
+            stream.set_read_timeout(reply_timeout).map_err(text)?;
+            stream.set_write_timeout(reply_timeout).map_err(text)?;
             exchange_with_optional_tls(stream, host, tls?).map_err(text)?
         }
         SocketTarget::Unix(path) => {
             let stream = UnixStream::connect(path).map_err(text)?;
-            stream.set_read_timeout(Some(timeout)).map_err(text)?;
-            stream.set_write_timeout(Some(timeout)).map_err(text)?;
+            stream.set_read_timeout(reply_timeout).map_err(text)?;
+            stream.set_write_timeout(reply_timeout).map_err(text)?;
             exchange_with_optional_tls(stream, host, tls?).map_err(text)?
         }
     }

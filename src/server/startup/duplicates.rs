@@ -251,7 +251,15 @@ pub(super) fn reject_split(
     let initial = parse_initial_cluster(&config.initial_cluster).unwrap_or_default();
     let urls = initial.values().flatten();
     for url in urls.filter(|url| !advertised.contains(url)) {
-        let Ok((running, id)) = cluster_info::inquire(url, access, INITIAL_TIMEOUT) else {
+        // No later check finds the split, so a busy member gets more time. An own URL in another
+        // spelling leads to this process, which does not reply during its boot.
+        let reply_timeout = match initial.get(&node.name).is_some_and(|own| own.contains(url)) {
+            true => INITIAL_TIMEOUT,
+            false => JOIN_TIMEOUT,
+        };
+        let reply =
+            cluster_info::inquire_with_timeouts(url, access, INITIAL_TIMEOUT, reply_timeout);
+        let Ok((running, id)) = reply else {
             continue;
         };
         // The list of a new member is incomplete until that has applied its own publication.
