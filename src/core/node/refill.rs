@@ -10,6 +10,8 @@
 //! The voters are those of the report with the highest applied index. That report can be outdated,
 //! for example if removed members still run. So the member also waits for each member that it had
 //! at its start, if that report does not list it, or lists it as a learner that may be promoted.
+//! With two voters, the member and a third voter can be a quorum before the other voter has applied
+//! that change. So the member also waits for a voter that only an unapplied entry adds or promotes.
 //!
 //! If a majority has lost its logs, no remaining log may have the last acknowledged writes. A
 //! member without bounds therefore reports the last entry that its discarded files show, and
@@ -225,7 +227,7 @@ impl Refill {
     fn on_report(
         &mut self,
         from: MemberId,
-        position: Position,
+        mut position: Position,
         raft: &mut Raft,
         cx: &mut Context<'_, Mail>,
     ) {
@@ -241,6 +243,13 @@ impl Refill {
         // With a term, this process may have proposed the publication.
         if position.has_seen_requester && raft.term().is_zero() {
             self.founding_timeout = None;
+        }
+        // An added voter has entries only after a snapshot, whose sender has it in its store.
+        if raft.amnesia() == Some(Amnesia::LastWrite) {
+            let conf = position.conf_state.as_ref().map(ConfState::from);
+            let learners = conf.map(|conf| conf.learners).unwrap_or_default();
+            (position.non_voters)
+                .retain(|id| self.known.contains(id) || learners.contains(&MemberId::new(*id)));
         }
         reports.insert(from, position);
         self.maybe_set_bounds(raft, cx);
@@ -516,6 +525,12 @@ fn position(
     });
     let applied = raft.applied().max(raft.first().index);
     let pending = raft.entries(applied.next(), last.index, usize::MAX);
+    // The requester may have lost every record of these members.
+    if raft.conf_state().is_voter(from) {
+        let added = pending_voters(raft.conf_state(), &pending).into_iter();
+        let added = added.filter(|id| !raft.conf_state().is_voter(*id));
+        non_voters.extend(added.map(MemberId::get));
+    }
     let requester = cluster.get(from);
     Position {
         round,
@@ -582,37 +597,83 @@ fn newest_conf(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> ConfState
     reported.map_or_else(|| raft.conf_state().clone(), ConfState::from)
 }
 
-/// Returns the known members that have not reported, and may have become voters after the newest
+/// Returns the members that have not reported, and may have become voters after the newest
 /// configuration. A quorum of that configuration has the entry of such a change.
 fn possible_voters(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> Vec<MemberId> {
     let Some(newest) = newest_report(raft, reports) else {
-        if !raft.conf_state().voters.iter().eq([&raft.id()]) {
-            return Vec::new();
-        }
-        // The only voter is that quorum. It may have lost the commit index of a promotion.
-        let applied = raft.applied().max(raft.first().index);
-        let pending = raft.entries(applied.next(), raft.last().index, usize::MAX);
-        let mut ids = promoted_members(pending.iter());
+        let mut ids = possibly_promoted(raft, reports);
         ids.retain(|id| raft.conf_state().learners.contains(id) && !reports.contains_key(id));
         return ids;
     };
     let learners = newest_conf(raft, reports).learners;
-    let has_change =
-        |report: &Position| report.has_pending_change && report.last_index > newest.applied;
-    let may_promote = reports.values().any(has_change);
-    let ids = newest.non_voters.iter().copied().map(MemberId::new);
+    let has_change = |report: &&Position| has_change_after(report, newest.applied);
+    let changes = Vec::from_iter(reports.values().filter(has_change));
+    let may_promote = !changes.is_empty();
+    // The newest report may be that of a learner without the entry of the change.
+    let sources = changes.into_iter().chain([newest]);
+    let sources = sources.filter(|report| report.conf_state == newest.conf_state);
+    let ids = BTreeSet::from_iter(sources.flat_map(|report| &report.non_voters));
+    let ids = ids.into_iter().copied().map(MemberId::new);
     ids.filter(|id| !reports.contains_key(id) && (may_promote || !learners.contains(id)))
+        .collect()
+}
+
+/// Returns true if the log of the sender may have an unapplied change after `index`.
+fn has_change_after(report: &Position, index: u64) -> bool {
+    report.has_pending_change && report.last_index > index
+}
+
+/// Returns the learners that may have formed a quorum with this member alone, if its configuration
+/// is the newest one. The commit index of their promotion may be lost with its last write.
+fn possibly_promoted(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> Vec<MemberId> {
+    let conf = raft.conf_state();
+    if conf.voters.len() > 2 || !conf.voters.contains(&raft.id()) {
+        return Vec::new();
+    }
+    let (applied, last) = (raft.applied().max(raft.first().index), raft.last().index);
+    let pending = raft.entries(applied.next(), last, usize::MAX);
+    let has_change = |after: LogIndex| reports.values().any(|it| has_change_after(it, after.get()));
+    // A change of two voters is committed only if both have had its entry.
+    if conf.voters.len() == 2 && !has_change(applied) {
+        return Vec::new();
+    }
+    // The lost write may have had the change itself.
+    if has_change(last) && conf_changes(pending.iter()).next().is_none() {
+        return conf.learners.iter().copied().collect();
+    }
+    promoted_members(pending.iter())
+}
+
+/// Returns the voters that unapplied entries add or promote, if these can form a quorum with a
+/// single voter of `conf`.
+fn pending_voters(conf: &ConfState, pending: &[Entry]) -> Vec<MemberId> {
+    let changes = Vec::from_iter(conf_changes(pending.iter()));
+    if conf.voters.len() > 2 && changes.len() < 2 {
+        return Vec::new();
+    }
+    changes
+        .iter()
+        .filter(|change| matches!(change.kind(), Kind::AddVoter | Kind::Promote))
+        .map(|change| MemberId::new(change.member_id))
         .collect()
 }
 
 /// Returns the learners that these entries promote.
 pub(super) fn promoted_members<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<MemberId> {
-    entries
-        .filter(|entry| entry.kind == EntryKind::ConfChange)
-        .filter_map(|entry| ConfChangeCommand::decode(entry.data.clone()).ok())
+    conf_changes(entries)
         .filter(|change| change.kind() == Kind::Promote)
         .map(|change| MemberId::new(change.member_id))
         .collect()
+}
+
+/// Decodes the changes that name a member. The end of a joint configuration names none.
+fn conf_changes<'a>(
+    entries: impl Iterator<Item = &'a Entry>,
+) -> impl Iterator<Item = ConfChangeCommand> {
+    entries
+        .filter(|entry| entry.kind == EntryKind::ConfChange)
+        .filter_map(|entry| ConfChangeCommand::decode(entry.data.clone()).ok())
+        .filter(|change| change.member_id != 0)
 }
 
 /// Returns the voters and the possible voters that have not reported.

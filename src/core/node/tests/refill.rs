@@ -286,6 +286,48 @@ fn a_torn_write_is_kept_if_only_the_log_has_the_promotions() {
     world.assert_heals();
 }
 
+/// Goal: two voters do not drop a write that one of them has acknowledged with a third. Method: the
+/// other voter stops before it stores the commit index of the change.
+#[test]
+fn a_write_is_kept_if_only_an_unapplied_change_has_its_second_voter() {
+    for (is_promoted, is_torn) in [(true, true), (true, false), (false, false)] {
+        let config = NodeConfig {
+            batch_interval: Duration::from_secs(3600),
+            founding_timeout: Duration::from_secs(2),
+            ..members::quick()
+        };
+        let mut world = TestCluster::new(2, config);
+        world.run_until("ready", TestCluster::all_ready);
+        world.run_for(3 * SECOND);
+        let a = world.leader().expect("a leader");
+        let b = 1 - a;
+        let c = world.join(a, is_promoted);
+        if is_promoted {
+            world.run_for(3 * SECOND);
+            let request = members::promote(world.members[c].id);
+            world.call(a, request).expect("promoted");
+        }
+        world.kill(b);
+        world.run_until("joined", |world| world.members[c].ready);
+        world.put(a, "paid", &"y".repeat(2000)).expect("written");
+        world.kill(a);
+        world.kill(c);
+        world.boot(b);
+        world.run_for(SECOND);
+        if is_torn {
+            world.tear(a);
+            world.boot(a);
+        } else {
+            world.members[a].disk = Disk::default();
+            world.members[a].joined = Some(world.config.initial_members.clone());
+            world.boot_with(a, Some(Remains::default()));
+        }
+        world.assert_stays_without_leader(10);
+        world.boot(c);
+        world.assert_heals();
+    }
+}
+
 #[test]
 fn the_timeout_for_torn_writes_lets_a_majority_go_on() {
     let (mut world, [_, b, c]) = with_a_write_on_two(NodeConfig {
