@@ -119,8 +119,8 @@ impl<B: Backend> Node<B> {
         if forces_new_cluster && !mutant!("forced-serves-at-once") {
             frontend.hold();
         }
-        frontend.set_startup_state(startup_state(config.member, &machine));
-        let replay_end = Some(raft.committed());
+        let (state, replay_end) = plan_replay(&raft, &machine, is_sole(&machine));
+        frontend.set_startup_state(state);
         let peers = peers.with_election(config.election);
         let peers = peers.with_process(config, raft.term());
         Ok(Self {
@@ -149,7 +149,7 @@ impl<B: Backend> Node<B> {
             advisories: Advisories::new(MemberNames::from_config(&config.initial_members)),
             keeps_writers: config.keeps_writers,
             started: false,
-            replay_end,
+            replay_end: Some(replay_end),
             advance_ticks: advance_ticks(config, new),
             boot_peers,
         })
@@ -201,13 +201,17 @@ impl<B: Backend> Node<B> {
         self
     }
 
-    /// Serves local reads once the log is replayed, if only the log has the publication of this
-    /// member. Its store lacks the publication if it has stopped before the next batch.
+    /// Serves local reads once the log is replayed, if this member is the only voter or only the
+    /// log has its publication. The store lacks that if the member has stopped before a batch.
     pub(super) fn finish_replay(&mut self, cx: &mut Context<'_, Mail>) {
         let machine = self.applier.machine();
+        let applied = machine.applied_index();
+        // The entries after the addition of a voter may wait for a quorum.
+        let needs_quorum =
+            || applied >= self.consensus.raft().committed() && !is_sole_voter(self.member, machine);
         let end = self
             .replay_end
-            .take_if(|end| machine.applied_index() >= *end);
+            .take_if(|end| applied >= *end || needs_quorum());
         if end.is_some() && startup_state(self.member, machine) == StartupState::Data {
             self.frontend.release_early_calls(cx);
         }
@@ -260,6 +264,21 @@ fn startup_state<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> Startu
         // A removed member serves the state that it had at its removal.
         None if cluster.is_removed(own) => StartupState::Data,
         None => StartupState::Nothing,
+    }
+}
+
+/// Returns the state that decides whether local reads wait, and the last index of the replay. The
+/// only voter commits its whole log without a quorum, so its reads wait for that. A snapshot would
+/// otherwise lack acknowledged writes, because the commit index in the log is behind them.
+fn plan_replay<B: Backend>(
+    raft: &Raft,
+    machine: &StateMachine<B>,
+    is_sole: bool,
+) -> (StartupState, LogIndex) {
+    let (state, last) = (startup_state(raft.id(), machine), raft.last().index);
+    match is_sole && state == StartupState::Data && machine.applied_index() < last {
+        true => (StartupState::InitialMembers, last),
+        false => (state, raft.committed()),
     }
 }
 

@@ -139,7 +139,7 @@ pub struct Node<B: Backend> {
     /// Whether writes proposed by this member are to record the user and the time of the write.
     keeps_writers: bool,
     started: bool,
-    /// Commit index at boot, until it is applied.
+    /// Last index of the replay at boot, until that has ended.
     replay_end: Option<LogIndex>,
     advance_ticks: u32,
     /// Peer URLs of the members, as known at boot.

@@ -6,7 +6,7 @@
 //! call timeout, so that clients try another member.
 //!
 //! A member that has served before responds at once, even without a quorum. After a disaster, its
-//! operator needs to read and save that data.
+//! operator needs to read and save that data. The only voter first applies the rest of its log.
 
 use std::collections::VecDeque;
 
@@ -21,7 +21,7 @@ use crate::{
 pub enum StartupState {
     /// Not even the member list: the member joins a cluster.
     Nothing,
-    /// The initial members of the cluster, and no data.
+    /// The members of the cluster, and no data that may be shown yet.
     InitialMembers,
     /// Data: the member has served before.
     Data,

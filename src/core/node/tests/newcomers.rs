@@ -207,3 +207,34 @@ fn a_new_member_without_quorum_returns_errors() {
         world.streams.contains(&(stream, item))
     });
 }
+
+/// Goal: local reads of the only voter include the writes that only its log has after a crash.
+/// They do not wait for entries that need a voter that the log adds.
+#[test]
+fn the_only_voter_applies_its_log_before_local_reads() {
+    for adds_voter in [false, true] {
+        let mut world = TestCluster::new(1, NodeConfig::default());
+        world.run_until("ready", TestCluster::all_ready);
+        world.put(0, "a", "1").expect("written");
+        world.run_for(SECOND);
+        world.put(0, "a", "2").expect("written");
+        if adds_voter {
+            let add = Request::MemberAdd(rpc::MemberAddRequest {
+                peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
+                is_learner: false,
+            });
+            world.call(0, add).expect("added");
+            world.send(0, Request::Put(put("a", "3")));
+            world.run_until("an entry without a quorum", |world| {
+                let raft = world.members[0].node.as_ref().expect("running").raft();
+                raft.durable().index > raft.committed()
+            });
+        }
+        world.kill(0);
+        world.boot(0);
+        match world.call(0, read("a")) {
+            Ok(Response::Range(response)) => assert_eq!(response.kvs[0].value, "2"),
+            other => panic!("{adds_voter}: {other:?}"),
+        }
+    }
+}
