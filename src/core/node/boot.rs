@@ -85,11 +85,11 @@ impl<B: Backend> Node<B> {
         let forces_new_cluster = force_new_cluster::prepare(config, log.as_mut(), &machine)?;
         let may_have_grown = has_promotion(log.as_ref(), machine.applied_index());
         let is_sole = |it: &StateMachine<B>| !may_have_grown && is_sole_voter(config.member, it);
+        let is_alone = forces_new_cluster || is_sole(&machine);
         let (snapshot_at, log_bytes) = log_usage(log.as_ref(), machine.applied_index());
         let (recovered, journal) = match log {
             None => create(config, &mut machine)?,
             Some(log) => {
-                let is_alone = forces_new_cluster || is_sole(&machine);
                 let lasting = if is_alone { recorded } else { amnesia };
                 restore(config, log, lasting, &machine)?
             }
@@ -119,7 +119,7 @@ impl<B: Backend> Node<B> {
         if forces_new_cluster && !mutant!("forced-serves-at-once") {
             frontend.hold();
         }
-        let (state, replay_end) = plan_replay(&raft, &machine, is_sole(&machine));
+        let (state, replay_end) = plan_replay(&raft, &machine, is_alone);
         frontend.set_startup_state(state);
         let peers = peers.with_election(config.election);
         let peers = peers.with_process(config, raft.term());
@@ -204,14 +204,16 @@ impl<B: Backend> Node<B> {
     /// Serves local reads once the log is replayed, if this member is the only voter or only the
     /// log has its publication. The store lacks that if the member has stopped before a batch.
     pub(super) fn finish_replay(&mut self, cx: &mut Context<'_, Mail>) {
-        let machine = self.applier.machine();
+        let (raft, machine) = (self.consensus.raft(), self.applier.machine());
         let applied = machine.applied_index();
-        // The entries after the addition of a voter may wait for a quorum.
-        let needs_quorum =
-            || applied >= self.consensus.raft().committed() && !is_sole_voter(self.member, machine);
+        // The entries after the addition of a voter may wait for a quorum. A learner can show a
+        // loss after the boot, and then this member may never lead.
+        let is_alone = || raft.is_forced() || is_sole_voter(self.member, machine);
+        let is_blocked =
+            || applied >= raft.committed() && (raft.amnesia().is_some() || !is_alone());
         let end = self
             .replay_end
-            .take_if(|end| applied >= *end || needs_quorum());
+            .take_if(|end| applied >= *end || is_blocked());
         if end.is_some() && startup_state(self.member, machine) == StartupState::Data {
             self.frontend.release_early_calls(cx);
         }
@@ -276,7 +278,9 @@ fn plan_replay<B: Backend>(
     is_sole: bool,
 ) -> (StartupState, LogIndex) {
     let (state, last) = (startup_state(raft.id(), machine), raft.last().index);
-    match is_sole && state == StartupState::Data && machine.applied_index() < last {
+    // With amnesia, it may never lead.
+    let can_commit = is_sole && raft.amnesia().is_none();
+    match can_commit && state == StartupState::Data && machine.applied_index() < last {
         true => (StartupState::InitialMembers, last),
         false => (state, raft.committed()),
     }

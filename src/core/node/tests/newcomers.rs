@@ -238,3 +238,44 @@ fn the_only_voter_applies_its_log_before_local_reads() {
         }
     }
 }
+
+/// Goal: local reads of a forced member include the writes that only its log has.
+#[test]
+fn a_forced_member_applies_its_log_before_local_reads() {
+    let mut world = TestCluster::new(2, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let own = world.leader().expect("a leader");
+    world.put(own, "a", "1").expect("written");
+    world.run_for(SECOND);
+    world.put(own, "a", "2").expect("written");
+    (0..2).for_each(|at| world.kill(at));
+    world.config.force_new_cluster = true;
+    world.boot(own);
+    match world.call(own, read("a")) {
+        Ok(Response::Range(response)) => assert_eq!(response.kvs[0].value, "2"),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Goal: the only voter serves local reads if a loss keeps it from committing its log.
+#[test]
+fn the_only_voter_serves_local_reads_with_amnesia() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    world.put(0, "a", "1").expect("written");
+    let mut lost = world.members[0]
+        .node
+        .as_ref()
+        .expect("running")
+        .raft()
+        .last();
+    lost.index = lost.index.next();
+    world.kill(0);
+    let remains = crate::wal::Remains {
+        last: Some(lost),
+        ..Default::default()
+    };
+    world.boot_with(0, Some(remains));
+    world.call(0, read("a")).expect("a local read");
+}
