@@ -214,7 +214,8 @@ pub struct Position {
     /// Whether the sender's state shows that the requester has run.
     #[prost(bool, tag = "9")]
     pub has_seen_requester: bool,
-    /// Those of `known` that the sender has neither as voters nor as removed.
+    /// Those of `known` that the sender has neither as voters nor as removed. A voter also
+    /// receives the members that may form a quorum with it after the pending changes.
     #[prost(uint64, repeated, tag = "12")]
     pub non_voters: ::prost::alloc::vec::Vec<u64>,
     /// Whether the sender's log has a change of the configuration after `applied`.

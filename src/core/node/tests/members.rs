@@ -8,11 +8,11 @@ use crate::{
     raft::ProgressState,
 };
 
-fn url(at: usize) -> String {
+pub(super) fn url(at: usize) -> String {
     format!("http://127.0.0.1:{at}")
 }
 
-fn add(at: usize, is_learner: bool) -> Request {
+pub(super) fn add(at: usize, is_learner: bool) -> Request {
     Request::MemberAdd(rpc::MemberAddRequest {
         peer_ur_ls: vec![url(at)],
         is_learner,

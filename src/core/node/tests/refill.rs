@@ -1,6 +1,7 @@
 //! Tests of members that have lost votes or acknowledged entries.
 
 mod added;
+mod changes;
 
 use super::*;
 use crate::{
@@ -326,6 +327,51 @@ fn a_write_is_kept_if_only_an_unapplied_change_has_its_second_voter() {
         world.boot(c);
         world.assert_heals();
     }
+}
+
+/// Goal: uncommitted entries that only a learner has do not block the election of the other voter.
+#[test]
+fn a_learner_does_not_bound_a_loss_beside_an_intact_voter() {
+    let mut world = TestCluster::new(2, members::quick());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    let a = world.leader().expect("a leader");
+    let learner = world.join(a, true);
+    world.run_until("joined", TestCluster::all_ready);
+    world.put(a, "paid", "y").expect("written");
+    world.kill(1 - a);
+    world.send(a, large_put());
+    world.run_for(SECOND / 10);
+    world.kill(a);
+    world.members[a].disk = Disk::default();
+    world.members[a].joined = world.members[learner].joined.clone();
+    world.boot_with(a, Some(Remains::default()));
+    world.run_for(SECOND);
+    world.boot(1 - a);
+    world.run_until("refilled", TestCluster::all_ready);
+    assert!(world.get(a, "paid").is_some());
+}
+
+/// Goal: a voter that was rolled back is not elected while a learner has applied later writes.
+#[test]
+fn a_learner_bounds_a_loss_if_it_has_applied_more_than_the_voters() {
+    let mut world = TestCluster::new(2, members::quick());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    let a = world.leader().expect("a leader");
+    let (b, learner) = (1 - a, world.join(a, true));
+    world.run_until("joined", TestCluster::all_ready);
+    let older = world.copy_disk(b);
+    world.put(a, "paid", "y").expect("written");
+    world.run_for(3 * SECOND);
+    [a, b, learner].into_iter().for_each(|at| world.kill(at));
+    (world.members[a].disk, world.members[b].disk) = (Disk::default(), older);
+    world.members[a].joined = world.members[learner].joined.clone();
+    world.boot(learner);
+    world.boot_with(a, Some(Remains::default()));
+    world.run_for(SECOND);
+    world.boot(b);
+    world.assert_stays_without_leader(10);
 }
 
 #[test]
