@@ -20,6 +20,8 @@ pub struct Clock {
     wall_offset: i64,
     /// Local time of the last boot.
     boot: u64,
+    /// Monotonic time after the last forward jump since the boot.
+    pub jumped_to: Instant,
 }
 
 impl Clock {
@@ -31,6 +33,7 @@ impl Clock {
             rate_ppm,
             wall_offset: wall_offset_nanos,
             boot: 0,
+            jumped_to: Instant::ZERO,
         }
     }
 
@@ -43,7 +46,7 @@ impl Clock {
 
     /// Resets the monotonic time to zero at a boot.
     pub fn on_boot(&mut self, now: u64) {
-        self.boot = self.local_at(now);
+        (self.boot, self.jumped_to) = (self.local_at(now), Instant::ZERO);
     }
 
     /// Returns the monotonic time of the member.
@@ -83,10 +86,11 @@ impl Clock {
     pub fn jump(&mut self, now: u64, nanos: i64) {
         self.local = self.local_at(now);
         self.began = now;
-        match u64::try_from(nanos) {
-            Ok(forward) => self.local += forward,
-            Err(_) => self.wall_offset += nanos,
-        }
+        let Ok(forward) = u64::try_from(nanos) else {
+            return self.jump_wall(nanos);
+        };
+        self.local += forward;
+        self.jumped_to = self.now(now);
     }
 }
 

@@ -243,7 +243,9 @@ impl CallMonitor {
             env.fail(Violation::new(READS_FOLLOW_COMMITS, message));
         }
         // A call can wait for a leader and for its authorization before its own deadline begins.
+        // A jump of the clock ends only one of these waits.
         let time_max = 3 * member.config.call_time_to_live();
+        let since_jump = member.clock.now(env.now()).since(member.clock.jumped_to);
         let late_at = |since: u64| since + RESEND_NANOS_MAX + 6_000 * round_us(&env.plan);
         let waited = |call: &ReceivedCall| member.clock.now(env.now()).since(call.arrived_local);
         let is_overdue = |call: &&ReceivedCall| match &call.request {
@@ -255,7 +257,7 @@ impl CallMonitor {
             | Request::LeaseTimeToLive(_)
             | Request::Alarm(_)
             | Request::MemberList(_) => {
-                waited(call) > time_max
+                waited(call).min(since_jump) > time_max
                     || connected_since
                         .is_some_and(|it| env.now() > late_at(it.max(call.arrived_at)))
             }
