@@ -221,7 +221,7 @@ impl ChangingCluster {
         self.assert_writes_remain();
     }
 
-    /// Stops the members that have the last write, damages one of them, and runs it with the others.
+    /// Stops the members with the last write, damages one of them, and runs it with the others.
     fn replace_quorum(&mut self) {
         let count = self.world.members.len();
         let (members, cut_off) = (&self.world.members, &self.world.cut_off);
