@@ -78,6 +78,7 @@ struct Recovery {
 struct Loss {
     since: u64,
     incarnations: (u64, u64),
+    is_over: bool,
     probe: LossProbe,
 }
 
@@ -106,6 +107,10 @@ impl Presence {
         let is_throttled = THROTTLES.iter().any(has_limit);
         for at in (0..hosts.len()).filter(|_| !is_throttled) {
             self.check_recovered_member(env, hosts, network, operator, at);
+        }
+        // Every received frame marks its sender as connected, also a replayed one.
+        for (&(from, to), loss) in &mut self.losses {
+            loss.is_over = network.last_received(from, to) > Some(loss.since);
         }
         for pair in pairs(hosts) {
             self.check_lost_member(env, hosts, network, pair);
@@ -185,7 +190,8 @@ impl Presence {
         let is_gone = hosts.list_entry(to).is_some() && (!member.up || cut_off);
         let can_detect = hosts[from].serving && network.is_unimpaired(env, hosts, from);
         let known = self.losses.get(&(from, to));
-        if !is_gone || !can_detect || known.is_some_and(|loss| loss.incarnations != incarnations) {
+        let is_back = known.is_some_and(|loss| loss.is_over || loss.incarnations != incarnations);
+        if !is_gone || !can_detect || is_back {
             // Once the machine is back, the member may add a voter that the plan does not expect.
             let probe = self.losses.remove(&(from, to)).map(|loss| loss.probe);
             if let Some(LossProbe::Pending(_, Some(call))) = probe {
@@ -197,6 +203,7 @@ impl Presence {
         let loss = self.losses.entry((from, to)).or_insert(Loss {
             since: now,
             incarnations,
+            is_over: false,
             probe: LossProbe::Unsent,
         });
         if now <= loss.since + detection_nanos {
@@ -216,9 +223,7 @@ impl Presence {
                 });
                 LossProbe::Pending(metrics, add)
             }
-            LossProbe::Pending(metrics, add) => {
-                check_loss(env, hosts, network, (from, to), metrics, add)
-            }
+            LossProbe::Pending(metrics, add) => check_loss(env, hosts, (from, to), metrics, add),
             LossProbe::Complete => return,
         };
         if let Some(loss) = self.losses.get_mut(&(from, to)) {
@@ -235,7 +240,7 @@ impl Presence {
         let detection_nanos = time_limit(env, DETECTION_TIMEOUTS_MAX);
         let lost = self.losses.iter();
         let lost = lost.filter(|((one, other), loss)| {
-            let long = env.now() > loss.since + detection_nanos;
+            let long = !loss.is_over && env.now() > loss.since + detection_nanos;
             *one == from && long && votes(&hosts[*other].id)
         });
         let quorum = voters.div_ceil(2) + 1;
@@ -293,7 +298,6 @@ fn may_serve(
 fn check_loss(
     env: &mut Environment,
     hosts: &mut Hosts,
-    network: &Network,
     (from, to): (usize, usize),
     metrics: CallId,
     add: Option<CallId>,
@@ -320,11 +324,7 @@ fn check_loss(
             && metric.labels.iter().any(is_remote)
             && metric.value != MetricValue::Gauge(0)
     };
-    // Every received frame marks its sender as connected.
-    let received_at = network.last_received(from, to);
-    let has_received =
-        received_at.is_some_and(|at| env.now() <= at + time_limit(env, DETECTION_TIMEOUTS_MAX));
-    if metrics.iter().any(counts) && !has_received {
+    if metrics.iter().any(counts) {
         let message = format!("member {from} counts member {to} as connected");
         let guarantee = "a machine that is gone is not connected";
         env.fail(Violation::new(guarantee, message));
