@@ -206,7 +206,7 @@ impl<B: Backend> Applier<B> {
         cx: &mut Context<'_, Mail>,
     ) -> Result<(), Fault> {
         let mut revisions = Vec::new();
-        let (mut applied_bytes, term) = (0, self.term);
+        let (mut applied_bytes, term, auth) = (0, self.term, self.auth_state());
         let mut hashes = Vec::with_capacity(entries.len());
         let mut callers = Callers::new(Some(Origin {
             proposer: self.member,
@@ -240,6 +240,11 @@ impl<B: Backend> Applier<B> {
             // Follows the results, so that the applied proposals are not resent.
             cx.send(Mail::Frontend(FrontendInput::Term(self.term)));
         }
+        if self.auth_state() != auth {
+            // The commit index in the log may be behind the change. After a restart without a
+            // quorum, local reads would then be authorized by the earlier users.
+            self.commit_at = Some(cx.now);
+        }
         let index = self.machine.applied_index();
         let held_at = &mut self.slices.held_at;
         held_at.drain(..held_at.partition_point(|(last, _)| *last <= index));
@@ -254,6 +259,12 @@ impl<B: Backend> Applier<B> {
             self.commit_or_schedule_batch(cx);
         }
         Ok(())
+    }
+
+    /// Returns whether authentication is enabled, and the revision of users and roles.
+    fn auth_state(&self) -> (bool, u64) {
+        let auth = self.machine.auth();
+        (auth.is_enabled(), auth.revision())
     }
 
     /// Looks up the keys of the next entries together, so that their waits for memory overlap.

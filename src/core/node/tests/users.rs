@@ -525,3 +525,29 @@ fn costly_permission_checks_pause_the_applier() {
     let verdict = machine.admits_on_arrival(&Identity::Certificate("u".into()), &renewal);
     assert_eq!(verdict, Err(ApiError::PermissionDenied));
 }
+
+/// Goal: a member that restarts without a quorum keeps a change of authentication that was the last
+/// entry of its log, although the batch interval has not ended.
+#[test]
+fn a_restart_without_a_quorum_keeps_the_last_change_of_authentication() {
+    let config = NodeConfig {
+        batch_interval: std::time::Duration::from_secs(3600),
+        ..NodeConfig::default()
+    };
+    let mut world = TestCluster::new(3, config);
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    world.enable_authentication(world.leader().unwrap());
+    world.run_for(SECOND);
+    (0..3).for_each(|at| world.kill(at));
+    for at in 0..3 {
+        world.boot(at);
+        let request = Request::Range(rpc::RangeRequest {
+            key: "key".into(),
+            serializable: true,
+            ..Default::default()
+        });
+        assert_eq!(world.call(at, request), Err(ApiError::UserEmpty));
+        world.kill(at);
+    }
+}
