@@ -416,7 +416,7 @@ impl fmt::Display for TornTail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "cut {} bytes of an unfinished, never acknowledged write from {} at offset {}",
+            "cut {} bytes of an incomplete last write from {} at offset {}",
             self.bytes_cut,
             segment_name(self.segment),
             self.offset
