@@ -77,6 +77,7 @@ struct CommonState {
     limits: ApiLimits,
     system: Arc<dyn ApiSystem>,
     ready: watch::Sender<bool>,
+    corruption: watch::Sender<bool>,
     slow: OnceLock<SlowLog>,
     metric_history: MetricHistory,
     /// Whether the core compacts history before it raises the NOSPACE alarm.
@@ -194,6 +195,7 @@ impl Handle {
             limits,
             system,
             ready: watch::Sender::new(false),
+            corruption: watch::Sender::new(false),
             slow: OnceLock::new(),
             metric_history: MetricHistory::default(),
             compacts_by_size: AtomicBool::new(false),
@@ -514,6 +516,11 @@ impl Handle {
     /// Returns a receiver that is true while the member is ready to serve requests.
     pub fn readiness(&self) -> watch::Receiver<bool> {
         self.shared.common.ready.subscribe()
+    }
+
+    /// Returns the channel that is true once the member refuses to serve a state that may be wrong.
+    pub(crate) fn corruption(&self) -> watch::Sender<bool> {
+        self.shared.common.corruption.clone()
     }
 
     /// Ends all calls and streams with `ApiError::Stopped` because the core has stopped. Later

@@ -1,5 +1,5 @@
 //! Runs a node at the pace of the API layer, and records each of its steps in the timeline that
-//! explains slow calls.
+//! explains slow calls. Also reports to the API layer that the node refuses to serve its state.
 
 use std::time::{Duration, Instant};
 
@@ -10,6 +10,7 @@ use fated_core::{
     raft::{Raft, Role},
     reactor::Machine,
 };
+use tokio::sync::watch;
 
 use crate::api::{
     Handle,
@@ -35,6 +36,8 @@ pub(crate) struct TimedNode<B: Backend> {
     node: Node<B>,
     timeline: Timeline,
     backlog: ResponseBacklog,
+    /// Channel to the health service. `None` once the corruption is reported.
+    corruption: Option<watch::Sender<bool>>,
     /// Start of the running or the last step, by the clock of the node.
     step_start: kernel::Instant,
     step_end: kernel::Instant,
@@ -52,6 +55,7 @@ impl<B: Backend> TimedNode<B> {
             node,
             timeline,
             backlog: handle.backlog(),
+            corruption: Some(handle.corruption()),
             step_start: kernel::Instant::ZERO,
             step_end: kernel::Instant::ZERO,
             is_full: false,
@@ -100,6 +104,9 @@ impl<B: Backend> Machine for TimedNode<B> {
             self.node.delay_responses(now.after(delay));
         }
         self.node.step(now, wall, events, effects);
+        if let Some(corruption) = self.corruption.take_if(|_| self.node.is_corrupt()) {
+            corruption.send_replace(true);
+        }
     }
 
     fn stepped(&mut self, took: Duration) {

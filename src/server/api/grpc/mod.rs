@@ -163,19 +163,26 @@ fn routes(handle: &Handle, bytes_max: usize) -> tonic::service::Routes {
         .prepare()
 }
 
-/// Updates the health service when the member's readiness changes. The empty service name stands
-/// for the whole member.
+/// Updates the health service when the member's readiness changes, or when it refuses to serve its
+/// state. The empty service name stands for the whole member.
 async fn follow_readiness(handle: Handle, health: HealthReporter) {
     let mut readiness = handle.readiness();
+    let mut corruption = handle.corruption().subscribe();
     loop {
         let ready = *readiness.borrow_and_update();
-        let serving = if ready {
+        let is_corrupt = *corruption.borrow_and_update();
+        let serving = if ready && !is_corrupt {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
         };
         health.set_service_status("", serving).await;
-        if readiness.changed().await.is_err() {
+        let changed = tokio::select! {
+            biased;
+            changed = readiness.changed() => changed,
+            changed = corruption.changed() => changed,
+        };
+        if changed.is_err() {
             return;
         }
     }

@@ -521,6 +521,30 @@ async fn plain_http_and_health_checks_share_the_port() {
 }
 
 #[tokio::test]
+async fn a_member_that_refuses_its_state_is_not_serving() {
+    use tonic_health::pb::{
+        HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+    };
+
+    let fixture = fixture(ApiLimits::default()).await;
+    fixture.handle.set_ready();
+    let mut health = HealthClient::new(fixture.channel().await);
+    let response = health.watch(HealthCheckRequest::default()).await;
+    let mut updates = response.unwrap().into_inner();
+    for (is_corrupt, expected) in [
+        (false, ServingStatus::Serving),
+        (true, ServingStatus::NotServing),
+    ] {
+        fixture.handle.corruption().send_replace(is_corrupt);
+        let update =
+            async { while updates.message().await.unwrap().unwrap().status() != expected {} };
+        tokio::time::timeout(Duration::from_secs(60), update)
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test]
 async fn invalid_protobuf_returns_an_internal_error() {
     let fixture = fixture(ApiLimits::default()).await;
     let services = super::GrpcServices::new(fixture.handle.clone());
