@@ -39,6 +39,9 @@ const STOP_LINGER: Duration = Duration::from_millis(50);
 /// Maximum number of bytes discarded while waiting for a disconnected client to close the
 /// connection.
 const LINGER_BYTES: usize = 16 << 20;
+/// Time from the detection of an overdue ping to the close of the connection. After a stall of the
+/// process, the runtime fires timers before it reports the sockets that have received data.
+pub(super) const PING_GRACE: Duration = Duration::from_millis(100);
 
 thread_local! {
     /// Read buffer shared by all connections of a thread, so that idle connections need none.
@@ -195,14 +198,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
         self.shared.lock().set_driver_waker(cx.waker());
         match self.poll_fallible(cx) {
             Poll::Ready(Ok(()) | Err(ConnectionLost)) => Poll::Ready(()),
+            // The socket is read first, because it may hold the reply to the ping.
+            Poll::Pending if !self.closing && self.keepalive.poll_expired(&self.shared, cx) => {
+                Poll::Ready(())
+            }
             Poll::Pending => Poll::Pending,
         }
     }
 
     fn poll_fallible(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionLost>> {
-        if !self.closing && self.keepalive.poll_expired(&self.shared, cx) {
-            return Poll::Ready(Err(ConnectionLost));
-        }
         loop {
             let wrote = self.poll_write(cx)?;
             if self.closing || self.reader.is_done() {
@@ -345,14 +349,22 @@ fn poll_discard(
     })
 }
 
+/// State of the ping that was sent since data last arrived.
+#[derive(Clone, Copy)]
+enum PingState {
+    Unsent,
+    Pending,
+    /// The timeout has ended, and [`PING_GRACE`] has begun.
+    Overdue,
+}
+
 /// Detects dead connections with pings.
 struct KeepAliveTimer {
     interval: Option<Duration>,
     timeout: Duration,
     /// Time at which data last arrived.
     last_received: Instant,
-    /// Whether a ping was sent and no data has arrived since.
-    ping_pending: bool,
+    ping: PingState,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -363,7 +375,7 @@ impl KeepAliveTimer {
             interval: config.keepalive_interval,
             timeout: config.ping_timeout,
             last_received: now,
-            ping_pending: false,
+            ping: PingState::Unsent,
             timer: config
                 .keepalive_interval
                 .map(|interval| Box::pin(sleep_until(now + interval))),
@@ -371,7 +383,7 @@ impl KeepAliveTimer {
     }
 
     fn on_data(&mut self) {
-        self.ping_pending = false;
+        self.ping = PingState::Unsent;
         if self.interval.is_some() {
             self.last_received = Instant::now();
         }
@@ -387,17 +399,20 @@ impl KeepAliveTimer {
             return false;
         };
         while timer.as_mut().poll(cx).is_ready() {
-            let next = self.last_received + interval;
-            if self.ping_pending {
-                return true;
-            }
-            if next > Instant::now() {
-                timer.as_mut().reset(next);
-                continue;
-            }
-            self.ping_pending = true;
-            frame::put_ping(shared.lock().out.frame_buffer(), 0, *b"thereyet");
-            timer.as_mut().reset(Instant::now() + self.timeout);
+            let (now, next) = (Instant::now(), self.last_received + interval);
+            let (ping, deadline) = match self.ping {
+                PingState::Unsent if next > now => (PingState::Unsent, next),
+                PingState::Unsent => {
+                    frame::put_ping(shared.lock().out.frame_buffer(), 0, *b"thereyet");
+                    // The next poll writes the ping.
+                    cx.waker().wake_by_ref();
+                    (PingState::Pending, now + self.timeout)
+                }
+                PingState::Pending => (PingState::Overdue, now + PING_GRACE),
+                PingState::Overdue => return true,
+            };
+            self.ping = ping;
+            timer.as_mut().reset(deadline);
         }
         false
     }

@@ -1,6 +1,14 @@
 //! Tests the errors for invalid frames.
 
-use super::{super::frame::*, raw::*, *};
+use std::{future::poll_fn, pin::pin};
+
+use tokio::io::{AsyncWriteExt, duplex};
+
+use super::{
+    super::{driver::PING_GRACE, frame::*, time_budget::FIXED_POLL_TIME},
+    raw::*,
+    *,
+};
 
 /// Goal: each invalid frame closes the connection with the error code of the RFC.
 #[tokio::test]
@@ -376,4 +384,31 @@ fn an_unresponsive_client_is_disconnected() {
         assert_eq!(raw.next().await, None, "nobody answered");
         raw.server.await.unwrap();
     });
+}
+
+/// Goal: a stall of the server does not disconnect a client that has replied to its ping. Method:
+/// polls the connection only after its timer has fired. The reply becomes readable one poll late,
+/// like that on a socket which the runtime has not reported yet.
+#[tokio::test]
+async fn a_reply_during_a_stall_keeps_the_connection() {
+    FIXED_POLL_TIME.set(Some(Duration::ZERO));
+    let brief = ConnectionConfig {
+        keepalive_interval: Some(PING_GRACE),
+        ping_timeout: PING_GRACE,
+        ..config()
+    };
+    let (near, mut far) = duplex(PIPE_BYTES);
+    let (_stop, stopped) = watch::channel(false);
+    let preface = [PREFACE.to_vec(), settings(&[])].concat();
+    let mut server = pin!(serve(near, preface, Echo::default(), brief, stopped));
+    for stage in ["start", "ping", "timeout", "reply"] {
+        if stage == "reply" {
+            far.write_all(&frame(PING, ACK, 0, b"thereyet"))
+                .await
+                .unwrap();
+        }
+        tokio::time::sleep(2 * PING_GRACE).await;
+        let polled = poll_fn(|cx| Poll::Ready(server.as_mut().poll(cx))).await;
+        assert!(polled.is_pending(), "closed at the {stage}");
+    }
 }
