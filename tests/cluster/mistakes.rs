@@ -1,6 +1,13 @@
 //! Starts with a directory or a flag that would split a cluster.
 
-use std::{fs, net::TcpListener, path::Path, process::Command, time::Instant};
+use std::{
+    fs, io,
+    net::{Shutdown, TcpListener, TcpStream},
+    path::Path,
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
 
 use fated::pb::etcdserverpb::DefragmentRequest;
 
@@ -8,7 +15,7 @@ use super::{
     members::assert_voters,
     restoring::{restore, save},
 };
-use crate::support::{Cluster, Server, TIMEOUT, wait_for};
+use crate::support::{Cluster, Server, TIMEOUT, ports::free_port, wait_for};
 
 const FORCE: &str = "--force-new-cluster";
 
@@ -102,11 +109,9 @@ fn a_forced_member_ignores_a_member_that_its_data_do_not_list() {
     assert_eq!(forced.client().get("key").unwrap(), Some("kept".into()));
 }
 
-/// Goal: empty members return to a restored cluster, whose id their flags do not define. The first
-/// one starts before the member with the data.
-#[test]
-fn empty_members_of_a_restored_cluster_are_refilled() {
-    let mut cluster = Cluster::builder(3).start();
+/// Returns a stopped cluster that was restored, and has served since.
+fn stopped_restored_cluster(size: usize) -> Cluster {
+    let mut cluster = Cluster::builder(size).start();
     let file = cluster.members[0].plan().data_dir.with_extension("db");
     cluster.members[0].client().put("key", "value").unwrap();
     save(&cluster.members[0].client(), &file);
@@ -120,6 +125,48 @@ fn empty_members_of_a_restored_cluster_are_refilled() {
     for member in &mut cluster.members {
         member.terminate(TIMEOUT);
     }
+    cluster
+}
+
+/// Forwards each connection to `port`, 400 ms after it was accepted.
+fn relay_late(listener: &TcpListener, port: u16) {
+    for near in listener.incoming().flatten() {
+        thread::spawn(move || -> io::Result<()> {
+            thread::sleep(Duration::from_millis(400));
+            let far = TcpStream::connect(("127.0.0.1", port))?;
+            thread::scope(|scope| {
+                for (mut from, mut to) in [(&near, &far), (&far, &near)] {
+                    scope.spawn(move || {
+                        let _ = io::copy(&mut from, &mut to);
+                        let _ = to.shutdown(Shutdown::Write);
+                    });
+                }
+            });
+            Ok(())
+        });
+    }
+}
+
+/// Goal: an empty member does not restart in a loop if each reply comes too late for the inquiry of
+/// a first start.
+#[test]
+fn an_empty_member_returns_to_a_restored_cluster_that_replies_late() {
+    let mut cluster = stopped_restored_cluster(2);
+    let (plan, port) = (cluster.members[0].plan_mut(), free_port());
+    let listener = TcpListener::bind(("127.0.0.1", plan.peer_port)).unwrap();
+    plan.flags
+        .push(format!("--listen-peer-urls=http://127.0.0.1:{port}"));
+    thread::spawn(move || relay_late(&listener, port));
+    fs::remove_dir_all(&cluster.members[1].plan().data_dir).unwrap();
+    cluster.members.iter_mut().for_each(Server::spawn);
+    cluster.members[1].wait_log("this member has run before and has no data", TIMEOUT);
+}
+
+/// Goal: empty members return to a restored cluster, whose id their flags do not define. The first
+/// one starts before the member with the data.
+#[test]
+fn empty_members_of_a_restored_cluster_are_refilled() {
+    let mut cluster = stopped_restored_cluster(3);
     for member in &cluster.members[..2] {
         fs::remove_dir_all(&member.plan().data_dir).unwrap();
     }

@@ -25,7 +25,7 @@ use super::{
     cluster_info::{self, PeerAccess},
     displacement::OpenDirectories,
     duplicates,
-    fallback::InitialPeers,
+    fallback::{InitialPeers, extend_inquiries},
     identity::{MemberIdentity, check_log_owner, has_served},
     log_location,
     member_ids::{find_peers, resume_identity, start_without_data},
@@ -117,12 +117,13 @@ pub(super) fn boot_locked(
     }
     duplicates::reject_recorded(config, log)?;
     log_location::check(config, log)?;
-    let identify = || identify_member(config, tls, access, (&wal, &dirs), log).map_err(explain);
-    let identified = match identify()? {
+    let identify = |access| identify_member(config, tls, access, (&wal, &dirs), log);
+    let identified = match identify(access).map_err(explain)? {
         Some(identified) => identified,
         None => {
             repair::set_aside_unfounded(config, log)?;
-            identify()?.expect("an empty directory belongs to no cluster")
+            let identified = identify(extend_inquiries(access)).map_err(explain)?;
+            identified.expect("an empty directory belongs to no cluster")
         }
     };
     let IdentifiedMember {
@@ -234,6 +235,10 @@ fn identify_member(
         (Some(_), _) if has_data => {}
         (Some(_), _) => find_peers(config, tls, access, &mut node_config, log)?,
         (None, _) => {
+            let access = match has_members {
+                true => extend_inquiries(access),
+                false => access,
+            };
             let has_run = start_without_data(config, tls, access, &mut node_config, log)?;
             remains = has_run.then(Default::default);
         }

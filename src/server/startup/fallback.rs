@@ -36,6 +36,15 @@ const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two rounds of inquiries.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// Extends the inquiries of a member that has begun to found a cluster. They must receive each
+/// reply that causes a restart, or the member would restart in a loop.
+pub(super) fn extend_inquiries(access: PeerAccess<'_>) -> PeerAccess<'_> {
+    PeerAccess {
+        extra_time: access.extra_time + INQUIRY_TIMEOUT,
+        ..access
+    }
+}
+
 /// Way in which a member without data gets its id.
 pub(super) enum StartPath {
     /// From its flags, as an initial member or as one that was added.
