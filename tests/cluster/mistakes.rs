@@ -546,3 +546,37 @@ fn a_single_member_waits_for_the_reply_of_another_initial_member() {
     member.start();
     assert!(start.elapsed().as_secs() >= 2);
 }
+
+/// Goal: an empty member at the earlier address of another one does not keep the id of that one,
+/// whether the cluster responds after its start or before. The owner of the id can then serve.
+#[test]
+fn an_empty_member_does_not_take_the_id_of_an_exchanged_address() {
+    let mut cluster = Cluster::builder(3).start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    cluster.settle();
+    for member in &mut cluster.members {
+        assert!(member.terminate(TIMEOUT).success());
+    }
+    let [empty, moved, third] = &mut cluster.members[..] else {
+        unreachable!("the cluster has three members");
+    };
+    fs::remove_dir_all(&empty.plan().data_dir).unwrap();
+    std::mem::swap(
+        &mut empty.plan_mut().peer_port,
+        &mut moved.plan_mut().peer_port,
+    );
+    let plans = [empty.plan(), moved.plan(), third.plan()];
+    let initial = plans.map(|plan| format!("{}={}", plan.name, plan.peer_url()));
+    empty.plan_mut().initial_cluster = initial.join(",");
+
+    let refusal = "the cluster has this peer URL for member";
+    empty.spawn();
+    empty.wait_log("lost TCP streaming connection", TIMEOUT);
+    third.spawn();
+    assert!(!empty.wait_exit(TIMEOUT).success());
+    empty.wait_log(refusal, TIMEOUT);
+    assert_exits(empty, refusal);
+
+    moved.start();
+    assert_eq!(moved.client().get("key").unwrap(), Some("value".into()));
+}

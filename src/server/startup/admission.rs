@@ -202,6 +202,14 @@ impl RunningCluster {
         self.members.iter().any(|member| member.id == id) && !self.has_run(id)
     }
 
+    /// Returns true if the id of `local` has run under another name, and another member has the
+    /// name of `local`. Ids derive from peer URLs, so this follows an exchange of addresses.
+    pub(super) fn has_other_owner(&self, local: &InitialMember) -> bool {
+        let named = self.members.iter().filter(|it| it.name == local.name);
+        let ids = Vec::from_iter(named.map(|it| it.id));
+        self.has_run(local.id) && !ids.is_empty() && !ids.contains(&local.id)
+    }
+
     /// Returns true if each URL is a peer URL of a member.
     pub fn has_urls(&self, urls: &[String]) -> bool {
         let is_listed = |url: &String| self.members.iter().any(|it| it.peer_urls.contains(url));

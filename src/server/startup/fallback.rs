@@ -175,9 +175,14 @@ impl InitialPeers {
         }
     }
 
-    /// Returns true if this member has the ids of its flags, and has run in another cluster.
+    /// Returns true if this member has the ids of its flags, and has run in another cluster, or as
+    /// another member of this one.
     pub fn belongs_elsewhere(&self, own: ClusterId, access: PeerAccess<'_>) -> bool {
         let is_other = |reports: Vec<RunningCluster>| {
+            let mut same_cluster = reports.iter().filter(|it| it.cluster == own);
+            if same_cluster.any(|it| it.has_other_owner(&self.local)) {
+                return true;
+            }
             // Another token or another member is the way to replace a cluster.
             find_former(&reports, &self.local).is_some_and(|place| {
                 let is_same = place.member == self.local.id && place.running.has_urls(&self.urls());

@@ -141,6 +141,16 @@ fn bootstrap_member(
                     local.id.get()
                 )));
             }
+            // That member may run at an address that the cluster has not recorded.
+            if reports.iter().any(|it| it.has_other_owner(local)) {
+                return Err(Fault::State(format!(
+                    "the cluster has this peer URL for member {:x}, and the name {:?} for another \
+                     member; start at the earlier peer URL, or remove the member with this name, \
+                     correct the URL of the other with `fatedctl member update`, and use --join",
+                    local.id.get(),
+                    local.name
+                )));
+            }
             return Ok(enter_cluster(placement, node));
         }
         Ok(None) => {}
