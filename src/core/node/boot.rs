@@ -85,11 +85,11 @@ impl<B: Backend> Node<B> {
         let forces_new_cluster = force_new_cluster::prepare(config, log.as_mut(), &machine)?;
         let may_have_grown = has_promotion(log.as_ref(), machine.applied_index());
         let is_sole = |it: &StateMachine<B>| !may_have_grown && is_sole_voter(config.member, it);
-        let is_alone = forces_new_cluster || is_sole(&machine);
         let (snapshot_at, log_bytes) = log_usage(log.as_ref(), machine.applied_index());
         let (recovered, journal) = match log {
             None => create(config, &mut machine)?,
             Some(log) => {
+                let is_alone = forces_new_cluster || is_sole(&machine);
                 let lasting = if is_alone { recorded } else { amnesia };
                 restore(config, log, lasting, &machine)?
             }
@@ -119,7 +119,7 @@ impl<B: Backend> Node<B> {
         if forces_new_cluster && !mutant!("forced-serves-at-once") {
             frontend.hold();
         }
-        let (state, replay_end) = plan_replay(&raft, &machine, is_alone);
+        let (state, replay_end) = plan_replay(&raft, &machine);
         frontend.set_startup_state(state);
         let peers = peers.with_election(config.election);
         let peers = peers.with_process(config, raft.term());
@@ -201,8 +201,8 @@ impl<B: Backend> Node<B> {
         self
     }
 
-    /// Serves local reads once the log is replayed, if this member is the only voter or only the
-    /// log has its publication. The store lacks that if the member has stopped before a batch.
+    /// Serves local reads once all entries that need no other voter are applied, if the state then
+    /// has the publication of this member.
     pub(super) fn finish_replay(&mut self, cx: &mut Context<'_, Mail>) {
         let (raft, machine) = (self.consensus.raft(), self.applier.machine());
         let applied = machine.applied_index();
@@ -271,18 +271,17 @@ fn startup_state<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> Startu
 
 /// Returns the state that decides whether local reads wait, and the last index of the replay. The
 /// only voter commits its whole log without a quorum, so its reads wait for that. A snapshot would
-/// otherwise lack acknowledged writes, because the commit index in the log is behind them.
-fn plan_replay<B: Backend>(
-    raft: &Raft,
-    machine: &StateMachine<B>,
-    is_sole: bool,
-) -> (StartupState, LogIndex) {
+/// otherwise lack acknowledged writes, because the commit index in the log is behind them. The log
+/// may remove the other voters, so only [`Node::finish_replay`] can end the wait earlier.
+fn plan_replay<B: Backend>(raft: &Raft, machine: &StateMachine<B>) -> (StartupState, LogIndex) {
     let (state, last) = (startup_state(raft.id(), machine), raft.last().index);
     // With amnesia, it may never lead.
-    let can_commit = is_sole && raft.amnesia().is_none();
-    match can_commit && state == StartupState::Data && machine.applied_index() < last {
+    if raft.amnesia().is_some() {
+        return (state, raft.committed());
+    }
+    match state == StartupState::Data && machine.applied_index() < last {
         true => (StartupState::InitialMembers, last),
-        false => (state, raft.committed()),
+        false => (state, last),
     }
 }
 

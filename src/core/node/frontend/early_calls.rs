@@ -5,8 +5,9 @@
 //! member serves, as in an etcd member that has not published itself yet. They fail after the usual
 //! call timeout, so that clients try another member.
 //!
-//! A member that has served before responds at once, even without a quorum. After a disaster, its
-//! operator needs to read and save that data. The only voter first applies the rest of its log.
+//! A member that has served before responds even without a quorum. After a disaster, its operator
+//! needs to read and save that data. It first applies the entries that its log records as
+//! committed, and the only voter also the rest of its log.
 
 use std::collections::VecDeque;
 

@@ -239,6 +239,38 @@ fn the_only_voter_applies_its_log_before_local_reads() {
     }
 }
 
+/// Goal: local reads of the only voter include its last write if the store lacks its publication,
+/// or the removal of the other voter.
+#[test]
+fn the_only_voter_applies_its_log_with_outdated_members_in_its_store() {
+    for size in [1, 2] {
+        let config = NodeConfig {
+            batch_interval: std::time::Duration::from_secs(3600),
+            ..NodeConfig::default()
+        };
+        let mut world = TestCluster::new(size, config);
+        world.run_until("ready", TestCluster::all_ready);
+        world.run_for(10 * SECOND);
+        let own = world.leader().expect("a leader");
+        if size == 2 {
+            // Commits the batch with the publication.
+            let defragment = Request::Defragment(rpc::DefragmentRequest {});
+            world.call(own, defragment).expect("defragmented");
+            let remove = members::remove(id_of(1 - own));
+            world.call(own, remove).expect("removed");
+        }
+        for value in ["1", "2"] {
+            world.put(own, "a", value).expect("written");
+        }
+        (0..size).for_each(|at| world.kill(at));
+        world.boot(own);
+        match world.call(own, read("a")) {
+            Ok(Response::Range(response)) => assert_eq!(response.kvs[0].value, "2", "{size}"),
+            other => panic!("{size}: {other:?}"),
+        }
+    }
+}
+
 /// Goal: local reads of a forced member include the writes that only its log has.
 #[test]
 fn a_forced_member_applies_its_log_before_local_reads() {
