@@ -335,8 +335,7 @@ impl Clients {
         if !self.shared.has_trees() || env.plan.membership.force_new_cluster.is_some() {
             return;
         }
-        self.replica.advance(&hosts.observer().log);
-        let changes = self.replica.changes_below(V2_PREFIX);
+        let changes = self.expected_state(hosts).changes_below(V2_PREFIX);
         env.counters
             .add("check: v2 transactions replayed", changes.len() as u64);
         self.shared.check_trees(&changes);
@@ -344,8 +343,7 @@ impl Clients {
 
     /// Returns the members with a NOSPACE alarm, according to the log.
     pub fn members_without_space(&mut self, hosts: &Hosts) -> Vec<u64> {
-        self.replica.advance(&hosts.observer().log);
-        self.replica.members_without_space()
+        self.expected_state(hosts).members_without_space()
     }
 
     /// Checks that, without faults, leadership changes only by requested transfers after the first
@@ -396,8 +394,7 @@ impl Clients {
     /// Compares completely read backups with the log.
     pub(super) fn check_backups(&mut self, env: &mut Environment, hosts: &Hosts) {
         for backup in std::mem::take(&mut self.shared.backups) {
-            self.replica.advance(&hosts.observer().log);
-            match self.replica.check_backup(&backup) {
+            match self.expected_state(hosts).check_backup(&backup) {
                 Ok(true) => env.counters.hit("check: backup compared with the log"),
                 Ok(false) => {}
                 Err(message) => env.fail(Violation::new(BACKUP, message)),

@@ -18,7 +18,7 @@ use std::{
 };
 
 use fated_core::{
-    backend::{Extent, ReadSnapshot},
+    backend::{Backend, Extent, ReadSnapshot, View},
     kernel::{EntryId, LeaseId, LogIndex, MemberId, store::Bucket},
     node::Node,
     raft::{Entry, EntryKind},
@@ -45,7 +45,8 @@ use crate::{
     },
 };
 
-type ReplicaVerdict = Result<(), Violation>;
+/// Result of a comparison. The error describes the first difference.
+type ReplicaVerdict = Result<(), String>;
 
 const GUARANTEE: &str = "what is stored is what the log says";
 
@@ -89,25 +90,6 @@ struct RevisionBounds {
     revision: i64,
     compacted: i64,
     finished: i64,
-}
-
-/// Result of comparing the records of a store.
-#[derive(Default, Debug)]
-struct RecordTally {
-    /// Number of required records that were found.
-    found: usize,
-    mismatch: Option<String>,
-}
-
-impl RecordTally {
-    /// Adds the result for one record. Returns false after the first error.
-    fn count(&mut self, checked: Result<bool, String>) -> bool {
-        match checked {
-            Ok(is_retained) => self.found += usize::from(is_retained),
-            Err(message) => drop(self.mismatch.get_or_insert(message)),
-        }
-        self.mismatch.is_none()
-    }
 }
 
 /// Expected state after the last processed log entry.
@@ -354,7 +336,14 @@ impl ExpectedState {
     }
 
     /// Compares the complete store of a member with the state expected at its applied index.
-    pub fn compare(&self, node: &Node<Store>) -> ReplicaVerdict {
+    pub fn compare(&self, node: &Node<Store>) -> Result<(), Violation> {
+        self.compare_state(node).map_err(|message| {
+            let (member, applied) = (node.member(), node.machine().applied_index());
+            Violation::new(GUARANTEE, format!("{member:x?} at {applied}: {message}"))
+        })
+    }
+
+    fn compare_state(&self, node: &Node<Store>) -> ReplicaVerdict {
         let machine = node.machine();
         let applied = machine.applied_index();
         let Some((revision, compacted)) = self.at.get(&applied).copied() else {
@@ -363,25 +352,23 @@ impl ExpectedState {
         let store = machine.store();
         let actual = (store.revision(), store.compact_revision());
         if actual != (revision, compacted) {
-            return violation(
-                node,
-                format!("{actual:?} are its revisions, not {revision} and {compacted}"),
-            );
+            let message = format!("{actual:?} are its revisions, not {revision} and {compacted}");
+            return Err(message);
         }
         let (finished, running) = (store.compaction_finished(), store.compaction_running());
         if !running && finished != compacted {
             let message =
                 format!("nothing is compacted, and {finished} of {compacted} is finished");
-            return violation(node, message);
+            return Err(message);
         }
         let bounds = RevisionBounds {
             revision,
             compacted,
             finished,
         };
-        self.compare_records(node, bounds)?;
+        self.compare_records(machine.view(), bounds)?;
         compare_extent(node)?;
-        (machine.check_loaded()).or_else(|fault| violation(node, fault.to_string()))?;
+        machine.check_loaded().map_err(|fault| fault.to_string())?;
         if applied == self.applied.index {
             self.compare_leases(node)?;
             self.compare_alarms(node)?;
@@ -389,22 +376,23 @@ impl ExpectedState {
         Ok(())
     }
 
-    fn compare_records(&self, node: &Node<Store>, bounds: RevisionBounds) -> ReplicaVerdict {
-        let mut tally = RecordTally::default();
-        let view = node.machine().view();
-        let read = view.range(Bucket::Key, &[], None, &mut |key, value| match tally
-            .count(self.check_record(key, value, bounds))
-        {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+    fn compare_records(&self, view: &View<impl Backend>, bounds: RevisionBounds) -> ReplicaVerdict {
+        let (mut found, mut mismatch) = (0, None);
+        let read = view.range(Bucket::Key, &[], None, &mut |key, value| {
+            match self.check_record(key, value, bounds) {
+                Ok(is_retained) => found += usize::from(is_retained),
+                Err(message) => {
+                    mismatch = Some(message);
+                    return ControlFlow::Break(());
+                }
+            }
+            ControlFlow::Continue(())
         });
-        if let Err(error) = read {
-            tally.mismatch.get_or_insert(error.to_string());
+        if let Some(message) = mismatch {
+            return Err(message);
         }
-        match self.check_tally(tally, bounds) {
-            Ok(()) => Ok(()),
-            Err(message) => violation(node, message),
-        }
+        read.map_err(|error| error.to_string())?;
+        self.check_record_count(found, bounds)
     }
 
     /// Compares a backup with the expected state. Returns `false` if the log is not available up to
@@ -421,22 +409,18 @@ impl ExpectedState {
             compacted,
             finished,
         };
-        let mut tally = RecordTally::default();
-        let records = backup.records.iter();
-        for (key, value) in records {
-            tally.count(self.check_record(key, value, bounds));
+        let mut found = 0;
+        for (key, value) in &backup.records {
+            found += usize::from(self.check_record(key, value, bounds)?);
         }
-        self.check_tally(tally, bounds).map(|()| true)
+        self.check_record_count(found, bounds).map(|()| true)
     }
 
-    fn check_tally(&self, tally: RecordTally, bounds: RevisionBounds) -> Result<(), String> {
-        if let Some(message) = tally.mismatch {
-            return Err(message);
-        }
+    fn check_record_count(&self, found: usize, bounds: RevisionBounds) -> ReplicaVerdict {
         let retained = self.until(bounds.revision);
         let retained =
             retained.filter(|(main, _, change)| change.is_retained(*main, bounds.compacted));
-        let (found, required) = (tally.found, retained.count());
+        let required = retained.count();
         match found == required {
             true => Ok(()),
             false => Err(format!(
@@ -515,7 +499,7 @@ impl ExpectedState {
         sorted.sort_unstable();
         let all: Vec<i64> = self.model.leases().keys().copied().collect();
         if sorted != all {
-            return violation(node, format!("its leases are {actual:?}, not {all:?}"));
+            return Err(format!("its leases are {actual:?}, not {all:?}"));
         }
         for (id, ttl) in self.model.leases() {
             let lease = LeaseId::new(*id);
@@ -525,7 +509,7 @@ impl ExpectedState {
             let actual = (lessor.granted_ttl(lease), keys);
             if actual != (Some(*ttl), expected.clone()) {
                 let message = format!("lease {id} is {actual:?}, not {ttl} with {expected:?}");
-                return violation(node, message);
+                return Err(message);
             }
             let full_ms = ttl.unsigned_abs().saturating_mul(1000);
             let left = self.remaining.get(id).copied();
@@ -533,7 +517,7 @@ impl ExpectedState {
             let actual = lessor.checkpointed_ms(lease);
             if actual.unwrap_or(0) != left {
                 let message = format!("lease {id} was checkpointed with {left} ms, not {actual:?}");
-                return violation(node, message);
+                return Err(message);
             }
         }
         Ok(())
@@ -545,7 +529,7 @@ impl ExpectedState {
         let all = self.alarms.members();
         match actual == all {
             true => Ok(()),
-            false => violation(node, format!("{actual:x?} have no space, not {all:x?}")),
+            false => Err(format!("{actual:x?} have no space, not {all:x?}")),
         }
     }
 
@@ -621,23 +605,12 @@ fn compare_extent(node: &Node<Store>) -> ReplicaVerdict {
             counted.bytes += (key.len() + value.len()) as u64;
             ControlFlow::Continue(())
         });
-        if let Err(error) = read {
-            return violation(node, error.to_string());
-        }
+        read.map_err(|error| error.to_string())?;
     }
     match snapshot.extent() {
         Ok(extent) if extent == counted => Ok(()),
-        extent => violation(
-            node,
-            format!("the store has {counted:?}, but reports {extent:?}"),
-        ),
+        extent => Err(format!("the store has {counted:?}, but reports {extent:?}")),
     }
-}
-
-fn violation(node: &Node<Store>, message: String) -> ReplicaVerdict {
-    let (member, applied) = (node.member(), node.machine().applied_index());
-    let message = format!("{member:x?} at {applied}: {message}");
-    Err(Violation::new(GUARANTEE, message))
 }
 
 /// Encodes a change like etcd. Tombstones contain only the key.

@@ -1,18 +1,13 @@
 //! Compares a store that was restored from a continuous backup with the model.
 
-use std::{collections::BTreeMap, ops::ControlFlow};
+use std::collections::BTreeMap;
 
 use fated_backup::RestoredState;
-use fated_core::{
-    apply::StateMachine,
-    backend::{Bucket, Memory},
-    kernel::LogIndex,
-    raft::Entry,
-};
+use fated_core::{apply::StateMachine, backend::Memory, kernel::LogIndex, raft::Entry};
 use fated_proto::fated::command::{Command, command::Body};
 use prost::Message as _;
 
-use super::{ExpectedState, RecordTally, RevisionBounds};
+use super::{ExpectedState, RevisionBounds};
 
 impl ExpectedState {
     /// Compares a restored store with the committed log. The records must always be equal, and the
@@ -42,13 +37,7 @@ impl ExpectedState {
             compacted,
             finished: compacted,
         };
-        let mut tally = RecordTally::default();
-        let read = (machine.view()).range(Bucket::Key, &[], None, &mut |key, value| {
-            tally.count(state.check_record(key, value, bounds));
-            ControlFlow::Continue(())
-        });
-        read.map_err(|error| error.to_string())?;
-        state.check_tally(tally, bounds)?;
+        state.compare_records(machine.view(), bounds)?;
         if revision != restored.moment.revision || compacted > state.model.compacted() {
             return Err(format!("it has {bounds:?}"));
         }
