@@ -191,8 +191,8 @@ impl JobState {
 /// Returns the job for a script step, or `None` if the step is a single request.
 pub fn job(what: &ClientAction) -> Option<Box<dyn Job>> {
     Some(match what {
-        ClientAction::Look(step) => wide::range_job(step),
-        ClientAction::Wide(step) => wide::txn_job(step),
+        ClientAction::Look(step) => Box::new(wide::WideJob::Read(step.clone())),
+        ClientAction::Wide(step) => Box::new(wide::WideJob::Txn(step.clone())),
         ClientAction::Lease(step) => leases::job(step),
         ClientAction::Lock(step) => locks::job(step),
         ClientAction::Queue(step) => queues::job(step),
@@ -215,35 +215,6 @@ pub fn job(what: &ClientAction) -> Option<Box<dyn Job>> {
 /// Returns the common key prefix of all queues.
 pub fn queue_prefix() -> &'static str {
     queues::PREFIX
-}
-
-/// Job of a single request whose response only the history checkers use.
-struct SingleRequestJob<F> {
-    build_request: Option<F>,
-}
-
-impl<F> SingleRequestJob<F> {
-    fn new(build_request: F) -> Self {
-        Self {
-            build_request: Some(build_request),
-        }
-    }
-}
-
-impl<F> Debug for SingleRequestJob<F> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Once")
-    }
-}
-
-impl<F: FnOnce(&mut JobContext<'_>) -> JobAction + Send> Job for SingleRequestJob<F> {
-    fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
-        self.build_request
-            .take()
-            .map_or(JobAction::Done, |build_request| build_request(context))
-    }
-
-    fn on_outcome(&mut self, _: &mut JobContext<'_>, _: &CallOutcome) {}
 }
 
 /// Returns the response of a successful request.

@@ -14,8 +14,8 @@ use crate::{
     counters::Counters,
     plan::{circumstances::rolling::LEVEL_USERS, script::ClientAction},
     world::work::requests::{
-        WriteId, compare, delete, key_number, name, range, read, revision_of, txn,
-        unique_range_end, write,
+        WriteId, compare, delete, key_number, name, range, read, relative_revision, revision_of,
+        txn, unique_range_end, write,
     },
     world::{
         env::Environment,
@@ -116,10 +116,7 @@ impl SimClient {
                 ..range(name(*key), Vec::new())
             }),
             ClientAction::Range { from, to, back } => Request::Range(rpc::RangeRequest {
-                revision: match back {
-                    0 => 0,
-                    back => (self.revision - back).max(1),
-                },
+                revision: relative_revision(self.revision, *back),
                 ..range(name(*from), name(*to).into())
             }),
             ClientAction::Delete { key } => delete(name(*key), range_end(*key)),

@@ -46,6 +46,13 @@ impl Objects {
 
 /// Creates the job of a step.
 pub(super) fn job(step: &KubeStep) -> Box<dyn Job> {
+    let write = |object, verb, leased| KubeWrite {
+        key: object_key(object),
+        verb,
+        leased,
+        lease: None,
+        stage: KubeWriteStage::Write,
+    };
     match step {
         KubeStep::List { page } => Box::new(List {
             page: *page,
@@ -54,27 +61,9 @@ pub(super) fn job(step: &KubeStep) -> Box<dyn Job> {
         KubeStep::Compact => Box::new(Compact {
             stage: CompactStage::Swap,
         }),
-        KubeStep::Create { object, event } => Box::new(KubeWrite {
-            key: object_key(*object),
-            verb: WriteVerb::Create,
-            leased: *event,
-            lease: None,
-            stage: KubeWriteStage::Write,
-        }),
-        KubeStep::Update { object } => Box::new(KubeWrite {
-            key: object_key(*object),
-            verb: WriteVerb::Update,
-            leased: false,
-            lease: None,
-            stage: KubeWriteStage::Write,
-        }),
-        KubeStep::Delete { object } => Box::new(KubeWrite {
-            key: object_key(*object),
-            verb: WriteVerb::Delete,
-            leased: false,
-            lease: None,
-            stage: KubeWriteStage::Write,
-        }),
+        KubeStep::Create { object, event } => Box::new(write(*object, WriteVerb::Create, *event)),
+        KubeStep::Update { object } => Box::new(write(*object, WriteVerb::Update, false)),
+        KubeStep::Delete { object } => Box::new(write(*object, WriteVerb::Delete, false)),
     }
 }
 
@@ -155,23 +144,14 @@ impl KubeWrite {
         }
         context.counters.hit("work: object conflict");
         let present = range_in(response, 0).map_or(&[][..], |range| &range.kvs);
-        match present {
-            [] => {
-                if self.verb != WriteVerb::Create {
-                    objects.seen.remove(&self.key);
-                }
-                self.stage = KubeWriteStage::Done;
-            }
-            pairs => {
-                objects.record_revisions(pairs);
-                self.stage = match self.stage {
-                    KubeWriteStage::Write => KubeWriteStage::Retry,
-                    KubeWriteStage::Grant | KubeWriteStage::Retry | KubeWriteStage::Done => {
-                        KubeWriteStage::Done
-                    }
-                };
-            }
+        objects.record_revisions(present);
+        if present.is_empty() && self.verb != WriteVerb::Create {
+            objects.seen.remove(&self.key);
         }
+        self.stage = match self.stage {
+            KubeWriteStage::Write if !present.is_empty() => KubeWriteStage::Retry,
+            _ => KubeWriteStage::Done,
+        };
     }
 }
 

@@ -255,13 +255,11 @@ impl Job for LeaseJob {
             let name = "work: lease granted when the one before had just ended";
             context.counters.add(name, u64::from(granted));
         }
+        let leases = &mut context.shared.leases;
         match ok_response(outcome) {
             Some(Response::LeaseGrant(grant)) => {
-                context.shared.leases.add(grant.id);
-                context
-                    .shared
-                    .leases
-                    .record_ttl(grant.id, context.now, grant.ttl);
+                leases.add(grant.id);
+                leases.record_ttl(grant.id, context.now, grant.ttl);
                 context.counters.hit("work: lease granted");
             }
             Some(Response::LeaseTimeToLive(lease)) => context.counters.hit(match lease.ttl {
@@ -272,10 +270,7 @@ impl Job for LeaseJob {
                 context.counters.hit(LEASE_ALREADY_EXPIRED);
             }
             Some(Response::LeaseKeepAlive(lease)) => {
-                context
-                    .shared
-                    .leases
-                    .record_ttl(lease.id, context.now, lease.ttl);
+                leases.record_ttl(lease.id, context.now, lease.ttl);
                 context.counters.hit("work: lease renewed");
             }
             Some(_) => {

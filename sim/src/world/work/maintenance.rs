@@ -15,7 +15,9 @@ use fated_core::{
 use fated_proto::etcdserverpb as rpc;
 use fated_proto::fated::{audit::RevisionRequest, inspect::PrefixesRequest};
 
-use super::{Job, JobAction, JobContext, downgrades::DowngradeTask, ok_response, restoring};
+use super::{
+    Job, JobAction, JobContext, downgrades::DowngradeTask, ok_response, requests, restoring,
+};
 use crate::{
     plan::script::MaintenanceStep,
     world::operation::{self, CallOutcome},
@@ -186,10 +188,7 @@ impl Job for CompareHashesJob {
         if self.requests_sent > context.members {
             return JobAction::Done;
         }
-        let revision = match self.back {
-            0 => 0,
-            back => (context.revision - back).max(1),
-        };
+        let revision = requests::relative_revision(context.revision, self.back);
         let revision = *self.revision.get_or_insert(revision);
         self.member = self.requests_sent;
         self.requests_sent += 1;

@@ -10,12 +10,12 @@
 use std::{fmt, future::Future, pin::Pin, task::Poll};
 
 use fated_core::kernel::{Request, Response};
-use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
+use fated_proto::etcdserverpb as rpc;
 
 use super::{
     Job, JobAction, JobContext,
     leases::{fresh_id, mark_leases_used},
-    requests::{NEVER_PREFIX, WriteId, compare},
+    requests::{WriteId, unique_compare},
 };
 use crate::{plan::recipes::RecipeStep, world::operation::CallOutcome};
 
@@ -181,9 +181,7 @@ fn guarded(request: &Request) -> Option<(String, i64)> {
 fn make_unique(request: Request, write_id: WriteId) -> Request {
     match request {
         Request::Txn(mut txn) => {
-            let WriteId { client, serial } = write_id;
-            let never = format!("{NEVER_PREFIX}{client}.{serial}");
-            txn.compare.push(compare(never, TargetUnion::Version(0)));
+            txn.compare.push(unique_compare(write_id));
             Request::Txn(txn)
         }
         Request::LeaseGrant(grant) => Request::LeaseGrant(rpc::LeaseGrantRequest {

@@ -125,6 +125,13 @@ pub fn compare_by(
     }
 }
 
+/// Returns a unique comparison that is always true. It identifies transactions that write no
+/// unique value.
+pub fn unique_compare(write_id: WriteId) -> rpc::Compare {
+    let key = format!("{NEVER_PREFIX}{}.{}", write_id.client, write_id.serial);
+    compare(key, TargetUnion::Version(0))
+}
+
 /// Returns the unique comparison key of a transaction, if it has one.
 pub fn tag_of(txn: &rpc::TxnRequest) -> Option<Vec<u8>> {
     let keys = txn.compare.iter().map(|compare| &compare.key);
@@ -179,6 +186,14 @@ pub fn range_in(response: &rpc::TxnResponse, at: usize) -> Option<&rpc::RangeRes
 /// Returns the revision of a header, or 0 without a header.
 pub fn revision_of(header: Option<&rpc::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
+}
+
+/// Returns a revision relative to the last known one. Zero stays zero.
+pub fn relative_revision(revision: i64, back: i64) -> i64 {
+    match back {
+        0 => 0,
+        back => (revision - back).max(1),
+    }
 }
 
 /// Encodes and decodes a request, as on the way from a client to a member.

@@ -4,7 +4,7 @@
 //! of the changes: see `model`.
 
 use fated_core::kernel::{ApiError, Request, Response};
-use fated_proto::etcdserverpb::{compare::TargetUnion, request_op};
+use fated_proto::etcdserverpb::request_op;
 use fated_v2::{
     Condition, Error, Exchange, ExchangeError, ExchangeStep as Next, ExpiryExchange, Path,
     ReadExchange, ReadResult, WaitExchange, WaitResult, Write, WriteExchange, WriteKind,
@@ -326,7 +326,7 @@ impl TreeJob {
 }
 
 /// Makes a writing transaction unique and returns its tag. Returns `None` for a read-only one.
-fn tag_txn(request: &mut Request, WriteId { client, serial }: WriteId) -> Option<Vec<u8>> {
+fn tag_txn(request: &mut Request, write_id: WriteId) -> Option<Vec<u8>> {
     let Request::Txn(txn) = request else {
         return None;
     };
@@ -335,11 +335,8 @@ fn tag_txn(request: &mut Request, WriteId { client, serial }: WriteId) -> Option
     if txn.success.iter().all(|op| reads(&op.request)) {
         return None;
     }
-    let key = format!("{}{client}.{serial}", requests::NEVER_PREFIX);
-    let tag = key.clone().into_bytes();
-    txn.compare
-        .push(requests::compare(key, TargetUnion::Version(0)));
-    Some(tag)
+    txn.compare.push(requests::unique_compare(write_id));
+    requests::tag_of(txn)
 }
 
 impl Job for TreeJob {

@@ -6,8 +6,8 @@ use fated_core::kernel::Request;
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 
 use super::{
-    Job, JobAction, JobContext, SingleRequestJob,
-    requests::{self, WriteId, name},
+    Job, JobAction, JobContext,
+    requests::{self, WriteId, name, relative_revision},
     streams,
 };
 use crate::{
@@ -15,86 +15,73 @@ use crate::{
     world::operation::CallOutcome,
 };
 
-/// Creates the job of a filtered read.
-pub(super) fn range_job(step: &FilteredReadStep) -> Box<dyn Job> {
-    let step = step.clone();
-    if step.streamed {
-        return Box::new(StreamedReadJob { step, job: None });
-    }
-    let build_request = move |context: &mut JobContext<'_>| {
-        context.counters.hit("work: filtered read");
-        JobAction::Send(range_request(&step, context.revision))
-    };
-    Box::new(SingleRequestJob::new(build_request))
-}
-
-/// Reads the same range in chunks, which are in key order and do not support filters.
+/// Job of a filtered read or a large transaction. Only the history checkers use its response.
 #[derive(Debug)]
-struct StreamedReadJob {
-    step: FilteredReadStep,
-    job: Option<Box<dyn Job>>,
+pub(super) enum WideJob {
+    Read(FilteredReadStep),
+    Txn(LargeTxnStep),
+    /// Read in chunks that has begun.
+    Streaming(Box<dyn Job>),
+    Done,
 }
 
-impl Job for StreamedReadJob {
+impl Job for WideJob {
     fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
-        let job = self.job.get_or_insert_with(|| {
-            let step = FilteredReadStep {
-                sort_order: 0,
-                sort_target: 0,
-                mod_from: 0,
-                mod_to: 0,
-                create_from: 0,
-                create_to: 0,
-                ..self.step.clone()
-            };
-            let mut range = range_of(&step, context.revision);
-            // Negative numbers mean the same as zero.
-            for number in [&mut range.revision, &mut range.limit] {
-                *number -= i64::from(*number == 0 && context.revision % 2 == 1);
+        let request = match self {
+            Self::Read(step) if step.streamed => {
+                *self = Self::Streaming(streams::job(streamed_range(step, context.revision)));
+                return self.next(context);
             }
-            streams::job(range)
-        });
-        job.next(context)
+            Self::Read(step) => {
+                context.counters.hit("work: filtered read");
+                Request::Range(range_of(step, context.revision))
+            }
+            Self::Txn(step) => txn_request(step, context),
+            Self::Streaming(job) => return job.next(context),
+            Self::Done => return JobAction::Done,
+        };
+        *self = Self::Done;
+        JobAction::Send(request)
     }
 
     fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
-        if let Some(job) = &mut self.job {
+        if let Self::Streaming(job) = self {
             job.on_outcome(context, outcome);
         }
     }
 }
 
-/// Creates the job of a large transaction.
-pub(super) fn txn_job(step: &LargeTxnStep) -> Box<dyn Job> {
-    let step = step.clone();
-    let build_request = move |context: &mut JobContext<'_>| {
-        context.counters.hit("work: wide txn");
-        let is_serializable = |op: &TxnStepOp| matches!(op, TxnStepOp::SerializableRead { .. });
-        let is_mixed = step.success.iter().any(is_serializable);
-        context
-            .counters
-            .add("untidy: txn with both kinds of reads", u64::from(is_mixed));
-        let mut builder = TxnBuilder { context, puts: 0 };
-        let tag = builder.tag();
-        let mut request = builder.txn(&step);
-        if let Request::Txn(txn) = &mut request {
-            txn.compare.push(tag);
-        }
-        JobAction::Send(request)
+/// Returns the range for a read in chunks, which are in key order and do not support filters.
+fn streamed_range(step: &FilteredReadStep, revision: i64) -> rpc::RangeRequest {
+    let step = FilteredReadStep {
+        sort_order: 0,
+        sort_target: 0,
+        mod_from: 0,
+        mod_to: 0,
+        create_from: 0,
+        create_to: 0,
+        ..step.clone()
     };
-    Box::new(SingleRequestJob::new(build_request))
-}
-
-/// Returns a revision relative to the last known one. Zero stays zero.
-fn relative_revision(revision: i64, back: i64) -> i64 {
-    match back {
-        0 => 0,
-        back => (revision - back).max(1),
+    let mut range = range_of(&step, revision);
+    // Negative numbers mean the same as zero.
+    for number in [&mut range.revision, &mut range.limit] {
+        *number -= i64::from(*number == 0 && revision % 2 == 1);
     }
+    range
 }
 
-fn range_request(step: &FilteredReadStep, revision: i64) -> Request {
-    Request::Range(range_of(step, revision))
+fn txn_request(step: &LargeTxnStep, context: &mut JobContext<'_>) -> Request {
+    context.counters.hit("work: wide txn");
+    let is_serializable = |op: &TxnStepOp| matches!(op, TxnStepOp::SerializableRead { .. });
+    let is_mixed = step.success.iter().any(is_serializable);
+    context
+        .counters
+        .add("untidy: txn with both kinds of reads", u64::from(is_mixed));
+    let mut request = TxnBuilder { context, puts: 0 }.txn(step);
+    if let Request::Txn(txn) = &mut request {
+        txn.compare.push(requests::unique_compare(context.write_id));
+    }
+    request
 }
 
 fn range_of(step: &FilteredReadStep, revision: i64) -> rpc::RangeRequest {
@@ -125,14 +112,6 @@ struct TxnBuilder<'b, 'd> {
 }
 
 impl TxnBuilder<'_, '_> {
-    /// Returns a unique comparison that is always true. It identifies transactions that write no
-    /// unique value.
-    fn tag(&self) -> rpc::Compare {
-        let WriteId { client, serial } = self.context.write_id;
-        let key = format!("{}{client}.{serial}", requests::NEVER_PREFIX);
-        requests::compare(key, TargetUnion::Version(0))
-    }
-
     fn txn(&mut self, step: &LargeTxnStep) -> Request {
         let compare = step.compare.iter().map(|one| self.condition(one)).collect();
         let success = self.parts(&step.success);

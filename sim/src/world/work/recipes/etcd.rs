@@ -106,6 +106,11 @@ async fn call(request: Request) -> Result<(u64, Response), Error> {
     }
 }
 
+/// Records the send time and the TTL of a successful grant or renewal.
+fn record_ttl(id: i64, confirmed: (u64, i64)) {
+    with(|runtime| runtime.facts.confirmed_ttls.insert(id, confirmed));
+}
+
 impl Client {
     /// Reads a range.
     pub async fn get(
@@ -155,12 +160,7 @@ impl Client {
     ) -> Result<LeaseGrantResponse, Error> {
         match call(Request::LeaseGrant(rpc::LeaseGrantRequest { ttl, id: 0 })).await? {
             (sent_at, Response::LeaseGrant(grant)) => {
-                with(|runtime| {
-                    runtime
-                        .facts
-                        .confirmed_ttls
-                        .insert(grant.id, (sent_at, grant.ttl))
-                });
+                record_ttl(grant.id, (sent_at, grant.ttl));
                 Ok(LeaseGrantResponse(grant))
             }
             (_, other) => unreachable!("a grant is answered by {other:?}"),
@@ -172,12 +172,7 @@ impl Client {
         let renewed = call(Request::LeaseKeepAlive(rpc::LeaseKeepAliveRequest { id })).await;
         match renewed? {
             (sent_at, Response::LeaseKeepAlive(lease)) if lease.ttl > 0 => {
-                with(|runtime| {
-                    runtime
-                        .facts
-                        .confirmed_ttls
-                        .insert(id, (sent_at, lease.ttl))
-                });
+                record_ttl(id, (sent_at, lease.ttl));
                 Ok(())
             }
             (_, _) => Err(Error::LeaseIsGone),

@@ -116,90 +116,71 @@ pub fn check(context: &mut JobContext<'_>, reported: Fact) {
     let now = context.now;
     let shared = &mut *context.shared;
     shared.recipes.used = true;
-    let violation = match reported {
-        Fact::Count(counter) => {
-            context.counters.hit(counter);
-            None
-        }
-        Fact::Violation(guarantee, message) => Some((guarantee, message)),
+    match reported {
+        Fact::Count(counter) => context.counters.hit(counter),
+        Fact::Violation(guarantee, message) => shared.fail(guarantee, message),
         Fact::Acquire(resource, lease) => {
             let before = shared.recipes.holds.insert(resource.clone(), lease);
-            let before = before.filter(|before| shared.lease_must_exist(*before, now));
-            before.map(|before| {
-                (
-                    ONE_HOLDER_AT_A_TIME,
-                    format!("{resource}: {before:x} and {lease:x}"),
-                )
-            })
+            if let Some(before) = before.filter(|before| shared.lease_must_exist(*before, now)) {
+                let message = format!("{resource}: {before:x} and {lease:x}");
+                shared.fail(ONE_HOLDER_AT_A_TIME, message);
+            }
         }
         Fact::Release(resource, lease) => {
             let holds = &mut shared.recipes.holds;
             if holds.get(&resource) == Some(&lease) {
                 holds.remove(&resource);
             }
-            None
         }
         Fact::LeaseUse(lease) => {
             let (sent_at, seconds) = shared.recipes.confirmed_ttls[&lease];
             let ends = sent_at + seconds.unsigned_abs() * 1_000_000_000;
-            (now > ends).then(|| {
-                (
-                    WORKERS_HAVE_THEIR_LEASE,
-                    format!("{lease:x} is over since {ends}"),
-                )
-            })
+            if now > ends {
+                let message = format!("{lease:x} is over since {ends}");
+                shared.fail(WORKERS_HAVE_THEIR_LEASE, message);
+            }
         }
         Fact::FencedWrite(resource, token, before) => {
             let greatest = shared.recipes.tokens.entry(resource.clone()).or_default();
             *greatest = token.max(*greatest);
-            (token < before).then(|| {
-                (
-                    FENCING_TOKENS_GROW,
-                    format!("{resource}: {token} behind {before}"),
-                )
-            })
+            if token < before {
+                let message = format!("{resource}: {token} behind {before}");
+                shared.fail(FENCING_TOKENS_GROW, message);
+            }
         }
         Fact::Discovery(service, began, found) => {
             let prefix = format!("services/{service}/");
-            let facts = &shared.recipes;
-            let mut known = facts
-                .under_lease
-                .iter()
-                .filter_map(|(key, (lease, since))| {
-                    let address = str::from_utf8(key).ok()?.strip_prefix(&prefix)?;
-                    (*since < began && shared.lease_must_exist(*lease, now)).then_some(address)
-                });
-            let missing = known.find(|address| !found.iter().any(|one| one == address));
-            missing.map(|address| {
-                (
-                    ANNOUNCED_INSTANCES_ARE_FOUND,
-                    format!("{prefix}{address} is not in {found:?}"),
-                )
-            })
+            let leased = shared.recipes.under_lease.iter();
+            let mut known = leased.filter_map(|(key, (lease, since))| {
+                let address = str::from_utf8(key).ok()?.strip_prefix(&prefix)?;
+                (*since < began && shared.lease_must_exist(*lease, now)).then_some(address)
+            });
+            if let Some(address) = known.find(|address| !found.iter().any(|one| one == address)) {
+                let message = format!("{prefix}{address} is not in {found:?}");
+                shared.fail(ANNOUNCED_INSTANCES_ARE_FOUND, message);
+            }
         }
         Fact::NameRead(key, name) => {
-            let first = shared
-                .recipes
-                .names
-                .entry(key.clone())
-                .or_insert(name.clone());
-            (*first != name).then(|| (ONE_CANDIDATE_WINS, format!("{key}: {first} and {name}")))
+            let names = &mut shared.recipes.names;
+            let first = names.entry(key.clone()).or_insert(name.clone());
+            if *first != name {
+                let message = format!("{key}: {first} and {name}");
+                shared.fail(ONE_CANDIDATE_WINS, message);
+            }
         }
         Fact::WorkerLoss(key) => {
-            let lease = shared.recipes.under_lease.get(key.as_bytes());
-            let lease = lease.map(|(lease, _)| *lease);
-            let lives = lease.filter(|lease| shared.lease_must_exist(*lease, now));
-            lives.map(|lease| {
-                (
-                    REPORTED_LEASE_LOSS_IS_REAL,
-                    format!("{key}, and lease {lease:x} cannot have expired"),
-                )
-            })
+            if let Some(&(lease, _)) = shared.recipes.under_lease.get(key.as_bytes())
+                && shared.lease_must_exist(lease, now)
+            {
+                let message = format!("{key}, and lease {lease:x} cannot have expired");
+                shared.fail(REPORTED_LEASE_LOSS_IS_REAL, message);
+            }
         }
-        queue_fact => shared.recipes.check_queue(queue_fact, now),
-    };
-    if let Some((guarantee, message)) = violation {
-        shared.fail(guarantee, message);
+        queue_fact => {
+            if let Some((guarantee, message)) = shared.recipes.check_queue(queue_fact, now) {
+                shared.fail(guarantee, message);
+            }
+        }
     }
 }
 
