@@ -17,7 +17,7 @@ use fated_core::{
 };
 use fated_proto::fated::peer::peer_message::Body;
 
-use self::{dials::OutdatedDials, transfers::Transfers};
+use self::{dials::OutdatedDials, transfers::Transfer};
 use crate::{
     plan::{HostilePlan, NetworkPlan, draw},
     world::{
@@ -38,6 +38,8 @@ pub const SILENCE_COUNTER: &str = "blocked: silence";
 const CONGESTION_NANOS: u64 = 1_000_000_000;
 /// Maximum queueing delay of a link. Frames that would arrive later are dropped.
 const QUEUE_NANOS_MAX: u64 = 5_000_000_000;
+/// Time until a client detects that a machine without power is unreachable, in nanoseconds.
+const UNREACHABLE_AFTER_NANOS: u64 = 2_000_000_000;
 
 /// Partition between two members, in one direction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,7 +71,8 @@ pub struct Network {
     accepted: u64,
     /// Time at which a member last received a frame from another, including replayed frames.
     last_received: BTreeMap<(usize, usize), u64>,
-    transfers: Transfers,
+    /// Pending snapshot transfers, by slot of the leader and of the receiver.
+    transfers: BTreeMap<(usize, usize), Transfer>,
     outdated_dials: OutdatedDials,
 }
 
@@ -102,7 +105,7 @@ impl Network {
             held: Vec::new(),
             accepted: 0,
             last_received: BTreeMap::new(),
-            transfers: Transfers::default(),
+            transfers: BTreeMap::new(),
             outdated_dials: OutdatedDials::default(),
         }
     }
@@ -114,9 +117,7 @@ impl Network {
     /// Returns true if frames from one member reach another: both ends of a link exist, no
     /// partition blocks it, and all queued frames arrive by `limit` plus the delay of the network.
     pub fn is_reachable(&self, from: usize, to: usize, limit: u64) -> bool {
-        let first = (from, LinkId::ZERO);
-        let last = (from, LinkId::new(u64::MAX));
-        let ends = self.ends.range(first..=last).map(|(_, end)| end);
+        let ends = self.ends_of(from).map(|(_, end)| end);
         let working = ends
             .filter(|end| end.peer == to && !end.silent && self.ends.contains_key(&(to, end.link)));
         // A member sends on one of its links, so an idle second link does not help.
@@ -148,10 +149,8 @@ impl Network {
 
     /// Returns true if `from` has dialled a link to `to` that still works.
     pub fn has_own_link(&self, from: usize, to: usize) -> bool {
-        let mut ends = self
-            .ends
-            .range((from, LinkId::ZERO)..=(from, LinkId::new(u64::MAX)));
-        ends.any(|((_, link), end)| end.peer == to && self.is_own_link(from, *link))
+        let mut ends = self.ends_of(from);
+        ends.any(|(link, end)| end.peer == to && self.is_own_link(from, link))
     }
 
     /// Returns true if a link between two of these members is congested.
@@ -163,12 +162,6 @@ impl Network {
         })
     }
 
-    fn holds(&self, from: usize, to: usize) -> bool {
-        self.blocked
-            .get(&(from, to))
-            .is_some_and(|partitions| partitions.iter().all(|partition| partition.hold))
-    }
-
     fn delay(&mut self) -> u64 {
         let quality = &self.quality;
         (quality.delay_us + self.entropy.below(quality.jitter_us + 1)) * 1000
@@ -177,6 +170,14 @@ impl Network {
     /// Draws the network delay between a member and a client, in nanoseconds.
     pub fn client_delay(&mut self) -> u64 {
         self.delay()
+    }
+
+    /// Returns the time until a client detects that a member does not serve, in nanoseconds.
+    pub fn detection_delay(&mut self, member: &SimMember) -> u64 {
+        match member.powered {
+            true => self.client_delay(),
+            false => UNREACHABLE_AFTER_NANOS,
+        }
     }
 
     /// Returns true if the next message between a client and a member is lost.
@@ -357,21 +358,13 @@ impl Network {
         };
         self.ends.insert((from, link), end(to, other));
         self.ends.insert((to, other), end(from, link));
-        let (ours, theirs) = (hosts[from].id, hosts[to].id);
-        let (up_from, up_to) = (
-            Event::LinkUp {
-                link,
-                peer: theirs,
-                outgoing: true,
-            },
-            Event::LinkUp {
-                link: other,
-                peer: ours,
-                outgoing: false,
-            },
-        );
-        hosts.deliver_after(env, 0, to, up_to);
-        hosts.deliver_after(env, back, from, up_from);
+        let up = |link, peer, outgoing| Event::LinkUp {
+            link,
+            peer,
+            outgoing,
+        };
+        hosts.deliver_after(env, 0, to, up(other, hosts[from].id, false));
+        hosts.deliver_after(env, back, from, up(link, hosts[to].id, true));
     }
 
     /// Silences all links between two members permanently.
@@ -448,13 +441,14 @@ impl Network {
     /// Drops or holds a frame that a partition blocks.
     fn block_frame(&mut self, env: &mut Environment, frame: FrameInTransit) {
         let (from, to) = (frame.from, frame.to);
-        for partition in &self.blocked[&(from, to)] {
+        let partitions = &self.blocked[&(from, to)];
+        for partition in partitions {
             env.counters.hit(partition.kind);
         }
         if !self.is_blocked(to, from) {
             env.counters.hit("network: frame blocked one way only");
         }
-        if self.holds(from, to) {
+        if partitions.iter().all(|partition| partition.hold) {
             env.counters.hit("network: frame held by a partition");
             self.held.push(frame);
         } else {
@@ -590,14 +584,9 @@ impl Network {
     fn break_link(&mut self, env: &mut Environment, at: usize, link: LinkId) {
         if let Some(end) = self.ends.get(&(at, link)).copied() {
             let delay = self.delay();
-            env.schedule_after(delay, WorldEvent::Reset { at, link });
-            env.schedule_after(
-                delay,
-                WorldEvent::Reset {
-                    at: end.peer,
-                    link: end.link,
-                },
-            );
+            for (at, link) in [(at, link), (end.peer, end.link)] {
+                env.schedule_after(delay, WorldEvent::Reset { at, link });
+            }
         }
     }
 
@@ -622,10 +611,12 @@ impl Network {
     }
 
     fn links_of(&self, at: usize) -> Vec<LinkId> {
-        let first = (at, LinkId::ZERO);
-        let last = (at, LinkId::new(u64::MAX));
-        let range = self.ends.range(first..=last);
-        range.map(|((_, link), _)| *link).collect()
+        self.ends_of(at).map(|(link, _)| link).collect()
+    }
+
+    fn ends_of(&self, at: usize) -> impl Iterator<Item = (LinkId, &LinkEnd)> {
+        let range = (at, LinkId::ZERO)..=(at, LinkId::new(u64::MAX));
+        self.ends.range(range).map(|((_, link), end)| (*link, end))
     }
 
     fn send_link_reset(&mut self, env: &mut Environment, from: usize, end: LinkEnd) {

@@ -44,8 +44,6 @@ const REQUEST_BITS: u32 = 32;
 /// Number of low bits of a stream ID that hold the ID of the proxy's watch. A resumed watch gets a
 /// new stream, like on a new connection.
 const SOURCE_BITS: u32 = 24;
-/// Time until the proxy detects that a machine without power is unreachable, in nanoseconds.
-const UNREACHABLE_AFTER_NANOS: u64 = 2_000_000_000;
 /// Duration of a step of the proxy, in nanoseconds.
 const STEP_NANOS: u64 = 20_000;
 
@@ -343,10 +341,7 @@ impl ProxyHost {
         if hosts[at].serving {
             return hosts.deliver(env, at, event);
         }
-        let delay = match hosts[at].powered {
-            true => network.client_delay(),
-            false => UNREACHABLE_AFTER_NANOS,
-        };
+        let delay = network.detection_delay(&hosts[at]);
         let failure = UpstreamError::Unreachable;
         match event {
             Event::Call { call, .. } => {
@@ -439,10 +434,7 @@ impl ProxyHost {
         if self.proxy.is_none() {
             return; // without a proxy, draw no random numbers
         }
-        let delay = match hosts[at].powered {
-            true => network.client_delay(),
-            false => UNREACHABLE_AFTER_NANOS,
-        };
+        let delay = network.detection_delay(&hosts[at]);
         let failure = UpstreamError::Lost;
         for (&ask, _) in self.pending.iter().filter(|(_, member)| **member == at) {
             let outcome = Err(failure);

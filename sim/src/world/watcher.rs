@@ -539,10 +539,7 @@ impl Watchers {
         });
         let lost: Vec<StreamId> = lost.map(|(stream, _)| *stream).collect();
         for stream in lost {
-            let delay = match hosts[at].powered {
-                true => network.client_delay(),
-                false => 2_000_000_000,
-            };
+            let delay = network.detection_delay(&hosts[at]);
             env.schedule_after(delay, WorldEvent::Watch(WatcherEvent::Lost { stream }));
         }
     }

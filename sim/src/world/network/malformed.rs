@@ -101,15 +101,14 @@ impl Network {
         if ids != [from, to].map(|at| (hosts.cluster_id(at), hosts[at].id)) {
             return;
         }
-        let range = (to, LinkId::ZERO)..=(to, LinkId::new(u64::MAX));
         // Members receive on accepted links, which have odd IDs.
-        let mut links = self.ends.range(range);
-        let leads = |link: &LinkId, end: &LinkEnd| end.peer == from && link.get() % 2 == 1;
-        let found = links.find(|((_, link), end)| leads(link, end) && !end.silent);
-        let Some(((_, link), _)) = found else {
+        let leads = |link: LinkId, end: &LinkEnd| end.peer == from && link.get() % 2 == 1;
+        let found = self
+            .ends_of(to)
+            .find(|(link, end)| leads(*link, end) && !end.silent);
+        let Some((link, _)) = found else {
             return;
         };
-        let link = *link;
         env.counters.hit("network: old frame delivered once more");
         if incarnations != [hosts[from].boot, hosts[to].boot] {
             env.counters

@@ -12,8 +12,6 @@
 //!   therefore never attributed to the members.
 //! - A repeated chunk or acknowledgement is not progress.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use fated_core::{
     kernel::{LogIndex, MemberId, limits},
@@ -47,17 +45,11 @@ const TIMEOUT: u64 = 5_000_000_000;
 /// Maximum backlog of an I/O queue or link after a fault has ended, in nanoseconds.
 const BACKLOG_NANOS_MAX: u64 = 500_000_000;
 
-/// Pending snapshot transfers, by slot of the leader and of the receiver.
-#[derive(Default, Debug)]
-pub struct Transfers {
-    pending: BTreeMap<(usize, usize), Transfer>,
-}
-
 /// Position of a transfer: term, snapshot ID and next chunk.
 type TransferPosition = (u64, u64, u64);
 
 #[derive(Default, Debug)]
-struct Transfer {
+pub(super) struct Transfer {
     /// Time of the last progress or fault.
     since: u64,
     /// Run numbers of both members.
@@ -81,7 +73,7 @@ impl Network {
     pub fn restart_transfer_timeouts(&mut self, leader: usize, now: u64) {
         let of_leader =
             |((from, _), transfer): (&(usize, usize), _)| (*from == leader).then_some(transfer);
-        for transfer in self.transfers.pending.iter_mut().filter_map(of_leader) {
+        for transfer in self.transfers.iter_mut().filter_map(of_leader) {
             transfer.since = now;
         }
     }
@@ -101,7 +93,7 @@ impl Network {
         let waiting = progress.filter(|(_, view)| needs(view));
         let waiting: Vec<usize> = waiting.filter_map(|(id, _)| position(id)).collect();
         let (now, first) = (env.now(), node.raft().first().index);
-        let pending = &mut self.transfers.pending;
+        let pending = &mut self.transfers;
         let is_over = |(from, to): &(usize, usize)| *from == at && !waiting.contains(to);
         let over: Vec<_> = pending.keys().copied().filter(is_over).collect();
         for (key, mut transfer) in over.iter().filter_map(|key| pending.remove_entry(key)) {
@@ -117,7 +109,7 @@ impl Network {
         for to in waiting {
             let incarnations = (hosts[at].boot, hosts[to].boot);
             let healthy = self.may_transfer(env, hosts, at, to);
-            let transfer = self.transfers.pending.entry((at, to)).or_insert(Transfer {
+            let transfer = self.transfers.entry((at, to)).or_insert(Transfer {
                 since: now,
                 incarnations,
                 began_at: now,
@@ -158,7 +150,7 @@ impl Network {
         to: usize,
         bytes: &Bytes,
     ) {
-        let pending = &mut self.transfers.pending;
+        let pending = &mut self.transfers;
         if !pending.contains_key(&(from, to)) && !pending.contains_key(&(to, from)) {
             return;
         }
@@ -197,7 +189,7 @@ impl Network {
         to: usize,
         bytes: &Bytes,
     ) {
-        if let Some(transfer) = self.transfers.pending.get_mut(&(to, from))
+        if let Some(transfer) = self.transfers.get_mut(&(to, from))
             && let Some(Frame::Peer(message)) = wire::decode(bytes.clone())
             && let Some(Body::SnapshotAck(ack)) = message.body
         {

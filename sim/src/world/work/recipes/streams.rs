@@ -11,8 +11,6 @@ use crate::world::{env::Environment, hosts::Hosts, network::Network, work::reque
 
 /// First stream ID. Does not overlap with the IDs of watchers.
 const FIRST_STREAM_ID: u64 = 1 << 40;
-/// Time until a connection to a machine without power is detected as lost, in nanoseconds.
-const LOSS_DETECTION_NANOS: u64 = 2_000_000_000;
 
 /// Operation on a stream of a recipe.
 #[derive(Debug)]
@@ -164,10 +162,7 @@ impl RecipeState {
         for open in streams.filter(|open| open.member == Some(at) && open.lost_at.is_none()) {
             // Draw a random delay only for existing streams, so that runs without recipes are
             // unchanged.
-            let delay = match hosts[at].powered {
-                true => network.client_delay(),
-                false => LOSS_DETECTION_NANOS,
-            };
+            let delay = network.detection_delay(&hosts[at]);
             open.lost_at = Some(env.now() + delay);
         }
     }
