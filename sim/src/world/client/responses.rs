@@ -16,7 +16,12 @@ use crate::{
     device::store::Store,
     observe::Violation,
     plan::overload::OverloadPlan,
-    world::{env::Environment, hosts::Hosts, record::AutomaticCompaction, work::V2_PREFIX},
+    world::{
+        env::Environment,
+        hosts::Hosts,
+        record::AutomaticCompaction,
+        work::{V2_PREFIX, requests::header_of},
+    },
 };
 
 const HEADER: &str = "an answer names its member and its term";
@@ -108,7 +113,7 @@ impl Clients {
         {
             self.reports.turn.physical.push(compact.revision);
         }
-        let header = header(response);
+        let header = header_of(response);
         let needs_revision = match response {
             Response::Auth(_) | Response::Compact(_) | responses!(Lease) => true,
             _ => header.is_some() && !matches!(response, responses!(Cluster)),
@@ -458,40 +463,4 @@ fn status_matches(status: &rpc::StatusResponse, before: RaftStatus, now: RaftSta
         && status.errors.iter().any(|it| it == no_leader) == (status.leader == 0)
         && status.raft_index >= status.raft_applied_index
         && [before.is_learner, now.is_learner].contains(&status.is_learner)
-}
-
-fn header(response: &Response) -> Option<rpc::ResponseHeader> {
-    match response {
-        Response::Range(response) => response.header,
-        Response::RangeChunk(chunk) => chunk.response.header,
-        Response::Put(response) => response.header,
-        Response::DeleteRange(response) => response.header,
-        Response::Txn(response) => response.header,
-        Response::LeaseGrant(response) => response.header,
-        Response::LeaseRevoke(response) => response.header,
-        Response::LeaseKeepAlive(response) => response.header,
-        Response::LeaseTimeToLive(response) => response.header,
-        Response::LeaseLeases(response) => response.header,
-        Response::MemberList(response) => response.header,
-        Response::MemberAdd(response) => response.header,
-        Response::MemberRemove(response) => response.header,
-        Response::MemberUpdate(response) => response.header,
-        Response::MemberPromote(response) => response.header,
-        Response::Alarm(response) => response.header,
-        Response::Status(response) => response.header,
-        Response::Hash(response) => response.header,
-        Response::Revision(response) => response.header,
-        Response::Prefixes(response) => response.header,
-        Response::HashKv(response) => response.header,
-        Response::Downgrade(response) => response.header,
-        Response::Compact(response) => response.header,
-        Response::Auth(response) => *response.clone().header(),
-        Response::EncodedRange(_)
-        | Response::EncodedTxn(_)
-        | Response::Defragment(_)
-        | Response::MoveLeader(_)
-        | Response::Health
-        | Response::Metrics(_)
-        | responses!(Snapshot) => None,
-    }
 }

@@ -54,9 +54,7 @@ impl Hosts {
 
     /// Sends a call that is not part of the history.
     pub fn call(&mut self, env: &mut Environment, at: usize, request: Request) -> CallId {
-        let (call, event) = self.make_call(request);
-        self.deliver(env, at, event);
-        call
+        self.call_as(env, at, self.direct_calls.credentials.clone(), request)
     }
 
     /// Sends such a call with other credentials.
@@ -67,22 +65,9 @@ impl Hosts {
         credentials: Credentials,
         request: Request,
     ) -> CallId {
-        let call = self.next_call_id();
-        self.deliver(
-            env,
-            at,
-            Event::Call {
-                call,
-                credentials,
-                request,
-            },
-        );
+        let (call, event) = self.make_call(credentials, request);
+        self.deliver(env, at, event);
         call
-    }
-
-    fn next_call_id(&mut self) -> CallId {
-        self.direct_calls.count += 1;
-        CallId::new(FIRST_DIRECT_CALL + self.direct_calls.count)
     }
 
     /// Schedules such a call. It is dropped if the member restarts or the fault phase ends before.
@@ -93,17 +78,18 @@ impl Hosts {
         at: usize,
         request: Request,
     ) -> CallId {
-        let (call, event) = self.make_call(request);
+        let (call, event) = self.make_call(self.direct_calls.credentials.clone(), request);
         let boot = self.members[at].boot;
         env.schedule_at(when, WorldEvent::DirectCall { at, boot, event });
         call
     }
 
-    fn make_call(&mut self, request: Request) -> (CallId, Event) {
-        let call = self.next_call_id();
+    fn make_call(&mut self, credentials: Credentials, request: Request) -> (CallId, Event) {
+        self.direct_calls.count += 1;
+        let call = CallId::new(FIRST_DIRECT_CALL + self.direct_calls.count);
         let event = Event::Call {
             call,
-            credentials: self.direct_calls.credentials.clone(),
+            credentials,
             request,
         };
         (call, event)

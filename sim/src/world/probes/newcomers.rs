@@ -19,7 +19,7 @@ use crate::{
     check::users::Demand,
     device::store::Store,
     observe::Violation,
-    world::{client::Clients, env::Environment, hosts::Hosts},
+    world::{client::Clients, env::Environment, hosts::Hosts, work::requests::header_of},
 };
 
 const NO_STATE_BEFORE_JOIN: &str = "no member answers from a state older than its joining";
@@ -91,7 +91,8 @@ impl Newcomers {
                 Ok(_) => "newcomer: asked before it served, answered when it did",
                 Err(_) => "newcomer: asked before it served, answered with an error",
             });
-            if let Some(reported) = revision_of(&response).filter(|reported| *reported < revision) {
+            let header = response.as_ref().ok().and_then(header_of);
+            if let Some(reported) = header.map(|it| it.revision).filter(|it| *it < revision) {
                 let message = format!(
                     "m{at} shows revision {reported}, but the others were at {revision} when its \
                      run {boot} began: {response:?}"
@@ -138,16 +139,4 @@ fn request(kind: u64) -> Request {
         3 => Request::HashKv(rpc::HashKvRequest { revision: 0 }),
         _ => Request::Hash(rpc::HashRequest {}),
     }
-}
-
-fn revision_of(response: &Result<Response, ApiError>) -> Option<i64> {
-    let header = match response.as_ref().ok()? {
-        Response::Status(response) => response.header.as_ref(),
-        Response::Range(response) => response.header.as_ref(),
-        Response::LeaseLeases(response) => response.header.as_ref(),
-        Response::HashKv(response) => response.header.as_ref(),
-        Response::Hash(response) => response.header.as_ref(),
-        _ => None,
-    };
-    Some(header?.revision)
 }

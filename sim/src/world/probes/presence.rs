@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 
 use fated_core::kernel::{
-    ApiError, CallId, Event, MemberId, Request, Response,
+    ApiError, CallId, Event, Request, Response,
     metric::{Metric, MetricValue},
 };
 use fated_proto::etcdserverpb as rpc;
@@ -78,7 +78,6 @@ struct Recovery {
 struct Loss {
     since: u64,
     incarnations: (u64, u64),
-    is_over: bool,
     probe: LossProbe,
 }
 
@@ -108,12 +107,10 @@ impl Presence {
         for at in (0..hosts.len()).filter(|_| !is_throttled) {
             self.check_recovered_member(env, hosts, network, operator, at);
         }
-        // Every received frame marks its sender as connected, also a replayed one.
-        for (&(from, to), loss) in &mut self.losses {
-            loss.is_over = network.last_received(from, to) > Some(loss.since);
-        }
-        for pair in pairs(hosts) {
-            self.check_lost_member(env, hosts, network, pair);
+        for from in 0..hosts.len() {
+            for to in (0..hosts.len()).filter(|to| *to != from) {
+                self.check_lost_member(env, hosts, network, (from, to));
+            }
         }
         env.schedule_after(POLL_NANOS, WorldEvent::PresencePoll);
     }
@@ -189,8 +186,10 @@ impl Presence {
         let cut_off = !network.is_unblocked(to, from) && !network.is_unblocked(from, to);
         let is_gone = hosts.list_entry(to).is_some() && (!member.up || cut_off);
         let can_detect = hosts[from].serving && network.is_unimpaired(env, hosts, from);
+        // Every received frame marks its sender as connected, also a replayed one.
+        let is_over = |at, loss: &Loss| network.last_received(from, at) > Some(loss.since);
         let known = self.losses.get(&(from, to));
-        let is_back = known.is_some_and(|loss| loss.is_over || loss.incarnations != incarnations);
+        let is_back = known.is_some_and(|it| is_over(to, it) || it.incarnations != incarnations);
         if !is_gone || !can_detect || is_back {
             // Once the machine is back, the member may add a voter that the plan does not expect.
             let probe = self.losses.remove(&(from, to)).map(|loss| loss.probe);
@@ -203,17 +202,19 @@ impl Presence {
         let loss = self.losses.entry((from, to)).or_insert(Loss {
             since: now,
             incarnations,
-            is_over: false,
             probe: LossProbe::Unsent,
         });
         if now <= loss.since + detection_nanos {
             return;
         }
-        let probe = loss.probe;
-        let probe = match probe {
+        let probe = match loss.probe {
             LossProbe::Unsent => {
                 let metrics = hosts.call(env, from, Request::Metrics);
-                let add = self.must_reject_new_voter(env, hosts, from).then(|| {
+                let lost = self.losses.iter().filter(|&(&(one, other), loss)| {
+                    one == from && !is_over(other, loss) && now > loss.since + detection_nanos
+                });
+                let lost = lost.map(|(&(_, other), _)| other);
+                let add = must_reject_new_voter(env, hosts, lost).then(|| {
                     let peer_ur_ls = vec!["http://nobody:2380".to_owned()];
                     let request = rpc::MemberAddRequest {
                         peer_ur_ls,
@@ -230,28 +231,19 @@ impl Presence {
             loss.probe = probe;
         }
     }
-
-    /// Returns true if this member must reject another voter for lack of healthy members. Like
-    /// etcd, it counts the new voter as down.
-    fn must_reject_new_voter(&self, env: &Environment, hosts: &Hosts, from: usize) -> bool {
-        let cluster = hosts.membership();
-        let votes = |id: &MemberId| cluster.get(*id).is_some_and(|listed| !listed.learner);
-        let voters = cluster.members().filter(|listed| votes(&listed.id)).count();
-        let detection_nanos = time_limit(env, DETECTION_TIMEOUTS_MAX);
-        let lost = self.losses.iter();
-        let lost = lost.filter(|((one, other), loss)| {
-            let long = !loss.is_over && env.now() > loss.since + detection_nanos;
-            *one == from && long && votes(&hosts[*other].id)
-        });
-        let quorum = voters.div_ceil(2) + 1;
-        env.plan.membership.has_fixed_members() && voters > 1 && voters - lost.count() < quorum
-    }
 }
 
-fn pairs(hosts: &Hosts) -> Vec<(usize, usize)> {
-    let members = 0..hosts.len();
-    let pairs = members.flat_map(|one| (0..hosts.len()).map(move |other| (one, other)));
-    pairs.filter(|(one, other)| one != other).collect()
+/// Returns true if a member that has detected the `lost` machines must reject another voter for
+/// lack of healthy members. Like etcd, it counts the new voter as down.
+fn must_reject_new_voter(
+    env: &Environment,
+    hosts: &Hosts,
+    lost: impl Iterator<Item = usize>,
+) -> bool {
+    let votes = |at: &usize| hosts.list_entry(*at).is_some_and(|listed| !listed.learner);
+    let (voters, lost) = (hosts.voter_count(), lost.filter(votes).count());
+    let quorum = voters.div_ceil(2) + 1;
+    env.plan.membership.has_fixed_members() && voters > 1 && voters - lost < quorum
 }
 
 fn time_limit(env: &Environment, times: u64) -> u64 {

@@ -27,13 +27,10 @@ impl WatchClient {
         response: &rpc::WatchResponse,
     ) -> Option<i64> {
         if response.canceled {
-            let id = response.watch_id;
-            self.pending_cancels
-                .retain(|pending_cancels| *pending_cancels != id);
             let before = self.cancels_before_progress.iter_mut();
-            before.for_each(|pending_cancels| {
-                pending_cancels.retain(|pending_cancels| *pending_cancels != id)
-            });
+            for cancels in before.chain([&mut self.pending_cancels]) {
+                cancels.retain(|id| *id != response.watch_id);
+            }
             return None;
         }
         let is_progress = response.watch_id == -1 && response.events.is_empty();

@@ -2,7 +2,10 @@
 //! that each log entry can be assigned to its operation.
 
 use bytes::Bytes;
-use fated_core::kernel::{Event, Request, StreamId, StreamRequest};
+use fated_core::{
+    kernel::{Event, Request, Response, StreamId, StreamRequest},
+    responses,
+};
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion};
 use prost::Message;
 
@@ -180,6 +183,43 @@ pub fn range_in(response: &rpc::TxnResponse, at: usize) -> Option<&rpc::RangeRes
     match response.responses.get(at)?.response.as_ref()? {
         rpc::response_op::Response::ResponseRange(range) => Some(range),
         _ => None,
+    }
+}
+
+/// Returns the header of a response, if it has one.
+pub fn header_of(response: &Response) -> Option<rpc::ResponseHeader> {
+    match response {
+        Response::Range(response) => response.header,
+        Response::RangeChunk(chunk) => chunk.response.header,
+        Response::Put(response) => response.header,
+        Response::DeleteRange(response) => response.header,
+        Response::Txn(response) => response.header,
+        Response::LeaseGrant(response) => response.header,
+        Response::LeaseRevoke(response) => response.header,
+        Response::LeaseKeepAlive(response) => response.header,
+        Response::LeaseTimeToLive(response) => response.header,
+        Response::LeaseLeases(response) => response.header,
+        Response::MemberList(response) => response.header,
+        Response::MemberAdd(response) => response.header,
+        Response::MemberRemove(response) => response.header,
+        Response::MemberUpdate(response) => response.header,
+        Response::MemberPromote(response) => response.header,
+        Response::Alarm(response) => response.header,
+        Response::Status(response) => response.header,
+        Response::Hash(response) => response.header,
+        Response::Revision(response) => response.header,
+        Response::Prefixes(response) => response.header,
+        Response::HashKv(response) => response.header,
+        Response::Downgrade(response) => response.header,
+        Response::Compact(response) => response.header,
+        Response::Auth(response) => *response.clone().header(),
+        Response::EncodedRange(_)
+        | Response::EncodedTxn(_)
+        | Response::Defragment(_)
+        | Response::MoveLeader(_)
+        | Response::Health
+        | Response::Metrics(_)
+        | responses!(Snapshot) => None,
     }
 }
 
