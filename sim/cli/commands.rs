@@ -133,17 +133,7 @@ pub fn main() -> ExitCode {
     match command {
         // These commands do not simulate, so a panic needs no failure report.
         Command::Check { .. } | Command::History(_) | Command::Broken | Command::Plan { .. } => (),
-        Command::Run { .. }
-        | Command::Soak(_)
-        | Command::Counters(_)
-        | Command::Search(_)
-        | Command::Branch(_)
-        | Command::Twice(_)
-        | Command::Mutants(_)
-        | Command::Hashes(_)
-        | Command::Shrink(_)
-        | Command::View(_)
-        | Command::Replay { .. } => run::catch_panics(),
+        _ => run::catch_panics(),
     }
     let outcome = match command {
         Command::Run {

@@ -6,7 +6,6 @@
 
 use std::{
     collections::BTreeMap,
-    io::{IsTerminal, Write},
     sync::Mutex,
     time::{Duration, Instant},
 };
@@ -21,7 +20,10 @@ use fated_sim::{
 use serde_json::{Value, json};
 
 use super::{
-    CommandResult, PoolArgs, plan_text, report::BatchTotals, shrink::ShrinkLimits, shrink_mutants,
+    CommandResult, PoolArgs, plan_text,
+    report::{BatchTotals, show_progress},
+    shrink::ShrinkLimits,
+    shrink_mutants,
 };
 
 mod blind;
@@ -88,6 +90,15 @@ struct MutantBatch {
     totals: BatchTotals,
 }
 
+impl MutantBatch {
+    fn verdict(&self) -> String {
+        match &self.caught {
+            Some((seeds, check)) => format!("caught in {seeds} by {check}"),
+            None => format!("missed in {}", self.seeds),
+        }
+    }
+}
+
 /// Results of all batches of a bug.
 struct MutantResult {
     bug: &'static PlantedBug,
@@ -127,12 +138,15 @@ pub fn mutants(options: &MutantsArgs, json: bool) -> CommandResult {
         .flat_map(|bug| (0..batches).map(move |batch| (bug, batch)))
         .collect();
     let from = options.pool.from;
-    let progress = MutantProgress::new(jobs.len());
+    let (finished, total) = (Mutex::new(0_usize), jobs.len());
     let done = options.pool.map(&jobs, |&(bug, batch)| {
         let first = from.wrapping_add(batch * BATCH_SEEDS);
         let most = options.seeds.unwrap_or(bugs[bug].seeds_max);
         let done = run_batch(bugs[bug], first, most);
-        progress.step(bugs[bug].name, &done);
+        let mut count = finished.lock().expect("the lock is not poisoned");
+        *count += 1;
+        let (name, verdict, took) = (bugs[bug].name, done.verdict(), done.took);
+        show_progress(&format!("{count}/{total} {name}: {verdict}, {took:.1?}"));
         (bug, done)
     });
     let mut rows: Vec<MutantResult> = bugs.iter().map(|bug| MutantResult::new(bug)).collect();
@@ -288,6 +302,10 @@ impl MutantResult {
         Self { bug, batches }
     }
 
+    fn caught(&self) -> impl Iterator<Item = &(u64, String)> {
+        self.batches.iter().flat_map(|batch| &batch.caught)
+    }
+
     fn is_missed(&self) -> bool {
         self.batches.iter().any(|batch| batch.caught.is_none())
     }
@@ -295,11 +313,7 @@ impl MutantResult {
     /// Returns the numbers of seeds until the bug was found, in ascending order, without the
     /// batches that missed it.
     fn counts(&self) -> Vec<u64> {
-        let caught = self
-            .batches
-            .iter()
-            .filter_map(|batch| batch.caught.as_ref());
-        let mut counts: Vec<u64> = caught.map(|(seeds, _)| *seeds).collect();
+        let mut counts: Vec<u64> = self.caught().map(|(seeds, _)| *seeds).collect();
         counts.sort_unstable();
         counts
     }
@@ -316,11 +330,7 @@ impl MutantResult {
 
     fn caught_by(&self) -> BTreeMap<&str, u64> {
         let mut checks = BTreeMap::new();
-        for (_, check) in self
-            .batches
-            .iter()
-            .filter_map(|batch| batch.caught.as_ref())
-        {
+        for (_, check) in self.caught() {
             *checks.entry(check.as_str()).or_default() += 1;
         }
         checks
@@ -429,37 +439,4 @@ fn expected_check(checks: &[Check]) -> String {
         Check::Asserts(text) => format!("nothing, expected: assertion \"{text}\""),
     });
     named.collect::<Vec<_>>().join("; ")
-}
-
-/// Prints finished batches to standard error.
-struct MutantProgress {
-    jobs: usize,
-    done: Mutex<usize>,
-    is_terminal: bool,
-}
-
-impl MutantProgress {
-    fn new(jobs: usize) -> Self {
-        Self {
-            jobs,
-            done: Mutex::new(0),
-            is_terminal: std::io::stderr().is_terminal(),
-        }
-    }
-
-    fn step(&self, name: &str, batch: &MutantBatch) {
-        let mut done = self.done.lock().expect("the lock is not poisoned");
-        *done += 1;
-        let verdict = match &batch.caught {
-            Some((seeds, check)) => format!("caught in {seeds} by {check}"),
-            None => format!("missed in {}", batch.seeds),
-        };
-        let line = format!("{done}/{} {name}: {verdict}, {:.1?}", self.jobs, batch.took);
-        if self.is_terminal {
-            eprint!("\r{line}\x1b[K");
-            drop(std::io::stderr().flush());
-        } else {
-            eprintln!("{line}");
-        }
-    }
 }

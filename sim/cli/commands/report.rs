@@ -1,6 +1,12 @@
 //! Output of the simulator: one line per run, totals of a batch, and reports of failures.
 
-use std::{env, fmt::Write as _, process::Command, sync::OnceLock, time::Duration};
+use std::{
+    env,
+    io::{IsTerminal, Write, stderr},
+    process::Command,
+    sync::OnceLock,
+    time::Duration,
+};
 
 use fated_sim::{
     check,
@@ -162,11 +168,8 @@ pub fn line(report: &Report) -> String {
 
 /// Returns all counters, one per line.
 pub fn table(counters: &Counters) -> String {
-    let mut text = String::new();
-    for (name, count) in counters.iter() {
-        writeln!(text, "{count:>12}  {name}").expect("writing to a string cannot fail");
-    }
-    text
+    let line = |(name, count): (&str, u64)| format!("{count:>12}  {name}\n");
+    counters.iter().map(line).collect()
 }
 
 /// Returns the required counters with their minimum, then all other counters, then those below
@@ -177,8 +180,7 @@ pub fn required(all: &[RequiredCounter], counters: &Counters, seeds: u64) -> Str
     let mut line = |name: &str, least: &str, meaning: &str| {
         let count = counters.get(name);
         let each = count as f64 / seeds.max(1) as f64;
-        writeln!(text, "{count:>12} {each:>10.3} {least:>8}  {name}{meaning}")
-            .expect("writing to a string cannot fail");
+        text += &format!("{count:>12} {each:>10.3} {least:>8}  {name}{meaning}\n");
     };
     for item in all {
         line(
@@ -193,13 +195,8 @@ pub fn required(all: &[RequiredCounter], counters: &Counters, seeds: u64) -> Str
         }
     }
     for item in missing {
-        let count = counters.get(item.name);
-        writeln!(
-            text,
-            "MISSING: {}: {count} times, not {}",
-            item.name, item.least
-        )
-        .expect("writing to a string cannot fail");
+        let (name, count, least) = (item.name, counters.get(item.name), item.least);
+        text += &format!("MISSING: {name}: {count} times, not {least}\n");
     }
     text
 }
@@ -233,6 +230,24 @@ pub fn failure(plan: &Plan, report: &Report, command: &str) -> String {
     }
     text += &format!("replay: cargo sim {command} --trace trace.txt");
     text
+}
+
+/// Prints a line of progress to standard error. On a terminal, it replaces the previous one.
+pub fn show_progress(line: &str) {
+    if stderr().is_terminal() {
+        eprint!("\r{line}\x1b[K");
+        // Errors of the flush are ignored.
+        drop(stderr().flush());
+    } else {
+        eprintln!("{line}");
+    }
+}
+
+/// Erases the line of progress from a terminal.
+pub fn clear_progress() {
+    if stderr().is_terminal() {
+        eprint!("\r\x1b[K");
+    }
 }
 
 /// Returns the commit of the source tree, with a `+` if tracked files are modified.

@@ -5,7 +5,7 @@
 
 use std::{
     fs,
-    io::{IsTerminal, Write},
+    io::{IsTerminal, stderr},
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -229,8 +229,6 @@ pub struct ShrinkProgress<'p> {
     out: Option<&'p Path>,
     /// Whether to print a line for each smaller plan.
     lines: bool,
-    /// Whether standard error is a terminal, on which the last line is overwritten.
-    is_terminal: bool,
     size: Option<PlanSize>,
 }
 
@@ -240,7 +238,6 @@ impl ShrinkProgress<'_> {
         Self {
             out: None,
             lines: false,
-            is_terminal: std::io::stderr().is_terminal(),
             size: None,
         }
     }
@@ -269,16 +266,15 @@ impl ShrinkProgress<'_> {
     }
 
     fn on_attempt(&self, started: Instant, runs: usize) {
-        if self.lines && self.is_terminal {
+        if self.lines && stderr().is_terminal() {
             let seconds = started.elapsed().as_secs_f64();
-            eprint!("\r{seconds:>7.1} s {runs:>6} runs\x1b[K");
-            drop(std::io::stderr().flush());
+            report::show_progress(&format!("{seconds:>7.1} s {runs:>6} runs"));
         }
     }
 
     fn clear(&self) {
-        if self.lines && self.is_terminal {
-            eprint!("\r\x1b[K");
+        if self.lines {
+            report::clear_progress();
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::{IsTerminal, Write},
+    io::{IsTerminal, stderr},
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -98,7 +98,7 @@ pub fn soak(batch: &SoakArgs, json: bool) -> CommandResult {
         |seed, (report, failure_report)| {
             totals.add(&report);
             if let Some(failure_report) = failure_report {
-                progress.clear();
+                report::clear_progress();
                 eprintln!("{failure_report}\n");
                 if let Some(dir) = &batch.save {
                     unsaved = save(dir, &batch.plan(seed)).err().or(unsaved.take());
@@ -107,7 +107,7 @@ pub fn soak(batch: &SoakArgs, json: bool) -> CommandResult {
             progress.show(&totals);
         },
     );
-    progress.clear();
+    report::clear_progress();
     let real = started.elapsed();
     let demands = batch.demands || totals.seeds >= required::SEEDS;
     let required = match batch.recipes {
@@ -153,7 +153,6 @@ struct SoakProgress {
     started: Instant,
     count: Option<u64>,
     seconds: Option<f64>,
-    is_terminal: bool,
     shown: Duration,
 }
 
@@ -163,14 +162,13 @@ impl SoakProgress {
             started,
             count,
             seconds,
-            is_terminal: std::io::stderr().is_terminal(),
             shown: Duration::ZERO,
         }
     }
 
     fn show(&mut self, totals: &BatchTotals) {
         let passed = self.started.elapsed();
-        if !self.is_terminal && passed < self.shown + PROGRESS_INTERVAL {
+        if !stderr().is_terminal() && passed < self.shown + PROGRESS_INTERVAL {
             return;
         }
         self.shown = passed;
@@ -190,19 +188,7 @@ impl SoakProgress {
             totals.failures.len(),
             format_duration(left),
         );
-        if self.is_terminal {
-            eprint!("\r{line}\x1b[K");
-            // Errors of the flush are ignored.
-            drop(std::io::stderr().flush());
-        } else {
-            eprintln!("{line}");
-        }
-    }
-
-    fn clear(&self) {
-        if self.is_terminal {
-            eprint!("\r\x1b[K");
-        }
+        report::show_progress(&line);
     }
 }
 

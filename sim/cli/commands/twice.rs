@@ -45,20 +45,13 @@ pub fn twice(options: &TwiceArgs, json: bool) -> CommandResult {
         options.seeds.count,
         || true,
         |seed| {
-            let (report, difference) = compare(seed, options.lmdb);
-            let hash = report.hash;
-            let difference = difference
-                .or_else(|| {
-                    options
-                        .processes
-                        .then(|| compare_with_process(seed, hash))?
-                })
-                .or_else(|| {
-                    options
-                        .against
-                        .is_some()
-                        .then(|| compare_with_saved(seed, hash, &known))?
-                });
+            let (report, mut difference) = compare(seed, options.lmdb);
+            if difference.is_none() && options.processes {
+                difference = compare_with_process(seed, report.hash);
+            }
+            if difference.is_none() && options.against.is_some() {
+                difference = compare_with_saved(seed, report.hash, &known);
+            }
             (report, difference)
         },
         |seed, (report, difference)| {
