@@ -14,7 +14,7 @@ use fated_core::{
     wal::{SECTOR_BYTES, parse_segment_name},
 };
 
-use crate::counters::Counters;
+use crate::{counters::Counters, draw};
 
 const SECTOR: usize = SECTOR_BYTES as usize;
 
@@ -68,7 +68,7 @@ impl Disk {
         let grows = (offset + bytes.len()).saturating_sub(self.inode(name)?.cache.len()) as u64;
         if self
             .capacity
-            .is_some_and(|capacity| grows > 0 && self.used() + grows > capacity)
+            .is_some_and(|capacity| grows > 0 && self.used_bytes() + grows > capacity)
         {
             return Err(DiskError::new(DiskErrorKind::Full, name));
         }
@@ -215,7 +215,7 @@ impl Disk {
             return None;
         }
         let place = entropy.below(sectors) * SECTOR_BYTES;
-        let length = index(offset - place).min(bytes.len());
+        let length = draw::usize(offset - place).min(bytes.len());
         self.write(name, place, &bytes[..length]).ok()?;
         Some(place)
     }
@@ -229,16 +229,15 @@ impl Disk {
             .filter(|(_, inode)| self.inodes[inode].cache.iter().any(|byte| *byte != 0))
             .map(|(name, inode)| (name.clone(), *inode))
             .collect();
-        let count = u64::try_from(written.len()).expect("few files");
-        if count == 0 {
+        if written.is_empty() {
             return None;
         }
-        let (name, inode) = &written[index(entropy.below(count))];
+        let (name, inode) = &written[draw::index(written.len(), entropy)];
         let inode = Arc::make_mut(self.inodes.get_mut(inode).expect("names point to inodes"));
         let places: Vec<usize> = (0..inode.cache.len())
             .filter(|at| inode.cache[*at] != 0)
             .collect();
-        let at = places[index(entropy.below(places.len() as u64))];
+        let at = places[draw::index(places.len(), entropy)];
         let bit = 1 << entropy.below(8);
         inode.cache[at] ^= bit;
         if let Some(byte) = inode.durable.get_mut(at) {
@@ -247,16 +246,12 @@ impl Disk {
         Some((name.clone(), at))
     }
 
-    fn used(&self) -> u64 {
+    /// Returns the number of bytes in use.
+    pub fn used_bytes(&self) -> u64 {
         self.inodes
             .values()
             .map(|inode| inode.cache.len() as u64)
             .sum()
-    }
-
-    /// Returns the number of bytes in use.
-    pub fn used_bytes(&self) -> u64 {
-        self.used()
     }
 
     fn inode(&mut self, name: &str) -> Result<&mut Inode, DiskError> {
@@ -282,12 +277,12 @@ pub fn misread(content: &mut [u8], known: usize, entropy: &mut Entropy) -> Optio
     if known == 0 || written.len() < 2 {
         return None;
     }
-    let right = written[index(entropy.below(known as u64))];
+    let right = written[draw::index(known, entropy)];
     let others: Vec<usize> = written
         .into_iter()
         .filter(|other| *other != right)
         .collect();
-    let wrong = others[index(entropy.below(others.len() as u64))];
+    let wrong = others[draw::index(others.len(), entropy)];
     if content[sector(right)] == content[sector(wrong)] {
         return None;
     }
@@ -370,10 +365,6 @@ fn overlay(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 
 fn not_found(name: &str) -> DiskError {
     DiskError::new(DiskErrorKind::Missing, name)
-}
-
-fn index(number: u64) -> usize {
-    usize::try_from(number).expect("the index fits in usize")
 }
 
 #[cfg(test)]

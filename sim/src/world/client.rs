@@ -554,16 +554,10 @@ impl Clients {
         network: &mut Network,
         at: usize,
     ) {
-        let history = &self.history;
-        let open = self.open.iter();
-        let lost = open.filter(|(call, operation)| {
-            let operation = &history[**operation];
-            operation.member == at && !operation.proxied && !self.in_api.contains(call)
-        });
-        let lost: Vec<CallId> = lost.map(|(call, _)| *call).collect();
-        for call in lost {
-            if hosts[at].powered {
-                network.reply_to_client(env, call, ClientReply::Lost);
+        for (call, operation) in self.open.iter().filter(|_| hosts[at].powered) {
+            let operation = &self.history[*operation];
+            if operation.member == at && !operation.proxied && !self.in_api.contains(call) {
+                network.reply_to_client(env, *call, ClientReply::Lost);
             }
         }
     }

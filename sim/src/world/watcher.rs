@@ -531,16 +531,13 @@ impl Watchers {
         network: &mut Network,
         at: usize,
     ) {
-        let open = self.open.iter();
-        let lost = open.filter(|(_, number)| {
-            self.watchers[**number].member == at
-                && !is_watcher_proxied(&env.plan, **number)
-                && !carries_watcher(&env.plan, **number)
-        });
-        let lost: Vec<StreamId> = lost.map(|(stream, _)| *stream).collect();
-        for stream in lost {
-            let delay = network.detection_delay(&hosts[at]);
-            env.schedule_after(delay, WorldEvent::Watch(WatcherEvent::Lost { stream }));
+        for (&stream, &number) in &self.open {
+            let is_relayed =
+                is_watcher_proxied(&env.plan, number) || carries_watcher(&env.plan, number);
+            if self.watchers[number].member == at && !is_relayed {
+                let delay = network.detection_delay(&hosts[at]);
+                env.schedule_after(delay, WorldEvent::Watch(WatcherEvent::Lost { stream }));
+            }
         }
     }
 

@@ -347,13 +347,9 @@ impl WorkloadMix {
                 back: revision_lag(4, 30, entropy),
             },
             6 => MaintenanceStep::Status { member },
-            7 => MaintenanceStep::Downgrade {
+            kind @ (7 | 8) => MaintenanceStep::Downgrade {
                 member,
-                begins: true,
-            },
-            8 => MaintenanceStep::Downgrade {
-                member,
-                begins: false,
+                begins: kind == 7,
             },
             _ => MaintenanceStep::Alarms,
         }

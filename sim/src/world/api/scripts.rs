@@ -28,15 +28,10 @@ const UNPROCESSED_MAX: u64 = 4;
 /// Returns true if the call of a scripted client passes through the API layer. The checks of the
 /// other calls need the moment at which the core answers, or tokens that no client could present.
 pub fn carries_call(plan: &Plan, client: usize, identity: &Identity, request: &Request) -> bool {
-    use Request::{Compact, DeleteRange, LeaseGrant, LeaseKeepAlive, LeaseLeases, LeaseRevoke};
-    use Request::{LeaseTimeToLive, Put, Range, Txn};
     (plan.api.as_ref()).is_some_and(|api| ApiPlan::contains(api.clients, client))
         && matches!(identity, Identity::Anonymous | Identity::Certificate(_))
-        && (matches!(
-            request,
-            Range(_) | Put(_) | DeleteRange(_) | Txn(_) | Compact(_)
-        ) || matches!(request, LeaseGrant(_) | LeaseRevoke(_) | LeaseKeepAlive(_))
-            || matches!(request, LeaseTimeToLive(_) | LeaseLeases(_)))
+        && matches!(request, fated_core::requests!(Kv | Lease))
+        && !matches!(request, Request::RangeChunk(_))
 }
 
 /// Returns true if the streams of a watcher without a proxy pass through the API layer.

@@ -146,13 +146,9 @@ impl MetricMonitor {
         }
         let value = |name: &str| values.get(name).copied();
         let wrong = exact.into_iter().find(|it| value(it.0) != Some(it.1));
-        let low = || {
-            self.minimums
-                .clone()
-                .into_iter()
-                .find(|(name, it)| value(name) < Some(*it))
-        };
-        if let Some((name, expected)) = wrong.or_else(low) {
+        let mut minimums = self.minimums.iter().map(|(name, least)| (*name, *least));
+        let low = minimums.find(|(name, least)| value(name) < Some(*least));
+        if let Some((name, expected)) = wrong.or(low) {
             let message = format!("m{at} has {:?} for {name}, not {expected}", value(name));
             env.fail(Violation::new(METRICS_ARE_TRUE, message));
         }

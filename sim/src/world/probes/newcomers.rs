@@ -53,13 +53,8 @@ impl Newcomers {
         node: &Node<Store>,
     ) {
         let boot = hosts[at].boot;
-        if self
-            .members
-            .get(&at)
-            .is_some_and(|known| known.boot != boot)
-        {
-            self.members.remove(&at);
-        }
+        let is_current = |slot: &usize, known: &mut Newcomer| *slot != at || known.boot == boot;
+        self.members.retain(is_current);
         let newcomer = match self.members.entry(at) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(_) if hosts[at].serving || has_served(node) => return,

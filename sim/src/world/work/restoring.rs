@@ -38,15 +38,16 @@ struct Summary {
     has_users: bool,
 }
 
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
 fn summary(store: Memory) -> Result<Summary, String> {
-    let machine = StateMachine::load(store, 1).map_err(|fault| fault.to_string())?;
-    let mut hash = machine
-        .store()
-        .hash_kv(0)
-        .map_err(|error| error.to_string())?;
+    let machine = StateMachine::load(store, 1).map_err(text)?;
+    let mut hash = machine.store().hash_kv(0).map_err(text)?;
     let hash = loop {
         let step = hash.step(machine.store(), machine.view(), SLICE);
-        if let Some(result) = step.map_err(|error| error.to_string())? {
+        if let Some(result) = step.map_err(text)? {
             break result;
         }
     };
@@ -71,15 +72,13 @@ fn summary(store: Memory) -> Result<Summary, String> {
 pub fn check(chunks: &[Bytes]) -> Result<(), String> {
     let (mut decoder, direct) = (Decoder::new(), Memory::default());
     for chunk in chunks {
-        decoder.push(chunk).map_err(|error| error.to_string())?;
-        direct
-            .commit(&decoder.take())
-            .map_err(|error| error.to_string())?;
+        decoder.push(chunk).map_err(text)?;
+        direct.commit(&decoder.take()).map_err(text)?;
     }
     let pass = |mut export: Export| {
         let mut file = Vec::new();
         for chunk in chunks {
-            file.extend(export.add(chunk).map_err(|error| error.to_string())?);
+            file.extend(export.add(chunk).map_err(text)?);
         }
         let (layout, rest) = export.finish();
         file.extend(rest);
@@ -88,13 +87,11 @@ pub fn check(chunks: &[Bytes]) -> Result<(), String> {
     let (layout, _) = pass(Export::measuring(0))?;
     let (_, file) = pass(Export::writing(layout, 0))?;
     let bytes = file.len() as u64;
-    let mut reader = Reader::open(MemoryFile(file), bytes).map_err(|error| error.to_string())?;
+    let mut reader = Reader::open(MemoryFile(file), bytes).map_err(text)?;
     let restored = Memory::default();
     let mut import = Import::new(&restored);
-    import
-        .read(&mut reader)
-        .map_err(|error| error.to_string())?;
-    import.finish(0).map_err(|error| error.to_string())?;
+    import.read(&mut reader).map_err(text)?;
+    import.finish(0).map_err(text)?;
     let (saved, restored) = (summary(direct)?, summary(restored)?);
     match saved == restored {
         true => Ok(()),

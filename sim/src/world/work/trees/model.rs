@@ -120,12 +120,12 @@ impl ModelTree {
                 if full && !recursive {
                     return Err((108, path));
                 }
-                return Ok(self.remove("delete", &path, node, now));
+                return Ok(self.remove("delete", &path, node));
             }
             WriteKind::CompareAndDelete(condition) => {
                 let node = found?;
                 check_condition(&node, condition)?;
-                return Ok(self.remove("compareAndDelete", &path, node, now));
+                return Ok(self.remove("compareAndDelete", &path, node));
             }
             WriteKind::Update => {
                 let node = found?;
@@ -140,11 +140,8 @@ impl ModelTree {
                 return Ok(self.rewrite("compareAndSwap", &path, node, (write, now)));
             }
             WriteKind::Set { dir } => {
-                if let (true, Err(refusal)) = (write.refresh, &found) {
-                    return Err(refusal.clone());
-                }
-                if let (true, Ok(node)) = (write.refresh, &found) {
-                    value = node.value.clone().unwrap_or_default();
+                if write.refresh {
+                    value = found?.value.unwrap_or_default();
                 }
                 ("set", *dir)
             }
@@ -214,7 +211,7 @@ impl ModelTree {
         }
     }
 
-    fn remove(&mut self, action: &'static str, path: &str, before: ModelNode, _: i64) -> TreeEvent {
+    fn remove(&mut self, action: &'static str, path: &str, before: ModelNode) -> TreeEvent {
         self.remove_subtree(path);
         TreeEvent {
             action,
@@ -243,6 +240,6 @@ impl ModelTree {
         let path = paths.min_by_key(|path| Some(path) != key.as_ref())?;
         self.index += 1;
         let node = self.nodes[&path].clone();
-        Some(self.remove("expire", &path, node, until))
+        Some(self.remove("expire", &path, node))
     }
 }
