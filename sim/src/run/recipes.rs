@@ -3,10 +3,7 @@
 use fated_core::kernel::Response;
 
 use super::{Runner, SERVES};
-use crate::{
-    observe::Violation,
-    world::{World, work::requests},
-};
+use crate::world::{World, work::requests};
 
 impl Runner {
     /// Checks the remaining keys. Must be called after all leases have expired.
@@ -22,7 +19,7 @@ impl Runner {
         let mut world = self.shared.world();
         let left = (world.workload.clients.shared.recipes).check_remaining_keys(&range.kvs);
         if let Some((guarantee, message)) = left {
-            world.env.fail(Violation::new(guarantee, message));
+            world.env.fail_guarantee(guarantee, message);
         } else {
             world.env.counters.hit("recipe: compared what is left");
         }

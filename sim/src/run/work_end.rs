@@ -4,10 +4,7 @@ use fated_core::kernel::{LogIndex, Response};
 
 use super::{Runner, SERVES, TIMEOUT_NANOS};
 use crate::{
-    observe::{
-        Violation,
-        guarantees::{BUDGETS_RETURN, CREDENTIALS_EXPIRE},
-    },
+    observe::guarantees::{BUDGETS_RETURN, CREDENTIALS_EXPIRE},
     world::{World, work},
 };
 
@@ -53,7 +50,7 @@ impl Runner {
             .await;
         let world = &mut *self.shared.world();
         match used(world) {
-            Some(message) => world.env.fail(Violation::new(BUDGETS_RETURN, message)),
+            Some(message) => world.env.fail_guarantee(BUDGETS_RETURN, message),
             None => (world.env.counters).hit("api: budgets checked without clients"),
         }
         world.workload.api.iter_mut().for_each(|api| api.end());
@@ -97,7 +94,7 @@ impl Runner {
             if expected != hash {
                 let message = format!("the state at {index} is {expected:016x}, not {hash:016x}");
                 let guarantee = "a snapshot is the whole of a state that was";
-                world.env.fail(Violation::new(guarantee, message));
+                world.env.fail_guarantee(guarantee, message);
             }
         }
         world

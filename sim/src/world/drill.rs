@@ -16,12 +16,9 @@ use super::{
     env::Environment, hosts::Hosts, network::Network, work::requests::write_without_effect,
 };
 use crate::{
-    observe::{
-        Violation,
-        guarantees::{
-            CALLS_SURVIVE, HANDOVER_IS_PROMPT, LEADER_IS_KEPT, LEADER_IS_REPLACED,
-            TRANSFER_HAS_ONE_CANDIDATE,
-        },
+    observe::guarantees::{
+        CALLS_SURVIVE, HANDOVER_IS_PROMPT, LEADER_IS_KEPT, LEADER_IS_REPLACED,
+        TRANSFER_HAS_ONE_CANDIDATE,
     },
     plan::faults::{FaultKind, Target},
 };
@@ -94,7 +91,7 @@ impl Drill {
         }
         if let Some(term) = self.stable_term.take_if(|term| *term != hosts.term()) {
             let message = format!("term {term} became {}", hosts.term());
-            env.fail(Violation::new(LEADER_IS_KEPT, message));
+            env.fail_guarantee(LEADER_IS_KEPT, message);
         }
         if let Some((at, from, term)) = self.handover {
             let leader_term = hosts.leader().map(|leader| hosts[leader].view.term.get());
@@ -105,7 +102,7 @@ impl Drill {
                 > 1
             {
                 let message = format!("several members campaign after the leader of term {term}");
-                env.fail(Violation::new(TRANSFER_HAS_ONE_CANDIDATE, message));
+                env.fail_guarantee(TRANSFER_HAS_ONE_CANDIDATE, message);
             } else if leader_term == Some(term + 1) {
                 self.handover = None;
                 env.counters.hit("drill: leadership handed over in time");
@@ -113,13 +110,13 @@ impl Drill {
             {
                 let message =
                     format!("term {term} was to end at {at}, and {leader_term:?} has a leader");
-                env.fail(Violation::new(HANDOVER_IS_PROMPT, message));
+                env.fail_guarantee(HANDOVER_IS_PROMPT, message);
             }
         }
         let limit = env.plan.cluster.election_ms * 1_000_000 / 2;
         if let Some(at) = self.killed_at.take_if(|at| env.now() > *at + limit) {
             let message = format!("no leader since the kill at {at}");
-            env.fail(Violation::new(LEADER_IS_REPLACED, message));
+            env.fail_guarantee(LEADER_IS_REPLACED, message);
         }
         if hosts.leader().is_some() && self.killed_at.take().is_some() {
             env.counters.hit("drill: killed leader replaced in time");
@@ -143,7 +140,7 @@ impl Drill {
         if self.is_active(env) && is_outage && hosts[at].calls.before_stop().any(|one| one == call)
         {
             let message = format!("m{at} ends call {} with {error:?}", call.get());
-            env.fail(Violation::new(CALLS_SURVIVE, message));
+            env.fail_guarantee(CALLS_SURVIVE, message);
         }
     }
 

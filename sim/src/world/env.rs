@@ -167,6 +167,11 @@ impl Environment {
         first.get_or_insert_with(|| violation.shown_at(now));
     }
 
+    /// Records the violation of a guarantee.
+    pub fn fail_guarantee(&mut self, guarantee: &str, message: String) {
+        self.fail(Violation::new(guarantee, message));
+    }
+
     /// Returns true if this violation ends the run. With an enabled mutant, only the violations
     /// listed for it do, so that each check is verified independently of the others.
     pub fn ends_run(&self, violation: &Violation) -> bool {

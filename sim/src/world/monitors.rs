@@ -29,10 +29,7 @@ use super::{
 };
 use crate::{
     device::store::Store,
-    observe::{
-        Violation,
-        guarantees::{DEADLINE_IS_ANNOUNCED, LEADER_IS_KEPT, NOTHING_WAITS},
-    },
+    observe::guarantees::{DEADLINE_IS_ANNOUNCED, LEADER_IS_KEPT, NOTHING_WAITS},
     plan::Plan,
 };
 
@@ -117,7 +114,7 @@ impl Monitors {
         if hosts[at].is_woken_early {
             let text: String = format!("{effect:?}").chars().take(200).collect();
             let message = format!("m{at} has no event and no due deadline, but emits {text}");
-            env.fail(Violation::new(DEADLINE_IS_ANNOUNCED, message));
+            env.fail_guarantee(DEADLINE_IS_ANNOUNCED, message);
         }
         let member = self.member(hosts, at);
         member.metrics.on_effect(effect);
@@ -160,7 +157,7 @@ impl Monitors {
             && raft.conf_state().voters.len() > 1
         {
             let message = format!("m{at} campaigns in term {} without pre-votes", raft.term());
-            env.fail(Violation::new(LEADER_IS_KEPT, message));
+            env.fail_guarantee(LEADER_IS_KEPT, message);
         }
         member.calls.on_turn(env, &hosts[at], node);
         member.calls.check_stop(env, &hosts[at], node);
@@ -218,7 +215,7 @@ impl Monitors {
                 None if applied < committed => format!("m{at} applied {applied} of {committed}"),
                 None => continue,
             };
-            return env.fail(Violation::new(NOTHING_WAITS, message));
+            return env.fail_guarantee(NOTHING_WAITS, message);
         }
         let Workload {
             clients, watchers, ..

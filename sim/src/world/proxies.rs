@@ -26,7 +26,7 @@ use fated_proxy::{Proxy, ProxyEffect, ProxyEvent, ProxySettings, UpstreamError};
 
 use self::monitor::ProxyMonitor;
 use crate::{
-    observe::{Violation, guarantees::PROXY_RELAYS},
+    observe::guarantees::PROXY_RELAYS,
     plan::Plan,
     world::{
         env::Environment,
@@ -189,7 +189,7 @@ impl ProxyHost {
         }
         let endpoints = env.plan.cluster.members;
         if let Some(fault) = fault.or(monitor.on_step_end(now, proxy.deadline(), endpoints)) {
-            env.fail(Violation::new(PROXY_RELAYS, format!("the proxy {fault}")));
+            env.fail_guarantee(PROXY_RELAYS, format!("the proxy {fault}"));
         }
         Some((effects, proxy.deadline()))
     }
@@ -461,7 +461,7 @@ impl ProxyHost {
     ) {
         env.counters.hit("proxy: client answered");
         if let Some(message) = self.on_reply(call, &result) {
-            env.fail(Violation::new(OWN_WRITES, message));
+            env.fail_guarantee(OWN_WRITES, message);
         }
         match network.loses_client() {
             true => env.counters.hit("client: answer lost"),

@@ -22,7 +22,6 @@ use self::{
 };
 use crate::{
     check::{history as h, users::Demand},
-    observe::Violation,
     plan::{Plan, watching::WatcherPlan},
     world::{
         api::carries_watcher,
@@ -475,7 +474,7 @@ impl Watchers {
         if let Some(skipped) = skipped {
             let message = format!("watcher {number} received {response:?} before {skipped:?}");
             let guarantee = "every watch that is asked for is answered";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
         if let Some(watch) = watch.as_ref().filter(|_| response.created) {
             self.check_permission(env, clients, number, watch, &response);

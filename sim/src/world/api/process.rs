@@ -29,9 +29,8 @@ use tokio::{
 use super::{TICK_NANOS, runtime::SteppedRuntime};
 use crate::{
     check::users::is_auth_error,
-    observe::{
-        Violation,
-        guarantees::{BUDGETS_RETURN, CREDENTIALS_EXPIRE, SCANS_ARE_LIMITED, STOPS_FINISH_CALLS},
+    observe::guarantees::{
+        BUDGETS_RETURN, CREDENTIALS_EXPIRE, SCANS_ARE_LIMITED, STOPS_FINISH_CALLS,
     },
     plan::{
         api::{ApiPlan, WIDE_WINDOW_BYTES},
@@ -337,7 +336,7 @@ impl ApiProcess {
         }
         if self.dropped_calls > 0 {
             let message = format!("m{} does not cancel a call that was dropped", self.at);
-            env.fail(Violation::new(BUDGETS_RETURN, message));
+            env.fail_guarantee(BUDGETS_RETURN, message);
         }
         self.check_scans(env);
         self.pass_batches(env, hosts);
@@ -381,7 +380,7 @@ impl ApiProcess {
         self.stop_nanos = self.stop_nanos.map(|nanos| nanos + TICK_NANOS);
         if self.stop_nanos > Some(STOP_NANOS_MAX) {
             let message = format!("m{} has not passed a signal to its core", self.at);
-            env.fail(Violation::new(STOPS_FINISH_CALLS, message));
+            env.fail_guarantee(STOPS_FINISH_CALLS, message);
         }
     }
 
@@ -398,7 +397,7 @@ impl ApiProcess {
             && self.port.machine.status().wall.as_secs() >= until
         {
             let message = format!("m{} still accepts the token of {user}", self.at);
-            env.fail(Violation::new(CREDENTIALS_EXPIRE, message));
+            env.fail_guarantee(CREDENTIALS_EXPIRE, message);
         }
         let is_signed = matches!(credentials.identity, Identity::Signed { .. });
         self.port.machine.status().signed_calls += u64::from(is_signed);
@@ -440,7 +439,7 @@ impl ApiProcess {
         env.counters.add(name, u64::from(scans == limit));
         if scans > limit {
             let message = format!("m{} has {scans} scans in its core", self.at);
-            env.fail(Violation::new(SCANS_ARE_LIMITED, message));
+            env.fail_guarantee(SCANS_ARE_LIMITED, message);
         }
     }
 

@@ -13,7 +13,6 @@ use fated_core::{
 
 use crate::{
     device::store::Store,
-    observe::Violation,
     world::{
         env::Environment,
         hosts::{Hosts, member::SimMember},
@@ -123,7 +122,7 @@ impl PendingBackgroundWork {
         } else {
             return;
         };
-        env.fail(Violation::new(GUARANTEE, message));
+        env.fail_guarantee(GUARANTEE, message);
     }
 }
 

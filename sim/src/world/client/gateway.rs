@@ -8,7 +8,6 @@ use fated_core::kernel::{Instant, LinkId};
 use fated_proxy::{Gateway, GatewayEffect, GatewayEvent, Target};
 
 use crate::{
-    observe::Violation,
     plan::Plan,
     world::{env::Environment, hosts::Hosts},
 };
@@ -108,7 +107,7 @@ impl GatewayHost {
                         };
                         if connection != self.last || self.serving.iter().any(is_better) {
                             let message = format!("{connection:?} goes to m{target}");
-                            env.fail(Violation::new(GATEWAY_FINDS_MEMBERS, message));
+                            env.fail_guarantee(GATEWAY_FINDS_MEMBERS, message);
                         }
                         if hosts[target].serving {
                             connected = Some(target);
@@ -151,7 +150,7 @@ impl GatewayHost {
     fn check_gateway_finds_members(&self, env: &mut Environment) {
         if let Some((at, (_, since))) = self.serving.first_key_value() {
             let message = format!("m{at} has served since {since}, and a client is refused");
-            env.fail(Violation::new(GATEWAY_FINDS_MEMBERS, message));
+            env.fail_guarantee(GATEWAY_FINDS_MEMBERS, message);
         }
     }
 }

@@ -14,7 +14,6 @@ use fated_proto::{etcdserverpb as rpc, fated::audit::RevisionResponse};
 use super::Clients;
 use crate::{
     device::store::Store,
-    observe::Violation,
     plan::overload::OverloadPlan,
     world::{
         env::Environment,
@@ -120,7 +119,7 @@ impl Clients {
         };
         if needs_revision && header.is_none_or(|header| header.revision < 1) {
             let message = format!("m{at} returns {response:?} without a revision");
-            env.fail(Violation::new(HEADER, message));
+            env.fail_guarantee(HEADER, message);
         }
         if let Some(header) = &header {
             self.check_header(env, hosts, at, header);
@@ -132,7 +131,7 @@ impl Clients {
             && let Some(Request::Prefixes(request)) = self.pending_request(call).cloned()
             && (self.expected_state(hosts)).refutes_prefixes(&request.from, slice)
         {
-            env.fail(Violation::new(PREFIXES, format!("m{at} returns {slice:?}")));
+            env.fail_guarantee(PREFIXES, format!("m{at} returns {slice:?}"));
         }
         if let Response::Revision(reported) = response {
             self.reports.turn.revisions.push(reported.clone());
@@ -148,7 +147,7 @@ impl Clients {
         let expected = grant.ttl.max(minimum);
         if ttl != expected {
             let message = format!("m{at} grants {ttl} seconds instead of {expected}");
-            env.fail(Violation::new(TTL, message));
+            env.fail_guarantee(TTL, message);
         }
     }
 
@@ -169,7 +168,7 @@ impl Clients {
         if size.file_bytes > limit {
             let message = format!("m{at} has rewritten its store: {size:?}");
             let guarantee = "a defragmentation gives back what is free";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 
@@ -198,7 +197,7 @@ impl Clients {
         if env.now() > *since + BACKUP_NANOS_MAX && *times > 2 {
             let message = format!("m{at} has rejected backups since {since}");
             let guarantee = "a backup is refused only while others are made";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 
@@ -219,7 +218,7 @@ impl Clients {
         let named = (header.cluster_id, MemberId::new(header.member_id));
         if named != (hosts.cluster_id(at).get(), id) {
             let message = format!("{id:x?} answers as {named:x?}");
-            return env.fail(Violation::new(HEADER, message));
+            return env.fail_guarantee(HEADER, message);
         }
         self.reports.turn.terms.push(header.raft_term);
     }
@@ -256,7 +255,7 @@ impl Clients {
             env.counters.add("check: who wrote a revision", has_writer);
             if let Some(fault) = self.replica.revision_mismatch(&reported) {
                 let message = format!("m{at} misreports revision {}: {fault}", reported.revision);
-                env.fail(Violation::new(REVISIONS_NAME_THEIR_WRITER, message));
+                env.fail_guarantee(REVISIONS_NAME_THEIR_WRITER, message);
             }
         }
         let (config, alarms) = (&hosts[at].config, node.machine().alarms().list(0).len());
@@ -269,7 +268,7 @@ impl Clients {
         };
         if let Some(status) = turn.statuses.iter().find(|it| !is_correct(it)) {
             let message = format!("m{at} went from {before:?} to {now:?} but reported {status:?}");
-            env.fail(Violation::new("a status tells the truth", message));
+            env.fail_guarantee("a status tells the truth", message);
         }
         self.check_leader(env, hosts, at, before, now);
         let finished = node.machine().store().compaction_finished();
@@ -277,12 +276,12 @@ impl Clients {
             let message =
                 format!("m{at} confirmed compaction {revision}, but only reached {finished}");
             let guarantee = "a compaction that is to be physical is done when it is answered";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
         if let Some(reported) = turn.terms.iter().find(|it| !(minimum..=term).contains(it)) {
             let message =
                 format!("m{at} answers in term {reported}, and went from {minimum} to {term}");
-            env.fail(Violation::new(HEADER, message));
+            env.fail_guarantee(HEADER, message);
         }
     }
 
@@ -331,7 +330,7 @@ impl Clients {
         if !(1..=newest).contains(&compacted) {
             let message = format!("{compaction:?} is not within 1 to {newest}, of {plan:?}");
             let guarantee = "history is kept as long as it was asked for";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 
@@ -369,7 +368,7 @@ impl Clients {
         if !first && !env.faults_ended() && !self.shared.transferees.contains(&at) {
             let message = format!("m{at} leads in term {} without a transfer", now.term);
             let guarantee = "a healthy cluster is led by who is asked to lead";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 
@@ -392,7 +391,7 @@ impl Clients {
                  is expected",
                 hash.hash
             );
-            env.fail(Violation::new(HASH, message));
+            env.fail_guarantee(HASH, message);
         }
     }
 
@@ -402,7 +401,7 @@ impl Clients {
             match self.expected_state(hosts).check_backup(&backup) {
                 Ok(true) => env.counters.hit("check: backup compared with the log"),
                 Ok(false) => {}
-                Err(message) => env.fail(Violation::new(BACKUP, message)),
+                Err(message) => env.fail_guarantee(BACKUP, message),
             }
         }
     }
@@ -442,7 +441,7 @@ impl Clients {
             let operation = &self.history[*operation];
             let message = format!("m{} and {:?}: {what}", operation.member, operation.request);
             let message = message.chars().take(400).collect::<String>();
-            env.fail(Violation::new(HEALTHY_CLUSTER_RESPONDS, message));
+            env.fail_guarantee(HEALTHY_CLUSTER_RESPONDS, message);
         }
     }
 }

@@ -17,7 +17,6 @@ use fated_proto::etcdserverpb::AlarmType;
 use super::Clients;
 use crate::{
     device::store::Store,
-    observe::Violation,
     world::{
         env::Environment,
         hosts::{Hosts, member::SimMember},
@@ -126,7 +125,7 @@ impl Clients {
         }
         let Some(cost) = cost(request).filter(|cost| *cost > 0) else {
             let message = format!("m{at} has no space for {request:?}");
-            return env.fail(Violation::new(ONLY_GROWTH_IS_REJECTED, message));
+            return env.fail_guarantee(ONLY_GROWTH_IS_REJECTED, message);
         };
         env.counters.hit("space: a write was refused");
         self.was_full = true;
@@ -168,7 +167,7 @@ impl Clients {
                 let message =
                     format!("m{at} with {live} live bytes of {quota} refused {cost} more");
                 let guarantee = "a write is refused only where space is short";
-                env.fail(Violation::new(guarantee, message));
+                env.fail_guarantee(guarantee, message);
             }
         }
         if quota == 0 {
@@ -181,7 +180,7 @@ impl Clients {
             .admitted_over_quota(at, member, exact, quota)
         {
             let message = format!("m{at} with {live} live bytes of {quota} took {cost} more");
-            env.fail(Violation::new(QUOTA_IS_ENFORCED, message));
+            env.fail_guarantee(QUOTA_IS_ENFORCED, message);
         }
     }
 }

@@ -12,7 +12,7 @@ use fated_core::kernel::{
 use super::Clients;
 use crate::{
     check::users::{Demand, Users, is_auth_error},
-    observe::{Violation, guarantees::PERMITTED},
+    observe::guarantees::PERMITTED,
     plan::{Plan, script::ClientAction},
     world::{env::Environment, hosts::Hosts},
 };
@@ -216,7 +216,7 @@ impl Clients {
                     ..
                 } = decision;
                 let message = format!("m{at} returns the error {error:?} to {identity:?}: {text}");
-                env.fail(Violation::new(PERMITTED, message));
+                env.fail_guarantee(PERMITTED, message);
             }
         }
     }

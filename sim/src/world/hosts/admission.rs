@@ -27,8 +27,7 @@ use prost::Message as _;
 
 use super::Hosts;
 use crate::{
-    device::store::Store, observe::Violation, plan::circumstances::sizes::PACED_KEYS,
-    world::env::Environment,
+    device::store::Store, plan::circumstances::sizes::PACED_KEYS, world::env::Environment,
 };
 
 const LIMITS: &str = "a call is refused only where a limit is reached";
@@ -170,7 +169,7 @@ impl CallTracker {
                 CallClass::Vital => VITAL_CALLS_HAVE_OWN_LIMIT,
                 CallClass::Read | CallClass::Snapshot | CallClass::Write(_) => LIMITS,
             };
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 }
@@ -273,7 +272,7 @@ impl Hosts {
         calls.check_unexplained(env, node.raft());
         if crowd.of_clients != open {
             let message = format!("m{at} counts {crowd:?}, and {open} calls wait for it");
-            env.fail(Violation::new(CALL_COUNT_IS_EXACT, message));
+            env.fail_guarantee(CALL_COUNT_IS_EXACT, message);
         }
         // In other plans, the events of the proxy arrive in any order.
         let mut arrived = calls.arrived.iter().map(|(call, _)| call);
@@ -283,11 +282,11 @@ impl Hosts {
             && let Some(call) = arrived.find(is_left)
         {
             let message = format!("m{at} still holds the cancelled call {call}: {crowd:?}");
-            env.fail(Violation::new(CANCELLED_CALLS_END, message));
+            env.fail_guarantee(CANCELLED_CALLS_END, message);
         }
         if others > limits.calls_max + crowd.refused {
             let message = format!("m{at} has taken {others} calls with {limits:?}");
-            env.fail(Violation::new(CALLS_STAY_WITHIN_LIMITS, message));
+            env.fail_guarantee(CALLS_STAY_WITHIN_LIMITS, message);
         }
     }
 

@@ -4,7 +4,6 @@ use fated_core::kernel::effect::LogLine;
 
 use super::Hosts;
 use crate::{
-    observe::Violation,
     plan::faults::{Fault, FaultKind},
     world::env::Environment,
 };
@@ -42,7 +41,7 @@ impl Hosts {
         if difference < CLOCK_DIFFERENCE_NANOS_MIN {
             let message = format!("m{at} reports m{peer}, whose clock differs by {difference} ns");
             let guarantee = "only clocks that differ are reported";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 }

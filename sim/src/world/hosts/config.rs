@@ -13,7 +13,6 @@ use super::{
 };
 use crate::{
     device::store::Store,
-    observe::Violation,
     plan::{
         MaintenancePlan,
         circumstances::rolling::{LEVEL_CURRENT, LEVEL_WRITERS, OtherSettings},
@@ -166,7 +165,7 @@ pub fn check_checkpoints(env: &mut Environment, hosts: &Hosts, at: usize, node: 
     if let Some(due) = planned.filter(|_| !hosts[at].config.lease_checkpoints) {
         let message = format!("m{at} plans a checkpoint for {due:?}");
         let guarantee = "only members with LeaseCheckpoint record leases";
-        env.fail(Violation::new(guarantee, message));
+        env.fail_guarantee(guarantee, message);
     }
 }
 

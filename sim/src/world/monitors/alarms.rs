@@ -10,10 +10,7 @@ use fated_proto::etcdserverpb::AlarmType;
 
 use crate::{
     device::store::Store,
-    observe::{
-        Violation,
-        guarantees::{ALARMS_DO_NOT_FLUTTER, NOTHING_WAITS},
-    },
+    observe::guarantees::{ALARMS_DO_NOT_FLUTTER, NOTHING_WAITS},
     world::{env::Environment, hosts::member::SimMember, quota},
 };
 
@@ -73,7 +70,7 @@ impl AlarmMonitor {
             let (id, old) = (member.id, self.old_revision);
             let message =
                 format!("{id:x?} raises its alarm at {compacted}, but {old} is old or it compacts");
-            env.fail(Violation::new("old history raises no alarm", message));
+            env.fail_guarantee("old history raises no alarm", message);
         }
         let (revision, since, sampled) = self.aging.get_or_insert((store.revision(), now, None));
         // Samples are taken at heartbeats.
@@ -140,14 +137,14 @@ impl AlarmMonitor {
             && env.now() > due.max(since) + RAISE_NANOS_MAX
         {
             let message = format!("m{at} had no space at {due}, and has no alarm");
-            env.fail(Violation::new(NOTHING_WAITS, message));
+            env.fail_guarantee(NOTHING_WAITS, message);
         }
         // Single proposals may be lost.
         if let Some((announced, since)) = self.announced_at.iter().nth_back(3).zip(since)
             && *announced > since
         {
             let message = format!("m{at} has announced compactions since {announced}");
-            env.fail(Violation::new(NOTHING_WAITS, message));
+            env.fail_guarantee(NOTHING_WAITS, message);
         }
     }
 
@@ -167,7 +164,7 @@ impl AlarmMonitor {
                 "{:x?} clears its alarm at {now:?}, but had no room for {} bytes at {:?}",
                 member.id, self.rejected_bytes, self.full_at
             );
-            env.fail(Violation::new(ALARMS_DO_NOT_FLUTTER, message));
+            env.fail_guarantee(ALARMS_DO_NOT_FLUTTER, message);
         }
     }
 }

@@ -20,11 +20,8 @@ use fated_core::{
 use super::health::round_us;
 use crate::{
     device::store::Store,
-    observe::{
-        Violation,
-        guarantees::{
-            CALLS_END_IN_TIME, READS_ARE_LIMITED, READS_FOLLOW_COMMITS, STOPS_FINISH_CALLS,
-        },
+    observe::guarantees::{
+        CALLS_END_IN_TIME, READS_ARE_LIMITED, READS_FOLLOW_COMMITS, STOPS_FINISH_CALLS,
     },
     world::{
         env::Environment,
@@ -147,7 +144,7 @@ impl CallMonitor {
             let is_delayed = member.clock.now(env.now()) < member.calls.delayed_until;
             if is_delayed || used >= READ_BUDGETS_MAX {
                 let message = format!("{used} used, delayed: {is_delayed}, but answered: {read}");
-                env.fail(Violation::new(READS_ARE_LIMITED, message));
+                env.fail_guarantee(READS_ARE_LIMITED, message);
             }
             let is_used_up = bytes >= fated_core::bound!("step read_bytes", usize::MAX);
             self.read_budgets = match is_used_up {
@@ -211,7 +208,7 @@ impl CallMonitor {
                 "{:x?} runs at {now:?} after a signal at {signal:?}",
                 member.id
             );
-            env.fail(Violation::new(STOPS_FINISH_CALLS, message));
+            env.fail_guarantee(STOPS_FINISH_CALLS, message);
         }
     }
 
@@ -224,7 +221,7 @@ impl CallMonitor {
         let has_time = |(signal, _)| now.since(signal) < member.config.election;
         if self.stop.is_some_and(has_time) && voters.iter().eq([&member.id]) && !is_stored(node) {
             let message = format!("{:x?} halts with writes that only its log has", member.id);
-            env.fail(Violation::new(STOPS_FINISH_CALLS, message));
+            env.fail_guarantee(STOPS_FINISH_CALLS, message);
         }
     }
 
@@ -240,7 +237,7 @@ impl CallMonitor {
         // The history shows an early read only if a client has seen one of the missing writes.
         if let Some(read) = self.reads.drain(..).find(|read| applied < read.committed) {
             let message = format!("{id:x?} at {applied} of {} answers {read}", read.committed);
-            env.fail(Violation::new(READS_FOLLOW_COMMITS, message));
+            env.fail_guarantee(READS_FOLLOW_COMMITS, message);
         }
         // A call can wait for a leader and for its authorization before its own deadline begins.
         // A jump of the clock ends only one of these waits.
@@ -270,7 +267,7 @@ impl CallMonitor {
             .filter(|_| member.serving)
         {
             let message = format!("{id:x?} has not answered {call}");
-            env.fail(Violation::new(CALLS_END_IN_TIME, message));
+            env.fail_guarantee(CALLS_END_IN_TIME, message);
         }
     }
 

@@ -9,10 +9,8 @@ use fated_core::{
 };
 
 use crate::{
-    device::store::Store,
-    observe::{Violation, guarantees::LEASES_END_IN_TIME},
-    plan::circumstances::sizes::EXPIRY_RATE,
-    world::env::Environment,
+    device::store::Store, observe::guarantees::LEASES_END_IN_TIME,
+    plan::circumstances::sizes::EXPIRY_RATE, world::env::Environment,
 };
 
 const POLL_NANOS: u64 = 100_000_000;
@@ -79,7 +77,7 @@ impl LeaseMonitor {
             let is_unrecorded = records_leases && !has_low_rate && left.unwrap_or(0) == 0;
             if has_passed(ttl) || (is_unrecorded && has_passed(SECOND.max(ttl / 8 * 3))) {
                 let message = format!("m{at} has {id:?} of {ttl} from {start} with {left:?} ms");
-                return env.fail(Violation::new(LEASES_END_IN_TIME, message));
+                return env.fail_guarantee(LEASES_END_IN_TIME, message);
             }
         }
         env.counters

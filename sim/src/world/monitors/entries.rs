@@ -17,10 +17,7 @@ use fated_proto::fated::{
 use prost::Message as _;
 
 use crate::{
-    observe::{
-        Violation,
-        guarantees::{CLIENTS_GET_THEIR_CHANCE, OLD_MEMBERS_CAN_FOLLOW},
-    },
+    observe::guarantees::{CLIENTS_GET_THEIR_CHANCE, OLD_MEMBERS_CAN_FOLLOW},
     plan::circumstances::{
         rolling::{LEVEL_USERS, LEVEL_WRITERS},
         sizes::EXPIRY_RATE,
@@ -160,7 +157,7 @@ impl EntryMonitor {
         // Clocks are fast by at most a twentieth.
         if time < began + election / 20 * 19 {
             let message = format!("term {term} began at {began}, and a lease expired at {time}");
-            env.fail(Violation::new(CLIENTS_GET_THEIR_CHANCE, message));
+            env.fail_guarantee(CLIENTS_GET_THEIR_CHANCE, message);
         }
     }
 
@@ -172,7 +169,7 @@ impl EntryMonitor {
         let timely = USE_REPORT_NANOS..token_ttl_nanos() / 20 * 19;
         if let Some(at) = uses.iter().find(|at| timely.contains(&(env.now() - **at))) {
             let message = format!("a token that was used at {at} is revoked");
-            env.fail(Violation::new(CLIENTS_GET_THEIR_CHANCE, message));
+            env.fail_guarantee(CLIENTS_GET_THEIR_CHANCE, message);
         }
     }
 }
@@ -189,7 +186,7 @@ fn check_level(env: &mut Environment, hosts: &Hosts, entry: &Entry, level: u64) 
     let is_old = |at: &usize| hosts[*at].level < level && hosts.list_entry(*at).is_some();
     if let Some(at) = (0..hosts.len()).find(is_old) {
         let message = format!("{:?} needs level {level}, which m{at} lacks", entry.id);
-        env.fail(Violation::new(OLD_MEMBERS_CAN_FOLLOW, message));
+        env.fail_guarantee(OLD_MEMBERS_CAN_FOLLOW, message);
     }
     let name = "rolling: entry of a new format after an upgrade";
     env.counters.add(name, u64::from(rolling.old_level < level));

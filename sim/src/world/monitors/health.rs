@@ -18,11 +18,8 @@ use fated_core::{
 
 use crate::{
     device::store::Store,
-    observe::{
-        Violation,
-        guarantees::{
-            CLUSTER_SETTLES, LEADER_IS_REPLACED, NO_NEEDLESS_ELECTION, NO_NEEDLESS_RECONNECT,
-        },
+    observe::guarantees::{
+        CLUSTER_SETTLES, LEADER_IS_REPLACED, NO_NEEDLESS_ELECTION, NO_NEEDLESS_RECONNECT,
     },
     plan::{HostilePlan, Plan, overload::has_limited_delays},
     world::{
@@ -137,7 +134,7 @@ impl Health {
             && env.plan.membership.has_fixed_members()
         {
             let message = format!("m{at} closes its link to m{to}");
-            env.fail(Violation::new(NO_NEEDLESS_RECONNECT, message));
+            env.fail_guarantee(NO_NEEDLESS_RECONNECT, message);
         }
     }
 
@@ -170,7 +167,7 @@ impl Health {
                 "m{at} no longer leads term {}; settled since {}, then {:?}",
                 settled.term, settled.since, env.disturbance
             );
-            env.fail(Violation::new(NO_NEEDLESS_ELECTION, message));
+            env.fail_guarantee(NO_NEEDLESS_ELECTION, message);
         }
         if has_left {
             env.disturb(Disturbance::Cluster);
@@ -211,7 +208,7 @@ impl Health {
             env.counters.hit("health: lost leader replaced in time");
         } else if waited > limit_us * 1000 {
             let message = format!("m{} has had no successor for {waited} ns", settled.leader);
-            env.fail(Violation::new(LEADER_IS_REPLACED, message));
+            env.fail_guarantee(LEADER_IS_REPLACED, message);
         }
     }
 
@@ -251,7 +248,7 @@ impl Health {
                 "no fault since {}, but whole only since {since}",
                 self.calm_since
             );
-            env.fail(Violation::new(CLUSTER_SETTLES, message));
+            env.fail_guarantee(CLUSTER_SETTLES, message);
         }
     }
 

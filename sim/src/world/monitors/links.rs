@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    observe::{Violation, guarantees::OWN_LINKS},
+    observe::guarantees::OWN_LINKS,
     world::{env::Environment, hosts::Hosts, network::Network},
 };
 
@@ -53,7 +53,7 @@ impl LinkMonitor {
         let is_overdue = |(_, since): &(_, &u64)| now > (**since).max(env.disturbed_at) + limit;
         if let Some(((from, to), since)) = missing.find(is_overdue) {
             let message = format!("m{from} has had no link of its own to m{to} since {since}");
-            env.fail(Violation::new(OWN_LINKS, message));
+            env.fail_guarantee(OWN_LINKS, message);
         }
     }
 }

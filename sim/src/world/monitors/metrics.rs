@@ -9,7 +9,7 @@ use fated_core::{
 
 use crate::{
     device::store::Store,
-    observe::{Violation, guarantees::METRICS_ARE_TRUE},
+    observe::guarantees::METRICS_ARE_TRUE,
     world::{client::Clients, env::Environment, hosts::Hosts},
 };
 
@@ -150,7 +150,7 @@ impl MetricMonitor {
         let low = minimums.find(|(name, least)| value(name) < Some(*least));
         if let Some((name, expected)) = wrong.or(low) {
             let message = format!("m{at} has {:?} for {name}, not {expected}", value(name));
-            env.fail(Violation::new(METRICS_ARE_TRUE, message));
+            env.fail_guarantee(METRICS_ARE_TRUE, message);
         }
         self.last = Some((revision, values));
     }

@@ -20,10 +20,7 @@ use super::{
 use crate::{
     check::users::is_auth_error,
     device::store::Store,
-    observe::{
-        Violation,
-        guarantees::{REJECTIONS_HAVE_A_REASON, WRITES_AWAIT_THEIR_DEADLINE},
-    },
+    observe::guarantees::{REJECTIONS_HAVE_A_REASON, WRITES_AWAIT_THEIR_DEADLINE},
     plan::circumstances::rolling::LEVEL_USERS,
     world::{env::Environment, hosts::Hosts},
 };
@@ -78,7 +75,7 @@ impl RejectionContext<'_> {
                 true => WRITES_AWAIT_THEIR_DEADLINE,
                 false => REJECTIONS_HAVE_A_REASON,
             };
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 

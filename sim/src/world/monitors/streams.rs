@@ -17,12 +17,9 @@ use prost::Message as _;
 use super::calls::{CallMonitor, MemberCondition};
 use crate::{
     device::store::Store,
-    observe::{
-        Violation,
-        guarantees::{
-            CLOSED_STREAMS_END, FRAGMENTS_KEEP_THEIR_LIMIT, REJECTIONS_HAVE_A_REASON,
-            RESPONSES_ARE_WELL_FORMED, WATCH_IDS_ARE_UNIQUE, WINDOWS_ARE_KEPT,
-        },
+    observe::guarantees::{
+        CLOSED_STREAMS_END, FRAGMENTS_KEEP_THEIR_LIMIT, REJECTIONS_HAVE_A_REASON,
+        RESPONSES_ARE_WELL_FORMED, WATCH_IDS_ARE_UNIQUE, WINDOWS_ARE_KEPT,
     },
     plan::circumstances::sizes::LARGE_EVENTS_BYTES,
     world::{api::INVALID_WATCH_ID, env::Environment, hosts::member::SimMember},
@@ -103,7 +100,7 @@ impl StreamMonitor {
     ) {
         if self.closed.contains(&id) {
             let message = format!("{:x?} sends on the closed stream {id}", member.id);
-            return env.fail(Violation::new(CLOSED_STREAMS_END, message));
+            return env.fail_guarantee(CLOSED_STREAMS_END, message);
         }
         match item.clone().single() {
             StreamItem::End(error) => self
@@ -115,7 +112,7 @@ impl StreamMonitor {
                         stream.on_response(env, member, &response, bytes)
                 {
                     let message = format!("{:x?} on stream {id}: {fault}", member.id);
-                    env.fail(Violation::new(guarantee, message));
+                    env.fail_guarantee(guarantee, message);
                 }
             }
             StreamItem::Shared { .. } => unreachable!("`single` converts shared responses"),
@@ -152,7 +149,7 @@ impl StreamMonitor {
                     "m{at} ends a stream from {} with {error:?}",
                     stream.opened_at
                 );
-                env.fail(Violation::new(REJECTIONS_HAVE_A_REASON, message));
+                env.fail_guarantee(REJECTIONS_HAVE_A_REASON, message);
             }
         }
         let now = member.clock.now(env.now());
@@ -166,7 +163,7 @@ impl StreamMonitor {
         let (held, open) = (node.watch_counters().streams, self.open.len());
         if held > open {
             let message = format!("m{at} holds {held} streams, and {open} are open");
-            env.fail(Violation::new(CLOSED_STREAMS_END, message));
+            env.fail_guarantee(CLOSED_STREAMS_END, message);
         }
     }
 }

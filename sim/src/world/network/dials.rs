@@ -8,10 +8,7 @@ use fated_core::{
 };
 
 use super::link_down;
-use crate::{
-    observe::Violation,
-    world::{env::Environment, event::Dial, hosts::Hosts},
-};
+use crate::world::{env::Environment, event::Dial, hosts::Hosts};
 
 /// Maximum time for which a member may dial an outdated address, in nanoseconds.
 const OUTDATED_DIAL_NANOS_MAX: u64 = 2_000_000_000;
@@ -68,7 +65,7 @@ impl OutdatedDials {
                 first.2
             );
             let guarantee = "a peer is dialled where it listens";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 }

@@ -14,7 +14,6 @@ use fated_proto::fated::peer::peer_message::Body;
 
 use super::{LinkEnd, Network};
 use crate::{
-    observe::Violation,
     plan::draw,
     world::{
         env::Environment,
@@ -68,7 +67,7 @@ impl Network {
             Ok(()) => {
                 let message = format!("{name}: the frame was accepted");
                 let guarantee = "a link takes only whole frames";
-                env.fail(Violation::new(guarantee, message));
+                env.fail_guarantee(guarantee, message);
             }
             Err(_) => env.counters.hit(name),
         }
@@ -154,7 +153,7 @@ impl Network {
         if verdict != expected {
             let message = format!("{own:x?} dials {peer:x?}: {verdict:?} instead of {expected:?}");
             let guarantee = "a link joins two members of one cluster";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
         if verdict == HandshakeVerdict::Accepted {
             return None;

@@ -26,10 +26,7 @@ use fated_proto::fated::peer::peer_message::Body;
 use super::Network;
 use crate::{
     device::store::Store,
-    observe::{
-        Violation,
-        guarantees::{LOG_IS_KEPT, TRANSFERS_ARE_FINISHED},
-    },
+    observe::guarantees::{LOG_IS_KEPT, TRANSFERS_ARE_FINISHED},
     plan::{
         circumstances::sizes::TRANSFER_TIMEOUT_MS,
         faults::{Fault, FaultKind},
@@ -122,7 +119,7 @@ impl Network {
                     "{:x?} compacts its log up to {first} while it sends a snapshot to {:x?}",
                     hosts[at].id, hosts[to].id,
                 );
-                env.fail(Violation::new(LOG_IS_KEPT, message));
+                env.fail_guarantee(LOG_IS_KEPT, message);
             }
             if !healthy || transfer.incarnations != incarnations {
                 transfer.since = now;
@@ -137,7 +134,7 @@ impl Network {
                     transfer.sent,
                     transfer.acknowledged,
                 );
-                return env.fail(Violation::new("a snapshot on its way gets on", message));
+                return env.fail_guarantee("a snapshot on its way gets on", message);
             }
         }
     }
@@ -264,7 +261,7 @@ impl Transfer {
                 "{:x?} aborts a transfer that was acknowledged at {at}",
                 leader.id
             );
-            env.fail(Violation::new(TRANSFERS_ARE_FINISHED, message));
+            env.fail_guarantee(TRANSFERS_ARE_FINISHED, message);
         }
     }
 }

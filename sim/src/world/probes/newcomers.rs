@@ -18,7 +18,6 @@ use fated_proto::etcdserverpb as rpc;
 use crate::{
     check::users::Demand,
     device::store::Store,
-    observe::Violation,
     world::{client::Clients, env::Environment, hosts::Hosts, work::requests::header_of},
 };
 
@@ -92,7 +91,7 @@ impl Newcomers {
                     "m{at} shows revision {reported}, but the others were at {revision} when its \
                      run {boot} began: {response:?}"
                 );
-                return env.fail(Violation::new(NO_STATE_BEFORE_JOIN, message));
+                return env.fail_guarantee(NO_STATE_BEFORE_JOIN, message);
             }
         }
         if hosts[at].serving {

@@ -24,7 +24,6 @@ use fated_core::kernel::{
 use fated_proto::etcdserverpb as rpc;
 
 use crate::{
-    observe::Violation,
     plan::{HostilePlan, overload::OverloadPlan},
     world::{
         env::Environment, event::WorldEvent, hosts::Hosts, network::Network, operator::Operator,
@@ -163,7 +162,7 @@ impl Presence {
         };
         if env.now() > since + time_limit(env, times) {
             let message = format!("member {at} is reachable since {since} but does not serve");
-            return env.fail(Violation::new("a member that is back serves soon", message));
+            return env.fail_guarantee("a member that is back serves soon", message);
         }
         if (probe.is_none() || response.is_some()) && ready {
             let read = requests::read("a".to_owned(), Vec::new());
@@ -301,7 +300,7 @@ fn check_loss(
     if let Some(Ok(_)) = &added {
         let message = format!("member {from} added a voter while member {to} is down");
         let guarantee = "a machine that is gone is no healthy member";
-        env.fail(Violation::new(guarantee, message));
+        env.fail_guarantee(guarantee, message);
     }
     let refused = matches!(added, Some(Err(ApiError::Unhealthy)));
     let name = "presence: another member refused while one is gone";
@@ -319,7 +318,7 @@ fn check_loss(
     if metrics.iter().any(counts) {
         let message = format!("member {from} counts member {to} as connected");
         let guarantee = "a machine that is gone is not connected";
-        env.fail(Violation::new(guarantee, message));
+        env.fail_guarantee(guarantee, message);
     }
     env.counters
         .hit("presence: a machine that is gone was noticed");

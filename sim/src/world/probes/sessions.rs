@@ -24,7 +24,6 @@ use fated_proto::etcdserverpb as rpc;
 
 use crate::{
     device::store::Store,
-    observe::Violation,
     plan::faults::{Fault, FaultKind},
     world::{
         client::Clients, env::Environment, hosts::Hosts, network::Network, operator::Operator,
@@ -200,7 +199,7 @@ impl Sessions {
                     session.open,
                     self.majority_healthy_since,
                 );
-                return env.fail(Violation::new(RENEWED_LEASE_SURVIVES, message));
+                return env.fail_guarantee(RENEWED_LEASE_SURVIVES, message);
             }
         }
     }
@@ -228,7 +227,7 @@ impl Sessions {
             .filter(|_| is_stalled(env, hosts, at));
         if begins && held.is_some_and(|since| env.now() > since + timeout) {
             let message = format!("m{at} campaigns, and its log waits since {held:?}");
-            env.fail(Violation::new(STALLED_MEMBER_DOES_NOT_CAMPAIGN, message));
+            env.fail_guarantee(STALLED_MEMBER_DOES_NOT_CAMPAIGN, message);
         }
     }
 
@@ -305,7 +304,7 @@ impl Sessions {
                 .is_some_and(|healthy| now > since.max(healthy) + bound)
             {
                 let message = format!("m{at} leads, and its log was not written since {since}");
-                return env.fail(Violation::new(STALLED_LEADER_STEPS_DOWN, message));
+                return env.fail_guarantee(STALLED_LEADER_STEPS_DOWN, message);
             }
         }
     }
@@ -337,7 +336,7 @@ impl Sessions {
                     "m{} has confirmed no renewal since {confirmed}; pending call: {:?}",
                     session.at, session.open
                 );
-                return env.fail(Violation::new(RENEWALS_ARE_TIMELY, message));
+                return env.fail_guarantee(RENEWALS_ARE_TIMELY, message);
             }
         }
         // Replace sessions that have lost their member or lease, after a pause.

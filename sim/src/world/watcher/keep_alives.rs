@@ -7,10 +7,7 @@ use std::collections::BTreeMap;
 
 use fated_core::kernel::{Event, StreamId, StreamItem};
 
-use crate::{
-    observe::Violation,
-    world::{env::Environment, hosts::Hosts},
-};
+use crate::world::{env::Environment, hosts::Hosts};
 
 /// First stream ID. Keeps these IDs separate from those of watch streams.
 const FIRST_STREAM_ID: u64 = 1 << 30;
@@ -101,7 +98,7 @@ impl KeepAliveStreams {
         if let Some(stream) = open {
             let message = format!("m{at} has not ended stream {stream} of keep-alives");
             let guarantee = "a stream that wants a leader ends without one";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 }

@@ -6,7 +6,7 @@ use fated_core::kernel::StreamItem;
 use super::{LeaderlessPeriod, SimWatch, WatchClient, Watchers};
 use crate::{
     check::model::KeyRange,
-    observe::{Violation, guarantees::NOTHING_WAITS},
+    observe::guarantees::NOTHING_WAITS,
     plan::circumstances::sizes::LARGE_EVENTS_BYTES,
     world::{
         api::carries_watcher, env::Environment, hosts::Hosts, proxies::is_watcher_proxied,
@@ -63,7 +63,7 @@ impl Watchers {
         if watcher.plan.requires_leader && is_overdue && matches!(item, StreamItem::Watch { .. }) {
             let message = format!("m{at} still answers watcher {number}: {state:?}");
             let guarantee = "a stream that wants a leader ends without one";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 
@@ -125,7 +125,7 @@ impl Watchers {
             } else {
                 continue;
             };
-            return env.fail(Violation::new(NOTHING_WAITS, message));
+            return env.fail_guarantee(NOTHING_WAITS, message);
         }
     }
 }
