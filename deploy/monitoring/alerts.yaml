@@ -15,7 +15,9 @@ groups:
           runbook: >-
             Cause: fewer than half of the members reach each other, or their disks stand still. Writes and
             linearizable reads fail until there is a leader. Remedy: start the members that are down and mend the
-            network between them. Where a majority is lost for good, start one member with --force-new-cluster.
+            network between them. If a majority is permanently lost, stop all members and compare the line "last entry"
+            of fatedutl doctor. Start the member with the highest term, and among equals the highest index, with
+            --force-new-cluster.
       - alert: FatedMemberMissing
         expr: >-
           max by (namespace, job) (sum by (namespace, job, instance) (etcd_network_known_peers))
@@ -122,7 +124,8 @@ groups:
           runbook: >-
             Cause: the member was damaged or lost its directory, and no leader has refilled it. The cluster can lose
             fewer others than usual. Remedy: start all other members, and do not stop any. If a majority has lost its
-            data, start the member that has kept it with --force-new-cluster.
+            data, follow "No good copy is left" in docs/operating.md before you use --force-new-cluster, because
+            member/damaged-* may have the only copy of the last writes.
       - alert: FatedTwoHistories
         expr: fated_network_peer_foreign == 1
         for: 1m

@@ -69,8 +69,8 @@ impl Export {
         {
             return Err(format!(
                 "the store may lack acknowledged writes: {reason}; start the member (with \
-                 --force-new-cluster if the others are lost) and use `fatedctl snapshot save`, or \
-                 give --allow-missing-writes"
+                 --force-new-cluster only if all others are lost) and use `fatedctl snapshot \
+                 save`, or give --allow-missing-writes"
             ));
         }
         member.warn_of_missing_writes()?;

@@ -106,10 +106,10 @@ impl<B: Backend> Node<B> {
         let mut fields = vec![("missing-members", missing.join("; "))];
         // A joining member has no data with which it could continue the cluster.
         if conf.voters.contains(&self.member) || conf.learners.contains(&self.member) {
-            let remedy = "only if they are permanently lost: find the member with the highest \
-                          etcd_server_proposals_committed_total in /metrics, stop all members, \
-                          start that one as `fated --force-new-cluster`, and add new members; or \
-                          restore a backup with `fatedutl snapshot restore`";
+            let remedy = "only if they are permanently lost: stop all members, compare the line \
+                          `last entry` of `fatedutl doctor`, start the member with the highest \
+                          term and then the highest index as `fated --force-new-cluster`, and add \
+                          new members; or restore a backup with `fatedutl snapshot restore`";
             fields.push(("remedy", remedy.to_owned()));
         }
         warn(cx, message.to_owned(), fields);

@@ -463,10 +463,11 @@ impl Refill {
         }
         if raft.last_promised() > raft.last() && raft.leader().is_none() && !is_newcomer {
             let message = format!(
-                "this member has lost the entries up to index {}, and votes only for a member \
-                 that has them; start all members, or if none has the entries, save them from \
-                 member/damaged-* with `fatedutl salvage`, or give them up and restart the member \
-                 with the most data with --force-new-cluster",
+                "this member has lost the entries up to index {}, and votes only for a member that \
+                 has them; start all members, or if none has the entries, save them from \
+                 member/damaged-* with `fatedutl salvage`, or give them up, stop all members, and \
+                 start the one with the latest `last entry` in `fatedutl doctor` with \
+                 --force-new-cluster",
                 raft.last_promised().index
             );
             log(LogLevel::Warn, &message, &[], cx);
@@ -488,8 +489,9 @@ impl Refill {
                 }
                 None => {
                     "this member does not vote until these members report, because they may have \
-                     the only copy of a write; start them, or if they are lost, restart the member \
-                     with the most data with --force-new-cluster"
+                     the only copy of a write; start them, or if they are lost, stop all members, \
+                     and start the one with the latest `last entry` in `fatedutl doctor` with \
+                     --force-new-cluster"
                 }
             };
             let missing = missing_members(raft, reports);

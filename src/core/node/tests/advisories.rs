@@ -36,8 +36,8 @@ fn a_member_without_quorum_logs_lost_members() {
         let one = |at| format!("m{at} ({}) at http://127.0.0.1:{at}: refused", at + 1);
         assert_eq!(missing, [one(1), one(2)].join("; "));
         assert!(field(&line, "remedy").contains("fated --force-new-cluster"));
-        // `endpoint status` may need a login, which needs a quorum.
-        assert!(field(&line, "remedy").contains("/metrics"));
+        // Members with equal commit indexes can differ by an acknowledged entry.
+        assert!(field(&line, "remedy").contains("`last entry` of `fatedutl doctor`"));
     }
 }
 
