@@ -112,7 +112,8 @@ groups:
           runbook: >-
             Cause: a failing disk, controller or memory module, or another program that writes to this directory.
             After three repairs in an hour, the member delays further ones. Remedy: replace the disk or the machine,
-            and start the member with an empty data directory.
+            and start the member with an empty data directory. Keep the old disk until the member is refilled, because
+            it may have the only copy of some writes.
       # The range keeps the alert pending while the member restarts.
       - alert: FatedRefillStuck
         expr: last_over_time(fated_member_refilling[5m]) == 1

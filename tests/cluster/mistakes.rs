@@ -384,7 +384,7 @@ fn a_copy_of_a_running_member_does_not_start() {
     original.start();
     second.spawn_with_long_inquiries();
     assert!(!second.wait_exit(TIMEOUT).success());
-    second.wait_log("is a copy of the directory", TIMEOUT);
+    second.wait_log("keep this directory until you have checked", TIMEOUT);
 }
 
 /// Goal: a copy does not take the id of a member that starts later.

@@ -177,8 +177,10 @@ fn log(findings: &mut Findings, log: Option<&RecoveredLog>) {
     let Some(log) = log else {
         findings.add_fact("log", "none");
         findings.advice.push(
-            "There is a store but no log: what was written last may be missing. Bring the log \
-             back (--wal-dir), or remove the directory and let the member join again."
+            "There is a store but no log: what was written last may be missing. Give the --wal-dir \
+             of the member, or mount its volume. If the log is lost and other voters have the \
+             data, move the directory away and let the member join again. Otherwise save the store \
+             with fatedutl salvage."
                 .to_owned(),
         );
         return;
@@ -259,8 +261,9 @@ fn store(findings: &mut Findings, machine: &StateMachine<Lmdb>, local_id: Member
     findings.add_fact("members", members.join("; "));
     if machine.cluster().is_removed(local_id) {
         findings.advice.push(
-            "This member was removed from its cluster and does not start again. Remove the \
-             directory; to bring the member back, add it again."
+            "This member was removed from its cluster and does not start again. Keep the directory \
+             until you have checked that the cluster has its data. To bring the member back, move \
+             the directory away and add the member again."
                 .to_owned(),
         );
     } else if members.is_empty() {

@@ -91,8 +91,8 @@ impl<B: Backend> StateMachine<B> {
                 Ok(())
             } else {
                 Err(Fault::State(
-                    "the data directory was initialized for another cluster; remove it, or start \
-                     with the original flags"
+                    "the data directory was initialized for another cluster; start with the \
+                     original flags, or move it away"
                         .to_owned(),
                 ))
             };

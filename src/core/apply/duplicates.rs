@@ -47,8 +47,9 @@ impl DuplicateFilter {
         let record = AppliedRequests::decode(stored.as_deref().unwrap_or_default());
         let record = record.map_err(|error| {
             Fault::State(format!(
-                "the record of applied requests cannot be decoded ({error}); restore a backup, or \
-                 remove the data directory and let the member join again"
+                "the record of applied requests cannot be decoded ({error}); move the data \
+                 directory away, and let the member join again if other voters have the data, or \
+                 else restore a backup"
             ))
         })?;
         let sessions = record.sessions.iter();

@@ -117,8 +117,8 @@ impl<B: Backend> StateMachine<B> {
             lessor.attach(LeaseId::new(lease), key).map_err(|_| {
                 Fault::State(format!(
                     "a key belongs to lease {lease:x}, which does not exist: the store contradicts \
-                     itself; restore a backup, or remove the data directory and let the member \
-                     join again"
+                     itself; move the data directory away, and let the member join again if other \
+                     voters have the data, or else restore a backup"
                 ))
             })?;
         }

@@ -93,7 +93,7 @@ impl Divergence {
             caller: Caller::here(),
             message: "ignoring a leader that lacks committed entries of this member, as after a \
                       rollback of a majority; to keep the data of one side, stop all members of \
-                      the other, empty their data directories and start them again"
+                      the other, move their data directories away and start them again"
                 .to_owned(),
             fields: vec![("leader-member-id", format!("{:x}", from.get()))],
         }));

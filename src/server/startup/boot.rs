@@ -223,7 +223,7 @@ fn identify_member(
         (None, _) if is_restored(&view)? => {
             return Err(Fault::State(format!(
                 "{} holds a restored store, but its log is not in {}; give the --wal-dir of the \
-                 restore, or empty the data directory and restore with this one",
+                 restore, or move the data directory away and restore with this one",
                 config.data_dir.display(),
                 config.wal_dir.display()
             )));

@@ -152,7 +152,8 @@ pub(super) fn warn_of_hard_links(config: &ServerConfig, log: &Log) {
     let files = linked_files(&config.data_dir.join("member"), &config.wal_dir);
     if !files.is_empty() {
         let message = "cannot copy files that have other hard links, so writes damage the other \
-                       directory; free space and restart, or delete that directory";
+                       directory; free space and restart, or move that directory to another file \
+                       system";
         log.warn(message, &[("files", json!(files))]);
     }
 }

@@ -203,8 +203,9 @@ pub(super) fn reject_copy(
     {
         return Err(Fault::State(format!(
             "{} holds the data of member {own}, but the name and the peer URL are those of member \
-             {}; give each member its own directory, or empty a copy so that the leader refills \
-             it. To move {own} here, set --name={own}",
+             {}; give each member its own directory. If {own} still has the original, move this \
+             copy away so that the leader refills this member. To move {own} here, set \
+             --name={own}",
             config.data_dir.display(),
             node.name
         )));
@@ -214,9 +215,11 @@ pub(super) fn reject_copy(
     let runs_there = |url: &&String| !advertised.contains(url) && runs_at(url, node, access);
     former.find(runs_there).map_or(Ok(()), |url| {
         Err(Fault::State(format!(
-            "{} is a copy of the directory of member {:x}, which runs at {url}; to add a member, \
-             start it with an empty directory; for a separate cluster with these data, use \
-             `fatedutl snapshot export` and `snapshot restore`",
+            "{} holds the data of member {:x}, but another process runs with that id at {url}; \
+             keep this directory until you have checked the keys of that process. If it has \
+             started empty or from older data, stop it. If this directory is a copy, move it away \
+             to add a member, or create a separate cluster with `fatedutl snapshot export` and \
+             `snapshot restore`",
             config.data_dir.display(),
             node.member.get()
         )))

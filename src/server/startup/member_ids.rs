@@ -36,7 +36,7 @@ pub(super) fn start_without_data(
     if has_served(&config.data_dir)? {
         return Err(Fault::State(format!(
             "the member in {} has run before, and its store and log are missing; restore the \
-             directory, or empty it to start without data{}",
+             directory, or move it away to start without data{}",
             config.data_dir.display(),
             super::aside::salvage_advice(&config.data_dir)
         )));
@@ -297,7 +297,7 @@ fn refresh_peer_addresses(
     let Some(running) = admission::find_contacts(&reports, (node.cluster, node.member)) else {
         return Err(Fault::State(
             "the running members and this data directory belong to different clusters; correct \
-             --initial-cluster or --join, or remove the directory"
+             --initial-cluster or --join, or move the directory away"
                 .to_owned(),
         ));
     };

@@ -194,7 +194,7 @@ pub(super) fn quarantine(
     if repairable_identity(config).is_none() {
         let log_dir = match config.wal_dir.starts_with(&config.data_dir) {
             true => String::new(),
-            false => format!(" and an empty {}", config.wal_dir.display()),
+            false => format!(" and {}", config.wal_dir.display()),
         };
         // A log without the identity of its member may be intact, and the only copy of some writes.
         let has_served = identity::has_served(&config.data_dir).unwrap_or(false);
@@ -204,9 +204,9 @@ pub(super) fn quarantine(
         };
         return format!(
             "{fault}; {path_advice}the files are unchanged, and `fatedutl doctor --data-dir {dir}` \
-             lists the damage. If the cluster has other voters, start with --auto-repair and an \
-             empty data directory{log_dir} to copy their data. Otherwise restore a backup, or save \
-             the intact records with `fatedutl salvage`"
+             lists the damage. If other voters run and have the data, move the data \
+             directory{log_dir} away and start with --auto-repair to copy them. Otherwise keep the \
+             files, and save the intact records with `fatedutl salvage` or restore a backup"
         );
     }
     if restarts && restart::is_prepared() {

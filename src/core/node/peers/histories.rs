@@ -139,10 +139,10 @@ impl Peers {
             cx.emit(Effect::Halt(Fault::State(format!(
                 "{OUTDATED_PREFIX}: it is their only voter, but member {:x} has joined its cluster \
                  since. It has started from an empty or old directory, and the cluster lacks its \
-                 writes since then. To keep the data of the others, empty the directory and start \
-                 this member with --join; if all others are learners, first restart one of them \
-                 with --force-new-cluster. To keep its own data, stop the others permanently and \
-                 start it once with --force-new-cluster",
+                 writes since then. To keep the data of the others, move the directory away and \
+                 start this member with --join; if all others are learners, first restart one of \
+                 them with --force-new-cluster. To keep its own data, stop the others permanently \
+                 and start it once with --force-new-cluster",
                 other.get()
             ))));
         }
@@ -179,7 +179,7 @@ impl Peers {
             let message = "ignoring a member with another history, because members with empty \
                            directories have founded this cluster again, or after \
                            --force-new-cluster; to keep the data of one side, stop all members of \
-                           the other, empty their data directories and start them again";
+                           the other, move their data directories away and start them again";
             log(cx, LogLevel::Error, message, from, "");
         }
     }

@@ -324,8 +324,8 @@ impl PendingTakeover {
         let own = &self.report;
         if origin.members.iter().all(|(id, _)| *id != own.member) {
             return Err(Fault::State(format!(
-                "member {:x} was no member when its cluster was switched from etcd; empty its data \
-                 directory and add it again",
+                "member {:x} was no member when its cluster was switched from etcd; move its data \
+                 directory away and add it again",
                 own.member
             )));
         }
@@ -333,15 +333,16 @@ impl PendingTakeover {
             return Err(Fault::State(format!(
                 "etcd has continued after its cluster was switched at index {}: the log of this \
                  member ends at {}. Each system may have writes that the other lacks. To keep \
-                 those of fated, empty this data directory. To keep those of etcd, move away the \
-                 folder `fated` on all members, and take over again",
+                 those of fated, move this data directory away. To keep those of etcd, move away \
+                 the folder `fated` on all members, and take over again",
                 origin.last.index, own.last.index
             )));
         }
         if origin.source == own.member {
             return Err(Fault::State(
-                "this member has taken over before, and its folder `fated` is missing; restore \
-                 the folder, or empty the data directory to copy the data from the other members"
+                "this member has taken over before, and its folder `fated` is missing; mount or \
+                 restore the folder, or move the data directory away to copy the data from the \
+                 other members"
                     .to_owned(),
             ));
         }
