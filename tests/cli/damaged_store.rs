@@ -414,6 +414,10 @@ fn a_read_only_disk_is_salvaged() {
     };
     let inside = namespace.path(&member);
     assert!(fs::write(inside.join("file"), "").is_err());
+    for command in ["doctor", "snapshot export x.db", "log"] {
+        let line = format!("{command} --data-dir {}", inside.display());
+        utl(dir, &line).assert_failure("`fatedutl salvage FILE");
+    }
     let salvage = utl(
         dir,
         &format!("salvage s.db --data-dir {}", inside.display()),

@@ -11,7 +11,7 @@ use std::{
 
 use fated::pb::etcdserverpb::CompactionRequest;
 
-use super::programs::names;
+use super::programs::{FATEDUTL, names, run};
 use crate::support::{
     Server, TIMEOUT, mounts::MountNamespace, permit::Permit, server::MemberPlan, wait_for,
 };
@@ -107,6 +107,37 @@ fn fill(path: &Path, free: u64) -> File {
     };
     while free_bytes() > free && ballast.write_all(&[b'x'; 65536]).is_ok() {}
     ballast
+}
+
+/// Goal: the tools that cannot apply the log on a full disk refer to `salvage`, which saves the
+/// writes of that log.
+#[test]
+fn a_full_disk_is_salvaged() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let disk = home.path().join("disk");
+    fs::create_dir(&disk).unwrap();
+    let Some(mounts) = MountNamespace::disk("a_full_disk_is_salvaged", &disk, DISK_SIZE_OPTION)
+    else {
+        return;
+    };
+    let mut plan = MemberPlan::new("data", &disk, &words("--backend-batch-interval=1h"));
+    plan.prefix = mounts.prefix();
+    let data_dir = mounts.path(&plan.data_dir);
+    let mut server = Server::new(plan);
+    server.start();
+    server.client().put("key", "x".repeat(100_000)).unwrap();
+    server.kill();
+    let utl = |command: &str| {
+        let line = format!("{command} --data-dir {}", data_dir.display());
+        run(home.path(), FATEDUTL, &line)
+    };
+    // This removes an unfinished segment, which would otherwise free space later.
+    utl("log").assert_success("\"index\"");
+    fill(&mounts.path(&disk.join("ballast")), 0);
+    utl("doctor").assert_failure("`fatedutl salvage FILE");
+    utl("snapshot export x.db").assert_failure("`fatedutl salvage FILE");
+    utl("salvage s.db").assert_success("revision 2");
 }
 
 /// Goal: a disk that becomes full under load stops the member with an error about space. The member

@@ -69,7 +69,7 @@ impl Doctor {
     pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
         let directory = &self.dirs.data_dir;
         println!("{}", directory.display());
-        let text = |fault: fated_core::kernel::Fault| fault.to_string();
+        let text = |fault: fated_core::kernel::Fault| self.dirs.explain(&fault);
         if !has_member(directory).map_err(text)?
             && !has_incomplete_restore(directory).map_err(text)?
         {

@@ -54,7 +54,7 @@ impl HashKv {
                     wal_dir: self.wal_dir.clone(),
                 };
                 let member = OfflineMember::open(&dirs, lock_timeout)?;
-                let machine = member.state().map_err(|fault| fault.to_string())?;
+                let machine = member.state().map_err(|fault| dirs.explain(&fault))?;
                 member.warn_of_missing_writes()?;
                 self.hash_store(&machine)?
             }

@@ -2,6 +2,7 @@
 
 use std::{
     fs::File,
+    io,
     os::unix::fs::{MetadataExt, fchown},
     path::{Path, PathBuf},
     thread,
@@ -15,7 +16,7 @@ use clap::{
 use fated_core::{
     apply::{AppliedEntry, StateMachine},
     backend::{Backend, ReadSnapshot, View},
-    kernel::{self, EntryId, Fault},
+    kernel::{self, DiskErrorKind, EntryId, Fault},
     membership::Cluster,
     node::boot::{finish_recovery, is_sole_voter},
     raft::{Amnesia, Entry},
@@ -34,6 +35,7 @@ use fated_server::{
         takeover::{TAKEOVER_FOLDER, etcd_version, member_dir, reject_reuse, reject_second_member},
     },
 };
+use rustix::io::Errno;
 
 /// Interval between attempts to lock a directory that another process uses.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -102,6 +104,30 @@ impl MemberDirs {
             .or_else(|| reuse().map(|fault| fault.to_string()))
     }
 
+    /// Returns the text of a fault of the recovery. If the disk is full or read-only, adds the ways
+    /// to get the data without writing to it.
+    pub(super) fn explain(&self, fault: &Fault) -> String {
+        // `DiskErrorKind::Refused` has other causes too, which stop `salvage` as well.
+        let read_only = io::Error::from_raw_os_error(Errno::ROFS.raw_os_error()).to_string();
+        let is_unwritable = matches!(
+            fault,
+            Fault::Disk(error)
+                if error.kind == DiskErrorKind::Full || error.detail.contains(&read_only)
+        );
+        if !is_unwritable {
+            return fault.to_string();
+        }
+        let wal_dir = self.wal_dir.as_ref();
+        let wal_flag = wal_dir.map(|dir| format!(" --wal-dir {}", dir.display()));
+        format!(
+            "{fault}. This command writes to the files of the member; copy them to another disk \
+             and use the copy, or save the data with `fatedutl salvage FILE --data-dir {}{}`, with \
+             FILE on another disk",
+            self.data_dir.display(),
+            wal_flag.unwrap_or_default()
+        )
+    }
+
     /// Reads the log without opening the store, which contains the entries up to `applied`.
     pub fn read_log(&self, applied: EntryId) -> Result<Option<RecoveredLog>, Fault> {
         Ok(self.read_own_log(None, false)?.finish(applied)?)
@@ -140,7 +166,8 @@ impl OfflineMember {
     /// Locks and recovers the directory as a start of the member does. Waits up to `lock_timeout`
     /// for another process to release the lock, without limit if it is zero.
     pub fn open(dirs: &MemberDirs, lock_timeout: Duration) -> Result<Self, String> {
-        Self::open_locked(dirs, lock_member(dirs, lock_timeout)?).map_err(|fault| fault.to_string())
+        let lock = lock_member(dirs, lock_timeout)?;
+        Self::open_locked(dirs, lock).map_err(|fault| dirs.explain(&fault))
     }
 
     /// Recovers a directory that [`lock_member`] has locked.
