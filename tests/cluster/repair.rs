@@ -456,6 +456,7 @@ fn without_a_repair_the_member_exits_and_keeps_its_files() {
             assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
             let line = member.wait_log("fatedutl salvage", TIMEOUT);
             assert!(line.contains("0000000000000001.wal"), "{line}");
+            assert!(line.contains("If the cluster has only learners"), "{line}");
         }
         assert_eq!(member_files(member, "store-").len(), 1);
         assert_eq!(member_files(member, "damaged-").len(), 0);

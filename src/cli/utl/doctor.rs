@@ -88,7 +88,7 @@ impl Doctor {
         let lock = lock_member(&self.dirs, lock_timeout)?;
         self.check_store()?;
         reject_lost_writes(directory).map_err(|fault| {
-            format!("{fault}. If the cluster has a healthy member, this one repairs itself instead")
+            format!("{fault}. If the cluster has a healthy voter, this one repairs itself instead")
         })?;
         let member = OfflineMember::open_locked(&self.dirs, lock).map_err(text)?;
         let mut findings = Findings::default();
@@ -138,9 +138,10 @@ impl Doctor {
             println!("  {:<12} {fault}", "log");
         }
         Err(format!(
-            "the store is damaged; check the disk. If the cluster has a healthy member, start this \
-             one, which then repairs itself. Otherwise restore a backup, or save the intact \
-             records with fatedutl salvage FILE --data-dir {}",
+            "the store is damaged; check the disk. If the cluster has a healthy voter, start this \
+             member, which then repairs itself. If it has only learners, restart an up-to-date \
+             one with --force-new-cluster. Otherwise restore a backup, or save the intact records \
+             with fatedutl salvage FILE --data-dir {}",
             self.dirs.data_dir.display()
         ))
     }

@@ -93,7 +93,8 @@ impl Divergence {
             caller: Caller::here(),
             message: "ignoring a leader that lacks committed entries of this member, as after a \
                       rollback of a majority; to keep the data of one side, stop all members of \
-                      the other, move their data directories away and start them again"
+                      the other, move their data directories away and start them again. To keep \
+                      the data of a learner, stop all members and start it with --force-new-cluster"
                 .to_owned(),
             fields: vec![("leader-member-id", format!("{:x}", from.get()))],
         }));

@@ -464,7 +464,8 @@ impl Refill {
         if raft.last_promised() > raft.last() && raft.leader().is_none() && !is_newcomer {
             let message = format!(
                 "this member has lost the entries up to index {}, and votes only for a member that \
-                 has them; start all members, or if none has the entries, save them from \
+                 has them; start all members. If only a learner has the entries, stop all members \
+                 and start the learner with --force-new-cluster. If none has them, save them from \
                  member/damaged-* with `fatedutl salvage`, or give them up, stop all members, and \
                  start the one with the latest `last entry` in `fatedutl doctor` with \
                  --force-new-cluster",

@@ -241,7 +241,8 @@ impl<'a> JoinRetryLog<'a> {
                 "cannot join: no member answers at the URLs of --join ({reason}); start a member \
                  of the cluster, or give client URLs of members that run. If the cluster has no \
                  quorum without this member, replace --join by --initial-cluster with all members \
-                 and --initial-cluster-state=existing"
+                 and --initial-cluster-state=existing. If only learners have data, restart one \
+                 with --force-new-cluster"
             )));
         }
         Ok(())

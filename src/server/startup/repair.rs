@@ -205,7 +205,8 @@ pub(super) fn quarantine(
         return format!(
             "{fault}; {path_advice}the files are unchanged, and `fatedutl doctor --data-dir {dir}` \
              lists the damage. If other voters run and have the data, move the data \
-             directory{log_dir} away and start with --auto-repair to copy them. Otherwise keep the \
+             directory{log_dir} away and start with --auto-repair to copy them. If the cluster has \
+             only learners, restart an up-to-date one with --force-new-cluster. Otherwise keep the \
              files, and save the intact records with `fatedutl salvage` or restore a backup"
         );
     }

@@ -617,6 +617,31 @@ fn snapshots_of_a_majority_that_was_rolled_back_are_dropped() {
     }
 }
 
+/// Goal: an empty single voter logs how to use the data of its learner, and that keeps the write.
+#[test]
+fn an_empty_single_voter_logs_the_remedy_for_its_learner() {
+    let mut world = TestCluster::new(1, members::quick());
+    world.run_until("ready", TestCluster::all_ready);
+    let learner = world.join(0, true);
+    world.run_until("joined", TestCluster::all_ready);
+    world.put(0, "paid", "y").expect("written");
+    world.run_for(3 * SECOND);
+    [0, learner].into_iter().for_each(|at| world.kill(at));
+    world.members[0].disk = Disk::default();
+    world.members[0].joined = world.members[learner].joined.clone();
+    world.boot(learner);
+    world.boot_with(0, Some(Remains::default()));
+    world.assert_stays_without_leader(10);
+    let remedy = "start the learner with --force-new-cluster";
+    let mut lines = world.logs.iter();
+    assert!(lines.any(|(_, line)| line.message.contains(remedy)));
+    [0, learner].into_iter().for_each(|at| world.kill(at));
+    world.config.force_new_cluster = true;
+    world.boot(learner);
+    world.run_for(5 * SECOND);
+    assert!(world.get(learner, "paid").is_some());
+}
+
 /// Goal: a copy from before the growth of a cluster does not go on as a cluster of its own.
 #[test]
 fn a_single_voter_halts_when_a_later_member_appears() {
