@@ -123,21 +123,23 @@ fn a_full_disk_is_salvaged() {
     };
     let mut plan = MemberPlan::new("data", &disk, &words("--backend-batch-interval=1h"));
     plan.prefix = mounts.prefix();
-    let data_dir = mounts.path(&plan.data_dir);
+    let data_dir = plan.data_dir.clone();
     let mut server = Server::new(plan);
     server.start();
     server.client().put("key", "x".repeat(100_000)).unwrap();
     server.kill();
+    let (enter, file) = (mounts.prefix(), home.path().join("saved.db"));
     let utl = |command: &str| {
-        let line = format!("{command} --data-dir {}", data_dir.display());
-        run(home.path(), FATEDUTL, &line)
+        let (flags, dir) = (enter[1..].join(" "), data_dir.display());
+        let line = format!("{flags} {FATEDUTL} {command} --data-dir {dir}");
+        run(home.path(), &enter[0], &line)
     };
     // This removes an unfinished segment, which would otherwise free space later.
     utl("log").assert_success("\"index\"");
     fill(&mounts.path(&disk.join("ballast")), 0);
     utl("doctor").assert_failure("`fatedutl salvage FILE");
-    utl("snapshot export x.db").assert_failure("`fatedutl salvage FILE");
-    utl("salvage s.db").assert_success("revision 2");
+    utl(&format!("snapshot export {}", file.display())).assert_failure("`fatedutl salvage FILE");
+    utl(&format!("salvage {}", file.display())).assert_success("revision 2");
 }
 
 /// Goal: a disk that becomes full under load stops the member with an error about space. The member
