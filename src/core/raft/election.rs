@@ -188,8 +188,8 @@ impl Raft {
     }
 
     /// Handles a message of an earlier term. Most are ignored. A leader or pre-candidate with an
-    /// outdated term gets a reply with the current term. Without it, that member might never catch
-    /// up while this one does not campaign.
+    /// outdated term gets a reply with the current term, and so does a candidate while there is no
+    /// leader. Without it, that member might never catch up while no campaign reaches it.
     pub(super) fn handle_earlier_term(&mut self, message: &Message) {
         match message.body {
             Body::Append { .. } | Body::Heartbeat { .. } => {
@@ -198,12 +198,13 @@ impl Raft {
                     self.send(message.from, Body::AppendReply { matched });
                 }
             }
-            Body::PreVote { .. } => {
+            Body::Vote { .. } if self.leader.is_some() => {}
+            // The candidate could take a `VoteReply` as proof that its next term is durable.
+            Body::PreVote { .. } | Body::Vote { .. } => {
                 let (granted, commit) = (false, self.committed_id());
                 self.send(message.from, Body::PreVoteReply { granted, commit });
             }
             Body::PreVoteReply { .. }
-            | Body::Vote { .. }
             | Body::VoteReply { .. }
             | Body::AppendReply { .. }
             | Body::AppendReject { .. }

@@ -31,7 +31,8 @@ pub enum Body {
         /// Last entry of the candidate's log.
         last: EntryId,
     },
-    /// Reply to a pre-vote request. Does not bind the sender to a later vote.
+    /// Reply to a pre-vote request. Does not bind the sender to a later vote. Also rejects a vote
+    /// request of an earlier term.
     PreVoteReply {
         /// Whether the sender grants the vote.
         granted: bool,

@@ -208,6 +208,22 @@ fn a_pre_vote_of_an_earlier_term_is_rejected_with_the_commit_index() {
     assert_eq!(raft.sent(), [(3, Body::PreVoteReply { granted, commit })]);
 }
 
+/// Goal: a candidate that the campaigns of the others do not reach learns their term.
+#[test]
+fn a_vote_request_of_an_earlier_term_is_rejected_unless_there_is_a_leader() {
+    let (last, transfer) = (at(1, 2), false);
+    let mut raft = pre_candidate(3);
+    raft.receive(2, 5, pre_vote_reply(false));
+    raft.sent();
+    raft.receive(3, 2, Body::Vote { last, transfer });
+    let is_rejection = |body: &Body| matches!(body, Body::PreVoteReply { granted: false, .. });
+    assert!(matches!(&raft.sent()[..], [(3, body)] if is_rejection(body)));
+
+    let mut raft = leader(3);
+    raft.receive(3, 1, Body::Vote { last, transfer });
+    assert_eq!(raft.sent(), []);
+}
+
 #[test]
 fn a_grant_for_another_term_does_not_count() {
     let mut raft = pre_candidate(3);
