@@ -119,7 +119,8 @@ pub(super) struct ExpirySchedule {
     retry: BTreeSet<(Instant, LeaseId)>,
     revoking: BTreeMap<LeaseId, Instant>,
     checkpoints: BTreeSet<(Instant, LeaseId)>,
-    pending_checkpoints: BTreeMap<LeaseId, CheckpointRound>,
+    /// Round of the last offer, and the least remaining time that was offered.
+    pending_checkpoints: BTreeMap<LeaseId, (CheckpointRound, Duration)>,
     /// Renewals before this time count as made at this time, because the previous leader may have
     /// renewed a lease up to one election timeout after the promotion.
     floor: Instant,
@@ -297,8 +298,9 @@ impl ExpirySchedule {
         let wait = checkpoint_period(ttl);
         *timing = LeaseTimers::new(self.recording, now, ttl, timing.deadline, wait);
         self.insert_checkpoint(id, *timing);
-        self.pending_checkpoints.insert(id, round);
         let left = timing.deadline.since(now);
+        let least = self.pending_checkpoint(id).map_or(left, |it| it.min(left));
+        self.pending_checkpoints.insert(id, (round, least));
         assert!(
             left < ttl_duration(ttl),
             "a checkpoint must be below the TTL"
@@ -308,9 +310,9 @@ impl ExpirySchedule {
         )
     }
 
-    /// Returns true if an offered checkpoint of this lease may still be applied.
-    pub(super) fn has_pending_checkpoint(&self, id: LeaseId) -> bool {
-        self.pending_checkpoints.contains_key(&id)
+    /// Returns the least time of the offered checkpoints of this lease that may still be applied.
+    pub(super) fn pending_checkpoint(&self, id: LeaseId) -> Option<Duration> {
+        self.pending_checkpoints.get(&id).map(|(_, left)| *left)
     }
 
     /// Marks the checkpoints of this lease up to `round` as applied or lost.
@@ -318,7 +320,7 @@ impl ExpirySchedule {
         if self
             .pending_checkpoints
             .get(&id)
-            .is_some_and(|last| *last <= round)
+            .is_some_and(|(last, _)| *last <= round)
         {
             self.pending_checkpoints.remove(&id);
         }

@@ -424,7 +424,7 @@ impl Lessor {
         // The time restarts even if a reset must follow, because the request arrived before the
         // deadline.
         lease.timing = schedule.renew(id, lease.ttl, lease.timing, now);
-        let checkpointed = lease.remaining_ms != 0 || schedule.has_pending_checkpoint(id);
+        let checkpointed = lease.remaining_ms != 0 || schedule.pending_checkpoint(id).is_some();
         if checkpointed {
             let grant_index = lease.grant_index;
             return Ok(Renewal::ResetFirst(Reset {
@@ -450,7 +450,13 @@ impl Lessor {
         // A renewal must not shorten the time that was reported.
         let renewed = schedule.renewed_deadline(lease.ttl, now);
         let deadline = self.deadline_of(lease, now).min(renewed);
-        let left = deadline.since(now).as_secs();
+        // The next leader continues from a checkpoint, even after a renewal whose reset is not
+        // applied yet.
+        let stored = (lease.remaining_ms != 0).then(|| Duration::from_millis(lease.remaining_ms));
+        let checkpoints = stored.into_iter().chain(schedule.pending_checkpoint(id));
+        let left = checkpoints
+            .fold(deadline.since(now), Duration::min)
+            .as_secs();
         Ok(TimeToLive {
             remaining: i64::try_from(left).unwrap_or(i64::MAX),
             granted: lease.ttl,

@@ -409,6 +409,24 @@ fn a_checkpointed_lease_is_renewed_through_the_log() {
     assert_eq!(lessor.checkpointed_ms(id(1)), Some(0));
 }
 
+/// Goal: the reported time holds under the next leader, also while a renewal waits for its reset.
+#[test]
+fn an_unfinished_renewal_reports_no_more_than_the_checkpoint() {
+    let (mut lessor, mut view) = leader(&[80, 80]);
+    lessor.due_checkpoints(at(30_000), 1);
+    lessor.checkpoint(&mut view, incarnation(2), 5_000);
+    for (raw, checkpoint) in [(1, 50), (2, 5)] {
+        let Ok(Renewal::ResetFirst(reset)) = lessor.renew(id(raw), at(30_001)) else {
+            panic!("a renewal was answered against a checkpoint");
+        };
+        let remaining = |it: &Lessor| it.time_to_live(id(raw), at(30_001)).unwrap().remaining;
+        assert_eq!(remaining(&lessor), checkpoint);
+        lessor.checkpoint(&mut view, incarnation(raw), 0);
+        lessor.finish_reset(reset, at(30_001)).unwrap();
+        assert_eq!(remaining(&lessor), 80);
+    }
+}
+
 /// A race that exists in etcd: a checkpoint is proposed, the client renews before it is applied,
 /// and the leader fails. A later leader must grant the full time for every order of application.
 #[test]

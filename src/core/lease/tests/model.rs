@@ -58,6 +58,8 @@ struct ModelLease {
     /// Index of the log entry that granted it.
     grant_index: usize,
     checkpoint: u64,
+    /// Least time that this leader has offered as a checkpoint since the last confirmed renewal.
+    least_offer: u64,
     deadline: u64,
     /// Time before which no leader may end the lease, on the clock of the test.
     promised: u64,
@@ -243,6 +245,7 @@ impl LeaseModel {
                 assert!(runs, "a lease was renewed after its deadline");
                 assert_eq!(ttl, naive.ttl);
                 naive.promised = naive.promised.max(self.now + ttl as u64 * 1000);
+                naive.least_offer = u64::MAX;
             }
             Renewal::ResetFirst(reset) => {
                 assert!(runs);
@@ -291,7 +294,8 @@ impl LeaseModel {
         let leases = self.members[self.leader].lessor.due_checkpoints(clock, 3);
         assert!(self.leader != 0 || leases.is_empty(), "it records none");
         for (lease, left) in &leases {
-            let naive = &self.naive[&lease.id];
+            let naive = self.naive.get_mut(&lease.id).unwrap();
+            naive.least_offer = naive.least_offer.min(*left);
             assert_eq!(*left, naive.deadline - self.now);
             assert!(*left < naive.ttl as u64 * 1000);
         }
@@ -351,6 +355,7 @@ impl LeaseModel {
                     ttl: *ttl,
                     grant_index: self.log.len(),
                     checkpoint: 0,
+                    least_offer: u64::MAX,
                     deadline,
                     promised: deadline,
                 };
@@ -421,6 +426,7 @@ impl LeaseModel {
                 rest => rest,
             };
             naive.deadline = self.now + rest + extend;
+            naive.least_offer = u64::MAX;
         }
         let clock = self.clock();
         // Members with different checkpoint settings must still agree.
@@ -444,7 +450,7 @@ impl LeaseModel {
         }
     }
 
-    fn check(&self) {
+    fn check(&mut self) {
         for member in &self.members {
             member.lessor.check();
             if member.applied < self.log.len() {
@@ -458,15 +464,21 @@ impl LeaseModel {
                 assert_eq!(member.lessor.checkpointed_ms(*id), Some(naive.checkpoint));
             }
         }
-        let lessor = &self.members[self.leader].lessor;
-        for (id, naive) in &self.naive {
+        let (lessor, clock) = (&self.members[self.leader].lessor, self.clock());
+        for (id, naive) in &mut self.naive {
             assert!(
                 naive.promised <= naive.deadline,
                 "a deadline is before the acknowledged TTL"
             );
-            let left = lessor.time_to_live(*id, self.clock()).unwrap();
-            let expected = naive.deadline.saturating_sub(self.now) / 1000;
-            assert_eq!(left.remaining, expected as i64);
+            let left = lessor.time_to_live(*id, clock).unwrap().remaining as u64;
+            let most = match (naive.deadline.saturating_sub(self.now), naive.checkpoint) {
+                (rest, 0) => rest,
+                (rest, checkpoint) => rest.min(checkpoint),
+            };
+            assert!((most.min(naive.least_offer) / 1000..=most / 1000).contains(&left));
+            if left > 0 {
+                naive.promised = naive.promised.max(self.now + left * 1000);
+            }
         }
     }
 
