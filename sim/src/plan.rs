@@ -513,7 +513,7 @@ impl ClusterPlan {
     }
 
     fn draw(entropy: &mut Entropy) -> Self {
-        let members = [1, 3, 3, 3, 3, 5, 5, 7][draw::index(8, entropy)];
+        let members = [1, 2, 3, 3, 3, 5, 5, 7][draw::index(8, entropy)];
         let heartbeat_ms = draw::log_uniform(10, 100, entropy);
         Self {
             members,

@@ -35,6 +35,8 @@ pub struct Roster {
     known: BTreeMap<MemberId, Arc<Cluster>>,
     /// Number of changes of the newest member list.
     version: u64,
+    /// End of the log at the last of these changes. A later entry is written with its commit index.
+    pub end_at_change: LogIndex,
     /// Members that have applied their own removal.
     left: BTreeSet<MemberId>,
     /// Promoted learners that have not been checked yet, each with the index of its promotion or a
@@ -177,7 +179,7 @@ impl Roster {
                 let index = change.map_or(applied, |entry| entry.id.index).get();
                 self.promoted.extend(promoted.map(|id| (id, index)));
                 self.cluster = found.clone();
-                self.version += 1;
+                (self.version, self.end_at_change) = (self.version + 1, raft.last().index);
             }
         }
         self.known.insert(node.member(), found.clone());

@@ -116,6 +116,7 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     ("slow leaders", 30, slow_leaders::add_slow_leaders),
     ("rolling", 5, rolling::add_rolling_change),
     ("repairs", 2, repairs::add_repairs),
+    ("swaps", 1, repairs::add_swapped_quorums),
     ("spells", 5, quiet::add_quiet_spells),
     ("inquiries", 2, |plan, _| {
         plan.circumstances.inquiries = true

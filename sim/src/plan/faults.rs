@@ -124,6 +124,9 @@ pub enum FaultKind {
     },
     /// Leadership is transferred to this member.
     MoveLeader { to: usize },
+    /// At the next change of the voters, the members that a quorum does not need are killed.
+    /// After `after_ms` they return and the others are killed. One of these restarts with damage.
+    SwappedQuorum { after_ms: u64 },
 }
 
 impl FaultKind {
@@ -161,6 +164,7 @@ impl FaultKind {
             | Self::CrashFirst { .. }
             | Self::CrashAfter { .. }
             | Self::Triggered { .. }
+            | Self::SwappedQuorum { .. }
             | Self::MoveLeader { .. } => None,
         }
     }

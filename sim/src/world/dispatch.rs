@@ -77,6 +77,9 @@ impl World {
                     .on_fault(env, hosts, network, workload, &self.operator, number)
             }
             WorldEvent::FaultEnd(number) => self.nemesis.on_fault_end(env, hosts, network, number),
+            WorldEvent::VoterChange => {
+                (self.nemesis).on_voter_change(env, hosts, (network, workload))
+            }
             WorldEvent::PresencePoll => {
                 self.probes
                     .presence
@@ -290,7 +293,9 @@ impl World {
         }
         let (env, hosts) = (&mut self.env, &mut self.hosts);
         let (network, workload) = (&mut self.network, &mut self.workload);
-        self.operator.update_machines(env, hosts, network, workload);
+        if self.operator.update_machines(env, hosts, network, workload) {
+            env.schedule_after(0, WorldEvent::VoterChange);
+        }
     }
 }
 

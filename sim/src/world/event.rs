@@ -58,6 +58,8 @@ pub enum WorldEvent {
     FaultStart(usize),
     /// End of a planned fault.
     FaultEnd(usize),
+    /// The number of voters has changed.
+    VoterChange,
     /// Periodic check for members that returned or disappeared.
     PresencePoll,
     /// Event between a client and a member.

@@ -4,6 +4,7 @@
 mod clocks;
 mod disks;
 mod links;
+mod quorums;
 mod triggers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +49,8 @@ pub struct Nemesis {
     /// Points at which a member crashes, whether by a power cut, and how many arrivals come first.
     armed_crashes: Vec<(CrashPoint, bool, u64)>,
     pub triggers: Triggers,
+    /// [`FaultKind::SwappedQuorum`] that waits for a change of the voters.
+    armed_swap: Option<usize>,
     /// Blocked directions between members in the liveness phase.
     cut_off: BTreeSet<(usize, usize)>,
 }
@@ -105,6 +108,9 @@ impl Nemesis {
         let plan = env.plan.clone();
         match plan.faults[number].kind {
             FaultKind::Triggered { trigger, .. } => self.triggers.arm(number, trigger),
+            FaultKind::SwappedQuorum { .. } if !self.active.contains_key(&number) => {
+                self.armed_swap = Some(number)
+            }
             _ => self.start(
                 env,
                 hosts,
@@ -112,6 +118,23 @@ impl Nemesis {
                 number,
                 &plan.faults[number],
             ),
+        }
+    }
+
+    /// Starts the first half of an armed [`FaultKind::SwappedQuorum`], and schedules the second.
+    pub fn on_voter_change(
+        &mut self,
+        env: &mut Environment,
+        hosts: &mut Hosts,
+        parts: (&mut Network, &mut Workload),
+    ) {
+        if let Some(number) = self.armed_swap.take().filter(|_| !env.faults_ended())
+            && let FaultKind::SwappedQuorum { after_ms } = env.plan.faults[number].kind
+        {
+            env.disturb(Disturbance::Cluster);
+            let undo = quorums::tighten(env, hosts, parts);
+            self.active.insert(number, (undo, Disturbance::Cluster));
+            env.schedule_after(after_ms * 1_000_000, WorldEvent::FaultStart(number));
         }
     }
 
@@ -170,7 +193,9 @@ impl Nemesis {
                 .on_fault(slot, env.now(), end, &format!("{:?}", fault.kind));
         }
         if let Some(undo) = undo {
-            self.active.insert(number, (undo, part));
+            if let Some((first_half, _)) = self.active.insert(number, (undo, part)) {
+                revert(env, hosts, network, first_half);
+            }
             env.schedule_after(fault.for_ms * 1_000_000, WorldEvent::FaultEnd(number));
         }
     }
@@ -242,6 +267,10 @@ impl Nemesis {
                 Some(block_start(hosts, vec![at]))
             }
             FaultKind::PowerCutAll => Some(power_cut_all(env, hosts, network, workload)),
+            FaultKind::SwappedQuorum { .. } => {
+                let parts = (network, workload, operator);
+                Some(quorums::damage_quorum(env, hosts, parts, fault))
+            }
             FaultKind::Pause { target } => {
                 let at = resolve_target(hosts, *target)?;
                 let now = env.now();

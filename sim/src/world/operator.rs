@@ -66,6 +66,8 @@ pub struct Operator {
     unknown_outcomes: u64,
     url_serial: u64,
     version: u64,
+    /// Number of voters in the member list of that version.
+    voter_count: usize,
     entropy: Entropy,
     /// Invalid calls that must be rejected, with the member whose URL they reuse.
     invalid: Vec<(CallId, Option<ClusterMember>, InvalidChange)>,
@@ -102,6 +104,7 @@ impl Operator {
             unknown_outcomes: 0,
             url_serial: 0,
             version: 0,
+            voter_count: 0,
             entropy,
             invalid: Vec::new(),
             last_call: None,
@@ -136,10 +139,8 @@ impl Operator {
         // As in etcd, a configuration takes effect when it is applied. A voter that has not applied
         // the last one contacts outdated peers, so it does not count as healthy.
         let up_to_date = |at: &usize| {
-            let member = &hosts[*at];
-            let cluster = hosts.membership();
-            let mut others = cluster.members().filter(|other| other.id != member.id);
-            others.all(|other| member.known_peers.iter().any(|(id, _)| *id == other.id))
+            let known = hosts.observer().roster.known_to(hosts[*at].id);
+            known.is_some_and(|known| known.conf_state() == hosts.membership().conf_state())
         };
         let voters = hosts.voters().into_iter();
         let healthy = voters
@@ -153,17 +154,31 @@ impl Operator {
         is_settled && 2 * (healthy.saturating_sub(1)) > left
     }
 
+    /// Returns true if the other members can refill this one without `--force-new-cluster`. After a
+    /// change of a small cluster, that needs a voter that has stored its commit index. One of two
+    /// voters also waits for an added voter, which cannot start before a member list has it.
+    fn can_refill(&self, hosts: &Hosts, at: usize) -> bool {
+        let observer = hosts.observer();
+        let can_lead = |other: usize| {
+            let end = observer.durable_of(hosts[other].id).index;
+            other != at && end >= observer.committed() && end > observer.roster.end_at_change
+        };
+        match started_voters(hosts) {
+            2 if hosts.voter_count() > 2 || self.voters_may_change(hosts) => false,
+            2 | 3 => hosts.voters().into_iter().any(can_lead),
+            count => count > 3,
+        }
+    }
+
     /// Returns true if another disk may be damaged. The plan is drawn in advance and does not
     /// account for removed members.
     pub fn may_damage_disk(&self, env: &Environment, hosts: &Hosts, at: usize) -> bool {
         // A single member can be repaired even while the set of voters changes.
         let is_only_damage = env.plan.circumstances.repairs
             && hosts.list_entry(at).is_some_and(|listed| listed.started())
-            && hosts.voter_count() >= 3
+            && self.can_refill(hosts, at)
             && hosts.voters().len() == hosts.voter_count()
-            && !hosts
-                .iter()
-                .any(|member| member.is_damaged() && !member.has_been_removed);
+            && !has_damage(hosts);
         env.plan.membership.has_fixed_members()
             || is_only_damage
             || (hosts.is_voter(at) && self.can_spare(hosts, false))
@@ -383,6 +398,9 @@ impl Operator {
 
     fn request_for(&self, hosts: &Hosts, goal: &Goal) -> Option<Request> {
         match goal {
+            Goal::Add { learner: false, .. } if started_voters(hosts) < 3 && has_damage(hosts) => {
+                None
+            }
             Goal::Add { slot, learner } => Some(Request::MemberAdd(rpc::MemberAddRequest {
                 peer_ur_ls: vec![hosts[*slot].url.clone()],
                 is_learner: *learner,
@@ -496,6 +514,15 @@ pub fn schedule_changes(env: &mut Environment) {
     for (number, step) in plan.membership.steps.iter().enumerate() {
         env.schedule_after(step.at_ms * 1_000_000, WorldEvent::MembershipStep(number));
     }
+}
+
+fn started_voters(hosts: &Hosts) -> usize {
+    let members = hosts.membership().members();
+    members.filter(|it| it.started() && !it.learner).count()
+}
+
+fn has_damage(hosts: &Hosts) -> bool {
+    (hosts.iter()).any(|member| member.is_damaged() && !member.has_been_removed)
 }
 
 fn is_reached(hosts: &Hosts, goal: &Goal) -> bool {

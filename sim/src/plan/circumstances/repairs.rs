@@ -5,8 +5,49 @@ use fated_core::kernel::Entropy;
 use crate::plan::{
     Plan, draw,
     faults::{DataDirPart, Fault, FaultKind, Target},
-    membership::{MemberChange, SLOTS_MAX},
+    membership::{MemberChange, MemberStep, SLOTS_MAX},
 };
+
+/// Enables repairs, and swaps the quorum after membership steps. Most clusters of one or two
+/// members alternately add and remove a voter, so that they stay small.
+pub fn add_swapped_quorums(plan: &mut Plan, entropy: &mut Entropy) {
+    let is_small = plan.cluster.members < 3;
+    if plan.membership.has_fixed_members() || !(is_small || entropy.one_in(4)) {
+        return;
+    }
+    (plan.circumstances.repairs, plan.circumstances.inquiries) = (true, true);
+    if !entropy.one_in(4) {
+        // Changes stay only in the log for longer.
+        (plan.cluster.batch_ms, plan.cluster.batch_operations) = (2000, 10_000);
+        plan.cluster.snapshot_count = 100;
+    }
+    if is_small && !entropy.one_in(4) {
+        let pause_ms = 8 * plan.cluster.election_ms + 2000;
+        let starts = (1000..plan.faults_ms).step_by(draw::usize(pause_ms + 1000));
+        let cycle = |at_ms| {
+            let removal = MemberChange::Remove {
+                nth: draw::index(6, entropy),
+            };
+            [(at_ms, MemberChange::Join), (at_ms + pause_ms, removal)]
+        };
+        let steps = starts.flat_map(cycle);
+        plan.membership.steps = steps
+            .map(|(at_ms, what)| MemberStep { at_ms, what })
+            .collect();
+    }
+    for step in &plan.membership.steps {
+        // A removal with an unknown outcome would prevent all further ones.
+        if is_small && matches!(step.what, MemberChange::Remove { .. }) {
+            continue;
+        }
+        let after_ms = draw::log_uniform(20, 2000, entropy);
+        plan.faults.push(Fault {
+            at_ms: step.at_ms,
+            for_ms: 6 * plan.cluster.election_ms,
+            kind: FaultKind::SwappedQuorum { after_ms },
+        });
+    }
+}
 
 /// Enables repairs, and damages a minority of the members repeatedly, also during their repairs.
 pub fn add_repairs(plan: &mut Plan, entropy: &mut Entropy) {

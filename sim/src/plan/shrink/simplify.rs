@@ -256,6 +256,7 @@ pub(super) fn restrict_to_members(fault: &mut Fault, members: usize) -> bool {
         FaultKind::PowerCutAll
         | FaultKind::CrashFirst { .. }
         | FaultKind::CrashAfter { .. }
+        | FaultKind::SwappedQuorum { .. }
         | FaultKind::Triggered { .. } => true,
     }
 }

@@ -3,6 +3,7 @@
 use fated_core::{
     kernel::MemberId,
     membership::{Cluster, Member as ClusterMember},
+    node::InitialMember,
 };
 
 use super::{
@@ -14,6 +15,16 @@ impl Hosts {
     /// Returns the newest member list.
     pub fn membership(&self) -> &Cluster {
         self.observer.roster.cluster()
+    }
+
+    /// Returns the same as the initial members of one that joins.
+    pub fn initial_members(&self) -> Vec<InitialMember> {
+        let members = self.membership().members().map(|listed| InitialMember {
+            id: listed.id,
+            name: listed.name.clone(),
+            peer_urls: listed.peer_urls.clone(),
+        });
+        members.collect()
     }
 
     /// Returns the member that considers itself leader. If there are several, returns the one with

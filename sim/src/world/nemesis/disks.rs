@@ -2,7 +2,7 @@
 
 use fated_core::{
     backend::ReadSnapshot,
-    kernel::{EntryId, Event, Signal},
+    kernel::{EntryId, Event, LogIndex, Signal},
     wal::{SECTOR_BYTES, segment_name},
 };
 
@@ -14,7 +14,11 @@ use crate::{
         boot::remains,
         crash,
         env::Environment,
-        hosts::{Hosts, io_queues::IO_QUEUES, member::SimMember},
+        hosts::{
+            Hosts,
+            io_queues::IO_QUEUES,
+            member::{SimMember, SlotState},
+        },
         network::Network,
         operator::Operator,
         workload::Workload,
@@ -116,7 +120,9 @@ pub(super) fn inject_disk_fault(
         }
         FaultKind::BlankedWrite { member } => {
             let undo = kill_temporarily(env, hosts, network, workload, *member);
-            let blanked = blank_last_write(&mut hosts[*member]).is_some();
+            // A single voter does not notice the loss of the write that promotes the second one.
+            let kept = (hosts.voter_count() < 3).then_some(hosts.observer().roster.end_at_change);
+            let blanked = blank_last_write(&mut hosts[*member], kept).is_some();
             hosts[*member].disk_damaged |= blanked;
             env.counters
                 .add("fault: acknowledged write blanked", u64::from(blanked));
@@ -158,8 +164,9 @@ fn roll_back_disk(env: &mut Environment, hosts: &mut Hosts, at: usize) -> Option
 }
 
 /// Blanks the end of the last log write, unless that write holds a term or a vote, whose loss is a
-/// documented limit. The header stays, because the loss of a whole write leaves no trace.
-fn blank_last_write(member: &mut SimMember) -> Option<()> {
+/// documented limit, or the entry at `kept`. The header stays, because the loss of a whole write
+/// leaves no trace.
+fn blank_last_write(member: &mut SimMember, kept: Option<LogIndex>) -> Option<()> {
     let (segment, start) = member.log_writes[0];
     let (name, mut disk) = (segment_name(segment), member.disk.clone());
     let end = disk.read(&name).ok()?.iter().rposition(|byte| *byte != 0)? as u64;
@@ -169,7 +176,8 @@ fn blank_last_write(member: &mut SimMember) -> Option<()> {
     disk.write(&name, from, &zeros).and(disk.sync(&name)).ok()?;
     let (before, after) = (remains(&mut member.disk), remains(&mut disk));
     let keeps_vote = (before.term, before.vote) == (after.term, after.vote);
-    (keeps_vote && before.last.is_some()).then(|| member.disk = disk)
+    let keeps_entry = after.last.map(|last| last.index) >= kept;
+    (keeps_vote && keeps_entry && before.last.is_some()).then(|| member.disk = disk)
 }
 
 /// Deletes a part of a data directory, or all of it. A member that finds only the other part
@@ -184,6 +192,10 @@ fn lose_disk(
     part: DataDirPart,
 ) -> Undo {
     let undo = kill_temporarily(env, hosts, network, workload, at);
+    if env.plan.cluster.members == 1 && hosts[at].slot_state == SlotState::Initial {
+        // Its first flags would found a new cluster, so the operator has changed them.
+        hosts[at].slot_state = SlotState::Joined(hosts.initial_members());
+    }
     let member = &mut hosts[at];
     member.disk_damaged = true;
     let applied = member.store.contents().consistent();

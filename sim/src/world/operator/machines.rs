@@ -1,6 +1,6 @@
 //! Reserves, starts, moves and stops machines as the member list changes.
 
-use fated_core::{kernel::MemberId, membership::Member as ClusterMember, node::InitialMember};
+use fated_core::{kernel::MemberId, membership::Member as ClusterMember};
 
 use super::{Operator, validation};
 use crate::world::{
@@ -54,17 +54,18 @@ impl Operator {
         Some(at)
     }
 
-    /// Starts, moves and stops machines after a change of the member list.
+    /// Starts, moves and stops machines after a change of the member list. Returns true if it has
+    /// another number of voters.
     pub fn update_machines(
         &mut self,
         env: &mut Environment,
         hosts: &mut Hosts,
         network: &mut Network,
         workload: &mut Workload,
-    ) {
+    ) -> bool {
         let version = hosts.observer().roster.version();
         if std::mem::replace(&mut self.version, version) == version {
-            return;
+            return false;
         }
         self.check_member_list(env, hosts);
         validation::check_promotions(env, hosts);
@@ -81,7 +82,7 @@ impl Operator {
                     let pause = self.entropy.below(300_000_000);
                     env.schedule_after(pause, WorldEvent::Boot { at });
                 }
-                None => self.install(env, hosts, listed, &all),
+                None => self.install(env, hosts, listed),
             }
         }
         for at in 0..hosts.len() {
@@ -97,16 +98,11 @@ impl Operator {
                 env.schedule_after(pause, WorldEvent::SwitchOff { at, boot });
             }
         }
+        std::mem::replace(&mut self.voter_count, hosts.voter_count()) != hosts.voter_count()
     }
 
     /// Starts an added member on its machine.
-    fn install(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        listed: &ClusterMember,
-        all: &[ClusterMember],
-    ) {
+    fn install(&mut self, env: &mut Environment, hosts: &mut Hosts, listed: &ClusterMember) {
         let awaited = |at: &usize| {
             let member = &hosts[*at];
             member.slot_state == SlotState::Reserved && member.url == listed.peer_urls[0]
@@ -114,12 +110,7 @@ impl Operator {
         let Some(at) = (0..hosts.len()).find(awaited) else {
             return;
         };
-        let peers = all.iter().map(|listed| InitialMember {
-            id: listed.id,
-            name: listed.name.clone(),
-            peer_urls: listed.peer_urls.clone(),
-        });
-        let slot_state = SlotState::Joined(peers.collect());
+        let slot_state = SlotState::Joined(hosts.initial_members());
         let member = &mut hosts[at];
         member.id = listed.id;
         member.slot_state = slot_state;
