@@ -272,7 +272,19 @@ fn a_log_is_not_applied_without_its_store() {
     };
     salvage().assert_success("only the writes of the log");
     salvage().assert_success("it holds revision 4");
-    // This creates an empty store.
+    let files = names(&dir.join("member"));
+    for line in [
+        "doctor --data-dir .",
+        "snapshot export e.db --data-dir .",
+        "hashkv .",
+        "to-etcd e --etcd-version 3.6 --data-dir .",
+    ] {
+        run(dir, FATEDUTL, line).assert_failure("a log but no store");
+    }
+    run(dir, FATEDUTL, "log --data-dir .").assert_success("\"index\":1,");
+    assert_eq!(names(&dir.join("member")), files);
+    // A start without a repair leaves an empty store.
+    drop(fated_lmdb::Lmdb::open(&dir.join("member")).unwrap());
     run(dir, FATEDUTL, "doctor --data-dir .").assert_failure("a log but no store");
     salvage().assert_success("only the writes of the log");
     fs::remove_dir_all(dir.join("member/wal")).unwrap();

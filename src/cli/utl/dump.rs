@@ -15,15 +15,16 @@ use clap::Args;
 use fated_core::{
     apply::decode_command,
     backend::{Backend, Bucket, ReadSnapshot},
+    kernel::{EntryId, Fault},
     mvcc,
     raft::EntryKind,
 };
-use fated_server::api::descriptors::POOL;
+use fated_server::{api::descriptors::POOL, startup::data_dir::has_store};
 use prost::Message;
 use prost_reflect::DynamicMessage;
 use serde_json::{Value, json};
 
-use super::offline::{MemberDirs, OfflineMember};
+use super::offline::{MemberDirs, OfflineMember, lock_member};
 
 /// Fields that are never printed.
 const SECRET_FIELDS: [&str; 4] = ["password", "hashedPassword", "token", "tokens"];
@@ -102,8 +103,13 @@ fn remove_secrets(value: &mut Value) {
 impl Log {
     /// Prints the entries.
     pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
-        let member = OfflineMember::open(&self.dirs, lock_timeout)?;
-        let Some(log) = member.log else {
+        let text = |fault: Fault| self.dirs.explain(&fault);
+        let lock = lock_member(&self.dirs, lock_timeout)?;
+        let log = match has_store(&self.dirs.store()).map_err(text)? {
+            true => OfflineMember::open_locked(&self.dirs, lock).map(|member| member.log),
+            false => self.dirs.read_log(EntryId::ZERO),
+        };
+        let Some(log) = log.map_err(text)? else {
             return Err(format!("{} holds no log", self.dirs.log().display()));
         };
         let mut out = BufWriter::new(io::stdout().lock());

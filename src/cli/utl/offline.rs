@@ -29,8 +29,8 @@ use fated_server::{
     startup::{
         data_dir::{
             check_log_owner, etcd_data_error, explain_missing_log, find_etcd_data,
-            has_incomplete_restore, has_member, has_store_or_log, lost_writes, recorded_exclusion,
-            salvage_advice,
+            has_incomplete_restore, has_member, has_store, has_store_or_log, lost_writes,
+            recorded_exclusion, salvage_advice,
         },
         takeover::{TAKEOVER_FOLDER, etcd_version, member_dir, reject_reuse, reject_second_member},
     },
@@ -45,6 +45,8 @@ const REFILL_PENDING: &str = "the member has lost entries, and is not refilled y
 /// after its acknowledgment.
 pub(super) const LAST_WRITE_LOST: &str =
     "the member has dropped an incomplete last write, and waits for the members that may have it";
+/// Error text for a directory whose store is absent or empty.
+const STORE_LOST: &str = "the data directory holds a log but no store";
 /// Number of entries that are applied before a commit.
 const ENTRIES_PER_COMMIT: usize = 1000;
 
@@ -172,6 +174,11 @@ impl OfflineMember {
 
     /// Recovers a directory that [`lock_member`] has locked.
     pub fn open_locked(dirs: &MemberDirs, lock: DirLock) -> Result<Self, Fault> {
+        // Opening would create an empty store. The next start would take that for damage, and not
+        // wait for absent files.
+        if !has_store(&dirs.store())? {
+            return Err(Fault::Log(STORE_LOST.to_owned()));
+        }
         // Only a start removes older stores, because it has completed all checks against the log.
         let store = Lmdb::open_keeping_older(&dirs.store(), None)?;
         let recovery = dirs.read_own_log(Some(&store), true)?;
@@ -190,8 +197,7 @@ impl OfflineMember {
         // The store was lost. The log lacks the initial members, and the keys of a restore.
         let has_entries = self.log.as_ref().is_some_and(|log| !log.entries.is_empty());
         if has_entries && lacks_members(&self.store) {
-            let text = "the data directory holds a log but no store";
-            return Err(Fault::Log(text.to_owned()));
+            return Err(Fault::Log(STORE_LOST.to_owned()));
         }
         replay(&self.store, self.log.as_ref(), |_, _| {})
     }

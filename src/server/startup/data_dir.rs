@@ -380,7 +380,9 @@ pub fn has_store_or_log(dir: &Path) -> Result<bool, Fault> {
     Ok(has_store(&member)? || has_segments(&member.join("wal"))?)
 }
 
-pub(super) fn has_store(dir: &Path) -> Result<bool, Fault> {
+/// Returns true if the folder `member` of a data directory contains a store.
+#[doc(hidden)]
+pub fn has_store(dir: &Path) -> Result<bool, Fault> {
     let is_store = |name: &String| name.strip_prefix("store-").is_some_and(is_hex);
     Ok(names(dir)?.iter().any(is_store))
 }
