@@ -127,6 +127,7 @@ fn salvage_saves_the_intact_records_and_names_the_others() {
     let doctor = utl(dir, "doctor --data-dir m");
     doctor.assert_failure("revision 5 of key \"b\" fails its checksum");
     doctor.assert_failure("fatedutl salvage");
+    doctor.assert_failure("compare the revisions");
     let salvage = utl(dir, "salvage rest.db --data-dir m");
     salvage.assert_success("outdated: key \"b\" has its value of revision 3");
     salvage.assert_success("lost: lease 7 of key \"b\"");
@@ -315,6 +316,23 @@ fn a_crash_in_the_store_ends_with_a_message() {
     salvage.assert_success("has no meta page");
     salvage.assert_success("only the writes of the log");
     salvage.assert_success("it holds revision 2");
+}
+
+/// Goal: the operator does not skip a member with a damaged log when choosing one to force.
+#[test]
+fn doctor_names_salvage_for_a_damaged_log() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("key", "value").unwrap();
+    stop(server);
+    let segment = dir.join("m/member/wal/0000000000000001.wal");
+    let mut bytes = fs::read(&segment).unwrap();
+    // This byte is in the first record of the first write.
+    bytes[60] ^= 0xFF;
+    fs::write(segment, bytes).unwrap();
+    utl(dir, "doctor --data-dir m").assert_failure("compare the revisions");
 }
 
 /// Goal: no command presents files as complete that an earlier run has found to be wrong.

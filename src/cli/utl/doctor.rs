@@ -6,7 +6,7 @@ use clap::Args;
 use fated_core::{
     apply::StateMachine,
     backend::Backend,
-    kernel::{DiskErrorKind, MemberId},
+    kernel::{DiskErrorKind, Fault, MemberId},
     wal::RecoveredLog,
 };
 use fated_lmdb::{DataFormat, Lmdb, is_present};
@@ -32,6 +32,11 @@ const USED_MIN_PERCENT: u64 = 50;
 const SMALL_BYTES: u64 = 64 << 20;
 /// Maximum number of damages that are listed.
 const DAMAGES_LISTED_MAX: usize = 50;
+/// Advice for a damaged member. It has no line `last entry`, so a comparison of these lines skips
+/// it.
+const COMPARISON_ADVICE: &str = "This member may have writes that the others lack. Before you use \
+                                 --force-new-cluster on another member, run fatedutl salvage on \
+                                 both and compare the revisions";
 
 /// Checks a data directory and recommends what to do
 #[derive(Args, Debug)]
@@ -69,7 +74,10 @@ impl Doctor {
     pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
         let directory = &self.dirs.data_dir;
         println!("{}", directory.display());
-        let text = |fault: fated_core::kernel::Fault| self.dirs.explain(&fault);
+        let text = |fault: Fault| match fault.is_damage() {
+            true => format!("{fault}. {COMPARISON_ADVICE}"),
+            false => self.dirs.explain(&fault),
+        };
         if !has_member(directory).map_err(text)?
             && !has_incomplete_restore(directory).map_err(text)?
         {
@@ -141,7 +149,7 @@ impl Doctor {
             "the store is damaged; check the disk. If the cluster has a healthy voter, start this \
              member, which then repairs itself. If it has only learners, restart an up-to-date \
              one with --force-new-cluster. Otherwise restore a backup, or save the intact records \
-             with fatedutl salvage FILE --data-dir {}",
+             with fatedutl salvage FILE --data-dir {}\n{COMPARISON_ADVICE}",
             self.dirs.data_dir.display()
         ))
     }
