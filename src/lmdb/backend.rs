@@ -640,6 +640,7 @@ fn remove_held_lock_file(dir: &Path) -> Result<(), DiskError> {
 /// would kill the process without an error message.
 fn reserve_lock_file(dir: &Path) -> Result<(), DiskError> {
     let path = dir.join(LOCK_FILE);
+    let is_new = !crate::is_present(&path)?;
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -647,6 +648,10 @@ fn reserve_lock_file(dir: &Path) -> Result<(), DiskError> {
         .mode(0o600)
         .open(&path)
         .map_err(|error| disk_error(&path, &error))?;
+    if is_new {
+        // A tool may run as root, and the member must be able to open the file afterwards.
+        layout::copy_owner_and_mode(&dir.join(layout::DATA_FILE), &path);
+    }
     let reserved = platform::reserve(&file, LOCK_FILE_BYTES);
     match reserved.map_err(|error| disk_error(&path, &error)) {
         // A store that has been open before can also be opened on a full file system.

@@ -616,3 +616,19 @@ fn a_defragmentation_keeps_owners_and_modes() {
     lmdb.defragment().unwrap();
     assert_eq!(access(2), before);
 }
+
+#[test]
+fn a_new_lock_file_gets_the_owner_and_mode_of_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(Lmdb::open(dir.path()).unwrap());
+    let store = dir.path().join("store-0000000000000001");
+    let [data, lock] = [DATA_FILE, "lock.mdb"].map(|name| store.join(name));
+    fs::remove_file(&lock).unwrap();
+    fs::set_permissions(&data, fs::Permissions::from_mode(0o660)).unwrap();
+    // Only root can change the owner.
+    let _ = chown(&data, Some(65534), Some(65534));
+    drop(Lmdb::open(dir.path()).unwrap());
+    let files = [data, lock].map(|path| path.metadata().unwrap());
+    let [expected, actual] = files.map(|file| (file.uid(), file.gid(), file.mode()));
+    assert_eq!(actual, expected);
+}
