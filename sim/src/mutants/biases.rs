@@ -48,7 +48,7 @@ pub(super) fn snapshots(plan: &mut Plan) {
 fn base_cluster(plan: &mut Plan) {
     plan.faults_ms = plan.faults_ms.min(15_000);
     plan.operations_min = 0;
-    if plan.cluster.members == 1 {
+    if plan.cluster.members < 3 {
         set_members(plan, 3);
     }
 }

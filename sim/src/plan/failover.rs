@@ -54,7 +54,8 @@ pub(super) fn extend(plan: &mut Plan, entropy: &mut Entropy) {
     let has_tcp_proxies = options.one_in(2);
     plan.failover.has_tcp_proxies = has_tcp_proxies;
     plan.failover.has_concurrent_transfers = !options.one_in(3);
-    if entropy.one_in(12) {
+    // Two members have no quorum during the faults of a drill.
+    if entropy.one_in(12) && members > 2 {
         return drill(plan, |entropy| {
             drill_fault(members, has_tcp_proxies, entropy)
         });
