@@ -13,7 +13,7 @@ use fated_core::{
     kernel::{EntryId, LogIndex, MemberId},
     membership::Cluster,
     node::{Node, members_digest},
-    raft::{ConfState, EntryKind},
+    raft::{ConfState, EntryKind, Role},
 };
 use fated_proto::fated::command::ConfChangeCommand;
 use prost::Message;
@@ -37,10 +37,12 @@ pub struct Roster {
     version: u64,
     /// End of the log at the last of these changes. A later entry is written with its commit index.
     pub end_at_change: LogIndex,
+    /// Highest commit index of a leader without a change in progress.
+    settled_commit: LogIndex,
     /// Members that have applied their own removal.
     left: BTreeSet<MemberId>,
-    /// Promoted learners that have not been checked yet, each with the index of its promotion or a
-    /// later applied one.
+    /// Promoted learners that have not been checked yet, each with an index that was committed
+    /// before its promotion was proposed.
     pub promoted: Vec<(MemberId, u64)>,
 }
 
@@ -140,6 +142,9 @@ impl Roster {
         if !applied.is_zero() {
             self.compare(node, applied, counters)?;
         }
+        if raft.role() == Role::Leader && !raft.is_changing() {
+            self.settled_commit = self.settled_commit.max(raft.committed());
+        }
         Ok(changed && applied_before.is_some())
     }
 
@@ -176,7 +181,9 @@ impl Roster {
                 let raft = node.raft();
                 let log = raft.entries(raft.first().index.next(), applied, usize::MAX);
                 let change = log.iter().rfind(|it| it.kind == EntryKind::ConfChange);
-                let index = change.map_or(applied, |entry| entry.id.index).get();
+                let index = change.map_or(applied, |entry| entry.id.index);
+                // The leader does not count the entries that it has not written yet.
+                let index = index.min(self.settled_commit).get();
                 self.promoted.extend(promoted.map(|id| (id, index)));
                 self.cluster = found.clone();
                 (self.version, self.end_at_change) = (self.version + 1, raft.last().index);

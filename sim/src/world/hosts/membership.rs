@@ -136,7 +136,7 @@ impl Hosts {
         removed.filter(known_peers).collect()
     }
 
-    /// Returns the members that were promoted since the last call, with the index of the change.
+    /// Returns the members that were promoted since the last call, with an earlier commit index.
     pub fn take_promotions(&mut self) -> Vec<(MemberId, u64)> {
         std::mem::take(&mut self.observer.roster.promoted)
     }
