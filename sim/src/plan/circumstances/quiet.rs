@@ -46,7 +46,7 @@ pub fn add_quiet_spells(plan: &mut Plan, entropy: &mut Entropy) {
     for step in steps {
         step.at_ms = step.at_ms / period_ms * period_ms + period_ms / 2;
     }
-    if entropy.one_in(3) {
+    if !entropy.one_in(3) {
         let from_ms = entropy.below(plan.faults_ms / 2);
         let silence = (from_ms, from_ms + entropy.between(5_000, 25_000));
         plan.circumstances.silences.push(silence);
