@@ -44,6 +44,7 @@ pub(super) fn damage_quorum(
     fault: &Fault,
 ) -> Undo {
     let mut running = Vec::from_iter((0..hosts.len()).filter(|at| hosts[*at].up));
+    // The remainder by four selects the damage, and the quotient the member.
     let choice = draw::index(240, &mut hosts[0].entropy);
     let leader = hosts.leader().filter(|_| choice < 160);
     let voter = hosts.nth(choice / 4, |at| hosts[*at].up && hosts.is_voter(*at));

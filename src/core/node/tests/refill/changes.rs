@@ -1,7 +1,7 @@
 //! Random histories in which a small cluster changes its members and then loses data on one disk.
 //!
 //! The last write has as few copies as possible, and a random part of the members returns first.
-//! The simulator damages disks only where a healthy majority remains, so it misses these histories.
+//! Unlike the simulator, this test also damages disks where the recovery may need a force.
 
 use super::*;
 use crate::{
