@@ -121,7 +121,7 @@ def rule_deadline(text, cluster, leases, workdir):
 
 def rule_log_lines(text, cluster, leases, workdir):
     text = re.sub(r'("ts":)(?:"[^"]*"|[\d.e+]+)', r"\1<time>", text)
-    text = re.sub(r"\b0x[0-9a-f]{9,}\b", "<pointer>", text)
+    text = re.sub(r"\b0x[0-9a-f]{9,}\b|(?<=etcd-endpoints://)0x[0-9a-f]+", "<pointer>", text)
     text = re.sub(r"(LocalAddr: '127\.0\.0\.1:)\d+", r"\1<port>", text)
     return re.sub(r"client-[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", "<uuid>", text)
 
