@@ -47,9 +47,22 @@ pub fn add_quiet_spells(plan: &mut Plan, entropy: &mut Entropy) {
         step.at_ms = step.at_ms / period_ms * period_ms + period_ms / 2;
     }
     if !entropy.one_in(3) {
-        let from_ms = entropy.below(plan.faults_ms / 2);
-        let silence = (from_ms, from_ms + entropy.between(5_000, 25_000));
-        plan.circumstances.silences.push(silence);
+        add_silence(plan, entropy);
+    }
+}
+
+/// Stops the clients for a while. A stream behind the proxy or an API layer is checked only after
+/// seconds without traffic, so streams stay open, and most get no periodic notifications.
+fn add_silence(plan: &mut Plan, entropy: &mut Entropy) {
+    let from_ms = entropy.below(plan.faults_ms / 2);
+    let end_ms = from_ms + entropy.between(10_000, 25_000);
+    plan.circumstances.silences.push((from_ms, end_ms));
+    for watcher in &mut plan.watchers {
+        (watcher.keep_ms, watcher.swaps_ms) = (watcher.keep_ms.max(end_ms), 0);
+        if !entropy.one_in(3) {
+            watcher.progress = false;
+            watcher.more.iter_mut().for_each(|it| it.progress = false);
+        }
     }
 }
 
