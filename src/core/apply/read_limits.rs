@@ -323,7 +323,10 @@ impl<'a, B: Backend> WriteEstimate<'a, B> {
         match &op.request {
             Some(Operation::RequestRange(range)) if ranked::is_ranked(range) => {
                 // Its few records are known only after the selection.
-                let _ = ranked::serve_within(&self.reader, range, self.budget);
+                if ranked::serve_within(&self.reader, range, self.budget).is_ok() {
+                    let records_max = usize::try_from(range.limit).unwrap_or(0) + 1;
+                    self.add_written(&kv::query(range, 0), records_max);
+                }
             }
             Some(Operation::RequestRange(range)) => {
                 self.add_range(&kv::query(range, kv::read_limit(range)));
@@ -340,16 +343,26 @@ impl<'a, B: Backend> WriteEstimate<'a, B> {
 
     fn add_range(&mut self, query: &RangeQuery<'_>) {
         // A range that cannot be read costs nothing. Its error is reported when it is applied.
-        if self.reader.estimate(query, self.budget).is_err() || query.count_only {
+        if self.reader.estimate(query, self.budget).is_ok() && !query.count_only {
+            self.add_written(query, usize::MAX);
+        }
+    }
+
+    /// Counts the keys that earlier operations put into a range, and their largest records.
+    fn add_written(&mut self, query: &RangeQuery<'_>, records_max: usize) {
+        if self.budget.is_exceeded() {
             return;
         }
         let range = KeyRange::new(query.key, query.range_end);
-        for (key, value_bytes) in self.written.range::<&[u8], _>(query.key..) {
-            if self.budget.is_exceeded() || !range.contains(key) {
-                break;
-            }
-            let value_bytes = if query.keys_only { 0 } else { *value_bytes };
-            self.budget.add_record(key.len() + value_bytes);
+        let written = self.written.range::<&[u8], _>(query.key..);
+        let mut sizes: Vec<usize> = written
+            .take_while(|(key, _)| range.contains(key))
+            .map(|(key, value_bytes)| key.len() + if query.keys_only { 0 } else { *value_bytes })
+            .collect();
+        self.budget.used.keys += sizes.len();
+        sizes.sort_unstable();
+        for bytes in sizes.into_iter().rev().take(records_max) {
+            self.budget.add_record(bytes);
         }
     }
 }

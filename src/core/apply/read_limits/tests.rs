@@ -297,15 +297,23 @@ fn the_state_does_not_depend_on_the_results() {
 /// Goal: a write that passes the estimate also gets its response, unless the state has changed.
 #[test]
 fn the_estimate_covers_the_results() {
-    let mut own_writes = vec![Operation::RequestPut(put("a", 10_000))];
-    own_writes.resize(
-        11,
-        Operation::RequestRange(RangeRequest {
-            key: "a".into(),
-            ..RangeRequest::default()
-        }),
-    );
-    for request in readers_of_all().into_iter().chain([txn(own_writes)]) {
+    let after_puts = |read: RangeRequest| {
+        let puts = [put("x", 10_000), put("z", 1)].map(Operation::RequestPut);
+        let reads = vec![Operation::RequestRange(read); 10];
+        txn(puts.into_iter().chain(reads))
+    };
+    let plain = RangeRequest {
+        key: "x".into(),
+        ..RangeRequest::default()
+    };
+    let ranked = RangeRequest {
+        range_end: "zz".into(),
+        limit: 1,
+        min_mod_revision: 1,
+        ..plain.clone()
+    };
+    let own_writes = [plain, ranked].map(after_puts);
+    for request in readers_of_all().into_iter().chain(own_writes) {
         let mut machine = filled();
         let bytes = estimate(&machine, request.clone()).bytes;
         assert!((100_000..120_000).contains(&bytes), "{bytes}");
@@ -316,6 +324,33 @@ fn the_estimate_covers_the_results() {
         let applied = apply(&mut machine, Body::Txn(request), callers);
         assert!(applied.result.is_ok());
     }
+}
+
+/// Goal: the estimate includes the keys that a range examines because earlier puts have added them.
+#[test]
+fn the_estimate_covers_the_keys_of_own_puts() {
+    let puts = (0..50).map(|number| Operation::RequestPut(put(&format!("k{number:03}+"), 1)));
+    let request = txn(puts.chain(vec![Operation::RequestRange(range_of_all()); 10]));
+    assert_eq!(estimate(&filled(), request).keys, 10 * 150);
+}
+
+/// Goal: a ranked range counts only as many of the earlier puts as it can return.
+#[test]
+fn a_ranked_range_counts_the_largest_own_puts() {
+    let puts = (1..=50).map(|number| put(&format!("x{number:03}"), 100 * number));
+    let read = Operation::RequestRange(RangeRequest {
+        key: "x".into(),
+        range_end: "y".into(),
+        limit: 1,
+        min_mod_revision: 1,
+        ..RangeRequest::default()
+    });
+    let request = txn(puts.map(Operation::RequestPut).chain([read]));
+    let ReadCost { keys, bytes } = estimate(&filled(), request);
+    assert!(
+        keys >= 50 && (9_900..10_200).contains(&bytes),
+        "{keys} {bytes}"
+    );
 }
 
 /// Goal: a small request cannot make every member copy much data.
