@@ -103,7 +103,12 @@ impl RejectionContext<'_> {
                 call.request.payload_bytes() + ENTRY_OVERHEAD_BYTES_MAX > bytes_max
             }
             (ApiError::ResponseTooLarge | ApiError::ResponseDropped, request) => {
-                is_counted(request) && env.plan.overload.bounds.contains_key("TXN_READ_BYTES_MAX")
+                let is_low = |name| env.plan.overload.bounds.contains_key(name);
+                // Other writes can add keys between the estimate and the entry.
+                let has_grown =
+                    error == ApiError::ResponseDropped && store.revision() > call.revision + 1;
+                is_counted(request)
+                    && (is_low("TXN_READ_BYTES_MAX") || (has_grown && is_low("TXN_KEYS_MAX")))
             }
             (ApiError::TooManyKeys, request) => {
                 is_counted(request) && env.plan.overload.bounds.contains_key("TXN_KEYS_MAX")
