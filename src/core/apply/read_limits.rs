@@ -360,8 +360,12 @@ impl<'a, B: Backend> WriteEstimate<'a, B> {
             .map(|(key, value_bytes)| key.len() + if query.keys_only { 0 } else { *value_bytes })
             .collect();
         self.budget.used.keys += sizes.len();
-        sizes.sort_unstable();
-        for bytes in sizes.into_iter().rev().take(records_max) {
+        // A range with a revision examines these keys, but returns none of their new records.
+        let records_max = if query.revision > 0 { 0 } else { records_max };
+        if sizes.len() > records_max {
+            sizes.select_nth_unstable_by(records_max, |a, b| b.cmp(a));
+        }
+        for bytes in sizes.into_iter().take(records_max) {
             self.budget.add_record(bytes);
         }
     }

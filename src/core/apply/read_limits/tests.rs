@@ -353,6 +353,21 @@ fn a_ranked_range_counts_the_largest_own_puts() {
     );
 }
 
+/// Goal: a range at an earlier revision counts no record of the puts before it.
+#[test]
+fn an_earlier_revision_has_no_own_puts() {
+    for min_mod_revision in [0, 1] {
+        let read = Operation::RequestRange(RangeRequest {
+            revision: 1,
+            limit: 1,
+            min_mod_revision,
+            ..range_of_all()
+        });
+        let request = txn([Operation::RequestPut(put("k", 10_000)), read]);
+        assert_eq!(estimate(&filled(), request).bytes, 0);
+    }
+}
+
 /// Goal: a small request cannot make every member copy much data.
 #[test]
 fn values_that_puts_keep_are_counted() {
