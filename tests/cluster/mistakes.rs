@@ -122,6 +122,12 @@ fn stopped_restored_cluster(size: usize) -> Cluster {
     }
     cluster.start_all();
     cluster.settle();
+    // Commits each store. A member without a quorum reports only the starts that it has stored.
+    for client in cluster.clients() {
+        let mut maintenance = client.maintenance();
+        let call = maintenance.defragment(DefragmentRequest {});
+        client.block_on(call).unwrap();
+    }
     for member in &mut cluster.members {
         member.terminate(TIMEOUT);
     }
