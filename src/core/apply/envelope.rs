@@ -20,7 +20,10 @@ use prost::{
     encoding::{self, DecodeContext},
 };
 
-use crate::{check::next_message, kernel::LogIndex};
+use crate::{
+    check::next_message,
+    kernel::{LogIndex, chunks::SharedChunks},
+};
 
 const PREFIX: [u8; 2] = [0, 4];
 /// Field numbers of `Command.put` and `Command.txn`.
@@ -28,17 +31,38 @@ const PUT_TAG: u32 = 10;
 const TXN_TAG: u32 = 12;
 /// Size of the envelope in bytes.
 pub(crate) const ENVELOPE_BYTES: usize = PREFIX.len() + size_of::<u64>();
+/// Size of a command in bytes above which its entry gets a separate allocation.
+const SHARED_BYTES_MAX: usize = 1024;
+
+/// Memory of the small entries of one proposer. An entry keeps its whole chunk, so chunks are small.
+pub(crate) type EntryChunks = SharedChunks<{ 16 * SHARED_BYTES_MAX }>;
 
 /// Encodes a command, in an envelope if it belongs to a session.
 pub(crate) fn encode(command: &Command, session: Option<LogIndex>) -> Bytes {
-    let Some(session) = session else {
-        return command.encode_to_vec().into();
-    };
-    let mut data = Vec::with_capacity(ENVELOPE_BYTES + command.encoded_len());
-    data.put_slice(&PREFIX);
-    data.put_u64_le(session.get());
-    command.encode_raw(&mut data);
+    let envelope_bytes = session.map_or(0, |_| ENVELOPE_BYTES);
+    let mut data = Vec::with_capacity(envelope_bytes + command.encoded_len());
+    append(command, session, &mut data);
     data.into()
+}
+
+/// Like `encode`, but a small entry shares its memory with those before and after it.
+pub(crate) fn encode_in(
+    chunks: &mut EntryChunks,
+    command: &Command,
+    session: Option<LogIndex>,
+) -> Bytes {
+    match command.encoded_len() > SHARED_BYTES_MAX {
+        true => encode(command, session),
+        false => chunks.encode(|data| append(command, session, data)),
+    }
+}
+
+fn append(command: &Command, session: Option<LogIndex>, data: &mut Vec<u8>) {
+    if let Some(session) = session {
+        data.put_slice(&PREFIX);
+        data.put_u64_le(session.get());
+    }
+    command.encode_raw(data);
 }
 
 /// Decodes the data of a normal or auth entry. Returns the command, and the session of its proposer

@@ -4,6 +4,7 @@
 pub(crate) mod actor;
 mod auth;
 pub mod bound;
+pub(crate) mod chunks;
 mod conf_state;
 pub(crate) mod digest;
 pub(crate) mod disk;

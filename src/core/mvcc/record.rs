@@ -1,9 +1,7 @@
 //! Encoding of the records in bucket `Key`: protobuf `KeyValue` as in etcd, optionally preceded by
 //! the writer of the revision. A tombstone contains only its key.
 
-use std::mem;
-
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use fated_proto::mvccpb::KeyValue;
 use prost::{
     DecodeError, Message,
@@ -15,7 +13,7 @@ use super::{
     revision::{RecordKey, corrupt},
     writer,
 };
-use crate::kernel::DiskError;
+use crate::kernel::{DiskError, chunks::SharedChunks};
 
 /// Fields of a record that borrow from it, for the index and filters. The value is not copied.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -37,8 +35,14 @@ pub(super) struct RecordHeader<'a> {
 impl RecordHeader<'_> {
     /// Returns the record with a copy of its key and with `value`, which must equal its own.
     pub fn with_value(&self, value: Bytes) -> KeyValue {
+        self.with(Bytes::copy_from_slice(self.key), value)
+    }
+
+    /// Returns the record with this key and value.
+    #[inline]
+    pub fn with(&self, key: Bytes, value: Bytes) -> KeyValue {
         KeyValue {
-            key: Bytes::copy_from_slice(self.key),
+            key,
             create_revision: self.created,
             mod_revision: self.modified,
             version: self.version,
@@ -53,16 +57,9 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Size of key and value in bytes above which a record gets a separate allocation.
 const SHARED_BYTES_MAX: usize = 1024;
 
-/// Allocates encoded records from shared chunks. A chunk is freed together with its last record.
-/// The records of a batch are written and freed together, so separate allocations would only cause
-/// additional cache misses.
+/// Allocates encoded records. Those of a batch are written and freed together.
 #[derive(Default, Debug)]
-pub(super) struct RecordBuffer {
-    /// Unused rest of the current chunk.
-    rest: BytesMut,
-    /// The latest small record after its key. Each byte of a varint is a call in a `BytesMut`.
-    latest: Vec<u8>,
-}
+pub(super) struct RecordBuffer(SharedChunks<CHUNK_BYTES>);
 
 impl RecordBuffer {
     /// Encodes a change. Returns the encoded record key, and the record preceded by `writer`.
@@ -74,24 +71,14 @@ impl RecordBuffer {
             let record = encode(writer, kv);
             let RecordHeader { key, value, .. } = header(&record).expect("it was just encoded");
             (kv.key, kv.value) = (record.slice_ref(key), record.slice_ref(value));
-            return (self.copy(at), record);
+            return (self.0.encode(|out| out.extend_from_slice(at)), record);
         }
-        let mut both = mem::take(&mut self.latest);
-        both.clear();
-        both.extend_from_slice(at);
-        both.extend_from_slice(writer);
-        append(kv, &mut both);
-        let mut record = self.copy(&both);
-        self.latest = both;
+        let mut record = self.0.encode(|out| {
+            out.extend_from_slice(at);
+            out.extend_from_slice(writer);
+            append(kv, out);
+        });
         (record.split_to(at.len()), record)
-    }
-
-    fn copy(&mut self, bytes: &[u8]) -> Bytes {
-        if self.rest.capacity() < bytes.len() {
-            self.rest = BytesMut::with_capacity(CHUNK_BYTES.max(bytes.len()));
-        }
-        self.rest.extend_from_slice(bytes);
-        self.rest.split().freeze()
     }
 }
 

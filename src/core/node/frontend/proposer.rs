@@ -13,7 +13,7 @@ use fated_proto::fated::command::{ConfChangeCommand, command::Body};
 
 use super::resends::Resends;
 use crate::{
-    apply::envelope::{self, ENVELOPE_BYTES},
+    apply::envelope::{self, ENVELOPE_BYTES, EntryChunks},
     kernel::{ApiError, Context, Identity, Instant, LogIndex, MemberId, RequestId, Term},
     mutant,
     node::{
@@ -39,6 +39,7 @@ pub(super) struct Proposer {
     first_after_snapshot: RequestId,
     request_bytes_max: usize,
     writers: WriterTracking,
+    chunks: EntryChunks,
     /// Proposals that raft rejected. They are retried until the deadline of their calls.
     rejected: Vec<Proposal>,
     retry_at: Option<Instant>,
@@ -73,6 +74,7 @@ impl Proposer {
             first_after_snapshot: first_request,
             request_bytes_max: config.request_bytes_max,
             writers: WriterTracking::default(),
+            chunks: EntryChunks::default(),
             rejected: Vec::new(),
             retry_at: None,
             session: None,
@@ -132,7 +134,8 @@ impl Proposer {
         body: Body,
         cx: &mut Context<'_, Mail>,
     ) -> ProposalReceipt {
-        self.propose(self.encode(identity, 0, None, body), cx)
+        let proposal = self.encode(identity, 0, None, body);
+        self.propose(proposal, cx)
     }
 
     /// Records that a command of this member was applied and not skipped.
@@ -223,7 +226,7 @@ impl Proposer {
     }
 
     fn encode(
-        &self,
+        &mut self,
         identity: &Identity,
         written_at: i64,
         session: Option<LogIndex>,
@@ -234,7 +237,7 @@ impl Proposer {
         Proposal {
             request: self.next_request,
             kind,
-            data: envelope::encode(&command, session),
+            data: envelope::encode_in(&mut self.chunks, &command, session),
         }
     }
 
