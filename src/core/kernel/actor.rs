@@ -56,6 +56,7 @@ impl<'a, M> Context<'a, M> {
     }
 
     /// Sends a message to an actor of this node. It is delivered later in the same step.
+    #[inline(always)]
     pub fn send(&mut self, mail: M) {
         self.outbox.mail.push_back(mail);
     }
@@ -71,6 +72,7 @@ impl<'a, M> Context<'a, M> {
     }
 
     /// Queues an effect, which the host runs after the step.
+    #[inline(always)]
     pub fn emit(&mut self, effect: Effect) {
         self.outbox.effects.push(effect);
     }

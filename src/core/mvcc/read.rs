@@ -102,6 +102,7 @@ impl Store {
     }
 
     /// Reads the current records of single keys. Omits the keys after the first `bytes_max` bytes.
+    /// The field `key` stays empty, because the caller has it.
     pub(crate) fn get_many<B: Backend>(
         &self,
         view: &View<B>,
@@ -123,7 +124,10 @@ impl Store {
             }
         }
         let records = lookups.iter().zip(read_many::find(view, &lookups)?);
-        let mut copies = records.map(|(lookup, record)| copy_record(lookup, record));
+        let mut copies = records.map(|(lookup, record)| {
+            let header = lookup.check(record)?;
+            Ok::<_, DiskError>(header.with(Bytes::new(), Bytes::copy_from_slice(header.value)))
+        });
         let mut results = Vec::with_capacity(exists.len());
         for exists in exists {
             results.push(exists.then(|| copies.next()).flatten().transpose()?);
@@ -221,15 +225,8 @@ pub(super) fn fetch<B: Backend>(
         let header = lookup.check(record)?;
         return Ok(header.with_value(record.slice_ref(header.value)));
     }
-    match view.find(Bucket::Key, stored.as_slice())? {
-        Some(record) => copy_record(&lookup, record),
-        None => Err(read_many::missing_record_error(revision)),
-    }
-}
-
-/// Checks a record and decodes it into memory of its own.
-fn copy_record(lookup: &RecordLookup<'_>, record: &[u8]) -> Result<KeyValue, DiskError> {
-    let header = lookup.check(record)?;
+    let record = view.find(Bucket::Key, stored.as_slice())?;
+    let header = lookup.check(record.ok_or_else(|| read_many::missing_record_error(revision))?)?;
     Ok(header.with_value(Bytes::copy_from_slice(header.value)))
 }
 

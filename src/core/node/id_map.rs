@@ -2,7 +2,7 @@
 //!
 //! Entries lie in a dense vector. A table with linear probing maps each id to its position there.
 //! The hash function is fixed, which is safe because clients do not choose these ids. It spreads
-//! counters evenly, whatever their upper bits are.
+//! counters evenly, whatever their upper bits are, and keeps each run of them in one cache line.
 //!
 //! Invariants: the table is at most half full, and no empty slot lies between an id's home slot and
 //! its actual one. No caller can observe the order of the table.
@@ -17,6 +17,9 @@ const SLOTS_MIN: usize = 4096;
 const EMPTY: u32 = u32::MAX;
 /// 2^64 divided by the golden ratio.
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+/// Number of consecutive ids that share a cache line. They take every second slot of it, which
+/// keeps the probes short.
+const RUN_IDS: u64 = 8;
 
 /// Key of an [`IdMap`].
 pub(super) trait MapId: Copy + Ord {
@@ -141,7 +144,8 @@ impl<K: MapId, V> IdMap<K, V> {
 
     fn home_slot(&self, id: K) -> usize {
         let shift = u64::BITS - self.slots.len().trailing_zeros();
-        (id.number().wrapping_mul(MULTIPLIER) >> shift) as usize
+        let (run, position) = (id.number() / RUN_IDS, id.number() % RUN_IDS);
+        ((run.wrapping_mul(MULTIPLIER) >> shift) ^ (2 * position)) as usize
     }
 
     /// Returns the slot of an id, or the empty slot at which it would be added.

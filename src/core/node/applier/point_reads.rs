@@ -51,11 +51,15 @@ impl<B: Backend> Applier<B> {
         let records = (machine.store()).get_many(machine.view(), &keys, bytes_max)?;
         let mut records = records.into_iter();
         let mut results = is_selected.iter().map(|it| it.then(|| records.next())?);
-        reads.retain(|read| {
-            let (Some(kv), Request::Range(request)) = (results.next().flatten(), &read.request)
+        reads.retain_mut(|read| {
+            let (Some(mut kv), Request::Range(request)) =
+                (results.next().flatten(), &mut read.request)
             else {
                 return true;
             };
+            if let Some(kv) = &mut kv {
+                kv.key = std::mem::take(&mut request.key);
+            }
             let kvs = Vec::from_iter(kv);
             let count = kvs.len() as u64;
             let found = RangeResult {

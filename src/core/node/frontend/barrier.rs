@@ -45,6 +45,7 @@ pub(super) enum BarrierAction {
 
 impl ReadBarrier {
     /// Adds a call that waits for the next barrier.
+    #[inline(always)]
     pub fn push(&mut self, call: CallId, action: BarrierAction) {
         self.waiting.push((call, action));
     }

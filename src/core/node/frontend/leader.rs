@@ -121,7 +121,7 @@ impl Frontend {
 
     /// Handles the local result of a call. If this member is not the leader, or not yet, the call
     /// is forwarded to the leader instead.
-    pub(super) fn on_answer(
+    pub(in crate::node) fn on_answer(
         &mut self,
         call: CallId,
         mut result: Result<Response, ApiError>,

@@ -27,6 +27,7 @@ pub(super) enum Route {
 }
 
 /// Returns the path on which a request is served.
+#[inline(always)]
 pub(super) fn route(request: Request, grants: &LeaseGrants) -> Route {
     match request {
         Request::Put(request) => Route::Propose(Body::Put(request)),
