@@ -115,10 +115,19 @@ pub fn lower_internal_sizes(plan: &mut Plan, entropy: &mut Entropy) {
     }
 }
 
-/// Lowers the limit on the bytes that a leader has appended and not committed.
+/// Lowers the limit on the bytes that a leader has appended and not committed, and adds clients
+/// whose puts exceed it together.
 pub fn limit_uncommitted_bytes(plan: &mut Plan, entropy: &mut Entropy) {
     let bytes = draw::log_uniform(2 << 10, 32 << 10, entropy);
     set_bound(plan, "UNCOMMITTED_BYTES_MAX", bytes);
+    let put = ClientStep {
+        wait_us: plan.faults_ms * 1000 / 8,
+        what: ClientAction::Put {
+            key: 0,
+            bytes: bytes / 2,
+        },
+    };
+    plan.clients.extend(vec![vec![put; 4]; 3]);
 }
 
 /// Lets a few transactions fill the backlog of costly requests, unless limits are as in production.

@@ -54,6 +54,8 @@ pub(super) struct Transfer {
     sent: TransferPosition,
     acknowledged: TransferPosition,
     began_at: u64,
+    /// Time of the first chunk of the current attempt.
+    attempt_at: u64,
     /// Entry before the log of the leader when the transfer began. The receiver lacks it.
     first: LogIndex,
     /// Last index of the leader's log, and the size in memory of its entries after `first`.
@@ -94,12 +96,11 @@ impl Network {
         let is_over = |(from, to): &(usize, usize)| *from == at && !waiting.contains(to);
         let over: Vec<_> = pending.keys().copied().filter(is_over).collect();
         for (key, mut transfer) in over.iter().filter_map(|key| pending.remove_entry(key)) {
-            let is_probed = |(id, view): &(MemberId, ProgressView)| {
-                *id == hosts[key.1].id && view.state == ProgressState::Probe
-            };
-            if leads && let Some((_, view)) = node.raft().progress().find(is_probed) {
+            let is_receiver = |(id, _): &(MemberId, ProgressView)| *id == hosts[key.1].id;
+            if leads && let Some((_, view)) = node.raft().progress().find(is_receiver) {
                 // The receiver's log can report the snapshot before its acknowledgement does.
-                transfer.has_ended |= view.matched >= transfer.first;
+                transfer.has_ended |=
+                    view.matched >= transfer.first || view.state != ProgressState::Probe;
                 transfer.check_end(env, &hosts[at], node.raft().term().get());
             }
         }
@@ -168,6 +169,9 @@ impl Network {
         let Some(transfer) = pending.get_mut(&key) else {
             return;
         };
+        if is_sent && position.2 == 1 && position > transfer.sent {
+            transfer.attempt_at = env.now();
+        }
         let farthest = match is_sent {
             true => &mut transfer.sent,
             false => &mut transfer.acknowledged,
@@ -238,15 +242,14 @@ impl Transfer {
         true
     }
 
-    /// Checks the end of a transfer after which the leader probes the receiver's log again.
+    /// Checks the end of a transfer after which the leader sends entries again.
     fn check_end(&self, env: &mut Environment, leader: &SimMember, term: u64) {
         let timeout_ms = env.plan.overload.bounds.get(TRANSFER_TIMEOUT_MS);
         let timeout = timeout_ms.map_or(30_000, |ms| *ms) * 1_000_000;
         if self.has_ended {
             let name = "sizes: snapshot transfer outlasted its timeout";
-            return env
-                .counters
-                .add(name, u64::from(env.now() > self.began_at + timeout));
+            let is_long = self.acknowledged_at > Some(self.attempt_at + timeout);
+            return env.counters.add(name, u64::from(is_long));
         }
         let jumps = |fault: &Fault| matches!(fault.kind, FaultKind::ClockJump { .. });
         let has_steady_clock =
