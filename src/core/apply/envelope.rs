@@ -34,7 +34,7 @@ pub(crate) const ENVELOPE_BYTES: usize = PREFIX.len() + size_of::<u64>();
 /// Size of a command in bytes above which its entry gets a separate allocation.
 const SHARED_BYTES_MAX: usize = 1024;
 
-/// Memory of the small entries of one proposer. An entry keeps its whole chunk, so chunks are small.
+/// Memory of the small entries of one proposer. Chunks are small, because one entry can keep one.
 pub(crate) type EntryChunks = SharedChunks<{ 16 * SHARED_BYTES_MAX }>;
 
 /// Encodes a command, in an envelope if it belongs to a session.

@@ -331,24 +331,6 @@ impl<B: Backend> Node<B> {
     #[inline(always)]
     fn deliver(&mut self, mail: Mail, cx: &mut Context<'_, Mail>) {
         match mail {
-            // Each call takes these arms. A second match would copy its request or response again.
-            Mail::Frontend(FrontendInput::Call {
-                call,
-                credentials,
-                mut request,
-                ..
-            }) => {
-                let cost = self.applier.admit_call(call, &mut request, cx.now);
-                self.frontend.on_call(call, &credentials, request, cost, cx);
-            }
-            Mail::Frontend(FrontendInput::Answer { call, result }) => {
-                self.frontend.on_answer(call, result, cx);
-            }
-            Mail::Frontend(FrontendInput::Applied {
-                request,
-                index,
-                result,
-            }) => self.frontend.on_applied(request, index, result, cx),
             Mail::Frontend(input) => self.deliver_to_frontend(input, cx),
             // Raft must not replace its configuration before the entries that it has released.
             Mail::Consensus(ConsensusInput::Restore { .. }) if self.applier.is_paused() => {
@@ -434,16 +416,27 @@ impl<B: Backend> Node<B> {
         }
     }
 
-    fn deliver_to_frontend(&mut self, mut input: FrontendInput, cx: &mut Context<'_, Mail>) {
-        if let FrontendInput::EarlyCall(read) = &input
+    /// Delivers the inputs of each call directly, which saves copies of its request and response.
+    #[inline(always)]
+    fn deliver_to_frontend(&mut self, input: FrontendInput, cx: &mut Context<'_, Mail>) {
+        if let FrontendInput::Call {
+            call,
+            credentials,
+            mut request,
+            ..
+        } = input
+        {
+            let cost = self.applier.admit_call(call, &mut request, cx.now);
+            return self.frontend.on_call(call, &credentials, request, cost, cx);
+        } else if let FrontendInput::Answer { call, result } = input {
+            return self.frontend.on_answer(call, result, cx);
+        } else if let FrontendInput::EarlyCall(read) = &input
             // The empty store at its arrival had no users, and admitted every caller.
             && let Err(error) =
                 (self.applier.machine()).admits_on_arrival(&read.identity, &read.request)
         {
-            let (call, result) = (read.call, Err(error));
-            input = FrontendInput::Answer { call, result };
-        }
-        if let FrontendInput::LinkChanged { peer } = input {
+            return self.frontend.on_answer(read.call, Err(error), cx);
+        } else if let FrontendInput::LinkChanged { peer } = input {
             self.snapshots.on_link_changed(peer, cx.now);
         }
         self.frontend.on_input(input, cx);

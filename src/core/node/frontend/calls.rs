@@ -287,7 +287,7 @@ impl Frontend {
         }
     }
 
-    pub(in crate::node) fn on_applied(
+    pub(super) fn on_applied(
         &mut self,
         request: RequestId,
         index: LogIndex,
