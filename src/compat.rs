@@ -92,7 +92,7 @@ pub mod kernel {
         pub const CLIENT_DEFERRED_BYTES_MIN: usize = 256 * 1024;
         pub const DEFERRED_CALL_BYTES: usize = 512;
         pub const HEADER_FIELDS_BYTES_MAX: usize = 1024 * 1024;
-        pub const HEADER_FIELDS_MAX: usize = 16 * 1024;
+        pub const HEADER_FIELDS_MAX: usize = 6 * 1024;
         pub const HEADER_BLOCK_BYTES_MAX: usize = 2 * 1024 * 1024;
     }
 }

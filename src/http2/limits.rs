@@ -42,7 +42,10 @@ pub const DEFERRED_CALL_BYTES: usize = 512;
 /// status 431.
 pub const HEADER_FIELDS_BYTES_MAX: usize = 1024 * 1024;
 /// Number of header fields of one request. Requests with more receive status 431.
-pub const HEADER_FIELDS_MAX: usize = 16 * 1024;
+pub const HEADER_FIELDS_MAX: usize = 6 * 1024;
+// After colliding names, a `HeaderMap` that is a fifth full doubles its table, and panics if that
+// already has 32,768 slots. hyper has no way to return this as an error.
+const _: () = assert!(5 * HEADER_FIELDS_MAX < 32 * 1024);
 /// Estimated memory of one decoded header field, without its name and value.
 pub const HEADER_FIELD_BYTES: usize = 160;
 /// Encoded bytes of a header block. A longer one closes the connection, because later blocks cannot

@@ -30,13 +30,39 @@ fn header_fields_have_the_limits_of_http2() {
     let fields = |count| (0..count).map(|at| format!("X{at}: a\r\n")).collect();
     let cases: [(String, _); 4] = [
         (fields(150), "200"),
-        (fields(16_382), "200"),
-        (fields(16_383), "431"),
+        (fields(6_142), "200"),
+        (fields(6_143), "431"),
         (format!("X: {}\r\n", "a".repeat(900_000)), "200"),
     ];
     for (headers, status) in cases {
         let (head, _) = exchange(server.plan().client_port, "GET /version", &headers);
         assert_eq!(&head[9..12], status, "{} bytes", headers.len());
+    }
+}
+
+/// Goal: names that collide in the table of header fields cause no panic, however many they are.
+/// Method: 140 names with consecutive hashes, and one that moves them all, follow the others.
+#[test]
+fn colliding_header_names_do_not_stop_the_member() {
+    // The hash of `http::HeaderMap`: FNV-1a of the variant and the name.
+    let hash = |name: &str| {
+        let bytes = 1_u64.to_le_bytes().into_iter().chain(name.bytes());
+        let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        bytes.fold(0xcbf2_9ce4_8422_2325, step) as usize & 0x7fff
+    };
+    let mut by_hash = vec![Vec::new(); 0x8000];
+    for name in (0..600_000).map(|number| format!("x{number:x}")) {
+        by_hash[hash(&name)].push(name);
+    }
+    let server = Server::single(&[]);
+    for (others, status) in [(5_500, "200"), (12_400, "431")] {
+        let mut names = Vec::from_iter(by_hash[1000..][..others].iter().map(|it| &it[0]));
+        for run in by_hash.chunks(200).take(3) {
+            names.extend(run[..140].iter().map(|it| &it[0]).chain([&run[0][1]]));
+        }
+        let headers = String::from_iter(names.iter().map(|name| format!("{name}: a\r\n")));
+        let (head, _) = exchange(server.plan().client_port, "GET /version", &headers);
+        assert_eq!(&head[9..12], status);
     }
 }
 
