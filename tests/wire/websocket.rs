@@ -97,6 +97,19 @@ async fn a_unary_call_closes_the_socket() {
     assert_eq!(refused, json!({"code": 5, "message": "Not Found"}));
 }
 
+/// Goal: a socket is still read while its call waits, so a client that sends surplus messages and
+/// closes it does not keep the connection.
+#[tokio::test]
+async fn surplus_messages_do_not_keep_a_socket() {
+    let server = Server::start_own().await;
+    let (mut socket, _) = open(&server, "/v3/election/observe", None).await;
+    for _ in 0..5 {
+        send_json(&mut socket, json!({"name": "bm9ib2R5"})).await;
+    }
+    socket.close(None).await.expect("the stream is open");
+    assert_eq!(next(&mut socket).await, None);
+}
+
 /// Goal: upgrades with another WebSocket version are rejected, and paths outside the gateway are
 /// not upgraded.
 #[tokio::test]

@@ -140,6 +140,8 @@ impl GatewayCall {
     /// Makes a server-streaming call.
     async fn server_streaming(self, mut messages: MessageReader) -> Result<Response<Body>, Status> {
         let message = self.single_message(&mut messages).await?;
+        // A WebSocket with unread messages would not detect that its client has closed it.
+        drop(messages);
         Ok(self.stream_response(tokio_stream::once(message)).await)
     }
 
