@@ -8,7 +8,7 @@ use http_body_util::{BodyExt, Full, StreamBody, combinators::BoxBody};
 use hyper::body::{Frame, Incoming};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
-use tokio::{net::TcpStream, sync::mpsc};
+use tokio::{io::AsyncWriteExt, net::TcpStream, sync::mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::server::Server;
@@ -416,7 +416,8 @@ async fn a_closed_connection_ends_its_call() {
             async move { post(&other, "/v3/lock/lock", r#"{"name":"bQ==","lease":2}"#).await },
         );
     let count = async |expected: &str| {
-        let end = tokio::time::Instant::now() + TIMEOUT;
+        // Shorter than the time that a half-closed connection has for other calls.
+        let end = tokio::time::Instant::now() + Duration::from_secs(25);
         loop {
             let all = r#"{"key":"bS8=","range_end":"bTA=","count_only":true}"#;
             let (_, found) = post(&address, "/v3/kv/range", all).await;
@@ -432,6 +433,15 @@ async fn a_closed_connection_ends_its_call() {
     };
     count("2").await;
     waiting.abort();
+    count("1").await;
+    // The end of this body is never read.
+    let mut socket = TcpStream::connect(&address).await.unwrap();
+    let call = "POST /v3/lock/lock HTTP/1.1\r\nHost: m\r\nTransfer-Encoding: chunked\r\n\r\n\
+                19\r\n{\"name\":\"bQ==\",\"lease\":2}\r\n";
+    socket.write_all(call.as_bytes()).await.unwrap();
+    count("2").await;
+    socket.write_all(b"0\r\n\r\n").await.unwrap();
+    drop(socket);
     count("1").await;
 }
 

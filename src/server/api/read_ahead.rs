@@ -6,12 +6,13 @@
 //! connection once the client is gone.
 //!
 //! Invariants: the bytes read ahead are bounded and reach hyper in order. A client that has only
-//! shut down its sending side still has `HALF_CLOSE_GRACE` to receive its responses.
+//! shut down its sending side still has `HALF_CLOSE_GRACE` to receive its responses, unless it
+//! waits for a lock.
 
 use std::{
     future::{Future, poll_fn},
     io,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll, ready},
     time::Duration,
@@ -20,7 +21,7 @@ use std::{
 use bytes::{Buf, BytesMut};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::sleep,
+    time::{sleep, timeout},
 };
 
 /// Maximum number of bytes that are read ahead.
@@ -92,13 +93,14 @@ impl<S: AsyncRead + Unpin> ReadAheadState<S> {
 impl<S: AsyncRead + Unpin> DisconnectDetector<S> {
     /// Completes when the connection is to be dropped: `HALF_CLOSE_GRACE` after the client has
     /// closed its sending side, or when the buffer has been full and unread for
-    /// `FULL_BUFFER_TIMEOUT`.
-    pub async fn disconnected(self) {
+    /// `FULL_BUFFER_TIMEOUT`. The grace period also ends with `lock_call`, because a client that is
+    /// gone would win the lock.
+    pub async fn disconnected(self, lock_call: impl Future) {
         loop {
             let read_count = lock(&self.0).read_count;
             let ended = poll_fn(|cx| lock(&self.0).poll_ahead(cx));
             tokio::select! {
-                () = ended => return sleep(HALF_CLOSE_GRACE).await,
+                () = ended => return drop(timeout(HALF_CLOSE_GRACE, lock_call).await),
                 () = sleep(FULL_BUFFER_TIMEOUT) => {}
             }
             let state = lock(&self.0);
@@ -161,16 +163,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadAheadSocket<S> {
 pub(super) async fn run_while_connected<S: AsyncRead + Unpin>(
     disconnect_detector: DisconnectDetector<S>,
     connection: impl Future<Output = ()>,
+    lock_call: impl Future,
 ) {
-    let (connection, disconnected) = (pin!(connection), pin!(disconnect_detector.disconnected()));
     tokio::select! {
         () = connection => {}
-        () = disconnected => {}
+        () = disconnect_detector.disconnected(lock_call) => {}
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
@@ -187,7 +191,7 @@ mod tests {
             attended.read_to_end(&mut all).await.unwrap();
             assert_eq!(all, expected);
         };
-        run_while_connected(disconnect_detector, read).await;
+        run_while_connected(disconnect_detector, read, pending::<()>()).await;
     }
 
     #[tokio::test]
@@ -196,10 +200,9 @@ mod tests {
         let (_attended, disconnect_detector) = split_socket(near);
         far.write_all(b"never read").await.unwrap();
         drop(far);
-        let forever = std::future::pending();
         let ended = tokio::time::timeout(
             Duration::from_secs(10),
-            run_while_connected(disconnect_detector, forever),
+            run_while_connected(disconnect_detector, pending(), pending::<()>()),
         );
         ended.await.expect("it is noticed");
     }

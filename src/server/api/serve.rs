@@ -45,7 +45,7 @@ use super::{
     drain::DrainHold,
     estimates::InputEstimate,
     grpc,
-    http::{TEXT, page, router, websocket::UpgradeSlot},
+    http::{TEXT, page, paths, router, websocket::UpgradeSlot},
     lingering::{LingeringSocket, UnreadBodyFlag},
     memory::{MemoryAccount, MemoryCharge},
     placement::{ConnectionPlacement, RuntimeSocket},
@@ -354,9 +354,11 @@ impl ClientService {
         let socket = LingeringSocket::new(socket, unread.clone());
         let (read, upgrade) = (Arc::clone(&input), UpgradeSlot::new(Arc::clone(&input)));
         let slot = upgrade.clone();
+        let (is_lock_call, mut lock_calls) = watch::channel(false);
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let (service, stop) = (self.clone(), stopping.clone());
             input.on_request(request.headers());
+            is_lock_call.send_replace(paths::waits_for_lock(request.uri().path()));
             let input = Arc::clone(&input);
             let request = request.map(|body| {
                 let body = unread.observe(body);
@@ -392,7 +394,8 @@ impl ClientService {
             }
             let _ = connection.await;
         };
-        run_while_connected(disconnect_detector, serving).await;
+        let lock_call = lock_calls.wait_for(|is_lock_call| *is_lock_call).map(drop);
+        run_while_connected(disconnect_detector, serving, lock_call).await;
         upgrade.serve().await;
     }
 

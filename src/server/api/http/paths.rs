@@ -73,6 +73,11 @@ pub fn suffixes_of(method: &str) -> impl Iterator<Item = &'static str> {
     paths.map(|(path, _)| *path)
 }
 
+/// Returns true if the call of this path waits until it holds a lock or leads an election.
+pub(in crate::api) fn waits_for_lock(path: &str) -> bool {
+    (suffixes_of("Lock").chain(suffixes_of("Campaign"))).any(|suffix| path.ends_with(suffix))
+}
+
 /// Returns the method for a path.
 pub fn find(path: &str) -> Option<MethodDescriptor> {
     let below = path.strip_prefix("/v3/")?;
