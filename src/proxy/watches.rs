@@ -365,6 +365,10 @@ impl ProxyWatches {
             self.on_progress(id, revision, is_tick, out);
         } else {
             let parts = source.add_fragment(response);
+            // A member drops the request while the watch is behind.
+            if !source.synced && !parts.is_empty() {
+                out.effects.push(ProxyEffect::Progress { source: id });
+            }
             self.deliver(id, parts, out);
         }
         while let Some((stays, ended)) = self.sources.merge(id, out) {

@@ -23,7 +23,9 @@ fn equal_watches_share_one_source() {
     };
     tried.watch_event(late, created(7));
     assert_eq!(tried.proxy.sources(), 2);
-    tried.watch_event(late, events(&[3, 6, 7]));
+    // The member has dropped the first request for progress.
+    let effects = tried.watch_event(late, events(&[3, 6, 7]));
+    assert!(matches!(effects[0], ProxyEffect::Progress { source } if source == late));
     tried.watch_event(late, progress(7));
     assert_eq!(tried.proxy.sources(), 1);
 }
