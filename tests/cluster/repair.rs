@@ -158,6 +158,38 @@ fn a_repaired_majority_does_not_give_up_its_last_writes() {
     }
 }
 
+/// Goal: a repair does not trust the end of a log that its damaged store has passed.
+/// Method: the log loses whole writes, and the marker names only the store.
+#[test]
+fn a_damaged_store_still_shows_that_the_log_is_short() {
+    let mut cluster = Cluster::builder(3).start();
+    cluster.settle();
+    let follower = cluster.follower();
+    cluster.members.swap(follower, 2);
+    let [damaged, intact, stale] = &mut cluster.members[..] else {
+        unreachable!("three members");
+    };
+    let recorded = || member_files(damaged, "identity.json").pop();
+    wait_for(TIMEOUT, recorded).expect("the member records its identity");
+    wait_until_stored(stale);
+    stale.kill();
+    let dir = damaged.plan().data_dir.join("member");
+    let segment = dir.join("wal/0000000000000001.wal");
+    let short_log = fs::read(&segment).unwrap();
+    wait_for(TIMEOUT, || damaged.client().put("key", "value").ok()).expect("a leader");
+    wait_until_stored(damaged);
+    damaged.kill();
+    intact.kill();
+    fs::write(segment, short_log).unwrap();
+    fs::write(dir.join("DAMAGED"), "a page of the store is damaged").unwrap();
+
+    stale.spawn();
+    damaged.spawn();
+    damaged.wait_log("does not vote until these members report", TIMEOUT);
+    intact.spawn();
+    cluster.members.iter().for_each(assert_refilled);
+}
+
 #[test]
 fn a_learner_with_a_damaged_log_is_refilled() {
     let mut cluster = Cluster::builder(1).start();

@@ -30,7 +30,7 @@ use fated_core::{
     node::STATE_DIFFERS,
     wal::{Recovery, Remains, read_log},
 };
-use fated_lmdb::{disk_error, is_present, sync_path};
+use fated_lmdb::{disk_error, inspect_applied, is_present, sync_path};
 use fated_platform::restart;
 use serde_json::json;
 
@@ -266,14 +266,18 @@ pub(super) fn discard_if_marked(
         return Err(Fault::State(text.to_owned()));
     }
     check_log_owner((&config.data_dir, None), (&config.wal_dir, &recovery))?;
-    let mut remains = recovery.remains();
-    remains.last.take_if(|_| reason.starts_with(LOG_PREFIX));
     let now = since_epoch();
     identity.repairs.push(now.as_secs());
     let excess = identity.repairs.len().saturating_sub(RECORDED_REPAIRS_MAX);
     identity.repairs.drain(..excess);
     identity.store(&config.data_dir)?;
     let aside = move_aside(config, &record_target(&config.data_dir, &reason, now)?)?;
+    // A start that fails in the store has not compared it with the log.
+    let applied = inspect_applied(&aside.join("member")).unwrap_or_default();
+    let mut remains = recovery.remains();
+    remains.last.take_if(|last| {
+        reason.starts_with(LOG_PREFIX) || applied.index > last.index || applied.term > last.term
+    });
     // `fatedutl salvage` reports damage that only the marker shows. The repair does not need it.
     let _ = mark(&aside, &reason);
     unmark(&config.data_dir)?;
