@@ -5,6 +5,8 @@
 //! Invariants:
 //! - At most one write round is in progress. The `then` mail of a round is delivered when all its
 //!   writes are complete.
+//! - The term of a vote is durable before the write of that vote. A member whose last write is
+//!   damaged then still has the latest term in which it may have voted.
 //! - A segment is written only after its preparation completed.
 //! - A failed operation halts the member, because the state on disk after a failed fsync is
 //!   undefined.
@@ -18,7 +20,7 @@ use super::{
 use crate::{
     bound,
     kernel::{
-        Context, DiskError, DiskOp, DiskOutcome, Effect, Fault, Instant, LogIndex, SegmentId,
+        Context, DiskError, DiskOp, DiskOutcome, Effect, Fault, Instant, LogIndex, SegmentId, Term,
         Ticket,
     },
     mutant,
@@ -59,6 +61,15 @@ enum JournalItem {
 }
 
 impl JournalItem {
+    /// Returns the term of the vote that raft has cast, if this item has one.
+    fn vote_term(&self) -> Option<Term> {
+        let Self::Append(append) = self else {
+            return None;
+        };
+        let state = append.hard_state?;
+        state.vote.map(|_| state.term)
+    }
+
     /// Returns the number of bytes that the records of this item take in the log.
     fn bytes(&self) -> u64 {
         match self {
@@ -179,7 +190,7 @@ impl Journal {
         if !self.pending_writes.is_empty() {
             return false;
         }
-        let mut encoded_items = 0;
+        let (mut encoded_items, durable_term) = (0, self.encoder.term());
         let queued_bytes = self.queue.iter().map(JournalItem::bytes).sum();
         self.encoder.expect(queued_bytes);
         while self.encoder.batch_bytes() < bound!(limits::WAL_WRITE_BYTES_MAX) as u64
@@ -191,9 +202,13 @@ impl Journal {
                 self.prepare(bytes, cx);
                 break;
             }
+            encoded_items += 1;
+            if let Some(term) = item.vote_term().filter(|term| *term > durable_term) {
+                self.encode_term(term);
+                break;
+            }
             let item = self.queue.pop_front().expect("the front was just seen");
             self.encode(item);
-            encoded_items += 1;
         }
         if encoded_items == 0 {
             // The remaining items wait for the next segment to be prepared.
@@ -225,6 +240,14 @@ impl Journal {
         self.pending_since = (!self.pending_writes.is_empty()).then_some(cx.now);
         if self.pending_writes.is_empty() {
             self.release(cx);
+        }
+    }
+
+    /// Adds a term without a vote, unless the batch already has that term.
+    fn encode_term(&mut self, term: Term) {
+        if term > self.encoder.term() {
+            let (vote, commit) = (None, self.encoder.commit());
+            (self.encoder).append(Record::HardState(&HardState { term, vote, commit }));
         }
     }
 

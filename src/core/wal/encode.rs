@@ -22,7 +22,7 @@ use super::{
     segment::sector_ceil,
 };
 use crate::{
-    kernel::{ClusterId, EntryId, LogIndex, MemberId, SegmentId, limits},
+    kernel::{ClusterId, EntryId, LogIndex, MemberId, SegmentId, Term, limits},
     mutant,
     raft::Amnesia,
 };
@@ -298,6 +298,11 @@ impl Encoder {
     /// Returns the highest commit index recorded in the log.
     pub fn commit(&self) -> LogIndex {
         self.outline.hard_state().commit
+    }
+
+    /// Returns the latest term recorded in the log.
+    pub(crate) fn term(&self) -> Term {
+        self.outline.hard_state().term
     }
 
     /// Returns true if a batch was taken and is not durable yet.

@@ -163,9 +163,8 @@ fn roll_back_disk(env: &mut Environment, hosts: &mut Hosts, at: usize) -> Option
     Some(())
 }
 
-/// Blanks the end of the last log write, unless that write holds a term or a vote, whose loss is a
-/// documented limit, or the entry at `kept`. The header stays, because the loss of a whole write
-/// leaves no trace.
+/// Blanks the end of the last log write, unless that write holds the entry at `kept`. The header
+/// stays, because the loss of a whole write leaves no trace.
 fn blank_last_write(member: &mut SimMember, kept: Option<LogIndex>) -> Option<()> {
     let (segment, start) = member.log_writes[0];
     let (name, mut disk) = (segment_name(segment), member.disk.clone());
@@ -175,9 +174,8 @@ fn blank_last_write(member: &mut SimMember, kept: Option<LogIndex>) -> Option<()
     let zeros = vec![0; usize::try_from(end + 1 - from).ok()?];
     disk.write(&name, from, &zeros).and(disk.sync(&name)).ok()?;
     let (before, after) = (remains(&mut member.disk), remains(&mut disk));
-    let keeps_vote = (before.term, before.vote) == (after.term, after.vote);
     let keeps_entry = after.last.map(|last| last.index) >= kept;
-    (keeps_vote && keeps_entry && before.last.is_some()).then(|| member.disk = disk)
+    (keeps_entry && before.last.is_some()).then(|| member.disk = disk)
 }
 
 /// Deletes a part of a data directory, or all of it. A member that finds only the other part

@@ -165,6 +165,29 @@ impl JournalFixture {
     }
 }
 
+/// Goal: the loss of the last write never takes a vote together with its term.
+#[test]
+fn a_term_is_durable_before_its_vote_is_written() {
+    for votes in [&[Some(2)][..], &[None, Some(2)]] {
+        let (mut fixture, term) = (JournalFixture::new(), Term::new(5));
+        for vote in votes {
+            let (vote, commit) = (vote.map(MemberId::new), LogIndex::ZERO);
+            fixture.input(JournalInput::Append(Append {
+                entries: Vec::new(),
+                hard_state: Some(HardState { term, vote, commit }),
+                then: vote.map_or_else(Vec::new, |_| mark(1)),
+            }));
+        }
+        for vote in [None, Some(MemberId::new(2))] {
+            assert!(fixture.flush());
+            fixture.complete();
+            let stored = fixture.recover().hard_state;
+            assert_eq!((stored.term, stored.vote), (term, vote));
+            assert_eq!(fixture.released.is_empty(), vote.is_none());
+        }
+    }
+}
+
 #[test]
 fn queued_items_share_a_round_whose_mail_waits_for_all_its_writes() {
     let mut fixture = JournalFixture::new();
