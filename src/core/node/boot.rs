@@ -18,7 +18,7 @@ use super::{
     mail::Mail,
     maintenance::Maintenance,
     peers::Peers,
-    refill::{Refill, promoted_members},
+    refill::{Refill, added_voters, promoted_members},
     refusals::Refusals,
     respond::MemberNames,
     snapshots::Snapshots,
@@ -83,7 +83,7 @@ impl<B: Backend> Node<B> {
         let amnesia = amnesia.or(new.then_some(Amnesia::Total));
         let recorded = log.as_ref().and_then(RecoveredLog::recorded_amnesia);
         let forces_new_cluster = force_new_cluster::prepare(config, log.as_mut(), &machine)?;
-        let may_have_grown = has_promotion(log.as_ref(), machine.applied_index());
+        let may_have_grown = adds_voter(log.as_ref(), machine.applied_index());
         let is_sole = |it: &StateMachine<B>| !may_have_grown && is_sole_voter(config.member, it);
         let (snapshot_at, log_bytes) = log_usage(log.as_ref(), machine.applied_index());
         let (recovered, journal) = match log {
@@ -227,11 +227,15 @@ pub fn is_sole_voter<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> bo
     conf.voters.union(&conf.voters_outgoing).eq([&own])
 }
 
-/// Returns true if the log promotes a learner after `applied`. No other change can give a single
-/// voter a second one that has entries, because the snapshot for an added member commits the store.
-fn has_promotion(log: Option<&RecoveredLog>, applied: LogIndex) -> bool {
-    let entries = log.into_iter().flat_map(|log| &log.entries);
-    !promoted_members(entries.filter(|entry| entry.id.index > applied)).is_empty()
+/// Returns true if the log may give a single voter a second one that has entries, after `applied`.
+/// An uncommitted addition cannot, because the snapshot for the added member follows its commit.
+/// That snapshot commits the store too, but the store may have been replaced by an older copy.
+fn adds_voter(log: Option<&RecoveredLog>, applied: LogIndex) -> bool {
+    log.is_some_and(|log| {
+        let entries = log.entries.iter().filter(|entry| entry.id.index > applied);
+        let committed = (entries.clone()).filter(|entry| entry.id.index <= log.hard_state.commit);
+        !promoted_members(entries).is_empty() || !added_voters(committed).is_empty()
+    })
 }
 
 /// Creates the actor that compares this member's state with those of all voters.

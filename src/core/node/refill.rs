@@ -38,7 +38,7 @@ use std::{
 
 use fated_proto::fated::peer::{Position, PositionRequest, peer_message};
 
-pub(super) use self::reports::promoted_members;
+pub(super) use self::reports::{added_voters, promoted_members};
 use self::reports::{
     drop_redundant_learners, is_learner, last_entry, missing_members, newest_conf, position,
     possible_voters, promised_entry,
@@ -215,6 +215,10 @@ impl Refill {
         }
         self.evidence = index;
         self.exclude_founding();
+        // The bound may be the end of a discarded log, which no other member has.
+        if let (Some(Amnesia::UpTo(lost)), None) = (raft.amnesia(), self.covered_at()) {
+            self.discarded = self.discarded.max(lost);
+        }
         if raft.amnesia() != Some(Amnesia::Total) {
             raft.set_amnesia(Amnesia::Total);
             self.inquiry = None;
@@ -265,14 +269,15 @@ impl Refill {
             reports.retain(|_, report| report.round != 0);
         }
         let (own, conf) = (raft.id(), newest_conf(raft, reports));
-        if conf.voters.is_empty() {
+        // The rest of the replay may add the voters whose reports are needed.
+        if conf.voters.is_empty() || (conf.voters.len() == 1 && raft.applied() < raft.committed()) {
             return;
         }
         let term = reports.values().map(|report| Term::new(report.term));
         let term = term.fold(raft.term(), Term::max);
         let is_reliable = |id| match reports.get(&id) {
             Some(report) => report.has_bounds,
-            // One write holds either a vote, or entries of a term that was durable before.
+            // The term of a lost vote is in an earlier write.
             None => id == own && amnesia == Amnesia::LastWrite && !is_newcomer,
         };
         let covers_quorums = quorum::vote(&conf, |id| Some(!is_reliable(id))) == VoteResult::Lost;

@@ -174,12 +174,15 @@ fn possibly_promoted(raft: &Raft, reports: &BTreeMap<MemberId, Position>) -> Vec
 /// Returns the voters that unapplied entries add or promote, if these can form a quorum with a
 /// single voter of `conf`.
 fn pending_voters(conf: &ConfState, pending: &[Entry]) -> Vec<MemberId> {
-    let changes = Vec::from_iter(conf_changes(pending.iter()));
-    if conf.voters.len() > 2 && changes.len() < 2 {
+    if conf.voters.len() > 2 && conf_changes(pending.iter()).count() < 2 {
         return Vec::new();
     }
-    changes
-        .iter()
+    added_voters(pending.iter())
+}
+
+/// Returns the voters that these entries add or promote.
+pub(in crate::node) fn added_voters<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<MemberId> {
+    conf_changes(entries)
         .filter(|change| matches!(change.kind(), Kind::AddVoter | Kind::Promote))
         .map(|change| MemberId::new(change.member_id))
         .collect()

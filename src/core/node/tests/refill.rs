@@ -287,6 +287,47 @@ fn a_torn_write_is_kept_if_only_the_log_has_the_promotions() {
     world.assert_heals();
 }
 
+/// Goal: a store from before the growth of a cluster does not make its member the only voter.
+#[test]
+fn a_torn_write_is_kept_if_only_the_log_has_the_added_voters() {
+    let mut world = TestCluster::new(1, members::quick());
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(SECOND);
+    let older = world.copy_disk(0).backend;
+    for _ in 0..2 {
+        world.join(0, false);
+        world.run_for(8 * SECOND);
+    }
+    world.kill(2);
+    world.put(0, "paid", &"y".repeat(2000)).expect("written");
+    world.kill(0);
+    world.kill(1);
+    world.tear(0);
+    world.members[0].disk.backend = older;
+    world.boot(0);
+    world.boot(2);
+    world.assert_stays_without_leader(10);
+    world.boot(1);
+    world.assert_heals();
+}
+
+/// Goal: evidence of a larger loss does not lower the bound that a repair has kept.
+#[test]
+fn evidence_of_a_peer_keeps_the_end_of_a_discarded_log() {
+    let (mut world, [a, b, c]) = with_a_write_on_two(NodeConfig::default());
+    world.repair(b);
+    world.members[a].disk = Disk::default();
+    world.members[a].joined = Some(world.config.initial_members.clone());
+    world.boot_with(a, Some(Remains::default()));
+    let node = world.members[a].node.take().expect("the member runs");
+    let progress = [(world.members[b].id, 1000)].into_iter();
+    world.members[a].node = Some(node.with_peer_progress(progress));
+    world.run_for(5 * SECOND);
+    assert_eq!(world.amnesia(b), Some(Amnesia::Total));
+    world.boot(c);
+    world.assert_stays_without_leader(10);
+}
+
 /// Goal: two voters do not drop a write that one of them has acknowledged with a third. Method: the
 /// other voter stops before it stores the commit index of the change.
 #[test]
