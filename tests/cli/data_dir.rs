@@ -243,7 +243,21 @@ fn a_log_that_was_left_behind_is_rejected() {
     server.plan_mut().flags = moved.clone();
     server.start();
     server.client().put("key", "value").unwrap();
+    server.client().put("torn", "value").unwrap();
     server.kill();
+    // The copy has the same term, and the newest log has an incomplete last write.
+    let segment = home.path().join("0000000000000001.wal");
+    let mut log = fs::read(&segment).unwrap();
+    let write_with = |log: &[u8], key: &[u8]| {
+        let end = log.windows(key.len()).position(|it| it == key).unwrap();
+        log[..end].windows(4).rposition(|it| it == b"fWAL").unwrap()
+    };
+    let mut copy = log.clone();
+    copy[write_with(&log, b"\x03key")..].fill(0);
+    fs::write(member.join("wal/0000000000000001.wal"), copy).unwrap();
+    let torn_end = write_with(&log, b"\x04torn") + 64;
+    log[torn_end..].fill(0);
+    fs::write(segment, log).unwrap();
     server.plan_mut().flags.clear();
     server.spawn();
     assert_eq!(server.wait_exit(TIMEOUT).code(), Some(1));

@@ -234,6 +234,13 @@ impl Recovery {
         }
     }
 
+    /// Returns the term and the last entry that the complete writes have or record as lost.
+    #[doc(hidden)]
+    pub fn progress(&self) -> (Term, EntryId) {
+        let Remains { term, last, .. } = self.remains();
+        (term, last.unwrap_or(self.outline.last()))
+    }
+
     /// Ends the recovery and compares the log with the last entry applied to the backend. Returns
     /// `None` if the log was never written, as after a crash during the first start of a member.
     pub fn finish(mut self, backend: EntryId) -> Result<Option<RecoveredLog>, LogFault> {

@@ -51,8 +51,7 @@ pub(super) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         ))
     };
     let (earlier, current) = (earlier.map_err(unreadable)?, current.map_err(unreadable)?);
-    let progress = |log: &Recovery| (log.remains().term, log.remains().last);
-    if current.owner() == earlier.owner() && progress(&current) < progress(&earlier) {
+    if current.owner() == earlier.owner() && current.progress() < earlier.progress() {
         return Err(Fault::State(format!(
             "the newest log of this member is in {}, not in {}; start with the earlier --wal-dir, \
              or move that log to the new directory in place of the segments there. To discard \
