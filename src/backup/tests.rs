@@ -245,6 +245,25 @@ fn the_number_of_a_lost_timeline_is_not_used_again() {
     assert!(found.ranges().map(|range| range.timeline()).eq([2]));
 }
 
+/// Goal: the uploader does not continue its timeline 1 in another one that a late mount reveals.
+/// Method: the retention has freed the names of the next segments there.
+#[test]
+fn a_late_mount_does_not_hide_the_snapshot_of_new_segments() {
+    let mut old = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(20));
+    old.work(600);
+    let volume = MemoryObjects::default();
+    volume.swap(&old.objects);
+    let mut new = old.emptied(|settings| settings.interval = Duration::MAX);
+    new.work(5);
+    new.objects.swap(&volume);
+    new.work(150);
+    assert!(
+        catalog(&new.objects)
+            .ranges()
+            .any(|range| range.end().revision == new.current().revision)
+    );
+}
+
 #[test]
 fn an_outage_is_bridged_from_the_store_until_a_compaction_makes_a_gap() {
     let mut cluster = TestCluster::new(1);

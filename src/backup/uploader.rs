@@ -99,6 +99,8 @@ pub struct Uploader<H, S> {
     tail: Cell<Option<FileHeader>>,
     /// First snapshot of a new timeline, until the maintenance takes it.
     first_snapshot: Cell<Option<FileHeader>>,
+    /// Timeline whose successor has no snapshot yet, until the maintenance takes it.
+    ended_timeline: Cell<Option<u64>>,
     /// Entry of a snapshot that waits for the segments to reach it.
     awaited_index: Cell<u64>,
     /// Whether the object store has been seen to reject a second creation of a file.
@@ -167,6 +169,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             report_retention: |host, error| host.report(UploadEvent::Failed(error)),
             tail: Cell::new(None),
             first_snapshot: Cell::new(None),
+            ended_timeline: Cell::new(None),
             awaited_index: Cell::new(0),
             is_probed: Cell::new(false),
             next_timeline: Cell::new(0),
@@ -512,10 +515,12 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             },
         };
         self.tail.set(None);
+        (self.ended_timeline).set(continued.map(|ended| ended.last.timeline));
         let header = self.upload_parts(header, pinned, Duration::ZERO).await?;
         self.publish(&layout::first_snapshot(timeline), &header, &[])
             .await?;
         self.next_timeline.set(timeline + 1);
+        self.ended_timeline.set(None);
         self.first_snapshot.set(Some(header));
         self.is_history_checked.set(true);
         self.host.report(UploadEvent::Began {

@@ -109,6 +109,8 @@ struct StoredObjects {
     locked: Option<String>,
     ignores_conditions: bool,
     rejects_deletions: bool,
+    /// Number of files from which on the store is full.
+    files_max: Option<usize>,
     requests: u64,
 }
 
@@ -161,6 +163,15 @@ impl MemoryObjects {
         self.0.borrow_mut().rejects_deletions = true;
     }
 
+    pub fn set_files_max(&self, files_max: Option<usize>) {
+        self.0.borrow_mut().files_max = files_max;
+    }
+
+    /// Exchanges the files of two stores, as a mount does.
+    pub fn swap(&self, other: &Self) {
+        self.0.swap(&other.0);
+    }
+
     pub fn lock(&self, name: &str) {
         self.0.borrow_mut().locked = Some(name.to_owned());
     }
@@ -195,6 +206,9 @@ impl ObjectStore for MemoryObjects {
             Some(_) | None => Poll::Ready(()),
         })
         .await;
+        if (self.0.borrow().files_max).is_some_and(|max| self.0.borrow().files.len() >= max) {
+            return Err(BackupError::Storage("full".to_owned()));
+        }
         self.request(|stored| {
             let is_created = stored.ignores_conditions || !stored.files.contains_key(name);
             if is_created {

@@ -49,3 +49,16 @@ fn a_failed_deletion_without_segments_is_an_error_of_the_retention() {
     }
     assert!(cluster.retention_errors() > 0);
 }
+
+/// Goal: the retention frees a full target also after a compaction has ended its timeline.
+#[test]
+fn a_full_target_is_freed_after_a_gap() {
+    let mut cluster = TestCluster::with(1, |it| it.retention = Duration::from_secs(300));
+    cluster.work(150);
+    (cluster.objects).set_files_max(Some(cluster.objects.names().len()));
+    (0..30).for_each(|_| cluster.put(1000));
+    cluster.compact();
+    cluster.wait(700_000);
+    let began = |event: &&UploadEvent| matches!(event, UploadEvent::Began { gap: Some(_), .. });
+    assert_eq!(cluster.count(began), 1);
+}

@@ -28,6 +28,8 @@ struct MaintenanceState {
     snapshot: Option<FileHeader>,
     /// Last segment that was read back, and when. `None` until the snapshot was.
     verified: Option<(u64, Instant)>,
+    /// Last entry of the timeline at the latest check that its snapshot still exists.
+    checked_index: u64,
     /// Time at which the retention was applied. `None` while it is due.
     pruned_at: Option<Instant>,
     /// End of the last run of the retention, if it has failed. It is repeated after an idle period,
@@ -38,15 +40,25 @@ struct MaintenanceState {
 impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     /// Maintains the timeline whenever this process uploads to one.
     pub(super) async fn maintain(&self) {
-        let (mut state, mut failures) = (None::<MaintenanceState>, 0);
+        let (mut state, mut failures, mut freed_at) = (None::<MaintenanceState>, 0, None);
         loop {
             let pause = self.settings.period / 4 * (1 << failures);
             self.host.sleep(pause).await;
-            let first_snapshot = self.first_snapshot.take();
+            let mut kept = self.first_snapshot.take();
             let Some(tail) = self.tail.get() else {
                 state = None;
+                // On a full target, a new timeline needs the space of the one before it.
+                let now = self.host.now();
+                if kept.is_none()
+                    && self.failures.get() > 0
+                    && freed_at.is_none_or(|at| now.since(at) >= self.settings.idle_period())
+                    && let Some(timeline) = self.ended_timeline.take()
+                {
+                    freed_at = Some(now);
+                    kept = self.newest_snapshot(timeline).await.unwrap_or_default();
+                }
                 // There is never a tail if a compaction overtakes each first snapshot.
-                if let Some(snapshot) = first_snapshot
+                if let Some(snapshot) = kept
                     && self.host.role().await == BackupRole::Active
                 {
                     if let Err(error) = self.read_back(&snapshot).await {
@@ -88,6 +100,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
                 timeline: tail.timeline,
                 snapshot: self.newest_snapshot(tail.timeline).await?,
                 verified: None,
+                checked_index: 0,
                 pruned_at: None,
                 prune_failed_at: None,
             }),
@@ -179,6 +192,17 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             let name = layout::first_snapshot(tail.timeline);
             return Err(BackupError::damaged(&name, "it is missing"));
         }
+        // A volume that is mounted late may have another timeline with this number.
+        if tail.end.index > state.checked_index
+            && let Err(error) = self.read_snapshot(snapshot).await
+        {
+            if error.is_unusable_file() {
+                self.next_timeline.set(0);
+                self.tail.set(None);
+            }
+            return Err(error);
+        }
+        state.checked_index = tail.end.index;
         let names = (sequence + 1..=tail.sequence).map(|at| layout::segment(tail.timeline, at));
         let (mut files, mut previous) = (read_files(&self.store, names), None::<Moment>);
         while let Some(file) = files.next().await {
@@ -196,6 +220,14 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     }
 
     async fn verify_snapshot(&self, snapshot: &FileHeader) -> Result<(), BackupError> {
+        self.read_snapshot(snapshot)
+            .await?
+            .verify(&self.store)
+            .await
+    }
+
+    /// Reads the file of a snapshot, without its parts.
+    async fn read_snapshot(&self, snapshot: &FileHeader) -> Result<BackupFile, BackupError> {
         let file = match BackupFile::read(&self.store, layout::name_of(snapshot)).await {
             Err(BackupError::Damaged { .. }) if snapshot.sequence == 0 => {
                 let first = layout::first_snapshot(snapshot.timeline);
@@ -204,7 +236,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             read => read?,
         };
         match file.header == *snapshot {
-            true => file.verify(&self.store).await,
+            true => Ok(file),
             false => Err(file.invalid()),
         }
     }
