@@ -62,8 +62,9 @@ fn redact_urls(text: &str) -> Cow<'_, str> {
     while let Some(start) = rest.find(SCHEME_SEPARATOR) {
         let (before, after) = rest.split_at(start + SCHEME_SEPARATOR.len());
         redacted.push_str(before);
-        let end = after.find(char::is_whitespace).unwrap_or(after.len());
-        let end = after[..end].find(SCHEME_SEPARATOR).unwrap_or(end);
+        // In the other order, each URL of a text without spaces would scan the whole rest.
+        let end = after.find(SCHEME_SEPARATOR).unwrap_or(after.len());
+        let end = after[..end].find(char::is_whitespace).unwrap_or(end);
         let is_path = after.starts_with('/') && PATH_SCHEMES.iter().any(|it| before.ends_with(it));
         rest = match after[..end].rfind('@').filter(|_| !is_path) {
             Some(at) => {
@@ -146,6 +147,13 @@ mod tests {
         ] {
             assert_eq!(redact(text), redacted);
         }
+    }
+
+    /// Goal: the time is linear. A quadratic search would take hours for this text.
+    #[test]
+    fn a_text_with_many_separators_is_unchanged() {
+        let text = format!("@{}", "://".repeat(500_000));
+        assert!(redact(&text) == text);
     }
 
     #[test]
