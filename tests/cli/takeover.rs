@@ -225,6 +225,37 @@ fn the_most_complete_member_of_a_majority_is_elected() {
     cluster.assert_same_hash();
 }
 
+/// Goal: a member that lags cannot be forced beside one that waits or serves, and the attempt
+/// leaves nothing that would keep it from joining.
+#[test]
+fn a_force_beside_a_running_member_is_rejected() {
+    let mut cluster = Cluster::builder(3).start();
+    put(&cluster.members[0], "early");
+    cluster.settle();
+    cluster.members[0].terminate(WAIT_TIMEOUT);
+    put(&cluster.members[1], "late");
+    cluster.kill_all();
+    for member in &mut cluster.members {
+        convert(member, "etcd");
+        set_variables(member, &[FROM_ETCD]);
+    }
+    let [behind, ahead, last] = &mut cluster.members[..] else {
+        unreachable!("the cluster has three members");
+    };
+    set_variables(behind, &[FROM_ETCD, ("ETCD_FORCE_NEW_CLUSTER", "true")]);
+    ahead.spawn();
+    ahead.wait_log("taking over from etcd", WAIT_TIMEOUT);
+    assert_no_start(behind.plan().clone(), "is switched; remove the flag");
+    last.start();
+    ahead.wait_ready();
+    assert_no_start(behind.plan().clone(), "serves; remove the flag");
+    assert_eq!(names(&behind.plan().data_dir), ["member"]);
+    set_variables(behind, &[FROM_ETCD]);
+    behind.start();
+    assert!(behind.client().get("late").unwrap().is_some());
+    cluster.assert_same_hash();
+}
+
 /// Goal: a member does not join if etcd has committed writes that the switched members lack.
 #[test]
 fn writes_of_etcd_after_the_switch_are_noticed() {

@@ -174,6 +174,7 @@ def minority_returns(case: Case) -> None:
     wait_for("the takeover to begin", lambda: "taking over from etcd" in first.output())
     Workload([second], 0).insist("kv/put", {"key": encode("key")})
     assert ctl(case.start_etcd(first), "get key")["count"] == 1
+    expect_refusal(case.switch(first, "--force-new-cluster"), "serves; remove the flag")
     for member in (second, third):
         member.end(signal.SIGKILL)
     case.switch(first, "--force-new-cluster").wait_ready()

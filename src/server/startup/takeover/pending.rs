@@ -57,6 +57,14 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 /// Distance from etcd's term to the first term of fated. A member of etcd 3.4 without a quorum
 /// raises its term, and Patroni rejects a cluster whose term is below one that it has seen.
 const TERM_MARGIN: u64 = 1_000_000;
+/// Page on the peer port of etcd that lists the members of its cluster.
+const ETCD_MEMBERS_PATH: &str = "/members";
+
+/// An element of [`ETCD_MEMBERS_PATH`].
+#[derive(Deserialize)]
+struct ListedMember {
+    id: u64,
+}
 
 /// Content of [`TAKEOVER_PATH`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -147,6 +155,9 @@ impl PendingTakeover {
         lifecycle: &Lifecycle,
         log: &Log,
     ) -> Result<(), Fault> {
+        if self.config.node.force_new_cluster {
+            self.reject_running((access.0.as_ref(), access.1)).await?;
+        }
         let _lock = self.begin(log)?;
         let status = "taking over from etcd; waiting for a majority to be switched";
         lifecycle.supervisor.status(status);
@@ -166,6 +177,40 @@ impl PendingTakeover {
             true => Fault::State(fault.to_string()),
             false => fault,
         })
+    }
+
+    /// Rejects a force while another member runs, under etcd or fated. The forced member asks for
+    /// no votes, so it would lose the writes that only the other one has.
+    async fn reject_running(&self, access: (Option<&Tls>, Option<IpAddr>)) -> Result<(), Fault> {
+        let urls = &self.report.peer_urls;
+        let states = join_all(urls.iter().map(|url| self.state_at(url, access))).await;
+        match (urls.iter().zip(states)).find_map(|(url, state)| Some((url, state?))) {
+            Some((url, state)) => Err(Fault::State(format!(
+                "--force-new-cluster: the member at {url} {state}; remove the flag, or stop all \
+                 members and force the one whose last entry in `fatedutl doctor` is the latest"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns what another member of this cluster does at `url`, or `None` if none replies.
+    async fn state_at(
+        &self,
+        url: &str,
+        access: (Option<&Tls>, Option<IpAddr>),
+    ) -> Option<&'static str> {
+        let fetch = |path| peer_page::fetch(url, path, access, self.config.node.election);
+        let cluster = self.report.cluster;
+        if let Ok(page) = fetch(TAKEOVER_PATH).await {
+            return match serde_json::from_str(&page).ok()? {
+                TakeoverPage::Pending(other) => (other.cluster == cluster).then_some("is switched"),
+                TakeoverPage::Finished(origin) => (origin.cluster == cluster).then_some("serves"),
+            };
+        }
+        let page = fetch(ETCD_MEMBERS_PATH).await.ok()?;
+        let listed: Vec<ListedMember> = serde_json::from_str(&page).ok()?;
+        let is_known = |it: &ListedMember| self.members.iter().any(|own| own.id.get() == it.id);
+        listed.iter().any(is_known).then_some("serves")
     }
 
     /// Locks the folder, and removes the files of an interrupted takeover.
@@ -322,13 +367,6 @@ impl PendingTakeover {
     /// Rejects a cluster that does not have this member, or lacks writes that etcd has committed.
     fn check_origin(&self, origin: ClusterOrigin) -> Result<ClusterOrigin, Fault> {
         let own = &self.report;
-        if origin.members.iter().all(|(id, _)| *id != own.member) {
-            return Err(Fault::State(format!(
-                "member {:x} was no member when its cluster was switched from etcd; move its data \
-                 directory away and add it again",
-                own.member
-            )));
-        }
         if self.commit > origin.last.index || own.last.term > origin.term {
             return Err(Fault::State(format!(
                 "etcd has continued after its cluster was switched at index {}: the log of this \
@@ -336,6 +374,13 @@ impl PendingTakeover {
                  those of fated, move this data directory away. To keep those of etcd, move away \
                  the folder `fated` on all members, and take over again",
                 origin.last.index, own.last.index
+            )));
+        }
+        if origin.members.iter().all(|(id, _)| *id != own.member) {
+            return Err(Fault::State(format!(
+                "member {:x} was no member when its cluster was switched from etcd; move its data \
+                 directory away and add it again",
+                own.member
             )));
         }
         if origin.source == own.member {
