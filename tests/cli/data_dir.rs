@@ -1,8 +1,9 @@
 //! Data directories in which no new member may be created: those with data of etcd or of other
 //! programs.
 
-use std::{fs, path::Path};
+use std::{fs, ops::Range, path::Path};
 
+use super::programs::assert_no_start;
 use crate::support::{Server, TIMEOUT, permit::Permit, server::MemberPlan};
 
 /// Writes the first page of an etcd store.
@@ -245,24 +246,31 @@ fn a_log_that_was_left_behind_is_rejected() {
     server.client().put("key", "value").unwrap();
     server.client().put("torn", "value").unwrap();
     server.kill();
-    // The copy has the same term, and the newest log has an incomplete last write.
-    let segment = home.path().join("0000000000000001.wal");
-    let mut log = fs::read(&segment).unwrap();
-    let write_with = |log: &[u8], key: &[u8]| {
+    let name = "0000000000000001.wal";
+    let (segment, left) = (home.path().join(name), member.join("wal").join(name));
+    let log = fs::read(&segment).unwrap();
+    let write_with = |key: &[u8]| {
         let end = log.windows(key.len()).position(|it| it == key).unwrap();
         log[..end].windows(4).rposition(|it| it == b"fWAL").unwrap()
     };
-    let mut copy = log.clone();
-    copy[write_with(&log, b"\x03key")..].fill(0);
-    fs::write(member.join("wal/0000000000000001.wal"), copy).unwrap();
-    let torn_end = write_with(&log, b"\x04torn") + 64;
-    log[torn_end..].fill(0);
-    fs::write(segment, log).unwrap();
+    let (first, last) = (write_with(b"\x03key"), write_with(b"\x04torn"));
+    let without = |blank: Range<usize>| {
+        let mut log = log.clone();
+        log[blank].fill(0);
+        log
+    };
     server.plan_mut().flags.clear();
-    server.spawn();
-    assert_eq!(server.wait_exit(TIMEOUT).code(), Some(1));
-    server.wait_log("the newest log of this member is in", TIMEOUT);
-    assert!(!member.join("DAMAGED").exists());
+    // Each copy has the same term. The newest log is damaged, or has an incomplete last write.
+    for (copy_end, blank, error) in [
+        (first, first + 64..last, "the two logs cannot be compared"),
+        (first, last + 64..log.len(), "the newest log of this member"),
+        (last, last + 64..log.len(), "the newest log of this member"),
+    ] {
+        fs::write(&left, without(copy_end..log.len())).unwrap();
+        fs::write(&segment, without(blank)).unwrap();
+        assert_no_start(server.plan().clone(), error);
+        assert!(!member.join("DAMAGED").exists());
+    }
     server.plan_mut().flags = moved;
     server.start();
     assert!(server.client().get("key").unwrap().is_some());

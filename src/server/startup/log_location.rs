@@ -7,13 +7,14 @@
 //! Invariant: only the two logs cause a rejection, so an outdated or unreadable file does not.
 
 use std::{
+    fmt::Display,
     fs,
     path::{Path, PathBuf},
 };
 
 use fated_core::{
     kernel::{DiskError, DiskErrorKind, Fault},
-    wal::{Recovery, segment_name},
+    wal::{LogFault, Recovery, segment_name},
 };
 use fated_lmdb::{disk_error, if_present, read_with_retry};
 use serde_json::json;
@@ -37,12 +38,12 @@ pub(super) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     if earlier_dir == wal_dir {
         return Ok(());
     }
-    // Other checks handle a log that is missing, damaged or that of another member.
+    // Other checks handle a current log that is missing, damaged or that of another member.
     let logs = (read_unchanged(&earlier_dir), read_unchanged(&wal_dir));
     let (Some(earlier), Some(current)) = logs else {
         return Ok(());
     };
-    let unreadable = |error: DiskError| {
+    let unreadable = |error: &dyn Display| {
         Fault::State(format!(
             "--wal-dir has changed, and the two logs cannot be compared ({error}); if the log in \
              {} has all writes, rename or unmount {}",
@@ -50,8 +51,15 @@ pub(super) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
             earlier_dir.display()
         ))
     };
-    let (earlier, current) = (earlier.map_err(unreadable)?, current.map_err(unreadable)?);
-    if current.owner() == earlier.owner() && current.progress() < earlier.progress() {
+    let (earlier, earlier_damage) = earlier.map_err(|error| unreadable(&error))?;
+    let (current, current_damage) = current.map_err(|error| unreadable(&error))?;
+    if current_damage.is_some() || current.owner() != earlier.owner() {
+        return Ok(());
+    }
+    if let Some(damage) = earlier_damage {
+        return Err(unreadable(&damage));
+    }
+    if is_older(&current, &earlier) {
         return Err(Fault::State(format!(
             "the newest log of this member is in {}, not in {}; start with the earlier --wal-dir, \
              or move that log to the new directory in place of the segments there. To discard \
@@ -61,6 +69,13 @@ pub(super) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         )));
     }
     Ok(())
+}
+
+/// Returns true if `copy` lacks a term, an entry, a vote or the trace of an incomplete write.
+fn is_older(copy: &Recovery, log: &Recovery) -> bool {
+    let rank = |it: &Recovery| (it.progress(), it.remains().vote.is_some());
+    let lacks_trace = copy.end() == log.end() && copy.torn().is_none() && log.torn().is_some();
+    rank(copy) < rank(log) || (rank(copy) == rank(log) && lacks_trace)
 }
 
 /// Records the directory of the log. A failure is only logged, because the log may have been moved
@@ -96,18 +111,20 @@ fn canonical(path: &Path) -> PathBuf {
 }
 
 /// Reads a log without writing to its directory, which another process may use by now.
-/// Returns an error if its disk fails, and `None` if it is missing, damaged or not permitted.
-fn read_unchanged(dir: &Path) -> Option<Result<Recovery, DiskError>> {
-    let read = || -> Result<Option<Recovery>, DiskError> {
-        let mut recovery = Recovery::new();
+/// Returns an error if its disk fails, and `None` if it is missing, empty or not permitted. The
+/// reading ends at the first damage, which is returned too.
+fn read_unchanged(dir: &Path) -> Option<Result<(Recovery, Option<LogFault>), DiskError>> {
+    let read = || -> Result<Option<(Recovery, Option<LogFault>)>, DiskError> {
+        let (mut recovery, mut damage) = (Recovery::new(), None);
         for segment in segments(dir)? {
             let path = dir.join(segment_name(segment));
             let content = fs::read(&path).map_err(|error| disk_error(&path, &error))?;
-            if recovery.verify(segment, &content).is_err() {
-                return Ok(None);
+            damage = recovery.verify(segment, &content).err();
+            if damage.is_some() {
+                break;
             }
         }
-        Ok(recovery.owner().is_some().then_some(recovery))
+        Ok(recovery.owner().is_some().then_some((recovery, damage)))
     };
     match read() {
         Err(error) if error.kind != DiskErrorKind::Io => None,
