@@ -78,15 +78,40 @@ pub(crate) async fn fetch(
         socket.writer.flush().await?;
         let mut response = Vec::new();
         let mut reader = socket.reader.take(MESSAGE_BYTES_MAX);
-        // A server may close a TLS connection without an alert.
-        match reader.read_to_end(&mut response).await {
-            Err(error) if response.is_empty() => Err(error),
-            Ok(_) | Err(_) => Ok(response),
+        while !is_complete(&response) {
+            match reader.read_buf(&mut response).await {
+                Err(error) if response.is_empty() => return Err(error),
+                // A server may close a TLS connection without an alert.
+                Ok(0) | Err(_) => break,
+                Ok(_) => {}
+            }
         }
+        Ok(response)
     };
     let response = timeout(timeouts.silence, exchange).await??;
     match String::from_utf8_lossy(&response).split_once("\r\n\r\n") {
         Some((head, body)) if head.split(' ').nth(1) == Some("200") => Ok(body.to_owned()),
         Some(_) | None => Err(io::Error::other("not switched")),
+    }
+}
+
+/// Returns true if a response has its `Content-Length`. etcd may close only seconds later.
+fn is_complete(response: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(response);
+    let (head, body) = text.split_once("\r\n\r\n").unwrap_or_default();
+    let length = (head.lines()).find_map(|line| line.strip_prefix("Content-Length: "));
+    length.is_some_and(|length| length.parse().is_ok_and(|it: usize| it <= body.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_complete;
+
+    #[test]
+    fn a_response_ends_at_its_length() {
+        let response = b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\n[]";
+        assert!(is_complete(response));
+        assert!((0..response.len()).all(|end| !is_complete(&response[..end])));
+        assert!(!is_complete(b"HTTP/1.0 200 OK\r\n\r\n[]"));
     }
 }
