@@ -343,8 +343,7 @@ impl Consensus {
         let late = cx.now.since(self.next_tick) > self.heartbeat;
         self.late_heartbeats += u64::from(late && self.raft.role() == Role::Leader);
         self.next_tick = cx.now.after(self.heartbeat);
-        self.update_campaign_stall(disk, cx.now);
-        self.raft.tick();
+        self.tick_raft(disk, cx.now);
         self.check_disk_stall(disk, cx);
         cx.send(Mail::Integrity(IntegrityInput::Tick));
         let silent = self.inactive_members();

@@ -63,6 +63,11 @@ impl<B: Backend> Node<B> {
                 self.consensus.unacknowledged_removal() == cluster.unacknowledged(),
             ),
             (
+                "term and amnesia in the log",
+                !self.journal.is_idle()
+                    || self.journal.promises() == (raft.term(), self.refill.recorded),
+            ),
+            (
                 "applied index in raft",
                 raft.applied() >= machine.applied_index(),
             ),

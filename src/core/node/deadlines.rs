@@ -21,6 +21,7 @@ impl<B: Backend> Node<B> {
         if due(self.consensus.deadline(), cx.now) {
             let disk = DiskStalls {
                 log_since: self.journal.pending_since(),
+                is_writing_vote: self.journal.is_writing_vote(),
                 // An unfinished batch waits for its timer, not for the disk.
                 store_since: (self.frontend.full_since())
                     .zip(self.applier.commits_since())

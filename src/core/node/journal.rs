@@ -43,6 +43,8 @@ pub struct Journal {
     pending_removal: Option<Ticket>,
     /// Time since which the disk has made no progress on pending log operations.
     pending_since: Option<Instant>,
+    /// Rounds that remain until a vote in a new term is durable.
+    vote_rounds: u8,
     /// Latest format for which a record was queued.
     queued_format: Format,
 }
@@ -100,6 +102,7 @@ impl Journal {
             pending_segments: BTreeMap::new(),
             pending_removal: None,
             pending_since: None,
+            vote_rounds: 0,
             queued_format: Format::default(),
         }
     }
@@ -174,6 +177,7 @@ impl Journal {
         );
         if self.pending_writes.is_empty() {
             self.pending_since = None;
+            self.vote_rounds = self.vote_rounds.saturating_sub(1);
             self.encoder.on_durable();
             self.release(cx);
         }
@@ -205,6 +209,7 @@ impl Journal {
             encoded_items += 1;
             if let Some(term) = item.vote_term().filter(|term| *term > durable_term) {
                 self.encode_term(term);
+                self.vote_rounds = 2;
                 break;
             }
             let item = self.queue.pop_front().expect("the front was just seen");
@@ -317,6 +322,16 @@ impl Journal {
     /// segment that the next round needs.
     pub fn pending_since(&self) -> Option<Instant> {
         self.pending_since
+    }
+
+    /// Returns true while a new term, and then the vote in it, are being written.
+    pub(super) fn is_writing_vote(&self) -> bool {
+        self.vote_rounds > 0
+    }
+
+    /// Returns the latest term and amnesia that are encoded.
+    pub(super) fn promises(&self) -> (Term, Option<Amnesia>) {
+        (self.encoder.term(), self.encoder.amnesia())
     }
 
     /// Returns true if no record waits, and no disk operation is open.

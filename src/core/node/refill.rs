@@ -89,7 +89,7 @@ pub struct Refill {
     /// Last entry that the discarded files of this member show. Zero once it has bounds.
     pub(super) discarded: EntryId,
     /// Amnesia in the log.
-    recorded: Option<Amnesia>,
+    pub(super) recorded: Option<Amnesia>,
 }
 
 /// Requests and reports since the loss.

@@ -75,6 +75,8 @@ struct TestCluster {
     extra_store_bytes: u64,
     /// Time before which no operation on these I/O queues completes.
     stalled_until: BTreeMap<(usize, IoQueue), u64>,
+    /// Minimum duration of each operation on these I/O queues.
+    slow_queues: BTreeMap<IoQueue, u64>,
     /// If set, collects the operations of `IoQueue::Read` with their members instead of running
     /// them.
     held_reads: Option<Vec<(usize, Ticket, DiskOp)>>,
@@ -132,6 +134,7 @@ impl TestCluster {
             busy_until: BTreeMap::new(),
             extra_store_bytes: 0,
             stalled_until: BTreeMap::new(),
+            slow_queues: BTreeMap::new(),
             held_reads: None,
         };
         (0..size).for_each(|at| world.members.push(Member::new(id_of(at), None)));
@@ -238,7 +241,8 @@ impl TestCluster {
                 };
                 let until = self.stalled_until.get(&(at, op.queue())).copied();
                 let stall = until.unwrap_or(0).saturating_sub(self.now);
-                let after = self.disk_nanos(at, &op).max(stall);
+                let minimum = self.slow_queues.get(&op.queue()).copied().unwrap_or(0);
+                let after = self.disk_nanos(at, &op).max(stall).max(minimum);
                 self.schedule(at, after, event);
             }
             Effect::Link(op) => self.link(at, op),

@@ -305,6 +305,11 @@ impl Encoder {
         self.outline.hard_state().term
     }
 
+    /// Returns the latest amnesia recorded in the log.
+    pub(crate) fn amnesia(&self) -> Option<Amnesia> {
+        self.outline.amnesia()
+    }
+
     /// Returns true if a batch was taken and is not durable yet.
     pub fn is_in_flight(&self) -> bool {
         self.in_flight.is_some()

@@ -53,6 +53,8 @@ const PAUSE_DOUBLINGS: u32 = 3;
 pub struct DiskStalls {
     /// Time since which the log write has made no progress. `None` if nothing waits to be written.
     pub log_since: Option<Instant>,
+    /// Whether the log is writing a vote, or the term before it.
+    pub is_writing_vote: bool,
     /// Time since which the backend has made no progress. Set only while so many writes wait for it
     /// that new ones are rejected.
     pub store_since: Option<Instant>,
@@ -88,16 +90,22 @@ pub(super) struct TransfereeSearch {
 }
 
 impl Consensus {
-    /// Prevents a campaign in the next tick if the log write is stalled. The election timer can
+    /// Ticks raft, which starts no campaign if the log write is stalled. The election timer can
     /// expire one tick before a full timeout has passed. A candidate whose term is not durable by
     /// then would enter a second term that no other member receives, and would ignore the leader
     /// that they elect.
-    pub(super) fn update_campaign_stall(&mut self, disk: DiskStalls, now: Instant) {
+    pub(super) fn tick_raft(&mut self, disk: DiskStalls, now: Instant) {
         let limit = self.election.saturating_sub(self.heartbeat);
         let is_stalled = disk
             .log_since
             .is_some_and(|since| now.since(since) >= limit);
         self.raft.set_stalled(is_stalled);
+        // A candidate makes two writes, and then each voter. On slow disks, no election would end
+        // if the timer counted all four.
+        let is_paused = disk.is_writing_vote && self.raft.leader().is_none() && !is_stalled;
+        if !is_paused {
+            self.raft.tick();
+        }
     }
 
     /// Checks at each tick whether the disk is stalled, and starts or ends the search.

@@ -532,3 +532,30 @@ fn a_single_member_commits_its_store_before_it_stops() {
         assert_eq!(stored.applied_index(), applied);
     }
 }
+
+/// Goal: an election ends although its four writes take longer than the longest election timeout.
+#[test]
+fn members_with_slow_logs_elect_a_leader() {
+    for (size, pre_vote, millis) in [
+        (3, true, 550),
+        (3, false, 550),
+        (5, true, 550),
+        (3, true, 700),
+    ] {
+        let config = NodeConfig {
+            pre_vote,
+            ..NodeConfig::default()
+        };
+        let mut world = TestCluster::new(size, config);
+        world.run_until("ready", TestCluster::all_ready);
+        let old = world.leader().expect("a leader");
+        (world.slow_queues).insert(IoQueue::Wal, millis * SECOND / 1000);
+        world.kill(old);
+        world.run_until("a new leader", |world| world.leader().is_some());
+        let new = world.leader().expect("a leader");
+        let (term, last) = (world.raft(new).term(), world.raft(new).last().index);
+        world.run_for(5 * SECOND);
+        assert_eq!(world.raft(new).term(), term);
+        assert!(world.raft(new).committed() >= last);
+    }
+}
