@@ -189,6 +189,17 @@ fn a_snapshot_that_cannot_be_decrypted_is_skipped_and_replaced() {
 }
 
 #[test]
+fn uploads_continue_after_the_only_snapshot_cannot_be_decrypted() {
+    let mut cluster = TestCluster::with(1, |it| it.interval = Duration::from_secs(3600));
+    cluster.work(3);
+    cluster.wait(20_000);
+    cluster.objects.lock(&crate::layout::first_snapshot(1));
+    cluster.work(150);
+    let (found, _) = restored(&cluster.objects, Latest).unwrap();
+    assert_eq!(found, cluster.current());
+}
+
+#[test]
 fn the_segments_of_another_cluster_with_the_same_id_are_rejected() {
     let [own, other] = [1, 2].map(|size| {
         let mut cluster = TestCluster::new(1);

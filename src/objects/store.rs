@@ -223,11 +223,6 @@ impl StoreAccess {
             Ok(content) if age::is_encrypted(&content) => content,
             Ok(content) => return Ok(Some(content)),
             Err(Error::NotFound { .. }) => return Ok(None),
-            // Otherwise one bad sector would stop each restore and each snapshot that reads it.
-            Err(error) if self.url.directory().is_some() && is_disk_error(&error) => {
-                let reason = format!("the disk cannot read it ({error})");
-                return Err(BackupError::Damaged { name, reason });
-            }
             Err(error) => return Err(self.error("read from", &error)),
         };
         let key_error = |text| BackupError::Key(format!("the file {name} is encrypted{text}"));
@@ -315,12 +310,6 @@ impl ObjectStore for BackupStore {
         }
         Ok(())
     }
-}
-
-/// Returns true if the cause of an error is `EIO`, which is 5 on all supported systems.
-fn is_disk_error(error: &(dyn std::error::Error + 'static)) -> bool {
-    let own = error.downcast_ref().and_then(io::Error::raw_os_error);
-    own == Some(5) || error.source().is_some_and(is_disk_error)
 }
 
 /// Collects a listing, which may have any order and overlapping pages. Fails once most of its paths
@@ -424,15 +413,6 @@ mod tests {
         let expired = DirectoryState::Lost(Instant::now() - REMOUNT_TIME_MAX);
         *store.shared.directory.lock().unwrap() = expired;
         assert_eq!(create("d").await, Ok(true));
-    }
-
-    #[test]
-    fn only_eio_is_an_error_of_the_disk() {
-        let error = |number| Error::Generic {
-            store: "directory",
-            source: io::Error::from_raw_os_error(number).into(),
-        };
-        assert!(is_disk_error(&error(5)) && !is_disk_error(&error(13)));
     }
 
     /// Goal: the sync after a deletion does not depend on the folder that was removed with it.

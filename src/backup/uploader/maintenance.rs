@@ -196,7 +196,8 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         if tail.end.index > state.checked_index
             && let Err(error) = self.read_snapshot(snapshot).await
         {
-            if error.is_unusable_file() {
+            // A timeline with a file that cannot be decrypted could not be opened again.
+            if matches!(error, BackupError::Damaged { .. }) {
                 self.next_timeline.set(0);
                 self.tail.set(None);
             }
