@@ -34,27 +34,30 @@ pub(crate) const ENVELOPE_BYTES: usize = PREFIX.len() + size_of::<u64>();
 /// Size of a command in bytes above which its entry gets a separate allocation.
 const SHARED_BYTES_MAX: usize = 1024;
 
-/// Memory of the small entries of one proposer. Chunks are small, because one entry can keep one.
+/// Memory of the small entries of one proposer. Chunks are small, as any entry retains its chunk.
 pub(crate) type EntryChunks = SharedChunks<{ 16 * SHARED_BYTES_MAX }>;
 
 /// Encodes a command, in an envelope if it belongs to a session.
 pub(crate) fn encode(command: &Command, session: Option<LogIndex>) -> Bytes {
-    let envelope_bytes = session.map_or(0, |_| ENVELOPE_BYTES);
-    let mut data = Vec::with_capacity(envelope_bytes + command.encoded_len());
-    append(command, session, &mut data);
-    data.into()
+    encode_separately(command, command.encoded_len(), session)
 }
 
-/// Like `encode`, but a small entry shares its memory with those before and after it.
+/// Encodes a command as [`encode`] does. A small entry shares its memory with its neighbours.
 pub(crate) fn encode_in(
     chunks: &mut EntryChunks,
     command: &Command,
     session: Option<LogIndex>,
 ) -> Bytes {
-    match command.encoded_len() > SHARED_BYTES_MAX {
-        true => encode(command, session),
-        false => chunks.encode(|data| append(command, session, data)),
+    match command.encoded_len() {
+        0..=SHARED_BYTES_MAX => chunks.encode(|data| append(command, session, data)),
+        command_bytes => encode_separately(command, command_bytes, session),
     }
+}
+
+fn encode_separately(command: &Command, command_bytes: usize, session: Option<LogIndex>) -> Bytes {
+    let mut data = Vec::with_capacity(session.map_or(0, |_| ENVELOPE_BYTES) + command_bytes);
+    append(command, session, &mut data);
+    data.into()
 }
 
 fn append(command: &Command, session: Option<LogIndex>, data: &mut Vec<u8>) {
