@@ -190,10 +190,8 @@ fn a_damaged_store_changes_nothing() {
     assert_eq!(names(&dir.join("fated")), ["backups"]);
 }
 
-/// Goal: a member that lags is switched first and the writes of the others are kept, although
-/// voter and candidate crash. The last member catches up.
-#[test]
-fn the_most_complete_member_of_a_majority_is_elected() {
+/// Returns a stopped cluster of etcd whose first member lacks the key `late`, and its revision.
+fn with_a_lagging_member() -> (Cluster, i64) {
     let mut cluster = Cluster::builder(3).start();
     put(&cluster.members[0], "early");
     cluster.settle();
@@ -204,6 +202,14 @@ fn the_most_complete_member_of_a_majority_is_elected() {
         convert(member, "etcd");
         set_variables(member, &[FROM_ETCD]);
     }
+    (cluster, revision)
+}
+
+/// Goal: a member that lags is switched first and the writes of the others are kept, although
+/// voter and candidate crash. The last member catches up.
+#[test]
+fn the_most_complete_member_of_a_majority_is_elected() {
+    let (mut cluster, revision) = with_a_lagging_member();
     let [behind, ahead, last] = &mut cluster.members[..] else {
         unreachable!("the cluster has three members");
     };
@@ -229,16 +235,7 @@ fn the_most_complete_member_of_a_majority_is_elected() {
 /// leaves nothing that would keep it from joining.
 #[test]
 fn a_force_beside_a_running_member_is_rejected() {
-    let mut cluster = Cluster::builder(3).start();
-    put(&cluster.members[0], "early");
-    cluster.settle();
-    cluster.members[0].terminate(WAIT_TIMEOUT);
-    put(&cluster.members[1], "late");
-    cluster.kill_all();
-    for member in &mut cluster.members {
-        convert(member, "etcd");
-        set_variables(member, &[FROM_ETCD]);
-    }
+    let (mut cluster, _) = with_a_lagging_member();
     let [behind, ahead, last] = &mut cluster.members[..] else {
         unreachable!("the cluster has three members");
     };

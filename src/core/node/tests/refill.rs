@@ -275,11 +275,18 @@ fn a_torn_write_is_kept_if_only_the_log_has_the_promotions() {
         world.run_for(3 * SECOND);
     }
     world.put(0, "earlier", "y").expect("written");
+    assert_torn_write_is_kept(world, |_| {});
+}
+
+/// Tears a write of the first member that only the second one has, and changes the disk of the
+/// first. The others must wait for the second.
+fn assert_torn_write_is_kept(mut world: TestCluster, change: impl FnOnce(&mut Disk)) {
     world.kill(2);
     world.put(0, "paid", &"y".repeat(2000)).expect("written");
     world.kill(0);
     world.kill(1);
     world.tear(0);
+    change(&mut world.members[0].disk);
     world.boot(0);
     world.boot(2);
     world.assert_stays_without_leader(10);
@@ -298,17 +305,7 @@ fn a_torn_write_is_kept_if_only_the_log_has_the_added_voters() {
         world.join(0, false);
         world.run_for(8 * SECOND);
     }
-    world.kill(2);
-    world.put(0, "paid", &"y".repeat(2000)).expect("written");
-    world.kill(0);
-    world.kill(1);
-    world.tear(0);
-    world.members[0].disk.backend = older;
-    world.boot(0);
-    world.boot(2);
-    world.assert_stays_without_leader(10);
-    world.boot(1);
-    world.assert_heals();
+    assert_torn_write_is_kept(world, |disk| disk.backend = older);
 }
 
 /// Goal: evidence of a larger loss does not lower the bound that a repair has kept.
