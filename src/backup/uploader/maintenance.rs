@@ -196,7 +196,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         if tail.end.index > state.checked_index
             && let Err(error) = self.read_snapshot(snapshot).await
         {
-            // A timeline with a file that cannot be decrypted could not be opened again.
+            // After a key error the tail stays, because `open` would fail with the same error.
             if matches!(error, BackupError::Damaged { .. }) {
                 self.next_timeline.set(0);
                 self.tail.set(None);

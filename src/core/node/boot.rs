@@ -229,7 +229,7 @@ pub fn is_sole_voter<B: Backend>(own: MemberId, machine: &StateMachine<B>) -> bo
 
 /// Returns true if the log may give a single voter a second one that has entries, after `applied`.
 /// An uncommitted addition cannot, because the snapshot for the added member follows its commit.
-/// That snapshot commits the store too, but the store may have been replaced by an older copy.
+/// A committed addition counts, because an older copy may have replaced the store.
 fn adds_voter(log: Option<&RecoveredLog>, applied: LogIndex) -> bool {
     log.is_some_and(|log| {
         let entries = log.entries.iter().filter(|entry| entry.id.index > applied);

@@ -112,7 +112,7 @@ fn canonical(path: &Path) -> PathBuf {
 
 /// Reads a log without writing to its directory, which another process may use by now.
 /// Returns an error if its disk fails, and `None` if it is missing, empty or not permitted. The
-/// reading ends at the first damage, which is returned too.
+/// result has the log up to its first damage, and that damage.
 fn read_unchanged(dir: &Path) -> Option<Result<(Recovery, Option<LogFault>), DiskError>> {
     let read = || -> Result<Option<(Recovery, Option<LogFault>)>, DiskError> {
         let (mut recovery, mut damage) = (Recovery::new(), None);

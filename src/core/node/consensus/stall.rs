@@ -100,8 +100,8 @@ impl Consensus {
             .log_since
             .is_some_and(|since| now.since(since) >= limit);
         self.raft.set_stalled(is_stalled);
-        // A candidate makes two writes, and then each voter. On slow disks, no election would end
-        // if the timer counted all four.
+        // An election needs two writes on the candidate, and then two on each voter. On slow disks,
+        // no election would end if the timer counted all four.
         let is_paused = disk.is_writing_vote && self.raft.leader().is_none() && !is_stalled;
         if !is_paused {
             self.raft.tick();

@@ -179,7 +179,7 @@ impl PendingTakeover {
         })
     }
 
-    /// Rejects a force while another member runs, under etcd or fated. The forced member asks for
+    /// Rejects a force while another member runs, under etcd or fated. The forced member needs
     /// no votes, so it would lose the writes that only the other one has.
     async fn reject_running(&self, access: (Option<&Tls>, Option<IpAddr>)) -> Result<(), Fault> {
         let urls = &self.report.peer_urls;
@@ -193,7 +193,7 @@ impl PendingTakeover {
         }
     }
 
-    /// Returns what another member of this cluster does at `url`, or `None` if none replies.
+    /// Returns the state of another member of this cluster at `url`, or `None` if none replies.
     async fn state_at(
         &self,
         url: &str,
