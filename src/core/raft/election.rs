@@ -98,6 +98,21 @@ impl Raft {
                 self.heartbeat_elapsed = 0;
                 self.resend_vote_requests();
             }
+        } else if self.election_elapsed.is_multiple_of(self.election_timeout) {
+            self.request_commit_index();
+        }
+    }
+
+    /// Requests the commit index if this learner has an uncommitted change, which may promote it.
+    /// The voters need it as a candidate if its log is longer than theirs. The request is a
+    /// pre-vote for an empty log, which starts no election, and whose reply has that index.
+    fn request_commit_index(&mut self) {
+        let is_pending = || self.has_conf_change(self.log.committed(), self.log.last().index);
+        if self.conf.learners.contains(&self.config.id) && is_pending() {
+            for id in self.other_voters() {
+                let last = EntryId::ZERO;
+                self.send_in_term(id, self.term.next(), Body::PreVote { last });
+            }
         }
     }
 
@@ -462,18 +477,15 @@ impl Raft {
     /// Returns true if a committed configuration change is not applied yet. Such a member may count
     /// votes by an outdated configuration.
     fn has_unapplied_conf_change(&self) -> bool {
-        let (mut index, committed) = (self.log.applied().next(), self.log.committed());
-        while index <= committed {
-            let entry = self
-                .log
-                .entry(index)
-                .expect("unapplied entries are retained");
-            if entry.kind == EntryKind::ConfChange {
-                return true;
-            }
-            index = index.next();
-        }
-        false
+        self.has_conf_change(self.log.applied(), self.log.committed())
+    }
+
+    /// Returns true if an entry after `after` and up to `upto` changes the configuration.
+    fn has_conf_change(&self, after: LogIndex, upto: LogIndex) -> bool {
+        (after.next().get()..=upto.get()).any(|index| {
+            let entry = self.log.entry(LogIndex::new(index));
+            entry.expect("unapplied entries are retained").kind == EntryKind::ConfChange
+        })
     }
 
     pub(super) fn other_voters(&self) -> Vec<MemberId> {
