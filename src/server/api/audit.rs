@@ -604,6 +604,42 @@ mod tests {
     }
 
     #[test]
+    fn binary_keys_of_permissions_and_prefixes_are_base64() {
+        let audit = Arc::new(AuditLog::default());
+        let grant = rpc::AuthRoleGrantPermissionRequest {
+            name: "r".to_owned(),
+            perm: Some(fated_proto::authpb::Permission {
+                perm_type: 0,
+                key: "a".into(),
+                range_end: vec![0xff].into(),
+            }),
+        };
+        let revoke = rpc::AuthRoleRevokePermissionRequest {
+            key: vec![0xff].into(),
+            ..Default::default()
+        };
+        let prefixes = fated_proto::fated::inspect::PrefixesRequest {
+            prefix: vec![0xff].into(),
+            ..Default::default()
+        };
+        for request in [
+            Request::Auth(AuthRequest::RoleGrantPermission(grant)),
+            Request::Auth(AuthRequest::RoleRevokePermission(revoke)),
+            Request::Prefixes(prefixes),
+        ] {
+            drop(audit.begin(&client(), &request));
+        }
+        let lines = lines(&audit);
+        assert_eq!(
+            ["role", "permission", "key", "range_end_base64"].map(|name| &lines[0][name]),
+            ["r", "READ", "a", "/w=="]
+        );
+        assert_eq!(lines[1]["key_base64"], "/w==");
+        assert_eq!(lines[1]["range_end"], "");
+        assert_eq!(lines[2]["prefix_base64"], "/w==");
+    }
+
+    #[test]
     fn lines_name_a_granted_lease_and_a_cleared_alarm() {
         let audit = Arc::new(AuditLog::default());
         let grant = audit.begin(&client(), &Request::LeaseGrant(Default::default()));

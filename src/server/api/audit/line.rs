@@ -111,9 +111,25 @@ fn put_request(out: &mut String, request: &Request) {
         Request::DeleteRange(delete) => put_keys(out, &delete.key, &delete.range_end),
         Request::Txn(txn) => put_txn(out, txn),
         Request::Invalid(_, inner) => put_request(out, inner),
+        Request::Prefixes(request) => put_bytes(out, "prefix", &request.prefix),
+        Request::Auth(AuthRequest::RoleGrantPermission(grant)) => {
+            let granted = grant.perm.clone().unwrap_or_default();
+            put_field(out, "permission", granted.perm_type().as_str_name());
+            put_role_range(out, &grant.name, &granted.key, &granted.range_end);
+        }
+        Request::Auth(AuthRequest::RoleRevokePermission(revoke)) => {
+            put_role_range(out, &revoke.role, &revoke.key, &revoke.range_end);
+        }
         Request::Auth(request) => put_details(out, &auth_request_details(request)),
         request => put_details(out, &other_request_details(request)),
     }
+}
+
+/// Appends a role and the range of one of its permissions, including an empty `range_end`.
+fn put_role_range(out: &mut String, role: &str, key: &[u8], range_end: &[u8]) {
+    put_field(out, "role", role);
+    put_bytes(out, "key", key);
+    put_bytes(out, "range_end", range_end);
 }
 
 fn put_details(out: &mut String, details: &Value) {
@@ -171,9 +187,6 @@ fn other_request_details(request: &Request) -> Value {
     match request {
         Request::Compact(request) => json!({ "up_to_revision": request.revision }),
         Request::Revision(request) => json!({ "of_revision": request.revision }),
-        Request::Prefixes(request) => {
-            json!({ "prefix": String::from_utf8_lossy(&request.prefix) })
-        }
         Request::LeaseGrant(request) => lease(request.id),
         Request::LeaseRevoke(request) => lease(request.id),
         Request::LeaseTimeToLive(request) => lease(request.id),
@@ -212,20 +225,6 @@ fn auth_request_details(request: &AuthRequest) -> Value {
         AuthRequest::RoleAdd(request) => json!({ "role": request.name }),
         AuthRequest::RoleGet(request) => json!({ "role": request.role }),
         AuthRequest::RoleDelete(request) => json!({ "role": request.role }),
-        AuthRequest::RoleGrantPermission(request) => {
-            let granted = request.perm.clone().unwrap_or_default();
-            json!({
-                "role": request.name,
-                "permission": granted.perm_type().as_str_name(),
-                "key": String::from_utf8_lossy(&granted.key),
-                "range_end": String::from_utf8_lossy(&granted.range_end),
-            })
-        }
-        AuthRequest::RoleRevokePermission(request) => json!({
-            "role": request.role,
-            "key": String::from_utf8_lossy(&request.key),
-            "range_end": String::from_utf8_lossy(&request.range_end),
-        }),
         _ => Value::Null,
     }
 }
