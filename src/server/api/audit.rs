@@ -376,6 +376,7 @@ fn success(response: &Response) -> Success {
         Response::Txn(reply) => (&reply.header, Some(reply.succeeded)),
         Response::EncodedTxn(reply) => (&reply.rest.header, Some(reply.rest.succeeded)),
         Response::Compact(reply) => (&reply.header, None),
+        Response::LeaseRevoke(reply) => (&reply.header, None),
         Response::RangeChunk(chunk) => {
             return Success {
                 revision: chunk.revision,
@@ -637,6 +638,19 @@ mod tests {
         assert_eq!(lines[1]["key_base64"], "/w==");
         assert_eq!(lines[1]["range_end"], "");
         assert_eq!(lines[2]["prefix_base64"], "/w==");
+    }
+
+    #[test]
+    fn the_line_of_a_revoked_lease_has_the_revision() {
+        let audit = Arc::new(AuditLog::default());
+        let revoke = audit.begin(&client(), &Request::LeaseRevoke(Default::default()));
+        let header = Some(rpc::ResponseHeader {
+            revision: 7,
+            ..Default::default()
+        });
+        let revoked = rpc::LeaseRevokeResponse { header };
+        revoke.unwrap().end(&Ok(Response::LeaseRevoke(revoked)));
+        assert_eq!(lines(&audit)[0]["revision"], 7);
     }
 
     #[test]
