@@ -22,7 +22,12 @@ use super::{
     CoreService, GrpcResult, MessageSender, Stream, grpc_response, stream, wrap_if_invalid,
 };
 use crate::{
-    api::{HISTORY_HEADER, Handle, shares::SharedPermits, status, unsent::stall_error},
+    api::{
+        HISTORY_HEADER, Handle,
+        shares::{SharedPermit, SharedPermits},
+        status,
+        unsent::stall_error,
+    },
     config::{FATED_COMMIT, FATED_VERSION},
 };
 
@@ -118,6 +123,36 @@ struct PinnedSnapshot {
     credentials: Credentials,
     id: SnapshotId,
     is_closed: bool,
+    _permit: SharedPermit,
+}
+
+impl PinnedSnapshot {
+    /// Pins the current state. A task of its own waits for the response, because the core does not
+    /// release a snapshot whose response was sent before the call was cancelled.
+    async fn open(
+        handle: &Handle,
+        credentials: Credentials,
+        permit: SharedPermit,
+    ) -> Result<Self, Status> {
+        let response = handle.call(credentials.clone(), Request::SnapshotOpen);
+        let handle = handle.clone();
+        let task = tokio::spawn(async move {
+            match response.await {
+                Ok(Response::SnapshotOpened { id, .. }) => Ok(Self {
+                    handle,
+                    credentials,
+                    id,
+                    is_closed: false,
+                    _permit: permit,
+                }),
+                Ok(_) => Err(status::unexpected_response()),
+                Err(error) => Err(status::from_error(error)),
+            }
+        });
+        // Fails only if the runtime shuts down.
+        let joined = task.await;
+        joined.map_err(|_| status::from_error(ApiError::Stopped))?
+    }
 }
 
 impl Drop for PinnedSnapshot {
@@ -158,23 +193,12 @@ impl CoreService {
         messages: MessageSender<SnapshotResponse>,
     ) -> Result<(), Status> {
         let permits = Arc::clone(self.handle.large_reads().snapshots());
-        let _permit = permits.acquire().await.map_err(status::from_error)?;
-        let opened = self
-            .execute(credentials.clone(), Request::SnapshotOpen)
-            .await?;
-        let Response::SnapshotOpened { id, .. } = opened else {
-            return Err(status::unexpected_response());
-        };
-        let mut pinned = PinnedSnapshot {
-            handle: self.handle.clone(),
-            credentials,
-            id,
-            is_closed: false,
-        };
+        let permit = permits.acquire().await.map_err(status::from_error)?;
+        let mut pinned = PinnedSnapshot::open(&self.handle, credentials, permit).await?;
         let sender = SnapshotSender { messages, permits };
         let result = self.export(&pinned, &sender).await;
         // The core must have released the snapshot before the permit admits the next download.
-        let close = Request::SnapshotClose { id };
+        let close = Request::SnapshotClose { id: pinned.id };
         let _ = self.handle.call(Credentials::MEMBER, close).await;
         pinned.is_closed = true;
         result
@@ -327,7 +351,39 @@ impl Download {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use fated_core::kernel::Event;
+    use futures_util::FutureExt;
+    use tokio::sync::mpsc;
+
     use super::*;
+    use crate::api::ApiLimits;
+
+    /// Goal: a snapshot is released if its download ends after the core has replied, and before the
+    /// download has taken the response.
+    #[tokio::test]
+    async fn a_snapshot_is_closed_if_its_response_crosses_a_cancellation() {
+        let (sender, mut events) = mpsc::unbounded_channel();
+        let handle = Handle::new(sender, ApiLimits::default());
+        let service = CoreService { handle };
+        let (queue, _messages) = mpsc::channel(1);
+        let download = service.send_snapshot(Credentials::default(), MessageSender { queue });
+        let mut download = Box::pin(download);
+        assert!(download.as_mut().now_or_never().is_none());
+        let Ok(Event::Call { call, .. }) = events.try_recv() else {
+            panic!("no snapshot is opened");
+        };
+        let (id, bytes_estimate) = (SnapshotId::new(3), 0);
+        let opened = Response::SnapshotOpened { id, bytes_estimate };
+        service.handle.reply(call, Ok(opened));
+        drop(download);
+        let next = tokio::time::timeout(Duration::from_secs(30), events.recv()).await;
+        let Ok(Some(Event::Call { request, .. })) = next else {
+            panic!("the snapshot stays pinned");
+        };
+        assert!(matches!(request, Request::SnapshotClose { id: closed } if closed == id));
+    }
 
     // Goal: the messages contain the whole file, and each states how many bytes remain.
     #[test]
