@@ -346,6 +346,11 @@ impl ExpirySchedule {
         self.revoking.len()
     }
 
+    /// Returns true if the revoke of this lease is pending.
+    pub(super) fn is_revoking(&self, id: LeaseId) -> bool {
+        self.revoking.contains_key(&id)
+    }
+
     /// Asserts that the timetable contains every lease exactly once.
     pub(super) fn check<'a>(&self, leases: impl Iterator<Item = (&'a LeaseId, LeaseTimers)>) {
         let (mut count, mut checkpoints) = (0, 0);

@@ -533,6 +533,11 @@ impl Lessor {
         self.schedule.as_ref().map_or(0, ExpirySchedule::revoking)
     }
 
+    /// Returns true if the revoke of this lease is pending, so that no renewal can take effect.
+    pub(crate) fn is_revoking(&self, id: LeaseId) -> bool {
+        self.schedule.as_ref().is_some_and(|it| it.is_revoking(id))
+    }
+
     /// Returns the time at which `due_checkpoints` returns the next lease.
     pub fn next_checkpoint(&self) -> Option<Instant> {
         self.schedule.as_ref()?.next_checkpoint()

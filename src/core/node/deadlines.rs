@@ -63,6 +63,8 @@ impl<B: Backend> Node<B> {
             };
             self.leases
                 .on_deadline(&pending_renewals, self.applier.machine_mut(), cx);
+            self.applier
+                .drop_ended_keep_alives(|call| self.frontend.has_call(call));
             // A stall extends the deadlines only now, after the renewals that it has delayed.
             self.applier.retry_expired_keep_alives(cx);
         }

@@ -17,7 +17,7 @@ use crate::{
     apply::{AppliedEntry, Notice, Origin, envelope, read_limits::Callers},
     backend::Backend,
     bound,
-    kernel::{Context, Fault, Instant, LogIndex, Response},
+    kernel::{CallId, Context, Fault, Instant, LogIndex, Response},
     mvcc::{bytes_per_key, key_weight},
     node::mail::{
         ApplierInput, ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, Mail,
@@ -314,6 +314,14 @@ impl<B: Backend> Applier<B> {
         if !is_incomplete && mem::take(&mut self.has_lease_changes) {
             self.retry_expired_keep_alives(cx);
         }
+    }
+
+    /// Drops the keep-alives that wait for a revoke although their calls have ended. No limit
+    /// counts them, and a CORRUPT alarm rejects all revokes for as long as it is raised.
+    pub(in crate::node) fn drop_ended_keep_alives(&mut self, is_waiting: impl Fn(CallId) -> bool) {
+        let lessor = self.machine.lessor();
+        self.expired_keep_alives
+            .retain(|(call, lease)| is_waiting(*call) || !lessor.is_revoking(lease.id));
     }
 
     fn distribute(

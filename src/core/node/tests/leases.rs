@@ -91,6 +91,31 @@ fn expired_keep_alives_are_retried_after_all_entries() {
     assert_eq!((response.ttl, revision), (0, Some(3)));
 }
 
+/// Goal: cancelled keep-alives do not collect while a CORRUPT alarm rejects the revoke of their
+/// expired lease.
+#[test]
+fn ended_keep_alives_do_not_wait_for_a_revoke() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.call(0, grant(9, 2)).expect("granted");
+    let alarm = rpc::AlarmRequest {
+        action: rpc::alarm_request::AlarmAction::Activate as i32,
+        member_id: id_of(0).get(),
+        alarm: rpc::AlarmType::Corrupt as i32,
+    };
+    world.call(0, Request::Alarm(alarm)).expect("raised");
+    world.run_for(3 * SECOND);
+    let call = world.send(0, keep_alive(9));
+    world.run_for(4 * SECOND);
+    let is_idle = |world: &TestCluster| {
+        let node = world.members[0].node.as_ref().expect("running");
+        node.applier.is_idle()
+    };
+    assert!(!is_idle(&world) && !world.replies.contains_key(&call));
+    world.schedule(0, 1, Event::Cancel { call });
+    world.run_until("the keep-alive is dropped", is_idle);
+}
+
 /// Goal: a client that sends no lease id always gets a new lease, even if the wall clock goes back.
 /// Method: many grants at the same time use adjacent ids. Then the clock is set back to that time.
 #[test]
