@@ -10,6 +10,8 @@ use std::{
 
 use fated_core::kernel::TokenDigest;
 
+use crate::api::upstream::FORWARDED_HEADER_BYTES_MAX;
+
 /// Maximum number of tokens in each of the two generations. Clients whose token is evicted must
 /// authenticate again.
 const GENERATION_MAX: usize = 50_000;
@@ -33,8 +35,11 @@ impl fmt::Debug for TokenStore {
 }
 
 impl TokenStore {
-    /// Stores the token of a client.
+    /// Stores the token of a client, unless it is too long to forward. It then counts as invalid.
     pub(crate) fn add(&self, digest: TokenDigest, token: &str) {
+        if token.len() > FORWARDED_HEADER_BYTES_MAX {
+            return;
+        }
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (young, old) = &mut *all;
         if young.tokens.contains_key(&digest) {
@@ -59,14 +64,15 @@ impl TokenStore {
 mod tests {
     use super::*;
 
+    fn digest(number: usize) -> TokenDigest {
+        let mut bytes = [0; TokenDigest::BYTES];
+        bytes[..8].copy_from_slice(&number.to_le_bytes());
+        TokenDigest::new(bytes)
+    }
+
     #[test]
     fn recent_tokens_are_cached() {
         let store = TokenStore::default();
-        let digest = |number: usize| {
-            let mut bytes = [0; TokenDigest::BYTES];
-            bytes[..8].copy_from_slice(&number.to_le_bytes());
-            TokenDigest::new(bytes)
-        };
         for number in 0..3 * GENERATION_MAX {
             store.add(digest(number), &number.to_string());
         }
@@ -82,10 +88,20 @@ mod tests {
 
     #[test]
     fn large_tokens_are_evicted_by_their_size() {
-        let (store, token) = (TokenStore::default(), "t".repeat(GENERATION_BYTES_MAX / 2));
-        let digests = [1, 2, 3, 4, 5].map(|byte| TokenDigest::new([byte; TokenDigest::BYTES]));
-        digests.iter().for_each(|digest| store.add(*digest, &token));
-        let kept = digests.map(|digest| store.token(&digest).is_some());
-        assert_eq!(kept, [false, false, true, true, true]);
+        let (store, token) = (
+            TokenStore::default(),
+            "t".repeat(FORWARDED_HEADER_BYTES_MAX),
+        );
+        let generation = GENERATION_BYTES_MAX / token.len();
+        (0..=2 * generation).for_each(|number| store.add(digest(number), &token));
+        let kept = [generation - 1, generation].map(|it| store.token(&digest(it)).is_some());
+        assert_eq!(kept, [false, true]);
+    }
+
+    #[test]
+    fn a_token_that_is_too_long_to_forward_is_not_stored() {
+        let store = TokenStore::default();
+        store.add(digest(1), &"t".repeat(FORWARDED_HEADER_BYTES_MAX + 1));
+        assert_eq!(store.token(&digest(1)), None);
     }
 }
