@@ -101,6 +101,18 @@ fn a_token_that_has_expired_at_a_resumption_ends_the_stream() {
     assert_eq!(tried.proxy.sources(), 0);
 }
 
+#[test]
+fn a_watch_that_is_too_large_for_a_member_ends_the_stream() {
+    let mut tried = TestProxy::new(settings());
+    let (source, _) = opened(&tried.watch(1, 0))[0];
+    let failure = UpstreamError::Said(ApiError::RequestTooLarge);
+    let effects = tried.step(vec![ProxyEvent::Unwatched { source, failure }]);
+    let effects = format!("{effects:?}");
+    assert!(effects.contains("End(RequestTooLarge)"), "{effects}");
+    assert!(!effects.contains("Turn"), "the member has not failed");
+    assert_eq!(tried.proxy.sources(), 0);
+}
+
 /// Goal: a burst of progress requests reaches each source twice, and its last one is answered.
 #[test]
 fn a_burst_of_progress_requests_is_merged() {

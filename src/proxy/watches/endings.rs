@@ -103,6 +103,10 @@ impl ProxyWatches {
             UpstreamError::Said(ApiError::ResponseTooLarge | ApiError::ResponseDropped) => {
                 return self.end_streams(streams, ApiError::ResponseTooLarge, out);
             }
+            // A member has a lower request limit than the proxy, or the namespace exceeds it.
+            UpstreamError::Said(ApiError::RequestTooLarge) if !was_serving => {
+                return self.end_streams(streams, ApiError::RequestTooLarge, out);
+            }
             // The host had no memory for a response. It counts as one large value.
             UpstreamError::Said(ApiError::TooManyRequests) if was_serving => {
                 self.resumptions.pause(out.now);
