@@ -9,12 +9,14 @@ use fated_core::kernel::{
     ApiError, CallId, Credentials, Effect, Entropy, Event, Fault, Identity, Instant, RangeChunk,
     RangeChunkResponse, Request, Response, Signal, StreamId, StreamItem, StreamRequest,
     effect::{Caller, LogLevel, LogLine},
+    limits,
     metric::MetricReport,
 };
 use fated_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, MemberListRequest, RangeRequest, ResponseHeader,
+    LeaseKeepAliveRequest, MemberListRequest, RangeRequest, RangeResponse, ResponseHeader,
     watch_request::RequestUnion,
 };
+use prost::Message;
 
 use self::headers::{first_serializable_range, is_linearizable, response_header};
 use super::{
@@ -470,6 +472,7 @@ impl Proxy {
             Ok(_) => return out.reply(call, Err(ApiError::Canceled)),
             Err(error) => return out.reply(call, Err(error)),
         };
+        truncate_chunk(&mut response);
         let current = response.header.as_ref().map_or(0, |header| header.revision);
         let revision = match chunk.request.revision {
             ..=0 => current,
@@ -604,6 +607,18 @@ impl Proxy {
         self.leader.check();
         self.cache.check();
     }
+}
+
+/// Ends a chunk with the record that reaches the size of a member's chunks. The member has limited
+/// only the number of keys, which follows from the values of earlier chunks.
+fn truncate_chunk(response: &mut RangeResponse) {
+    let (count, mut bytes) = (response.kvs.len(), 0);
+    response.kvs.retain(|kv| {
+        let fits = bytes < limits::RANGE_FIRST_BYTES;
+        bytes += kv.encoded_len();
+        fits
+    });
+    response.more |= response.kvs.len() < count;
 }
 
 /// Returns a read that tests whether members serve requests.

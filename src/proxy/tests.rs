@@ -599,6 +599,30 @@ fn a_stream_with_negative_numbers_has_chunks_of_one_revision() {
 }
 
 #[test]
+fn a_chunk_of_large_values_is_limited_in_bytes() {
+    let mut proxy = TestProxy::new(settings());
+    let chunk = RangeChunk {
+        request: RangeRequest::default(),
+        after: None,
+        keys_max: 10,
+    };
+    let (_, effects) = proxy.call(Identity::Anonymous, Request::RangeChunk(chunk));
+    let large = KeyValue {
+        value: Bytes::from(vec![0; 600_000]),
+        ..KeyValue::default()
+    };
+    let all = Response::Range(RangeResponse {
+        kvs: vec![large; 5],
+        ..RangeResponse::default()
+    });
+    let effects = proxy.step(response_event(sent_request(&effects).0, all));
+    let [(_, Ok(Response::RangeChunk(chunk)))] = &replies(&effects)[..] else {
+        panic!("the call must receive a chunk");
+    };
+    assert_eq!((chunk.response.kvs.len(), chunk.last), (2, false));
+}
+
+#[test]
 fn a_write_that_a_learner_rejects_goes_to_another_endpoint_if_there_is_one() {
     const ERROR: ApiError = ApiError::NotSupportedForLearner;
     for count in [1, 2] {
