@@ -480,3 +480,18 @@ fn every_wait_reads_the_events() {
         Some(request_op::Request::RequestRange(it)) if it.key.starts_with(layout::EVENTS.as_bytes())
     )));
 }
+
+/// Goal: a client that catches up from the history receives no change of a hidden node that was
+/// made while it waited.
+#[test]
+fn events_during_a_wait_follow_the_rules_for_new_ones() {
+    let mut store = TestStore::default();
+    for path in ["/d/_hidden", "/d/_hidden", "/d/shown"] {
+        store.write(path, SET).unwrap();
+    }
+    for (since, expected) in [(1, 1), (2, 3)] {
+        let wait = WaitExchange::new(Path::clean(b"/d"), true, since).with_first_new(2);
+        let event = store.run(wait).unwrap().event.unwrap();
+        assert_eq!(index_of(&event), expected);
+    }
+}

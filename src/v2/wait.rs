@@ -28,6 +28,8 @@ pub struct WaitExchange {
     recursive: bool,
     /// Index of the first event to consider. Zero selects only new events.
     since: u64,
+    /// Index from which stored events follow the rules for new ones.
+    first_new: u64,
     history: u64,
     /// Index of the tree at the first read.
     index: u64,
@@ -63,6 +65,7 @@ impl WaitExchange {
             path,
             recursive,
             since,
+            first_new: u64::MAX,
             history: limits::V2_EVENTS_MAX,
             index: 0,
             revision: 0,
@@ -73,6 +76,13 @@ impl WaitExchange {
     #[must_use]
     pub fn with_history(self, history: u64) -> Self {
         Self { history, ..self }
+    }
+
+    /// Applies the rules for new events from index `first_new` on, because the client was already
+    /// waiting for those. The removal of a directory above the path always matches.
+    #[must_use]
+    pub fn with_first_new(self, first_new: u64) -> Self {
+        Self { first_new, ..self }
     }
 
     /// Returns whether a new event matches.
@@ -100,6 +110,9 @@ impl WaitExchange {
 
     /// Returns true if a stored event matches.
     fn matches_stored(&self, event: &Event) -> bool {
+        if index_of(event) >= self.first_new {
+            return self.match_event(event) != EventMatch::Passes;
+        }
         let Some(node) = event.node.as_ref().filter(|_| !event.refresh) else {
             return false;
         };

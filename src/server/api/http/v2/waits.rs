@@ -78,6 +78,7 @@ impl LongPoll {
         mut waiting: WaitExchange,
         mut waited: WaitResult,
     ) {
+        let first_new = waited.index.saturating_add(1);
         loop {
             // The event would keep its page of the history in memory until the client reads.
             let stored = waited.event.take().map(|event| json::event(&event, true));
@@ -92,7 +93,8 @@ impl LongPoll {
                 return;
             }
             subscription = EventSubscription::new(&self.handle, &self.path, self.recursive);
-            waiting = WaitExchange::new(self.path.clone(), self.recursive, waited.next);
+            waiting = WaitExchange::new(self.path.clone(), self.recursive, waited.next)
+                .with_first_new(first_new);
             match run(&self.handle, &self.credentials, &mut waiting).await {
                 Ok(found) => waited = found,
                 // The response ends. The client repeats the request and then receives the error.
