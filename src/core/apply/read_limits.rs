@@ -357,7 +357,8 @@ impl<'a, B: Backend> WriteEstimate<'a, B> {
         let written = self.written.range::<&[u8], _>(query.key..);
         let mut sizes: Vec<usize> = written
             .take_while(|(key, _)| range.contains(key))
-            .map(|(key, value_bytes)| key.len() + if query.keys_only { 0 } else { *value_bytes })
+            .map(|(key, value_bytes)| (*key, if query.keys_only { 0 } else { *value_bytes }))
+            .map(|(key, value_bytes)| self.reader.put_bytes(key, value_bytes))
             .collect();
         self.budget.used.keys += sizes.len();
         // A range with a revision examines these keys, but returns none of their new records.

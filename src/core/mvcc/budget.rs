@@ -192,6 +192,19 @@ impl<'a, B: Backend> StoreReader<'a, B> {
         })
     }
 
+    /// Returns the highest size that the record of a put in the next revision has in a response.
+    pub fn put_bytes(&self, key: &[u8], value_bytes: usize) -> usize {
+        let next = self.current + 1;
+        let meta = KeyMeta {
+            create: next,
+            modified: next,
+            sub: 0,
+            version: next,
+            has_lease: true,
+        };
+        record::response_bytes(key, meta, value_bytes)
+    }
+
     /// Reads one key, or only the number of keys. Returns `None` if the budget is exceeded.
     pub fn read_decoded(
         &self,

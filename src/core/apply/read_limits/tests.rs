@@ -314,16 +314,25 @@ fn the_estimate_covers_the_results() {
     };
     let own_writes = [plain, ranked].map(after_puts);
     for request in readers_of_all().into_iter().chain(own_writes) {
-        let mut machine = filled();
-        let bytes = estimate(&machine, request.clone()).bytes;
+        let bytes = apply_within_estimate(filled(), request);
         assert!((100_000..120_000).contains(&bytes), "{bytes}");
-        let callers = Callers {
-            bytes_left: bytes,
-            ..Callers::new(None)
-        };
-        let applied = apply(&mut machine, Body::Txn(request), callers);
-        assert!(applied.result.is_ok());
     }
+}
+
+/// Returns the estimated bytes of a write, and asserts that they suffice for its response.
+fn apply_within_estimate(mut machine: StateMachine<Memory>, request: TxnRequest) -> usize {
+    let mut callers = Callers::new(None);
+    callers.bytes_left = estimate(&machine, request.clone()).bytes;
+    let applied = apply(&mut machine, Body::Txn(request), callers);
+    assert_eq!(applied.result.err(), None);
+    callers.bytes_left
+}
+
+#[test]
+fn own_puts_count_with_their_encoding() {
+    let (write, read) = (put("k+", 1), range_of_all());
+    let request = txn([Operation::RequestPut(write), Operation::RequestRange(read)]);
+    apply_within_estimate(StateMachine::load(Memory::default(), 1).unwrap(), request);
 }
 
 /// Goal: the estimate includes the keys that a range examines because earlier puts have added them.
