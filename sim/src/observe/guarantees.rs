@@ -21,6 +21,7 @@ pub const CLIENTS_GET_THEIR_CHANCE: &str = "a client that acts in time is given 
 pub const WATCH_IDS_ARE_UNIQUE: &str = "the watches of a stream have different ids";
 pub const CLOSED_STREAMS_END: &str = "a closed stream leaves nothing behind";
 pub const OLD_MEMBERS_CAN_FOLLOW: &str = "no entry needs a feature that a member lacks";
+pub const REVISIONS_NAME_THEIR_WRITER: &str = "a revision says who wrote it";
 pub const INVALID_CHANGE_IS_REJECTED: &str = "a change of the members that cannot be is refused";
 pub const ONE_RIVAL_SUCCEEDS: &str = "one of two equal member changes fails";
 pub const TRANSFERS_ARE_FINISHED: &str = "an acknowledged transfer is not aborted";

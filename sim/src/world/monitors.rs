@@ -143,8 +143,9 @@ impl Monitors {
         self.health.on_turn(env, hosts, at, node);
         self.health.poll(env, hosts, network, has_faults);
         self.links.poll(env, hosts, network);
-        self.entries.scan(env, hosts, &clients.shared.clock_jumps);
         let settled_since = self.health.settled_since(env);
+        self.entries.is_settled = settled_since.is_some();
+        self.entries.scan(env, hosts, &clients.shared.clock_jumps);
         if let Some(since) = settled_since.filter(|_| hosts[at].is_leader) {
             let leader = (at, hosts[at].config.lease_checkpoints);
             self.leases.check_leader(env, since, leader, node);

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use fated_core::{
     apply::is_serializable,
     kernel::{
@@ -21,7 +22,10 @@ use fated_core::{
     mvcc::KeyRange,
     requests,
 };
-use fated_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, watch_request};
+use fated_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, TxnRequest, TxnResponse, WatchCreateRequest,
+    WatchProgressRequest, request_op, response_op, watch_request,
+};
 use fated_proxy::{Proxy, ProxyEffect, ProxyEvent, ProxySettings, UpstreamError};
 
 use self::monitor::ProxyMonitor;
@@ -74,8 +78,8 @@ pub struct ProxyHost {
     last_arrival: BTreeMap<StreamId, u64>,
     /// Last arrival time of an event at each member.
     last_sent: BTreeMap<usize, u64>,
-    /// Revision of the newest acknowledged write of each key.
-    written: BTreeMap<Vec<u8>, i64>,
+    /// Revision of the newest acknowledged write of each key and range end.
+    written: BTreeMap<(Bytes, Bytes), i64>,
     /// Minimum revision that each pending read must return.
     min_revision: BTreeMap<CallId, i64>,
 }
@@ -500,7 +504,10 @@ impl ProxyHost {
         let written = match request {
             Request::Range(range) if range.serializable => {
                 let keys = KeyRange::new(&range.key, &range.range_end);
-                let written = self.written.iter().filter(|(key, _)| keys.contains(key));
+                let written = self.written.iter().filter(|((key, end), _)| {
+                    let first = key.max(&range.key);
+                    keys.contains(first) && KeyRange::new(key, end).contains(first)
+                });
                 written.map(|(_, revision)| *revision).max()
             }
             Request::Txn(txn) if is_serializable(txn) => None,
@@ -524,12 +531,41 @@ impl ProxyHost {
 
     /// Records a write that was acknowledged through the proxy.
     pub fn on_written(&mut self, request: &Request, response: &Response) {
-        if let (Request::Put(put), Response::Put(answer)) = (request, response) {
-            let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-            let newest = self.written.entry(put.key.to_vec()).or_default();
-            *newest = revision.max(*newest);
+        let (header, ranges) = match (request, response) {
+            (Request::Put(it), Response::Put(done)) => (done.header, vec![key_of(it)]),
+            (Request::DeleteRange(it), Response::DeleteRange(done)) => {
+                (done.header, vec![range_of(it)])
+            }
+            (Request::Txn(it), Response::Txn(done)) => (done.header, written_ranges(it, done)),
+            _ => return,
+        };
+        for range in ranges {
+            let newest = self.written.entry(range).or_default();
+            *newest = header.unwrap_or_default().revision.max(*newest);
         }
     }
+}
+
+fn key_of(put: &PutRequest) -> (Bytes, Bytes) {
+    (put.key.clone(), Bytes::new())
+}
+
+fn range_of(delete: &DeleteRangeRequest) -> (Bytes, Bytes) {
+    (delete.key.clone(), delete.range_end.clone())
+}
+
+/// Returns the key and range end of each write that a transaction has executed.
+fn written_ranges(txn: &TxnRequest, response: &TxnResponse) -> Vec<(Bytes, Bytes)> {
+    use {request_op::Request::*, response_op::Response::ResponseTxn};
+    let branch = [&txn.failure, &txn.success][usize::from(response.succeeded)];
+    let ops = branch.iter().zip(&response.responses);
+    ops.flat_map(|(op, done)| match (&op.request, &done.response) {
+        (Some(RequestPut(put)), _) => vec![key_of(put)],
+        (Some(RequestDeleteRange(delete)), _) => vec![range_of(delete)],
+        (Some(RequestTxn(inner)), Some(ResponseTxn(done))) => written_ranges(inner, done),
+        _ => Vec::new(),
+    })
+    .collect()
 }
 
 /// Returns true if the proxy has sent this call to a member.

@@ -7,7 +7,7 @@
 //! Invariant: after each step, every copy equals its source.
 
 use super::Node;
-use crate::{backend::Backend, raft::Role};
+use crate::{backend::Backend, raft::Role, wal::Format};
 
 impl<B: Backend> Node<B> {
     /// Returns the name of a copy that differs from its source, if any. For tests and simulations.
@@ -20,6 +20,11 @@ impl<B: Backend> Node<B> {
         let owns_leases = leader_term == Some(machine.applied().term);
         // A member that joins or forces a new cluster takes its peers from its configuration.
         let has_stored_peers = cluster.members().next().is_some() && !raft.is_forced();
+        let stored_format = match (store.has_writers(), machine.auth().is_used()) {
+            (true, _) => Format::Writers,
+            (false, true) => Format::Users,
+            (false, false) => Format::First,
+        };
         let copies = [
             (
                 "role in the frontend",
@@ -66,6 +71,10 @@ impl<B: Backend> Node<B> {
                 "term and amnesia in the log",
                 !self.journal.is_idle()
                     || self.journal.promises() == (raft.term(), self.refill.recorded),
+            ),
+            (
+                "format in the log",
+                !self.journal.is_idle() || self.journal.format() >= stored_format,
             ),
             (
                 "applied index in raft",

@@ -334,6 +334,11 @@ impl Journal {
         (self.encoder.term(), self.encoder.amnesia())
     }
 
+    /// Returns the highest format that the log records.
+    pub(super) fn format(&self) -> Format {
+        self.encoder.format()
+    }
+
     /// Returns true if no record waits, and no disk operation is open.
     pub(super) fn is_idle(&self) -> bool {
         self.queue.is_empty()

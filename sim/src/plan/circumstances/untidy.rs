@@ -85,8 +85,13 @@ pub fn add_cached_reads(plan: &mut Plan, entropy: &mut Entropy) {
     }
     plan.proxy.clients |= 1 << plan.clients.len();
     let (key, serializable) = (entropy.below(8), true);
-    add_client(plan, 160, entropy, |entropy| match entropy.one_in(4) {
-        true => ClientAction::Put { key, bytes: 8 },
-        false => ClientAction::Get { key, serializable },
+    add_client(plan, 160, entropy, |entropy| match entropy.below(16) {
+        0 => ClientAction::Put { key, bytes: 8 },
+        1 => ClientAction::Delete { key },
+        2 => ClientAction::Txn { keys: vec![key] },
+        3 => ClientAction::Txn {
+            keys: vec![key + 1, key],
+        },
+        _ => ClientAction::Get { key, serializable },
     });
 }

@@ -14,6 +14,7 @@ use fated_proto::{etcdserverpb as rpc, fated::audit::RevisionResponse};
 use super::Clients;
 use crate::{
     device::store::Store,
+    observe::guarantees::REVISIONS_NAME_THEIR_WRITER,
     plan::overload::OverloadPlan,
     world::{
         env::Environment,
@@ -25,7 +26,6 @@ use crate::{
 
 const HEADER: &str = "an answer names its member and its term";
 const HASH: &str = "HashKV is the hash of what the log says";
-const REVISIONS_NAME_THEIR_WRITER: &str = "a revision says who wrote it";
 const PREFIXES: &str = "counts of prefixes match the log";
 const BACKUP: &str = "a backup holds what the log says";
 const TTL: &str = "a lease is as long as it was asked for and may be";

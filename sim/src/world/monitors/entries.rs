@@ -1,6 +1,7 @@
 //! Checks the entries that members commit.
 //!
 //! - No entry needs a feature that a member of an old version lacks.
+//! - A write has a time if its member records writers, and all members support that.
 //! - A new leader lets no lease expire for an election timeout, so that clients can renew it.
 //! - A token that was used within its TTL is not revoked.
 
@@ -17,7 +18,9 @@ use fated_proto::fated::{
 use prost::Message as _;
 
 use crate::{
-    observe::guarantees::{CLIENTS_GET_THEIR_CHANCE, OLD_MEMBERS_CAN_FOLLOW},
+    observe::guarantees::{
+        CLIENTS_GET_THEIR_CHANCE, OLD_MEMBERS_CAN_FOLLOW, REVISIONS_NAME_THEIR_WRITER,
+    },
     plan::circumstances::{
         rolling::{LEVEL_USERS, LEVEL_WRITERS},
         sizes::EXPIRY_RATE,
@@ -46,6 +49,8 @@ pub(super) struct EntryMonitor {
     token_uses: BTreeMap<Vec<u8>, Vec<u64>>,
     /// Entries that may change the cluster version or its downgrade.
     version_entries: Vec<LogIndex>,
+    /// Whether the cluster is settled, so that each member has the feature level of all others.
+    pub is_settled: bool,
 }
 
 impl EntryMonitor {
@@ -118,6 +123,15 @@ impl EntryMonitor {
         };
         if command.written_at != 0 {
             check_level(env, hosts, entry, LEVEL_WRITERS);
+        }
+        if let Some(Body::Put(_) | Body::DeleteRange(_) | Body::Txn(_)) = command.body
+            && (self.is_settled && env.plan.membership.has_fixed_members())
+            && env.plan.circumstances.rolling.is_none()
+            && let Some(member) = hosts.iter().find(|it| it.id.get() == command.proposer)
+            && member.config.keeps_writers != (command.written_at != 0)
+        {
+            let message = format!("{:?} has the time {}", entry.id, command.written_at);
+            env.fail_guarantee(REVISIONS_NAME_THEIR_WRITER, message);
         }
         if entry.data.len() as u64 > env.plan.cluster.segment_bytes - 1024 {
             env.counters.hit("sizes: entry about as large as a segment");
