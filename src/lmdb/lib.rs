@@ -42,6 +42,7 @@ mod layout;
 mod longkey;
 mod lookup;
 mod map_size;
+mod open;
 mod os_error;
 mod pages;
 mod presence;
