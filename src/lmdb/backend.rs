@@ -21,7 +21,7 @@ use super::{
     environment::Environment,
     layout::{self, DirectoryLayout},
     map_size::MapSize,
-    open::{Durability, LOCK_FILE, open_env},
+    open::{LOCK_FILE, OpenMode, open_env},
     snapshot::LmdbSnapshot,
     verify::{self, CheckDepth, Verified},
 };
@@ -38,6 +38,8 @@ pub struct Lmdb {
 pub(super) struct LmdbState {
     layout: DirectoryLayout,
     map_size: MapSize,
+    /// Mode of the live store and of a sealed snapshot.
+    mode: OpenMode,
     live: Mutex<LiveStore>,
     /// Stores of earlier generations that the directory had when it was opened.
     older: Vec<PathBuf>,
@@ -93,11 +95,13 @@ impl Lmdb {
                 layout::sync_path(store)?;
             }
         }
+        let mode = OpenMode::SyncEachCommit;
+        let open = |generation, depth| open_store(&layout.store(generation), mode, map_size, depth);
         let (generation, store) = match scan.generation {
             // Opens the store before anything is removed. Opening fails if this process already has
             // the store open, and then the other directories are still in use.
             Some(generation) => {
-                let store = open_store(&layout.store(generation), map_size, CheckDepth::Structure)?;
+                let store = open(generation, CheckDepth::Structure)?;
                 // The rename to this generation may not be durable if the process crashed. The
                 // previous generation must not be removed before.
                 layout.sync()?;
@@ -110,18 +114,46 @@ impl Lmdb {
                     create_store(layout.fresh(), map_size.reduced(), DataFormat::Checksummed)?;
                 seal_store(&layout, store)?;
                 layout.rename(&layout.fresh(), &layout.store(1))?;
-                (
-                    1,
-                    open_store(&layout.store(1), map_size, CheckDepth::Outline)?,
-                )
+                (1, open(1, CheckDepth::Outline)?)
             }
         };
         let store = Arc::new(store);
+        let live = LiveStore { generation, store };
+        Ok(Self::new(layout, map_size, mode, live, scan.older))
+    }
+
+    /// Opens the existing store in `dir`, and changes no file. Commits fail.
+    pub(super) fn open_read_only(dir: &Path) -> Result<Self, DiskError> {
+        let (map_size, mode) = (MapSize::for_process(None), OpenMode::ReadOnly);
+        let no_store = || {
+            let detail = format!("{} has no store", dir.display());
+            DiskError::new(DiskErrorKind::Missing, detail)
+        };
+        // The layout would create the directory.
+        if !crate::is_present(dir)? {
+            return Err(no_store());
+        }
+        let layout = DirectoryLayout::open(dir)?;
+        let generation = layout.scan()?.generation.ok_or_else(no_store)?;
+        let path = layout.store(generation);
+        let store = Arc::new(open_store(&path, mode, map_size, CheckDepth::Structure)?);
+        let live = LiveStore { generation, store };
+        Ok(Self::new(layout, map_size, mode, live, Vec::new()))
+    }
+
+    fn new(
+        layout: DirectoryLayout,
+        map_size: MapSize,
+        mode: OpenMode,
+        live: LiveStore,
+        older: Vec<PathBuf>,
+    ) -> Self {
         let shared = LmdbState {
             layout,
             map_size,
-            live: Mutex::new(LiveStore { generation, store }),
-            older: scan.older,
+            mode,
+            live: Mutex::new(live),
+            older,
             staged: Mutex::new(None),
             defragmentation: Mutex::new(None),
             replaced: Mutex::default(),
@@ -130,9 +162,23 @@ impl Lmdb {
             #[cfg(test)]
             crash_points: tests::CrashPoints::default(),
         };
-        Ok(Self {
+        Self {
             shared: Arc::new(shared),
-        })
+        }
+    }
+
+    /// Opens another store of the directory in the mode of the live one.
+    fn open_other(&self, dir: &Path, depth: CheckDepth) -> Result<Environment, DiskError> {
+        open_store(dir, self.shared.mode, self.shared.map_size, depth)
+    }
+
+    /// Makes a read-only store read a sealed snapshot from now on. Renames nothing.
+    pub(super) fn read_sealed(&self, id: SnapshotId) -> Result<BackendSize, DiskError> {
+        assert_eq!(self.shared.mode, OpenMode::ReadOnly);
+        let store = self.open_other(&self.shared.layout.sealed(id), CheckDepth::Outline)?;
+        let size = store.size()?;
+        lock(&self.shared.live).store = Arc::new(store);
+        Ok(size)
     }
 
     /// Removes the stores that [`Self::open_keeping_older`] has kept.
@@ -263,11 +309,7 @@ impl Lmdb {
         self.crash_point("switch: before the rename is durable")?;
         layout.sync()?;
         self.crash_point("switch: before the new store is open")?;
-        let store = Arc::new(open_store(
-            &path,
-            self.shared.map_size,
-            CheckDepth::Outline,
-        )?);
+        let store = Arc::new(self.open_other(&path, CheckDepth::Outline)?);
         let size = store.size()?;
         *lock(&self.shared.live) = LiveStore { generation, store };
         lock(&self.shared.replaced).push(before);
@@ -312,7 +354,7 @@ impl Lmdb {
         let Some(dir) = layout.scan()?.sealed.map(|id| layout.sealed(id)) else {
             return Ok(());
         };
-        let source = open_store(&dir, self.shared.map_size, CheckDepth::Records)?;
+        let source = self.open_other(&dir, CheckDepth::Records)?;
         if source.format() == format {
             return Ok(());
         }
@@ -486,7 +528,7 @@ impl Backend for Lmdb {
             return Ok(None);
         };
         let dir = self.shared.layout.sealed(id);
-        let store = open_store(&dir, self.shared.map_size, CheckDepth::Structure)?;
+        let store = self.open_other(&dir, CheckDepth::Structure)?;
         let consistent = store.snapshot()?.consistent()?;
         Ok(Some((id, consistent)))
     }
@@ -520,12 +562,17 @@ impl fmt::Debug for Lmdb {
 }
 
 /// Opens an existing store, after a check of its file that does not use LMDB.
-fn open_store(dir: &Path, map_size: MapSize, depth: CheckDepth) -> Result<Environment, DiskError> {
+fn open_store(
+    dir: &Path,
+    mode: OpenMode,
+    map_size: MapSize,
+    depth: CheckDepth,
+) -> Result<Environment, DiskError> {
     verify::check_file(dir, depth)?;
     let file = dir.join(layout::DATA_FILE);
     let file_bytes = file.metadata().map_or(0, |file| file.len());
     let map_size = map_size.reduced().with_data(file_bytes);
-    let env = open_env(dir, Durability::EachCommit, map_size)?;
+    let env = open_env(dir, mode, map_size)?;
     Environment::new(env, dir.to_owned(), None)
 }
 
@@ -553,7 +600,7 @@ fn create_store(
     format: DataFormat,
 ) -> Result<Environment, DiskError> {
     layout::create_dir(&dir)?;
-    let env = open_env(&dir, Durability::WhenSealed, map_size)?;
+    let env = open_env(&dir, OpenMode::SyncWhenSealed, map_size)?;
     Environment::new(env, dir, Some(format))
 }
 

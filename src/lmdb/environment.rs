@@ -18,7 +18,9 @@ use fated_core::{
     kernel::{BackendSize, DiskError, DiskErrorKind, EntryId},
 };
 use fated_platform::{self as platform, crash::StoreAccess};
-use heed::{CommitOrAbort, Database, DatabaseOpener, Env, RoTxn, RwTxn, WithoutTls, types};
+use heed::{
+    CommitOrAbort, Database, DatabaseOpener, Env, EnvFlags, RoTxn, RwTxn, WithoutTls, types,
+};
 
 use super::{
     checksum::DataFormat,
@@ -60,6 +62,13 @@ pub struct Tables {
     format: DataFormat,
     page_bytes: usize,
 }
+
+/// The fields `buckets`, `internal` and `list` of [`Tables`].
+type Databases = (
+    [LmdbTable; Bucket::ALL.len()],
+    LmdbTable,
+    Database<'static, types::Bytes, types::Bytes>,
+);
 
 /// The state of the file after the last commit.
 pub struct LastCommit {
@@ -406,10 +415,30 @@ fn read_state(internal: LmdbTable, txn: &RoTxn<'_>) -> Result<StateRecord, TxnEr
     state.map_err(|_| TxnError::damaged("the state record fails its checksum"))
 }
 
-fn open_tables(
+/// Opens the databases of a read-only environment, which has no write transactions.
+fn find_databases(env: &Env<WithoutTls>) -> Result<Databases, TxnError> {
+    let txn = env.read_txn()?;
+    let opened = env.open_databases_and_commit(txn, |opener, txn| {
+        let missing = || TxnError::damaged("the list of tables is incomplete");
+        let mut buckets = Vec::with_capacity(Bucket::ALL.len());
+        for bucket in Bucket::ALL {
+            buckets.push(find_table(opener, txn, bucket.name())?.ok_or_else(missing)?);
+        }
+        let buckets: [_; Bucket::ALL.len()] = buckets
+            .try_into()
+            .unwrap_or_else(|_| unreachable!("one database was opened for each bucket"));
+        let internal = find_table(opener, txn, INTERNAL_NAME)?.ok_or_else(missing)?;
+        let list = opener.open_database::<types::Bytes, types::Bytes>(txn, None)?;
+        let list = list.ok_or_else(missing)?;
+        Ok::<_, TxnError>(CommitOrAbort::<_, ()>::Commit((buckets, internal, list)))
+    })?;
+    Ok(opened.commit().expect("the closure above never aborts"))
+}
+
+fn create_databases(
     env: &Env<WithoutTls>,
     create: Option<DataFormat>,
-) -> Result<(Tables, StateRecord), TxnError> {
+) -> Result<Databases, TxnError> {
     let txn = env.write_txn()?;
     let opened = env.create_databases_and_commit(txn, |opener, txn| {
         let mut buckets = Vec::with_capacity(Bucket::ALL.len());
@@ -427,7 +456,18 @@ fn open_tables(
         let list = opener.create_database(txn, None)?;
         Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit((buckets, internal, list)))
     })?;
-    let (buckets, internal, list) = opened.commit().expect("the closure above never aborts");
+    Ok(opened.commit().expect("the closure above never aborts"))
+}
+
+fn open_tables(
+    env: &Env<WithoutTls>,
+    create: Option<DataFormat>,
+) -> Result<(Tables, StateRecord), TxnError> {
+    let is_read_only = (env.get_flags()? & EnvFlags::READ_ONLY.bits()) != 0;
+    let (buckets, internal, list) = match is_read_only {
+        true => find_databases(env)?,
+        false => create_databases(env, create)?,
+    };
     let txn = env.read_txn()?;
     let state = read_state(internal, &txn)?;
     let tables = Tables {
@@ -455,6 +495,16 @@ fn open_table<'e>(
     let options = opener.database_options();
     let mut options = options.types().key_comparator::<BytewiseComparator>();
     options.name(name).create(txn)
+}
+
+fn find_table<'e>(
+    opener: &DatabaseOpener<'e, WithoutTls>,
+    txn: &RoTxn<'_>,
+    name: &str,
+) -> Result<Option<Database<'e, types::Bytes, types::Bytes, BytewiseComparator>>, heed::Error> {
+    let options = opener.database_options();
+    let mut options = options.types().key_comparator::<BytewiseComparator>();
+    options.name(name).open(txn)
 }
 
 /// Returns the error for a damaged data file.

@@ -47,6 +47,7 @@ mod os_error;
 mod pages;
 mod presence;
 mod read_ahead;
+mod read_only;
 mod repack;
 mod snapshot;
 mod state;
@@ -63,6 +64,7 @@ pub use held::HeldDirectory;
 pub use layout::{sync_path, unshare_file};
 pub use os_error::{REREAD_PAUSE, disk_error, read_with_retry};
 pub use presence::{if_present, is_directory, is_present};
+pub use read_only::{ReadOnlySnapshot, ReadOnlyStore};
 pub use snapshot::LmdbSnapshot;
 pub use verify::{
     StoreItem, StoreReport, Verified, inspect, inspect_applied, inspect_sealed,

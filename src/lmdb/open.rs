@@ -21,21 +21,26 @@ const LOCK_FILE_BYTES: u64 = 64 * READERS_MAX as u64 + 4096;
 /// Maximum number of LMDB databases: one for each bucket and an internal one.
 const DATABASES_MAX: u32 = 16;
 
-/// Determines when the commits of an environment are synced: each one, or all together by
-/// `seal_store`.
+/// Determines whether an environment has commits, and when they are synced: each one, or all
+/// together by `seal_store`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Durability {
-    EachCommit,
-    WhenSealed,
+pub enum OpenMode {
+    /// Opens no file for writing, and uses no lock file.
+    ReadOnly,
+    SyncEachCommit,
+    SyncWhenSealed,
 }
 
 pub fn open_env(
     dir: &Path,
-    durability: Durability,
+    mode: OpenMode,
     map_size: MapSize,
 ) -> Result<Env<WithoutTls>, DiskError> {
-    remove_held_lock_file(dir)?;
-    reserve_lock_file(dir)?;
+    let has_lock_file = mode != OpenMode::ReadOnly;
+    if has_lock_file {
+        remove_held_lock_file(dir)?;
+        reserve_lock_file(dir)?;
+    }
     let _access = StoreAccess::begin();
     let mut map_bytes = map_size.preferred;
     loop {
@@ -44,14 +49,18 @@ pub fn open_env(
             .map_size(usize::try_from(map_bytes).unwrap_or(usize::MAX))
             .max_readers(READERS_MAX)
             .max_dbs(DATABASES_MAX);
-        if durability == Durability::WhenSealed {
-            // SAFETY: without syncs a crash can leave a corrupt file, but a snapshot that was not
-            // sealed is never opened again.
-            unsafe { options.flags(EnvFlags::NO_SYNC) };
-        }
+        let flags = match mode {
+            OpenMode::ReadOnly => EnvFlags::READ_ONLY | EnvFlags::NO_LOCK,
+            OpenMode::SyncEachCommit => EnvFlags::empty(),
+            OpenMode::SyncWhenSealed => EnvFlags::NO_SYNC,
+        };
+        // SAFETY: without syncs a crash can leave a corrupt file, but a snapshot that was not
+        // sealed is never opened again. Readers need no lock file if there is no writer.
+        unsafe { options.flags(flags) };
         // SAFETY: no other process or environment writes to the mapped file. The directory belongs
         // to this process, heed rejects a path that is already open, and the file was checked.
         match unsafe { options.open(dir) } {
+            Ok(env) if !has_lock_file => return Ok(env),
             Ok(env) => {
                 // LMDB keeps its mutexes and its readers in the lock file, where damage would block
                 // the member or free pages that are being read. No other process needs them.

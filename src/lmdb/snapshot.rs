@@ -53,6 +53,8 @@ struct TableScan {
     first: Vec<u8>,
     next: Vec<u8>,
     digest: TableDigest,
+    /// Whether the digest has matched, so that the table has no record from `next` on.
+    is_complete: bool,
 }
 
 impl LmdbSnapshot {
@@ -158,11 +160,16 @@ impl LmdbSnapshot {
         visit: Visit<'_, 's>,
     ) -> Result<(), DiskError> {
         let scans = || self.scans.lock().expect("the lock is not poisoned");
-        let earlier = scans().remove(&bucket).filter(|scan| scan.next == from);
+        // Chunks of an overlay continue after the last record, and must not each read the table.
+        let continues = |scan: &TableScan| {
+            scan.next == from || (scan.is_complete && scan.next.as_slice() < from)
+        };
+        let earlier = scans().remove(&bucket).filter(continues);
         let mut scan = earlier.unwrap_or_else(|| TableScan {
             first: from.to_vec(),
             next: from.to_vec(),
             digest: TableDigest::default(),
+            is_complete: false,
         });
         let stop = self.walk(bucket, from, None, |key, record| {
             // The next iteration starts with a record that ends this one.
@@ -184,6 +191,7 @@ impl LmdbSnapshot {
             )?;
             self.check_digest(bucket, scan.digest)?;
         }
+        scan.is_complete = stop.is_none();
         scans().insert(bucket, scan);
         Ok(())
     }

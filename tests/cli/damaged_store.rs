@@ -2,10 +2,15 @@
 //! the rest, and stores of data format 1 are converted.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
+
+use fated_core::{apply::StateMachine, kernel::Instant, node::boot::recover};
+use fated_lmdb::Lmdb;
+use fated_server::host::wal::WalDir;
 
 use super::programs::{Exit, FATEDUTL, WAIT_TIMEOUT, assert_no_start, ctl, names, plan_in, run};
 use crate::support::{Server, mounts::MountNamespace, permit::Permit, server::MemberPlan};
@@ -27,7 +32,29 @@ fn stop(mut server: Server) {
 /// Stops a member, and applies the rest of its log to its store.
 fn stop_and_commit(dir: &Path, server: Server) {
     stop(server);
-    utl(dir, "doctor --data-dir m").assert_success("No problems found");
+    let store = Lmdb::open(&dir.join("m/member")).unwrap();
+    let wal = WalDir::open_for_reading(&dir.join("m/member/wal")).unwrap();
+    let log = recover(&mut wal.files(), &store).unwrap().unwrap();
+    let mut machine = StateMachine::load(store, 1).unwrap();
+    for entry in &log.entries {
+        if entry.id.index > machine.applied().index {
+            machine.apply(entry, Instant::ZERO).unwrap();
+        }
+    }
+    machine.commit_now().unwrap();
+}
+
+/// Returns the content of all files below a directory.
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for path in names(dir).into_iter().map(|name| dir.join(name)) {
+        if path.is_dir() {
+            found.extend(contents(&path));
+        } else {
+            found.insert(path.clone(), fs::read(path).unwrap());
+        }
+    }
+    found
 }
 
 fn data_file(dir: &Path) -> PathBuf {
@@ -370,7 +397,7 @@ fn a_start_converts_data_format_1() {
     let dir = home.path();
     let server = start(dir, "m");
     server.client().put("key", "value").unwrap();
-    stop(server);
+    stop_and_commit(dir, server);
     let hash = utl(dir, "hashkv m").printed;
     utl(dir, "rewrite --data-dir m --data-format 3").assert_failure("expected 1 or 2");
     utl(dir, "rewrite --data-dir m --data-format 1").assert_success("has data format 1");
@@ -416,6 +443,42 @@ fn the_tools_warn_of_an_incomplete_last_write() {
     }
 }
 
+/// Goal: the commands have the writes that only the log has, and change no file of the member.
+#[test]
+fn an_inspection_changes_no_file() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("stored", "1").unwrap();
+    stop_and_commit(dir, server);
+    let earlier = fs::read(data_file(dir)).unwrap();
+    let server = start(dir, "m");
+    server.client().put("logged", "1").unwrap();
+    stop_and_commit(dir, server);
+    let hash = utl(dir, "hashkv m").printed;
+    fs::write(data_file(dir), earlier).unwrap();
+    fs::remove_file(data_file(dir).with_file_name("lock.mdb")).unwrap();
+    fs::create_dir(dir.join("m/member/fresh")).unwrap();
+    for unfinished in ["fresh/data.mdb", "wal/0000000000000009.wal.tmp"] {
+        fs::write(dir.join("m/member").join(unfinished), "").unwrap();
+    }
+    let before = contents(&dir.join("m"));
+    for (line, expected) in [
+        ("doctor --data-dir m", "keys         2"),
+        ("snapshot export x.db --data-dir m", "it holds revision 3"),
+        ("hashkv m", &hash[..]),
+        ("hashkv x.db", &hash[..]),
+        ("to-etcd e --etcd-version 3.7 --data-dir m", "at revision 3"),
+        ("log --data-dir m", "\"index\":1,"),
+        ("store --data-dir m", "the log has later entries"),
+        ("migrate --target-version 3.6 --data-dir m", "nothing to"),
+    ] {
+        utl(dir, line).assert_success(expected);
+        assert!(contents(&dir.join("m")) == before, "{line}");
+    }
+}
+
 #[test]
 fn a_read_only_disk_is_salvaged() {
     let home = tempfile::tempdir().unwrap();
@@ -432,10 +495,18 @@ fn a_read_only_disk_is_salvaged() {
     };
     let inside = namespace.path(&member);
     assert!(fs::write(inside.join("file"), "").is_err());
-    for command in ["doctor", "snapshot export x.db", "log"] {
-        let line = format!("{command} --data-dir {}", inside.display());
-        utl(dir, &line).assert_failure("`fatedutl salvage FILE");
-    }
+    // LMDB resolves the path, which would lead out of the namespace.
+    let enter = namespace.prefix();
+    let utl_inside = |command: &str| {
+        let (flags, member) = (enter[1..].join(" "), member.display());
+        let line = format!("{flags} {FATEDUTL} {command} --data-dir {member}");
+        run(dir, &enter[0], &line)
+    };
+    utl_inside("doctor").assert_success("mount the file system for writing");
+    utl_inside("log").assert_success("\"index\":1,");
+    utl_inside("defrag").assert_failure("`fatedutl salvage FILE");
+    let export = format!("snapshot export {}", dir.join("x.db").display());
+    utl_inside(&export).assert_success("revision 2");
     let salvage = utl(
         dir,
         &format!("salvage s.db --data-dir {}", inside.display()),

@@ -109,8 +109,8 @@ fn fill(path: &Path, free: u64) -> File {
     ballast
 }
 
-/// Goal: the tools that cannot apply the log on a full disk refer to `salvage`, which saves the
-/// writes of that log.
+/// Goal: the tools report a full disk, and save the writes of the log for which the store has no
+/// space.
 #[test]
 fn a_full_disk_is_salvaged() {
     let _permit = Permit::take(1);
@@ -134,11 +134,9 @@ fn a_full_disk_is_salvaged() {
         let line = format!("{flags} {FATEDUTL} {command} --data-dir {dir}");
         run(home.path(), &enter[0], &line)
     };
-    // This removes an unfinished segment, which would otherwise free space later.
-    utl("log").assert_success("\"index\"");
     fill(&mounts.path(&disk.join("ballast")), 0);
-    utl("doctor").assert_failure("`fatedutl salvage FILE");
-    utl(&format!("snapshot export {}", file.display())).assert_failure("`fatedutl salvage FILE");
+    utl("doctor").assert_success("needs to write to its disk");
+    utl(&format!("snapshot export {}", file.display())).assert_success("revision 2");
     utl(&format!("salvage {}", file.display())).assert_success("revision 2");
 }
 

@@ -6,10 +6,10 @@ use clap::Args;
 use fated_core::{
     apply::StateMachine,
     backend::Backend,
-    kernel::{DiskErrorKind, Fault, MemberId},
+    kernel::{DiskErrorKind, Fault, MemberId, limits},
     wal::RecoveredLog,
 };
-use fated_lmdb::{DataFormat, Lmdb, is_present};
+use fated_lmdb::{DataFormat, Lmdb, available_bytes, disk_error, is_present};
 use fated_proto::etcdserverpb::{AlarmType, RangeRequest};
 use fated_server::{
     etcd::EtcdPaths,
@@ -18,6 +18,10 @@ use fated_server::{
         etcd_data_error, find_etcd_data, has_incomplete_restore, has_member, reject_lost_writes,
         salvage_advice,
     },
+};
+use rustix::{
+    fs::{Access, access},
+    io::Errno,
 };
 
 use super::{
@@ -76,7 +80,7 @@ impl Doctor {
         println!("{}", directory.display());
         let text = |fault: Fault| match fault.is_damage() {
             true => format!("{fault}. {COMPARISON_ADVICE}"),
-            false => self.dirs.explain(&fault),
+            false => fault.to_string(),
         };
         if !has_member(directory).map_err(text)?
             && !has_incomplete_restore(directory).map_err(text)?
@@ -111,7 +115,9 @@ impl Doctor {
         if machine.members().next().is_none() && !earlier_files.is_empty() {
             (findings.advice).push(format!("Keep this directory{earlier_files}."));
         }
-        size(&mut findings, &member.store, directory);
+        size(&mut findings, member.store.files(), directory);
+        let dirs = [self.dirs.store(), self.dirs.log()];
+        (findings.advice).extend(dirs.iter().find_map(|dir| disk_advice(dir)));
         findings.print("start the member as usual");
         Ok(())
     }
@@ -153,6 +159,25 @@ impl Doctor {
             self.dirs.data_dir.display()
         ))
     }
+}
+
+/// Returns advice if the member cannot write to a directory. No other step shows that, because all
+/// of them only read.
+fn disk_advice(dir: &Path) -> Option<String> {
+    let cause = match access(dir, Access::WRITE_OK) {
+        Err(errno) if errno == Errno::ROFS || errno == Errno::ACCESS => {
+            disk_error(dir, &std::io::Error::from(errno)).detail
+        }
+        Ok(()) | Err(_) => {
+            let free = available_bytes(dir).ok()?;
+            let free = free.filter(|free| *free < limits::SEGMENT_BYTES)?;
+            format!("{} has only {} free", dir.display(), size_text(free))
+        }
+    };
+    Some(format!(
+        "The member needs to write to its disk: {cause}. Without writing to it, fatedutl snapshot \
+         export saves the data to another disk."
+    ))
 }
 
 /// Examines a directory of etcd by converting it into a temporary store.
@@ -225,7 +250,7 @@ fn log(findings: &mut Findings, log: Option<&RecoveredLog>) {
     }
 }
 
-fn store(findings: &mut Findings, machine: &StateMachine<Lmdb>, local_id: MemberId) {
+fn store<B: Backend>(findings: &mut Findings, machine: &StateMachine<B>, local_id: MemberId) {
     let everything = RangeRequest {
         key: b"\0"[..].into(),
         range_end: b"\0"[..].into(),

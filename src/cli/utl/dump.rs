@@ -103,7 +103,7 @@ fn remove_secrets(value: &mut Value) {
 impl Log {
     /// Prints the entries.
     pub fn run(&self, lock_timeout: Duration) -> Result<(), String> {
-        let text = |fault: Fault| self.dirs.explain(&fault);
+        let text = |fault: Fault| fault.to_string();
         let lock = lock_member(&self.dirs, lock_timeout)?;
         let log = match has_store(&self.dirs.store()).map_err(text)? {
             true => OfflineMember::open_locked(&self.dirs, lock).map(|member| member.log),

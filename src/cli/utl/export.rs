@@ -51,10 +51,10 @@ impl Export {
             };
             match may_be_damage {
                 true => format!("{fault}; `fatedutl salvage` saves the intact records"),
-                false => self.dirs.explain(&fault),
+                false => fault.to_string(),
             }
         })?;
-        let machine = member.state().map_err(|fault| self.dirs.explain(&fault))?;
+        let machine = member.state().map_err(|fault| fault.to_string())?;
         let revision = machine.store().revision();
         // A restored member has data before its first entry.
         if machine.applied_index().is_zero() && machine.members().next().is_none() {

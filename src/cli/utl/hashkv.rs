@@ -8,9 +8,9 @@ use std::{
 use clap::Args;
 use fated_core::{
     apply::{StateMachine, import::Import},
+    backend::Backend,
     mvcc::HashResult,
 };
-use fated_lmdb::Lmdb;
 
 use super::{
     ReportFormat,
@@ -54,7 +54,7 @@ impl HashKv {
                     wal_dir: self.wal_dir.clone(),
                 };
                 let member = OfflineMember::open(&dirs, lock_timeout)?;
-                let machine = member.state().map_err(|fault| dirs.explain(&fault))?;
+                let machine = member.state().map_err(|fault| fault.to_string())?;
                 member.warn_of_missing_writes()?;
                 self.hash_store(&machine)?
             }
@@ -63,7 +63,7 @@ impl HashKv {
         Ok(text(&hash, format))
     }
 
-    fn hash_store(&self, machine: &StateMachine<Lmdb>) -> Result<HashResult, String> {
+    fn hash_store<B: Backend>(&self, machine: &StateMachine<B>) -> Result<HashResult, String> {
         let error_text = |error: fated_core::mvcc::ReadError| format!("mvcc: {error}; see --rev");
         let mut hash = machine.store().hash_kv(self.rev).map_err(error_text)?;
         loop {

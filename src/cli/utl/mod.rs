@@ -190,7 +190,7 @@ fn data_format(text: &str) -> Result<DataFormat, String> {
 
 impl Rewrite {
     fn run(&self, lock_timeout: Duration) -> Result<(), String> {
-        let member = OfflineMember::open(&self.dirs, lock_timeout)?;
+        let member = OfflineMember::open_for_writing(&self.dirs, lock_timeout)?;
         let amnesia = member.log.as_ref().and_then(|log| log.recorded_amnesia());
         if self.data_format == DataFormat::Plain && amnesia.is_some() {
             return Err(
@@ -350,7 +350,7 @@ fn one_file<'a>(filename: &'a [PathBuf], command: &str) -> Result<&'a Path, Fail
 }
 
 fn defragment(dirs: &MemberDirs, lock_timeout: Duration) -> Result<(), String> {
-    let member = OfflineMember::open(dirs, lock_timeout)?;
+    let member = OfflineMember::open_for_writing(dirs, lock_timeout)?;
     let size = member.store.defragment().map_err(|error| {
         format!(
             "Failed to defragment etcd data[{}] ({error})",

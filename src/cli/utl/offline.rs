@@ -1,4 +1,7 @@
 //! Access to the data directory of a stopped member.
+//!
+//! The directory may be the only copy of the data, on a failing disk. Commands that inspect it
+//! therefore change neither the store nor the log, and apply the log in memory.
 
 use std::{
     fs::File,
@@ -22,7 +25,7 @@ use fated_core::{
     raft::{Amnesia, Entry},
     wal::{RecoveredLog, Recovery, read_log},
 };
-use fated_lmdb::{Lmdb, is_directory};
+use fated_lmdb::{Lmdb, ReadOnlyStore, is_directory};
 use fated_server::{
     config::files::reject_url,
     host::{lock::DirLock, wal::WalDir},
@@ -106,9 +109,9 @@ impl MemberDirs {
             .or_else(|| reuse().map(|fault| fault.to_string()))
     }
 
-    /// Returns the text of a fault of the recovery. If the disk is full or read-only, adds the ways
-    /// to get the data without writing to it.
-    pub(super) fn explain(&self, fault: &Fault) -> String {
+    /// Returns the text of a fault of a recovery that writes. If the disk is full or read-only,
+    /// adds the ways to get the data without writing to it.
+    fn explain(&self, fault: &Fault) -> String {
         // `DiskErrorKind::Refused` has other causes too, which stop `salvage` as well.
         let read_only = io::Error::from_raw_os_error(Errno::ROFS.raw_os_error()).to_string();
         let is_unwritable = matches!(
@@ -136,7 +139,7 @@ impl MemberDirs {
     }
 
     /// Reads the log, and rejects it unless it belongs to this data directory and its store. With
-    /// `syncs`, writes its end back, as is needed before its entries are applied to that store.
+    /// `syncs`, writes its end back, as is needed before that store is changed.
     pub(super) fn read_own_log(
         &self,
         store: Option<&Lmdb>,
@@ -152,36 +155,35 @@ impl MemberDirs {
         check_log_owner((&self.data_dir, store), (&path, &recovery))?;
         Ok(recovery)
     }
+
+    /// Fails if the store is absent. Opening it for writing would create an empty one, which the
+    /// next start would take for damage, so that it would not wait for absent files.
+    fn require_store(&self) -> Result<(), Fault> {
+        match has_store(&self.store())? {
+            true => Ok(()),
+            false => Err(Fault::Log(STORE_LOST.to_owned())),
+        }
+    }
 }
 
 /// Opened and locked data directory of a stopped member.
-pub struct OfflineMember {
+pub struct OfflineMember<B = ReadOnlyStore> {
     /// The store.
-    pub store: Lmdb,
+    pub store: B,
     /// The log. `None` if the directory has none.
     pub log: Option<RecoveredLog>,
     dirs: MemberDirs,
     _lock: DirLock,
 }
 
-impl OfflineMember {
-    /// Locks and recovers the directory as a start of the member does. Waits up to `lock_timeout`
-    /// for another process to release the lock, without limit if it is zero.
-    pub fn open(dirs: &MemberDirs, lock_timeout: Duration) -> Result<Self, String> {
-        let lock = lock_member(dirs, lock_timeout)?;
-        Self::open_locked(dirs, lock).map_err(|fault| dirs.explain(&fault))
-    }
-
-    /// Recovers a directory that [`lock_member`] has locked.
-    pub fn open_locked(dirs: &MemberDirs, lock: DirLock) -> Result<Self, Fault> {
-        // Opening would create an empty store. The next start would take that for damage, and not
-        // wait for absent files.
-        if !has_store(&dirs.store())? {
-            return Err(Fault::Log(STORE_LOST.to_owned()));
-        }
-        // Only a start removes older stores, because it has completed all checks against the log.
-        let store = Lmdb::open_keeping_older(&dirs.store(), None)?;
-        let recovery = dirs.read_own_log(Some(&store), true)?;
+impl<B: Backend> OfflineMember<B> {
+    /// Completes the recovery with a log that is already read.
+    fn from_recovery(
+        dirs: &MemberDirs,
+        lock: DirLock,
+        store: B,
+        recovery: Recovery,
+    ) -> Result<Self, Fault> {
         let log = finish_recovery(recovery, &store);
         let log = log.map_err(|fault| explain_missing_log(&dirs.log(), fault))?;
         Ok(Self {
@@ -191,9 +193,43 @@ impl OfflineMember {
             _lock: lock,
         })
     }
+}
 
-    /// Returns the state after all committed entries of the log.
-    pub fn state(&self) -> Result<StateMachine<Lmdb>, Fault> {
+impl OfflineMember<Lmdb> {
+    /// Like [`OfflineMember::open`], but recovers the files as a start of the member does.
+    pub fn open_for_writing(dirs: &MemberDirs, lock_timeout: Duration) -> Result<Self, String> {
+        let lock = lock_member(dirs, lock_timeout)?;
+        let recover = || -> Result<Self, Fault> {
+            dirs.require_store()?;
+            // Only a start removes older stores, because it has completed all checks of the log.
+            let store = Lmdb::open_keeping_older(&dirs.store(), None)?;
+            let recovery = dirs.read_own_log(Some(&store), true)?;
+            Self::from_recovery(dirs, lock, store, recovery)
+        };
+        recover().map_err(|fault| dirs.explain(&fault))
+    }
+}
+
+impl OfflineMember<ReadOnlyStore> {
+    /// Locks the directory, and reads the store and the log with which the member would start.
+    /// Waits up to `lock_timeout` for another process to release the lock, without limit if it is
+    /// zero.
+    pub fn open(dirs: &MemberDirs, lock_timeout: Duration) -> Result<Self, String> {
+        let lock = lock_member(dirs, lock_timeout)?;
+        Self::open_locked(dirs, lock).map_err(|fault| fault.to_string())
+    }
+
+    /// Reads a directory that [`lock_member`] has locked.
+    pub fn open_locked(dirs: &MemberDirs, lock: DirLock) -> Result<Self, Fault> {
+        dirs.require_store()?;
+        let store = ReadOnlyStore::open(&dirs.store())?;
+        let recovery = dirs.read_own_log(Some(store.files()), false)?;
+        Self::from_recovery(dirs, lock, store, recovery)
+    }
+
+    /// Returns the state after all committed entries of the log. Later snapshots of `store` have it
+    /// too.
+    pub fn state(&self) -> Result<StateMachine<ReadOnlyStore>, Fault> {
         // The store was lost. The log lacks the initial members, and the keys of a restore.
         let has_entries = self.log.as_ref().is_some_and(|log| !log.entries.is_empty());
         if has_entries && lacks_members(&self.store) {
@@ -258,7 +294,7 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
 
 /// Returns true if the member list is readable and empty, as in a store that was lost or awaits its
 /// first snapshot.
-pub(super) fn lacks_members(store: &Lmdb) -> bool {
+pub(super) fn lacks_members(store: &impl Backend) -> bool {
     let view = View::new(store.clone()).ok();
     let cluster = view.and_then(|view| Cluster::load(&view).ok());
     cluster.is_some_and(|cluster| cluster.members().next().is_none())
@@ -267,11 +303,11 @@ pub(super) fn lacks_members(store: &Lmdb) -> bool {
 /// Applies all entries that the log records as committed to a store. Later entries are committed
 /// too, as long as this member has been the only voter since the last entry of the store. A learner
 /// may have entries that the only voter has lost before its own write was durable.
-pub fn replay(
-    store: &Lmdb,
+pub fn replay<B: Backend>(
+    store: &B,
     log: Option<&RecoveredLog>,
     mut on_applied: impl FnMut(&Entry, &AppliedEntry),
-) -> Result<StateMachine<Lmdb>, Fault> {
+) -> Result<StateMachine<B>, Fault> {
     let mut machine = StateMachine::load(store.clone(), 1)?;
     let Some(log) = log else {
         return Ok(machine);

@@ -81,7 +81,7 @@ impl ToEtcd {
         let recorded = || version(&etcd_version(&self.dirs.data_dir)?).ok();
         let version = self.etcd_version.or_else(recorded);
         let version = version.ok_or("the version of etcd is not known; give --etcd-version")?;
-        let machine = member.state().map_err(|fault| self.dirs.explain(&fault))?;
+        let machine = member.state().map_err(|fault| fault.to_string())?;
         if let Some(log) = member.log.as_mut().filter(|_| self.drop_open_entries) {
             let applied = machine.applied_index();
             log.entries.retain(|entry| entry.id.index <= applied);
