@@ -220,6 +220,23 @@ fn salvage_replaces_the_records_that_the_log_and_a_restore_need() {
     }
 }
 
+/// Goal: the operator does not give up the writes of a complete log because the store is unusable.
+#[test]
+fn salvage_names_a_complete_log_if_the_state_record_is_lost() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("key", "value").unwrap();
+    stop_and_commit(dir, server);
+    let file = File::options().write(true).open(data_file(dir)).unwrap();
+    // Only meta pages remain.
+    file.set_len(8192).unwrap();
+    utl(dir, "salvage s.db --data-dir m").assert_failure("store-* out of m/member");
+    fs::rename(data_file(dir).parent().unwrap(), dir.join("moved")).unwrap();
+    utl(dir, "salvage s.db --data-dir m").assert_success("it holds revision 2");
+}
+
 /// Goal: a lack of space for the entries of the log yields no file without them.
 #[test]
 fn salvage_fails_if_its_temporary_store_is_full() {
