@@ -519,7 +519,7 @@ fn a_read_only_disk_is_salvaged() {
         let line = format!("{flags} {FATEDUTL} {command} --data-dir {member}");
         run(dir, &enter[0], &line)
     };
-    utl_inside("doctor").assert_success("mount the file system for writing");
+    utl_inside("doctor").assert_failure("mount the file system for writing");
     utl_inside("log").assert_success("\"index\":1,");
     utl_inside("defrag").assert_failure("`fatedutl salvage FILE");
     let export = format!("snapshot export {}", dir.join("x.db").display());

@@ -135,7 +135,7 @@ fn a_full_disk_is_salvaged() {
         run(home.path(), &enter[0], &line)
     };
     fill(&mounts.path(&disk.join("ballast")), 0);
-    utl("doctor").assert_success("needs to write to its disk");
+    utl("doctor").assert_success("needs more space");
     utl(&format!("snapshot export {}", file.display())).assert_success("revision 2");
     utl(&format!("salvage {}", file.display())).assert_success("revision 2");
 }

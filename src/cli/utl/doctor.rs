@@ -30,6 +30,8 @@ use super::{
     offline::{MemberDirs, OfflineMember, lock_member},
 };
 
+/// Advice for a disk on which the member cannot write.
+const EXPORT_ADVICE: &str = "fatedutl snapshot export saves the data to another disk.";
 /// Percentage of data in a store below which a defragmentation is recommended.
 const USED_MIN_PERCENT: u64 = 50;
 /// Size in bytes up to which a store needs no defragmentation.
@@ -117,9 +119,14 @@ impl Doctor {
         }
         size(&mut findings, member.store.files(), directory);
         let dirs = [self.dirs.store(), self.dirs.log()];
-        (findings.advice).extend(dirs.iter().find_map(|dir| disk_advice(dir)));
+        (findings.advice).extend(dirs.iter().find_map(|dir| space_advice(dir)));
+        let write_error = dirs.iter().find_map(|dir| write_error(dir));
+        if write_error.is_some() {
+            let advice = format!("The member cannot write to its disk. {EXPORT_ADVICE}");
+            findings.advice.push(advice);
+        }
         findings.print("start the member as usual");
-        Ok(())
+        write_error.map_or(Ok(()), Err)
     }
 
     /// Verifies every page and record of the store. If one is damaged, lists the damage, checks the
@@ -161,23 +168,20 @@ impl Doctor {
     }
 }
 
-/// Returns advice if the member cannot write to a directory. No other step shows that, because all
-/// of them only read.
-fn disk_advice(dir: &Path) -> Option<String> {
-    let cause = match access(dir, Access::WRITE_OK) {
-        Err(errno) if errno == Errno::ROFS || errno == Errno::ACCESS => {
-            disk_error(dir, &std::io::Error::from(errno)).detail
-        }
-        Ok(()) | Err(_) => {
-            let free = available_bytes(dir).ok()?;
-            let free = free.filter(|free| *free < limits::SEGMENT_BYTES)?;
-            format!("{} has only {} free", dir.display(), size_text(free))
-        }
-    };
-    Some(format!(
-        "The member needs to write to its disk: {cause}. Without writing to it, fatedutl snapshot \
-         export saves the data to another disk."
-    ))
+/// Returns the reason why a directory is not writable, which the other steps do not show.
+fn write_error(dir: &Path) -> Option<String> {
+    let errno = access(dir, Access::WRITE_OK).err()?;
+    let is_denied = errno == Errno::ROFS || errno == Errno::ACCESS;
+    is_denied.then(|| disk_error(dir, &std::io::Error::from(errno)).detail)
+}
+
+/// Returns advice if a directory has no space for another segment of the log.
+fn space_advice(dir: &Path) -> Option<String> {
+    let free = available_bytes(dir).ok()??;
+    (free < limits::SEGMENT_BYTES).then(|| {
+        let (dir, free) = (dir.display(), size_text(free));
+        format!("The member needs more space: {dir} has only {free} free. {EXPORT_ADVICE}")
+    })
 }
 
 /// Examines a directory of etcd by converting it into a temporary store.
