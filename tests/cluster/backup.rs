@@ -464,6 +464,32 @@ fn keys_are_reverted() {
     );
 }
 
+/// Goal: the empty history of a cluster that has lost its data does not hide the backup.
+#[test]
+fn keys_are_reverted_to_a_time_before_a_loss_of_data() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", home.path().display());
+    let mut server = Server::single(&[&format!("--backup-url={url}")]);
+    await_revision(&[&url], 1);
+    let last = put(&server.client(), "a", "good");
+    assert!(server.terminate(TIMEOUT).success());
+    let list = await_revision(&[&url], last);
+    let end = list.split_whitespace().next_back().unwrap();
+    fs::remove_dir_all(&server.plan().data_dir).unwrap();
+    server.start();
+    await_revision(&[&url], 1);
+    let endpoints = format!("--endpoints={}", server.endpoint());
+    for (time, expected) in [
+        ("2999-01-01T00:00:00Z", "Nothing to revert"),
+        (end, "Reverted 1 key"),
+    ] {
+        let to = format!("--to-time={time}");
+        let (code, text) = Tool::run(&[&endpoints, "revert", "a", "-y", &to, "--backup-url", &url]);
+        assert!(code == 0 && text.contains(expected), "{text}");
+    }
+    assert_eq!(server.client().get("a").unwrap(), Some("good".into()));
+}
+
 /// Goal: the first snapshot does not wait for a long batch interval.
 #[test]
 fn a_backup_limits_the_batch_interval() {

@@ -10,6 +10,7 @@ use fated_core::{
     kernel::ClusterId,
     mvcc::{RangeQuery, Store},
 };
+use fated_objects::BackupStore;
 use fated_proto::{
     etcdserverpb::{MemberListRequest, RangeRequest},
     fated::audit::RevisionRequest,
@@ -30,6 +31,13 @@ const PAGE_KEYS: i64 = 500;
 
 /// The pairs of a range by key.
 pub(super) type Pairs = BTreeMap<Bytes, KeyValue>;
+
+/// A backup with the timelines that a cluster may use.
+struct ClusterBackup {
+    store: BackupStore,
+    catalog: Catalog,
+    cluster: ClusterId,
+}
 
 /// Reads one range of a cluster.
 pub(super) struct RangeReader<'a> {
@@ -78,6 +86,14 @@ impl RangeReader<'_> {
             RestoreTarget::Time(time_ms) => self.revision_at(time_ms).await?,
             RestoreTarget::Latest => None,
         };
+        if let (Some(revision), RestoreTarget::Time(time_ms), Some((url, key))) =
+            (revision, moment.target(), backup)
+        {
+            let opened = self.open_backup(url, key, moment).await?;
+            if opened.overrides_history(time_ms, revision) {
+                return self.read_backup(opened, moment).await;
+            }
+        }
         let failure = match (revision, moment.target()) {
             (Some(revision), _) => match self.read(revision).await {
                 Err(failure) if is_compacted(&failure) => failure,
@@ -91,7 +107,10 @@ impl RangeReader<'_> {
             (None, _) => Failure::error("the history has no timelines"),
         };
         match backup {
-            Some((url, key)) => self.read_backup(url, key, moment).await,
+            Some((url, key)) => {
+                let opened = self.open_backup(url, key, moment).await?;
+                self.read_backup(opened, moment).await
+            }
             None => Err(failure.with_advice("read the keys from a backup with --backup-url")),
         }
     }
@@ -129,13 +148,13 @@ impl RangeReader<'_> {
         Ok(is_known.then_some(low))
     }
 
-    /// Restores the moment into a temporary store, and reads the range from it.
-    async fn read_backup(
+    /// Lists a backup. Fails if it has no timeline of this cluster and `--timeline` is not given.
+    async fn open_backup(
         &self,
         url: &str,
         key: &KeyFlag,
         moment: &MomentFlags,
-    ) -> Result<(Pairs, i64), Failure> {
+    ) -> Result<ClusterBackup, Failure> {
         crate::ctl::endpoint::reject_namespace(self.client).await?;
         let backup = key.open(url).map_err(Failure::error)?;
         let catalog = Catalog::load(&backup, moment.timeline).await;
@@ -147,10 +166,23 @@ impl RangeReader<'_> {
             let advice = "to use the backup of another cluster, give --timeline";
             return Err(Failure::error(text).with_advice(advice));
         }
-        let plan = catalog.plan_for(cluster, moment.target());
+        Ok(ClusterBackup {
+            store: backup,
+            catalog,
+            cluster,
+        })
+    }
+
+    /// Restores the moment into a temporary store, and reads the range from it.
+    async fn read_backup(
+        &self,
+        opened: ClusterBackup,
+        moment: &MomentFlags,
+    ) -> Result<(Pairs, i64), Failure> {
+        let plan = opened.catalog.plan_for(opened.cluster, moment.target());
         let plan = plan.map_err(Failure::error)?;
         let (_scratch, store) = temporary_store(&std::env::temp_dir()).map_err(Failure::error)?;
-        let restored = backup::restore(&backup, &plan, &store, 0).await;
+        let restored = backup::restore(&opened.store, &plan, &store, 0).await;
         let revision = restored.map_err(Failure::error)?.moment.revision;
         let view = View::new(store).map_err(Failure::error)?;
         let query = RangeQuery {
@@ -166,6 +198,21 @@ impl RangeReader<'_> {
             pairs.map(|pair| (pair.key.clone(), pair)).collect(),
             revision,
         ))
+    }
+}
+
+impl ClusterBackup {
+    /// Returns true if the backup is used for a time at which the history shows `revision`.
+    ///
+    /// After a restore or a loss of data, the history lacks the lost revisions, and shows an older
+    /// one for their times. It therefore counts only for a time before or after the whole backup.
+    fn overrides_history(&self, time_ms: u64, revision: i64) -> bool {
+        let ranges = || self.catalog.ranges();
+        let last = ranges().next_back();
+        let is_before = ranges().all(|range| time_ms < range.start.time_ms);
+        let is_after = ranges().all(|range| range.end().time_ms < time_ms)
+            && last.is_none_or(|range| range.end().revision <= revision);
+        !is_before && !is_after
     }
 }
 
