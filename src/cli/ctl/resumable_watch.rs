@@ -3,15 +3,16 @@
 //!
 //! Each stream requires a leader, because a member that is cut off would keep it open without
 //! events. The watch is cancelled if it resumes in another cluster, as after a restore, because
-//! that cluster may reuse the revisions that the watch skips.
+//! that cluster may reuse the revisions that the watch skips. The same applies to a cluster whose
+//! revision has fallen.
 
 use std::time::Duration;
 
 use fated_client::{Client, DialError, OutageReport, normalize_status};
 use fated_core::kernel::WatchId;
 use fated_proto::etcdserverpb::{
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-    watch_request::RequestUnion,
+    RangeRequest, ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+    WatchResponse, watch_request::RequestUnion,
 };
 use futures_util::stream::{BoxStream, unfold};
 use tokio::sync::mpsc;
@@ -27,6 +28,11 @@ const PROGRESS_DELAY: Duration = Duration::from_millis(500);
 /// Reason for the cancellation of a watch that has resumed in another cluster.
 pub(super) const OTHER_CLUSTER_REASON: &str =
     "the cluster ID has changed, as after a restore; read the keys again";
+/// Reason for the cancellation of a watch that has resumed in a cluster with a lower revision.
+pub(super) const SET_BACK_REASON: &str =
+    "the revision of the cluster has fallen, as after a loss of data; read the keys again";
+/// Time for the read that confirms a lower revision. Equals the default of `--command-timeout`.
+const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Stream of watch responses that survives the loss of connections.
 pub struct ResumableWatch {
@@ -34,6 +40,8 @@ pub struct ResumableWatch {
     create: WatchCreateRequest,
     /// ID of the cluster that has first created the watch.
     cluster: Option<u64>,
+    /// Highest revision in the header of a response.
+    highest_revision: i64,
     /// Whether a member without a leader ends the watch, which otherwise moves to another one.
     needs_leader: bool,
     /// Whether a resumed watch begins with the last revision that was returned.
@@ -60,6 +68,7 @@ impl ResumableWatch {
             client: client.clone(),
             create,
             cluster: None,
+            highest_revision: 0,
             needs_leader,
             repeats_last: false,
             requests_progress: false,
@@ -136,13 +145,13 @@ impl ResumableWatch {
             }
             match response {
                 Ok(Some(response)) if response.created && !response.canceled => {
-                    let id = response.header.map_or(0, |header| header.cluster_id);
-                    if id != 0 && *self.cluster.get_or_insert(id) != id {
+                    let header = response.header.unwrap_or_default();
+                    if let Some(reason) = self.check_history(header).await {
                         self.stream = None;
                         return Ok(WatchResponse {
                             created: false,
                             canceled: true,
-                            cancel_reason: OTHER_CLUSTER_REASON.to_owned(),
+                            cancel_reason: reason.to_owned(),
                             ..response
                         });
                     }
@@ -158,6 +167,7 @@ impl ResumableWatch {
                         let last = last.map_or(header.revision, |kv| kv.mod_revision);
                         let next = last + i64::from(!self.repeats_last);
                         self.create.start_revision = self.create.start_revision.max(next);
+                        self.highest_revision = self.highest_revision.max(header.revision);
                     }
                     return Ok(response);
                 }
@@ -168,6 +178,28 @@ impl ResumableWatch {
                 }
             }
         }
+    }
+
+    /// Returns the reason to cancel a new stream if its cluster has another history.
+    async fn check_history(&mut self, created: ResponseHeader) -> Option<&'static str> {
+        let id = created.cluster_id;
+        if id != 0 && *self.cluster.get_or_insert(id) != id {
+            return Some(OTHER_CLUSTER_REASON);
+        }
+        // With `repeats_last`, the caller compares the histories.
+        if self.repeats_last || created.revision >= self.highest_revision {
+            self.highest_revision = self.highest_revision.max(created.revision);
+            return None;
+        }
+        // The member may only lag behind, so a linearizable read must confirm the revision.
+        let request = RangeRequest {
+            key: self.create.key.clone(),
+            count_only: true,
+            ..Default::default()
+        };
+        let read = tokio::time::timeout(CONFIRM_TIME_MAX, self.client.call(request)).await;
+        let revision = read.ok()?.ok()?.header?.revision;
+        (revision < self.highest_revision).then_some(SET_BACK_REASON)
     }
 
     async fn open(
@@ -271,7 +303,7 @@ mod tests {
     };
 
     use fated_client::{ClientOptions, Login};
-    use fated_proto::etcdserverpb::ResponseHeader;
+    use fated_proto::etcdserverpb::RangeResponse;
     use futures_util::{FutureExt, StreamExt};
     use prost::Message;
     use tokio::sync::Notify;
@@ -317,6 +349,42 @@ mod tests {
             assert!(response.canceled);
             assert_eq!(cancel_reason(&response), OTHER_CLUSTER_REASON);
             assert_eq!(response.header.unwrap().cluster_id, 8);
+        };
+        with_server(Duration::ZERO, respond, test).await;
+    }
+
+    /// Goal: a watch continues at a lagging member, but not in a cluster that has lost revisions.
+    #[tokio::test]
+    async fn a_watch_is_cancelled_if_the_revision_has_fallen() {
+        // Revisions of the first stream, and of two more streams with a read after each.
+        let revisions = [5, 4, 5, 3, 3];
+        let calls = Arc::new(AtomicUsize::new(0));
+        let respond = move |path: &str| {
+            let header = Some(ResponseHeader {
+                revision: revisions[calls.fetch_add(1, Ordering::Relaxed)],
+                ..Default::default()
+            });
+            let read = RangeResponse {
+                header,
+                ..Default::default()
+            };
+            let created = WatchResponse {
+                header,
+                created: true,
+                ..Default::default()
+            };
+            Ok(match path.ends_with("/Range") {
+                true => read.encode_to_vec(),
+                false => created.encode_to_vec(),
+            })
+        };
+        let test = async |options: ClientOptions| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let mut watch = ResumableWatch::new(&client, WatchCreateRequest::default(), false);
+            let response = watch.next().await.unwrap();
+            assert!(response.canceled);
+            assert_eq!(cancel_reason(&response), SET_BACK_REASON);
+            assert_eq!(response.header.unwrap().revision, 3);
         };
         with_server(Duration::ZERO, respond, test).await;
     }

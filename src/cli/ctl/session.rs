@@ -39,7 +39,7 @@ use super::{
     kv::bytes,
     lease,
     range::prefix_end,
-    resumable_watch::{OTHER_CLUSTER_REASON, ResumableWatch},
+    resumable_watch::{OTHER_CLUSTER_REASON, ResumableWatch, SET_BACK_REASON},
 };
 use crate::{failure::Failure, flags::number, go};
 
@@ -524,6 +524,7 @@ async fn observe(
                     // a restored cluster.
                     if response.compact_revision != 0
                         || response.cancel_reason == OTHER_CLUSTER_REASON
+                        || response.cancel_reason == SET_BACK_REASON
                     {
                         continue 'election;
                     }
