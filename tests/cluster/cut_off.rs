@@ -39,6 +39,38 @@ fn a_command_selects_an_endpoint_with_a_quorum() {
     }
 }
 
+/// Goal: a holder releases its lock if its member has frozen since the last renewal.
+#[test]
+fn a_lock_is_released_at_the_next_endpoint() {
+    let cluster = Cluster::builder(3).start();
+    let leader = cluster.leader();
+    let (frozen, healthy) = (&cluster.members[(leader + 1) % 3], &cluster.members[leader]);
+    let endpoints = format!("--endpoints={},{}", frozen.endpoint(), healthy.endpoint());
+    let job = [
+        "sh",
+        "-c",
+        "trap 'exit 0' TERM; echo started; while sleep 0.1; do :; done",
+    ];
+    let lock = [
+        &*endpoints,
+        "--command-timeout=15s",
+        "lock",
+        "--ttl=600",
+        "a",
+        "--",
+    ];
+    let mut holder = Tool::start(&[&lock[..], &job[..]].concat());
+    holder.wait_line("started", TIMEOUT);
+    // The first renewal has the shortest timeout. The next one follows after 200 seconds.
+    let renewals = r#"grpc_server_msg_sent_total{grpc_method="LeaseKeepAlive""#;
+    eventually("the first renewal", || {
+        (frozen.metric(renewals) + healthy.metric(renewals) > 0).then_some(())
+    });
+    frozen.pause();
+    assert!(holder.terminate().success(), "{}", holder.printed());
+    assert_eq!(healthy.client().prefix("a/", false).unwrap().count, 0);
+}
+
 /// Goal: the connections of `check` do not each wait for a probe. Method: an existing key ends the
 /// command before its load.
 #[test]

@@ -46,6 +46,9 @@ use crate::{failure::Failure, flags::number, go};
 const DEFAULT_TTL: i64 = 60;
 /// Pause before a participant reads its key again after an error or a cancelled watch.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Time for a read before the deletion of a key goes to the next endpoint. A member with a quorum
+/// usually replies sooner.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 const KEY_DELETED: &str = "its key was deleted, or its lease has expired or was revoked";
 
 /// A lease that is kept alive, with the client of the command.
@@ -233,6 +236,16 @@ impl Session {
 
     /// Deletes the key of this participant. Returns false if it was lost before.
     async fn delete_key(&self, participant: &ParticipantKey) -> Result<bool, Failure> {
+        // The member may have failed since the last renewal. A repeated deletion would not show
+        // whether the key existed, so a read selects the member first.
+        for _ in 1..self.context.global.endpoints.len() {
+            let channel = self.client.channel_number();
+            let read = get(&self.client, &participant.key);
+            match tokio::time::timeout(PROBE_TIME_MAX, read).await {
+                Ok(_) => break,
+                Err(_) => self.client.replace_channel(channel),
+            }
+        }
         let request = DeleteRangeRequest {
             key: participant.key.clone(),
             ..Default::default()
