@@ -1,6 +1,6 @@
 //! `lock` and `elect` report the loss of their key, whether they hold it or wait with it.
 
-use std::process::Command;
+use std::{ffi::OsStr, os::unix::ffi::OsStrExt, process::Command};
 
 use fated::pb::mvccpb::KeyValue;
 
@@ -55,6 +55,19 @@ fn a_holder_and_its_command_ignore_a_hangup_under_nohup() {
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn a_command_receives_a_binary_key_unchanged() {
+    let server = Server::single(&[]);
+    let output = Command::new(env!("CARGO_BIN_EXE_fatedctl"))
+        .env_clear()
+        .args(["--endpoints", &server.endpoint(), "lock"])
+        .arg(OsStr::from_bytes(b"a\xff"))
+        .args(["--", "/bin/sh", "-c", "printf %s \"$ETCD_LOCK_KEY\""])
+        .output()
+        .unwrap();
+    assert!(output.stdout.starts_with(b"a\xff/"), "{output:?}");
 }
 
 #[test]

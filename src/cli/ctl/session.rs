@@ -6,9 +6,9 @@
 
 use std::{
     convert::Infallible,
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     io::{self, ErrorKind},
-    os::unix::process::ExitStatusExt,
+    os::unix::{ffi::OsStrExt, process::ExitStatusExt},
     process::ExitStatus,
     time::Duration,
 };
@@ -196,7 +196,7 @@ impl Session {
         let _hangup = listen_for_hangup();
         let spawned = process
             .args(&command[1..])
-            .env("ETCD_LOCK_KEY", &*key)
+            .env("ETCD_LOCK_KEY", OsStr::from_bytes(&participant.key))
             .env("ETCD_LOCK_REV", participant.header.revision.to_string())
             .spawn();
         let lost = |cause: &str| {
