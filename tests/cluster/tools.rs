@@ -207,6 +207,24 @@ fn a_mirror_splits_a_rejected_transaction() {
     assert_eq!(copy.client().prefix("a", false).unwrap().count, 0);
 }
 
+#[test]
+fn a_mirror_copies_the_largest_value() {
+    let server = Server::single(&["--max-request-bytes=16384"]);
+    let (client, endpoint) = (server.client(), server.endpoint());
+    let is_accepted = |size: &usize| client.put("p/a", "x".repeat(*size)).is_ok();
+    let size = (0..16384).rev().find(is_accepted).unwrap();
+    let flags = ["--prefix=p/", "--dest-prefix=c/", "--rev=2", &endpoint];
+    let command = [
+        "--endpoints",
+        &endpoint,
+        "--dial-timeout=60s",
+        "make-mirror",
+    ];
+    let _mirror = Tool::start(&[command, flags].concat());
+    let copy = eventually("the copy", || client.get("c/a").ok()?);
+    assert_eq!(copy.len(), size);
+}
+
 /// Goal: a mirror does not overwrite its own source.
 #[test]
 fn a_mirror_into_its_source_is_rejected() {

@@ -349,7 +349,13 @@ async fn send(to: &Client, operations: Vec<RequestOp>) -> Result<(), Failure> {
                 let (first, second) = batch.split_at(batch.len() / 2);
                 pending.extend([second, first]);
             }
-            Err(status) => return Err(status.into()),
+            Err(status) => match &batch[0].request {
+                // The largest value that a put accepts does not fit into a transaction.
+                Some(Request::RequestPut(put)) if needs_split(&status) => {
+                    to.call(put.clone()).await?;
+                }
+                _ => return Err(status.into()),
+            },
         }
     }
     Ok(())
