@@ -6,6 +6,7 @@
 
 use std::{
     fs, io,
+    net::Ipv6Addr,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -34,7 +35,7 @@ const JOIN_DELAY: Duration = Duration::from_secs(3);
 #[derive(Args, Clone, Debug)]
 pub struct DropMembers {
     /// Hosts of the members' peer URLs, in the order of removal
-    #[arg(value_name = "HOST", required = true)]
+    #[arg(value_name = "HOST", required = true, value_parser = parse_host)]
     hosts: Vec<String>,
     /// Succeed without a cluster if the resolver replies that none of the hosts has an address
     #[arg(long)]
@@ -209,6 +210,19 @@ async fn list_peers(
     Ok(list)
 }
 
+/// Parses a host. Rejects a URL, a port or a list, which would match no member and so succeed.
+fn parse_host(text: &str) -> Result<String, &'static str> {
+    let host = text.trim().trim_matches(['[', ']']);
+    let is_separator = |it: char| it.is_whitespace() || ":/,".contains(it);
+    let address = host
+        .split_once('%')
+        .map_or(host, |(address, _zone)| address);
+    if host.is_empty() || (host.contains(is_separator) && address.parse::<Ipv6Addr>().is_err()) {
+        return Err("give one host name or IP address, without a scheme or a port");
+    }
+    Ok(host.to_owned())
+}
+
 /// Returns true if a peer URL of the member has this host.
 fn has_host(member: &Member, host: &str) -> bool {
     let urls = member.peer_ur_ls.iter();
@@ -235,6 +249,27 @@ fn set_aside(directory: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn arguments_that_match_no_host_are_rejected() {
+        for text in [
+            "",
+            "m1:2380",
+            "http://m1",
+            "m1,m2",
+            "m1 m2",
+            "[fd00::1]:2380",
+        ] {
+            assert!(parse_host(text).is_err(), "{text}");
+        }
+        for (text, host) in [
+            ("m1.peers\r", "m1.peers"),
+            ("[fd00::1]", "fd00::1"),
+            ("fe80::1%eth0", "fe80::1%eth0"),
+        ] {
+            assert_eq!(parse_host(text).unwrap(), host);
+        }
+    }
 
     #[test]
     fn hosts_match_completely() {
