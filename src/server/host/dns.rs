@@ -50,8 +50,7 @@ pub(crate) struct DnsClient {
 impl DnsClient {
     /// Reads the system's configuration. `server` replaces its name servers unless it is empty.
     pub(crate) fn new(server: &str) -> Result<Self, String> {
-        let text = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-        let mut found = Self::read(&text);
+        let mut found = Self::read(&read_system_file(RESOLV_CONF));
         if !server.is_empty() {
             let resolved = resolve_address(server);
             found.servers =
@@ -145,6 +144,12 @@ impl DnsClient {
         }
         Err(last_error)
     }
+}
+
+/// Returns the text of a configuration file of the system, which is empty if it cannot be read.
+/// Its comments may have any encoding.
+pub(super) fn read_system_file(path: &str) -> String {
+    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
 }
 
 /// Sends a request to one server. Returns `None` if the name has no such records.
@@ -359,6 +364,14 @@ pub(crate) mod tests {
         );
         assert_eq!(found.names("a."), ["a"]);
         assert_eq!(DnsClient::read("").names("a"), ["a"]);
+    }
+
+    #[test]
+    fn a_comment_in_another_encoding_hides_no_setting() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, b"# ge\xe4ndert\nnameserver 10.0.0.1\n").unwrap();
+        let text = read_system_file(file.path().to_str().unwrap());
+        assert_eq!(DnsClient::read(&text).servers.len(), 1);
     }
 
     /// Goal: an incomplete domain is found in the search domains of the machine.

@@ -1,17 +1,16 @@
 //! Looks up the host names of an address in `/etc/hosts` or in DNS.
 
-use std::{fs, net::IpAddr};
+use std::net::IpAddr;
 
 use simple_dns::{TYPE, rdata::RData};
 
-use super::dns::{DnsClient, name_to_string};
+use super::dns::{DnsClient, name_to_string, read_system_file};
 
 const HOSTS_PATH: &str = "/etc/hosts";
 
 /// Returns all names of an address. May block on name servers.
 pub fn lookup(address: IpAddr) -> Result<Vec<String>, String> {
-    let hosts_file_names =
-        hosts_file_names(&fs::read_to_string(HOSTS_PATH).unwrap_or_default(), address);
+    let hosts_file_names = hosts_file_names(&read_system_file(HOSTS_PATH), address);
     if !hosts_file_names.is_empty() {
         return Ok(hosts_file_names);
     }
