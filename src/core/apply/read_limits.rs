@@ -123,7 +123,10 @@ impl Callers {
         let limited = || {
             let max = cost_max();
             let bytes = max.bytes.min(self.bytes_left);
-            ReadBudget::new(ReadCost { bytes, ..max })
+            // The estimate cannot cover all keys: a count also examines each leaf of the index that
+            // the earlier operations of its transaction have changed.
+            let keys = max.keys.saturating_mul(2);
+            ReadBudget::new(ReadCost { keys, bytes })
         };
         is_awaited.then(|| match body {
             Some(Body::Txn(txn)) if is_counted_txn(txn) => limited(),
