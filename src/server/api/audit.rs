@@ -257,7 +257,13 @@ impl AuditLog {
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union
             && let Some(watches) = self.watches().get_mut(&stream)
         {
-            watches.requests.push_back(create.clone());
+            // The memory of a client counts only the keys. Its list of filters can take megabytes.
+            watches.requests.push_back(WatchCreateRequest {
+                key: create.key.clone(),
+                range_end: create.range_end.clone(),
+                start_revision: create.start_revision,
+                ..WatchCreateRequest::default()
+            });
         }
     }
 
@@ -525,12 +531,14 @@ mod tests {
         audit.on_stream(stream, &client());
         let create = WatchCreateRequest {
             key: "w".into(),
+            filters: vec![1; 1000],
             ..Default::default()
         };
         let request = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
         audit.on_stream_request(stream, &request);
+        assert!(audit.watches()[&stream].requests[0].filters.is_empty());
         let response = Box::new(rpc::WatchResponse {
             created: true,
             canceled: true,
