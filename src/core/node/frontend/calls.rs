@@ -56,6 +56,10 @@ impl Frontend {
                 if awaits_estimate {
                     cx.send(Mail::Applier(ApplierInput::CallEnded { call }));
                 }
+                // The API layer does not repeat this call, so the snapshot would stay pinned.
+                if let Request::SnapshotClose { id } = *inner {
+                    cx.send(Mail::Snapshots(SnapshotsInput::Close { call: None, id }));
+                }
                 let result = Err(error);
                 return cx.emit(Effect::Reply { call, result });
             }

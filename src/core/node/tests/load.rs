@@ -168,6 +168,29 @@ fn an_overloaded_member_renews_leases() {
     }
 }
 
+/// Goal: a download that ends while all slots for calls are taken leaves no pinned snapshot.
+#[test]
+fn a_rejected_close_releases_its_snapshot() {
+    let admission = AdmissionLimits {
+        calls_max: 4,
+        vital_max: 0,
+        ..AdmissionLimits::default()
+    };
+    let mut world = crowded(NodeConfig {
+        admission,
+        ..NodeConfig::default()
+    });
+    let Ok(Response::SnapshotOpened { id, .. }) = world.call(0, Request::SnapshotOpen) else {
+        panic!("no snapshot is opened");
+    };
+    (0..4).for_each(|_| _ = world.send(0, Request::Put(put("k", "v"))));
+    let closed = world.call(0, Request::SnapshotClose { id });
+    assert_eq!(closed, Err(ApiError::TooManyRequests));
+    world.run_for(SECOND);
+    let read = world.call(0, Request::SnapshotRead { id, cursor: None });
+    assert_eq!(read, Err(ApiError::Canceled));
+}
+
 #[test]
 fn pending_proposal_bytes_are_limited() {
     let limits = AdmissionLimits {
