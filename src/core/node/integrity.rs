@@ -42,6 +42,8 @@ pub struct Integrity {
     last_broadcast: LogIndex,
     /// Reports at indexes this member has not applied, and at indexes under dispute.
     reports: BTreeMap<LogIndex, BTreeMap<MemberId, u64>>,
+    /// Indexes whose own hash was broadcast after a difference. They outlast evicted reports, or
+    /// two members could answer each other's broadcasts endlessly.
     disputed: BTreeSet<LogIndex>,
     corrupt: bool,
 }
@@ -109,6 +111,9 @@ impl Integrity {
             .collect();
         for index in due {
             self.compare(index, cx);
+        }
+        while (self.disputed.first()).is_some_and(|first| self.hash_at(*first).is_none()) {
+            self.disputed.pop_first();
         }
     }
 
@@ -308,5 +313,26 @@ mod tests {
             assert!(!is_corrupt_after(input));
         }
         assert!(is_corrupt_after(report(2, 3, 31)));
+    }
+
+    /// Goal: disputes that an absent voter leaves open do not collect without a limit.
+    #[test]
+    fn a_dispute_ends_with_the_hash_of_its_index() {
+        let voters = (1..=3).map(MemberId::new).collect();
+        let mut integrity = Integrity::new(MemberId::new(1), voters, LogIndex::new(1), 10);
+        let report = IntegrityInput::Report {
+            from: MemberId::new(2),
+            index: LogIndex::new(1),
+            hash: 11,
+        };
+        let applied = IntegrityInput::Applied {
+            index: LogIndex::new(1 + HASH_HISTORY_MAX as u64),
+            hashes: vec![20; HASH_HISTORY_MAX],
+        };
+        for (input, disputes) in [(report, 1), (applied, 0)] {
+            Outbox::of(Instant::ZERO, |cx| integrity.on_input(input, cx));
+            integrity.check();
+            assert_eq!(integrity.disputed.len(), disputes);
+        }
     }
 }
