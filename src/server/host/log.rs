@@ -11,7 +11,7 @@ use std::{
     io::{self, Write},
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU8, AtomicU64, Ordering},
+        atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering},
         mpsc::{Receiver, SyncSender, sync_channel},
     },
     thread,
@@ -37,6 +37,9 @@ pub use super::rotate::Rotation;
 
 /// Lines queued for the writer thread. Further lines are dropped and counted.
 const LINES_QUEUED_MAX: usize = 8192;
+/// Memory of the queued lines from which further ones are dropped and counted. One line can have
+/// the size of a request, for example with a peer URL.
+const BYTES_QUEUED_MAX: usize = 16 * 1024 * 1024;
 /// Queued writes of [`RecordWriter`]. Further writes block the caller.
 const RECORDS_QUEUED_MAX: usize = 16;
 
@@ -71,6 +74,8 @@ pub struct Log {
     rank_min: Arc<AtomicU8>,
     format: LogFormat,
     lines: SyncSender<WriterCommand>,
+    /// Capacity in bytes of the lines that are not written yet.
+    queued_bytes: Arc<AtomicUsize>,
     dropped: Arc<AtomicU64>,
     /// Another file that [`Log::reopen`] reopens together with the log.
     records: Arc<OnceLock<RecordWriter>>,
@@ -92,7 +97,7 @@ impl RecordWriter {
         let (lines, commands) = sync_channel(RECORDS_QUEUED_MAX);
         thread::Builder::new()
             .name("records".to_owned())
-            .spawn(move || write_lines(&commands, sinks, lost))
+            .spawn(move || write_lines(&commands, sinks, lost, None))
             .map_err(super::thread_limit::spawn_error)?;
         Ok(Self(lines))
     }
@@ -139,14 +144,17 @@ impl Log {
 
     fn with_sinks(level_min: LogLevel, format: LogFormat, sinks: Vec<LogSink>) -> io::Result<Self> {
         let (lines, commands) = sync_channel(LINES_QUEUED_MAX);
+        let queued_bytes = Arc::new(AtomicUsize::new(0));
+        let queued = Arc::clone(&queued_bytes);
         thread::Builder::new()
             .name("log".to_owned())
-            .spawn(move || write_lines(&commands, sinks, None))
+            .spawn(move || write_lines(&commands, sinks, None, Some(&*queued)))
             .map_err(super::thread_limit::spawn_error)?;
         Ok(Self {
             rank_min: Arc::new(AtomicU8::new(rank(level_min))),
             format,
             lines,
+            queued_bytes,
             dropped: Arc::default(),
             records: Arc::default(),
         })
@@ -274,7 +282,10 @@ impl Log {
             );
         }
         render(&mut text, self.format, wall, level, caller, message, fields);
-        if self.lines.try_send(WriterCommand::Line(text)).is_err() {
+        let bytes = text.capacity();
+        let is_full = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed) >= BYTES_QUEUED_MAX;
+        if is_full || self.lines.try_send(WriterCommand::Line(text)).is_err() {
+            self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             self.dropped.fetch_add(dropped + 1, Ordering::Relaxed);
         }
     }
@@ -328,6 +339,7 @@ fn write_lines(
     commands: &Receiver<WriterCommand>,
     mut sinks: Vec<LogSink>,
     lost: Option<IntCounter>,
+    queued_bytes: Option<&AtomicUsize>,
 ) {
     // A write that has failed may have left part of a line.
     let mut has_failed = vec![false; sinks.len()];
@@ -356,6 +368,9 @@ fn write_lines(
                         lost.inc_by(text.lines().count() as u64);
                     }
                     let _ = io::stderr().write_all(text.as_bytes());
+                }
+                if let Some(queued_bytes) = queued_bytes {
+                    queued_bytes.fetch_sub(text.capacity(), Ordering::Relaxed);
                 }
             }
             WriterCommand::Flush(done) => {
@@ -566,6 +581,21 @@ mod tests {
         assert_eq!(text.lines().count(), 1);
         assert!(text.contains("\terror\thost/log.rs:"), "{text}");
         assert!(text.ends_with("\ttwo\\nlines\t{\"k\": \"v\"}\n"));
+    }
+
+    #[test]
+    fn queued_lines_are_limited_by_size() {
+        let text = logged(LogLevel::Info, LogFormat::Json, |log| {
+            let queued = &log.queued_bytes;
+            queued.store(BYTES_QUEUED_MAX, Ordering::Relaxed);
+            log.info("first", &[]);
+            queued.fetch_sub(BYTES_QUEUED_MAX, Ordering::Relaxed);
+            log.info("second", &[]);
+            log.flush();
+            assert_eq!(queued.load(Ordering::Relaxed), 0);
+        });
+        assert!(!text.contains("first") && text.contains("second"), "{text}");
+        assert!(text.contains(r#""dropped":1"#), "{text}");
     }
 
     /// Goal: reopening creates a new file after the old one was renamed, and no lines are lost.
