@@ -351,12 +351,13 @@ impl ProxyWatches {
         }
         if response.created {
             source.on_created(revision, out.now);
-            let synced = source.synced;
+            // A pending request may have been lost with an earlier stream of this source.
+            let needs_progress = !source.synced || !source.progress_watches.is_empty();
             let watches: Vec<WatchKey> = source.watches.iter().copied().collect();
             watches
                 .into_iter()
                 .for_each(|key| self.confirm_watch_created(key, out));
-            if !synced {
+            if needs_progress {
                 out.effects.push(ProxyEffect::Progress { source: id });
             }
         } else if response.events.is_empty() {

@@ -195,6 +195,32 @@ fn cancellations_repeat_a_progress_request_once() {
     assert_eq!(delivered(tried.watch_event(source, progress(9))).len(), 1);
 }
 
+#[test]
+fn a_progress_request_is_repeated_after_a_failure_or_a_compaction() {
+    for is_compacted in [false, true] {
+        let mut tried = TestProxy::new(settings());
+        let (mut source, _) = opened(&tried.watch(1, 0))[0];
+        tried.watch_event(source, created(9));
+        tried.request(1, RequestUnion::ProgressRequest(WatchProgressRequest {}));
+        if is_compacted {
+            let compacted = WatchResponse {
+                canceled: true,
+                compact_revision: 10,
+                ..WatchResponse::default()
+            };
+            source = opened(&tried.watch_event(source, compacted))[0].0;
+        } else {
+            let failure = UpstreamError::Lost;
+            tried.step(vec![ProxyEvent::Unwatched { source, failure }]);
+        }
+        tried.wait(20);
+        let effects = tried.watch_event(source, created(9));
+        assert!(matches!(effects[..], [ProxyEffect::Progress { .. }]));
+        let effects = tried.watch_event(source, progress(10));
+        assert_eq!(delivered(effects), [(1, vec![])]);
+    }
+}
+
 /// Goal: a stream reports a revision only if all its watches have reached it, including those
 /// created while the progress was requested.
 #[test]

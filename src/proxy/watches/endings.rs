@@ -28,6 +28,7 @@ impl ProxyWatches {
             return;
         };
         for (id, watch) in source.watches {
+            self.restart_progress(id, out.now);
             let stream = self
                 .streams
                 .get_mut(&id)
@@ -218,6 +219,7 @@ impl ProxyWatches {
         for (key, source, is_compacted) in outdated {
             if let Some(source) = source {
                 self.sources.leave(source, key, out);
+                self.restart_progress(key.0, out.now);
             }
             let canceled = WatchResponse {
                 watch_id: key.1.get(),
