@@ -355,7 +355,9 @@ impl Proxy {
             self.cache.on_unknown_write(out.now);
         }
         let header = result.as_ref().ok().and_then(response_header);
-        let is_outdated = header.is_some_and(|header| header.revision < self.revision_min());
+        // After a failover, the member may lack the revision that the first chunk has fixed.
+        let is_outdated = header.is_some_and(|header| header.revision < self.revision_min())
+            || (matches!(result, Err(ApiError::FutureRev)) && purpose.continues_range());
         if is_outdated && let Some(range) = first_serializable_range(&mut request) {
             range.serializable = false;
             let endpoints = &self.endpoints;

@@ -86,6 +86,12 @@ pub(super) struct CompletedRequest {
 }
 
 impl RequestPurpose {
+    /// Returns true if the request reads the revision of an earlier chunk of a RangeStream.
+    pub fn continues_range(&self) -> bool {
+        matches!(self, Self::Count(..))
+            || matches!(self, Self::Chunk(_, chunk) if chunk.after.is_some())
+    }
+
     fn call(&self) -> Option<CallId> {
         match self {
             Self::Call(call)

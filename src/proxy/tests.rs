@@ -599,6 +599,27 @@ fn a_stream_with_negative_numbers_has_chunks_of_one_revision() {
 }
 
 #[test]
+fn a_later_chunk_waits_for_a_member_that_lags() {
+    let mut proxy = TestProxy::new(settings());
+    let chunk = RangeChunk {
+        request: RangeRequest {
+            revision: 7,
+            serializable: true,
+            ..RangeRequest::default()
+        },
+        after: Some(Bytes::from_static(b"k")),
+        keys_max: 10,
+    };
+    let (call, effects) = proxy.call(Identity::Anonymous, Request::RangeChunk(chunk));
+    let future = UpstreamError::Said(ApiError::FutureRev);
+    let (ask, _, request) = sent_request(&proxy.step(failed(sent_request(&effects).0, future)));
+    assert!(matches!(request, Request::Range(range) if range.revision == 7 && !range.serializable));
+    // The cluster was set back, so the read is not repeated again.
+    let effects = proxy.step(failed(ask, future));
+    assert_eq!(replies(&effects), [(call, Err(ApiError::FutureRev))]);
+}
+
+#[test]
 fn a_chunk_of_large_values_is_limited_in_bytes() {
     let mut proxy = TestProxy::new(settings());
     let chunk = RangeChunk {
