@@ -137,6 +137,8 @@ impl PasswordHasher {
             false => &self.work,
         };
         let cache = Arc::clone(&self.verified);
+        // No limit counts the memory of an operation, which stays queued after a cancellation.
+        let password: Vec<u8> = password.bytes().take(PASSWORD_BYTES_MAX).collect();
         // The thread updates the cache, because in a long queue most calls reach their deadline
         // during the comparison. Their retries would otherwise keep the queue long.
         let work = move || {
@@ -310,6 +312,11 @@ mod tests {
         let hash = passwords.hash(longest.clone()).await.unwrap();
         let verified = passwords.verify(longest, Some(hash.as_bytes())).await;
         assert!(verified.unwrap());
+        for (prefix_bytes, is_match) in [(72, true), (71, false)] {
+            let longer = "x".repeat(prefix_bytes) + "\u{e9}";
+            let verified = passwords.verify(longer, Some(hash.as_bytes())).await;
+            assert_eq!(verified.unwrap(), is_match);
+        }
         let rejection = passwords.hash("x".repeat(73)).await.unwrap_err();
         assert_eq!(
             rejection.message(),
