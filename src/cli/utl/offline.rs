@@ -50,8 +50,6 @@ pub(super) const LAST_WRITE_LOST: &str =
     "the member has dropped an incomplete last write, and waits for the members that may have it";
 /// Error text for a directory whose store is absent or empty.
 const STORE_LOST: &str = "the data directory holds a log but no store";
-/// Number of entries that are applied before a commit.
-const ENTRIES_PER_COMMIT: usize = 1000;
 
 /// Directories of a stopped member.
 #[derive(Args, Clone, Debug)]
@@ -235,7 +233,8 @@ impl OfflineMember<ReadOnlyStore> {
         if has_entries && lacks_members(&self.store) {
             return Err(Fault::Log(STORE_LOST.to_owned()));
         }
-        replay(&self.store, self.log.as_ref(), |_, _| {})
+        // Each commit copies all earlier ones, and frees no memory.
+        replay(&self.store, self.log.as_ref(), usize::MAX, |_, _| {})
     }
 
     /// Returns the reason why the store may lack acknowledged writes, if there is one.
@@ -306,6 +305,7 @@ pub(super) fn lacks_members(store: &impl Backend) -> bool {
 pub fn replay<B: Backend>(
     store: &B,
     log: Option<&RecoveredLog>,
+    entries_per_commit: usize,
     mut on_applied: impl FnMut(&Entry, &AppliedEntry),
 ) -> Result<StateMachine<B>, Fault> {
     let mut machine = StateMachine::load(store.clone(), 1)?;
@@ -322,7 +322,7 @@ pub fn replay<B: Backend>(
             break;
         }
         on_applied(entry, &machine.apply(entry, kernel::Instant::ZERO)?);
-        if (at + 1) % ENTRIES_PER_COMMIT == 0 {
+        if (at + 1).is_multiple_of(entries_per_commit) {
             machine.commit_now()?;
         }
     }

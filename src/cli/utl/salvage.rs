@@ -35,6 +35,8 @@ use super::{
 
 /// Bytes of one commit to the temporary store.
 const BATCH_BYTES: usize = 16 << 20;
+/// Number of entries of the log that are applied before a commit to the temporary store.
+const ENTRIES_PER_COMMIT: usize = 1000;
 
 /// Saves the intact records of a damaged member as a snapshot, and lists the lost keys
 ///
@@ -155,11 +157,12 @@ impl Salvage {
             let last = log.entries.last().map(|entry| entry.id.index);
             log.hard_state.commit = last.unwrap_or(log.hard_state.commit);
         }
-        let machine = offline::replay(store, log.as_ref(), |entry, outcome| {
-            if !report.incomplete.is_empty() {
-                replay::print_if_uncertain(entry, outcome);
-            }
-        })?;
+        let machine =
+            offline::replay(store, log.as_ref(), ENTRIES_PER_COMMIT, |entry, outcome| {
+                if !report.incomplete.is_empty() {
+                    replay::print_if_uncertain(entry, outcome);
+                }
+            })?;
         if machine.applied() != applied && was_empty {
             println!(
                 "warning: the store was lost, so the file has only the writes of the log; if the \
