@@ -490,6 +490,29 @@ fn keys_are_reverted_to_a_time_before_a_loss_of_data() {
     assert_eq!(server.client().get("a").unwrap(), Some("good".into()));
 }
 
+/// Goal: a complete history is used for a time whose revision the backup does not show.
+#[test]
+fn keys_are_reverted_to_a_time_between_two_backups() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().display();
+    let [url, clock] = ["backup", "clock"].map(|name| format!("file://{path}/{name}"));
+    let server = Server::single(&[&format!("--audit-log={path}/audit.log")]);
+    let endpoints = format!("--endpoints={}", server.endpoint());
+    let put_and_save = |value: &str, url: &str| {
+        let revision = put(&server.client(), "a", value);
+        assert_eq!(Tool::run(&[&endpoints, "snapshot", "backup", url]).0, 0);
+        await_revision(&[url], revision)
+    };
+    put_and_save("early", &url);
+    // The end of this list is a time between two writes.
+    let list = put_and_save("good", &clock);
+    put_and_save("bad", &url);
+    let to = format!("--to-time={}", list.split_whitespace().next_back().unwrap());
+    let (code, text) = Tool::run(&[&endpoints, "revert", "a", "-y", &to, "--backup-url", &url]);
+    assert_eq!(code, 0, "{text}");
+    assert_eq!(server.client().get("a").unwrap(), Some("good".into()));
+}
+
 /// Goal: the first snapshot does not wait for a long batch interval.
 #[test]
 fn a_backup_limits_the_batch_interval() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fated_backup::{Catalog, RestoreTarget, time_text};
+use fated_backup::{Catalog, Moment, RestorableRange, RestoreTarget, time_text};
 use fated_client::Client;
 use fated_core::{
     backend::View,
@@ -90,7 +90,9 @@ impl RangeReader<'_> {
             (revision, moment.target(), backup)
         {
             let opened = self.open_backup(url, key, moment).await?;
-            if opened.overrides_history(time_ms, revision) {
+            if !opened.is_outside(time_ms, revision)
+                && !self.has_reached(&opened.ends_around(time_ms)).await?
+            {
                 return self.read_backup(opened, moment).await;
             }
         }
@@ -148,6 +150,18 @@ impl RangeReader<'_> {
         Ok(is_known.then_some(low))
     }
 
+    /// Returns true if there are moments, and the history shows at least the revision of each at
+    /// its time. After a restore or a loss of data, it shows an older one for the lost revisions.
+    async fn has_reached(&self, moments: &[Moment]) -> Result<bool, Failure> {
+        for moment in moments {
+            let shown = self.revision_at(moment.time_ms).await?;
+            if shown.is_none_or(|revision| revision < moment.revision) {
+                return Ok(false);
+            }
+        }
+        Ok(!moments.is_empty())
+    }
+
     /// Lists a backup. Fails if it has no timeline of this cluster and `--timeline` is not given.
     async fn open_backup(
         &self,
@@ -202,17 +216,33 @@ impl RangeReader<'_> {
 }
 
 impl ClusterBackup {
-    /// Returns true if the backup is used for a time at which the history shows `revision`.
-    ///
-    /// After a restore or a loss of data, the history lacks the lost revisions, and shows an older
-    /// one for their times. It therefore counts only for a time before or after the whole backup.
-    fn overrides_history(&self, time_ms: u64, revision: i64) -> bool {
+    /// Returns true if a time is before the whole backup, or if the time and the `revision` that
+    /// the history shows for it are after the whole backup.
+    fn is_outside(&self, time_ms: u64, revision: i64) -> bool {
         let ranges = || self.catalog.ranges();
         let last = ranges().next_back();
         let is_before = ranges().all(|range| time_ms < range.start.time_ms);
         let is_after = ranges().all(|range| range.end().time_ms < time_ms)
             && last.is_none_or(|range| range.end().revision <= revision);
-        !is_before && !is_after
+        is_before || is_after
+    }
+
+    /// Returns the ends of the ranges that contain a time, or else those of the two ranges of one
+    /// history between which it lies. A cluster that has them has lost no revision of that time.
+    fn ends_around(&self, time_ms: u64) -> Vec<Moment> {
+        let ranges = || self.catalog.ranges();
+        let ends: Vec<Moment> = ranges()
+            .filter(|range| (range.start.time_ms..=range.end().time_ms).contains(&time_ms))
+            .map(RestorableRange::end)
+            .collect();
+        let gap = ranges().zip(ranges().skip(1)).find(|(earlier, later)| {
+            (earlier.end().time_ms..later.start.time_ms).contains(&time_ms)
+                && later.continues(earlier)
+        });
+        match gap {
+            Some((earlier, later)) if ends.is_empty() => vec![earlier.end(), later.end()],
+            _ => ends,
+        }
     }
 }
 
