@@ -63,6 +63,8 @@ pub struct CallTracker {
     sizes: BTreeMap<CallId, usize>,
     /// Calls that arrived in the current turn, in order.
     arrived: Vec<(CallId, CallClass)>,
+    /// Requests of `arrived`.
+    requests: Vec<Request>,
     /// Those of `arrived` that authorization may hold.
     unprivileged: BTreeSet<CallId>,
     /// Calls that the member may reject because of their cost.
@@ -89,6 +91,7 @@ impl CallTracker {
     pub(super) fn on_turn(&mut self, events: &[Event]) {
         self.sizes.retain(|call, _| self.open.contains_key(call));
         self.arrived.clear();
+        self.requests.clear();
         self.unprivileged.clear();
         for event in events {
             match event {
@@ -110,6 +113,7 @@ impl CallTracker {
                     self.open.insert(*call, kind);
                     self.sizes.insert(*call, request.payload_bytes());
                     self.arrived.push((*call, kind));
+                    self.requests.push(request.clone());
                 }
                 Event::Cancel { call } => {
                     let was_open = self.open.remove(call).is_some();
@@ -269,6 +273,11 @@ impl Hosts {
         calls.before = Some(crowd);
         calls.is_only_voter = node.raft().conf_state().voters.len() == 1;
         calls.has_users = node.machine().auth().is_used();
+        // A put with `ignore_value` also counts with the stored value, which its class omits.
+        let copies = |request| node.machine().copied_bytes(request) > 0;
+        if crowd.proposal_bytes >= limits.proposal_bytes_max && calls.requests.iter().any(copies) {
+            (calls.unexplained).retain(|(kind, _)| !matches!(kind, CallClass::Write(_)));
+        }
         calls.check_unexplained(env, node.raft());
         if crowd.of_clients != open {
             let message = format!("m{at} counts {crowd:?}, and {open} calls wait for it");
