@@ -132,12 +132,7 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
         let alarms = bucket(&mut self.store, "alarm").map_err(|error| damaged(&error))?;
         for key in alarms.keys() {
             let alarm = AlarmMember::decode(&key[..]).map_err(|error| damaged(&error))?;
-            let request = AlarmRequest {
-                action: AlarmAction::Activate as i32,
-                member_id: alarm.member_id,
-                alarm: alarm.alarm,
-            };
-            apply(&mut machine, &command(Body::Alarm(request), None))?;
+            raise(&mut machine, &alarm)?;
         }
         Ok(machine)
     }
@@ -219,8 +214,30 @@ fn apply<B: Backend>(
         kind: EntryKind::Normal,
         data: command.encode_to_vec().into(),
     };
+    // In a deactivation, member 0 selects all members in fated, and only that id in etcd.
+    let kept = match &command.body {
+        Some(Body::Alarm(request))
+            if request.member_id == 0 && request.action() == AlarmAction::Deactivate =>
+        {
+            machine.alarms().list(request.alarm)
+        }
+        _ => Vec::new(),
+    };
     let applied = machine.apply(&entry, Instant::ZERO);
-    Ok(applied.map_err(EtcdError::conversion)?.result.err())
+    let error = applied.map_err(EtcdError::conversion)?.result.err();
+    for alarm in kept.iter().filter(|alarm| alarm.member_id != 0) {
+        raise(machine, alarm)?;
+    }
+    Ok(error)
+}
+
+fn raise<B: Backend>(machine: &mut StateMachine<B>, alarm: &AlarmMember) -> Result<(), EtcdError> {
+    let request = AlarmRequest {
+        action: AlarmAction::Activate as i32,
+        member_id: alarm.member_id,
+        alarm: alarm.alarm,
+    };
+    apply(machine, &command(Body::Alarm(request), None)).map(drop)
 }
 
 /// Returns true if early releases of a cluster version permit the rejected command. They do not

@@ -504,3 +504,24 @@ fn requests_that_etcd_rejects_have_no_effect() {
     assert!(bcrypt::verify("secret", std::str::from_utf8(hash).unwrap()).unwrap());
     assert!(machine.alarms().any(AlarmType::Nospace));
 }
+
+#[test]
+fn a_deactivation_for_member_zero_keeps_the_alarms_of_other_members() {
+    use rpc::alarm_request::AlarmAction::{Activate, Deactivate};
+
+    let changes = [(Activate, 0), (Activate, 7), (Deactivate, 0)];
+    let changes = changes.map(|(action, member_id)| {
+        request(EtcdAction::Alarm(rpc::AlarmRequest {
+            action: action as i32,
+            member_id,
+            alarm: AlarmType::Nospace as i32,
+        }))
+    });
+    let mut dir = TestDirectory::new();
+    dir.append(2, 6, &changes);
+    dir.append(2, 9, &puts(&["rejected"]));
+    let machine = dir.convert();
+    assert_eq!(keys(&machine), "");
+    let alarms = machine.alarms().list(0);
+    assert!(alarms.iter().map(|alarm| alarm.member_id).eq([7]));
+}
