@@ -13,7 +13,7 @@ use fated_core::{
     backend::{Backend, Bucket, View, WriteBatch},
     bolt::Source,
     check,
-    kernel::{ApiError, EntryId, Identity, Instant, LeaseId, Request, Term},
+    kernel::{ApiError, EntryId, Identity, Instant, LeaseId, Request, Term, UNREADABLE_HASH},
     membership::{Cluster, Version},
     raft::{Entry, EntryKind},
 };
@@ -378,7 +378,9 @@ fn to_auth_action(action: EtcdAction, cost: u32) -> Option<Action> {
         }
         EtcdAction::UserChangePassword(mut request) => {
             let password = std::mem::take(&mut request.password);
-            request.hashed_password = hash(password, &request.hashed_password)?;
+            // An invalid hash fails the change, except for a user without a password.
+            let hashed = hash(password, &request.hashed_password);
+            request.hashed_password = hashed.unwrap_or_else(|| UNREADABLE_HASH.to_owned());
             Action::UserChangePassword(request)
         }
         EtcdAction::UserDelete(request) => Action::UserDelete(request),

@@ -418,6 +418,16 @@ fn a_user_without_a_password_needs_no_valid_hash() {
     let mut dir = with_guest();
     dir.append(2, 10, &[by("root", 4, EtcdAction::UserAdd(request))]);
     assert!(dir.convert().auth().user("certified").is_some());
+    let before = dir.convert().auth().revision();
+    for (index, name, added) in [(11, "guest", 0), (12, "certified", 1)] {
+        let action = EtcdAction::UserChangePassword(rpc::AuthUserChangePasswordRequest {
+            name: name.to_owned(),
+            hashed_password: "!".to_owned(),
+            ..Default::default()
+        });
+        dir.append(2, index, &[by("root", 5, action)]);
+        assert_eq!(dir.convert().auth().revision(), before + added, "{name}");
+    }
 }
 
 /// Goal: a transaction that etcd may have acknowledged is not dropped.
