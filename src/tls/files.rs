@@ -132,14 +132,31 @@ impl RevokedSerials {
     }
 }
 
-/// Loads revocation lists: any number in PEM format, or one in DER format.
+/// Returns true if a revocation list in DER format begins anywhere in the bytes.
+fn contains_der_list(bytes: &[u8]) -> bool {
+    (0..bytes.len()).any(|at| {
+        // The start of a DER sequence longer than 127 bytes.
+        matches!(bytes[at..], [0x30, 0x81..=0x84, ..])
+            && CertificateRevocationList::from_der(&bytes[at..]).is_ok()
+    })
+}
+
+/// Loads revocation lists: any number in PEM format, or one in DER format. Ignores no damaged part,
+/// because the certificates on that list would be accepted.
 pub fn revoked(files: &[FileContent]) -> Result<LoadResult<Arc<RevokedSerials>>, String> {
     let mut revoked = RevokedSerials::default();
-    let mut ignored = Vec::new();
     for file in files {
         let pem = PemFile::read(&file.bytes);
-        ignored.extend(pem.damaged().iter().map(|damage| file.error_text(damage)));
+        if let Some(damage) = pem.damaged().first() {
+            return Err(file.error_text(damage));
+        }
         let lists = match pem.revocation_lists() {
+            Ok(_) if contains_der_list(&file.bytes) => {
+                return Err(file.error_text(
+                    "it has revocation lists in both PEM and DER format; convert each one to PEM \
+                     (openssl crl -inform DER) before you concatenate them",
+                ));
+            }
             Ok(lists) => lists,
             Err(error) => {
                 if CertificateRevocationList::from_der(&file.bytes).is_err() {
@@ -157,6 +174,43 @@ pub fn revoked(files: &[FileContent]) -> Result<LoadResult<Arc<RevokedSerials>>,
             revoked.0.extend(serials);
         }
     }
-    let value = Arc::new(revoked);
+    let (value, ignored) = (Arc::new(revoked), Vec::new());
     Ok(LoadResult { value, ignored })
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{
+        CertificateParams, CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair,
+        SerialNumber, date_time_ymd,
+    };
+
+    use super::*;
+
+    /// Goal: a file is loaded only if all of its revocation lists take effect.
+    #[test]
+    fn no_revocation_list_is_skipped() {
+        let issuer = Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
+        let params = CertificateRevocationListParams {
+            this_update: date_time_ymd(2020, 1, 1),
+            next_update: date_time_ymd(2021, 1, 1),
+            crl_number: SerialNumber::from(1_u64),
+            issuing_distribution_point: None,
+            revoked_certs: Vec::new(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        let list = params.signed_by(&issuer).unwrap();
+        let (pem, der) = (list.pem().unwrap().into_bytes(), list.der().to_vec());
+        let load = |first: &[u8], second: &[u8]| {
+            let (path, bytes) = (PathBuf::from("lists"), [first, second].concat());
+            revoked(&[FileContent { path, bytes }]).map(drop)
+        };
+        assert_eq!(load(&pem, &pem), Ok(()));
+        assert_eq!(load(&der, &[]), Ok(()));
+        let cut = load(&pem, &pem[..pem.len() / 2]).unwrap_err();
+        assert!(cut.contains("has no END line"), "{cut}");
+        for mixed in [load(&pem, &der), load(&der, &pem)] {
+            assert!(mixed.unwrap_err().contains("both PEM and DER"));
+        }
+    }
 }

@@ -128,8 +128,7 @@ impl TlsFiles {
         let pairs = self.server.iter().chain(&self.client);
         let pairs = pairs.flat_map(|pair| &pair.ignored);
         let trusted = self.trusted.iter().flat_map(|trusted| &trusted.ignored);
-        let revoked = self.revoked.iter().flat_map(|revoked| &revoked.ignored);
-        pairs.chain(trusted).chain(revoked)
+        pairs.chain(trusted)
     }
 
     /// Returns the certificates of both chains and the trusted CAs.
