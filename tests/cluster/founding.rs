@@ -41,10 +41,13 @@ fn members_bootstrap_by_the_discovery_service() {
         // The service has no authentication, so the user has no effect.
         "--discovery-user=name:password".to_owned(),
     ];
-    let mut lost = initial_member("early", home.path(), &flags);
+    let mut with_password = flags.clone();
+    with_password[0] = format!("--discovery-endpoints=user:hidden@{address}");
+    let mut lost = initial_member("early", home.path(), &with_password);
     lost.spawn();
     assert_eq!(lost.wait_exit(TIMEOUT).code(), Some(1));
-    lost.wait_log("discovery: size key not found", TIMEOUT);
+    let line = lost.wait_log("discovery: size key not found", TIMEOUT);
+    assert!(line.contains(&format!("[\"***@{address}\"]")), "{line}");
 
     let client = service.client();
     client.put("/_etcd/registry/t/_config/size", "2").unwrap();

@@ -73,9 +73,11 @@ pub(crate) fn join(
         };
         let found = service.join(member, own_urls).await;
         found.map_err(|reason| {
+            let redacted = redacted_endpoints(discovery);
+            let endpoints = Vec::from_iter(redacted.split(','));
             let fields = [
                 ("discovery-token", json!(REDACTED)),
-                ("discovery-endpoints", json!(discovery.endpoints)),
+                ("discovery-endpoints", json!(endpoints)),
                 ("error", json!(reason)),
             ];
             log.warn(
@@ -87,6 +89,17 @@ pub(crate) fn join(
             Fault::State(format!("failed to join discovery cluster ({reason})"))
         })
     })
+}
+
+/// Returns the comma-separated endpoints without passwords. The log recognizes those only after a
+/// scheme, and a comma in a password has split it into two endpoints.
+fn redacted_endpoints(discovery: &Discovery) -> String {
+    let endpoints = redact_url(&discovery.endpoints.join(",")).into_owned();
+    // An endpoint with a password may precede the first scheme.
+    match endpoints.rsplit_once('@') {
+        Some((_, rest)) => format!("{REDACTED}@{rest}"),
+        None => endpoints,
+    }
 }
 
 /// Creates a channel for each endpoint, which connects at its first use. Endpoints without a scheme
@@ -114,7 +127,11 @@ fn channels(
             });
         let (Some(endpoint), Some(is_secure)) = (endpoint, is_secure) else {
             let reason = "it must be host:port, http://host:port or https://host:port";
-            let text = format!("--discovery-endpoints: {}: {reason}", redact_url(text));
+            let value = match discovery.endpoints.iter().any(|it| it.contains('@')) {
+                true => redacted_endpoints(discovery),
+                false => redact_url(text).into_owned(),
+            };
+            let text = format!("--discovery-endpoints: {value}: {reason}");
             return Err(Fault::State(text));
         };
         let endpoint = endpoint
