@@ -374,6 +374,18 @@ fn joins_reject_conflicting_names_and_urls() {
     assert_voters(&cluster, 2);
 }
 
+/// Goal: a member that has first run without `--join` reports that it remains a separate cluster.
+#[test]
+fn a_single_member_with_data_warns_of_join() {
+    let mut cluster = Cluster::builder(1).start();
+    let mut single = cluster.joining_member();
+    let urls = single.plan_mut().join.take();
+    single.start();
+    single.plan_mut().join = urls;
+    single.restart();
+    single.wait_log("--join has no effect", TIMEOUT);
+}
+
 /// Goal: a member that has just joined does not return its empty store. Method: sends requests that
 /// need no quorum from its start on, as tools that read the status and health checks do.
 #[test]

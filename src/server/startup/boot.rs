@@ -260,9 +260,7 @@ fn identify_member(
         duplicates::reject_copy(config, &cluster, &node_config, access)?;
         duplicates::reject_split(config, &cluster, &node_config, access)?;
         duplicates::check_force(config, &cluster, &node_config, access)?;
-        if config.node.force_new_cluster {
-            log.warn("forcing restart member", &ids(&node_config));
-        }
+        warn_of_cluster_flags(config, &cluster, &node_config, log);
     } else if config.node.force_new_cluster {
         duplicates::record_unused_force(&config.data_dir, node_config.member, log)?;
     }
@@ -273,6 +271,20 @@ fn identify_member(
         node_config,
         remains,
     }))
+}
+
+/// Logs a warning if a member with data is forced, or has `--join` and no other member.
+fn warn_of_cluster_flags(config: &ServerConfig, cluster: &Cluster, node: &NodeConfig, log: &Log) {
+    if config.node.force_new_cluster {
+        log.warn("forcing restart member", &ids(node));
+    }
+    let has_join = !config.join.is_empty() && !config.join_options.is_fallback;
+    if has_join && cluster.members().map(|it| it.id).eq([node.member]) {
+        let message = "--join has no effect, because the data directory holds a cluster with only \
+                       this member; to join another cluster, stop this member and move its data \
+                       away";
+        log.warn(message, &ids(node));
+    }
 }
 
 fn is_restored(view: &View<Store>) -> Result<bool, Fault> {
