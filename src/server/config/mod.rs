@@ -158,6 +158,10 @@ impl ServerConfig {
         };
         let initial_cluster = match args.text("initial-cluster") {
             "" => single_member_cluster(name, &advertise_peer),
+            // As in etcd, the default follows the name, even if it is set explicitly.
+            "default=http://localhost:2380" if name != "default" => {
+                single_member_cluster(name, &advertise_peer)
+            }
             value => strip_userinfo(value)?,
         };
         let urls = ConfiguredUrls {
@@ -491,6 +495,16 @@ mod tests {
         };
         assert_eq!(config.node, defaults);
         assert_eq!(config.api, ApiLimits::default());
+    }
+
+    #[test]
+    fn the_default_initial_cluster_follows_the_name() {
+        let config = config(&[
+            "--name=a",
+            "--initial-advertise-peer-urls=http://h:1",
+            "--initial-cluster=default=http://localhost:2380",
+        ]);
+        assert_eq!(config.unwrap().initial_cluster, "a=http://h:1");
     }
 
     #[test]
