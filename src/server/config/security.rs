@@ -189,7 +189,8 @@ impl Security {
         protocol: &Protocol,
     ) -> Result<Option<TlsSettings>, String> {
         let clients = || urls.listen_client.iter().chain(urls.listen_http);
-        let is_configured = !args.text(CLIENT_FLAG_NAMES.certificate).is_empty();
+        let is_configured = !args.text(CLIENT_FLAG_NAMES.certificate).is_empty()
+            || args.bool(CLIENT_FLAG_NAMES.auto);
         for url in clients().filter(|url| !url.is_secure()) {
             let reason = "scheme is http or unix while key and cert files are present; ignoring \
                           key and cert files";
@@ -526,6 +527,7 @@ mod tests {
         let ignored = security(&["--cert-file=c", "--client-cert-auth"]).unwrap();
         assert_eq!(ignored.clients, None);
         assert_eq!(ignored.ignored.len(), 2);
+        assert_eq!(security(&["--auto-tls"]).unwrap().ignored.len(), 1);
     }
 
     #[test]
