@@ -220,7 +220,7 @@ mod tests {
         let mut body = track_response(body, UNARY, &share, &handle());
         assert_eq!(body.size_hint().exact(), Some(page.len() as u64));
         let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
-        assert_eq!(share.unsent.bytes(), page.len() - first.len());
+        assert_eq!(share.unsent.bytes(), page.len());
         assert!(!body.is_end_stream());
         let rest = body.collect().await.unwrap().to_bytes();
         assert!([first, rest].concat() == page);

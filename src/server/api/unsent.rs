@@ -6,7 +6,8 @@
 //!
 //! Invariant: the total is the sum over all connections of their unsent bytes, each up to
 //! its share. A connection with half of `--client-memory-bytes` counts twice. One connection
-//! therefore cannot exhaust the budget, and two with very large responses do.
+//! therefore cannot exhaust the budget, and two with very large responses do. A part counts in full
+//! until its last piece is taken, because the rest keeps its whole buffer in memory.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -164,6 +165,7 @@ impl UnsentBudget {
             owner,
             id,
             left: bytes,
+            counted: bytes,
             copies_pieces,
             transfer: Transfer::response(&share.activity),
         }
@@ -251,6 +253,8 @@ pub(super) struct UnsentResponse {
     owner: Arc<UnsentResponses>,
     id: u64,
     left: usize,
+    /// Bytes of the parts that are still stored, including the taken pieces of the first one.
+    counted: usize,
     copies_pieces: bool,
     transfer: Transfer,
 }
@@ -271,15 +275,17 @@ impl UnsentResponse {
         let parts = table.responses.get_mut(&self.id).ok_or_else(stall_error)?;
         let part = parts.front_mut().expect("bytes are left");
         let piece = part.split_to(part.len().min(bytes_max));
+        self.left -= piece.len();
+        let mut freed = 0;
         if part.is_empty() {
             parts.pop_front();
+            freed = std::mem::replace(&mut self.counted, self.left) - self.left;
         }
-        self.left -= piece.len();
         if self.left == 0 {
             table.responses.remove(&self.id);
         }
         table.progress += 1;
-        (self.budget).set_bytes(&self.owner, &table, self.owner.bytes() - piece.len());
+        (self.budget).set_bytes(&self.owner, &table, self.owner.bytes() - freed);
         drop(table);
         self.transfer.advance(piece.len());
         Ok(Some(match self.copies_pieces {
@@ -294,7 +300,7 @@ impl Drop for UnsentResponse {
         let mut table = self.owner.lock();
         if table.responses.remove(&self.id).is_some() && !mutant!("dropped-response-stays-counted")
         {
-            (self.budget).set_bytes(&self.owner, &table, self.owner.bytes() - self.left);
+            (self.budget).set_bytes(&self.owner, &table, self.owner.bytes() - self.counted);
         }
     }
 }
@@ -314,6 +320,18 @@ pub(super) mod tests {
     pub fn parts_of(shares: usize) -> Vec<Bytes> {
         static PART: [u8; 1 << 20] = [0; 1 << 20];
         vec![Bytes::from_static(&PART); shares * ClientLevel::limit() / PART.len()]
+    }
+
+    #[tokio::test]
+    async fn a_part_counts_until_its_last_piece_is_taken() {
+        let (budget, share) = (Arc::new(UnsentBudget::default()), ClientShare::new());
+        let mut response = budget.hold(&share, vec![Bytes::from_static(&[0; 100]); 2]);
+        for counted in [200, 100, 100] {
+            assert!(response.take(99).unwrap().is_some());
+            assert_eq!((budget.bytes(), share.unsent.bytes()), (counted, counted));
+        }
+        drop(response);
+        assert_eq!((budget.bytes(), share.unsent.bytes()), (0, 0));
     }
 
     /// Goal: one connection with more than the whole budget blocks only its own large reads.
