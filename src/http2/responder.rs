@@ -23,6 +23,9 @@ use crate::framing::is_grpc;
 /// Time between a reply and the reset that stops the client from sending the rest of its request.
 /// Clients that receive both at once can report an error instead of the reply, as curl 7.88 does.
 const RESET_DELAY: Duration = Duration::from_millis(100);
+/// Size in bytes up to which data is copied when it has to wait. It may be a slice that keeps a
+/// large response in memory, and services send those in pieces of at most this size.
+const COPIED_BYTES_MAX: usize = 64 * 1024;
 
 /// Sender of the response to one stream. Dropping it resets an unfinished stream.
 pub(super) struct StreamResponder<P: CallPlan> {
@@ -163,12 +166,16 @@ pub(super) async fn send<P: CallPlan>(
 ) -> Result<(), StreamClosed> {
     // The whole buffer stays in memory until its last byte is sent.
     let buffer_bytes = data.len();
+    let mut may_be_slice = buffer_bytes <= COPIED_BYTES_MAX;
     loop {
         let count = poll_fn(|cx| {
             let mut state = shared.lock();
             let capacity = state.poll_send_capacity(stream, data.len(), cx);
             if capacity.is_pending() {
                 state.set_unsent_bytes(stream, buffer_bytes);
+                if std::mem::take(&mut may_be_slice) {
+                    data = Bytes::copy_from_slice(&data);
+                }
             }
             capacity
         });
@@ -194,5 +201,28 @@ impl<P: CallPlan> Drop for StreamResponder<P> {
         if state.streams.contains_key(&self.stream) {
             state.reset(self.stream, ErrorCode::Internal);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Waker};
+
+    use super::*;
+    use crate::{
+        DeferredBytes,
+        state::{Http2Stream, RequestSink},
+    };
+
+    #[test]
+    fn a_waiting_piece_does_not_keep_its_response() {
+        let shared = SharedConnection::<String>::new(DeferredBytes::default());
+        let without_window = Http2Stream::new(RequestSink::Discard, 0, None);
+        shared.lock().streams.insert(1, Box::new(without_window));
+        let response = Bytes::from(vec![7; 2 * COPIED_BYTES_MAX]);
+        let mut sending = pin!(send(&shared, 1, response.slice(COPIED_BYTES_MAX..), true));
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(sending.as_mut().poll(&mut cx).is_pending());
+        assert!(response.is_unique());
     }
 }
