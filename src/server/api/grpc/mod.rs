@@ -67,6 +67,9 @@ const SERVICE_NAMES: &[&str] = &[
 
 /// Number of messages of a streamed response that may wait for the client.
 const STREAM_QUEUE_MAX: usize = 1;
+/// Maximum size in bytes of a request for reflection, which has only a host and a name. Each
+/// response repeats it twice, and the stream keeps several copies that no limit counts.
+const REFLECTION_BYTES_MAX: usize = 2048;
 
 type GrpcResult<T> = Result<Outgoing<T>, Status>;
 /// Response of a server-streaming call.
@@ -121,8 +124,10 @@ static REFLECTION: LazyLock<tonic::service::Routes> = LazyLock::new(|| {
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let reason = "generated descriptors are valid";
-    tonic::service::Routes::new(builder().build_v1().expect(reason))
-        .add_service(builder().build_v1alpha().expect(reason))
+    let v1 = builder().build_v1().expect(reason);
+    let v1alpha = builder().build_v1alpha().expect(reason);
+    tonic::service::Routes::new(v1.max_decoding_message_size(REFLECTION_BYTES_MAX))
+        .add_service(v1alpha.max_decoding_message_size(REFLECTION_BYTES_MAX))
 });
 
 fn routes(handle: &Handle, bytes_max: usize) -> tonic::service::Routes {

@@ -142,3 +142,25 @@ async fn a_taken_message_does_not_count() {
     assert!(frame.into_data().unwrap().len() > MEBIBYTE.len());
     assert_eq!(memory.bytes(), 0);
 }
+
+#[tokio::test]
+async fn a_large_request_for_reflection_is_not_repeated() {
+    use tonic_reflection::pb::v1::{
+        ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
+        server_reflection_request::MessageRequest,
+    };
+
+    let fixture = fixture(ApiLimits::default()).await;
+    let mut client = ServerReflectionClient::new(fixture.channel().await);
+    for (host_bytes, is_served) in [(1000, true), (10_000, false)] {
+        let requests = tokio_stream::once(ServerReflectionRequest {
+            host: "h".repeat(host_bytes),
+            message_request: Some(MessageRequest::ListServices(String::new())),
+        });
+        let first = match client.server_reflection_info(requests).await {
+            Ok(responses) => responses.into_inner().message().await,
+            Err(status) => Err(status),
+        };
+        assert_eq!(matches!(first, Ok(Some(_))), is_served);
+    }
+}
