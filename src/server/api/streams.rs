@@ -10,9 +10,14 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamRequest};
+use fated_core::{
+    kernel::{ApiError, Credentials, Event, StreamId, StreamRequest},
+    watch::EXPIRED_TOKEN_FILTER,
+};
 use fated_http2::framing;
-use fated_proto::etcdserverpb::{self as rpc, watch_request::RequestUnion};
+use fated_proto::etcdserverpb::{
+    self as rpc, watch_create_request::FilterType, watch_request::RequestUnion,
+};
 use hyper::body::{Body as HttpBody, Frame};
 use tokio_stream::Stream;
 use tonic::Status;
@@ -26,6 +31,12 @@ use super::{
 /// Number of items for which an empty queue keeps memory. No limit counts it, and a client that has
 /// paused once would otherwise keep about 1 MB for as long as its stream.
 const QUEUE_ITEMS_KEPT: usize = 64;
+/// Filters of a watch that have an effect.
+const KNOWN_FILTERS: [i32; 3] = [
+    FilterType::Noput as i32,
+    FilterType::Nodelete as i32,
+    EXPIRED_TOKEN_FILTER,
+];
 
 impl Handle {
     /// Opens a watch stream. Returns one half that sends requests and one that receives responses.
@@ -65,7 +76,9 @@ impl StreamRequests {
             // the whole message in memory, with its unknown fields.
             create.key = Bytes::copy_from_slice(&create.key);
             create.range_end = Bytes::copy_from_slice(&create.range_end);
-            create.filters.shrink_to_fit();
+            // A filter takes four times its encoded size, and a request can have millions.
+            let known = KNOWN_FILTERS.into_iter();
+            create.filters = known.filter(|it| create.filters.contains(it)).collect();
             self.queue.lock().watches.on_create(create);
         }
         self.shared.on_stream_request(self.stream, &request);

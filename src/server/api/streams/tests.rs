@@ -81,6 +81,24 @@ async fn a_waiting_request_does_not_keep_its_message() {
 }
 
 #[tokio::test]
+async fn a_waiting_request_keeps_each_known_filter_once() {
+    let (handle, mut events) = handle();
+    let (requests, _items) = handle.open_stream(Credentials::default()).unwrap();
+    let with_filters = |filters| rpc::WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(rpc::WatchCreateRequest {
+            filters,
+            ..Default::default()
+        })),
+    };
+    requests.send(with_filters([7, 1].repeat(1000)));
+    assert!(matches!(events.try_recv(), Ok(Event::StreamOpened { .. })));
+    let Ok(Event::StreamItem { item, .. }) = events.try_recv() else {
+        panic!("the request is not sent");
+    };
+    assert_eq!(item, StreamRequest::Watch(with_filters(vec![1])));
+}
+
+#[tokio::test]
 async fn a_stream_credits_what_it_takes_and_closes_when_dropped() {
     let (handle, mut events) = handle();
     let (requests, items) = handle.open_stream(Credentials::default()).unwrap();
