@@ -9,6 +9,9 @@ use prost::Message;
 
 use super::{ApiError, AuthRequest, SnapshotId, StoreCursor};
 
+/// Memory of a decoded URL without its text, in bytes. An empty one has two when it is encoded.
+const URL_OVERHEAD_BYTES: usize = 32;
+
 /// A client request with a single response.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Request {
@@ -188,7 +191,8 @@ impl RequestProperties {
 }
 
 impl Request {
-    /// Returns the encoded size of the request, or 0 if it has only fields of a fixed size.
+    /// Returns the encoded size of the request, or 0 if it has only fields of a fixed size. Each
+    /// peer URL counts `URL_OVERHEAD_BYTES` more.
     #[doc(hidden)]
     pub fn payload_bytes(&self) -> usize {
         match self {
@@ -199,8 +203,12 @@ impl Request {
             Self::Put(request) => request.encoded_len(),
             Self::DeleteRange(request) => request.encoded_len(),
             Self::Txn(request) => request.encoded_len(),
-            Self::MemberAdd(request) => request.encoded_len(),
-            Self::MemberUpdate(request) => request.encoded_len(),
+            Self::MemberAdd(request) => {
+                request.encoded_len() + request.peer_ur_ls.len() * URL_OVERHEAD_BYTES
+            }
+            Self::MemberUpdate(request) => {
+                request.encoded_len() + request.peer_ur_ls.len() * URL_OVERHEAD_BYTES
+            }
             Self::Downgrade(request) => request.encoded_len(),
             Self::Prefixes(request) => request.encoded_len(),
             Self::Auth(request) => request.payload_bytes(),
@@ -279,6 +287,26 @@ impl Request {
             Self::Health | Self::Metrics => part(Vital).by_learners().open_to(Public),
             // The response only contains the error.
             Self::Invalid(..) => part(Vital).open_to(Public),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_urls_count_with_their_memory() {
+        let add = Request::MemberAdd(messages::MemberAddRequest {
+            peer_ur_ls: vec![String::new(); 1000],
+            is_learner: false,
+        });
+        let update = Request::MemberUpdate(messages::MemberUpdateRequest {
+            id: 1,
+            peer_ur_ls: vec![String::new(); 1000],
+        });
+        for request in [add, update] {
+            assert!(request.payload_bytes() >= 1000 * size_of::<String>());
         }
     }
 }
