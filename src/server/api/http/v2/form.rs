@@ -45,6 +45,11 @@ impl Form {
         }
     }
 
+    /// Returns the size of all values in bytes.
+    pub fn value_bytes(&self) -> usize {
+        self.0.iter().map(|(_, value)| value.len()).sum()
+    }
+
     /// Returns the first value of a field.
     pub fn first(&self, name: &str) -> Option<&[u8]> {
         let found = self

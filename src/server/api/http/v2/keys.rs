@@ -12,7 +12,7 @@ use super::{
     ExchangeError, add_cluster_header, add_index_headers, auth, error_page, form::Form, json,
     json_page, now, reject_method, run_listing, stats::StatsOperation, to_v2_error, waits, writes,
 };
-use crate::api::{Handle, grpc::GrpcServices};
+use crate::api::{Handle, estimates, grpc::GrpcServices};
 
 const METHODS: [Method; 5] = [
     Method::HEAD,
@@ -72,6 +72,8 @@ async fn execute(
     let (parts, body) = request.into_parts();
     let query = parts.uri.query().unwrap_or_default();
     let form = Form::read(&parts.method, &parts.headers, query, body).await;
+    // The values stay in memory while the request waits for its login or for other writes.
+    let _charge = estimates::charge_request(form.as_ref().map_or(0, Form::value_bytes));
     let operation = form.map_err(|reason| request_error(Code::InvalidForm, &reason));
     let path = Path::clean(key);
     let parse = |form| parse_operation(&parts.method, path.clone(), &form, now(services.handle()));
@@ -307,4 +309,31 @@ fn parse_operation(
 /// one that a node can store, so that the node does not expire.
 fn expiration_time(ttl: u64, now: i64) -> Option<i64> {
     now.checked_add(i64::try_from(ttl).ok()?.checked_mul(NANOS_PER_SECOND)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use http::header::CONTENT_TYPE;
+
+    use super::*;
+    use crate::api::{ApiLimits, shares::ClientShare};
+
+    #[tokio::test]
+    async fn a_waiting_write_counts_for_its_connection() {
+        let (events, _queue) = tokio::sync::mpsc::unbounded_channel();
+        let handle = Handle::new(events, ApiLimits::default());
+        let (services, memory) = (GrpcServices::new(handle.clone()), handle.client_memory());
+        let form = format!("value={}", "v".repeat(1 << 20));
+        let request = Incoming::put("/v2/keys/a")
+            .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+            .body(Body::new(Full::new(Bytes::from(form))))
+            .unwrap();
+        let share = ClientShare::with_account(Some(memory.open_account()));
+        let mut write = Box::pin(share.during(execute(&services, b"/a", request)));
+        assert!(write.as_mut().now_or_never().is_none());
+        assert_eq!(memory.bytes(), 1 << 20);
+        drop(write);
+        assert_eq!(memory.bytes(), 0);
+    }
 }
