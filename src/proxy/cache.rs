@@ -26,6 +26,8 @@ const AGE_MAX: Duration = Duration::from_millis(limits::PROXY_CACHE_MILLIS_MAX);
 const KEY_BYTES_MAX: usize = 4096;
 /// Number of writes above which a transaction empties the cache. Each write visits all responses.
 const TXN_WRITES_MAX: usize = 16;
+/// Memory of a decoded record in bytes, in addition to its encoded size.
+const RECORD_OVERHEAD_BYTES: usize = 96;
 
 /// Token digest of the client, and the encoded request.
 pub(super) type CacheKey = (Option<TokenDigest>, Bytes);
@@ -174,7 +176,8 @@ impl Cache {
         let hidden =
             |(written, where_): &(i64, CacheSpan)| *written > revision && where_.overlaps(&span);
         let is_old = revision < self.evicted_revision || self.written.iter().any(hidden);
-        let bytes = response.encoded_len() + key.1.len();
+        let bytes =
+            response.encoded_len() + response.kvs.len() * RECORD_OVERHEAD_BYTES + key.1.len();
         if is_old || bytes > bound!(limits::PROXY_CACHE_BYTES_MAX) / 8 {
             return;
         }
@@ -279,7 +282,10 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
-    use fated_proto::etcdserverpb::{PutRequest, ResponseHeader, ResponseOp};
+    use fated_proto::{
+        etcdserverpb::{PutRequest, ResponseHeader, ResponseOp},
+        mvccpb::KeyValue,
+    };
 
     use super::*;
 
@@ -311,6 +317,18 @@ mod tests {
             );
             assert_eq!(cache.order.len(), cached);
         }
+    }
+
+    #[test]
+    fn short_records_count_with_their_memory() {
+        let (mut cache, request) = (Cache::default(), RangeRequest::default());
+        let response = RangeResponse {
+            kvs: vec![KeyValue::default(); 1000],
+            ..RangeResponse::default()
+        };
+        let key = cache_key(None, &request);
+        cache.add(key, &request, &response, Instant::ZERO);
+        assert!(cache.bytes >= 1000 * size_of::<KeyValue>());
     }
 
     #[test]

@@ -42,7 +42,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("watch piece_bytes", 64, 2 << 10),
     ("records per_yield", 1, 8),
     ("PROXY_CACHE_RESPONSES_MAX", 1, 8),
-    ("PROXY_CACHE_BYTES_MAX", 512, 32 << 10),
+    ("PROXY_CACHE_BYTES_MAX", 2 << 10, 64 << 10),
     ("PROXY_WRITES_MAX", 1, 4),
     ("STREAM_WINDOW_BYTES", 512, 8 << 10),
     ("apply slice_keys", 1, 6),
