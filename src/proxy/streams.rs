@@ -39,6 +39,9 @@ pub(super) struct ClientStream {
     pub waiting: VecDeque<WatchRequest>,
     /// Encoded size of `waiting`.
     pub waiting_bytes: usize,
+    /// Number of consecutive requests that have arrived while four windows were unread. One
+    /// response can have that size, so a single request must not end the stream.
+    pub overfull_requests: usize,
     /// Pending progress request: the sources that have not responded, and the lowest revision so
     /// far. The set is empty while the request waits to be repeated.
     pub progress: Option<(BTreeSet<StreamId>, i64)>,

@@ -42,6 +42,8 @@ const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(20);
 const FILTERED_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Estimated memory overhead of a response in bytes, in addition to its encoded size.
 const RESPONSE_OVERHEAD_BYTES: u64 = 200;
+/// Memory of a decoded event in bytes, in addition to its encoded size.
+const EVENT_OVERHEAD_BYTES: u64 = 200;
 /// Size of the copies of one response, for watches with other starts or filters, from which on
 /// further such watches are suspended. Equals what resuming watches may reserve together.
 const COPIED_BYTES_MAX: u64 = 4 * limits::STREAM_WINDOW_BYTES;
@@ -82,6 +84,7 @@ impl ProxyWatches {
             creating: None,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
+            overfull_requests: 0,
             progress: None,
         };
         self.streams.insert(id, stream);
@@ -111,8 +114,12 @@ impl ProxyWatches {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
+        stream.overfull_requests = match stream.in_flight >= 4 * limits::STREAM_WINDOW_BYTES {
+            true => stream.overfull_requests + 1,
+            false => 0,
+        };
         // The client keeps sending requests without reading responses.
-        if stream.in_flight >= 4 * limits::STREAM_WINDOW_BYTES
+        if stream.overfull_requests > limits::PROXY_REQUESTS_MAX
             || stream.waiting.len() >= limits::PROXY_REQUESTS_MAX
             || stream.waiting_bytes >= limits::HELD_BYTES_MAX
         {
@@ -426,7 +433,9 @@ impl ProxyWatches {
         };
         let first = first.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let sized = |part: WatchResponse| {
-            let bytes = part.encoded_len() as u64 + RESPONSE_OVERHEAD_BYTES;
+            let overhead =
+                RESPONSE_OVERHEAD_BYTES + part.events.len() as u64 * EVENT_OVERHEAD_BYTES;
+            let bytes = part.encoded_len() as u64 + overhead;
             (Arc::new(part), bytes)
         };
         let parts: Vec<(Arc<WatchResponse>, u64)> = parts.into_iter().map(sized).collect();

@@ -180,3 +180,16 @@ fn a_response_that_is_too_large_is_not_read_again() {
         assert_eq!(tried.proxy.sources(), 0);
     }
 }
+
+/// Goal: small events fill the window with their memory. The stream ends only if its client keeps
+/// sending requests without reading them.
+#[test]
+fn many_small_events_block_a_stream() {
+    let mut tried = TestProxy::new(settings());
+    let source = watch_many(&mut tried, 1, 1)[0];
+    tried.watch_event(source, events(&vec![6; 100_000]));
+    assert_eq!(delivered(tried.watch_event(source, events(&[7]))), []);
+    let cancel = || RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 9 });
+    let ended = (0..100_000).find(|_| !tried.request(1, cancel()).is_empty());
+    assert_eq!(ended, Some(fated_core::kernel::limits::PROXY_REQUESTS_MAX));
+}
