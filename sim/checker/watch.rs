@@ -222,15 +222,12 @@ impl StreamChecker {
             return;
         }
         let request = &created.request;
-        // A watch without a start revision begins somewhere between the revision in the reply and
-        // the last one that can have existed when the client received it.
+        // A watch without a start revision has all events after the revision in the reply. If that
+        // is absent, it has those that cannot have existed when the client received the reply.
         let (start, required_from) = match (request.start_revision, log) {
             (1.., _) => (request.start_revision, request.start_revision),
-            (_, None) => (created.revision + 1, created.revision + 1),
-            (_, Some(log)) => {
-                let last = log.times.last_at(self.time, created.revision);
-                (created.revision + 1, last.max(created.revision) + 1)
-            }
+            (_, Some(log)) if created.revision == 0 => (1, log.times.last_at(self.time, 0) + 1),
+            (_, _) => (created.revision + 1, created.revision + 1),
         };
         // An empty key selects all keys, as in the API.
         let key = request.key.clone().max(Text::from("\0"));

@@ -41,9 +41,8 @@ struct WatchSpan<'h> {
     /// First and last revision covered.
     first: i64,
     last: i64,
-    /// Time at which the client received the reply to the creation, for a watch without a start
-    /// revision. Before its first event, such a watch covers only operations that were called
-    /// later.
+    /// Time at which the client received the reply to the creation, if neither it nor the request
+    /// has a revision. Before its first event, such a watch covers only later calls.
     since: Option<Time>,
     events: BTreeMap<i64, Vec<&'h WatchEvent>>,
     /// Events of a revision that may be incomplete.
@@ -197,7 +196,7 @@ impl<'h> WatchSpan<'h> {
                 request.start_revision
             },
             last: 0,
-            since: is_from_now.then_some(time),
+            since: (is_from_now && created.revision == 0).then_some(time),
             events: BTreeMap::new(),
             pending: Vec::new(),
         }
