@@ -24,7 +24,7 @@ impl RevisionTimes {
     /// Computes the bounds from an order and from all responses.
     pub fn new(prepared: &PreparedHistory<'_>, timeline: &Timeline) -> RevisionTimes {
         let mut born = BTreeMap::new();
-        let mut compactions = Vec::new();
+        let mut compactions = vec![(prepared.history.meta.compact_revision, 0)];
         let mut last = prepared.history.meta.revision;
         // The archive of a segment includes revisions of earlier segments.
         if timeline.archive.first() < last {

@@ -41,7 +41,6 @@ impl WatchStreams {
         let log = timeline.map(|timeline| ChangeLog {
             timeline,
             times: RevisionTimes::new(prepared, timeline),
-            first_compacted: prepared.history.meta.compact_revision,
         });
         let mut violations = Vec::new();
         for line in lines {
@@ -144,8 +143,6 @@ fn is_guarantee_checked(guarantee: Guarantee, options: &CheckOptions) -> bool {
 struct ChangeLog<'t> {
     timeline: &'t Timeline,
     times: RevisionTimes,
-    /// Compacted revision at the beginning of the history.
-    first_compacted: i64,
 }
 
 /// Watches of one stream.
@@ -311,8 +308,7 @@ impl StreamChecker {
         }
         let is_true = log.is_none_or(|log| {
             let mut known = log.times.compactions.iter();
-            to == log.first_compacted
-                || log.times.may_be_auto_compacted(to, self.time)
+            log.times.may_be_auto_compacted(to, self.time)
                 || known.any(|(done, at)| *done == to && *at <= self.time)
         });
         if !is_true {
