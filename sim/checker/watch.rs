@@ -41,13 +41,14 @@ impl WatchStreams {
         let log = timeline.map(|timeline| ChangeLog {
             timeline,
             times: RevisionTimes::new(prepared, timeline),
+            ops: &prepared.history.ops,
         });
         let mut violations = Vec::new();
         for line in lines {
             let key = (line.client, line.stream);
             let stream = self.0.entry(key).or_default();
             stream.time = line.time;
-            stream.on_watch_record(&line.item, log.as_ref());
+            stream.on_watch_record(line, log.as_ref());
             for (guarantee, text) in stream.findings.drain(..) {
                 if is_guarantee_checked(guarantee, options) {
                     violations.push(Violation {
@@ -143,6 +144,18 @@ fn is_guarantee_checked(guarantee: Guarantee, options: &CheckOptions) -> bool {
 struct ChangeLog<'t> {
     timeline: &'t Timeline,
     times: RevisionTimes,
+    ops: &'t [Operation],
+}
+
+impl ChangeLog<'_> {
+    /// Returns true if a member had returned this revision or a higher one before `time`.
+    fn was_returned(&self, revision: i64, endpoint: &str, time: Time) -> bool {
+        self.ops.iter().any(|op| {
+            matches!(&op.outcome, Outcome::Ok(response) if response.header.revision >= revision)
+                && op.endpoint == endpoint
+                && op.ret < Some(time)
+        })
+    }
 }
 
 /// Watches of one stream.
@@ -160,6 +173,8 @@ struct StreamChecker {
 #[derive(Clone)]
 struct WatchChecker {
     request: WatchRequest,
+    /// Time at which the client sent the request.
+    call: Time,
     range: KeyRange,
     /// First revision that may be delivered.
     start: i64,
@@ -184,7 +199,8 @@ impl StreamChecker {
         self.findings.push((guarantee, text));
     }
 
-    fn on_watch_record(&mut self, item: &WatchItem, log: Option<&ChangeLog<'_>>) {
+    fn on_watch_record(&mut self, line: &WatchRecord, log: Option<&ChangeLog<'_>>) {
+        let item = &line.item;
         if std::mem::replace(&mut self.is_closed, matches!(item, WatchItem::Closed)) {
             self.report(
                 Guarantee::WatchLifetime,
@@ -206,7 +222,7 @@ impl StreamChecker {
                 } else if response.events.is_empty() {
                     self.on_progress(response.watch_id, response.revision, log);
                 } else {
-                    self.on_events(response, log);
+                    self.on_events(response, &line.endpoint, log);
                 }
             }
             WatchItem::Canceled(canceled) => self.on_canceled(canceled, log),
@@ -230,6 +246,7 @@ impl StreamChecker {
         let key = request.key.clone().max(Text::from("\0"));
         let watch = WatchChecker {
             request: request.clone(),
+            call: created.call,
             range: KeyRange::new(&key, &request.range_end),
             start,
             required_from,
@@ -320,11 +337,19 @@ impl StreamChecker {
         }
     }
 
-    fn on_events(&mut self, response: &WatchResponse, log: Option<&ChangeLog<'_>>) {
+    fn on_events(&mut self, response: &WatchResponse, endpoint: &str, log: Option<&ChangeLog<'_>>) {
         let id = response.watch_id;
         let watch = self.watches.get_mut(&id).expect("looked up by the caller");
         let mut mismatches = Vec::new();
         let first = response.events[0].kv.mod_revision;
+        // etcd starts a watch before it reads the revision for its reply. Logs come from fated.
+        if (watch.is_fresh && watch.request.start_revision <= 0 && first < watch.start)
+            && log.is_none_or(|it| {
+                !it.timeline.is_log && !it.was_returned(first, endpoint, watch.call)
+            })
+        {
+            (watch.start, watch.required_from, watch.cursor) = (first, first, first);
+        }
         if !watch.is_fresh && !watch.in_fragment && first == watch.last_event {
             mismatches.push((
                 Guarantee::WatchAtomic,

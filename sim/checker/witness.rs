@@ -228,6 +228,9 @@ impl<'h> WatchSpan<'h> {
             return;
         };
         let revision = first.kv.mod_revision;
+        if self.request.start_revision <= 0 {
+            self.first = self.first.min(revision);
+        }
         self.last = self.last.max(revision);
         self.events
             .insert(revision, std::mem::take(&mut self.pending));
