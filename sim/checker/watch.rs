@@ -366,7 +366,7 @@ impl StreamChecker {
             }
             watch.is_fresh = false;
         }
-        watch.in_fragment = response.fragment;
+        watch.in_fragment = response.fragment && watch.request.fragment;
         if let (Some(log), false) = (log, response.fragment) {
             watch.close_revision(log, &mut mismatches);
         }
