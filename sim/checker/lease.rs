@@ -126,7 +126,9 @@ impl<'p> LeaseChecker<'p, '_> {
                     (lease.id, reply.ttl > 0, reply.ttl, reply.ttl, &[][..])
                 }
                 (Request::LeaseTimeToLive(lease), Reply::LeaseTimeToLive(it)) => {
-                    (lease.id, it.ttl >= 0, it.granted_ttl, it.ttl, &it.keys[..])
+                    // etcd returns a negative TTL for a lease that waits for its revocation.
+                    let exists = it.ttl >= 0 || it.granted_ttl > 0;
+                    (lease.id, exists, it.granted_ttl, it.ttl, &it.keys[..])
                 }
                 (_, _) => continue,
             };
