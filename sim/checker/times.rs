@@ -9,8 +9,11 @@ use crate::history::*;
 /// Bounds on the creation times of revisions.
 #[derive(Debug)]
 pub struct RevisionTimes {
-    /// Earliest possible creation time of each revision.
+    /// Time of the log entry or call that created each revision, or 0.
     born: BTreeMap<i64, Time>,
+    /// Revisions of linearizable responses in ascending order, each with the latest call up to it.
+    /// Higher revisions were created after that call. Empty for a log.
+    calls: Vec<(i64, Time)>,
     /// Time at which each revision or a higher one had been observed. Times ascend with the
     /// revisions.
     seen: BTreeMap<i64, Time>,
@@ -48,8 +51,16 @@ impl RevisionTimes {
                 compactions.push((compact.revision, op.source.call));
             }
         }
+        let ops = prepared.ops.iter().filter(|_| !timeline.is_log);
+        let calls = ops.filter_map(|op| Some((op.kind.revision()?, op.source.call)));
+        let mut calls = Vec::from_iter(calls);
+        calls.sort_unstable();
+        for at in 1..calls.len() {
+            calls[at].1 = calls[at].1.max(calls[at - 1].1);
+        }
         RevisionTimes {
             born,
+            calls,
             seen: seen(prepared),
             compactions,
             auto_compacted_max: prepared.history.meta.auto_compaction.then_some(last),
@@ -58,7 +69,9 @@ impl RevisionTimes {
 
     /// Returns the earliest possible creation time of a revision.
     pub fn born(&self, revision: i64) -> Time {
-        self.born.get(&revision).copied().unwrap_or(0)
+        let own = self.born.get(&revision).copied().unwrap_or(0);
+        let lower = &self.calls[..self.calls.partition_point(|(at, _)| *at < revision)];
+        lower.last().map_or(own, |(_, call)| own.max(*call))
     }
 
     /// Returns the highest revision that can have existed at `time`, or `first` if none is known.

@@ -54,36 +54,16 @@ pub(super) fn incarnations(
             _ => (),
         }
         before = entry.revision;
-        if timeline.is_log || op.is_none_or(|op| has_execution_revision(&entry.request, op)) {
-            latest_call = latest_call.max(entry.time.or(op.map(|op| op.call)).unwrap_or(0));
-        }
+        latest_call = latest_call.max(entry.time.or(op.map(|op| op.call)).unwrap_or(0));
     }
-    bound_open_leases(&mut incarnations, prepared, timeline, latest_call);
+    let unchanged_until = times.born(timeline.archive.last() + 1);
+    bound_open_leases(&mut incarnations, prepared, timeline, unchanged_until);
     add_unplaced_grants(&mut incarnations, prepared, timeline, &granted);
     mark_uncertain(&mut incarnations, prepared, timeline);
     if !timeline.is_log {
         mark_overlapping_revocations(&mut incarnations, prepared);
     }
     incarnations
-}
-
-/// Returns true if the response names the revision at which the operation was executed. The search
-/// may place other operations anywhere in the order, so their call times do not bound later
-/// entries.
-fn has_execution_revision(request: &Request, op: &Operation) -> bool {
-    let has_revision = match request {
-        Request::Range(_)
-        | Request::Put(_)
-        | Request::DeleteRange(_)
-        | Request::Txn(_)
-        | Request::LeaseGrant(_)
-        | Request::LeaseRevoke(_) => true,
-        Request::Compact(_)
-        | Request::LeaseKeepAlive(_)
-        | Request::LeaseTimeToLive(_)
-        | Request::LeaseLeases => false,
-    };
-    has_revision && matches!(op.outcome, Outcome::Ok(_))
 }
 
 /// Returns the leases that have keys attached at a revision.
@@ -223,7 +203,7 @@ struct EntryContext {
     changed_revision: bool,
     /// Whether the timeline is the committed log.
     is_log: bool,
-    /// Lower bound from the call times of earlier entries.
+    /// Latest time or call of the earlier entries. A lower bound only in a log.
     latest_call: Time,
 }
 
@@ -249,14 +229,12 @@ fn end(
     }
     // The search places the end of a lease without keys wherever it is needed, so earlier entries
     // do not bound its time.
-    let is_in_order = changed_revision || is_log;
-    let mut earliest = if is_in_order {
-        latest_call
-    } else {
-        incarnation.begin.0
+    let earliest = match (is_log, changed_revision) {
+        (true, _) => latest_call,
+        (false, true) => times.born(entry.revision),
+        (false, false) => incarnation.begin.0,
     };
-    earliest = earliest.max(op.map_or(0, |op| op.call));
-    (earliest, latest)
+    (earliest.max(op.map_or(0, |op| op.call)), latest)
 }
 
 /// Returns the leases that have keys at the end of a searched order, except those whose expiry can
@@ -288,7 +266,7 @@ fn bound_open_leases(
     incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
     prepared: &PreparedHistory<'_>,
     timeline: &Timeline,
-    latest_call: Time,
+    unchanged_until: Time,
 ) {
     if timeline.is_log {
         return;
@@ -300,7 +278,7 @@ fn bound_open_leases(
         };
         if incarnation.end == (Time::MAX, Time::MAX) {
             let lower = if attached.contains(id) {
-                latest_call
+                unchanged_until
             } else {
                 incarnation.begin.0
             };
