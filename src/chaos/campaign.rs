@@ -152,7 +152,7 @@ impl Campaign {
         // The calls of a concurrent program vary, so a plan may miss them.
         let fallback = planner.fallback(&plan, index, &outcome.source.lock());
         for source in [FaultSource::aimed(&fallback), random(100.0)] {
-            let is_idle = outcome.faults().is_empty() && outcome.end.code == 0;
+            let is_idle = outcome.is_idle(flags.deny_warnings);
             if is_idle && !flags.faults.is_empty() && self.signal.get().is_none() {
                 outcome = self.runner.run(source, "").await?;
             }

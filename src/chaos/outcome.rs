@@ -149,6 +149,11 @@ impl TrialOutcome {
         }
     }
 
+    /// Returns true if the run has passed without a fault, so that another run may replace it.
+    pub fn is_idle(&self, denies_warnings: bool) -> bool {
+        self.faults().is_empty() && self.failure(denies_warnings).is_none()
+    }
+
     /// Returns the exit code of the command, or 1 if the run has failed although that is 0.
     pub fn exit_code(&self, denies_warnings: bool) -> u8 {
         match self.end.code {
@@ -330,6 +335,7 @@ mod tests {
                 _directory: TempDir::new().unwrap(),
             };
             assert_eq!(outcome.exit_code(false), code);
+            assert_eq!(outcome.is_idle(false), code == 0);
             let line = RunResult::new(None, outcome.failure(false), &outcome).line();
             assert_eq!(line.contains("undecided"), code == 0, "{line}");
         }
