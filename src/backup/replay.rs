@@ -310,8 +310,11 @@ impl<'b, B: Backend> Replay<'b, B> {
                 (RestoreTarget::Revision(target), Change::Put(Bucket::Key, key, _)) => {
                     file.revision_of(key)? > target
                 }
-                // The mark of recorded writers follows the first revision that has one.
-                (RestoreTarget::Revision(_), Change::Put(Bucket::Meta, ..)) => false,
+                // The mark of recorded writers follows the first revision that has one. A client
+                // saves a lease within a revision, before the first key that is attached to it.
+                (RestoreTarget::Revision(_), Change::Put(Bucket::Meta | Bucket::Lease, ..)) => {
+                    false
+                }
                 (RestoreTarget::Revision(target), _) => self.at.revision >= target,
             };
             if is_past {

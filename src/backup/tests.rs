@@ -2,6 +2,7 @@
 //! must equal the state that the machine had at its target.
 
 mod cluster;
+mod external;
 mod histories;
 mod retention;
 
