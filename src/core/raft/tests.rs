@@ -1,6 +1,7 @@
 //! Tests of single rules of the Raft core. Each drives one member with hand-written messages.
 //! `tests/raft` tests whole clusters.
 
+mod amnesia;
 mod configuration;
 mod elections;
 mod failover;
@@ -13,7 +14,7 @@ use bytes::Bytes;
 
 use super::{
     Body, ConfState, Config, Entry, EntryKind, HardState, Message, Output, ProgressView, Raft,
-    RecoveredState, Role,
+    RecoveredState, Role, SnapshotMeta,
 };
 use crate::kernel::{Entropy, EntryId, LogIndex, MemberId, Term};
 
@@ -42,6 +43,13 @@ fn config(own: u64) -> Config {
 
 fn voters(count: u64) -> ConfState {
     ConfState::of_voters((1..=count).map(id))
+}
+
+fn snapshot(term: u64, index: u64) -> SnapshotMeta {
+    SnapshotMeta {
+        id: at(term, index),
+        conf_state: voters(3),
+    }
 }
 
 /// Returns a follower in term 1 whose log has the uncommitted entries 1 and 2.

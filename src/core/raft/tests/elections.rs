@@ -356,3 +356,58 @@ fn a_write_of_an_earlier_term_does_not_make_the_vote_durable() {
     raft.on_durable(at(1, 3));
     assert_eq!((raft.role(), raft.term_durable), (Role::Leader, false));
 }
+
+#[test]
+fn a_completion_without_a_write_does_not_make_the_vote_durable() {
+    let mut raft = follower(1, 1);
+    raft.campaign();
+    raft.on_durable(at(2, 3));
+    assert_eq!((raft.role(), raft.term_durable), (Role::Leader, false));
+}
+
+#[test]
+fn only_a_learner_with_an_uncommitted_change_requests_the_commit_index() {
+    for (own, kind, receivers) in [
+        (4, EntryKind::ConfChange, vec![1, 2, 3]),
+        (4, EntryKind::Normal, Vec::new()),
+        (1, EntryKind::ConfChange, Vec::new()),
+    ] {
+        let mut conf_state = voters(3);
+        conf_state.learners.insert(id(4));
+        let mut raft = follower_with(config(own), conf_state);
+        // Otherwise the voter would campaign.
+        raft.set_stopping();
+        let third = Entry {
+            kind,
+            ..entry(1, 3)
+        };
+        raft.receive(2, 1, append(at(1, 2), vec![third], 2));
+        raft.flush();
+        raft.set_randomized_election_timeout(ELECTION_TICKS);
+        raft.ticks(ELECTION_TICKS);
+        assert_eq!(raft.receivers("pre-vote"), receivers, "{own} {kind:?}");
+    }
+}
+
+#[test]
+fn only_snapshot_traffic_of_the_leader_delays_a_campaign() {
+    for (from, role) in [(2, Role::Follower), (3, Role::PreCandidate)] {
+        let mut raft = follower(1, 3);
+        raft.receive(2, 1, heartbeat(0));
+        raft.set_randomized_election_timeout(ELECTION_TICKS);
+        raft.ticks(ELECTION_TICKS - 1);
+        raft.report_snapshot_traffic(id(from), Term::new(1));
+        raft.tick();
+        assert_eq!(raft.role(), role);
+    }
+}
+
+#[test]
+fn snapshot_traffic_with_the_id_of_the_leader_does_not_delay_its_quorum_check() {
+    let mut raft = leader(3);
+    raft.ticks(2 * ELECTION_TICKS - 1);
+    raft.report_snapshot_traffic(id(1), Term::new(2));
+    assert_eq!(raft.role(), Role::Leader);
+    raft.tick();
+    assert_eq!(raft.role(), Role::Follower);
+}

@@ -1,14 +1,7 @@
 //! Messages and snapshots that a member must ignore, and the replies of a follower.
 
 use super::*;
-use crate::raft::{SnapshotMeta, election::TERM_OR_INDEX_MAX as MAX};
-
-fn snapshot(term: u64, index: u64) -> SnapshotMeta {
-    SnapshotMeta {
-        id: at(term, index),
-        conf_state: voters(3),
-    }
-}
+use crate::raft::election::TERM_OR_INDEX_MAX as MAX;
 
 /// Goal: an invalid message has no effect. Method: a valid one would raise the term.
 #[test]

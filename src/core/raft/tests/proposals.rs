@@ -99,6 +99,43 @@ fn a_new_leader_drops_the_change_that_it_has_not_forwarded() {
     assert_eq!(Vec::from_iter(sizes), [0, 2]);
 }
 
+/// Goal: a new leader counts its waiting proposal toward the limit, but not a change that it has
+/// dropped. Method: a forward that fills the whole limit arrives during a transfer.
+#[test]
+fn a_dropped_change_releases_its_waiting_bytes() {
+    for (is_change, expected) in [(true, [0, DATA_BYTES]), (false, [0, 1])] {
+        let mut raft = led_follower(limited(ENTRY_BYTES));
+        match is_change {
+            true => raft.propose_conf_change(data(1)).unwrap(),
+            false => raft.propose(data(1)).unwrap(),
+        }
+        raft.campaign();
+        raft.receive(3, 2, pre_vote_reply(true));
+        raft.receive(3, 2, vote_reply(true));
+        raft.transfer_leadership(id(2));
+        raft.receive(3, 2, forwarded(1, &[DATA_BYTES]));
+        raft.transfer_leadership(id(1));
+        let appended = raft.flush().append;
+        let sizes = appended.iter().map(|entry| entry.data.len());
+        assert_eq!(Vec::from_iter(sizes), expected);
+    }
+}
+
+#[test]
+fn a_member_with_an_open_proposal_or_transfer_is_not_idle() {
+    let mut led = led_follower(config(1));
+    led.receive(2, 1, heartbeat(2));
+    led.apply();
+    for mut raft in [leader(3), led] {
+        assert!(raft.is_idle());
+        raft.propose(Bytes::new()).unwrap();
+        assert!(!raft.is_idle());
+    }
+    let mut raft = leader(3);
+    raft.transfer_leadership(id(2));
+    assert!(!raft.is_idle());
+}
+
 #[test]
 fn a_full_leader_drops_the_rest_of_a_forwarded_message() {
     let mut raft = leader_with(limited(100), 3);

@@ -183,3 +183,25 @@ fn replication_begins_after_the_acknowledged_entry() {
     raft.receive(2, 2, append_reply(1, 1));
     assert_eq!(position(&raft, 2), (ProgressState::Replicate, 1, 2));
 }
+
+#[test]
+fn a_leader_resends_acknowledged_entries_only_if_the_follower_has_lost_them() {
+    let mut raft = leader(3);
+    for last in [3, 4] {
+        raft.report_log_end(id(3), LogIndex::new(last));
+        assert_eq!(position(&raft, 3), (ProgressState::Replicate, 3, 4));
+        assert!(!raft.has_output());
+    }
+    raft.report_log_end(id(3), LogIndex::new(1));
+    assert_eq!(position(&raft, 3), (ProgressState::Probe, 0, 2));
+    let lost = vec![entry(1, 2), entry(2, 3)];
+    assert_eq!(raft.sent(), [(3, append(at(1, 1), lost, 3))]);
+}
+
+#[test]
+fn a_loss_of_entries_during_a_snapshot_starts_no_second_one() {
+    let mut raft = leader_sending_snapshot();
+    raft.report_log_end(id(3), LogIndex::new(1));
+    assert_eq!(raft.progress_of(3).matched, LogIndex::ZERO);
+    assert_eq!(raft.flush().snapshot_wanted, []);
+}
