@@ -1,7 +1,10 @@
 //! Tests of the order of an installation, and of the state and the mail after it.
 
 use fated_proto::{
-    etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest},
+    etcdserverpb::{
+        AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest,
+        alarm_request::AlarmAction,
+    },
     fated::command::{Command, command::Body},
 };
 use prost::Message;
@@ -14,6 +17,7 @@ use crate::{
         BackendSize, CallId, DiskError, DiskErrorKind, DiskOutcome, EntryId, Instant, LogIndex,
         Outbox, ReadOp, Term, Ticket,
     },
+    mvcc::SliceLimits,
     node::{
         NodeConfig,
         mail::{ApplierInput, PeersInput},
@@ -136,6 +140,14 @@ fn an_installation_starts_once() {
     assert_eq!(installations(&outbox), []);
 }
 
+/// Goal: a snapshot that is opened behind a queued installation announces the installed position.
+#[test]
+fn a_queued_installation_sets_the_position_of_later_snapshots() {
+    let mut fixture = ApplierFixture::new();
+    fixture.request_installation();
+    assert_eq!(fixture.applier.queued_meta().id, EntryId::new(TERM, LAST));
+}
+
 #[test]
 fn all_actors_are_informed_of_an_installation() {
     let outbox = ApplierFixture::new().install(put(3), BackendSize::default());
@@ -209,6 +221,42 @@ fn a_compaction_in_the_snapshot_is_continued() {
     };
     fixture.install(entry(3, Body::Compact(compaction)), BackendSize::default());
     assert_eq!(fixture.applier.compaction_at, Some(NOW));
+}
+
+/// Goal: a compaction that has ended in the snapshot completes its calls, and requires a
+/// defragmentation during the NOSPACE alarm.
+#[test]
+fn a_finished_compaction_in_the_snapshot_takes_effect() {
+    let mut fixture = ApplierFixture::new();
+    let ticket = installations(&fixture.request_installation())[0];
+    let compaction = Body::Compact(CompactionRequest {
+        revision: 1,
+        physical: true,
+    });
+    let alarm = Body::Alarm(AlarmRequest {
+        action: AlarmAction::Activate as i32,
+        member_id: 1,
+        alarm: AlarmType::Nospace as i32,
+    });
+    let mut sender = StateMachine::load(fixture.backend.clone(), 1).unwrap();
+    for entry in [put(1), entry(2, compaction), entry(3, alarm)] {
+        sender.apply(&entry, NOW).unwrap();
+    }
+    while sender.store().compaction_running() {
+        let (records, quarters) = (100, 100);
+        sender.compact_slice(SliceLimits { records, quarters });
+    }
+    sender.commit_now().unwrap();
+    let outcome = Ok(DiskOutcome::Backend(BackendSize::default()));
+    let outbox = fixture.input(ApplierInput::Done { ticket, outcome });
+    assert!(outbox.mail.iter().any(|mail| matches!(
+        mail,
+        Mail::Frontend(FrontendInput::CompactionDone {
+            revision: 1,
+            current: 2
+        })
+    )));
+    assert!(fixture.applier.defragmentation.deadline().is_some());
 }
 
 /// Goal: the end of a compaction is reported with its batch, whether the next one is still running

@@ -234,6 +234,15 @@ fn only_unacknowledged_chunks_are_resent_and_any_acknowledgment_delays_that() {
     }
     fixture.call(|actor, cx| actor.on_link_changed(RECEIVER, cx.now));
     assert_eq!(fixture.deadline_ms(), 6100);
+    fixture.at(6100);
+    assert_eq!(fixture.deadline_ms(), 7100, "the doubling starts again");
+}
+
+#[test]
+fn the_resend_interval_does_not_grow_without_a_retransmission() {
+    let mut fixture = SnapshotsFixture::reading();
+    assert_eq!(fixture.at(500), "");
+    assert_eq!(fixture.deadline_ms(), 1000);
 }
 
 #[test]
@@ -338,6 +347,21 @@ fn a_sealed_snapshot_accepts_no_further_chunk() {
     let mut fixture = SnapshotsFixture::sealed();
     assert_eq!(fixture.chunk(SENDER, 7, 2, false), "ack 2 to 1");
     assert_eq!(fixture.chunk(SENDER, 8, 0, false), "");
+}
+
+#[test]
+fn an_early_chunk_beyond_the_window_or_the_last_chunk_is_not_staged() {
+    let mut fixture = SnapshotsFixture::receiving();
+    let beyond = 1 + limits::SNAPSHOT_CHUNKS_INFLIGHT_MAX;
+    fixture.chunk(SENDER, 7, beyond, false);
+    for sequence in 1..beyond {
+        assert_eq!(fixture.chunk(SENDER, 7, sequence, false), "StageWrite 1");
+    }
+
+    let mut fixture = SnapshotsFixture::receiving();
+    fixture.chunk(SENDER, 7, 2, false);
+    let last = fixture.chunk(SENDER, 7, 1, true);
+    assert_eq!(last, "StageWrite 1, StageSeal 1");
 }
 
 #[test]
@@ -486,4 +510,30 @@ fn a_record_larger_than_a_frame_is_divided() {
         window,
         [(limits::SNAPSHOT_FRAME_BYTES_MAX, false), (1, true)]
     );
+}
+
+/// Goal: the result of a read never replaces bytes that are not sent yet.
+#[test]
+fn nothing_is_read_while_the_window_is_full() {
+    let mut fixture = SnapshotsFixture::reading();
+    let data = Bytes::from(vec![0; 8 * limits::SNAPSHOT_FRAME_BYTES_MAX + 1]);
+    let next = Some(cursor_at(1));
+    let sent = fixture.complete(Ok(DiskOutcome::SnapshotChunk { data, next }));
+    assert!(sent.ends_with("chunk 7 to 2"), "{sent}");
+    assert_eq!(fixture.ack(|ack| ack.next_sequence = 1), "chunk 8 to 2");
+    let sent = fixture.ack(|ack| ack.next_sequence = 2);
+    assert_eq!(sent, "SnapshotRead 1 at 1");
+}
+
+#[test]
+fn the_actor_is_idle_only_without_transfers_and_disk_operations() {
+    assert!(!SnapshotsFixture::receiving().actor.is_idle());
+    let mut fixture = SnapshotsFixture::sent();
+    assert!(!fixture.actor.is_idle());
+    fixture.ack(|ack| ack.installed = true);
+    assert!(!fixture.actor.is_idle(), "the snapshot is being closed");
+    fixture.done();
+    assert!(fixture.actor.is_idle());
+    fixture.input(SnapshotsInput::Open { call: CALL });
+    assert!(!fixture.actor.is_idle());
 }
