@@ -3,7 +3,8 @@
 use super::*;
 use crate::{
     backend::{Memory, View},
-    kernel::ClusterId,
+    kernel::{ClusterId, Entropy},
+    raft::{Config, RecoveredState},
 };
 
 const NOW: Instant = Instant::from_nanos(10_000_000_000);
@@ -174,6 +175,43 @@ fn a_promotion_needs_nine_tenths_of_the_log_and_a_started_quorum() {
     let fixture = ChangeFixture::new("vuul");
     assert_eq!(fixture.promote(4), Err(ApiError::MemberNotEnoughStarted));
     assert!(fixture.lenient().promote(4).is_ok());
+}
+
+#[test]
+fn a_strict_promotion_needs_a_connected_quorum_of_the_new_voters() {
+    // A member has no connection to itself.
+    let fixture = ChangeFixture::new("vvvl").without(1).without(2);
+    assert!(fixture.promote(4).is_ok());
+    let fixture = fixture.without(4);
+    assert_eq!(fixture.promote(4), Err(ApiError::LearnerNotReady));
+    assert!(fixture.lenient().promote(4).is_ok());
+}
+
+/// Goal: members of different versions compute the same digest.
+#[test]
+fn the_digest_of_the_members_is_stable() {
+    let conf = ChangeFixture::new("vvvl").cluster.conf_state();
+    assert_eq!(members_digest(&conf), 0x6824_3484_ae94_f33a);
+}
+
+#[test]
+fn only_a_member_change_with_another_digest_is_outdated() {
+    let conf = ChangeFixture::new("vvv").cluster.conf_state();
+    let current = members_digest(&conf);
+    let config = Config::new(MemberId::new(1), 10, 1);
+    let raft = Raft::new(config, RecoveredState::fresh(conf), Entropy::from_seed(1));
+    let is_outdated = |kind, members_digest| {
+        let change = ConfChangeCommand {
+            members_digest,
+            ..command(Kind::Remove, MemberId::new(2))
+        };
+        is_outdated_change(kind, &change.encode_to_vec(), &raft)
+    };
+    assert!(is_outdated(EntryKind::ConfChange, !current));
+    assert!(!is_outdated(EntryKind::ConfChange, current));
+    assert!(!is_outdated(EntryKind::Normal, !current));
+    // Earlier versions send no digest.
+    assert!(!is_outdated(EntryKind::ConfChange, 0));
 }
 
 #[test]
