@@ -8,21 +8,26 @@ use prost::Message;
 
 use super::*;
 use crate::{
+    apply::read_limits::Callers,
     backend::Memory,
     kernel::{ApiError, EntryId, Response, Term},
     raft::{Entry, EntryKind},
 };
 
-fn apply(machine: &mut StateMachine<Memory>, body: Body) -> AppliedEntry {
+fn next_entry(machine: &StateMachine<Memory>, body: Body) -> Entry {
     let command = Command {
         body: Some(body),
         ..Command::default()
     };
-    let entry = Entry {
+    Entry {
         id: EntryId::new(Term::new(1), machine.applied_index().next()),
         kind: EntryKind::Normal,
         data: command.encode_to_vec().into(),
-    };
+    }
+}
+
+fn apply(machine: &mut StateMachine<Memory>, body: Body) -> AppliedEntry {
+    let entry = next_entry(machine, body);
     machine.apply(&entry, Instant::ZERO).unwrap()
 }
 
@@ -70,6 +75,18 @@ fn each_revoked_lease_deletes_its_keys_in_one_revision() {
         assert_eq!(applied.notices, [Notice::Leases]);
         assert!(matches!(applied.result, Ok(Response::LeaseRevoke(it)) if it.header.is_some()));
     }
+}
+
+#[test]
+fn an_expiry_of_several_leases_keeps_the_limit_of_a_slice() {
+    let mut machine = two_leases();
+    let entry = next_entry(&machine, revoke(&[1, 2], &[1, 2]));
+    for keys_left in [3, 2, 1, 0] {
+        let applied = machine.apply_for(&entry, Instant::ZERO, &mut Callers::new(None), 1);
+        machine.drop_divided_events(&mut applied.unwrap().revisions);
+        assert_eq!(machine.lessor().keys_len(), keys_left);
+    }
+    assert!(!machine.has_unfinished_entry() && machine.lessor().is_empty());
 }
 
 #[test]

@@ -45,10 +45,32 @@ fn leases_work_during_a_promotion() {
 
 #[test]
 fn a_demotion_ends_the_promotion() {
-    let (mut lessor, _) = leader(&[5, 5]);
+    let (mut lessor, _) = leader(&[9, 5]);
     lessor.begin_promotion(at(0), EXTEND, Checkpoints::Off);
     assert!((0..2).all(|_| lessor.continue_promotion(at(0), 1)));
     lessor.demote();
     assert!(lessor.list() == [1, 2].map(id) && !lessor.continue_promotion(at(0), 1));
     lessor.check();
+}
+
+#[test]
+fn a_postponement_during_a_promotion_is_kept() {
+    let (mut lessor, _) = leader(&[5]);
+    lessor.begin_promotion(at(0), EXTEND, Checkpoints::Off);
+    for until in [20_000, 10_000] {
+        lessor.postpone(at(0), at(until), &[id(1)].into());
+    }
+    assert!(!lessor.continue_promotion(at(0), 1));
+    lessor.check();
+    assert_eq!(lessor.next_expiry(), Some(at(20_000)));
+}
+
+#[test]
+fn only_an_idle_lease_gets_an_early_checkpoint_from_a_new_leader() {
+    for (remaining_ms, due) in [(0, 30_000), (60_000, 10_000)] {
+        let (mut lessor, mut view) = leader(&[80]);
+        lessor.checkpoint(&mut view, incarnation(1), remaining_ms);
+        lessor.promote(at(0), EXTEND, Checkpoints::Recorded);
+        assert_eq!(lessor.next_checkpoint(), Some(at(due)));
+    }
 }

@@ -119,6 +119,21 @@ fn only_a_change_of_the_leadership_stops_the_clock() {
 }
 
 #[test]
+fn a_large_promotion_continues_after_an_interval() {
+    let mut fixture = LeasesFixture::new(&[2; PROMOTION_LEASES + 1]);
+    fixture.enter(Role::Leader, 2, 1_000);
+    let mut now = at(1_000);
+    for _ in 0..2 {
+        now = now.after(PROMOTION_INTERVAL);
+        assert_eq!(fixture.leases.promote_at, Some(now));
+        let lessor = fixture.machine.lessor_mut();
+        fixture.leases.continue_promotion(lessor, now);
+    }
+    assert_eq!(fixture.leases.promote_at, None);
+    assert_eq!(fixture.deadline(), Some(at(4_000)));
+}
+
+#[test]
 fn waiting_renewals_postpone_their_leases_by_an_election_timeout() {
     let mut fixture = LeasesFixture::new(&[2, 2, 2, 9]);
     assert_eq!(fixture.fire(2_000, None, &[1, 2, 4]), [[3]]);
@@ -140,6 +155,14 @@ fn the_time_of_a_stall_does_not_count_for_leases_that_are_about_to_expire() {
     assert_eq!(fixture.fire(3_500, None, &[]), [[1]]);
     assert_eq!(fixture.fire(4_000, None, &[]), [[3]]);
     assert_eq!(fixture.fire(4_500, None, &[]), [[2]]);
+}
+
+#[test]
+fn a_stall_extends_a_lease_with_a_waiting_renewal_once() {
+    let mut fixture = LeasesFixture::new(&[2]);
+    assert_eq!(fixture.fire(2_000, Some(1_500), &[1]), NOTHING);
+    assert_eq!(fixture.fire(2_125, None, &[]), NOTHING);
+    assert_eq!(fixture.deadline(), Some(at(2_625)));
 }
 
 #[test]
@@ -184,6 +207,16 @@ fn consecutive_slow_writes_do_not_restore_the_time_of_a_lease_again() {
     assert_eq!(fixture.deadline(), Some(at(3_100)));
     assert_eq!(fixture.fire(3_100, Some(2_400), &[]), NOTHING);
     assert_eq!(fixture.fire(3_475, Some(3_400), &[]), [[1]]);
+}
+
+#[test]
+fn a_delay_of_half_an_election_timeout_extends_a_lease_that_is_about_to_expire() {
+    for (delay_ms, deadline) in [(499, 2_000), (500, 2_500)] {
+        let mut fixture = LeasesFixture::new(&[2]);
+        let (delay, machine) = (Duration::from_millis(delay_ms), &mut fixture.machine);
+        fixture.leases.on_step_delay(delay, machine, at(1_900));
+        assert_eq!(fixture.deadline(), Some(at(deadline)));
+    }
 }
 
 #[test]
