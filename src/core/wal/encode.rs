@@ -176,16 +176,19 @@ impl Encoder {
     fn replace_torn_tail(&mut self, torn: TornTail, amnesia: Option<Amnesia>) {
         let hard_state = *self.outline.hard_state();
         let record = Record::Amnesia(&hard_state, amnesia);
-        let spare = self.spares.get(&torn.segment).copied();
-        // Only a file whose size was changed from outside has no space.
-        let fits = match spare {
-            Some(spare) => spare.bytes >= self.spare_bytes_needed(record.encoded_bytes()),
-            None => self.fits_current(record.encoded_bytes()),
-        };
-        let mut tail = vec![0; usize::try_from(torn.bytes_cut).expect("the length fits in usize")];
-        if fits {
-            frame::mark_torn(&mut tail);
+        let needed = self.spare_bytes_needed(record.encoded_bytes());
+        let mut length = torn.bytes_cut;
+        // A segment lacks space for the record only if its file was resized from outside. Its
+        // capacity is then raised, and the zeros extend the file before the record is written.
+        if let Some(spare) = self.spares.get_mut(&torn.segment) {
+            spare.bytes = spare.bytes.max(needed);
+            length = length.max(needed);
+            self.rotate();
+        } else {
+            self.cursor.capacity = self.cursor.capacity.max(torn.offset + SECTOR_BYTES);
         }
+        let mut tail = vec![0; usize::try_from(length).expect("the length fits in usize")];
+        frame::mark_torn(&mut tail);
         let mut rest = Bytes::from(tail);
         let first = rest.split_to(SECTOR_BYTES as usize);
         let parts = [(torn.offset, first), (torn.offset + SECTOR_BYTES, rest)];
@@ -196,14 +199,9 @@ impl Encoder {
                 bytes,
             });
         }
-        if fits {
-            if spare.is_some() {
-                self.rotate();
-            }
-            let (segment, offset) = (torn.segment, torn.offset);
-            assert_eq!(self.position(), Position { segment, offset });
-            self.append(record);
-        }
+        let (segment, offset) = (torn.segment, torn.offset);
+        assert_eq!(self.position(), Position { segment, offset });
+        self.append(record);
     }
 
     /// Returns the segment to prepare now, if any: the next one in advance, or a larger one if

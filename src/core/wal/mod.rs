@@ -56,7 +56,8 @@
 //! - If the last write lacks sectors or its trailer, or lacks its header sector and no later write
 //!   follows, it is a torn tail. Recovery drops it and reports it. Before the next append, the
 //!   encoder zeros it except for the magic number, which counts as a missing header sector, and
-//!   writes the member's amnesia over that. A crash in between leaves a torn tail.
+//!   writes the member's amnesia over that. A crash in between leaves a torn tail. If the file was
+//!   truncated and has no space for that record, the zeros extend it.
 //! - A file shorter than the capacity in its headers was truncated by something other than a crash.
 //!
 //! Some corruption cannot be distinguished from a torn tail, because the bytes are the same: an

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use super::disk::{CLUSTER, MEMBER, TestLog, entry, hard_state, id, snapshot};
 use crate::{
     kernel::{EntryId, Fault, LogIndex, MemberId, SegmentId},
+    raft::Amnesia,
     wal::{
-        Encoder, LogFiles, Prepare, Record, read_log, remove_unfinished, segment_name,
+        Encoder, LogFiles, Prepare, Record, extends_log, read_log, remove_unfinished, segment_name,
         unfinished_name,
     },
 };
@@ -261,4 +262,37 @@ fn an_entry_that_overwrites_a_removed_one_marks_the_start_of_the_log() {
     log.disk.0.remove(&segment(1));
     let recovered = log.disk.recover(id(2, 1)).unwrap().unwrap();
     assert_eq!((recovered.first, recovered.entries), (id(2, 1), Vec::new()));
+}
+
+/// Method: extends a full segment, or truncates a spare below the size of the repeated records.
+#[test]
+fn a_torn_tail_in_a_resized_file_is_replaced_by_the_amnesia() {
+    let mut log = TestLog::create(SEGMENT_BYTES);
+    let mut large = snapshot(1, 1);
+    large.conf_state.learners = (1 << 60..).take(200).map(MemberId::new).collect();
+    log.batch(&[Record::Snapshot(&large)]);
+    while log.encoder.position().offset < SEGMENT_BYTES {
+        log.batch(&[Record::HardState(&hard_state(1, 7, 1))]);
+    }
+    let amnesia = Some(Amnesia::LastWrite);
+    for (number, offset) in [(1, SEGMENT_BYTES as usize), (2, 0)] {
+        let mut disk = log.disk.clone();
+        let file = disk.0.get_mut(&segment(number)).unwrap();
+        file.resize(offset + 1024, 0);
+        file[offset + 600] = 1;
+        let mut recovered = disk.recover(large.id).unwrap().unwrap();
+        let mut encoder = Encoder::resume_with_amnesia(&recovered, SEGMENT_BYTES, amnesia);
+        for write in encoder.take_writes() {
+            // Only zeros may extend the file. A record in a short file would count as damage.
+            if !extends_log(&write.bytes) {
+                let file = disk.0.get_mut(&write.segment).unwrap();
+                let end = write.offset as usize + write.bytes.len();
+                file.resize(end.max(file.len()), 0);
+            }
+            disk.write(&write);
+            recovered = disk.recover(large.id).unwrap().unwrap();
+            assert_eq!(recovered.amnesia(), amnesia, "segment {number}");
+        }
+        assert_eq!(recovered.torn, None);
+    }
 }
