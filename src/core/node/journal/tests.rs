@@ -131,9 +131,10 @@ impl JournalFixture {
             segment,
             offset,
             bytes,
-            ..
+            sync,
         } = op
         {
+            assert!(sync, "mail is released after this write");
             let file = self
                 .segments
                 .entry(segment)
@@ -250,6 +251,48 @@ fn a_hard_state_waits_for_its_segment() {
     assert_eq!(fixture.journal.pending_since(), None);
 }
 
+/// Method: the record grows with the commit index of its batch, and meets each amount of space at
+/// the end of a segment whose successor is not prepared.
+#[test]
+fn an_amnesia_record_waits_for_space_for_its_commit_index() {
+    let (term, commit) = (Term::new(1), LogIndex::new(1));
+    let amnesia = Some(Amnesia::LastWrite);
+    for bytes in (3800..4000).step_by(8) {
+        let mut fixture = JournalFixture::create(SEGMENT_BYTES);
+        fixture.complete();
+        fixture.append(1);
+        let vote = None;
+        fixture.input(JournalInput::Append(Append {
+            entries: Vec::new(),
+            hard_state: Some(HardState { term, vote, commit }),
+            then: Vec::new(),
+        }));
+        fixture.append(bytes);
+        let vote = Some(MemberId::new(2));
+        fixture.input(JournalInput::Amnesia {
+            term,
+            vote,
+            amnesia,
+        });
+        fixture.settle();
+        let log = fixture.recover();
+        assert_eq!(log.hard_state, HardState { term, vote, commit });
+        assert_eq!(log.recorded_amnesia(), amnesia);
+    }
+}
+
+#[test]
+fn the_journal_is_idle_only_without_records_and_disk_operations() {
+    let mut fixture = JournalFixture::create(SEGMENT_BYTES);
+    assert!(!fixture.journal.is_idle(), "a segment is being prepared");
+    fixture.complete();
+    assert!(fixture.journal.is_idle());
+    fixture.append(1);
+    assert!(!fixture.journal.is_idle(), "a record is queued");
+    fixture.settle();
+    assert!(fixture.journal.is_idle());
+}
+
 #[test]
 fn an_entry_larger_than_a_segment_gets_a_larger_one() {
     let mut fixture = JournalFixture::new();
@@ -280,6 +323,7 @@ fn segments_are_removed_after_the_snapshot_record_one_removal_at_a_time() {
     fixture.flush();
     assert_eq!(fixture.pending.len(), 1, "only the record is written");
     fixture.complete();
+    assert!(!fixture.journal.is_idle(), "the removal is open");
     let keep_after = LogIndex::new(4);
     fixture.input(JournalInput::Remove { keep_after });
     fixture.settle();

@@ -12,8 +12,8 @@ use crate::{
     kernel::{ClusterId, EntryId, MemberId, SegmentId},
     raft::{Amnesia, Entry, HardState},
     wal::{
-        Encoder, FIRST_SEGMENT, Finding, Record, RecoveredLog, SECTOR_BYTES, SegmentWrite, frame,
-        last_readable_entry,
+        Encoder, FIRST_SEGMENT, Finding, Record, RecoveredLog, Recovery, Remains, SECTOR_BYTES,
+        SegmentWrite, frame, last_readable_entry,
     },
 };
 
@@ -279,6 +279,7 @@ fn repair_and_append(disk: &TestDisk, recovered: &RecoveredLog) {
     let repair = encoder.take_writes();
     assert_eq!(repair.is_empty(), recovered.torn.is_none());
     for write in &repair {
+        assert!(!write.bytes.is_empty(), "a sync without data");
         for subset in 0..1_u32 << (write.bytes.len() / SECTOR) {
             let found = with_sectors(&disk, write, subset).recovered();
             assert_eq!(content(&found), content(recovered));
@@ -425,6 +426,54 @@ fn the_backend_must_fit_the_log() {
         (recovered.first, recovered.hard_state),
         (id(3, 50), hard_state(3, 0, 50))
     );
+}
+
+#[test]
+fn a_verification_finds_damage_and_the_end_of_the_log() {
+    let verify = |disk: &TestDisk| {
+        let (mut recovery, mut segments) = (Recovery::new(), disk.0.iter());
+        let verdict = segments.try_for_each(|(segment, bytes)| recovery.verify(*segment, bytes));
+        verdict.map(|()| recovery.end())
+    };
+    let mut log = sample();
+    assert_eq!(verify(&log.disk), Ok(Some(log.encoder.position())));
+    log.disk.0.get_mut(&FIRST_SEGMENT).unwrap()[100] ^= 1;
+    assert!(verify(&log.disk).is_err());
+}
+
+#[test]
+fn a_repair_keeps_the_latest_term_and_only_a_vote_in_that_term() {
+    let mut log = TestLog::create(4096);
+    log.batch(&[Record::HardState(&hard_state(2, 7, 0))]);
+    for (index, term, vote) in [(1, 2, Some(7)), (2, 2, Some(7)), (3, 3, None)] {
+        // The term of each entry equals its index.
+        log.batch(&[Record::Entry(&entry(index, index, ""))]);
+        let remains = log.disk.read().unwrap().remains();
+        assert_eq!(remains.term.get(), term);
+        assert_eq!(remains.vote, vote.map(MemberId::new));
+    }
+}
+
+#[test]
+fn only_a_whole_log_bounds_the_acknowledged_entries() {
+    assert_eq!(Recovery::new().remains(), Remains::default());
+    for (amnesia, last) in [
+        (None, Some(id(2, 1))),
+        (Some(Amnesia::UpTo(id(3, 9))), Some(id(3, 9))),
+        (Some(Amnesia::UpTo(id(1, 9))), Some(id(2, 1))),
+        (Some(Amnesia::LastWrite), None),
+        (Some(Amnesia::Total), None),
+    ] {
+        let mut log = TestLog::create(4096);
+        log.batch(&[
+            Record::Entry(&entry(2, 1, "")),
+            Record::Amnesia(&hard_state(3, 7, 0), amnesia),
+        ]);
+        assert_eq!(log.disk.read().unwrap().remains().last, last, "{amnesia:?}");
+        // Adds a torn tail.
+        log.disk.0.get_mut(&FIRST_SEGMENT).unwrap()[2000] = 1;
+        assert_eq!(log.disk.read().unwrap().remains().last, None, "{amnesia:?}");
+    }
 }
 
 #[test]

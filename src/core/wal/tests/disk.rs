@@ -27,12 +27,17 @@ impl TestDisk {
         file[offset..offset + write.bytes.len()].copy_from_slice(&write.bytes);
     }
 
-    pub fn recover(&self, backend: EntryId) -> Result<Option<RecoveredLog>, LogFault> {
+    /// Returns a recovery that has read all segments.
+    pub fn read(&self) -> Result<Recovery, LogFault> {
         let mut recovery = Recovery::new();
         for (segment, bytes) in &self.0 {
             recovery.feed(*segment, bytes)?;
         }
-        recovery.finish(backend)
+        Ok(recovery)
+    }
+
+    pub fn recover(&self, backend: EntryId) -> Result<Option<RecoveredLog>, LogFault> {
+        self.read()?.finish(backend)
     }
 
     pub fn recovered(&self) -> RecoveredLog {

@@ -3,8 +3,9 @@
 use super::disk::{CLUSTER, MEMBER, TestDisk, TestLog, entry, hard_state, id, snapshot};
 use crate::{
     kernel::{EntryId, LogIndex, MemberId, SegmentId},
+    raft::Amnesia,
     wal::{
-        Contradiction, Finding, Format, Outline, Record,
+        Contradiction, Finding, Format, LogSalvage, Outline, Record,
         frame::{self, FramePosition, HEADER_BYTES},
         outline::SnapshotKind::{self, ReplacesLog, WithinLog},
         record::{self, SegmentHeader},
@@ -172,7 +173,7 @@ fn an_outline_forgets_only_entries_that_it_has() {
 fn an_overwrite_in_a_removed_segment_keeps_the_other_records() {
     let mut outline = Outline::new(id(1, 5));
     let records = [
-        Record::HardState(&hard_state(2, 7, 1)),
+        Record::Amnesia(&hard_state(2, 7, 1), Some(Amnesia::Total)),
         Record::Snapshot(&snapshot(1, 2)),
         Record::Format(Format::Users),
         Record::Entry(&entry(2, 4, "")),
@@ -182,6 +183,7 @@ fn an_overwrite_in_a_removed_segment_keeps_the_other_records() {
         .for_each(|record| outline.admit(record).unwrap());
     assert_eq!((outline.first(), outline.last()), (id(2, 4), id(2, 4)));
     assert_eq!(*outline.hard_state(), hard_state(2, 7, 1));
+    assert_eq!(outline.amnesia(), Some(Amnesia::Total));
     assert_eq!(
         (outline.snapshot_index(), outline.format()),
         (index(2), Format::Users)
@@ -204,6 +206,27 @@ fn impossible_indexes_are_unreadable() {
             matches!(decoded, Err(Finding::RecordUnreadable(_))),
             "{decoded:?}"
         );
+    }
+}
+
+/// The unreadable record may have replaced the entries before it.
+#[test]
+fn a_salvage_joins_no_terms_across_an_unreadable_record() {
+    let (mut disk, next) = begun();
+    let later = entry(2, 2, "");
+    let next = write(&mut disk, next, |buffer| {
+        Record::Entry(&entry(2, 0, "")).encode(WithinLog, buffer);
+        Record::Entry(&later).encode(WithinLog, buffer);
+    });
+    for _ in 0..2 {
+        let mut salvage = LogSalvage::new(EntryId::ZERO);
+        salvage.feed(next.segment, &disk.0[&next.segment]);
+        let log = salvage.finish().unwrap().finish(EntryId::ZERO);
+        assert_eq!(log.unwrap().unwrap().entries, [entry(1, 1, "a")]);
+        // The second pass also has the entry in a later write.
+        write(&mut disk, next, |buffer| {
+            Record::Entry(&later).encode(WithinLog, buffer);
+        });
     }
 }
 

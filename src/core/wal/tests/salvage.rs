@@ -74,6 +74,17 @@ fn a_snapshot_replaces_the_entries() {
     log.batch(&[Record::Entry(&entry(3, 4, "data"))]);
     assert_eq!(salvage(&log, 0b00100, id(2, 3)).unwrap(), [(3, 4)]);
     assert_eq!(salvage(&log, 0, id(1, 1)), None);
+    assert_eq!(salvage(&log, 0, id(1, 3)), None);
+}
+
+#[test]
+fn a_segment_continues_only_the_entry_in_its_header() {
+    let mut log = TestLog::create(4096);
+    for (term, index) in [(2, 1), (3, 2)] {
+        log.batch(&[Record::Entry(&entry(term, index, [1; 2500]))]);
+    }
+    assert_eq!(salvage(&log, 0b01, id(2, 1)).unwrap(), [(3, 2)]);
+    assert_eq!(salvage(&log, 0b01, id(1, 1)), None);
 }
 
 #[test]

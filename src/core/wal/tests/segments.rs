@@ -296,3 +296,36 @@ fn a_torn_tail_in_a_resized_file_is_replaced_by_the_amnesia() {
         assert_eq!(recovered.torn, None);
     }
 }
+
+#[test]
+#[allow(deprecated)]
+fn a_part_of_a_log_needs_no_snapshot_record() {
+    let mut log = TestLog::create(SEGMENT_BYTES);
+    for index in 1..=2 {
+        log.batch(&[Record::Entry(&entry(1, index, [1; 2500]))]);
+    }
+    log.disk.0.remove(&segment(1));
+    assert!(log.disk.recover(id(1, 1)).is_err());
+    let part = log.disk.read().unwrap().finish_part(id(1, 1));
+    assert_eq!(part.unwrap().unwrap().entries.len(), 1);
+}
+
+#[test]
+fn the_encoder_reuses_a_buffer_of_up_to_one_mebibyte_and_frees_a_larger_one() {
+    for (upcoming, is_reused) in [((1 << 20) - 512, true), (1 << 20, false)] {
+        let mut log = TestLog::create(SEGMENT_BYTES);
+        log.prepare(0);
+        let mut write = |index: u64, upcoming: u64| {
+            log.encoder.expect(upcoming);
+            log.encoder.append(Record::Entry(&entry(1, index, "")));
+            let mut writes = log.encoder.take_writes();
+            log.encoder.on_durable();
+            writes.remove(0).bytes
+        };
+        let first = write(1, upcoming);
+        assert_eq!(first.is_unique(), !is_reused);
+        let address = first.as_ptr();
+        drop(first);
+        assert!(!is_reused || write(2, 100).as_ptr() == address);
+    }
+}
