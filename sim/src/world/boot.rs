@@ -200,7 +200,7 @@ impl World {
         if self.hosts[at].must_reject_log {
             let message = format!("{:x?} started from a damaged log", self.hosts[at].id);
             let guarantee = "a damaged log is never accepted";
-            self.env.fail(Violation::new(guarantee, message));
+            self.env.fail_guarantee(guarantee, message);
         }
         let member = &mut self.hosts[at];
         if self.env.plan.circumstances.repairs && std::mem::take(&mut member.disk_damaged) {
@@ -308,7 +308,7 @@ impl World {
                 true => "no false alarm about corruption",
                 false => HALTS_ONLY_FOR_ITS_DISK,
             };
-            self.env.fail(Violation::new(guarantee, message));
+            self.env.fail_guarantee(guarantee, message);
         }
         let pause = self.hosts[at].entropy.between(50_000_000, 2_000_000_000);
         let repairs = self.env.plan.circumstances.repairs && fault.is_damage();

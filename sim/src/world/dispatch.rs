@@ -7,7 +7,7 @@ use fated_core::{
 
 use crate::{
     device::store::Store,
-    observe::{Violation, guarantees::COPIES_ARE_CURRENT, trace},
+    observe::{guarantees::COPIES_ARE_CURRENT, trace},
     plan::faults::CrashPoint,
     world::{World, event::WorldEvent, hosts::config, inquiry, operator::machines::on_switch_off},
 };
@@ -217,7 +217,7 @@ impl World {
             && let Some(copy) = node.stale_copy()
         {
             let message = format!("m{at} has a stale copy: {copy}");
-            env.fail(Violation::new(COPIES_ARE_CURRENT, message));
+            env.fail_guarantee(COPIES_ARE_CURRENT, message);
         }
         hosts.observe_turn(env, at, node);
         // The client history of the old cluster does not apply to a restored member.

@@ -20,7 +20,7 @@ use super::{
     hosts::{Hosts, member::SlotState},
     network::Network,
 };
-use crate::observe::{Violation, guarantees::HALTS_ONLY_FOR_ITS_DISK};
+use crate::observe::guarantees::HALTS_ONLY_FOR_ITS_DISK;
 
 /// Time for which a member waits for the lists, and the pause before it is started again.
 const WAIT_NANOS: u64 = 200_000_000;
@@ -105,7 +105,7 @@ pub(super) fn on_end(
             let is_same_cluster = reports.iter().all(|it| it.cluster == current.cluster);
             if is_same_cluster && reports.iter().any(is_current) {
                 let message = format!("{:x?} does not start: {outcome:x?} by {reports:x?}", run.0);
-                env.fail(Violation::new(HALTS_ONLY_FOR_ITS_DISK, message));
+                env.fail_guarantee(HALTS_ONLY_FOR_ITS_DISK, message);
             }
             env.counters.hit("start: refused and repeated");
             return env.schedule_after(WAIT_NANOS, WorldEvent::Boot { at });

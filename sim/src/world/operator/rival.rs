@@ -8,7 +8,7 @@ use fated_proto::etcdserverpb as rpc;
 
 use super::{Goal, Operator, TIMEOUT_NANOS};
 use crate::{
-    observe::{Violation, guarantees::ONE_RIVAL_SUCCEEDS},
+    observe::guarantees::ONE_RIVAL_SUCCEEDS,
     plan::draw,
     world::{env::Environment, hosts::Hosts, operation::is_definite_failure},
 };
@@ -84,7 +84,7 @@ impl Operator {
         match (hosts.take_response(rival.call), other) {
             (Some(Ok(response)), Some(Ok(_))) => {
                 let message = format!("both operators receive a response like {response:?}");
-                env.fail(Violation::new(ONE_RIVAL_SUCCEEDS, message));
+                env.fail_guarantee(ONE_RIVAL_SUCCEEDS, message);
             }
             (Some(Ok(_)), _) => {}
             (Some(Err(error)), _) if is_definite_failure(error) => {}

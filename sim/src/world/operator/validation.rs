@@ -9,7 +9,7 @@ use fated_proto::etcdserverpb as rpc;
 
 use super::{Goal, Operator};
 use crate::{
-    observe::{Violation, guarantees::INVALID_CHANGE_IS_REJECTED},
+    observe::guarantees::INVALID_CHANGE_IS_REJECTED,
     plan::membership::InvalidChange,
     world::{env::Environment, hosts::Hosts},
 };
@@ -100,7 +100,7 @@ impl Operator {
                 }
                 Some(Ok(response)) => {
                     let message = format!("{what:?} is answered with {response:?}");
-                    env.fail(Violation::new(INVALID_CHANGE_IS_REJECTED, message));
+                    env.fail_guarantee(INVALID_CHANGE_IS_REJECTED, message);
                 }
                 Some(Err(_)) => env.counters.hit("members: impossible change refused"),
             }
@@ -140,7 +140,7 @@ impl Operator {
         };
         if invalid {
             let message = format!("{goal:?} is refused with {error:?}");
-            env.fail(Violation::new(VALID_CHANGE_IS_ACCEPTED, message));
+            env.fail_guarantee(VALID_CHANGE_IS_ACCEPTED, message);
         }
     }
 
@@ -162,7 +162,7 @@ impl Operator {
             (None, true) => format!("there are {learners} learners, but the limit is {limit}"),
             (None, false) => return,
         };
-        env.fail(Violation::new(INVALID_CHANGE_IS_REJECTED, message));
+        env.fail_guarantee(INVALID_CHANGE_IS_REJECTED, message);
     }
 }
 
@@ -187,7 +187,7 @@ pub(super) fn check_promotions(env: &mut Environment, hosts: &mut Hosts) {
         if own * 100 < applied.saturating_sub(COMMITTED_SINCE) * READY_PERCENT {
             let message = format!("{id:x?} has {own} entries of {applied}, and votes");
             let guarantee = "a learner votes only when it has most of the log";
-            env.fail(Violation::new(guarantee, message));
+            env.fail_guarantee(guarantee, message);
         }
     }
 }
