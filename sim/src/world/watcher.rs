@@ -51,7 +51,7 @@ pub struct Watchers {
     history: Vec<h::WatchRecord>,
     /// Whether watchers have stopped opening streams.
     stopped: bool,
-    keep_alives: KeepAliveStreams,
+    pub keep_alives: KeepAliveStreams,
     /// Recent time at which the cluster was idle, with its revision.
     mark: Option<(u64, i64)>,
     /// Members without a leader, by slot and run.
@@ -563,15 +563,5 @@ impl Watchers {
             endpoint: format!("m{member}"),
             item,
         });
-    }
-
-    /// Handles an item on a keep-alive stream. Returns false if the stream is of another kind.
-    pub fn on_keep_alive_item(
-        &mut self,
-        env: &mut Environment,
-        stream: StreamId,
-        item: &StreamItem,
-    ) -> bool {
-        self.keep_alives.ends_keep_alives(env, stream, item)
     }
 }

@@ -161,7 +161,11 @@ impl Workload {
         if let Some(api) = self.api.as_mut().filter(|_| is_api_id(stream.get())) {
             return api.on_stream_item(env, at, stream, item);
         }
-        if self.watchers.on_keep_alive_item(env, stream, &item) {
+        if self
+            .watchers
+            .keep_alives
+            .ends_keep_alives(env, stream, &item)
+        {
             return;
         }
         // Convert a response shared by several streams into one for this stream.
