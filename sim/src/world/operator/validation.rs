@@ -79,13 +79,10 @@ impl Operator {
                 return;
             }
         };
-        let serving: Vec<usize> = (0..hosts.len())
-            .filter(|at| hosts[*at].serving && hosts[*at].paused == 0)
-            .collect();
-        if serving.is_empty() {
+        let Some(via) = hosts.nth(nth, |at| hosts[*at].serving && hosts[*at].paused == 0) else {
             return;
-        }
-        let call = hosts.call(env, serving[nth % serving.len()], request);
+        };
+        let call = hosts.call(env, via, request);
         self.invalid.push((call, taken, what));
     }
 
