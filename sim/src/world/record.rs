@@ -365,14 +365,19 @@ fn op(id: u64, operation: &ClientOperation) -> Option<h::Operation> {
     if matches!(operation.request, Request::RangeChunk(_)) {
         return None;
     }
-    let outcome = match (&operation.outcome, renewed(&operation.request)) {
+    let outcome = match (&operation.outcome, &operation.request) {
         (CallOutcome::Open | CallOutcome::Unknown, _) => h::Outcome::Unknown,
         (CallOutcome::Refused, _) => return None,
         // Like in etcd, the API layer converts this error to a response with TTL 0.
-        (CallOutcome::Failed(ApiError::LeaseNotFound), Some(id)) => h::Outcome::Ok(h::Response {
-            header: h::Header::default(),
-            reply: h::Reply::LeaseKeepAlive(h::LeaseReply { id, ttl: 0 }),
-        }),
+        (CallOutcome::Failed(ApiError::LeaseNotFound), Request::LeaseKeepAlive(renewal)) => {
+            h::Outcome::Ok(h::Response {
+                header: h::Header::default(),
+                reply: h::Reply::LeaseKeepAlive(h::LeaseReply {
+                    id: renewal.id,
+                    ttl: 0,
+                }),
+            })
+        }
         // Permission errors are checked in `client::users`, where the identity is available.
         (CallOutcome::Failed(error), _) if is_auth_error(*error) => return None,
         (CallOutcome::Failed(error), _) => h::Outcome::Failed(h::Failure {
@@ -391,12 +396,4 @@ fn op(id: u64, operation: &ClientOperation) -> Option<h::Operation> {
         request: request(&operation.request)?,
         outcome,
     })
-}
-
-/// Returns the lease ID of a keep-alive request.
-fn renewed(request: &Request) -> Option<i64> {
-    match request {
-        Request::LeaseKeepAlive(request) => Some(request.id),
-        _ => None,
-    }
 }
