@@ -187,6 +187,7 @@ impl ActiveLeases {
 }
 
 /// Assigns log entries to operations.
+#[derive(Default)]
 struct EntryMatcher<'a> {
     tagged: BTreeMap<h::Text, u64>,
     equivalent: BTreeMap<Equivalence, Candidates<'a>>,
@@ -222,11 +223,7 @@ impl Equivalence {
 
 impl<'a> EntryMatcher<'a> {
     fn new(operations: &'a [h::Operation]) -> Self {
-        let mut matcher = Self {
-            tagged: BTreeMap::new(),
-            equivalent: BTreeMap::new(),
-            chosen: BTreeMap::new(),
-        };
+        let mut matcher = Self::default();
         for op in operations
             .iter()
             .filter(|op| op.client != AUTO_COMPACTION_CLIENT)
@@ -287,15 +284,10 @@ impl Candidates<'_> {
             true => &mut self.done,
             false => &mut self.refused,
         };
-        let position = known.iter().position(fits);
-        let (list, position) = match position {
-            Some(position) => (known, position),
-            None => {
-                let position = self.unknown.iter().position(fits)?;
-                (&mut self.unknown, position)
-            }
-        };
-        Some(list.remove(position).id)
+        [known, &mut self.unknown].into_iter().find_map(|list| {
+            let position = list.iter().position(fits)?;
+            Some(list.remove(position).id)
+        })
     }
 }
 
