@@ -58,9 +58,7 @@ pub(super) fn job(step: &KubeStep) -> Box<dyn Job> {
             page: *page,
             ..List::default()
         }),
-        KubeStep::Compact => Box::new(Compact {
-            stage: CompactStage::Swap,
-        }),
+        KubeStep::Compact => Box::new(CompactJob::Swap),
         KubeStep::Create { object, event } => Box::new(write(*object, WriteVerb::Create, *event)),
         KubeStep::Update { object } => Box::new(write(*object, WriteVerb::Update, false)),
         KubeStep::Delete { object } => Box::new(write(*object, WriteVerb::Delete, false)),
@@ -257,24 +255,19 @@ impl Job for List {
     }
 }
 
+/// Updates the compaction key. The server that succeeds compacts up to the revision of the previous
+/// update.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum CompactStage {
+enum CompactJob {
     Swap,
     Compact(i64),
     Done,
 }
 
-/// Updates the compaction key. The server that succeeds compacts up to the revision of the previous
-/// update.
-#[derive(Debug)]
-struct Compact {
-    stage: CompactStage,
-}
-
-impl Job for Compact {
+impl Job for CompactJob {
     fn next(&mut self, context: &mut JobContext<'_>) -> JobAction {
-        match self.stage {
-            CompactStage::Swap => {
+        match *self {
+            Self::Swap => {
                 let version = context.shared.objects.compact_version;
                 let key = COMPACT_KEY.to_owned();
                 let unchanged = compare(key.clone(), TargetUnion::Version(version));
@@ -282,34 +275,30 @@ impl Job for Compact {
                 let get = requests::read(key, Vec::new());
                 JobAction::Send(requests::txn(unchanged, vec![put], vec![get]))
             }
-            CompactStage::Compact(revision) => {
-                JobAction::Send(Request::Compact(rpc::CompactionRequest {
-                    revision,
-                    physical: false,
-                }))
-            }
-            CompactStage::Done => JobAction::Done,
+            Self::Compact(revision) => JobAction::Send(Request::Compact(rpc::CompactionRequest {
+                revision,
+                physical: false,
+            })),
+            Self::Done => JobAction::Done,
         }
     }
 
     fn on_outcome(&mut self, context: &mut JobContext<'_>, outcome: &CallOutcome) {
-        let (CompactStage::Swap, Some(Response::Txn(response))) =
-            (self.stage, ok_response(outcome))
-        else {
+        let (Self::Swap, Some(Response::Txn(response))) = (*self, ok_response(outcome)) else {
             if ok_response(outcome).is_some() {
                 context.counters.hit("work: objects compacted");
             }
-            self.stage = CompactStage::Done;
+            *self = Self::Done;
             return;
         };
         let revision = revision_of(response.header.as_ref());
         let objects = &mut context.shared.objects;
         let before = std::mem::replace(&mut objects.compact_next, revision);
-        self.stage = CompactStage::Done;
+        *self = Self::Done;
         if response.succeeded {
             objects.compact_version += 1;
             if before > 0 {
-                self.stage = CompactStage::Compact(before);
+                *self = Self::Compact(before);
             }
         } else {
             let pair = range_in(response, 0).and_then(|range| range.kvs.first());
