@@ -389,13 +389,7 @@ impl Clients {
         };
         let result = act(job.as_mut(), &mut context);
         client.job = Some(job);
-        let shared = &mut self.shared;
-        let (violation, abandoned) = (
-            shared.violation.take(),
-            std::mem::take(&mut shared.abandoned),
-        );
-        let streamed = std::mem::take(&mut shared.streamed);
-        let stream_ops = std::mem::take(&mut shared.recipes.stream_ops);
+        let streamed = std::mem::take(&mut self.shared.streamed);
         let member = self.clients[number].member;
         let lists = streamed.into_iter().map(|list| ClientOperation {
             client: number,
@@ -407,15 +401,15 @@ impl Clients {
             outcome: CallOutcome::Ok(Response::Range(list.response)),
         });
         self.history.extend(lists);
-        if let Some(violation) = violation {
+        if let Some(violation) = self.shared.violation.take() {
             env.fail(violation);
         }
-        for (at, id) in abandoned {
+        for (at, id) in std::mem::take(&mut self.shared.abandoned) {
             hosts.call(env, at, Request::SnapshotClose { id });
         }
         self.shared
             .recipes
-            .execute_stream_ops(env, hosts, network, stream_ops, member);
+            .execute_stream_ops(env, hosts, network, member);
         self.check_backups(env, hosts);
         result
     }

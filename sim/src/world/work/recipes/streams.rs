@@ -68,10 +68,9 @@ impl RecipeState {
         env: &mut Environment,
         hosts: &mut Hosts,
         network: &mut Network,
-        stream_ops: Vec<StreamOp>,
         member: usize,
     ) {
-        for order in stream_ops {
+        for order in std::mem::take(&mut self.stream_ops) {
             match order {
                 StreamOp::Open { stream, create } => {
                     self.open_recipe_stream(env, hosts, network, stream, create, member)
