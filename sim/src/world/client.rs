@@ -269,6 +269,10 @@ impl Clients {
         if client.job.is_some() {
             return self.advance_job(env, hosts, network, number);
         }
+        let write_id = WriteId {
+            client: number,
+            serial: client.serial,
+        };
         let request = match &mut client.script {
             Script::Steps { steps, next } => {
                 if *next == steps.len() || stopped {
@@ -290,18 +294,11 @@ impl Clients {
                     client.job = Some(job);
                     return self.advance_job(env, hosts, network, number);
                 }
-                client.request(number, &what)
+                client.request(write_id, &what)
             }
             Script::Probe { left: 0 } => return,
             Script::Probe { left: 1 } => read("probe".into(), Vec::new()),
-            Script::Probe { .. } => {
-                let serial = client.serial;
-                let write_id = WriteId {
-                    client: number,
-                    serial,
-                };
-                write("probe".into(), write_id, 1)
-            }
+            Script::Probe { .. } => write("probe".into(), write_id, 1),
         };
         self.call(env, hosts, network, number, None, request);
     }

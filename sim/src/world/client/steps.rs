@@ -103,11 +103,7 @@ impl SimClient {
         }
     }
 
-    pub(super) fn request(&self, number: usize, what: &ClientAction) -> Request {
-        let write_id = WriteId {
-            client: number,
-            serial: self.serial,
-        };
+    pub(super) fn request(&self, write_id: WriteId, what: &ClientAction) -> Request {
         let range_end = |key: u64| unique_range_end(&name(key), write_id);
         match what {
             ClientAction::Put { key, bytes } => write(name(*key), write_id, *bytes),
