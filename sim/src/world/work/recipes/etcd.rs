@@ -6,6 +6,7 @@
 
 use std::{future::Future, ops::Add, task::Poll, time::Duration};
 
+use bytes::Bytes;
 use fated_core::{
     kernel::{ApiError, Request, Response, StreamId, StreamItem, error::Code},
     mutant,
@@ -13,7 +14,7 @@ use fated_core::{
 use fated_proto::{etcdserverpb as rpc, etcdserverpb::compare::TargetUnion, mvccpb};
 
 use super::{
-    super::requests::{compare, prefix_range_end, put_value, range, txn_of},
+    super::requests::{compare, prefix_range_end, put_value, txn_of},
     runtime::{send, try_with, with},
     streams::StreamOp,
 };
@@ -106,6 +107,11 @@ async fn call(request: Request) -> Result<(u64, Response), Error> {
     }
 }
 
+fn key_range(key: Vec<u8>, is_prefix: bool) -> (Bytes, Bytes) {
+    let end = is_prefix.then(|| prefix_range_end(&String::from_utf8_lossy(&key)));
+    (key.into(), end.unwrap_or_default().into())
+}
+
 /// Records the send time and the TTL of a successful grant or renewal.
 fn record_ttl(id: i64, confirmed: (u64, i64)) {
     with(|runtime| runtime.facts.confirmed_ttls.insert(id, confirmed));
@@ -193,14 +199,10 @@ impl Client {
         options: Option<WatchOptions>,
     ) -> Result<WatchStream, Error> {
         let WatchOptions { prefix, revision } = options.unwrap_or_default();
-        let key = key.into();
-        let range_end = match prefix {
-            true => prefix_range_end(&String::from_utf8_lossy(&key)),
-            false => Vec::new(),
-        };
+        let (key, range_end) = key_range(key.into(), prefix);
         let create = rpc::WatchCreateRequest {
-            key: key.into(),
-            range_end: range_end.into(),
+            key,
+            range_end,
             start_revision: revision,
             ..Default::default()
         };
@@ -253,14 +255,10 @@ impl GetOptions {
     }
 
     fn into_request(self, key: Vec<u8>) -> rpc::RangeRequest {
-        let end = match self.prefix {
-            true => prefix_range_end(&String::from_utf8_lossy(&key)),
-            false => Vec::new(),
-        };
-        let keys = range(key, end);
+        let (key, range_end) = key_range(key, self.prefix);
         rpc::RangeRequest {
-            key: keys.key,
-            range_end: keys.range_end,
+            key,
+            range_end,
             ..self.range
         }
     }
