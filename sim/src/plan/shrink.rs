@@ -197,14 +197,17 @@ impl<'t> Shrinker<'t> {
         None
     }
 
+    /// Tries a change, unless it has no effect on the plan. Returns true if it is kept.
+    fn try_change(&mut self, pass: &str, change: impl FnOnce(&mut Plan)) -> bool {
+        let mut plan = self.plan.clone();
+        change(&mut plan);
+        plan != self.plan && self.keep_first(pass, vec![plan]).is_some()
+    }
+
     /// Tries the changes one after the other, each on top of those that were kept.
     fn keep_each(&mut self, pass: &str, changes: &[fn(&mut Plan)]) {
         for change in changes {
-            let mut plan = self.plan.clone();
-            change(&mut plan);
-            if plan != self.plan {
-                self.keep_first(pass, vec![plan]);
-            }
+            self.try_change(pass, *change);
         }
     }
 }

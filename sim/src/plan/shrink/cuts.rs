@@ -25,16 +25,11 @@ impl Shrinker<'_> {
         if self.plan.waits_first {
             return;
         }
-        let mut plan = self.plan.clone();
-        plan.waits_first = true;
-        for first in plan
-            .clients
-            .iter_mut()
-            .filter_map(|steps| steps.first_mut())
-        {
-            first.wait_us = 0;
-        }
-        self.keep_first("immediate first steps", vec![plan]);
+        self.try_change("immediate first steps", |plan| {
+            plan.waits_first = true;
+            let firsts = plan.clients.iter_mut().filter_map(|it| it.first_mut());
+            firsts.for_each(|first| first.wait_us = 0);
+        });
     }
 
     /// Removes everything after the failure.
@@ -71,8 +66,8 @@ impl Shrinker<'_> {
         let last = self.broken.at_ms.unwrap_or(self.plan.faults_ms);
         let last = last.min(self.plan.faults_ms);
         for eighths in [7, 6, 4, 2, 1] {
-            let plan = skip_until(&self.plan, last * eighths / 8);
-            if plan != self.plan && self.keep_first("earlier events", vec![plan]).is_some() {
+            let from_ms = last * eighths / 8;
+            if self.try_change("earlier events", |plan| skip_until(plan, from_ms)) {
                 return;
             }
         }
@@ -107,19 +102,13 @@ impl Shrinker<'_> {
     /// on the client numbers.
     pub(super) fn cut_clients(&mut self) {
         for at in 0..self.plan.clients.len() {
-            if !self.plan.clients.get(at).is_none_or(Vec::is_empty) {
-                let mut plan = self.plan.clone();
-                plan.clients[at].clear();
-                self.keep_first("clients", vec![plan]);
+            self.try_change("clients", |plan| plan.clients[at].clear());
+        }
+        self.try_change("clients", |plan| {
+            while plan.clients.len() > 1 && plan.clients.last().is_some_and(Vec::is_empty) {
+                plan.clients.pop();
             }
-        }
-        let mut plan = self.plan.clone();
-        while plan.clients.len() > 1 && plan.clients.last().is_some_and(Vec::is_empty) {
-            plan.clients.pop();
-        }
-        if plan != self.plan {
-            self.keep_first("clients", vec![plan]);
-        }
+        });
     }
 
     /// Removes all faults of one kind, and all steps of one kind.
@@ -139,16 +128,16 @@ impl Shrinker<'_> {
         }
         // If there is only one kind, it is the whole list, which was already tried.
         for kind in faults.iter().filter(|_| faults.len() > 1) {
-            let mut plan = self.plan.clone();
-            plan.faults.retain(|item| discriminant(&item.kind) != *kind);
-            self.keep_first("a kind of fault", vec![plan]);
+            self.try_change("a kind of fault", |plan| {
+                plan.faults.retain(|item| discriminant(&item.kind) != *kind);
+            });
         }
         for kind in steps {
-            let mut plan = self.plan.clone();
-            for client in &mut plan.clients {
-                *client = remove_steps(client, |_, step| discriminant(&step.what) == kind);
-            }
-            self.keep_first("a kind of step", vec![plan]);
+            self.try_change("a kind of step", |plan| {
+                for client in &mut plan.clients {
+                    *client = remove_steps(client, |_, step| discriminant(&step.what) == kind);
+                }
+            });
         }
     }
 
@@ -236,9 +225,8 @@ fn remove_steps(
     left
 }
 
-/// Returns the plan without everything before `from_ms`, with the rest moved forward.
-fn skip_until(plan: &Plan, from_ms: u64) -> Plan {
-    let mut plan = plan.clone();
+/// Removes everything before `from_ms` and moves the rest forward.
+fn skip_until(plan: &mut Plan, from_ms: u64) {
     plan.faults.retain(|fault| fault.at_ms >= from_ms);
     plan.faults
         .iter_mut()
@@ -259,5 +247,4 @@ fn skip_until(plan: &Plan, from_ms: u64) -> Plan {
         steps.drain(..before);
     }
     plan.faults_ms -= from_ms.min(plan.faults_ms);
-    plan
 }

@@ -28,33 +28,20 @@ impl Shrinker<'_> {
     /// Removes everything that makes the environment harder without being a fault: first all at
     /// once, otherwise one after the other.
     pub(super) fn simplify_environment(&mut self) {
-        let mut plan = self.plan.clone();
-        ENVIRONMENT_SIMPLIFICATIONS
-            .iter()
-            .for_each(|simplify| simplify(&mut plan));
-        if plan == self.plan || self.keep_first("all hardships", vec![plan]).is_some() {
-            return;
+        let all = |plan: &mut Plan| ENVIRONMENT_SIMPLIFICATIONS.iter().for_each(|it| it(plan));
+        if !self.try_change("all hardships", all) {
+            self.keep_each("hardships", ENVIRONMENT_SIMPLIFICATIONS);
         }
-        self.keep_each("hardships", ENVIRONMENT_SIMPLIFICATIONS);
     }
 
     /// Shortens pauses and faults, and ends the run earlier.
     pub(super) fn cut_times(&mut self) {
-        self.keep_each("time at the end", &[shorten_fault_phase]);
-        loop {
-            let mut plan = self.plan.clone();
-            halve_times(&mut plan);
-            if plan == self.plan || self.keep_first("half of its time", vec![plan]).is_none() {
-                break;
-            }
-        }
-        self.keep_each(
-            "pauses",
-            &[|plan| {
-                let steps = plan.clients.iter_mut().flatten();
-                steps.for_each(|step| step.wait_us = 0);
-            }],
-        );
+        self.try_change("time at the end", shorten_fault_phase);
+        while self.try_change("half of its time", halve_times) {}
+        self.try_change("pauses", |plan| {
+            let steps = plan.clients.iter_mut().flatten();
+            steps.for_each(|step| step.wait_us = 0);
+        });
     }
 
     /// Replaces crashes at a given time by crashes at an exact point. The former may need
@@ -79,9 +66,7 @@ impl Shrinker<'_> {
                     return;
                 }
                 let before = (self.plan.clone(), self.broken.clone());
-                let mut plan = self.plan.clone();
-                plan.faults[at].kind = kind;
-                if self.keep_first("timed crashes", vec![plan]).is_none() {
+                if !self.try_change("timed crashes", |plan| plan.faults[at].kind = kind) {
                     continue;
                 }
                 self.cut_steps();
