@@ -10,12 +10,7 @@ use std::{
 };
 
 use super::{CONCURRENT_CANDIDATES, Shrinker};
-use crate::plan::{
-    Plan,
-    faults::FaultKind,
-    membership::MembershipPlan,
-    script::{ClientAction, ClientStep},
-};
+use crate::plan::{Plan, membership::MembershipPlan, script::ClientStep};
 
 impl Shrinker<'_> {
     /// Makes clients pause before their first step too, so that any step can become the first and
@@ -47,16 +42,12 @@ impl Shrinker<'_> {
         let mut reduced = plan.clone();
         reduced.last_cut = false;
         let mut least = reduced.clone();
-        least.membership.force_new_cluster = None;
-        least.restore_majority = None;
-        least.ends_early = true;
+        end_early(&mut least);
         // Not all requests of a client are recorded, so these candidates keep all steps.
         let mut more = plan.clone();
         more.clients.clone_from(&self.plan.clients);
         let mut more_at_once = more.clone();
-        (more_at_once.ends_early, more_at_once.last_cut) = (true, false);
-        more_at_once.membership.force_new_cluster = None;
-        more_at_once.restore_majority = None;
+        end_early(&mut more_at_once);
         let candidates = vec![least, reduced, more_at_once, plan, more];
         self.keep_first("later events", candidates);
     }
@@ -89,11 +80,7 @@ impl Shrinker<'_> {
             |plan| plan.operations_min = 0,
             |plan| plan.last_cut = false,
             |plan| plan.deaf = false,
-            |plan| {
-                (plan.ends_early, plan.last_cut) = (true, false);
-                plan.membership.force_new_cluster = None;
-                plan.restore_majority = None;
-            },
+            end_early,
         ];
         self.keep_each("whole kinds", &changes);
     }
@@ -113,19 +100,8 @@ impl Shrinker<'_> {
 
     /// Removes all faults of one kind, and all steps of one kind.
     pub(super) fn cut_kinds(&mut self) {
-        let mut faults: Vec<Discriminant<FaultKind>> = Vec::new();
-        for kind in self.plan.faults.iter().map(|item| discriminant(&item.kind)) {
-            if !faults.contains(&kind) {
-                faults.push(kind);
-            }
-        }
-        let mut steps: Vec<Discriminant<ClientAction>> = Vec::new();
-        for kind in self.plan.clients.iter().flatten() {
-            let kind = discriminant(&kind.what);
-            if !steps.contains(&kind) {
-                steps.push(kind);
-            }
-        }
+        let faults = distinct_kinds(self.plan.faults.iter().map(|fault| &fault.kind));
+        let steps = distinct_kinds(self.plan.clients.iter().flatten().map(|step| &step.what));
         // If there is only one kind, it is the whole list, which was already tried.
         for kind in faults.iter().filter(|_| faults.len() > 1) {
             self.try_change("a kind of fault", |plan| {
@@ -185,6 +161,24 @@ impl Shrinker<'_> {
             size = if size == 1 { 0 } else { size.div_ceil(2) };
         }
     }
+}
+
+/// Removes all phases after the fault phase.
+fn end_early(plan: &mut Plan) {
+    (plan.ends_early, plan.last_cut) = (true, false);
+    plan.membership.force_new_cluster = None;
+    plan.restore_majority = None;
+}
+
+/// Returns the variants of `items` in the order of their first occurrence.
+fn distinct_kinds<'a, T: 'a>(items: impl Iterator<Item = &'a T>) -> Vec<Discriminant<T>> {
+    let mut kinds = Vec::new();
+    for kind in items.map(discriminant) {
+        if !kinds.contains(&kind) {
+            kinds.push(kind);
+        }
+    }
+    kinds
 }
 
 /// Returns the steps of all clients as client and index, in the order of their times if requests
