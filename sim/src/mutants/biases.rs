@@ -8,7 +8,7 @@ use crate::plan::{
     draw,
     faults::{CrashPoint, DiskFault, Fault, FaultKind, Target, silence},
     membership::{ForceNewCluster, MemberChange, MemberStep, MembershipPlan, SLOTS_MAX},
-    overload::OverloadPlan,
+    overload::{OverloadPlan, remove_frame_faults},
     recipes::{RecipeRole, with_roles},
     script::{
         ClientAction, ClientStep, LargeTxnStep, LeaseIdSource, LeaseStep, MaintenanceStep,
@@ -201,10 +201,8 @@ fn disable_background_faults(plan: &mut Plan) {
     base_cluster(plan);
     busy_clients(plan);
     plan.faults_ms = 10_000;
-    let network = &mut plan.network;
-    (network.loss_ppm, network.corrupt_ppm) = (0, 0);
-    (network.duplicate_ppm, network.reorder_ppm) = (0, 0);
-    network.hostile = HostilePlan::default();
+    remove_frame_faults(&mut plan.network);
+    plan.network.duplicate_ppm = 0;
     plan.clocks.fill(ClockPlan::EXACT);
     plan.membership = MembershipPlan::default();
     plan.watchers.clear();

@@ -275,7 +275,7 @@ pub(super) fn remove_disturbances(plan: &mut Plan) {
 }
 
 /// Makes the links between members deliver each frame intact and in order.
-pub(super) fn remove_frame_faults(network: &mut NetworkPlan) {
+pub(crate) fn remove_frame_faults(network: &mut NetworkPlan) {
     network.hostile = HostilePlan::default();
     network.loss_ppm = 0;
     network.reorder_ppm = 0;

@@ -5,8 +5,9 @@ use fated_core::kernel::limits;
 
 use super::{PlanSize, Shrinker};
 use crate::plan::{
-    HostilePlan, MaintenancePlan, NetworkPlan, Plan, WatchLimits,
+    HostilePlan, MaintenancePlan, Plan, WatchLimits,
     faults::{CrashPoint, Fault, FaultKind, Target},
+    overload::remove_frame_faults,
 };
 
 /// Number of steps up to which it is not worth searching for exact crash points.
@@ -97,7 +98,10 @@ fn crash_at_point(fault: &Fault, point: CrashPoint) -> Option<FaultKind> {
 /// Changes that each remove one difficulty. Limits become so large that a shrunk plan does not
 /// reach them.
 const ENVIRONMENT_SIMPLIFICATIONS: &[fn(&mut Plan)] = &[
-    |plan| plan.network = reliable_network(&plan.network),
+    |plan| {
+        remove_frame_faults(&mut plan.network);
+        (plan.network.duplicate_ppm, plan.network.client_loss_ppm) = (0, 0);
+    },
     |plan| plan.network.loss_ppm = 0,
     |plan| plan.network.duplicate_ppm = 0,
     |plan| plan.network.reorder_ppm = 0,
@@ -141,19 +145,6 @@ const ENVIRONMENT_SIMPLIFICATIONS: &[fn(&mut Plan)] = &[
     |plan| plan.cluster.batch_operations = 10_000,
     |plan| plan.cluster.progress_ms = 600_000,
 ];
-
-/// Returns the network without losses and other faults.
-fn reliable_network(network: &NetworkPlan) -> NetworkPlan {
-    NetworkPlan {
-        loss_ppm: 0,
-        duplicate_ppm: 0,
-        reorder_ppm: 0,
-        corrupt_ppm: 0,
-        client_loss_ppm: 0,
-        hostile: HostilePlan::default(),
-        ..network.clone()
-    }
-}
 
 /// Ends the fault phase one second after its last planned event.
 fn shorten_fault_phase(plan: &mut Plan) {
