@@ -186,13 +186,18 @@ fn busy_clients(plan: &mut Plan) {
 /// Makes a sync fail, and cuts the power of the member before the file is synced again.
 pub(super) fn failed_syncs_and_power_cuts(plan: &mut Plan) {
     disable_background_faults(plan);
-    let failure = |target| FaultKind::DiskError {
-        target,
-        on: DiskFault::Sync,
-    };
-    pairs(plan, (5, 200), failure, |target| FaultKind::PowerCut {
-        target,
-    });
+    let mut entropy = Entropy::from_seed(plan.seed).fork("pairs of faults");
+    let mut at_ms = 500;
+    while at_ms < plan.faults_ms {
+        let target = any_member(plan.cluster.members, &mut entropy);
+        let cut_ms = at_ms + entropy.between(5, 200);
+        let on = DiskFault::Sync;
+        plan.faults.extend([
+            Fault::new(at_ms, 100, FaultKind::DiskError { target, on }),
+            Fault::new(cut_ms, 100, FaultKind::PowerCut { target }),
+        ]);
+        at_ms = cut_ms + entropy.between(300, 1_500);
+    }
 }
 
 /// Disables everything that goes wrong except the planned faults, and ends the run after the fault
@@ -208,33 +213,6 @@ fn disable_background_faults(plan: &mut Plan) {
     plan.watchers.clear();
     plan.faults.clear();
     (plan.last_cut, plan.ends_early) = (false, true);
-}
-
-/// Adds pairs of faults of the same member. `apart_ms` is the range of the time between them, in
-/// milliseconds.
-fn pairs(
-    plan: &mut Plan,
-    apart_ms: (u64, u64),
-    first: impl Fn(Target) -> FaultKind,
-    second: impl Fn(Target) -> FaultKind,
-) {
-    let mut entropy = Entropy::from_seed(plan.seed).fork("pairs of faults");
-    let mut at_ms = 500;
-    while at_ms < plan.faults_ms {
-        let target = Target::Member(draw::index(plan.cluster.members, &mut entropy));
-        let gap_ms = entropy.between(apart_ms.0, apart_ms.1);
-        let mut fault = |at_ms, kind| {
-            plan.faults.push(Fault {
-                at_ms,
-                for_ms: 100,
-                kind,
-            });
-        };
-        fault(at_ms, first(target));
-        fault(at_ms + gap_ms, second(target));
-        at_ms += gap_ms + entropy.between(300, 1_500);
-    }
-    plan.faults.sort_by_key(|fault| fault.at_ms);
 }
 
 /// Isolates leaders whose entries others then overwrite, and kills all members afterwards. There
@@ -260,10 +238,10 @@ pub(super) fn partitions_and_kills(plan: &mut Plan) {
     plan.faults.sort_by_key(|fault| fault.at_ms);
 }
 
-/// Sets a cluster of this size without faults, to which callers add disk stalls.
-fn cluster_without_faults(plan: &mut Plan, members: usize) -> Entropy {
+/// Stalls the disk of the leader for a long time, in a cluster without other faults.
+pub(super) fn one_stall(plan: &mut Plan) {
     base_cluster(plan);
-    set_members(plan, members);
+    set_members(plan, 3);
     plan.faults_ms = 40_000;
     plan.ends_early = true;
     plan.faults.clear();
@@ -272,24 +250,13 @@ fn cluster_without_faults(plan: &mut Plan, members: usize) -> Entropy {
     plan.network.loss_ppm = 0;
     plan.network.corrupt_ppm = 0;
     plan.network.hostile = HostilePlan::default();
-    Entropy::from_seed(plan.seed).fork("guide of stalls")
-}
-
-/// Stalls the disk of the leader for a long time.
-pub(super) fn one_stall(plan: &mut Plan) {
-    let mut entropy = cluster_without_faults(plan, 3);
+    let mut entropy = Entropy::from_seed(plan.seed).fork("guide of stalls");
     // The shortest lease lasts only slightly longer than a transfer of leadership.
     (plan.cluster.heartbeat_ms, plan.cluster.election_ms) = (132, 660);
     let at_ms = entropy.between(8_000, 12_000);
-    plan.faults.push(stall(at_ms, 25_000, Target::Leader));
-}
-
-fn stall(at_ms: u64, for_ms: u64, target: Target) -> Fault {
-    Fault {
-        at_ms,
-        for_ms,
-        kind: FaultKind::StalledDisk { target },
-    }
+    let target = Target::Leader;
+    let stall = FaultKind::StalledDisk { target };
+    plan.faults.push(Fault::new(at_ms, 25_000, stall));
 }
 
 /// Disables all faults except machines and networks that disappear without closing connections.

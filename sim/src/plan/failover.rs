@@ -137,11 +137,7 @@ pub(crate) fn drill(plan: &mut Plan, kind: impl Fn(&mut Entropy) -> FaultKind) {
             _ => 150,
         };
         let for_ms = entropy.between(1, for_ms_max);
-        plan.faults.push(Fault {
-            at_ms,
-            for_ms,
-            kind,
-        });
+        plan.faults.push(Fault::new(at_ms, for_ms, kind));
     }
     let mut step = || ClientStep {
         wait_us: entropy.below(400_000),

@@ -20,6 +20,16 @@ pub struct Fault {
     pub kind: FaultKind,
 }
 
+impl Fault {
+    pub(crate) fn new(at_ms: u64, for_ms: u64, kind: FaultKind) -> Self {
+        Self {
+            at_ms,
+            for_ms,
+            kind,
+        }
+    }
+}
+
 /// Member that a fault affects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Target {
@@ -437,11 +447,7 @@ fn draw_common(cluster: &ClusterPlan, faults_ms: u64, entropy: &mut Entropy) -> 
         let class = on[draw::index(on.len(), entropy)];
         let for_ms = draw::log_uniform(10, longest_ms, entropy);
         if let Some(kind) = draw_kind(class, cluster, &mut damageable_disks, entropy) {
-            faults.push(Fault {
-                at_ms,
-                for_ms,
-                kind,
-            });
+            faults.push(Fault::new(at_ms, for_ms, kind));
         }
         at_ms += 1 + entropy.below(2 * mean_ms);
     }

@@ -22,11 +22,7 @@ pub fn draw(cluster: &ClusterPlan, faults_ms: u64, entropy: &mut Entropy) -> Vec
             false => Target::Leader,
         };
         let kind = FaultKind::StalledDisk { target };
-        faults.push(Fault {
-            at_ms,
-            for_ms,
-            kind,
-        });
+        faults.push(Fault::new(at_ms, for_ms, kind));
         at_ms += for_ms + entropy.between(500, 10_000);
     }
     faults

@@ -70,13 +70,7 @@ pub fn add_repairs(plan: &mut Plan, entropy: &mut Entropy) {
         }
     }
     let election_ms = plan.cluster.election_ms;
-    let mut add = |at_ms, for_ms, kind| {
-        plan.faults.push(Fault {
-            at_ms,
-            for_ms,
-            kind,
-        })
-    };
+    let mut add = |at_ms, for_ms, kind| plan.faults.push(Fault::new(at_ms, for_ms, kind));
     // An added voter starts within a second, and loses data before or after its publication.
     let (steps, mut joins) = (plan.membership.steps.iter(), entropy.fork("joins"));
     let additions = steps.filter(|step| step.what == MemberChange::Add { learner: false });

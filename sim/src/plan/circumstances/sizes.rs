@@ -222,14 +222,9 @@ pub fn prolong_transfers(plan: &mut Plan, entropy: &mut Entropy) {
     let times = (50_000 / plan.disks.sync_us).max(2);
     for at_ms in [10_000, 35_000] {
         let target = Target::Member(draw::index(plan.cluster.members, entropy));
-        let outage = (at_ms, 4_000, FaultKind::Kill { target });
-        let slow = (at_ms + 3_000, 12_000, FaultKind::SlowDisk { target, times });
-        for (at_ms, for_ms, kind) in [outage, slow] {
-            plan.faults.push(Fault {
-                at_ms,
-                for_ms,
-                kind,
-            });
-        }
+        plan.faults.extend([
+            Fault::new(at_ms, 4_000, FaultKind::Kill { target }),
+            Fault::new(at_ms + 3_000, 12_000, FaultKind::SlowDisk { target, times }),
+        ]);
     }
 }

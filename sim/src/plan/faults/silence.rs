@@ -56,10 +56,5 @@ fn outage(
     });
     // The links must be silent before the machine loses power.
     let kinds = [Some(silence), cut].into_iter().flatten();
-    let fault = |kind| Fault {
-        at_ms,
-        for_ms,
-        kind,
-    };
-    kinds.map(fault).collect()
+    kinds.map(|kind| Fault::new(at_ms, for_ms, kind)).collect()
 }
