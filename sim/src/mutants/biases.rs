@@ -31,7 +31,7 @@ pub(super) fn snapshots(plan: &mut Plan) {
         CrashPoint::LogWritten,
     ];
     inject_frequent_faults(plan, 400, 1_000, |members, entropy| {
-        let target = any_target(members, entropy);
+        let target = Target::draw(members, entropy);
         match entropy.below(4) {
             0 => isolate(target),
             1 => FaultKind::Kill { target },
@@ -59,13 +59,6 @@ fn set_members(plan: &mut Plan, members: usize) {
     let clock = plan.clocks[0].clone();
     plan.clocks.resize(members, clock);
     plan.core = (0..=members / 2).collect();
-}
-
-fn any_target(members: usize, entropy: &mut Entropy) -> Target {
-    match entropy.one_in(3) {
-        true => Target::Leader,
-        false => any_member(members, entropy),
-    }
 }
 
 /// Isolates leaders under load for about as long as it takes to lose leadership.
@@ -148,7 +141,7 @@ pub(super) fn members_that_join(plan: &mut Plan) {
         },
     });
     inject_frequent_faults(plan, 500, 2_000, |members, entropy| {
-        isolate(any_target(members, entropy))
+        isolate(Target::draw(members, entropy))
     });
 }
 
@@ -443,7 +436,7 @@ pub(super) fn peer_url_changes(plan: &mut Plan) {
     many_learners(plan);
     let mut entropy = bias_entropy(plan);
     for step in &mut plan.membership.steps {
-        let nth = draw::usize(entropy.below(64));
+        let nth = nth(&mut entropy);
         step.what = MemberChange::Move { nth };
     }
     inject_frequent_faults(plan, 2_000, 300, |members, entropy| FaultKind::Reset {

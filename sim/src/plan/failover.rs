@@ -85,7 +85,8 @@ pub(super) fn extend(plan: &mut Plan, entropy: &mut Entropy) {
     plan.faults.sort_by_key(|fault| fault.at_ms);
 }
 
-fn draw_target(members: usize, entropy: &mut Entropy) -> Target {
+/// Draws the leader in two of three cases, and a fixed member otherwise.
+pub(super) fn draw_target(members: usize, entropy: &mut Entropy) -> Target {
     match entropy.one_in(3) {
         true => Target::Member(draw::index(members, entropy)),
         false => Target::Leader,

@@ -39,6 +39,16 @@ pub enum Target {
     Leader,
 }
 
+impl Target {
+    /// Draws the leader in one of three cases, and a fixed member otherwise.
+    pub(crate) fn draw(members: usize, entropy: &mut Entropy) -> Self {
+        match entropy.one_in(3) {
+            true => Self::Leader,
+            false => Self::Member(draw::index(members, entropy)),
+        }
+    }
+}
+
 /// Kinds of faults.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FaultKind {
@@ -461,11 +471,7 @@ fn draw_kind(
     entropy: &mut Entropy,
 ) -> Option<FaultKind> {
     let members = cluster.members;
-    let target = if entropy.one_in(3) {
-        Target::Leader
-    } else {
-        Target::Member(draw::index(members, entropy))
-    };
+    let target = Target::draw(members, entropy);
     Some(match class {
         0 | 1 => FaultKind::Kill { target },
         2 => FaultKind::PowerCut { target },

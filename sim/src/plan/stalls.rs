@@ -4,7 +4,8 @@ use fated_core::kernel::Entropy;
 
 use crate::plan::{
     ClusterPlan, draw,
-    faults::{Fault, FaultKind, Target},
+    failover::draw_target,
+    faults::{Fault, FaultKind},
 };
 
 /// Draws a sequence of stalls that last longer than any client or member waits. They do not
@@ -17,10 +18,7 @@ pub fn draw(cluster: &ClusterPlan, faults_ms: u64, entropy: &mut Entropy) -> Vec
     let mut at_ms = entropy.below(faults_ms / 2);
     while at_ms < faults_ms {
         let for_ms = draw::log_uniform(5_000, 60_000, entropy);
-        let target = match entropy.one_in(3) {
-            true => Target::Member(draw::index(cluster.members, entropy)),
-            false => Target::Leader,
-        };
+        let target = draw_target(cluster.members, entropy);
         let kind = FaultKind::StalledDisk { target };
         faults.push(Fault::new(at_ms, for_ms, kind));
         at_ms += for_ms + entropy.between(500, 10_000);

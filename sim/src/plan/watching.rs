@@ -107,11 +107,7 @@ pub fn draw(entropy: &mut Entropy) -> Vec<WatcherPlan> {
         WatcherPlan {
             from,
             to: from + 1 + entropy.below(20),
-            start: match entropy.below(3) {
-                0 => None,
-                1 => Some(-entropy.below(40).cast_signed()),
-                _ => Some(entropy.below(10).cast_signed()),
-            },
+            start: draw_start(entropy),
             resumes: !entropy.one_in(3),
             prev_kv: entropy.one_in(2),
             no_put: entropy.one_in(8),
@@ -147,6 +143,14 @@ pub fn draw(entropy: &mut Entropy) -> Vec<WatcherPlan> {
     watchers
 }
 
+fn draw_start(entropy: &mut Entropy) -> Option<i64> {
+    match entropy.below(3) {
+        0 => None,
+        1 => Some(-entropy.below(40).cast_signed()),
+        _ => Some(entropy.below(10).cast_signed()),
+    }
+}
+
 fn draw_scope(entropy: &mut Entropy) -> WatchScope {
     match entropy.below(8) {
         0 | 1 => WatchScope::Everything,
@@ -161,11 +165,7 @@ fn draw_watch(entropy: &mut Entropy) -> WatchPlan {
         scope: draw_scope(entropy),
         from,
         to: from + 1 + entropy.below(20),
-        start: match entropy.below(3) {
-            0 => None,
-            1 => Some(-entropy.below(40).cast_signed()),
-            _ => Some(entropy.below(10).cast_signed()),
-        },
+        start: draw_start(entropy),
         prev_kv: entropy.one_in(2),
         no_put: entropy.one_in(8),
         no_delete: entropy.one_in(8),

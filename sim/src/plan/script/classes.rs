@@ -58,11 +58,7 @@ impl WorkloadMix {
     /// Draws the parameters. Plain steps are enabled in three of four plans, because all guarantees
     /// depend on them. Each other class is enabled in half of the plans.
     pub(super) fn draw(members: usize, entropy: &mut Entropy) -> Self {
-        let mut weigh = |on: bool| {
-            let weight = draw::log_uniform(1, 64, entropy);
-            if on { weight } else { 0 }
-        };
-        let plain = (0..8).map(|_| weigh(true)).collect();
+        let plain = (0..8).map(|_| draw::log_uniform(1, 64, entropy)).collect();
         let mut classes = entropy.fork("classes");
         let mut weights: Vec<u64> = CLASSES
             .iter()
