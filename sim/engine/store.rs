@@ -160,22 +160,19 @@ impl Store {
             ..Self::default()
         }
     }
+}
 
-    /// Runs an operation on both backends and returns the result of the memory backend.
-    fn run_on_both<T>(
-        &self,
-        what: &str,
-        on_memory: impl FnOnce(&Memory) -> Result<T, DiskError>,
-        on_lmdb: impl FnOnce(&Lmdb) -> Result<T, DiskError>,
-    ) -> Result<T, DiskError> {
-        let answer = on_memory(&self.memory);
-        if let Some(mirror) = &self.mirror {
-            let other = on_lmdb(&mirror.lmdb);
+/// Calls a method of both backends and returns the result of the memory backend.
+macro_rules! on_both {
+    ($store:expr, $what:literal, $method:ident($($argument:expr),*)) => {{
+        let answer = $store.memory.$method($($argument),*);
+        if let Some(mirror) = &$store.mirror {
+            let other = mirror.lmdb.$method($($argument),*);
             let kinds = [&answer, &other].map(|answer| answer.as_ref().err().map(|no| no.kind));
-            assert_eq!(kinds[0], kinds[1], "memory and LMDB differ in {what}");
+            assert_eq!(kinds[0], kinds[1], "memory and LMDB differ in {}", $what);
         }
         answer
-    }
+    }};
 }
 
 impl Backend for Store {
@@ -191,7 +188,7 @@ impl Backend for Store {
     }
 
     fn commit(&self, batch: &WriteBatch) -> Result<BackendSize, DiskError> {
-        self.run_on_both("a commit", |one| one.commit(batch), |two| two.commit(batch))
+        on_both!(self, "a commit", commit(batch))
     }
 
     /// Defragments both stores. The memory backend determines the number of parts. With the last
@@ -205,11 +202,7 @@ impl Backend for Store {
     }
 
     fn remove_replaced(&self) -> Result<(), DiskError> {
-        self.run_on_both(
-            "removing files",
-            Memory::remove_replaced,
-            Lmdb::remove_replaced,
-        )
+        on_both!(self, "removing files", remove_replaced())
     }
 
     fn size(&self) -> Result<BackendSize, DiskError> {
@@ -217,27 +210,15 @@ impl Backend for Store {
     }
 
     fn stage_open(&self, id: SnapshotId) -> Result<(), DiskError> {
-        self.run_on_both(
-            "staging",
-            |one| one.stage_open(id),
-            |two| two.stage_open(id),
-        )
+        on_both!(self, "staging", stage_open(id))
     }
 
     fn stage_write(&self, id: SnapshotId, batch: &WriteBatch) -> Result<(), DiskError> {
-        self.run_on_both(
-            "a staged write",
-            |one| one.stage_write(id, batch),
-            |two| two.stage_write(id, batch),
-        )
+        on_both!(self, "a staged write", stage_write(id, batch))
     }
 
     fn stage_seal(&self, id: SnapshotId) -> Result<(), DiskError> {
-        self.run_on_both(
-            "sealing",
-            |one| one.stage_seal(id),
-            |two| two.stage_seal(id),
-        )
+        on_both!(self, "sealing", stage_seal(id))
     }
 
     fn sealed(&self) -> Result<Option<(SnapshotId, EntryId)>, DiskError> {
@@ -253,19 +234,11 @@ impl Backend for Store {
     }
 
     fn stage_install(&self, id: SnapshotId) -> Result<BackendSize, DiskError> {
-        self.run_on_both(
-            "an installation",
-            |one| one.stage_install(id),
-            |two| two.stage_install(id),
-        )
+        on_both!(self, "an installation", stage_install(id))
     }
 
     fn stage_drop(&self, id: SnapshotId) -> Result<(), DiskError> {
-        self.run_on_both(
-            "dropping a snapshot",
-            |one| one.stage_drop(id),
-            |two| two.stage_drop(id),
-        )
+        on_both!(self, "dropping a snapshot", stage_drop(id))
     }
 }
 
