@@ -102,13 +102,10 @@ pub fn shrink(args: &ShrinkArgs, json: bool) -> CommandResult {
     let plan = read_plan(&args.plan)?;
     let out = args.out.clone();
     let out = out.unwrap_or_else(|| args.plan.with_extension("small.json"));
-    let mut progress = ShrinkProgress {
-        out: Some(&out),
-        lines: !json,
-        ..ShrinkProgress::quiet()
-    };
-    let done = shrink_plan(plan, args.limits, args.jobs, &mut progress);
-    progress.clear();
+    let done = shrink_plan(plan, args.limits, args.jobs, Some(&out), !json);
+    if !json {
+        report::clear_progress();
+    }
     let Some(done) = done else {
         if json {
             let mut line = BatchTotals::default().value(started.elapsed());
@@ -187,12 +184,14 @@ fn message(done: &ShrinkResult) -> String {
     text
 }
 
-/// Shrinks a plan within the limits. Returns `None` if it breaks no guarantee.
+/// Shrinks a plan within the limits. Returns `None` if it breaks no guarantee. Each smaller plan is
+/// saved to `out`.
 pub fn shrink_plan(
     plan: Plan,
     limits: ShrinkLimits,
     jobs: usize,
-    progress: &mut ShrinkProgress<'_>,
+    out: Option<&Path>,
+    shows_progress: bool,
 ) -> Option<ShrinkResult> {
     let started = Instant::now();
     let broken = check(&plan)?;
@@ -200,12 +199,13 @@ pub fn shrink_plan(
     let mut runs = CandidateRunner {
         used: 0,
         limits,
-        until: started + Duration::from_secs(limits.seconds),
         is_parallel: jobs > 1,
         // If the plan also breaks without the planted bug, the bug is not the cause.
         requires_mutant: plan.planted.is_some() && check(&without_mutant(&plan)).is_none(),
-        progress,
         started,
+        out,
+        shows_progress,
+        shown_size: None,
     };
     runs.tell("nothing yet", &plan);
     let shrunk = Shrinker::new(plan, broken.clone(), &mut runs).run();
@@ -223,85 +223,35 @@ pub fn shrink_plan(
     })
 }
 
-/// Progress output while a plan is shrunk.
-pub struct ShrinkProgress<'p> {
-    /// File for the smallest plan so far.
-    out: Option<&'p Path>,
-    /// Whether to print a line for each smaller plan.
-    lines: bool,
-    size: Option<PlanSize>,
-}
-
-impl ShrinkProgress<'_> {
-    /// Creates a progress without any output.
-    pub fn quiet() -> Self {
-        Self {
-            out: None,
-            lines: false,
-            size: None,
-        }
-    }
-
-    fn on_smaller_plan(&mut self, started: Instant, runs: usize, pass: &str, plan: &Plan) {
-        let size = PlanSize::of(plan);
-        if let Some(out) = self.out {
-            // Saves the plan in case the command is interrupted. Errors are ignored, because the
-            // file is written again at the end.
-            drop(fs::write(out, plan_text(plan)));
-        }
-        if !self.lines || self.size.replace(size) == Some(size) {
-            return;
-        }
-        self.clear();
-        eprintln!(
-            "{:>7.1} s {runs:>6} runs  {:>3} faults {:>5} operations {:>2} clients \
-             {:>2} watchers {:>2} members  without {pass}",
-            started.elapsed().as_secs_f64(),
-            size.faults,
-            size.operations,
-            size.clients,
-            size.watchers,
-            size.members,
-        );
-    }
-
-    fn on_attempt(&self, started: Instant, runs: usize) {
-        if self.lines && stderr().is_terminal() {
-            let seconds = started.elapsed().as_secs_f64();
-            report::show_progress(&format!("{seconds:>7.1} s {runs:>6} runs"));
-        }
-    }
-
-    fn clear(&self) {
-        if self.lines {
-            report::clear_progress();
-        }
-    }
-}
-
-/// Runs candidates on up to two threads.
-struct CandidateRunner<'r, 'p> {
+/// Runs candidates on up to two threads, and reports the progress.
+struct CandidateRunner<'p> {
     used: usize,
     limits: ShrinkLimits,
-    until: Instant,
     is_parallel: bool,
     /// Whether a candidate must hold all guarantees without its planted bug.
     requires_mutant: bool,
-    progress: &'r mut ShrinkProgress<'p>,
     started: Instant,
+    /// File for the smallest plan so far.
+    out: Option<&'p Path>,
+    /// Whether to print a line for each smaller plan.
+    shows_progress: bool,
+    shown_size: Option<PlanSize>,
 }
 
-impl CandidateRunner<'_, '_> {
+impl CandidateRunner<'_> {
     fn check(&self, plan: &Plan, what: &str) -> Option<PlanFailure> {
         let broken = check(plan).filter(|broken| broken.what == what)?;
         (!self.requires_mutant || check(&without_mutant(plan)).is_none()).then_some(broken)
     }
 }
 
-impl Trial for CandidateRunner<'_, '_> {
+impl Trial for CandidateRunner<'_> {
     fn first(&mut self, plans: Vec<Plan>, what: &str) -> Option<(usize, PlanFailure)> {
         self.used += plans.len();
-        self.progress.on_attempt(self.started, self.used);
+        if self.shows_progress && stderr().is_terminal() {
+            let (seconds, runs) = (self.started.elapsed().as_secs_f64(), self.used);
+            report::show_progress(&format!("{seconds:>7.1} s {runs:>6} runs"));
+        }
         if !self.is_parallel {
             let mut plans = plans.iter().enumerate();
             return plans.find_map(|(at, plan)| Some((at, self.check(plan, what)?)));
@@ -320,12 +270,30 @@ impl Trial for CandidateRunner<'_, '_> {
     }
 
     fn tell(&mut self, pass: &str, plan: &Plan) {
-        self.progress
-            .on_smaller_plan(self.started, self.used, pass, plan);
+        let (size, runs) = (PlanSize::of(plan), self.used);
+        if let Some(out) = self.out {
+            // Saves the plan in case the command is interrupted. Errors are ignored, because the
+            // file is written again at the end.
+            drop(fs::write(out, plan_text(plan)));
+        }
+        if !self.shows_progress || self.shown_size.replace(size) == Some(size) {
+            return;
+        }
+        report::clear_progress();
+        eprintln!(
+            "{:>7.1} s {runs:>6} runs  {:>3} faults {:>5} operations {:>2} clients \
+             {:>2} watchers {:>2} members  without {pass}",
+            self.started.elapsed().as_secs_f64(),
+            size.faults,
+            size.operations,
+            size.clients,
+            size.watchers,
+            size.members,
+        );
     }
 
     fn may_go_on(&self) -> bool {
-        self.used < self.limits.runs && Instant::now() < self.until
+        self.used < self.limits.runs && self.started.elapsed().as_secs() < self.limits.seconds
     }
 }
 

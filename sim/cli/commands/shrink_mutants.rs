@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::{
     CommandResult, PoolArgs, file_error, plan_text,
     report::BatchTotals,
-    shrink::{ShrinkLimits, ShrinkProgress, ShrinkResult, check, shrink_plan},
+    shrink::{ShrinkLimits, ShrinkResult, check, shrink_plan},
 };
 
 /// Number of seeds with which a plan must hold all guarantees after one fault was removed.
@@ -116,7 +116,7 @@ impl ShrunkMutant {
             if !row.is_detected(bug, seed) {
                 continue;
             }
-            let done = shrink_plan(bug.plan(seed), limits, 1, &mut ShrinkProgress::quiet());
+            let done = shrink_plan(bug.plan(seed), limits, 1, None, false);
             let done = done.expect("failures are reproducible");
             row.rejection = rejection(bug, bounds, &done);
             row.done = Some((seed, done));
