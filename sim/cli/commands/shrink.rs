@@ -7,7 +7,6 @@ use std::{
     fs,
     io::{IsTerminal, stderr},
     path::{Path, PathBuf},
-    thread,
     time::{Duration, Instant},
 };
 
@@ -25,7 +24,7 @@ use fated_sim::{
 use serde_json::{Value, json};
 
 use super::{
-    CommandResult, file_error, plan_text, read_plan,
+    CommandResult, PoolArgs, file_error, plan_text, read_plan,
     report::{self, BatchTotals},
 };
 
@@ -256,15 +255,8 @@ impl Trial for CandidateRunner<'_> {
             let mut plans = plans.iter().enumerate();
             return plans.find_map(|(at, plan)| Some((at, self.check(plan, what)?)));
         }
-        let this = &*self;
-        let verdicts: Vec<Option<PlanFailure>> = thread::scope(|scope| {
-            let check = |plan| scope.spawn(move || this.check(plan, what));
-            let running: Vec<_> = plans.iter().map(check).collect();
-            let joined = running.into_iter().map(|run| run.join());
-            joined
-                .map(|run| run.expect("a run catches its own panics"))
-                .collect()
-        });
+        let jobs = Some(plans.len());
+        let verdicts = PoolArgs { from: 0, jobs }.map(&plans, |plan| self.check(plan, what));
         let mut verdicts = verdicts.into_iter().enumerate();
         verdicts.find_map(|(at, broken)| Some((at, broken?)))
     }
