@@ -24,7 +24,7 @@ pub fn check(file: &Path, json: bool) -> CommandResult {
     let report = check::run(BufReader::new(input)).map_err(|error| file_error(file, &error))?;
     let took = started.elapsed();
     if json {
-        println!("{}", BatchTotals::from_check(&report).json(took));
+        println!("{}", BatchTotals::from_check(&report).value(took));
     } else {
         println!("{report}");
         println!(

@@ -15,6 +15,7 @@ use fated_core::kernel::Entropy;
 use fated_sim::{
     mutants::{self, ASSERTION, Check, PlantedBug},
     observe::trace::TraceMode,
+    plan::draw,
     run,
 };
 use serde_json::{Value, json};
@@ -147,12 +148,14 @@ pub fn mutants(options: &MutantsArgs, json: bool) -> CommandResult {
         *count += 1;
         let (name, verdict, took) = (bugs[bug].name, done.verdict(), done.took);
         show_progress(&format!("{count}/{total} {name}: {verdict}, {took:.1?}"));
-        (bug, done)
+        done
     });
-    let mut rows: Vec<MutantResult> = bugs.iter().map(|bug| MutantResult::new(bug)).collect();
-    for (bug, batch) in done {
-        rows[bug].batches.push(batch);
-    }
+    let mut done = done.into_iter();
+    let row = |bug: &'static PlantedBug| MutantResult {
+        bug,
+        batches: done.by_ref().take(draw::usize(batches)).collect(),
+    };
+    let rows: Vec<MutantResult> = bugs.iter().copied().map(row).collect();
     let missed = rows.iter().filter(|row| row.is_missed()).count();
     let took = started.elapsed();
     if options.markdown {
@@ -210,8 +213,7 @@ impl MutantsArgs {
         if let Some(count) = self.sample {
             let mut entropy = Entropy::from_seed(self.pool.from).fork("sample of mutants");
             while bugs.len() > count.max(1) {
-                let drop_index = entropy.below(bugs.len() as u64);
-                bugs.remove(usize::try_from(drop_index).expect("the index fits in usize"));
+                bugs.remove(draw::index(bugs.len(), &mut entropy));
             }
         }
         Ok(bugs)
@@ -297,11 +299,6 @@ fn assertion_text(message: &str) -> String {
 }
 
 impl MutantResult {
-    fn new(bug: &'static PlantedBug) -> Self {
-        let batches = Vec::new();
-        Self { bug, batches }
-    }
-
     fn caught(&self) -> impl Iterator<Item = &(u64, String)> {
         self.batches.iter().flat_map(|batch| &batch.caught)
     }

@@ -30,7 +30,7 @@ pub fn run_plan(plan: Plan, command: &str, files: &OutputArgs, json: bool) -> Co
     if json {
         let mut totals = BatchTotals::default();
         totals.add(&report);
-        println!("{}", totals.json(report.real));
+        println!("{}", totals.value(report.real));
     } else {
         println!("{}", report::line(&report));
         if command.starts_with("run ") {

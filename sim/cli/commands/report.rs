@@ -100,12 +100,7 @@ impl BatchTotals {
         }
     }
 
-    /// Returns the totals as one line of JSON.
-    pub fn json(&self, real: Duration) -> String {
-        self.value(real).to_string()
-    }
-
-    /// Returns the totals as a JSON value, for commands that add fields.
+    /// Returns the totals as a JSON object, which is displayed on one line.
     pub fn value(&self, real: Duration) -> serde_json::Value {
         let counters: serde_json::Map<String, serde_json::Value> = self
             .counters

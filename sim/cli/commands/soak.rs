@@ -67,12 +67,6 @@ impl CountersArgs {
     }
 }
 
-impl SoakArgs {
-    fn plan(&self, seed: u64) -> Plan {
-        plan_for_seed(seed, self.recipes)
-    }
-}
-
 pub fn soak(batch: &SoakArgs, json: bool) -> CommandResult {
     if let Some(dir) = &batch.save {
         fs::create_dir_all(dir).map_err(|error| file_error(dir, &error))?;
@@ -81,18 +75,25 @@ pub fn soak(batch: &SoakArgs, json: bool) -> CommandResult {
     let minutes = batch.minutes.map(|minutes| minutes.max(0.0) * 60.0);
     let count = batch.count.unwrap_or(u64::MAX);
     let mut totals = BatchTotals::default();
-    let mut progress = SoakProgress::new(started, batch.count, minutes);
+    let mut progress = SoakProgress {
+        started,
+        count: batch.count,
+        seconds: minutes,
+        shown: Duration::ZERO,
+    };
     let mut unsaved = None;
+    let plan = |seed| plan_for_seed(seed, batch.recipes);
+    let flag = if batch.recipes { " --recipes" } else { "" };
     batch.pool.for_each_seed(
         count,
         || minutes.is_none_or(|seconds| started.elapsed().as_secs_f64() < seconds),
         |seed| {
-            let mut report = run::run(batch.plan(seed), TraceMode::Hash);
+            let mut report = run::run(plan(seed), TraceMode::Hash);
             report.history = History::default();
-            let failure_report = report.violation.is_some().then(|| {
-                let flag = if batch.recipes { " --recipes" } else { "" };
-                report::failure(&batch.plan(seed), &report, &format!("run {seed}{flag}"))
-            });
+            let failure_report = report
+                .violation
+                .is_some()
+                .then(|| report::failure(&plan(seed), &report, &format!("run {seed}{flag}")));
             (report, failure_report)
         },
         |seed, (report, failure_report)| {
@@ -101,7 +102,7 @@ pub fn soak(batch: &SoakArgs, json: bool) -> CommandResult {
                 report::clear_progress();
                 eprintln!("{failure_report}\n");
                 if let Some(dir) = &batch.save {
-                    unsaved = save(dir, &batch.plan(seed)).err().or(unsaved.take());
+                    unsaved = save(dir, &plan(seed)).err().or(unsaved.take());
                 }
             }
             progress.show(&totals);
@@ -132,7 +133,6 @@ pub fn soak(batch: &SoakArgs, json: bool) -> CommandResult {
         }
         println!("{}", totals.line(real));
         for failure in &totals.failures {
-            let flag = if batch.recipes { " --recipes" } else { "" };
             println!("view:   cargo sim view {}{flag}", failure.seed);
             println!("replay: cargo sim run {}{flag}", failure.seed);
         }
@@ -157,15 +157,6 @@ struct SoakProgress {
 }
 
 impl SoakProgress {
-    fn new(started: Instant, count: Option<u64>, seconds: Option<f64>) -> Self {
-        Self {
-            started,
-            count,
-            seconds,
-            shown: Duration::ZERO,
-        }
-    }
-
     fn show(&mut self, totals: &BatchTotals) {
         let passed = self.started.elapsed();
         if !stderr().is_terminal() && passed < self.shown + PROGRESS_INTERVAL {

@@ -78,7 +78,7 @@ pub fn twice(options: &TwiceArgs, json: bool) -> CommandResult {
     );
     let real = started.elapsed();
     if json {
-        println!("{}", totals.json(real));
+        println!("{}", totals.value(real));
     } else {
         println!("{}", totals.line(real));
     }
@@ -110,7 +110,7 @@ pub fn hashes(seeds: &SeedArgs, json: bool) -> CommandResult {
         },
     );
     if json {
-        println!("{}", totals.json(started.elapsed()));
+        println!("{}", totals.value(started.elapsed()));
     }
     Ok(totals.failures.is_empty())
 }

@@ -60,7 +60,7 @@ pub fn view(args: &ViewArgs, json: bool) -> CommandResult {
     fated_report::write_html(&timelines, file).map_err(|error| file_error(&args.out, &error))?;
     println!("report: {}", args.out.display());
     if json {
-        println!("{}", totals.json(real));
+        println!("{}", totals.value(real));
     }
     Ok(is_ok)
 }
