@@ -172,6 +172,18 @@ fn every_key_of_etcds_file_is_known() {
     assert!(!log.contains("unknown configuration key ignored"), "{log}");
 }
 
+#[test]
+fn a_long_duration_without_a_unit_causes_a_warning() {
+    let home = tempfile::tempdir().expect("a directory");
+    let path = home.path().join("etcd.yml");
+    // The election timeout is invalid, so that no member starts.
+    let file = "election-timeout: 1\nfounding-timeout: 300\ntorn-write-timeout: 1ms\n";
+    std::fs::write(&path, file).expect("written");
+    let log = text(&fated(&[&format!("--config-file={}", path.display())], &[]).stderr);
+    assert_eq!(log.matches("counts in nanoseconds").count(), 1, "{log}");
+    assert!(log.contains("300ns"), "{log}");
+}
+
 /// Goal: `ETCDCTL_CLUSTER` sets `endpoint --cluster`. Method: only the member list has the scheme.
 #[test]
 fn a_variable_selects_all_members() {

@@ -190,11 +190,7 @@ impl FileContent {
         }
         check(flag, &text).map_err(|reason| {
             let text = redact_flag(flag, &text);
-            let advice = match flag.kind == FlagKind::Duration {
-                true => "; write a duration with its unit, such as 30s or 24h",
-                false => "",
-            };
-            format!("line {line}: {key_path}: invalid value {text:?}: {reason}{advice}")
+            format!("line {line}: {key_path}: invalid value {text:?}: {reason}")
         })?;
         // Keys in another letter case, and keys of a section, set the same flag.
         match self.values.insert(flag.name, text.clone()) {
@@ -238,7 +234,7 @@ fn to_flag_value(flag: &Flag, value: &YamlValue) -> Option<String> {
     match flag.kind {
         FlagKind::Duration => match parse_integer(text) {
             // Less than 10 ms was meant as seconds or hours. Without a unit, only 0 is accepted.
-            Some(number) if is_long_duration(flag) && number.len() < 8 => Some(number),
+            Some(number) if flag.name.ends_with("retention") && number.len() < 8 => Some(number),
             Some(nanos) => Some(format!("{nanos}ns")),
             None => Some(text.to_owned()),
         },
@@ -258,13 +254,6 @@ fn to_flag_value(flag: &Flag, value: &YamlValue) -> Option<String> {
         | FlagKind::Fallback
         | FlagKind::Deprecation => Some(text.to_owned()),
     }
-}
-
-/// Returns true for a duration that is usually seconds or hours, and that endangers data or
-/// overloads the disk if it is read as nanoseconds.
-fn is_long_duration(flag: &Flag) -> bool {
-    const NAMES: [&str; 3] = ["founding-timeout", "torn-write-timeout", "scrub-interval"];
-    flag.name.ends_with("retention") || NAMES.contains(&flag.name)
 }
 
 fn scalar_text(node: &YamlNode) -> Option<String> {
@@ -381,18 +370,6 @@ mod tests {
             .collect();
         assert_eq!(values, expected);
         assert!(content.unknown.is_empty());
-    }
-
-    /// Goal: a number that is meant as seconds or milliseconds is not read as nanoseconds.
-    #[test]
-    fn long_durations_need_a_unit() {
-        for name in ["founding-timeout", "torn-write-timeout", "scrub-interval"] {
-            let error = parse(&format!("{name}: 60000")).unwrap_err();
-            assert!(error.contains("with its unit"), "{error}");
-            for value in ["0", "1ms", "30000000000"] {
-                assert!(parse(&format!("{name}: {value}")).is_ok(), "{value}");
-            }
-        }
     }
 
     #[test]
