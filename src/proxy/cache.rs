@@ -14,6 +14,7 @@ use fated_core::{
     bound,
     kernel::{Instant, TokenDigest, limits},
     mutant,
+    mvcc::RECORD_OVERHEAD_BYTES,
 };
 use fated_proto::etcdserverpb::{
     RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op, response_op,
@@ -26,8 +27,6 @@ const AGE_MAX: Duration = Duration::from_millis(limits::PROXY_CACHE_MILLIS_MAX);
 const KEY_BYTES_MAX: usize = 4096;
 /// Number of writes above which a transaction empties the cache. Each write visits all responses.
 const TXN_WRITES_MAX: usize = 16;
-/// Memory of a decoded record in bytes, in addition to its encoded size.
-const RECORD_OVERHEAD_BYTES: usize = 96;
 
 /// Token digest of the client, and the encoded request.
 pub(super) type CacheKey = (Option<TokenDigest>, Bytes);

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Bytes that each record counts in addition to its encoding: the size of a decoded record.
-pub(crate) const RECORD_OVERHEAD_BYTES: usize = 96;
+pub const RECORD_OVERHEAD_BYTES: usize = 96;
 /// Bytes of an omitted value that count as one index entry. The read computes their checksum.
 const OMITTED_BYTES_PER_KEY: usize = 128;
 

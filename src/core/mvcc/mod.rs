@@ -41,9 +41,10 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use budget::RECORD_OVERHEAD_BYTES;
 pub(crate) use budget::{
-    RECORD_OVERHEAD_BYTES, ReadBudget, ReadCost, SliceStart, StoreReader, bytes_per_key,
-    visits_per_key,
+    ReadBudget, ReadCost, SliceStart, StoreReader, bytes_per_key, visits_per_key,
 };
 pub(crate) use cache::RecordCache;
 pub use compact::{
