@@ -22,9 +22,10 @@ pub fn run_plan(plan: Plan, command: &str, files: &OutputArgs, json: bool) -> Co
     let mut report = run::run(plan.clone(), keep);
     if let Some(file) = &files.history {
         // The reads that test the limit of nesting are too deep for the format.
+        let fits = |record| !validate(&record).is_err_and(|text| text.starts_with("txns nest"));
         let history = &mut report.history;
-        (history.ops).retain(|op| validate(&Record::Op(op.clone())).is_ok());
-        (history.commits).retain(|it| validate(&Record::Commit(it.clone())).is_ok());
+        (history.ops).retain(|op| fits(Record::Op(op.clone())));
+        (history.commits).retain(|it| fits(Record::Commit(it.clone())));
         let written = fs::File::create(file);
         let written = written.and_then(|file| history.write(BufWriter::new(file)));
         written.map_err(|error| file_error(file, &error))?;

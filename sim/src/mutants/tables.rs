@@ -584,7 +584,7 @@ pub(super) const CLIENTS: &[PlantedBug] = &[
     rare(planted(
         "campaign-without-its-key",
         "etcd's election",
-        "A candidate whose lease has ended while it waited is told that it leads.",
+        "A candidate whose lease has ended while it waited wins the election.",
         &[Holds(LOCKS_KEEP_THEIR_ORDER)],
     )),
     rare(planted(
