@@ -490,6 +490,30 @@ fn keys_are_reverted_to_a_time_before_a_loss_of_data() {
     assert_eq!(server.client().get("a").unwrap(), Some("good".into()));
 }
 
+/// Goal: a time before the whole backup is taken only from a history that reaches its start.
+#[test]
+fn a_time_before_the_backup_is_rejected_after_a_loss_of_data() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().display();
+    let url = format!("file://{path}/backup");
+    let mut server = Server::single(&[&format!("--audit-log={path}/audit.log")]);
+    let endpoints = format!("--endpoints={}", server.endpoint());
+    put(&server.client(), "a", "lost");
+    assert_eq!(Tool::run(&[&endpoints, "snapshot", "backup", &url]).0, 0);
+    let to = "--to-time=2000-01-01T00:00:00Z";
+    let revert = [&*endpoints, "revert", "a", "-y", to, "--backup-url", &url];
+    let (code, text) = Tool::run(&revert);
+    assert!(code == 0 && text.contains("Reverted 1 key"), "{text}");
+
+    assert!(server.terminate(TIMEOUT).success());
+    fs::remove_dir_all(&server.plan().data_dir).unwrap();
+    server.start();
+    put(&server.client(), "a", "kept");
+    let (code, text) = Tool::run(&revert);
+    assert_fails((code == 0, text), "outside of the restorable ranges");
+    assert_eq!(server.client().get("a").unwrap(), Some("kept".into()));
+}
+
 /// Goal: a complete history is used for a time whose revision the backup does not show.
 #[test]
 fn keys_are_reverted_to_a_time_between_two_backups() {

@@ -90,8 +90,8 @@ impl RangeReader<'_> {
             (revision, moment.target(), backup)
         {
             let opened = self.open_backup(url, key, moment).await?;
-            if !opened.is_outside(time_ms, revision)
-                && !self.has_reached(&opened.ends_around(time_ms)).await?
+            if !opened.is_after(time_ms, revision)
+                && !self.has_reached(&opened.required_moments(time_ms)).await?
             {
                 return self.read_backup(opened, moment).await;
             }
@@ -216,21 +216,23 @@ impl RangeReader<'_> {
 }
 
 impl ClusterBackup {
-    /// Returns true if a time is before the whole backup, or if the time and the `revision` that
-    /// the history shows for it are after the whole backup.
-    fn is_outside(&self, time_ms: u64, revision: i64) -> bool {
+    /// Returns true if a time, and the `revision` that the history shows for it, are after the
+    /// whole backup.
+    fn is_after(&self, time_ms: u64, revision: i64) -> bool {
         let ranges = || self.catalog.ranges();
         let last = ranges().next_back();
-        let is_before = ranges().all(|range| time_ms < range.start.time_ms);
-        let is_after = ranges().all(|range| range.end().time_ms < time_ms)
-            && last.is_none_or(|range| range.end().revision <= revision);
-        is_before || is_after
+        ranges().all(|range| range.end().time_ms < time_ms)
+            && last.is_none_or(|range| range.end().revision <= revision)
     }
 
     /// Returns the ends of the ranges that contain a time, or else those of the two ranges of one
-    /// history between which it lies. A cluster that has them has lost no revision of that time.
-    fn ends_around(&self, time_ms: u64) -> Vec<Moment> {
+    /// history between which it lies, or the start of the backup if the time is before all of it.
+    /// A cluster that has them has lost no revision of that time.
+    fn required_moments(&self, time_ms: u64) -> Vec<Moment> {
         let ranges = || self.catalog.ranges();
+        if ranges().all(|range| time_ms < range.start.time_ms) {
+            return ranges().take(1).map(|range| range.start).collect();
+        }
         let ends: Vec<Moment> = ranges()
             .filter(|range| (range.start.time_ms..=range.end().time_ms).contains(&time_ms))
             .map(RestorableRange::end)
