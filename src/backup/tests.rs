@@ -5,6 +5,7 @@ mod cluster;
 mod external;
 mod histories;
 mod retention;
+mod schedule;
 
 use std::time::Duration;
 

@@ -103,6 +103,8 @@ pub struct Uploader<H, S> {
     ended_timeline: Cell<Option<u64>>,
     /// Entry of a snapshot that waits for the segments to reach it.
     awaited_index: Cell<u64>,
+    /// Tail after which a snapshot of an idle cluster waits for a segment, even an empty one.
+    outdated_tail: Cell<Option<FileHeader>>,
     /// Whether the object store has been seen to reject a second creation of a file.
     is_probed: Cell<bool>,
     /// Number for a new timeline. Zero makes the session read the timelines again.
@@ -171,6 +173,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             first_snapshot: Cell::new(None),
             ended_timeline: Cell::new(None),
             awaited_index: Cell::new(0),
+            outdated_tail: Cell::new(None),
             is_probed: Cell::new(false),
             next_timeline: Cell::new(0),
             failures: Cell::new(0),
@@ -282,8 +285,9 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             self.journal.release(tail.end.index);
             let age = uploaded_at.map_or(Duration::MAX, |at| self.host.now().since(at));
             let is_active = role == BackupRole::Active;
+            let is_outdated = self.outdated_tail.get() == Some(tail);
             let is_due = match backlog.bytes {
-                0 => is_active && age >= self.settings.idle_period(),
+                0 => is_active && (is_outdated || age >= self.settings.idle_period()),
                 bytes => {
                     !is_active
                         || age >= self.settings.period

@@ -139,6 +139,12 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             if Duration::from_millis(age_ms) < interval {
                 return Ok(true);
             }
+            // A snapshot has the time of a segment. With an old time, it would be due again.
+            if tail.end.index <= snapshot.end.index {
+                self.outdated_tail.set(Some(tail));
+                let next = async || Ok((self.tail.get() != Some(tail)).then_some(()));
+                self.wait_for("a segment", next).await?;
+            }
         }
         state.snapshot = Some(self.take_snapshot(tail).await?);
         (state.verified, state.pruned_at) = (None, None);
