@@ -269,6 +269,27 @@ impl Timeline {
         Ok(timeline)
     }
 
+    /// Lists a whole timeline. Counts its end as damaged if the listing is stale or cut off,
+    /// because a restore would otherwise end early without an error.
+    async fn load_to_end(store: &impl ObjectStore, number: u64) -> Result<Self, BackupError> {
+        let timeline = Self::load(store, number, ListScope::All).await?;
+        let next = timeline.listed_sequence.saturating_add(1);
+        let name = layout::segment(number, next);
+        // Some policies of S3 deny the read of a file that does not exist.
+        if !matches!(store.get(&name).await, Ok(Some(_))) {
+            return Ok(timeline);
+        }
+        // The uploader may have created the segment after the listing.
+        let mut timeline = Self::load(store, number, ListScope::All).await?;
+        if timeline.listed_sequence < next {
+            timeline.listed_sequence = next;
+            let reason = "it exists, but the listing of the target ends before it; try again \
+                          later, or restore from a complete copy of the files";
+            timeline.note(BackupError::damaged(&name, reason));
+        }
+        Ok(timeline)
+    }
+
     /// Returns the reason if there are files after the end of the last range.
     pub fn damage_at_end(&self) -> Option<&BackupError> {
         let last = self.ranges.last().map(|range| range.last.sequence);
@@ -452,7 +473,7 @@ impl Catalog {
         };
         let (mut timelines, mut refusals) = (Vec::new(), Vec::new());
         for number in numbers {
-            timelines.push(match Timeline::load(store, number, ListScope::All).await {
+            timelines.push(match Timeline::load_to_end(store, number).await {
                 // An earlier cluster may have had another key.
                 Err(error @ BackupError::Key(_)) if number != newest => Timeline {
                     number,

@@ -107,6 +107,8 @@ struct StoredObjects {
     archived: Option<&'static str>,
     /// File that cannot be decrypted.
     locked: Option<String>,
+    /// File that can be read, but is not listed.
+    unlisted: Option<String>,
     ignores_conditions: bool,
     rejects_deletions: bool,
     /// Number of files from which on the store is full.
@@ -176,6 +178,10 @@ impl MemoryObjects {
         self.0.borrow_mut().locked = Some(name.to_owned());
     }
 
+    pub fn unlist(&self, name: &str) {
+        self.0.borrow_mut().unlisted = Some(name.to_owned());
+    }
+
     pub fn clear(&self) {
         self.0.borrow_mut().files.clear();
     }
@@ -232,6 +238,7 @@ impl ObjectStore for MemoryObjects {
     async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
         self.request(|stored| {
             let names = stored.files.keys();
+            let names = names.filter(|name| stored.unlisted.as_ref() != Some(*name));
             let names = names.filter_map(|name| name.strip_prefix(folder)?.strip_prefix('/'));
             names.filter(|name| *name > after).map(Into::into).collect()
         })

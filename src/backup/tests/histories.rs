@@ -71,3 +71,16 @@ fn a_future_end_of_an_earlier_cluster_is_ignored_and_expires() {
     let found = catalog(&old.objects);
     assert!(found.ranges().map(|range| range.timeline()).eq([3]));
 }
+
+/// Goal: a stale or truncated listing does not make an older state count as the newest one.
+#[test]
+fn a_listing_that_ends_early_fails_the_restore() {
+    let mut cluster = TestCluster::with(1, |settings| settings.interval = Duration::MAX);
+    cluster.work(20);
+    let names = cluster.objects.names();
+    let last = names.iter().rfind(|name| name.contains("segments"));
+    cluster.objects.unlist(last.unwrap());
+    let error = restored(&cluster.objects, Latest).unwrap_err().to_string();
+    assert!(error.contains("the listing of the target"), "{error}");
+    restored(&cluster.objects, Revision(2)).unwrap();
+}
