@@ -1,8 +1,9 @@
 //! Metrics of the disk and the links, with etcd's names.
 //!
-//! Clones share their metrics. Invariant: `stalled` only considers operations that clients wait
-//! for, which are log writes and backend commits. Creating a segment, a defragmentation and a
-//! snapshot can take long without a fault, so they never count as a stall.
+//! Clones share their metrics. Invariant: `stalled` only considers operations that writes wait for,
+//! and that copy a limited amount of data. A defragmentation and a received snapshot count part by
+//! part. The final sync of that snapshot and the removal of old files can take long without a
+//! fault, so they never count as a stall.
 
 use std::{
     fmt,
@@ -31,9 +32,11 @@ pub struct Metrics {
 struct HostCollectors {
     start_time: Instant,
     /// Start of the running log write, in nanoseconds since `start_time`, or zero if idle.
-    /// `commit_start` is the same for backend commits.
+    /// The next three fields are the same for the other I/O queues that write.
     write_start: AtomicU64,
-    commit_start: AtomicU64,
+    prepare_start: AtomicU64,
+    backend_start: AtomicU64,
+    stage_start: AtomicU64,
     wal_write: Histogram,
     wal_fsync: Histogram,
     wal_bytes: IntGauge,
@@ -66,10 +69,16 @@ impl Default for Metrics {
 pub(super) enum DiskMeasurement {
     /// Stalls. `WalWriter` measures the duration of the write and the sync.
     Write,
+    /// Stalls of the creation of a segment.
+    Prepare,
     /// Duration and stalls.
     Commit,
-    /// Duration of the part. `on_defragmentation` measures the whole defragmentation.
+    /// Duration and stalls of the part. `on_defragmentation` measures the whole defragmentation.
     Defragment,
+    /// Stalls of another operation that commits wait for.
+    Backend,
+    /// Stalls of a part of a received snapshot.
+    Stage,
     /// Duration.
     Seal,
     /// No measurement.
@@ -83,15 +92,14 @@ impl DiskMeasurement {
             DiskOp::Commit { .. } => Self::Commit,
             DiskOp::Defragment { .. } => Self::Defragment,
             DiskOp::StageSeal { .. } => Self::Seal,
-            DiskOp::WalPrepare { .. }
-            | DiskOp::WalRemove { .. }
-            | DiskOp::SnapshotOpen { .. }
+            DiskOp::WalPrepare { .. } => Self::Prepare,
+            DiskOp::SnapshotOpen { .. } | DiskOp::StageInstall { .. } => Self::Backend,
+            DiskOp::StageWrite { .. } => Self::Stage,
+            DiskOp::WalRemove { .. }
             | DiskOp::SnapshotRead { .. }
             | DiskOp::SnapshotClose { .. }
             | DiskOp::RemoveReplaced
             | DiskOp::StageOpen { .. }
-            | DiskOp::StageWrite { .. }
-            | DiskOp::StageInstall { .. }
             | DiskOp::StageDrop { .. }
             | DiskOp::Read { .. } => Self::Other,
         }
@@ -128,7 +136,9 @@ impl Metrics {
         let collectors = HostCollectors {
             start_time: Instant::now(),
             write_start: AtomicU64::new(0),
-            commit_start: AtomicU64::new(0),
+            prepare_start: AtomicU64::new(0),
+            backend_start: AtomicU64::new(0),
+            stage_start: AtomicU64::new(0),
             wal_write: histogram(
                 registry,
                 "etcd_disk_wal_write_duration_seconds",
@@ -239,11 +249,15 @@ impl Metrics {
         run: impl FnOnce() -> T,
     ) -> T {
         let collectors = &self.collectors;
+        let backend = Some(&collectors.backend_start);
         let (running, histogram) = match measurement {
             DiskMeasurement::Write => (Some(&collectors.write_start), None),
-            DiskMeasurement::Commit => (Some(&collectors.commit_start), Some(&collectors.commit)),
+            DiskMeasurement::Prepare => (Some(&collectors.prepare_start), None),
+            DiskMeasurement::Commit => (backend, Some(&collectors.commit)),
+            DiskMeasurement::Defragment => (backend, Some(&collectors.defragment_part)),
+            DiskMeasurement::Backend => (backend, None),
+            DiskMeasurement::Stage => (Some(&collectors.stage_start), None),
             DiskMeasurement::Seal => (None, Some(&collectors.seal)),
-            DiskMeasurement::Defragment => (None, Some(&collectors.defragment_part)),
             DiskMeasurement::Other => (None, None),
         };
         if let Some(running) = running {
@@ -265,11 +279,17 @@ impl Metrics {
         self.collectors.defragment.observe(duration.as_secs_f64());
     }
 
-    /// Returns the time for which a log write or backend commit has been running, or zero if there
-    /// is none.
+    /// Returns the longest time for which an operation that can count as a stall has been running,
+    /// or zero if there is none.
     pub fn stalled(&self) -> Duration {
         let collectors = &self.collectors;
-        let longest = [&collectors.write_start, &collectors.commit_start]
+        let starts = [
+            &collectors.write_start,
+            &collectors.prepare_start,
+            &collectors.backend_start,
+            &collectors.stage_start,
+        ];
+        let longest = starts
             .map(|running| running.load(Ordering::Relaxed))
             .into_iter()
             .filter(|since| *since > 0)
@@ -311,25 +331,38 @@ fn gauge(registry: &Registry, name: &str, help: &str) -> IntGauge {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use fated_core::kernel::{SegmentId, SnapshotId};
+
     use super::*;
 
-    /// Goal: a hanging write counts as a stall until it ends, and a defragmentation never does.
-    /// Method: read the metrics during the operation.
+    /// Goal: a hanging operation counts as a stall until it ends, unless it may take long without a
+    /// fault. Method: read the metrics during the operation.
     #[test]
-    fn only_a_running_write_is_a_stall() {
+    fn only_a_running_limited_operation_is_a_stall() {
         let metrics = Metrics::default();
-        let within = metrics.measure_disk_op(DiskMeasurement::Write, || {
-            while metrics.stalled() < Duration::from_millis(2) {
-                std::thread::yield_now();
-            }
-            metrics.stalled()
-        });
-        assert!(within >= Duration::from_millis(2));
-        assert_eq!(metrics.stalled(), Duration::ZERO);
-        let defragmentation = metrics.measure_disk_op(DiskMeasurement::Defragment, || {
-            std::thread::sleep(Duration::from_millis(2));
-            metrics.stalled()
-        });
-        assert_eq!(defragmentation, Duration::ZERO);
+        let (segment, id, data) = (SegmentId::new(1), SnapshotId::new(1), Bytes::new());
+        let write = DiskOp::WalWrite {
+            segment,
+            offset: 0,
+            bytes: Bytes::new(),
+            sync: true,
+        };
+        for (op, is_stall) in [
+            (write, true),
+            (DiskOp::WalPrepare { segment, bytes: 1 }, true),
+            (DiskOp::Defragment { bytes_max: 1 }, true),
+            (DiskOp::StageWrite { id, data }, true),
+            (DiskOp::StageInstall { id }, true),
+            (DiskOp::StageSeal { id }, false),
+            (DiskOp::RemoveReplaced, false),
+        ] {
+            let within = metrics.measure_disk_op(DiskMeasurement::for_op(&op), || {
+                std::thread::sleep(Duration::from_millis(2));
+                metrics.stalled()
+            });
+            assert_eq!(!within.is_zero(), is_stall, "{op:?}");
+            assert_eq!(metrics.stalled(), Duration::ZERO, "{op:?}");
+        }
     }
 }
