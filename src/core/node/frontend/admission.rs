@@ -4,7 +4,8 @@
 //! pending proposals, the number of unapplied entries and the backlog of the backend. Reads are
 //! limited by the number of calls and by the bytes of their large requests. Lease keep-alives and
 //! the calls with which an operator inspects and repairs a member have additional slots, so that
-//! other calls cannot block them.
+//! other calls cannot block them. The deletion of the key of an abandoned Lock or Campaign call is
+//! limited only by the number of calls.
 //!
 //! Requests that would grow the store beyond the quota are rejected before they are proposed. Each
 //! member checks this against its own store. The NOSPACE alarm, which all members must agree on,
@@ -12,11 +13,11 @@
 
 use std::collections::VecDeque;
 
-use fated_proto::etcdserverpb::{AlarmType, alarm_request::AlarmAction};
+use fated_proto::etcdserverpb::{AlarmType, alarm_request::AlarmAction, request_op};
 
 use crate::{
     apply::{cost, txn},
-    kernel::{ApiError, AuthRequest, CallId, Context, Instant, Load, Request, limits},
+    kernel::{ApiError, AuthRequest, CallId, Context, Identity, Instant, Load, Request, limits},
     mutant,
     node::{
         mail::{Mail, MaintenanceInput},
@@ -156,6 +157,7 @@ impl Admission {
     pub fn check_load_limits(
         &self,
         pending: &PendingCalls,
+        identity: &Identity,
         request: &Request,
     ) -> Result<usize, ApiError> {
         let limits = &self.limits;
@@ -170,6 +172,7 @@ impl Admission {
         let is_overloaded = match load {
             Load::Vital => calls >= limits.calls_max.saturating_add(limits.vital_max),
             Load::Read => calls >= limits.calls_max,
+            Load::Write if is_cleanup(identity, request) => calls >= limits.calls_max,
             Load::Write => {
                 calls >= limits.calls_max
                     || pending.proposal_bytes() >= limits.proposal_bytes_max
@@ -246,6 +249,19 @@ fn load(request: &Request) -> Load {
         return Load::Read;
     }
     request.kind().load
+}
+
+/// Returns true if this member deletes the key of a waiter that has left. The API layer cannot
+/// repeat a rejected deletion, because the client may acquire the lock with that key meanwhile.
+/// There is at most one such deletion for each waiter, so they add little load.
+fn is_cleanup(identity: &Identity, request: &Request) -> bool {
+    let (Identity::Member, Request::Txn(txn)) = (identity, request) else {
+        return false;
+    };
+    let ([op], []) = (txn.success.as_slice(), txn.failure.as_slice()) else {
+        return false;
+    };
+    matches!(op.request, Some(request_op::Request::RequestDeleteRange(_)))
 }
 
 /// Returns the weight of a request in bytes if it can add to the users, roles or alarms.

@@ -45,11 +45,15 @@ impl Frontend {
             Request::Invalid(error, inner) => (Err(*error), inner.as_ref()),
             request => (Ok(()), request),
         };
+        let identity = &credentials.identity;
         let admission = admission
             .and_then(|()| self.admission.check_quota(inner, copied_bytes, cx))
             .and(validity)
             .and_then(|()| self.admission.admit_addition(call, inner, &self.pending))
-            .and_then(|()| self.admission.check_load_limits(&self.pending, inner));
+            .and_then(|()| {
+                self.admission
+                    .check_load_limits(&self.pending, identity, inner)
+            });
         let read_bytes = match admission {
             Ok(read_bytes) => read_bytes,
             Err(error) => {
@@ -64,7 +68,7 @@ impl Frontend {
                 return cx.emit(Effect::Reply { call, result });
             }
         };
-        self.pending.set_identity(call, &credentials.identity);
+        self.pending.set_identity(call, identity);
         let label = duration_label(&request);
         match route(request, &self.grants) {
             Route::Propose(body) if awaits_estimate => {

@@ -5,12 +5,21 @@ use crate::{kernel::AuthRequest, node::frontend::AdmissionLimits};
 
 /// Sends a call that requires a leader.
 fn send_requiring_leader(world: &mut TestCluster, at: usize, request: Request) -> CallId {
-    world.calls += 1;
-    let call = CallId::new(world.calls);
     let credentials = Credentials {
         require_leader: true,
         ..Credentials::default()
     };
+    send_with(world, at, credentials, request)
+}
+
+fn send_with(
+    world: &mut TestCluster,
+    at: usize,
+    credentials: Credentials,
+    request: Request,
+) -> CallId {
+    world.calls += 1;
+    let call = CallId::new(world.calls);
     let event = Event::Call {
         call,
         credentials,
@@ -166,6 +175,32 @@ fn an_overloaded_member_renews_leases() {
             .call(at, Request::DeleteRange(end))
             .expect("admitted again");
     }
+}
+
+/// Goal: the key of an abandoned Lock call is deleted while the member rejects writes of clients.
+#[test]
+fn an_overloaded_member_deletes_the_key_of_a_waiter() {
+    let mut config = NodeConfig::default();
+    config.admission.overlay_bytes_max = 5000;
+    let mut world = crowded(config);
+    world.stall(0, &[IoQueue::Backend], SECOND);
+    world.put(0, "m/9", &"v".repeat(6000)).unwrap();
+    let delete = rpc::DeleteRangeRequest {
+        key: "m/9".into(),
+        ..Default::default()
+    };
+    let operation = rpc::RequestOp {
+        request: Some(rpc::request_op::Request::RequestDeleteRange(delete)),
+    };
+    let txn = Request::Txn(rpc::TxnRequest {
+        success: vec![operation],
+        ..Default::default()
+    });
+    assert_eq!(world.call(0, txn.clone()), Err(ApiError::TooManyRequests));
+    let cleanup = send_with(&mut world, 0, Credentials::MEMBER, txn);
+    world.run_until("an answer", |world| world.replies.contains_key(&cleanup));
+    assert!(world.replies[&cleanup].is_ok());
+    assert!(world.get(0, "m/9").is_none());
 }
 
 /// Goal: a download that ends while all slots for calls are taken leaves no pinned snapshot.
