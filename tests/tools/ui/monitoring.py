@@ -147,6 +147,8 @@ def check_panels(report, prometheus, is_etcd):
         # Panels of errors are empty without errors, so the load contains failing requests.
         if not wrong and not any(prometheus.query(expression) for expression in expressions):
             wrong.append("it is empty")
+        if not wrong and title == "Alarms" and prometheus.query(expressions[0])[0]["value"][1] != "1":
+            wrong.append("the alarm does not count once")
         report.tell(f"panel {title}", wrong)
 
 
