@@ -415,7 +415,7 @@ fn read_state(internal: LmdbTable, txn: &RoTxn<'_>) -> Result<StateRecord, TxnEr
     state.map_err(|_| TxnError::damaged("the state record fails its checksum"))
 }
 
-/// Opens the databases of a read-only environment, which has no write transactions.
+/// Opens the existing databases, without a write transaction.
 fn find_databases(env: &Env<WithoutTls>) -> Result<Databases, TxnError> {
     let txn = env.read_txn()?;
     let opened = env.open_databases_and_commit(txn, |opener, txn| {
@@ -435,28 +435,21 @@ fn find_databases(env: &Env<WithoutTls>) -> Result<Databases, TxnError> {
     Ok(opened.commit().expect("the closure above never aborts"))
 }
 
-fn create_databases(
-    env: &Env<WithoutTls>,
-    create: Option<DataFormat>,
-) -> Result<Databases, TxnError> {
+/// Creates the missing databases, and the state record of a new store with the format `create`.
+fn create_databases(env: &Env<WithoutTls>, create: Option<DataFormat>) -> Result<(), TxnError> {
     let txn = env.write_txn()?;
-    let opened = env.create_databases_and_commit(txn, |opener, txn| {
-        let mut buckets = Vec::with_capacity(Bucket::ALL.len());
+    env.create_databases_and_commit(txn, |opener, txn| {
         for bucket in Bucket::ALL {
-            buckets.push(open_table(opener, txn, bucket.name())?);
+            open_table(opener, txn, bucket.name())?;
         }
-        let buckets: [_; Bucket::ALL.len()] = buckets
-            .try_into()
-            .unwrap_or_else(|_| unreachable!("one database was opened for each bucket"));
         let internal = open_table(opener, txn, INTERNAL_NAME)?;
         if let Some(format) = create {
             let record = StateRecord::empty(format).encode(txn.id() as u64);
             internal.put(txn, STATE_KEY, &record)?;
         }
-        let list = opener.create_database(txn, None)?;
-        Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit((buckets, internal, list)))
+        Ok::<_, heed::Error>(CommitOrAbort::<(), ()>::Commit(()))
     })?;
-    Ok(opened.commit().expect("the closure above never aborts"))
+    Ok(())
 }
 
 fn open_tables(
@@ -464,10 +457,10 @@ fn open_tables(
     create: Option<DataFormat>,
 ) -> Result<(Tables, StateRecord), TxnError> {
     let is_read_only = (env.get_flags()? & EnvFlags::READ_ONLY.bits()) != 0;
-    let (buckets, internal, list) = match is_read_only {
-        true => find_databases(env)?,
-        false => create_databases(env, create)?,
-    };
+    if !is_read_only {
+        create_databases(env, create)?;
+    }
+    let (buckets, internal, list) = find_databases(env)?;
     let txn = env.read_txn()?;
     let state = read_state(internal, &txn)?;
     let tables = Tables {
