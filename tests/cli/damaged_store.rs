@@ -514,8 +514,9 @@ fn a_read_only_disk_is_salvaged() {
     assert!(fs::write(inside.join("file"), "").is_err());
     // LMDB resolves the path, which would lead out of the namespace.
     let enter = namespace.prefix();
+    let flags = enter[1..].join(" ");
     let utl_inside = |command: &str| {
-        let (flags, member) = (enter[1..].join(" "), member.display());
+        let member = member.display();
         let line = format!("{flags} {FATEDUTL} {command} --data-dir {member}");
         run(dir, &enter[0], &line)
     };
@@ -524,6 +525,10 @@ fn a_read_only_disk_is_salvaged() {
     utl_inside("defrag").assert_failure("`fatedutl salvage FILE");
     let export = format!("snapshot export {}", dir.join("x.db").display());
     utl_inside(&export).assert_success("revision 2");
+    fs::copy(dir.join("x.db"), member.join("x.db")).unwrap();
+    let hashkv = format!("{flags} {FATEDUTL} hashkv {}/x.db", member.display());
+    run(dir, &enter[0], &hashkv).assert_success(", 2, ");
+    fs::remove_file(member.join("x.db")).unwrap();
     let salvage = utl(
         dir,
         &format!("salvage s.db --data-dir {}", inside.display()),

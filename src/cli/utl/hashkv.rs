@@ -1,6 +1,7 @@
 //! `hashkv`: computes the hash that members compare, for a snapshot or a stopped member.
 
 use std::{
+    env,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -76,12 +77,16 @@ impl HashKv {
 
     /// Computes the hash of a file. The hash depends on which revisions of each key a compaction
     /// keeps, but a file is not sorted by key. So the file is imported into a temporary store next
-    /// to it, which needs as much space again.
+    /// to it, which needs as much space again, or in `TMPDIR` if none can be created there.
     fn hash_file(&self, filename: &Path) -> Result<HashResult, String> {
         let snapshot = file::open(filename, false)?;
         self.etcd_log.check(filename, FileUse::Inspect)?;
         let text = |error: &dyn std::fmt::Display| error.to_string();
-        let (_scratch, store) = temporary_store(directory_of(filename))?;
+        let (_scratch, store) = temporary_store(directory_of(filename)).or_else(|first| {
+            temporary_store(&env::temp_dir()).map_err(|second| {
+                format!("{first}; {second}; set TMPDIR to a directory for a temporary store")
+            })
+        })?;
         let mut import = Import::new(&store);
         import_file(&mut import, snapshot, filename)?;
         import.finish(0).map_err(|error| text(&error))?;

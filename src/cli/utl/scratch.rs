@@ -13,8 +13,8 @@ use signal_hook::{
 use tempfile::TempDir;
 
 /// Creates an empty store in a new folder of `parent`, which is removed on drop. From now on,
-/// SIGINT, SIGTERM and SIGHUP remove the folder and end the process, so a command may call this
-/// only once, and only if it does not handle these signals.
+/// SIGINT, SIGTERM and SIGHUP remove the folder and end the process, so a command may create only
+/// one store, and only if it does not handle these signals.
 pub fn temporary_store(parent: &Path) -> Result<(TempDir, Lmdb), String> {
     let text = |error: io::Error| format!("{}: {error}", parent.display());
     // A handler of SIGHUP would undo `nohup`.
