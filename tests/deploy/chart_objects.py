@@ -294,6 +294,12 @@ def settings_take_effect(bench, _):
         assert one["envFrom"] == [{"secretRef": {"name": "cloud"}}], one["name"]
         assert {"name": "backup-key", "mountPath": "/backup-key", "readOnly": True} in one["volumeMounts"]
 
+    # A restored store starts only with the log that the restore has written.
+    moved = render(bench, *EVERYTHING, *RESTORE, "config.wal-dir=/jwt/wal")
+    [restorer] = pod_templates(moved)["StatefulSet", "fated"]["spec"]["initContainers"]
+    assert "--wal-dir=/jwt/wal" in restorer["command"]
+    assert {"name": "jwt", "mountPath": "/jwt"} in restorer["volumeMounts"]
+
     policy = objects["NetworkPolicy", "fated"]
     for key, template in templates.items():
         expected = {2379, 2380} if key[0] == "StatefulSet" else set() if "certificates" in key[1] else {2379}

@@ -1,6 +1,7 @@
 {{- $values := include "fated.values" . | fromJson }}
 {{- $name := include "fated.name" . }}
 {{- $backup := $values.continuousBackup }}
+{{- $walDir := get ($values.config | default dict) "wal-dir" }}
 {{- $envFrom := .Values.extraEnvFrom | default list }}
 {{- with $backup.credentialsSecret }}
 {{- $envFrom = append $envFrom (dict "secretRef" (dict "name" .)) }}
@@ -88,6 +89,9 @@ spec:
             {{- end }}
             - --skip-existing
             - --data-dir=/var/lib/etcd/data
+            {{- with $walDir }}
+            - {{ printf "--wal-dir=%s" . | quote }}
+            {{- end }}
             - --name={{ $name }}-0
             - --initial-cluster={{ $name }}-0={{ $url }}
             - --initial-advertise-peer-urls={{ $url }}
@@ -109,15 +113,13 @@ spec:
           {{- end }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
-            {{- if $values.restore.fromUrl }}
-            {{- if $backup.encryptionKey.secretName }}
+            {{- if not $values.restore.fromUrl }}
+            - {name: backups, mountPath: /backups, readOnly: true}
+            {{- else if $backup.encryptionKey.secretName }}
             - {name: backup-key, mountPath: /backup-key, readOnly: true}
             {{- end }}
-            {{- with .Values.extraVolumeMounts }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-            {{- else }}
-            - {name: backups, mountPath: /backups, readOnly: true}
+            {{- if and .Values.extraVolumeMounts (or $values.restore.fromUrl $walDir) }}
+            {{- toYaml .Values.extraVolumeMounts | nindent 12 }}
             {{- end }}
       {{- else if $values.scaling.automatic }}
       # This runs once for each pod and not at restarts of its member, so a member that was just removed does not
