@@ -75,6 +75,7 @@ REFUSED = {
     "restore.toRevision=5": "require restore.fromUrl=true",
     ",".join([*CONTINUOUS, "restore.fromUrl=true"]): "requires replicas=1",
     "auth.enabled=true": "name it in auth.rootPassword.secretName",
+    ",".join([*AUTH, "config.join-user=app"]): "config.join-user is set by auth",
     "auth.users.app.secretName=app": "set auth.enabled=true",
     ",".join([*AUTH, "auth.users.app.noPassword=true"]): "either secretName or noPassword",
     ",".join([*AUTH, "auth.users.app.roles={other}"]): "unknown role other",
@@ -293,6 +294,10 @@ def settings_take_effect(bench, _):
     for one in (*pod["initContainers"], *pod["containers"]):
         assert one["envFrom"] == [{"secretRef": {"name": "cloud"}}], one["name"]
         assert {"name": "backup-key", "mountPath": "/backup-key", "readOnly": True} in one["volumeMounts"]
+
+    # Members reject a file that has a key twice.
+    text = render(bench, "config.initial-cluster-token=mine")["ConfigMap", "fated"]["data"]["fated-0.yaml"]
+    assert re.findall("initial-cluster-token: (.*)", text) == ["mine"], text
 
     # A restored store starts only with the log that the restore has written.
     moved = render(bench, *EVERYTHING, *RESTORE, "config.wal-dir=/jwt/wal")

@@ -44,6 +44,11 @@
 {{- if and .enabled (not .rootPassword.secretName) }}
 {{- fail "auth.enabled requires a secret with the password of root; name it in auth.rootPassword.secretName" }}
 {{- end }}
+{{- range $key, $_ := $.Values.config }}
+{{- if and $values.auth.enabled (has $key (list "join-user" "join-password-file")) }}
+{{- fail (printf "config.%s is set by auth; remove it" $key) }}
+{{- end }}
+{{- end }}
 {{- if and (not .enabled) (or .users .roles) }}
 {{- fail "auth.users and auth.roles have no effect without authentication; set auth.enabled=true" }}
 {{- end }}

@@ -30,7 +30,9 @@ data:
     join: {{ include "fated.clientUrl" $ }}
     {{- else }}
     initial-cluster: {{ join "," $initial }}
+    {{- if not (hasKey ($values.config | default dict) "initial-cluster-token") }}
     initial-cluster-token: {{ $.Release.Namespace }}/{{ $.Release.Name }}
+    {{- end }}
     {{- end }}
     {{- if $values.scaling.automatic }}
     join-fallback: {{ include "fated.clientUrl" $ }}
