@@ -39,6 +39,8 @@ struct Incarnation {
     /// Whether operations with unknown outcome cannot have changed when this lifetime began or
     /// ended.
     is_certain: bool,
+    /// Whether a revocation overlaps a grant, so that it may belong to another lifetime.
+    overlaps_revocation: bool,
 }
 
 /// Checks all leases.

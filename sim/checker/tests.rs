@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 
 use crate::broken::generate::{HistoryParams, history};
-use crate::broken::recording::{Recording, SECOND, attach, get};
+use crate::broken::recording::{Recording, SECOND, attach, base, get, put, without_log};
 
 fn patient() -> CheckOptions {
     CheckOptions {
@@ -96,6 +96,34 @@ fn unobserved_expiries_are_searched_quickly() {
         };
         let report = check(&history, &options);
         assert!(report.is_ok(), "{report}");
+    }
+}
+
+/// Goal: a lost deletion excuses an early expiry only if it can have produced its revision.
+#[test]
+fn early_expiry_is_found_beside_an_impossible_deletion() {
+    for (range_end, is_early) in [("m", false), ("z", true)] {
+        let mut recording = base();
+        recording.execute(put("m", "m8"));
+        recording.watch(WatchRequest {
+            key: "l".into(),
+            prev_kv: true,
+            ..WatchRequest::default()
+        });
+        recording.expire(7);
+        recording.deliver(9, |_| true);
+        recording.execute(get("m"));
+        let mut history = without_log(recording);
+        let mut lost = history.ops[0].clone();
+        (lost.id, lost.client, lost.ret, lost.outcome) = (99, 2, None, Outcome::Unknown);
+        lost.request = Request::DeleteRange(DeleteRangeRequest {
+            key: "l".into(),
+            range_end: range_end.into(),
+            prev_kv: false,
+        });
+        history.ops.push(lost);
+        let report = check(&history, &patient());
+        assert_eq!(report.breaks(Guarantee::LeaseEarly), is_early, "{report}");
     }
 }
 

@@ -18,6 +18,7 @@ impl LeaseLifetimes {
                 end: (Time::MAX, Time::MAX),
                 is_expired: false,
                 is_certain: true,
+                overlaps_revocation: false,
             };
             lifetimes
                 .0

@@ -15,6 +15,7 @@ pub(super) fn incarnations(
     let meta = &prepared.history.meta;
     let shown = observed_deletions(prepared);
     let mut granted = Vec::new();
+    let mut expiries = BTreeMap::new();
     let mut before = meta.revision;
     let mut latest_call = 0;
     for entry in &timeline.entries {
@@ -43,6 +44,10 @@ pub(super) fn incarnations(
                         times,
                     );
                     incarnation.is_expired = op.is_none();
+                    if op.is_none() && changed_revision && incarnation.begin.1 <= incarnation.end.0
+                    {
+                        expiries.insert((revoke.id, incarnation.begin), entry.revision);
+                    }
                 }
                 let is_guess = op.is_none() && !timeline.is_log;
                 if is_guess && entry.revision > before && !shown.contains(&entry.revision) {
@@ -62,6 +67,7 @@ pub(super) fn incarnations(
     mark_uncertain(&mut incarnations, prepared, timeline);
     if !timeline.is_log {
         mark_overlapping_revocations(&mut incarnations, prepared);
+        confirm_expiries(&mut incarnations, &expiries, prepared, timeline);
     }
     incarnations
 }
@@ -142,7 +148,7 @@ fn mark_overlapping_revocations(
                 let touched = incarnations.iter_mut();
                 let touched = touched
                     .filter(|incarnation| overlap((incarnation.begin.0, incarnation.end.1), both));
-                touched.for_each(|incarnation| incarnation.is_certain = false);
+                touched.for_each(|it| (it.is_certain, it.overlaps_revocation) = (false, true));
             }
         }
     }
@@ -171,6 +177,52 @@ fn mark_uncertain(
     }
 }
 
+/// Marks a lifetime as certain again if a watch shows that a key of the lease was deleted at the
+/// revision of its expiry, and no write with unknown outcome can have deleted it. `expiries` has
+/// these revisions by lease id and time of the grant.
+fn confirm_expiries(
+    incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
+    expiries: &BTreeMap<(i64, (Time, Time)), i64>,
+    prepared: &PreparedHistory<'_>,
+    timeline: &Timeline,
+) {
+    let evidence = LazyCell::new(|| Evidence::gather(prepared, EvidenceSources::All));
+    let events = prepared.history.watches.iter().flat_map(events_of);
+    let deleted: BTreeMap<i64, &KeyValue> = events
+        .filter(|event| event.kind == EventKind::Delete)
+        .filter_map(|event| Some((event.kv.mod_revision, event.prev_kv.as_ref()?)))
+        .collect();
+    for (id, all) in incarnations {
+        for it in all
+            .iter_mut()
+            .filter(|it| !it.is_certain && !it.overlaps_revocation)
+        {
+            let Some(&revision) = expiries.get(&(*id, it.begin)) else {
+                continue;
+            };
+            let Some(kv) = deleted.get(&revision).filter(|kv| kv.lease == *id) else {
+                continue;
+            };
+            // A deletion is ruled out if its range has a key that was unchanged by the revision.
+            let may_delete = |part: &Request| {
+                let Request::DeleteRange(delete) = part else {
+                    return false;
+                };
+                let range = KeyRange::new(&delete.key, &delete.range_end);
+                let may_vanish = |kv: &KeyValue| evidence.facts.allow_put(revision, &kv.key);
+                let kvs = || timeline.archive.range_at(&range, revision - 1);
+                range.has(&kv.key) && kvs().iter().all(may_vanish)
+            };
+            let ops = timeline.unresolved.iter().map(|at| &prepared.ops[*at]);
+            let mut earlier = ops.filter(|op| op.source.call <= it.end.1);
+            if !earlier.any(|op| op.request.parts().any(may_delete)) {
+                // Only the latest time of the end is proven.
+                (it.is_certain, it.end.0) = (true, it.begin.0);
+            }
+        }
+    }
+}
+
 fn touches(request: &Request, key: &Text) -> bool {
     request.parts().any(|part| match part {
         Request::Put(put) => put.key == *key,
@@ -194,6 +246,7 @@ fn begin(
         end: (Time::MAX, Time::MAX),
         is_expired: false,
         is_certain: true,
+        overlaps_revocation: false,
     }
 }
 
@@ -316,6 +369,7 @@ fn add_unplaced_grants(
                 end: (op.source.call, Time::MAX),
                 is_expired: false,
                 is_certain: false,
+                overlaps_revocation: false,
             });
         }
     }
