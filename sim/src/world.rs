@@ -5,8 +5,8 @@
 //! one. Two members therefore never run at the same time, and the scheduling of the executor has no
 //! effect on the outcome.
 //!
-//! Each part owns its state and receives the parts above it in this table as parameters. Only this
-//! file, `dispatch`, `boot` and `task` use `World`.
+//! Each part owns its state and receives the parts above it in this table as parameters, the
+//! first four often as one `SimCluster`. Only this file, `dispatch`, `boot` and `task` use `World`.
 //!
 //! | part | state |
 //! | --- | --- |
@@ -27,7 +27,7 @@
 mod api;
 mod boot;
 mod client;
-mod crash;
+mod cluster;
 mod dispatch;
 mod drill;
 mod env;
@@ -59,8 +59,9 @@ use fated_core::{
 };
 
 use self::{
-    drill::Drill, env::Environment, event::WorldEvent, hosts::Hosts, monitors::Monitors,
-    nemesis::Nemesis, network::Network, operator::Operator, probes::Probes, workload::Workload,
+    cluster::SimCluster, drill::Drill, env::Environment, event::WorldEvent, hosts::Hosts,
+    monitors::Monitors, nemesis::Nemesis, network::Network, operator::Operator, probes::Probes,
+    workload::Workload,
 };
 use crate::{observe::trace::Trace, plan::Plan, search::Coverage};
 
@@ -116,6 +117,21 @@ impl World {
         }
     }
 
+    /// Returns the cluster and the parts that act on it.
+    fn split(&mut self) -> (SimCluster<'_>, &mut Nemesis, &mut Operator, &mut Probes) {
+        let sim = SimCluster {
+            env: &mut self.env,
+            hosts: &mut self.hosts,
+            network: &mut self.network,
+            workload: &mut self.workload,
+        };
+        (sim, &mut self.nemesis, &mut self.operator, &mut self.probes)
+    }
+
+    fn cluster(&mut self) -> SimCluster<'_> {
+        self.split().0
+    }
+
     /// Schedules the first boot of the initial members.
     pub fn start_members(&mut self) {
         nemesis::arm_initial_members(&self.env, &mut self.hosts);
@@ -137,26 +153,20 @@ impl World {
 
     /// Reverts all active faults and prevents new ones.
     pub fn end_fault_phase(&mut self) {
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let (network, workload) = (&mut self.network, &mut self.workload);
-        self.nemesis
-            .end_faults(env, hosts, network, &mut workload.clients);
+        let (mut sim, nemesis, ..) = self.split();
+        nemesis.end_faults(&mut sim);
     }
 
     /// Kills, isolates or slows down the members outside the core.
     pub fn restrict_to_core(&mut self, core: &[usize]) {
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let (network, workload) = (&mut self.network, &mut self.workload);
-        self.nemesis
-            .disable_members_outside_core(env, hosts, network, workload, core);
+        let (mut sim, nemesis, ..) = self.split();
+        nemesis.disable_members_outside_core(&mut sim, core);
     }
 
     /// Reverts all faults except damaged disks, and starts the members that are down.
     pub fn heal_and_restart(&mut self) {
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let (network, workload) = (&mut self.network, &mut self.workload);
-        self.nemesis
-            .heal(env, hosts, network, &mut workload.clients);
+        let (mut sim, nemesis, ..) = self.split();
+        nemesis.heal(&mut sim);
         for at in 0..self.hosts.len() {
             self.env.schedule_after(0, WorldEvent::Boot { at });
         }
@@ -164,23 +174,17 @@ impl World {
 
     /// Cuts the power of all machines and restarts them.
     pub fn power_cycle(&mut self) {
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let (network, workload) = (&mut self.network, &mut self.workload);
-        nemesis::power_cycle(env, hosts, network, workload);
+        nemesis::power_cycle(&mut self.cluster());
     }
 
     /// Cuts the power of one machine.
     pub fn cut_power(&mut self, at: usize) {
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let (network, workload) = (&mut self.network, &mut self.workload);
-        crash::power_cut(env, hosts, network, workload, at);
+        self.cluster().power_cut(at);
     }
 
     /// Kills the process of a member.
     pub fn kill_member(&mut self, at: usize) {
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let (network, workload) = (&mut self.network, &mut self.workload);
-        crash::kill(env, hosts, network, workload, at);
+        self.cluster().kill(at);
     }
 
     /// Adds a client that uses this member until a write and a read have succeeded.

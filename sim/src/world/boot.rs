@@ -23,7 +23,7 @@ use crate::{
     device::{disk::Disk, store::Store},
     observe::{Violation, guarantees::HALTS_ONLY_FOR_ITS_DISK},
     plan::faults::CrashPoint,
-    world::{World, crash, env::Disturbance, event::WorldEvent},
+    world::{World, env::Disturbance, event::WorldEvent},
 };
 
 /// Reason why a boot was aborted.
@@ -324,9 +324,7 @@ impl World {
         }
         self.env.counters.hit("member halted by itself");
         (self.workload.api.iter_mut()).for_each(|api| api.on_halt(at, fault));
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let (network, workload) = (&mut self.network, &mut self.workload);
-        crash::end_process(env, hosts, network, workload, at);
+        self.cluster().end_process(at);
         if repairs {
             let is_read = fault.to_string().contains("a damaged record");
             let name = "repair: begun by a read of a damaged record";

@@ -20,14 +20,14 @@ use crate::{
         env::Environment,
         event::{ApiEvent, ClientEvent, ClientReply, WorldEvent},
         hosts::Hosts,
-        network::Network,
         operation::{CallOutcome, ClientOperation, is_definite_failure},
-        proxies::{ProxyHost, is_request_proxied},
+        proxies::is_request_proxied,
         record,
         work::{
             self, Job, JobAction, JobContext, JobState,
             requests::{WriteId, read, round_trip, write},
         },
+        workload::ClientIo,
     },
 };
 use steps::{branch_counter, count_response, remaining_silence, validate_like_api};
@@ -218,56 +218,40 @@ impl Clients {
     }
 
     /// Handles an event between a client and a member.
-    pub fn on_client(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        proxies: &mut ProxyHost,
-        item: ClientEvent,
-    ) {
+    pub fn on_client(&mut self, io: &mut ClientIo<'_>, item: ClientEvent) {
         match item {
-            ClientEvent::NextStep { client } => self.advance_script(env, hosts, network, client),
-            ClientEvent::Request { call } => {
-                self.on_request_arrival(env, hosts, network, proxies, call)
-            }
-            ClientEvent::Response { call, answer } => {
-                self.complete_call(env, hosts, network, proxies, call, *answer)
-            }
+            ClientEvent::NextStep { client } => self.advance_script(io, client),
+            ClientEvent::Request { call } => self.on_request_arrival(io, call),
+            ClientEvent::Response { call, answer } => self.complete_call(io, call, *answer),
             ClientEvent::Timeout { call } => {
                 if self.open.contains_key(&call) {
-                    env.counters.hit("client: gave up waiting");
-                    self.check_failure_is_explained(env, call, responses::UNANSWERED);
+                    io.env.counters.hit("client: gave up waiting");
+                    self.check_failure_is_explained(io.env, call, responses::UNANSWERED);
                     let operation = &self.history[self.open[&call]];
                     let (at, proxied) = (operation.member, operation.proxied);
                     let (from, cancel) = (operation.client, Event::Cancel { call });
                     if proxied {
-                        proxies.proxy_event(env, ProxyEvent::Client(cancel));
+                        io.proxies.proxy_event(io.env, ProxyEvent::Client(cancel));
                     } else if self.in_api.contains(&call) {
-                        env.schedule_after(0, ApiEvent::from_client(at, from, cancel));
-                    } else if hosts[at].serving
-                        && !(env.plan.circumstances.lost_cancels && call.get().is_multiple_of(4))
+                        io.env
+                            .schedule_after(0, ApiEvent::from_client(at, from, cancel));
+                    } else if io.hosts[at].serving
+                        && !(io.env.plan.circumstances.lost_cancels && call.get().is_multiple_of(4))
                     {
-                        hosts.deliver(env, at, cancel);
+                        io.hosts.deliver(io.env, at, cancel);
                     }
-                    self.complete_call(env, hosts, network, proxies, call, ClientReply::Lost);
+                    self.complete_call(io, call, ClientReply::Lost);
                 }
             }
         }
     }
 
-    fn advance_script(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        number: usize,
-    ) {
+    fn advance_script(&mut self, io: &mut ClientIo<'_>, number: usize) {
         let stopped = self.stopped;
         let client = &mut self.clients[number];
         client.serial += 1;
         if client.job.is_some() {
-            return self.advance_job(env, hosts, network, number);
+            return self.advance_job(io, number);
         }
         let write_id = WriteId {
             client: number,
@@ -279,8 +263,8 @@ impl Clients {
                     *next = steps.len();
                     return;
                 }
-                if let Some(nanos) = remaining_silence(env) {
-                    return schedule_step(env, number, nanos);
+                if let Some(nanos) = remaining_silence(io.env) {
+                    return schedule_step(io.env, number, nanos);
                 }
                 let (user, what) = match steps[*next].what.clone() {
                     ClientAction::User(UserStep::As { user, proof, what }) => {
@@ -292,7 +276,7 @@ impl Clients {
                 client.user = user;
                 if let Some(job) = work::job(&what) {
                     client.job = Some(job);
-                    return self.advance_job(env, hosts, network, number);
+                    return self.advance_job(io, number);
                 }
                 client.request(write_id, &what)
             }
@@ -300,55 +284,47 @@ impl Clients {
             Script::Probe { left: 1 } => read("probe".into(), Vec::new()),
             Script::Probe { .. } => write("probe".into(), write_id, 1),
         };
-        self.call(env, hosts, network, number, None, request);
+        self.call(io, number, None, request);
     }
 
     /// Executes the next step of a client's job. Ends unfinished jobs when the scripts have
     /// stopped.
-    fn advance_job(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        number: usize,
-    ) {
+    fn advance_job(&mut self, io: &mut ClientIo<'_>, number: usize) {
         let stopped = self.stopped;
         let turn = match stopped {
             true => JobAction::Done,
-            false => self.with_job(env, hosts, network, number, |job, context| {
-                job.next(context)
-            }),
+            false => self.with_job(io, number, |job, context| job.next(context)),
         };
         match turn {
-            JobAction::Send(request) => self.call(env, hosts, network, number, None, request),
+            JobAction::Send(request) => self.call(io, number, None, request),
             JobAction::SendAs(identity, request) => {
                 self.next_identity = Some(identity);
-                self.call(env, hosts, network, number, None, request);
+                self.call(io, number, None, request);
             }
             // A reduced plan may have fewer members than the one its steps were drawn for.
             JobAction::SendTo(member, request)
-                if member < hosts.len() && hosts.is_active(member) =>
+                if member < io.hosts.len() && io.hosts.is_active(member) =>
             {
-                self.call(env, hosts, network, number, Some(member), request);
+                self.call(io, number, Some(member), request);
             }
             // The requested member no longer exists.
             JobAction::SendTo(..) => {
-                self.with_job(env, hosts, network, number, |job, context| {
+                self.with_job(io, number, |job, context| {
                     job.on_outcome(context, &CallOutcome::Refused)
                 });
                 let pause = self.pause_nanos(SHORT_PAUSE_NANOS);
-                schedule_step(env, number, pause);
+                schedule_step(io.env, number, pause);
             }
             JobAction::Pause(nanos) => {
                 let nanos = self.pause_nanos(nanos);
-                schedule_step(env, number, nanos);
+                schedule_step(io.env, number, nanos);
             }
             JobAction::Done => {
                 let client = &mut self.clients[number];
                 client.job = None;
                 let pause = client.next_wait();
                 let pause = self.pause_nanos(pause);
-                schedule_step(env, number, pause);
+                schedule_step(io.env, number, pause);
             }
         }
     }
@@ -363,26 +339,24 @@ impl Clients {
 
     fn with_job<R>(
         &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
+        io: &mut ClientIo<'_>,
         number: usize,
         act: impl FnOnce(&mut dyn Job, &mut JobContext<'_>) -> R,
     ) -> R {
         let client = &mut self.clients[number];
         let mut job = client.job.take().expect("the client has a running job");
         let mut context = JobContext {
-            now: env.now(),
+            now: io.env.now(),
             sent_at: client.sent_at,
             write_id: WriteId {
                 client: number,
                 serial: client.serial,
             },
-            members: hosts.len(),
+            members: io.hosts.len(),
             revision: client.revision,
             seen: &client.seen,
             shared: &mut self.shared,
-            counters: &mut env.counters,
+            counters: &mut io.env.counters,
         };
         let result = act(job.as_mut(), &mut context);
         client.job = Some(job);
@@ -393,34 +367,31 @@ impl Clients {
             member,
             proxied: false,
             call_at: list.sent_at,
-            return_at: Some(env.now()),
+            return_at: Some(io.env.now()),
             request: Request::Range(list.request),
             outcome: CallOutcome::Ok(Response::Range(list.response)),
         });
         self.history.extend(lists);
         if let Some(violation) = self.shared.violation.take() {
-            env.fail(violation);
+            io.env.fail(violation);
         }
         for (at, id) in std::mem::take(&mut self.shared.abandoned) {
-            hosts.call(env, at, Request::SnapshotClose { id });
+            io.hosts.call(io.env, at, Request::SnapshotClose { id });
         }
-        self.shared
-            .recipes
-            .execute_stream_ops(env, hosts, network, member);
-        self.check_backups(env, hosts);
+        self.shared.recipes.execute_stream_ops(io, member);
+        self.check_backups(io.env, io.hosts);
         result
     }
 
     /// Sends a request to the given member, or else to the member of the client.
     fn call(
         &mut self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        network: &mut Network,
+        io: &mut ClientIo<'_>,
         number: usize,
         member: Option<usize>,
         request: Request,
     ) {
+        let (env, hosts, network) = (&mut *io.env, &*io.hosts, &mut *io.network);
         let now = env.now();
         let client = &self.clients[number];
         let (direct, has_failed) = (client.member, client.failed_at.is_some());
@@ -472,14 +443,8 @@ impl Clients {
         env.schedule_after(delay, WorldEvent::Client(ClientEvent::Request { call }));
     }
 
-    fn on_request_arrival(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        proxies: &mut ProxyHost,
-        call: CallId,
-    ) {
+    fn on_request_arrival(&mut self, io: &mut ClientIo<'_>, call: CallId) {
+        let (env, hosts, network) = (&mut *io.env, &mut *io.hosts, &mut *io.network);
         let Some(operation) = self.open.get(&call) else {
             return;
         };
@@ -528,7 +493,7 @@ impl Clients {
             request,
         };
         if proxied {
-            return proxies.proxy_event(env, ProxyEvent::Client(event));
+            return io.proxies.proxy_event(env, ProxyEvent::Client(event));
         }
         if uses_api {
             self.in_api.insert(call);
@@ -538,30 +503,17 @@ impl Clients {
     }
 
     /// Breaks the client connections of a stopped member, if its machine has power to reset them.
-    pub fn drop_calls(
-        &self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        network: &mut Network,
-        at: usize,
-    ) {
-        for (call, operation) in self.open.iter().filter(|_| hosts[at].powered) {
+    pub fn drop_calls(&self, io: &mut ClientIo<'_>, at: usize) {
+        for (call, operation) in self.open.iter().filter(|_| io.hosts[at].powered) {
             let operation = &self.history[*operation];
             if operation.member == at && !operation.proxied && !self.in_api.contains(call) {
-                network.reply_to_client(env, *call, ClientReply::Lost);
+                io.network.reply_to_client(io.env, *call, ClientReply::Lost);
             }
         }
     }
 
-    fn complete_call(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        proxies: &mut ProxyHost,
-        call: CallId,
-        answer: ClientReply,
-    ) {
+    fn complete_call(&mut self, io: &mut ClientIo<'_>, call: CallId, answer: ClientReply) {
+        let (env, hosts) = (&mut *io.env, &*io.hosts);
         if let ClientReply::Reply(Err(error)) = &answer
             && !is_definite_failure(*error)
             && *error != ApiError::ResponseDropped
@@ -601,7 +553,7 @@ impl Clients {
                 operation.return_at = Some(env.now());
                 client.record_response(&operation.request, response);
                 if operation.proxied {
-                    proxies.on_written(&operation.request, response);
+                    io.proxies.on_written(&operation.request, response);
                 }
                 env.counters.hit("client: answered");
                 count_response(operation, hosts.observer().elected_at, &mut env.counters);
@@ -645,14 +597,12 @@ impl Clients {
         }
         if client.job.is_some() {
             let outcome = operation.outcome.clone();
-            self.with_job(env, hosts, network, number, |job, context| {
-                job.on_outcome(context, &outcome)
-            });
+            self.with_job(io, number, |job, context| job.on_outcome(context, &outcome));
         } else {
             let wait = client.next_wait();
             pause += self.pause_nanos(wait);
         }
-        schedule_step(env, number, pause);
+        schedule_step(io.env, number, pause);
     }
 }
 

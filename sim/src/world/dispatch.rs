@@ -22,8 +22,7 @@ impl World {
             self.monitors
                 .check_idle(&mut self.env, &self.hosts, &mut self.workload);
         }
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let (network, workload) = (&mut self.network, &mut self.workload);
+        let (env, hosts, network) = (&mut self.env, &mut self.hosts, &mut self.network);
         let Some(item) = env.pop_event() else {
             return;
         };
@@ -50,17 +49,15 @@ impl World {
             WorldEvent::InquiryEnd { at, run, calls } => {
                 inquiry::on_end(env, hosts, at, run, calls)
             }
-            WorldEvent::MembershipStep(number) => self
-                .operator
-                .on_change(env, hosts, network, workload, number),
-            WorldEvent::OperatorPoll => self.operator.poll(env, hosts),
-            WorldEvent::SwitchOff { at, boot } => {
-                on_switch_off(env, hosts, network, workload, at, boot)
+            WorldEvent::MembershipStep(number) => {
+                let (mut sim, _, operator, _) = self.split();
+                operator.on_change(&mut sim, number)
             }
+            WorldEvent::OperatorPoll => self.operator.poll(env, hosts),
+            WorldEvent::SwitchOff { at, boot } => on_switch_off(&mut self.cluster(), at, boot),
             WorldEvent::CrashPoint { at, boot, point } => {
                 if hosts[at].boot == boot && hosts[at].up {
-                    self.nemesis
-                        .maybe_crash(env, hosts, network, workload, at, &[point]);
+                    self.survives(at, &[point]);
                 }
             }
             WorldEvent::PeerCrash { at, boot } => {
@@ -68,27 +65,31 @@ impl World {
                     env.counters
                         .hit("trigger: receiver of the frame crashed next");
                     let power = hosts[at].entropy.one_in(2);
-                    self.nemesis.crash(env, hosts, network, workload, at, power);
+                    let (mut sim, nemesis, ..) = self.split();
+                    nemesis.crash(&mut sim, at, power);
                 }
             }
             WorldEvent::FaultStart(number) => {
                 self.drill.on_fault(env, hosts, network, number);
-                self.nemesis
-                    .on_fault(env, hosts, network, workload, &self.operator, number)
+                let (mut sim, nemesis, operator, _) = self.split();
+                nemesis.on_fault(&mut sim, operator, number)
             }
-            WorldEvent::FaultEnd(number) => self.nemesis.on_fault_end(env, hosts, network, number),
+            WorldEvent::FaultEnd(number) => {
+                let (mut sim, nemesis, ..) = self.split();
+                nemesis.on_fault_end(&mut sim, number)
+            }
             WorldEvent::VoterChange => {
-                (self.nemesis).on_voter_change(env, hosts, (network, workload))
+                let (mut sim, nemesis, ..) = self.split();
+                nemesis.on_voter_change(&mut sim)
             }
             WorldEvent::PresencePoll => {
-                self.probes
-                    .presence
-                    .poll(env, hosts, network, &self.operator)
+                let (mut sim, _, operator, probes) = self.split();
+                probes.presence.poll(&mut sim, operator)
             }
-            WorldEvent::Client(item) => workload.on_client_event(env, hosts, network, item),
-            WorldEvent::Watch(item) => workload.on_watcher_event(env, hosts, item),
-            WorldEvent::Proxy(item) => workload.on_proxy_event(env, hosts, network, item),
-            WorldEvent::Api(item) => workload.on_api_event(env, hosts, network, item),
+            WorldEvent::Client(item) => self.cluster().on_client_event(item),
+            WorldEvent::Watch(item) => self.cluster().on_watcher_event(item),
+            WorldEvent::Proxy(item) => self.cluster().on_proxy_event(item),
+            WorldEvent::Api(item) => self.cluster().on_api_event(item),
         }
     }
 
@@ -120,10 +121,8 @@ impl World {
 
     /// Crashes a member if a crash is armed for one of these points. Returns true if it still runs.
     pub(super) fn survives(&mut self, at: usize, points: &[CrashPoint]) -> bool {
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let (network, workload) = (&mut self.network, &mut self.workload);
-        self.nemesis
-            .maybe_crash(env, hosts, network, workload, at, points);
+        let (mut sim, nemesis, ..) = self.split();
+        nemesis.maybe_crash(&mut sim, at, points);
         self.hosts[at].up
     }
 
@@ -165,11 +164,9 @@ impl World {
                     self.drill.check_error(env, hosts, at, call, *error);
                 }
                 hosts[at].calls.on_reply(call);
-                workload.route_reply(env, hosts, network, at, call, result);
+                self.cluster().route_reply(at, call, result);
             }
-            Effect::Stream { stream, item } => {
-                workload.route_stream_item(env, hosts, network, at, stream, item)
-            }
+            Effect::Stream { stream, item } => self.cluster().route_stream_item(at, stream, item),
             Effect::Log(line) => {
                 hosts[at].on_log(&line.message);
                 hosts.check_clock_report(env, at, &line);
@@ -251,27 +248,18 @@ impl World {
             return self.nemesis.triggers.on_halt();
         }
         if let Some(fired) = self.nemesis.triggers.on_turn(env, &mut hosts[at], node) {
-            let parts = (&mut self.network, &mut self.workload, &self.operator);
-            self.nemesis.on_trigger(env, hosts, parts, at, fired);
+            let (mut sim, nemesis, operator, _) = self.split();
+            nemesis.on_trigger(&mut sim, operator, at, fired);
         }
     }
 
     fn run_probes(&mut self, at: usize, node: &Node<Store>) {
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let clients = &mut self.workload.clients;
-        self.probes
-            .sessions
-            .check_member(env, hosts, clients, at, node);
-        self.probes
-            .sessions
-            .poll_sessions(env, hosts, &self.network, clients, &self.operator);
-        self.probes
-            .newcomers
-            .poll_member(env, hosts, clients, at, node);
-        self.probes.cancels.poll_member(env, hosts, clients, at);
-        self.probes
-            .cancelled_writes
-            .poll_member(env, hosts, clients, at, node);
+        let (mut sim, _, operator, probes) = self.split();
+        probes.sessions.check_member(&mut sim, at, node);
+        probes.sessions.poll_sessions(&mut sim, operator);
+        probes.newcomers.poll_member(&mut sim, at, node);
+        probes.cancels.poll_member(&mut sim, at);
+        probes.cancelled_writes.poll_member(&mut sim, at, node);
     }
 
     /// Applies membership changes to the simulated machines after a turn.
@@ -291,10 +279,9 @@ impl World {
             self.env
                 .schedule_after(0, WorldEvent::CrashPoint { at, boot, point });
         }
-        let (env, hosts) = (&mut self.env, &mut self.hosts);
-        let (network, workload) = (&mut self.network, &mut self.workload);
-        if self.operator.update_machines(env, hosts, network, workload) {
-            env.schedule_after(0, WorldEvent::VoterChange);
+        let (mut sim, _, operator, _) = self.split();
+        if operator.update_machines(&mut sim) {
+            sim.env.schedule_after(0, WorldEvent::VoterChange);
         }
     }
 }

@@ -25,14 +25,12 @@ use crate::{
         triggers::{MemberFault, Trigger},
     },
     world::{
-        client::Clients,
-        crash,
+        cluster::SimCluster,
         env::{Disturbance, Environment},
         event::WorldEvent,
         hosts::Hosts,
-        network::{Network, Partition},
+        network::Partition,
         operator::Operator,
-        workload::Workload,
     },
 };
 
@@ -93,61 +91,42 @@ impl Nemesis {
     }
 
     /// Starts a planned fault.
-    pub fn on_fault(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        workload: &mut Workload,
-        operator: &Operator,
-        number: usize,
-    ) {
-        if env.faults_ended() {
+    pub fn on_fault(&mut self, sim: &mut SimCluster<'_>, operator: &Operator, number: usize) {
+        if sim.env.faults_ended() {
             return;
         }
-        let plan = env.plan.clone();
+        let plan = sim.env.plan.clone();
         match plan.faults[number].kind {
             FaultKind::Triggered { trigger, .. } => self.triggers.arm(number, trigger),
             FaultKind::SwappedQuorum { .. } if !self.active.contains_key(&number) => {
                 self.armed_swap = Some(number)
             }
-            _ => self.start(
-                env,
-                hosts,
-                (network, workload, operator),
-                number,
-                &plan.faults[number],
-            ),
+            _ => self.start(sim, operator, number, &plan.faults[number]),
         }
     }
 
     /// Starts the first half of an armed [`FaultKind::SwappedQuorum`], and schedules the second.
-    pub fn on_voter_change(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        parts: (&mut Network, &mut Workload),
-    ) {
-        if let Some(number) = self.armed_swap.take().filter(|_| !env.faults_ended())
-            && let FaultKind::SwappedQuorum { after_ms } = env.plan.faults[number].kind
+    pub fn on_voter_change(&mut self, sim: &mut SimCluster<'_>) {
+        if let Some(number) = self.armed_swap.take().filter(|_| !sim.env.faults_ended())
+            && let FaultKind::SwappedQuorum { after_ms } = sim.env.plan.faults[number].kind
         {
-            env.disturb(Disturbance::Cluster);
-            let undo = quorums::tighten(env, hosts, parts);
+            sim.env.disturb(Disturbance::Cluster);
+            let undo = quorums::tighten(sim);
             self.active.insert(number, (undo, Disturbance::Cluster));
-            env.schedule_after(after_ms * 1_000_000, WorldEvent::FaultStart(number));
+            sim.env
+                .schedule_after(after_ms * 1_000_000, WorldEvent::FaultStart(number));
         }
     }
 
     /// Starts the fault whose trigger a member has met.
     pub fn on_trigger(
         &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        parts: (&mut Network, &mut Workload, &Operator),
+        sim: &mut SimCluster<'_>,
+        operator: &Operator,
         at: usize,
         FiredTrigger { number, peer }: FiredTrigger,
     ) {
-        let planned = &env.plan.faults[number];
+        let planned = &sim.env.plan.faults[number];
         let FaultKind::Triggered { fault, .. } = planned.kind else {
             unreachable!("only triggered faults are armed");
         };
@@ -156,83 +135,73 @@ impl Nemesis {
             ..planned.clone()
         };
         if let Some(peer) = peer {
-            let quality = parts.0.quality();
+            let quality = sim.network.quality();
             let arrival = (quality.delay_us + quality.jitter_us) * 1000;
-            let delay = arrival + draw::log_uniform(1000, 20_000_000, &mut hosts[peer].entropy);
-            let boot = hosts[peer].boot;
-            env.schedule_after(delay, WorldEvent::PeerCrash { at: peer, boot });
+            let delay = arrival + draw::log_uniform(1000, 20_000_000, &mut sim.hosts[peer].entropy);
+            let boot = sim.hosts[peer].boot;
+            sim.env
+                .schedule_after(delay, WorldEvent::PeerCrash { at: peer, boot });
         }
-        self.start(env, hosts, parts, number, &fault);
+        self.start(sim, operator, number, &fault);
     }
 
     fn start(
         &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        (network, workload, operator): (&mut Network, &mut Workload, &Operator),
+        sim: &mut SimCluster<'_>,
+        operator: &Operator,
         number: usize,
         fault: &Fault,
     ) {
-        env.note(&format!(
+        sim.env.note(&format!(
             "fault {number}: {:?} for {} ms",
             fault.kind, fault.for_ms
         ));
         // The target is resolved first, because the fault may end its leadership.
         let target = fault.kind.target();
-        let slot = target.and_then(|target| resolve_target(hosts, target));
+        let slot = target.and_then(|target| resolve_target(sim.hosts, target));
         let part = slot.map_or(Disturbance::Cluster, Disturbance::Member);
-        env.disturb(part);
+        sim.env.disturb(part);
         if let Some((at, fault)) = slot.zip(MemberFault::of(&fault.kind)) {
-            self.triggers.on_hit(&hosts[at], fault);
+            self.triggers.on_hit(&sim.hosts[at], fault);
         }
-        let undo = self.inject(env, hosts, network, workload, operator, fault);
+        let undo = self.inject(sim, operator, fault);
         if target.is_none() || slot.is_some() {
             let lasts = undo.is_some() || matches!(fault.kind, FaultKind::StalledDisk { .. });
-            let end = env.now() + if lasts { fault.for_ms * 1_000_000 } else { 0 };
-            env.trace
-                .on_fault(slot, env.now(), end, &format!("{:?}", fault.kind));
+            let end = sim.env.now() + if lasts { fault.for_ms * 1_000_000 } else { 0 };
+            sim.env
+                .trace
+                .on_fault(slot, sim.env.now(), end, &format!("{:?}", fault.kind));
         }
         if let Some(undo) = undo {
             if let Some((first_half, _)) = self.active.insert(number, (undo, part)) {
-                revert(env, hosts, network, first_half);
+                revert(sim, first_half);
             }
-            env.schedule_after(fault.for_ms * 1_000_000, WorldEvent::FaultEnd(number));
+            sim.env
+                .schedule_after(fault.for_ms * 1_000_000, WorldEvent::FaultEnd(number));
         }
     }
 
     /// Reverts a fault at its scheduled end.
-    pub fn on_fault_end(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        number: usize,
-    ) {
+    pub fn on_fault_end(&mut self, sim: &mut SimCluster<'_>, number: usize) {
         if let Some((undo, part)) = self.active.remove(&number) {
-            env.disturb(part);
-            revert(env, hosts, network, undo);
+            sim.env.disturb(part);
+            revert(sim, undo);
         }
     }
 
     /// Reverts all active faults and prevents new ones.
-    pub fn end_faults(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        clients: &mut Clients,
-    ) {
-        env.end_fault_phase();
-        env.trace.end_faults(env.now());
+    pub fn end_faults(&mut self, sim: &mut SimCluster<'_>) {
+        sim.env.end_fault_phase();
+        sim.env.trace.end_faults(sim.env.now());
         // Some members are now isolated or down, and a leader among them cannot transfer its
         // leadership.
-        clients.shared.movers = 0;
-        env.disturb(Disturbance::Cluster);
+        sim.workload.clients.shared.movers = 0;
+        sim.env.disturb(Disturbance::Cluster);
         self.triggers.disarm();
         for (_, (undo, _)) in std::mem::take(&mut self.active) {
-            revert(env, hosts, network, undo);
+            revert(sim, undo);
         }
-        for member in hosts.iter_mut() {
+        for member in sim.hosts.iter_mut() {
             member.next_disk_fault = None;
             member.crash_at = None;
             member.misdirect_next_write = false;
@@ -242,39 +211,33 @@ impl Nemesis {
                 .values_mut()
                 .for_each(|queue| queue.stalled_until = 0);
         }
-        network.stop_dropping();
+        sim.network.stop_dropping();
         self.armed_crashes.clear();
     }
 
     fn inject(
         &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        workload: &mut Workload,
+        sim: &mut SimCluster<'_>,
         operator: &Operator,
         fault: &Fault,
     ) -> Option<Undo> {
         let kind = &fault.kind;
         match kind {
             FaultKind::Kill { target } => {
-                let at = resolve_target(hosts, *target)?;
-                Some(kill_temporarily(env, hosts, network, workload, at))
+                let at = resolve_target(sim.hosts, *target)?;
+                Some(kill_temporarily(sim, at))
             }
             FaultKind::PowerCut { target } => {
-                let at = resolve_target(hosts, *target)?;
-                crash::power_cut(env, hosts, network, workload, at);
-                Some(block_start(hosts, vec![at]))
+                let at = resolve_target(sim.hosts, *target)?;
+                sim.power_cut(at);
+                Some(block_start(sim.hosts, vec![at]))
             }
-            FaultKind::PowerCutAll => Some(power_cut_all(env, hosts, network, workload)),
-            FaultKind::SwappedQuorum { .. } => {
-                let parts = (network, workload, operator);
-                Some(quorums::damage_quorum(env, hosts, parts, fault))
-            }
+            FaultKind::PowerCutAll => Some(power_cut_all(sim)),
+            FaultKind::SwappedQuorum { .. } => Some(quorums::damage_quorum(sim, operator, fault)),
             FaultKind::Pause { target } => {
-                let at = resolve_target(hosts, *target)?;
-                let now = env.now();
-                let member = &mut hosts[at];
+                let at = resolve_target(sim.hosts, *target)?;
+                let now = sim.env.now();
+                let member = &mut sim.hosts[at];
                 if member.paused == 0 {
                     (member.paused_at, member.missed_turn) = (now, false);
                 }
@@ -282,18 +245,19 @@ impl Nemesis {
                 Some(Undo::Resume(at))
             }
             FaultKind::Terminate { target } => {
-                let at = resolve_target(hosts, *target)?;
-                if hosts[at].up {
-                    env.counters.hit("fault: asked to stop");
-                    if !(workload.api.as_mut()).is_some_and(|api| api.terminate(env, at)) {
-                        hosts[at].terminating = true;
-                        hosts.deliver(env, at, Event::Signal(Signal::Terminate));
+                let at = resolve_target(sim.hosts, *target)?;
+                if sim.hosts[at].up {
+                    sim.env.counters.hit("fault: asked to stop");
+                    if !(sim.workload.api.as_mut()).is_some_and(|api| api.terminate(sim.env, at)) {
+                        sim.hosts[at].terminating = true;
+                        sim.hosts
+                            .deliver(sim.env, at, Event::Signal(Signal::Terminate));
                     }
                 }
                 None
             }
             FaultKind::MoveLeader { to } => {
-                move_leader(env, hosts, *to);
+                move_leader(sim.env, sim.hosts, *to);
                 None
             }
             FaultKind::CrashAt {
@@ -301,14 +265,12 @@ impl Nemesis {
                 point,
                 power,
             } => {
-                let at = resolve_target(hosts, *target)?;
+                let at = resolve_target(sim.hosts, *target)?;
                 if *point == CrashPoint::BootFounded {
                     return None; // Members are founded before faults begin.
                 }
-                hosts[at].crash_at = Some((*point, *power));
-                point
-                    .is_at_boot()
-                    .then(|| kill_temporarily(env, hosts, network, workload, at))
+                sim.hosts[at].crash_at = Some((*point, *power));
+                point.is_at_boot().then(|| kill_temporarily(sim, at))
             }
             FaultKind::CrashFirst { point, power } => {
                 self.armed_crashes.push((*point, *power, 0));
@@ -328,12 +290,10 @@ impl Nemesis {
             | FaultKind::Reset { .. }
             | FaultKind::Firewall { .. }
             | FaultKind::ResetSnapshot { .. }
-            | FaultKind::SlowLinks { .. } => inject_network_fault(env, hosts, network, kind),
+            | FaultKind::SlowLinks { .. } => inject_network_fault(sim, kind),
             FaultKind::ClockJump { .. }
             | FaultKind::WallJump { .. }
-            | FaultKind::ClockRate { .. } => {
-                inject_clock_fault(env, hosts, &mut workload.clients, kind)
-            }
+            | FaultKind::ClockRate { .. } => inject_clock_fault(sim, kind),
             FaultKind::SlowDisk { .. }
             | FaultKind::StalledDisk { .. }
             | FaultKind::DiskError { .. }
@@ -346,33 +306,24 @@ impl Nemesis {
             | FaultKind::CopiedDisk { .. }
             | FaultKind::RolledBackDisk { .. }
             | FaultKind::BlankedWrite { .. }
-            | FaultKind::LostDisk { .. } => {
-                inject_disk_fault(env, hosts, network, workload, operator, fault)
-            }
+            | FaultKind::LostDisk { .. } => inject_disk_fault(sim, operator, fault),
         }
     }
 
     /// Crashes a member if a crash is armed for one of these points.
-    pub fn maybe_crash(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        workload: &mut Workload,
-        at: usize,
-        points: &[CrashPoint],
-    ) {
+    pub fn maybe_crash(&mut self, sim: &mut SimCluster<'_>, at: usize, points: &[CrashPoint]) {
         let is_reached = |armed: &mut (CrashPoint, bool)| points.contains(&armed.0);
-        let mut armed = hosts[at].crash_at.take_if(is_reached);
+        let mut armed = sim.hosts[at].crash_at.take_if(is_reached);
         if armed.is_none() {
             armed = self.take_armed_crash(points);
         }
         let Some((point, power)) = armed else {
             return;
         };
-        env.counters.hit(point.counter());
-        env.note(&format!("member {at} crashes at {point:?}, power: {power}"));
-        self.crash(env, hosts, network, workload, at, power);
+        sim.env.counters.hit(point.counter());
+        sim.env
+            .note(&format!("member {at} crashes at {point:?}, power: {power}"));
+        self.crash(sim, at, power);
     }
 
     fn take_armed_crash(&mut self, points: &[CrashPoint]) -> Option<(CrashPoint, bool)> {
@@ -387,58 +338,41 @@ impl Nemesis {
     }
 
     /// Kills a member or cuts its power, and restarts it after a pause.
-    pub fn crash(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        workload: &mut Workload,
-        at: usize,
-        power: bool,
-    ) {
+    pub fn crash(&mut self, sim: &mut SimCluster<'_>, at: usize, power: bool) {
         let fault = if power {
             MemberFault::PowerCut
         } else {
             MemberFault::Kill
         };
-        self.triggers.on_hit(&hosts[at], fault);
+        self.triggers.on_hit(&sim.hosts[at], fault);
         match power {
-            true => crash::power_cut(env, hosts, network, workload, at),
-            false => crash::kill(env, hosts, network, workload, at),
+            true => sim.power_cut(at),
+            false => sim.kill(at),
         }
-        let pause = hosts[at].entropy.between(1_000_000, 2_000_000_000);
-        env.schedule_after(pause, WorldEvent::Boot { at });
+        let pause = sim.hosts[at].entropy.between(1_000_000, 2_000_000_000);
+        sim.env.schedule_after(pause, WorldEvent::Boot { at });
     }
 
     /// Kills, isolates or slows down the members outside the core.
-    pub fn disable_members_outside_core(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        workload: &mut Workload,
-        core: &[usize],
-    ) {
-        let others: Vec<usize> = (0..hosts.len())
-            .filter(|at| !core.contains(at) && hosts[*at].slot_state.may_run())
+    pub fn disable_members_outside_core(&mut self, sim: &mut SimCluster<'_>, core: &[usize]) {
+        let others: Vec<usize> = (0..sim.hosts.len())
+            .filter(|at| !core.contains(at) && sim.hosts[*at].slot_state.may_run())
             .collect();
         for at in others {
-            let choice = hosts[at].entropy.below(3);
+            let choice = sim.hosts[at].entropy.below(3);
             let name = ["Kill", "Isolate", "SlowDisk"][choice as usize];
-            env.trace.on_fault(Some(at), env.now(), u64::MAX, name);
+            sim.env
+                .trace
+                .on_fault(Some(at), sim.env.now(), u64::MAX, name);
             match choice {
                 0 => {
-                    crash::kill(env, hosts, network, workload, at);
-                    hosts[at].start_blocks += 1;
-                    self.active.insert(
-                        usize::MAX - at,
-                        (Undo::Boot(vec![at]), Disturbance::Cluster),
-                    );
+                    let fault = (kill_temporarily(sim, at), Disturbance::Cluster);
+                    self.active.insert(usize::MAX - at, fault);
                 }
                 1 => {
-                    for other in 0..hosts.len() {
+                    for other in 0..sim.hosts.len() {
                         if other != at {
-                            if !env.plan.deaf {
+                            if !sim.env.plan.deaf {
                                 self.cut_off.insert((at, other));
                             }
                             self.cut_off.insert((other, at));
@@ -446,7 +380,7 @@ impl Nemesis {
                     }
                 }
                 _ => {
-                    hosts[at].disk_slowdown = 50;
+                    sim.hosts[at].disk_slowdown = 50;
                     self.active.insert(
                         usize::MAX - at,
                         (Undo::RestoreDiskSpeed(at), Disturbance::Cluster),
@@ -455,21 +389,15 @@ impl Nemesis {
             }
         }
         for (from, to) in self.cut_off.clone() {
-            network.block(from, to, OUTSIDE_CORE);
+            sim.network.block(from, to, OUTSIDE_CORE);
         }
     }
 
     /// Reverts all faults except damaged disks.
-    pub fn heal(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        clients: &mut Clients,
-    ) {
-        self.end_faults(env, hosts, network, clients);
+    pub fn heal(&mut self, sim: &mut SimCluster<'_>) {
+        self.end_faults(sim);
         for (from, to) in std::mem::take(&mut self.cut_off) {
-            network.unblock(env, from, to, OUTSIDE_CORE);
+            sim.network.unblock(sim.env, from, to, OUTSIDE_CORE);
         }
     }
 }
@@ -509,44 +437,28 @@ pub fn arm_initial_members(env: &Environment, hosts: &mut Hosts) {
     }
 }
 
-fn kill_temporarily(
-    env: &mut Environment,
-    hosts: &mut Hosts,
-    network: &mut Network,
-    workload: &mut Workload,
-    at: usize,
-) -> Undo {
-    crash::kill(env, hosts, network, workload, at);
-    block_start(hosts, vec![at])
+fn kill_temporarily(sim: &mut SimCluster<'_>, at: usize) -> Undo {
+    sim.kill(at);
+    block_start(sim.hosts, vec![at])
 }
 
 /// Cuts the power of all machines at the same time.
-fn power_cut_all(
-    env: &mut Environment,
-    hosts: &mut Hosts,
-    network: &mut Network,
-    workload: &mut Workload,
-) -> Undo {
-    let any = hosts.iter().any(|member| member.up);
+fn power_cut_all(sim: &mut SimCluster<'_>) -> Undo {
+    let any = sim.hosts.iter().any(|member| member.up);
     let name = "fault: power cut of all members";
-    env.counters.add(name, u64::from(any));
-    let runs = |at: &usize| hosts[*at].slot_state.may_run();
-    let all: Vec<usize> = (0..hosts.len()).filter(runs).collect();
+    sim.env.counters.add(name, u64::from(any));
+    let runs = |at: &usize| sim.hosts[*at].slot_state.may_run();
+    let all: Vec<usize> = (0..sim.hosts.len()).filter(runs).collect();
     for at in &all {
-        crash::power_cut(env, hosts, network, workload, *at);
+        sim.power_cut(*at);
     }
-    block_start(hosts, all)
+    block_start(sim.hosts, all)
 }
 
 /// Cuts the power of all machines and restarts them. Used after all other phases.
-pub fn power_cycle(
-    env: &mut Environment,
-    hosts: &mut Hosts,
-    network: &mut Network,
-    workload: &mut Workload,
-) {
-    let undo = power_cut_all(env, hosts, network, workload);
-    revert(env, hosts, network, undo);
+pub fn power_cycle(sim: &mut SimCluster<'_>) {
+    let undo = power_cut_all(sim);
+    revert(sim, undo);
 }
 
 fn block_start(hosts: &mut Hosts, members: Vec<usize>) -> Undo {
@@ -556,48 +468,48 @@ fn block_start(hosts: &mut Hosts, members: Vec<usize>) -> Undo {
     Undo::Boot(members)
 }
 
-fn revert(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, undo: Undo) {
+fn revert(sim: &mut SimCluster<'_>, undo: Undo) {
     match undo {
         Undo::Boot(members) => {
             for at in members {
-                hosts[at].start_blocks -= 1;
-                let delay = hosts[at].entropy.below(50_000_000);
-                env.schedule_after(delay, WorldEvent::Boot { at });
+                sim.hosts[at].start_blocks -= 1;
+                let delay = sim.hosts[at].entropy.below(50_000_000);
+                sim.env.schedule_after(delay, WorldEvent::Boot { at });
             }
         }
         Undo::Resume(at) => {
-            hosts[at].paused -= 1;
-            if hosts[at].paused == 0 {
-                count_pause(env, hosts, at);
-                network.restart_transfer_timeouts(at, env.now());
-                release_effects(env, hosts, network, at);
+            sim.hosts[at].paused -= 1;
+            if sim.hosts[at].paused == 0 {
+                count_pause(sim.env, sim.hosts, at);
+                sim.network.restart_transfer_timeouts(at, sim.env.now());
+                release_effects(sim, at);
             }
-            hosts.schedule_turn(env, at);
+            sim.hosts.schedule_turn(sim.env, at);
         }
         Undo::Unblock(pairs, partition) => {
             for (from, to) in pairs {
-                network.unblock(env, from, to, partition);
+                sim.network.unblock(sim.env, from, to, partition);
             }
         }
-        Undo::RestoreDiskSpeed(at) => hosts[at].disk_slowdown = 1,
-        Undo::RestoreCapacity(at) => hosts[at].disk.capacity = None,
+        Undo::RestoreDiskSpeed(at) => sim.hosts[at].disk_slowdown = 1,
+        Undo::RestoreCapacity(at) => sim.hosts[at].disk.capacity = None,
         Undo::Scrub(at) => {
-            if hosts[at].store.damage().replace(0) > 0 {
-                disks::report_damage(env, hosts, at);
+            if sim.hosts[at].store.damage().replace(0) > 0 {
+                disks::report_damage(sim.env, sim.hosts, at);
             }
         }
-        Undo::RemoveFirewall(pairs) => network.remove_firewall(&pairs),
-        Undo::Unthrottle(at) => network.unthrottle(at),
+        Undo::RemoveFirewall(pairs) => sim.network.remove_firewall(&pairs),
+        Undo::Unthrottle(at) => sim.network.unthrottle(at),
     }
 }
 
 /// Starts the operations that a member emitted before its pause.
-fn release_effects(env: &mut Environment, hosts: &mut Hosts, network: &mut Network, at: usize) {
-    for effect in std::mem::take(&mut hosts[at].held_effects) {
+fn release_effects(sim: &mut SimCluster<'_>, at: usize) {
+    for effect in std::mem::take(&mut sim.hosts[at].held_effects) {
         if let Effect::Disk { ticket, op } = effect {
-            hosts.execute_disk(env, at, ticket, op);
+            sim.hosts.execute_disk(sim.env, at, ticket, op);
         } else if let Effect::Link(op) = effect {
-            network.execute_link(env, hosts, at, op);
+            sim.network.execute_link(sim.env, sim.hosts, at, op);
         }
     }
 }

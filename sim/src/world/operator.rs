@@ -32,16 +32,14 @@ use crate::{
         membership::{InvalidChange, MemberChange},
     },
     world::{
-        crash,
+        cluster::SimCluster,
         env::Environment,
         event::WorldEvent,
         hosts::{
             Hosts,
             member::{SlotState, peer_url},
         },
-        network::Network,
         operation::is_definite_failure,
-        workload::Workload,
     },
 };
 
@@ -185,59 +183,37 @@ impl Operator {
     }
 
     /// Starts a membership step of the plan, or strikes a leader during a change.
-    pub fn on_change(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        workload: &mut Workload,
-        number: usize,
-    ) {
-        if env.faults_ended() {
+    pub fn on_change(&mut self, sim: &mut SimCluster<'_>, number: usize) {
+        if sim.env.faults_ended() {
             return;
         }
-        let plan = env.plan.clone();
+        let plan = sim.env.plan.clone();
         let Some(step) = plan.membership.steps.get(number) else {
-            return self.disrupt_leader(
-                env,
-                hosts,
-                network,
-                workload,
-                number - plan.membership.steps.len(),
-            );
+            return self.disrupt_leader(sim, number - plan.membership.steps.len());
         };
         let what = &step.what;
-        env.note(&format!("change {number}: {what:?}"));
-        if let Some(chain) = self.begin_change(env, hosts, network, workload, what) {
+        sim.env.note(&format!("change {number}: {what:?}"));
+        if let Some(chain) = self.begin_change(sim, what) {
             self.chains.push_back(chain.into());
-            self.schedule_progress_check(env);
+            self.schedule_progress_check(sim.env);
         }
-        self.check_invalid_changes(env, hosts);
+        self.check_invalid_changes(sim.env, sim.hosts);
     }
 
-    fn begin_change(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        workload: &mut Workload,
-        what: &MemberChange,
-    ) -> Option<Vec<Goal>> {
+    fn begin_change(&mut self, sim: &mut SimCluster<'_>, what: &MemberChange) -> Option<Vec<Goal>> {
+        let (env, hosts) = (&mut *sim.env, &mut *sim.hosts);
         match what {
             MemberChange::Wrong { what, nth } => {
                 self.send_invalid_change(env, hosts, *what, *nth);
                 None
             }
-            MemberChange::Add { learner } => {
-                let slot = self.take_slot(env, hosts, network, workload)?;
-                Some(vec![Goal::Add {
-                    slot,
-                    learner: *learner,
-                }])
+            &MemberChange::Add { learner } => {
+                let slot = self.take_slot(sim)?;
+                Some(vec![Goal::Add { slot, learner }])
             }
             MemberChange::Join => {
-                let slot = self.take_slot(env, hosts, network, workload)?;
-                hosts[slot].self_promotes = true;
+                let slot = self.take_slot(sim)?;
+                sim.hosts[slot].self_promotes = true;
                 Some(vec![Goal::Add {
                     slot,
                     learner: true,
@@ -254,7 +230,7 @@ impl Operator {
                 Some(vec![Goal::Remove { id }])
             }
             MemberChange::RemoveFull { nth } => {
-                let full = workload.clients.members_without_space(hosts);
+                let full = sim.workload.clients.members_without_space(hosts);
                 let is_full = |at: &usize| full.contains(&hosts[*at].id.get());
                 let found = hosts.nth(*nth, |at| hosts.list_entry(*at).is_some() && is_full(at));
                 let name = "members: one without space is to leave";
@@ -267,18 +243,15 @@ impl Operator {
                 let id = hosts[hosts.leader()?].id;
                 Some(vec![Goal::Remove { id }])
             }
-            MemberChange::Replace { nth, learner } => {
-                let at = hosts.nth(*nth, |at| hosts.is_voter(*at))?;
+            &MemberChange::Replace { nth, learner } => {
+                let at = hosts.nth(nth, |at| hosts.is_voter(*at))?;
                 if !self.can_spare(hosts, false) {
                     return None;
                 }
                 let id = hosts[at].id;
-                lose_machine(env, hosts, network, workload, at);
-                let slot = self.take_slot(env, hosts, network, workload)?;
-                let joined = Goal::Add {
-                    slot,
-                    learner: *learner,
-                };
+                lose_machine(sim, at);
+                let slot = self.take_slot(sim)?;
+                let joined = Goal::Add { slot, learner };
                 Some(vec![Goal::Remove { id }, joined, Goal::Promote { slot }])
             }
             MemberChange::Move { nth } => {
@@ -478,33 +451,26 @@ impl Operator {
     }
 
     /// Kills a leader during a membership change, or transfers its leadership.
-    fn disrupt_leader(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        workload: &mut Workload,
-        at: usize,
-    ) {
-        if !hosts[at].up || !hosts[at].is_leader {
+    fn disrupt_leader(&mut self, sim: &mut SimCluster<'_>, at: usize) {
+        if !sim.hosts[at].up || !sim.hosts[at].is_leader {
             return;
         }
-        env.counters.hit("members: leader struck amid a change");
+        sim.env.counters.hit("members: leader struck amid a change");
         if self.entropy.one_in(2) {
-            let voters = hosts.voters();
+            let voters = sim.hosts.voters();
             let others: Vec<usize> = voters.into_iter().filter(|other| *other != at).collect();
             if others.is_empty() {
                 return;
             }
             let to = others[draw::index(others.len(), &mut self.entropy)];
-            let target_id = hosts[to].id.get();
+            let target_id = sim.hosts[to].id.get();
             let request = Request::MoveLeader(rpc::MoveLeaderRequest { target_id });
-            hosts.call(env, at, request);
+            sim.hosts.call(sim.env, at, request);
             return;
         }
-        crash::kill(env, hosts, network, workload, at);
+        sim.kill(at);
         let pause = self.entropy.below(DOWNTIME_NANOS_MAX);
-        env.schedule_after(pause, WorldEvent::Boot { at });
+        sim.env.schedule_after(pause, WorldEvent::Boot { at });
     }
 }
 

@@ -30,8 +30,9 @@ use crate::{
         event::{ApiEvent, WatcherEvent, WorldEvent},
         hosts::Hosts,
         network::Network,
-        proxies::{ProxyHost, is_watcher_proxied},
+        proxies::is_watcher_proxied,
         work::requests::watch_request_event,
+        workload::ClientIo,
     },
 };
 
@@ -148,53 +149,36 @@ impl Watchers {
     /// Opens the first stream of every watcher.
     pub fn start_watchers(&self, env: &mut Environment) {
         for watcher in 0..self.watchers.len() {
-            env.schedule_after(0, WorldEvent::Watch(WatcherEvent::Open { watcher }));
+            schedule(env, 0, WatcherEvent::Open { watcher });
         }
     }
 
     /// Handles an event between a watcher and a member.
-    pub fn on_watch(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        clients: &mut Clients,
-        proxies: &mut ProxyHost,
-        item: WatcherEvent,
-    ) {
+    pub fn on_watch(&mut self, io: &mut ClientIo<'_>, clients: &mut Clients, item: WatcherEvent) {
         match item {
-            WatcherEvent::Open { watcher } => {
-                self.open_stream(env, hosts, clients, proxies, watcher)
-            }
-            WatcherEvent::Receive { stream, item } => {
-                self.on_receive(env, hosts, clients, proxies, stream, *item)
-            }
-            WatcherEvent::Lost { stream } => self.end_stream(env, hosts, stream),
+            WatcherEvent::Open { watcher } => self.open_stream(io, clients, watcher),
+            WatcherEvent::Receive { stream, item } => self.on_receive(io, clients, stream, *item),
+            WatcherEvent::Lost { stream } => self.end_stream(io, stream),
             WatcherEvent::Progress { stream } => {
                 if let Some(&number) = self.open.get(&stream) {
-                    env.counters.hit("watch: progress asked for");
+                    io.env.counters.hit("watch: progress asked for");
                     let watcher = &mut self.watchers[number];
                     watcher
                         .cancels_before_progress
                         .push_back(watcher.pending_cancels.clone());
-                    watcher.on_progress_request(env.now());
+                    watcher.on_progress_request(io.env.now());
                     let union = RequestUnion::ProgressRequest(rpc::WatchProgressRequest {});
                     let event = watch_request_event(stream, union);
-                    self.send_from_watcher(env, hosts, proxies, number, event);
+                    self.send_from_watcher(io, number, event);
                 }
             }
-            WatcherEvent::Recreate { stream } => self.recreate_watch(env, hosts, proxies, stream),
-            WatcherEvent::End { stream } => self.on_end(env, hosts, proxies, stream),
+            WatcherEvent::Recreate { stream } => self.recreate_watch(io, stream),
+            WatcherEvent::End { stream } => self.on_end(io, stream),
         }
     }
 
     /// Closes the stream of a watcher. Some watchers cancel their watch first.
-    fn on_end(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        proxies: &mut ProxyHost,
-        stream: StreamId,
-    ) {
+    fn on_end(&mut self, io: &mut ClientIo<'_>, stream: StreamId) {
         let Some(number) = self.open.get(&stream).copied() else {
             return;
         };
@@ -203,53 +187,40 @@ impl Watchers {
             watcher.cancelled = true;
             let first = watcher.watches.iter().find(|(_, watch)| watch.plan == 0);
             let first = first.map_or(0, |(id, _)| *id);
-            self.cancel(env, hosts, proxies, number, stream, first);
-            let end = WorldEvent::Watch(WatcherEvent::End { stream });
-            return env.schedule_after(OPEN_AFTER_CANCEL_NANOS, end);
+            self.cancel(io, number, stream, first);
+            let end = WatcherEvent::End { stream };
+            return schedule(io.env, OPEN_AFTER_CANCEL_NANOS, end);
         }
-        self.send_from_watcher(env, hosts, proxies, number, Event::StreamClosed { stream });
-        self.end_stream(env, hosts, stream);
+        self.send_from_watcher(io, number, Event::StreamClosed { stream });
+        self.end_stream(io, stream);
     }
 
     /// Delivers an event to the member or proxy that serves a watcher.
-    fn send_from_watcher(
-        &self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        proxies: &mut ProxyHost,
-        number: usize,
-        event: Event,
-    ) {
+    fn send_from_watcher(&self, io: &mut ClientIo<'_>, number: usize, event: Event) {
         let at = self.watchers[number].member;
-        if is_watcher_proxied(&env.plan, number) {
-            proxies.proxy_event(env, ProxyEvent::Client(event));
-        } else if carries_watcher(&env.plan, number) {
-            env.schedule_after(0, ApiEvent::from_client(at, number, event));
+        if is_watcher_proxied(&io.env.plan, number) {
+            io.proxies.proxy_event(io.env, ProxyEvent::Client(event));
+        } else if carries_watcher(&io.env.plan, number) {
+            io.env
+                .schedule_after(0, ApiEvent::from_client(at, number, event));
         } else {
-            hosts.deliver(env, at, event);
+            io.hosts.deliver(io.env, at, event);
         }
     }
 
-    fn open_stream(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        clients: &Clients,
-        proxies: &mut ProxyHost,
-        number: usize,
-    ) {
+    fn open_stream(&mut self, io: &mut ClientIo<'_>, clients: &Clients, number: usize) {
         if self.stopped {
             return;
         }
         let at = self.watchers[number].member;
-        if !hosts[at].serving && !is_watcher_proxied(&env.plan, number) {
-            return self.open_later(env, hosts, number);
+        if !io.hosts[at].serving && !is_watcher_proxied(&io.env.plan, number) {
+            return self.open_later(io.env, io.hosts, number);
         }
         self.streams += 1;
         let stream = StreamId::new(self.streams);
         self.open.insert(stream, number);
         let watcher = &mut self.watchers[number];
-        (watcher.boot, watcher.requested) = (hosts[at].boot, 0);
+        (watcher.boot, watcher.requested) = (io.hosts[at].boot, 0);
         watcher.watches.clear();
         watcher.pending_creates.clear();
         watcher.cancelled = false;
@@ -259,11 +230,11 @@ impl Watchers {
         let count = watcher.next.len();
         let keep = watcher.plan.keep_ms * 1_000_000;
         let swaps = watcher.plan.swaps_ms * 1_000_000;
-        env.counters.hit("watch: stream opened");
+        io.env.counters.hit("watch: stream opened");
         let credentials = Credentials {
             require_leader: self.watchers[number].plan.requires_leader,
             identity: self
-                .user_of(env, number)
+                .user_of(io.env, number)
                 .unwrap_or(clients.direct_credentials().identity),
             ..clients.direct_credentials()
         };
@@ -271,22 +242,21 @@ impl Watchers {
             stream,
             credentials,
         };
-        self.send_from_watcher(env, hosts, proxies, number, opened);
+        self.send_from_watcher(io, number, opened);
         let requires_leader = self.watchers[number].plan.requires_leader;
-        if requires_leader && !is_watcher_proxied(&env.plan, number) {
-            self.keep_alives.open_keep_alives(env, hosts, stream, at);
+        if requires_leader && !is_watcher_proxied(&io.env.plan, number) {
+            self.keep_alives.open_keep_alives(io, stream, at);
         }
         for plan in 0..count {
-            let create = self.add_watch(env, hosts, clients, number, plan, 0);
+            let create = self.add_watch(io, clients, number, plan, 0);
             let event = watch_request_event(stream, create);
-            self.send_from_watcher(env, hosts, proxies, number, event);
+            self.send_from_watcher(io, number, event);
         }
         if swaps > 0 && count > 1 {
-            env.schedule_after(swaps, WorldEvent::Watch(WatcherEvent::Recreate { stream }));
+            schedule(io.env, swaps, WatcherEvent::Recreate { stream });
         }
-        let progress = WorldEvent::Watch(WatcherEvent::Progress { stream });
-        env.schedule_after(keep / 2, progress);
-        env.schedule_after(keep, WorldEvent::Watch(WatcherEvent::End { stream }));
+        schedule(io.env, keep / 2, WatcherEvent::Progress { stream });
+        schedule(io.env, keep, WatcherEvent::End { stream });
     }
 
     /// Returns the identity of a watcher that connects as a user.
@@ -300,8 +270,7 @@ impl Watchers {
     /// specifies, or after a compaction.
     fn add_watch(
         &mut self,
-        env: &mut Environment,
-        hosts: &Hosts,
+        io: &mut ClientIo<'_>,
         clients: &Clients,
         number: usize,
         plan: usize,
@@ -309,7 +278,7 @@ impl Watchers {
     ) -> RequestUnion {
         let listed = clients.shared.listed();
         let watcher = &mut self.watchers[number];
-        let member = &hosts[watcher.member];
+        let member = &io.hosts[watcher.member];
         let next = match watcher.plan.resumes {
             true => watcher.next[plan].max(compacted),
             false => compacted,
@@ -322,53 +291,39 @@ impl Watchers {
                 watcher.revision,
                 listed,
             ),
-            sent_at: env.now(),
+            sent_at: io.env.now(),
             id: match number % 2 {
                 // No id that the member has generated so far is as high as the number of requests.
                 _ if watcher.plan.mixes_ids => watcher.requested * (watcher.requested % 2),
                 0 => 0,
-                _ => env.now().cast_signed() / 1000 * 16 + plan as i64 + 1,
+                _ => io.env.now().cast_signed() / 1000 * 16 + plan as i64 + 1,
             },
             next: 0,
             seen: 0,
             applied: member.view.applied.max(member.committed_at_boot),
         };
-        (watcher.requested, watcher.sent_at) = (watcher.requested + 1, env.now());
+        (watcher.requested, watcher.sent_at) = (watcher.requested + 1, io.env.now());
         let mut create = create_request(&watch.request);
         create.watch_id = watch.id;
         watcher.pending_creates.push_back(watch);
         if plan > 0 {
-            env.counters.hit("watch: created beside another");
+            io.env.counters.hit("watch: created beside another");
         }
         RequestUnion::CreateRequest(create)
     }
 
-    fn cancel(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        proxies: &mut ProxyHost,
-        number: usize,
-        stream: StreamId,
-        watch_id: i64,
-    ) {
-        env.counters.hit("watch: cancelled by its client");
+    fn cancel(&mut self, io: &mut ClientIo<'_>, number: usize, stream: StreamId, watch_id: i64) {
+        io.env.counters.hit("watch: cancelled by its client");
         self.watchers[number].pending_cancels.push(watch_id);
-        self.watchers[number].sent_at = env.now();
+        self.watchers[number].sent_at = io.env.now();
         let cancel = RequestUnion::CancelRequest(rpc::WatchCancelRequest { watch_id });
         let event = watch_request_event(stream, cancel);
-        self.send_from_watcher(env, hosts, proxies, number, event);
+        self.send_from_watcher(io, number, event);
     }
 
     /// Cancels the oldest additional watch. It is created again after the cancellation is
     /// confirmed.
-    fn recreate_watch(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        proxies: &mut ProxyHost,
-        stream: StreamId,
-    ) {
+    fn recreate_watch(&mut self, io: &mut ClientIo<'_>, stream: StreamId) {
         let Some(number) = self.open.get(&stream).copied() else {
             return;
         };
@@ -376,11 +331,11 @@ impl Watchers {
         let pause = watcher.plan.swaps_ms * 1_000_000;
         let mut watches = watcher.watches.iter();
         if let Some((id, _)) = watches.find(|(_, watch)| watch.plan > 0) {
-            self.cancel(env, hosts, proxies, number, stream, *id);
+            self.cancel(io, number, stream, *id);
             // The cancellation must be confirmed before the progress response.
-            env.schedule_after(0, WorldEvent::Watch(WatcherEvent::Progress { stream }));
+            schedule(io.env, 0, WatcherEvent::Progress { stream });
         }
-        env.schedule_after(pause, WorldEvent::Watch(WatcherEvent::Recreate { stream }));
+        schedule(io.env, pause, WatcherEvent::Recreate { stream });
     }
 
     fn open_later(&mut self, env: &mut Environment, hosts: &Hosts, number: usize) {
@@ -388,8 +343,7 @@ impl Watchers {
         let watcher = &mut self.watchers[number];
         watcher.member = next_slot;
         let pause = self.entropy.between(1_000_000, 300_000_000);
-        let open = WorldEvent::Watch(WatcherEvent::Open { watcher: number });
-        env.schedule_after(pause, open);
+        schedule(env, pause, WatcherEvent::Open { watcher: number });
     }
 
     /// Checks a stream item against the current state of the member that emits it.
@@ -440,10 +394,8 @@ impl Watchers {
 
     fn on_receive(
         &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
+        io: &mut ClientIo<'_>,
         clients: &mut Clients,
-        proxies: &mut ProxyHost,
         stream: StreamId,
         item: StreamItem,
     ) {
@@ -451,21 +403,21 @@ impl Watchers {
             return;
         };
         let StreamItem::Watch { response, bytes } = item else {
-            env.counters.hit("watch: stream ended by the member");
-            return self.end_stream(env, hosts, stream);
+            io.env.counters.hit("watch: stream ended by the member");
+            return self.end_stream(io, stream);
         };
         let credit = Event::StreamCredit { stream, bytes };
-        self.send_from_watcher(env, hosts, proxies, number, credit);
+        self.send_from_watcher(io, number, credit);
         let watcher = &mut self.watchers[number];
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         watcher.revision = watcher.revision.max(revision);
         if response.canceled && response.compact_revision > 0 {
-            env.counters.hit("watch: ended by a compaction");
+            io.env.counters.hit("watch: ended by a compaction");
         } else if !response.events.is_empty() {
             let count = response.events.len() as u64;
-            env.counters.add("watch: events", count);
+            io.env.counters.add("watch: events", count);
         } else if !response.created && !response.canceled {
-            env.counters.hit("watch: progress told");
+            io.env.counters.hit("watch: progress told");
         }
         let skipped = watcher.skipped(&response).map(|watch| watch.id);
         let skipped = skipped.or_else(|| watcher.unconfirmed_cancellation(&response));
@@ -474,28 +426,28 @@ impl Watchers {
         if let Some(skipped) = skipped {
             let message = format!("watcher {number} received {response:?} before {skipped:?}");
             let guarantee = "every watch that is asked for is answered";
-            env.fail_guarantee(guarantee, message);
+            io.env.fail_guarantee(guarantee, message);
         }
         if let Some(watch) = watch.as_ref().filter(|_| response.created) {
-            self.check_permission(env, clients, number, watch, &response);
+            self.check_permission(io.env, clients, number, watch, &response);
         }
         let create = watch.as_ref().map(|watch| (watch.sent_at, &watch.request));
         let item = fated_record::convert::watch_item(&response, create);
-        self.record_item(env, stream, number, item);
+        self.record_item(io.env, stream, number, item);
         let Some(watch) = watch.filter(|_| response.canceled) else {
             return;
         };
         if watch.plan > 0 && response.created {
-            env.counters.hit("watch: refused beside another");
+            io.env.counters.hit("watch: refused beside another");
         } else if watch.plan > 0 {
-            env.counters.hit("watch: created anew on its stream");
+            io.env.counters.hit("watch: created anew on its stream");
             let compacted = response.compact_revision;
-            let create = self.add_watch(env, hosts, clients, number, watch.plan, compacted);
+            let create = self.add_watch(io, clients, number, watch.plan, compacted);
             let event = watch_request_event(stream, create);
-            self.send_from_watcher(env, hosts, proxies, number, event);
+            self.send_from_watcher(io, number, event);
         } else if !is_cancelled {
-            self.send_from_watcher(env, hosts, proxies, number, Event::StreamClosed { stream });
-            self.end_stream(env, hosts, stream);
+            self.send_from_watcher(io, number, Event::StreamClosed { stream });
+            self.end_stream(io, stream);
         }
     }
 
@@ -523,28 +475,23 @@ impl Watchers {
 
     /// Ends the streams of a stopped member. Watchers are notified at once if its machine has
     /// power, and otherwise after a timeout.
-    pub fn drop_streams(
-        &self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        network: &mut Network,
-        at: usize,
-    ) {
+    pub fn drop_streams(&self, io: &mut ClientIo<'_>, at: usize) {
+        let env = &mut *io.env;
         for (&stream, &number) in &self.open {
             let is_relayed =
                 is_watcher_proxied(&env.plan, number) || carries_watcher(&env.plan, number);
             if self.watchers[number].member == at && !is_relayed {
-                let delay = network.detection_delay(&hosts[at]);
-                env.schedule_after(delay, WorldEvent::Watch(WatcherEvent::Lost { stream }));
+                let delay = io.network.detection_delay(&io.hosts[at]);
+                schedule(env, delay, WatcherEvent::Lost { stream });
             }
         }
     }
 
-    fn end_stream(&mut self, env: &mut Environment, hosts: &mut Hosts, stream: StreamId) {
-        self.keep_alives.close_keep_alives(env, hosts, stream);
+    fn end_stream(&mut self, io: &mut ClientIo<'_>, stream: StreamId) {
+        self.keep_alives.close_keep_alives(io, stream);
         if let Some(number) = self.open.remove(&stream) {
-            self.record_item(env, stream, number, h::WatchItem::Closed);
-            self.open_later(env, hosts, number);
+            self.record_item(io.env, stream, number, h::WatchItem::Closed);
+            self.open_later(io.env, io.hosts, number);
         }
     }
 
@@ -564,4 +511,8 @@ impl Watchers {
             item,
         });
     }
+}
+
+fn schedule(env: &mut Environment, delay: u64, event: WatcherEvent) {
+    env.schedule_after(delay, WorldEvent::Watch(event));
 }

@@ -12,6 +12,7 @@ use crate::{
     world::{
         api::{ApiHost, ClientOutput, is_api_id},
         client::Clients,
+        cluster::SimCluster,
         env::Environment,
         event::{ApiEvent, ClientEvent, ProxyHostEvent, WatcherEvent},
         hosts::Hosts,
@@ -29,6 +30,14 @@ pub struct Workload {
     proxies: ProxyHost,
 }
 
+/// Parts of the world through which clients and watchers reach the members.
+pub struct ClientIo<'a> {
+    pub env: &'a mut Environment,
+    pub hosts: &'a mut Hosts,
+    pub network: &'a mut Network,
+    pub proxies: &'a mut ProxyHost,
+}
+
 impl Workload {
     /// Creates the workload of a plan. Nothing has started.
     pub fn new(plan: &Plan, root: &Entropy) -> Self {
@@ -39,61 +48,44 @@ impl Workload {
             proxies: ProxyHost::new(plan),
         }
     }
+}
 
+impl SimCluster<'_> {
     /// Handles an event between a client and a member.
-    pub fn on_client_event(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        item: ClientEvent,
-    ) {
-        self.clients
-            .on_client(env, hosts, network, &mut self.proxies, item);
+    pub fn on_client_event(&mut self, item: ClientEvent) {
+        let (mut io, clients, _) = self.split_workload();
+        clients.on_client(&mut io, item);
     }
 
     /// Handles an event between a watcher and a member.
-    pub fn on_watcher_event(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        item: WatcherEvent,
-    ) {
-        self.watchers
-            .on_watch(env, hosts, &mut self.clients, &mut self.proxies, item);
+    pub fn on_watcher_event(&mut self, item: WatcherEvent) {
+        let (mut io, clients, watchers) = self.split_workload();
+        watchers.on_watch(&mut io, clients, item);
     }
 
     /// Handles an event of the proxy, or between the proxy and a member.
-    pub fn on_proxy_event(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        item: ProxyHostEvent,
-    ) {
+    pub fn on_proxy_event(&mut self, item: ProxyHostEvent) {
+        let (mut io, clients, watchers) = self.split_workload();
         match item {
-            ProxyHostEvent::Turn => self.run_proxy(env, network),
-            ProxyHostEvent::ToMember { at, event } => self
-                .proxies
-                .deliver_from_proxy(env, hosts, network, at, *event),
-            ProxyHostEvent::ToProxy(event) => self.proxies.proxy_event(env, *event),
+            ProxyHostEvent::Turn => run_proxy(&mut io, clients, watchers),
+            ProxyHostEvent::ToMember { at, event } => {
+                (io.proxies).deliver_from_proxy(io.env, io.hosts, io.network, at, *event)
+            }
+            ProxyHostEvent::ToProxy(event) => io.proxies.proxy_event(io.env, *event),
         }
     }
 
     /// Handles an event of an API layer or of its clients.
-    pub fn on_api_event(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        item: ApiEvent,
-    ) {
-        let api = self.api.as_mut().expect("the plan has an API layer");
-        for output in api.on_event(env, hosts, &mut self.clients, item) {
+    pub fn on_api_event(&mut self, item: ApiEvent) {
+        let (env, network) = (&mut *self.env, &mut *self.network);
+        let (clients, watchers) = (&mut self.workload.clients, &mut self.workload.watchers);
+        let api = self.workload.api.as_mut();
+        let api = api.expect("the plan has an API layer");
+        for output in api.on_event(env, self.hosts, clients, item) {
             match output {
                 ClientOutput::Reply(call, reply) => network.reply_to_client(env, call, reply),
                 ClientOutput::Stream(stream, item) => {
-                    (self.watchers).on_stream_item(env, network, &mut self.clients, stream, item);
+                    watchers.on_stream_item(env, network, clients, stream, item);
                 }
                 ClientOutput::Violation(violation) => env.fail(violation),
                 ClientOutput::Counter(name) => env.counters.hit(name),
@@ -101,97 +93,79 @@ impl Workload {
         }
     }
 
-    fn run_proxy(&mut self, env: &mut Environment, network: &mut Network) {
-        let Some((effects, deadline)) = self.proxies.run_turn(env) else {
-            return;
-        };
-        for effect in effects {
-            if let ProxyEffect::Client(Effect::Stream { stream, item }) = effect {
-                if matches!(item, StreamItem::End(_)) {
-                    let closed = ProxyEvent::Client(Event::StreamClosed { stream });
-                    self.proxies.proxy_event(env, closed);
-                }
-                self.watchers.on_stream_item(
-                    env,
-                    network,
-                    &mut self.clients,
-                    stream,
-                    item.single(),
-                );
-            } else {
-                self.proxies.execute_proxy(env, network, effect);
-            }
-        }
-        if let Some(at) = deadline {
-            self.proxies.schedule_proxy_turn(env, at.as_nanos());
-        }
-    }
-
     /// Checks the response of a member and passes it to the connection of its caller.
-    pub fn route_reply(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        at: usize,
-        call: CallId,
-        result: Result<Response, ApiError>,
-    ) {
-        if let Some(api) = self.api.as_mut().filter(|_| is_api_id(call.get())) {
-            return api.on_reply(env, &mut self.clients, (at, call), result);
+    pub fn route_reply(&mut self, at: usize, call: CallId, result: Result<Response, ApiError>) {
+        let Workload { clients, api, .. } = &mut *self.workload;
+        if let Some(api) = api.as_mut().filter(|_| is_api_id(call.get())) {
+            return api.on_reply(self.env, clients, (at, call), result);
         }
+        let (mut io, clients, _) = self.split_workload();
         let result = result.map(Response::joined);
         if is_proxy_call(call) {
-            return (self.proxies).forward_response_to_proxy(env, network, call, result);
+            return (io.proxies).forward_response_to_proxy(io.env, io.network, call, result);
         }
-        self.clients.check_reply(env, hosts, at, call, &result);
-        (self.clients).send_reply(env, hosts, network, at, call, result);
+        clients.check_reply(io.env, io.hosts, at, call, &result);
+        clients.send_reply(&mut io, at, call, result);
     }
 
     /// Checks a stream item of a member and passes it to the connection of its reader.
-    pub fn route_stream_item(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        at: usize,
-        stream: StreamId,
-        item: StreamItem,
-    ) {
-        if let Some(api) = self.api.as_mut().filter(|_| is_api_id(stream.get())) {
-            return api.on_stream_item(env, at, stream, item);
+    pub fn route_stream_item(&mut self, at: usize, stream: StreamId, item: StreamItem) {
+        let api = self.workload.api.as_mut();
+        if let Some(api) = api.filter(|_| is_api_id(stream.get())) {
+            return api.on_stream_item(self.env, at, stream, item);
         }
-        if self
-            .watchers
-            .keep_alives
-            .ends_keep_alives(env, stream, &item)
-        {
+        let (io, clients, watchers) = self.split_workload();
+        if watchers.keep_alives.ends_keep_alives(io.env, stream, &item) {
             return;
         }
         // Convert a response shared by several streams into one for this stream.
         let item = item.single();
-        self.watchers
-            .check_stream_item(env, hosts, &mut self.clients, stream, &item);
-        if !(self.proxies).forward_item_to_proxy(env, hosts, network, stream, &item) {
-            (self.watchers).on_stream_item(env, network, &mut self.clients, stream, item);
+        watchers.check_stream_item(io.env, io.hosts, clients, stream, &item);
+        if !(io.proxies).forward_item_to_proxy(io.env, io.hosts, io.network, stream, &item) {
+            watchers.on_stream_item(io.env, io.network, clients, stream, item);
         }
     }
 
     /// Breaks all connections to a stopped member.
-    pub fn disconnect(
-        &mut self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        network: &mut Network,
-        at: usize,
-    ) {
-        self.api.iter_mut().for_each(|api| api.on_exit(env, at));
-        self.clients.drop_calls(env, hosts, network, at);
-        self.watchers.drop_streams(env, hosts, network, at);
-        self.proxies.drop_proxied(env, hosts, network, at);
-        self.clients
-            .shared
-            .recipes
-            .drop_recipe_streams(env, hosts, network, at);
+    pub fn disconnect(&mut self, at: usize) {
+        if let Some(api) = &mut self.workload.api {
+            api.on_exit(self.env, at);
+        }
+        let (mut io, clients, watchers) = self.split_workload();
+        clients.drop_calls(&mut io, at);
+        watchers.drop_streams(&mut io, at);
+        io.proxies.drop_proxied(io.env, io.hosts, io.network, at);
+        let recipes = &mut clients.shared.recipes;
+        recipes.drop_recipe_streams(io.env, io.hosts, io.network, at);
+    }
+
+    fn split_workload(&mut self) -> (ClientIo<'_>, &mut Clients, &mut Watchers) {
+        let io = ClientIo {
+            env: self.env,
+            hosts: self.hosts,
+            network: self.network,
+            proxies: &mut self.workload.proxies,
+        };
+        (io, &mut self.workload.clients, &mut self.workload.watchers)
+    }
+}
+
+fn run_proxy(io: &mut ClientIo<'_>, clients: &mut Clients, watchers: &mut Watchers) {
+    let Some((effects, deadline)) = io.proxies.run_turn(io.env) else {
+        return;
+    };
+    for effect in effects {
+        if let ProxyEffect::Client(Effect::Stream { stream, item }) = effect {
+            if matches!(item, StreamItem::End(_)) {
+                let closed = ProxyEvent::Client(Event::StreamClosed { stream });
+                io.proxies.proxy_event(io.env, closed);
+            }
+            watchers.on_stream_item(io.env, io.network, clients, stream, item.single());
+        } else {
+            io.proxies.execute_proxy(io.env, io.network, effect);
+        }
+    }
+    if let Some(at) = deadline {
+        io.proxies.schedule_proxy_turn(io.env, at.as_nanos());
     }
 }

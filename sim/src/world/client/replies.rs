@@ -3,7 +3,7 @@
 use fated_core::kernel::{ApiError, CallId, Request, Response};
 
 use super::Clients;
-use crate::world::{env::Environment, event::ClientReply, hosts::Hosts, network::Network};
+use crate::world::{env::Environment, event::ClientReply, hosts::Hosts, workload::ClientIo};
 
 impl Clients {
     /// Checks the reply of a member against its current state.
@@ -26,9 +26,7 @@ impl Clients {
     /// Sends the reply of a member to the client.
     pub fn send_reply(
         &self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
+        io: &mut ClientIo<'_>,
         at: usize,
         call: CallId,
         result: Result<Response, ApiError>,
@@ -38,18 +36,19 @@ impl Clients {
             Ok(_) | Err(_) => None,
         };
         let is_open = self.open.contains_key(&call);
-        if is_open && !network.loses_client() {
-            network.reply_to_client(env, call, ClientReply::Reply(result));
+        if is_open && !io.network.loses_client() {
+            io.network
+                .reply_to_client(io.env, call, ClientReply::Reply(result));
             return;
         }
         // The API layer closes a snapshot that it cannot hand to the client.
         if let Some(id) = opened {
-            hosts.call(env, at, Request::SnapshotClose { id });
+            io.hosts.call(io.env, at, Request::SnapshotClose { id });
         }
         if is_open {
-            env.counters.hit("client: answer lost");
+            io.env.counters.hit("client: answer lost");
         } else {
-            hosts.store_response(call, result);
+            io.hosts.store_response(call, result);
         }
     }
 }

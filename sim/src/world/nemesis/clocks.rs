@@ -1,17 +1,10 @@
 //! Injects jumps and rate changes of clocks.
 
 use super::{Undo, resolve_target};
-use crate::{
-    plan::faults::FaultKind,
-    world::{client::Clients, env::Environment, hosts::Hosts},
-};
+use crate::{plan::faults::FaultKind, world::cluster::SimCluster};
 
-pub(super) fn inject_clock_fault(
-    env: &mut Environment,
-    hosts: &mut Hosts,
-    clients: &mut Clients,
-    kind: &FaultKind,
-) -> Option<Undo> {
+pub(super) fn inject_clock_fault(sim: &mut SimCluster<'_>, kind: &FaultKind) -> Option<Undo> {
+    let (env, hosts) = (&mut *sim.env, &mut *sim.hosts);
     match kind {
         FaultKind::ClockJump { target, ms } => {
             let at = resolve_target(hosts, *target)?;
@@ -20,7 +13,8 @@ pub(super) fn inject_clock_fault(
             let now = env.now();
             hosts[at].clock.jump(now, ms * 1_000_000);
             if let Ok(forward) = u64::try_from(*ms) {
-                clients.shared.clock_jumps.push((now, forward * 1_000_000));
+                let shared = &mut sim.workload.clients.shared;
+                shared.clock_jumps.push((now, forward * 1_000_000));
             }
             hosts.schedule_turn(env, at);
             None

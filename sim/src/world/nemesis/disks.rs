@@ -12,16 +12,14 @@ use crate::{
     plan::faults::{DataDirPart, DiskFault, Fault, FaultKind},
     world::{
         boot::remains,
-        crash,
+        cluster::SimCluster,
         env::Environment,
         hosts::{
             Hosts,
             io_queues::IO_QUEUES,
             member::{SimMember, SlotState},
         },
-        network::Network,
         operator::Operator,
-        workload::Workload,
     },
 };
 
@@ -29,37 +27,34 @@ use crate::{
 const TRAILER_BYTES: u64 = 8;
 
 pub(super) fn inject_disk_fault(
-    env: &mut Environment,
-    hosts: &mut Hosts,
-    network: &mut Network,
-    workload: &mut Workload,
+    sim: &mut SimCluster<'_>,
     operator: &Operator,
     fault: &Fault,
 ) -> Option<Undo> {
     let kind = &fault.kind;
     match kind {
         FaultKind::SlowDisk { target, times } => {
-            let at = resolve_target(hosts, *target)?;
-            hosts[at].disk_slowdown = *times;
+            let at = resolve_target(sim.hosts, *target)?;
+            sim.hosts[at].disk_slowdown = *times;
             Some(Undo::RestoreDiskSpeed(at))
         }
         FaultKind::StalledDisk { target } => {
-            let at = resolve_target(hosts, *target)?;
-            let until = env.now() + fault.for_ms * 1_000_000;
+            let at = resolve_target(sim.hosts, *target)?;
+            let until = sim.env.now() + fault.for_ms * 1_000_000;
             for queue in IO_QUEUES {
-                let state = hosts[at].io_queues.entry(queue).or_default();
+                let state = sim.hosts[at].io_queues.entry(queue).or_default();
                 state.stalled_until = until;
             }
             None
         }
         FaultKind::DiskError { target, on } => {
-            let at = resolve_target(hosts, *target)?;
-            hosts[at].next_disk_fault = Some(*on);
-            (*on == DiskFault::Read).then(|| kill_temporarily(env, hosts, network, workload, at))
+            let at = resolve_target(sim.hosts, *target)?;
+            sim.hosts[at].next_disk_fault = Some(*on);
+            (*on == DiskFault::Read).then(|| kill_temporarily(sim, at))
         }
         FaultKind::FullDisk { target } => {
-            let at = resolve_target(hosts, *target)?;
-            let disk = &mut hosts[at].disk;
+            let at = resolve_target(sim.hosts, *target)?;
+            let disk = &mut sim.hosts[at].disk;
             disk.capacity = Some(disk.used_bytes());
             Some(Undo::RestoreCapacity(at))
         }
@@ -70,61 +65,62 @@ pub(super) fn inject_disk_fault(
         | FaultKind::DamagedStore { member }
         | FaultKind::DamagedRecords { member, .. }
         | FaultKind::BlankedWrite { member }
-            if !operator.may_damage_disk(env, hosts, *member) =>
+            if !operator.may_damage_disk(sim.env, sim.hosts, *member) =>
         {
             None
         }
         FaultKind::CopiedDisk { .. } | FaultKind::RolledBackDisk { .. }
-            if !env.plan.membership.has_fixed_members() =>
+            if !sim.env.plan.membership.has_fixed_members() =>
         {
             None
         }
         FaultKind::Miswrite { member } => {
-            hosts[*member].misdirect_next_write = true;
+            sim.hosts[*member].misdirect_next_write = true;
             None
         }
         FaultKind::Misread { member } => {
-            hosts[*member].misdirect_next_read = true;
-            Some(kill_temporarily(env, hosts, network, workload, *member))
+            sim.hosts[*member].misdirect_next_read = true;
+            Some(kill_temporarily(sim, *member))
         }
-        FaultKind::LostDisk { member, part } => {
-            Some(lose_disk(env, hosts, network, workload, *member, *part))
-        }
+        FaultKind::LostDisk { member, part } => Some(lose_disk(sim, *member, *part)),
         FaultKind::Rot { member } => {
             let at = *member;
-            crash::kill(env, hosts, network, workload, at);
-            let member = &mut hosts[at];
+            sim.kill(at);
+            let member = &mut sim.hosts[at];
             if let Some((name, offset)) = member.disk.rot(&mut member.entropy) {
                 member.disk_damaged = true;
-                env.counters.hit("fault: a bit of the log flipped");
-                env.note(&format!("a bit flips in {name} at {offset} of member {at}"));
+                sim.env.counters.hit("fault: a bit of the log flipped");
+                sim.env
+                    .note(&format!("a bit flips in {name} at {offset} of member {at}"));
             }
-            Some(block_start(hosts, vec![at]))
+            Some(block_start(sim.hosts, vec![at]))
         }
         FaultKind::DamagedStore { member } => {
-            report_damage(env, hosts, *member);
+            report_damage(sim.env, sim.hosts, *member);
             None
         }
         FaultKind::DamagedRecords { member, one_in } => {
-            hosts[*member].finds_damage = true;
-            hosts[*member].store.damage().replace(*one_in);
+            sim.hosts[*member].finds_damage = true;
+            sim.hosts[*member].store.damage().replace(*one_in);
             Some(Undo::Scrub(*member))
         }
         FaultKind::CopiedDisk { member } | FaultKind::RolledBackDisk { member } => {
-            let undo = kill_temporarily(env, hosts, network, workload, *member);
+            let undo = kill_temporarily(sim, *member);
             match kind {
-                FaultKind::CopiedDisk { .. } => copy_disk(&mut hosts[*member]),
-                _ => drop(roll_back_disk(env, hosts, *member)),
+                FaultKind::CopiedDisk { .. } => copy_disk(&mut sim.hosts[*member]),
+                _ => drop(roll_back_disk(sim.env, sim.hosts, *member)),
             }
             Some(undo)
         }
         FaultKind::BlankedWrite { member } => {
-            let undo = kill_temporarily(env, hosts, network, workload, *member);
+            let undo = kill_temporarily(sim, *member);
             // A single voter does not notice the loss of the write that promotes the second one.
-            let kept = (hosts.voter_count() < 3).then_some(hosts.observer().roster.end_at_change);
-            let blanked = blank_last_write(&mut hosts[*member], kept).is_some();
-            hosts[*member].disk_damaged |= blanked;
-            env.counters
+            let kept =
+                (sim.hosts.voter_count() < 3).then_some(sim.hosts.observer().roster.end_at_change);
+            let blanked = blank_last_write(&mut sim.hosts[*member], kept).is_some();
+            sim.hosts[*member].disk_damaged |= blanked;
+            sim.env
+                .counters
                 .add("fault: acknowledged write blanked", u64::from(blanked));
             Some(undo)
         }
@@ -181,20 +177,13 @@ fn blank_last_write(member: &mut SimMember, kept: Option<LogIndex>) -> Option<()
 /// Deletes a part of a data directory, or all of it. A member that finds only the other part
 /// refuses to start. Without repairs, a member with an empty directory stays down until the
 /// operator replaces it.
-fn lose_disk(
-    env: &mut Environment,
-    hosts: &mut Hosts,
-    network: &mut Network,
-    workload: &mut Workload,
-    at: usize,
-    part: DataDirPart,
-) -> Undo {
-    let undo = kill_temporarily(env, hosts, network, workload, at);
-    if env.plan.cluster.members == 1 && hosts[at].slot_state == SlotState::Initial {
+fn lose_disk(sim: &mut SimCluster<'_>, at: usize, part: DataDirPart) -> Undo {
+    let undo = kill_temporarily(sim, at);
+    if sim.env.plan.cluster.members == 1 && sim.hosts[at].slot_state == SlotState::Initial {
         // Its first flags would found a new cluster, so the operator has changed them.
-        hosts[at].slot_state = SlotState::Joined(hosts.initial_members());
+        sim.hosts[at].slot_state = SlotState::Joined(sim.hosts.initial_members());
     }
-    let member = &mut hosts[at];
+    let member = &mut sim.hosts[at];
     member.disk_damaged = true;
     let applied = member.store.contents().consistent();
     let applied = applied.expect("a snapshot does not fail") != EntryId::ZERO;
@@ -210,7 +199,7 @@ fn lose_disk(
         DataDirPart::Store => logged,
         DataDirPart::All => false,
     };
-    if env.plan.circumstances.repairs {
+    if sim.env.plan.circumstances.repairs {
         member.has_identity_file &= part != DataDirPart::All;
         member.peer_progress.retain(|_, _| part != DataDirPart::All);
         member.discarded.take_if(|_| part == DataDirPart::All);
@@ -223,11 +212,12 @@ fn lose_disk(
         member.partial_data_loss = left;
         member.retired |= !left;
     }
-    env.counters.hit(match part {
+    sim.env.counters.hit(match part {
         _ if !left => "fault: whole data directory lost",
         DataDirPart::Log => "fault: log lost",
         DataDirPart::Store | DataDirPart::All => "fault: store lost",
     });
-    env.note(&format!("member {at} loses {part:?} of its disk"));
+    sim.env
+        .note(&format!("member {at} loses {part:?} of its disk"));
     undo
 }

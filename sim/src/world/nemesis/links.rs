@@ -4,18 +4,13 @@ use super::{Undo, resolve_target};
 use crate::{
     plan::faults::{FaultKind, FirewallScope, PartitionShape},
     world::{
-        env::Environment,
-        hosts::Hosts,
+        cluster::SimCluster,
         network::{Network, Partition, SILENCE_COUNTER},
     },
 };
 
-pub(super) fn inject_network_fault(
-    env: &mut Environment,
-    hosts: &Hosts,
-    network: &mut Network,
-    kind: &FaultKind,
-) -> Option<Undo> {
+pub(super) fn inject_network_fault(sim: &mut SimCluster<'_>, kind: &FaultKind) -> Option<Undo> {
+    let (env, hosts, network) = (&mut *sim.env, &*sim.hosts, &mut *sim.network);
     match kind {
         FaultKind::Block { shape, pairs, hold } => {
             let kind = shape_counter(*shape);

@@ -6,9 +6,7 @@ use fated_core::{bound, kernel::Event, node::Node};
 
 use crate::{
     device::store::Store,
-    world::{
-        client::Clients, env::Environment, hosts::Hosts, work::requests::write_without_effect,
-    },
+    world::{cluster::SimCluster, work::requests::write_without_effect},
 };
 
 /// Minimum time between two bursts at any members. Keeps the log of a run short.
@@ -22,14 +20,9 @@ pub struct CancelledWrites {
 
 impl CancelledWrites {
     /// Sends a burst if one is due. Called after each turn of a member.
-    pub fn poll_member(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        clients: &Clients,
-        at: usize,
-        node: &Node<Store>,
-    ) {
+    pub fn poll_member(&mut self, sim: &mut SimCluster<'_>, at: usize, node: &Node<Store>) {
+        let (env, hosts) = (&mut *sim.env, &mut *sim.hosts);
+        let clients = &sim.workload.clients;
         let is_enabled = env.plan.failover.has_cancelled_writes && !env.faults_ended();
         if !is_enabled || env.now() < self.send_at || !hosts[at].serving {
             return;

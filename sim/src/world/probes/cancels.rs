@@ -4,7 +4,7 @@
 use fated_core::kernel::{Credentials, Event, Request, StreamId};
 use fated_proto::etcdserverpb as rpc;
 
-use crate::world::{client::Clients, env::Environment, hosts::Hosts, work::requests};
+use crate::world::{cluster::SimCluster, env::Environment, hosts::Hosts, work::requests};
 
 /// First id of the streams. Does not overlap with those of watchers, recipes and the proxy.
 const FIRST_STREAM_ID: u64 = 1 << 45;
@@ -22,13 +22,8 @@ pub struct EarlyCancels {
 
 impl EarlyCancels {
     /// Starts the next attempt if one is due. Called after each turn of a member.
-    pub fn poll_member(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        clients: &Clients,
-        at: usize,
-    ) {
+    pub fn poll_member(&mut self, sim: &mut SimCluster<'_>, at: usize) {
+        let (env, hosts) = (&mut *sim.env, &mut *sim.hosts);
         let is_behind = !hosts[at].serving || hosts[at].receives_snapshot;
         let is_enabled = env.plan.circumstances.early_cancels && !env.faults_ended();
         if !is_enabled || !is_behind || env.now() < self.send_at {
@@ -41,7 +36,7 @@ impl EarlyCancels {
         let credentials = Credentials {
             // A drill permits no error about a missing leader.
             require_leader: entropy.one_in(3) && !env.plan.failover.is_drill,
-            ..clients.direct_credentials()
+            ..sim.workload.clients.direct_credentials()
         };
         // The health probes of a member itself are answered before it has any data.
         let request = match kind {

@@ -18,7 +18,7 @@ use fated_proto::etcdserverpb as rpc;
 use crate::{
     check::users::Demand,
     device::store::Store,
-    world::{client::Clients, env::Environment, hosts::Hosts, work::requests::header_of},
+    world::{cluster::SimCluster, work::requests::header_of},
 };
 
 const NO_STATE_BEFORE_JOIN: &str = "no member answers from a state older than its joining";
@@ -43,14 +43,9 @@ struct Newcomer {
 
 impl Newcomers {
     /// Checks responses and sends the next request. Called after each turn of a member.
-    pub fn poll_member(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        clients: &mut Clients,
-        at: usize,
-        node: &Node<Store>,
-    ) {
+    pub fn poll_member(&mut self, sim: &mut SimCluster<'_>, at: usize, node: &Node<Store>) {
+        let (env, hosts) = (&mut *sim.env, &mut *sim.hosts);
+        let clients = &mut sim.workload.clients;
         let boot = hosts[at].boot;
         let is_current = |slot: &usize, known: &mut Newcomer| *slot != at || known.boot == boot;
         self.members.retain(is_current);

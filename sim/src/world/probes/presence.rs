@@ -26,7 +26,7 @@ use fated_proto::etcdserverpb as rpc;
 use crate::{
     plan::{HostilePlan, overload::OverloadPlan},
     world::{
-        env::Environment, event::WorldEvent, hosts::Hosts, network::Network, operator::Operator,
+        cluster::SimCluster, env::Environment, event::WorldEvent, hosts::Hosts, operator::Operator,
         work::requests,
     },
 };
@@ -91,42 +91,32 @@ enum LossProbe {
 
 impl Presence {
     /// Checks all members and schedules the next check.
-    pub fn poll(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &Network,
-        operator: &Operator,
-    ) {
-        if env.faults_ended() || env.plan.overload.calls_max < OverloadPlan::default().calls_max {
+    pub fn poll(&mut self, sim: &mut SimCluster<'_>, operator: &Operator) {
+        if sim.env.faults_ended()
+            || sim.env.plan.overload.calls_max < OverloadPlan::default().calls_max
+        {
             return;
         }
-        let has_limit = |name: &&str| env.plan.overload.bounds.contains_key(*name);
+        let has_limit = |name: &&str| sim.env.plan.overload.bounds.contains_key(*name);
         let is_throttled = THROTTLES.iter().any(has_limit);
-        for at in (0..hosts.len()).filter(|_| !is_throttled) {
-            self.check_recovered_member(env, hosts, network, operator, at);
+        for at in (0..sim.hosts.len()).filter(|_| !is_throttled) {
+            self.check_recovered_member(sim, operator, at);
         }
-        for from in 0..hosts.len() {
-            for to in (0..hosts.len()).filter(|to| *to != from) {
-                self.check_lost_member(env, hosts, network, (from, to));
+        for from in 0..sim.hosts.len() {
+            for to in (0..sim.hosts.len()).filter(|to| *to != from) {
+                self.check_lost_member(sim, (from, to));
             }
         }
-        env.schedule_after(POLL_NANOS, WorldEvent::PresencePoll);
+        sim.env.schedule_after(POLL_NANOS, WorldEvent::PresencePoll);
     }
 
-    fn check_recovered_member(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &Network,
-        operator: &Operator,
-        at: usize,
-    ) {
+    fn check_recovered_member(&mut self, sim: &mut SimCluster<'_>, operator: &Operator, at: usize) {
+        let is_free = may_serve(sim, operator, at);
+        let (env, hosts, network) = (&mut *sim.env, &mut *sim.hosts, &*sim.network);
         let (incarnation, ready) = (hosts[at].boot, hosts[at].serving);
         let others = hosts.iter();
         let others = others.map(|member| 2 * member.boot + u64::from(member.up));
         let stage = (incarnation, ready, hosts.term(), others.sum::<u64>());
-        let is_free = may_serve(env, hosts, network, operator, at);
         let now = env.now();
         let begin = |probe| Recovery {
             since: now,
@@ -173,13 +163,8 @@ impl Presence {
         }
     }
 
-    fn check_lost_member(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &Network,
-        (from, to): (usize, usize),
-    ) {
+    fn check_lost_member(&mut self, sim: &mut SimCluster<'_>, (from, to): (usize, usize)) {
+        let (env, hosts, network) = (&mut *sim.env, &mut *sim.hosts, &*sim.network);
         let member = &hosts[to];
         let incarnations = (hosts[from].boot, member.boot);
         let cut_off = !network.is_unblocked(to, from) && !network.is_unblocked(from, to);
@@ -264,13 +249,8 @@ fn running_voters(hosts: &Hosts) -> Vec<usize> {
 
 /// Returns true if a voter must be able to serve: all running voters have working disks, reach
 /// each other, and form a majority.
-fn may_serve(
-    env: &Environment,
-    hosts: &Hosts,
-    network: &Network,
-    operator: &Operator,
-    at: usize,
-) -> bool {
+fn may_serve(sim: &SimCluster<'_>, operator: &Operator, at: usize) -> bool {
+    let (env, hosts, network) = (&*sim.env, &*sim.hosts, &*sim.network);
     let running = running_voters(hosts);
     let reached = |one: usize| {
         let mut others = running.iter().filter(|other| **other != one);

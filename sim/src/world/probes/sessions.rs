@@ -26,7 +26,7 @@ use crate::{
     device::store::Store,
     plan::faults::{Fault, FaultKind},
     world::{
-        client::Clients, env::Environment, hosts::Hosts, network::Network, operator::Operator,
+        cluster::SimCluster, env::Environment, hosts::Hosts, network::Network, operator::Operator,
     },
 };
 
@@ -106,58 +106,39 @@ struct Session {
 
 impl Sessions {
     /// Checks the leases and the role of a member after its turn.
-    pub fn check_member(
-        &mut self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        clients: &Clients,
-        at: usize,
-        node: &Node<Store>,
-    ) {
-        if env.faults_ended() {
+    pub fn check_member(&mut self, sim: &mut SimCluster<'_>, at: usize, node: &Node<Store>) {
+        if sim.env.faults_ended() {
             self.sessions.clear();
             return;
         }
-        self.check_lease_removals(env, hosts, clients, at, node);
-        self.check_stalled_campaigns(env, hosts, at, node);
+        self.check_lease_removals(sim, at, node);
+        self.check_stalled_campaigns(sim, at, node);
     }
 
     /// Checks the cluster and continues the sessions. Called after each turn of a member.
-    pub fn poll_sessions(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &Network,
-        clients: &Clients,
-        operator: &Operator,
-    ) {
-        if env.faults_ended() {
+    pub fn poll_sessions(&mut self, sim: &mut SimCluster<'_>, operator: &Operator) {
+        if sim.env.faults_ended() {
             return;
         }
         // Process responses immediately, because a single member may have no other turn for a long
         // time.
         let is_answered = |session: &Session| {
             let open = session.open.as_ref();
-            open.is_some_and(|(call, _)| hosts.has_response(*call))
+            open.is_some_and(|(call, _)| sim.hosts.has_response(*call))
         };
-        if env.now() < self.poll_at && !self.sessions.iter().any(is_answered) {
+        if sim.env.now() < self.poll_at && !self.sessions.iter().any(is_answered) {
             return;
         }
-        self.poll_at = env.now() + POLL_NANOS;
-        self.update_health(env, hosts, network, clients, operator);
-        self.check_stalled_leaders(env, hosts);
-        self.advance_sessions(env, hosts, network);
+        self.poll_at = sim.env.now() + POLL_NANOS;
+        self.update_health(sim, operator);
+        self.check_stalled_leaders(sim.env, sim.hosts);
+        self.advance_sessions(sim.env, sim.hosts, sim.network);
     }
 
     /// Detects leases that a member has removed, and reports those that must not have expired.
-    fn check_lease_removals(
-        &mut self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        clients: &Clients,
-        at: usize,
-        node: &Node<Store>,
-    ) {
+    fn check_lease_removals(&mut self, sim: &mut SimCluster<'_>, at: usize, node: &Node<Store>) {
+        let (env, hosts) = (&mut *sim.env, &*sim.hosts);
+        let clients = &sim.workload.clients;
         let incarnation = (at, hosts[at].boot);
         let lessor = node.machine().lessor();
         for session in &mut self.sessions {
@@ -206,13 +187,8 @@ impl Sessions {
 
     /// Checks that a member with a stalled log does not campaign, which would only disrupt the
     /// current leader.
-    fn check_stalled_campaigns(
-        &mut self,
-        env: &mut Environment,
-        hosts: &Hosts,
-        at: usize,
-        node: &Node<Store>,
-    ) {
+    fn check_stalled_campaigns(&mut self, sim: &mut SimCluster<'_>, at: usize, node: &Node<Store>) {
+        let (env, hosts) = (&mut *sim.env, &*sim.hosts);
         let campaigns = matches!(node.raft().role(), Role::PreCandidate | Role::Candidate);
         if !campaigns {
             self.campaigning.remove(&at);
@@ -231,14 +207,8 @@ impl Sessions {
         }
     }
 
-    fn update_health(
-        &mut self,
-        env: &Environment,
-        hosts: &Hosts,
-        network: &Network,
-        clients: &Clients,
-        operator: &Operator,
-    ) {
+    fn update_health(&mut self, sim: &SimCluster<'_>, operator: &Operator) {
+        let (env, hosts, network) = (&*sim.env, &*sim.hosts, &*sim.network);
         let running = (0..hosts.len()).filter(|at| is_running(hosts, *at));
         let running: Vec<usize> = running.collect();
         let voters = hosts.voters();
@@ -261,7 +231,7 @@ impl Sessions {
         let conditions = SessionConditions {
             incarnations: incarnations.collect(),
             voters,
-            clock_jumps: clients.shared.clock_jumps.len(),
+            clock_jumps: sim.workload.clients.shared.clock_jumps.len(),
         };
         if working != self.working {
             self.working = working;

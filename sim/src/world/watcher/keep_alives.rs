@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use fated_core::kernel::{Event, StreamId, StreamItem};
 
-use crate::world::{env::Environment, hosts::Hosts};
+use crate::world::{env::Environment, hosts::Hosts, workload::ClientIo};
 
 /// First stream ID. Keeps these IDs separate from those of watch streams.
 const FIRST_STREAM_ID: u64 = 1 << 30;
@@ -28,35 +28,24 @@ struct KeepAliveStream {
 
 impl KeepAliveStreams {
     /// Opens a keep-alive stream for a watcher that requires a leader.
-    pub fn open_keep_alives(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        watched: StreamId,
-        member: usize,
-    ) {
+    pub fn open_keep_alives(&mut self, io: &mut ClientIo<'_>, watched: StreamId, member: usize) {
         let stream = StreamId::new(FIRST_STREAM_ID + watched.get());
         let opened = KeepAliveStream {
             member,
-            boot: hosts[member].boot,
+            boot: io.hosts[member].boot,
             overdue: 0,
         };
         self.0.insert(stream, opened);
         let event = Event::LeaderRequired { stream };
-        hosts.deliver(env, member, event);
+        io.hosts.deliver(io.env, member, event);
     }
 
     /// Closes the keep-alive stream of a watcher.
-    pub fn close_keep_alives(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        watched: StreamId,
-    ) {
+    pub fn close_keep_alives(&mut self, io: &mut ClientIo<'_>, watched: StreamId) {
         let stream = StreamId::new(FIRST_STREAM_ID + watched.get());
         if let Some(closed) = self.0.remove(&stream) {
             let event = Event::StreamClosed { stream };
-            hosts.deliver(env, closed.member, event);
+            io.hosts.deliver(io.env, closed.member, event);
         }
     }
 

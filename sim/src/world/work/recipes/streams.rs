@@ -7,7 +7,9 @@ use fated_core::kernel::{ApiError, Credentials, Event, StreamId, StreamItem};
 use fated_proto::etcdserverpb as rpc;
 
 use super::facts::{Create, RecipeState};
-use crate::world::{env::Environment, hosts::Hosts, network::Network, work::requests};
+use crate::world::{
+    env::Environment, hosts::Hosts, network::Network, work::requests, workload::ClientIo,
+};
 
 /// First stream ID. Does not overlap with the IDs of watchers.
 const FIRST_STREAM_ID: u64 = 1 << 40;
@@ -63,28 +65,22 @@ impl RecipeState {
     }
 
     /// Executes the stream operations of recipes. New streams are opened at `member`.
-    pub fn execute_stream_ops(
-        &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
-        member: usize,
-    ) {
+    pub fn execute_stream_ops(&mut self, io: &mut ClientIo<'_>, member: usize) {
         for order in std::mem::take(&mut self.stream_ops) {
             match order {
                 StreamOp::Open { stream, create } => {
-                    self.open_recipe_stream(env, hosts, network, stream, create, member)
+                    self.open_recipe_stream(io, stream, create, member)
                 }
                 StreamOp::Credit { stream, bytes } => {
                     if let Some(at) = self.member_of(stream) {
                         let event = Event::StreamCredit { stream, bytes };
-                        hosts.deliver(env, at, event);
+                        io.hosts.deliver(io.env, at, event);
                     }
                 }
                 StreamOp::Close { stream } => {
                     if let Some(at) = self.member_of(stream) {
                         let event = Event::StreamClosed { stream };
-                        hosts.deliver(env, at, event);
+                        io.hosts.deliver(io.env, at, event);
                     }
                     self.streams.remove(&stream);
                 }
@@ -100,15 +96,14 @@ impl RecipeState {
 
     fn open_recipe_stream(
         &mut self,
-        env: &mut Environment,
-        hosts: &mut Hosts,
-        network: &mut Network,
+        io: &mut ClientIo<'_>,
         stream: StreamId,
         create: Create,
         at: usize,
     ) {
+        let (env, hosts) = (&mut *io.env, &mut *io.hosts);
         let is_available = hosts[at].serving;
-        let delay = network.client_delay();
+        let delay = io.network.client_delay();
         let Some(open) = self.streams.get_mut(&stream) else {
             return;
         };
