@@ -57,6 +57,23 @@ pub struct Evidence {
     pub first_contradiction: Option<(usize, usize, String)>,
 }
 
+/// Returns true if any branch of a request may change a key, in the observed way if there is one.
+pub(crate) fn may_change(request: &Request, key: &Text, change: Option<&ObservedChange>) -> bool {
+    let has_kind = |kind| change.is_none_or(|it| it.kind == kind);
+    request.parts().any(|part| match part {
+        Request::Put(put) => {
+            let value = change.and_then(|it| it.value.as_ref());
+            has_kind(EventKind::Put)
+                && put.key == *key
+                && (put.ignore_value || value.is_none_or(|value| *value == put.value))
+        }
+        Request::DeleteRange(delete) => {
+            has_kind(EventKind::Delete) && KeyRange::new(&delete.key, &delete.range_end).has(key)
+        }
+        _ => false,
+    })
+}
+
 /// Sources of evidence to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvidenceSources {

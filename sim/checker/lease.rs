@@ -97,6 +97,18 @@ fn find_unique_incarnation(
     possible.next().is_none().then_some(first)
 }
 
+fn responses<'p>(
+    prepared: &'p PreparedHistory<'p>,
+) -> impl Iterator<Item = (&'p Op<'p>, &'p Response)> {
+    prepared
+        .ops
+        .iter()
+        .filter_map(|op| match &op.source.outcome {
+            Outcome::Ok(response) => Some((op, response)),
+            Outcome::Failed(_) | Outcome::Unknown => None,
+        })
+}
+
 struct LeaseChecker<'p, 'h> {
     prepared: &'p PreparedHistory<'h>,
     requests: LeaseRequestIndex,
@@ -119,10 +131,7 @@ impl<'p> LeaseChecker<'p, '_> {
     /// Returns all successful responses that describe a single lease.
     fn claims(&self) -> Vec<(&'p Op<'p>, i64, ReportedLease<'p>)> {
         let mut claims = Vec::new();
-        for op in &self.prepared.ops {
-            let Outcome::Ok(response) = &op.source.outcome else {
-                continue;
-            };
+        for (op, response) in responses(self.prepared) {
             let (id, exists, granted, remaining, keys) = match (&*op.request, &response.reply) {
                 (Request::LeaseKeepAlive(lease), Reply::LeaseKeepAlive(reply)) => {
                     (lease.id, reply.ttl > 0, reply.ttl, reply.ttl, &[][..])
@@ -163,10 +172,7 @@ impl<'p> LeaseChecker<'p, '_> {
             }
         }
         self.check_lease_ids();
-        for op in &self.prepared.ops {
-            let Outcome::Ok(response) = &op.source.outcome else {
-                continue;
-            };
+        for (op, response) in responses(self.prepared) {
             let Reply::LeaseLeases(reply) = &response.reply else {
                 continue;
             };
@@ -194,10 +200,7 @@ impl<'p> LeaseChecker<'p, '_> {
 
     /// Checks that a response about a lease contains the requested lease id.
     fn check_lease_ids(&mut self) {
-        for op in &self.prepared.ops {
-            let Outcome::Ok(response) = &op.source.outcome else {
-                continue;
-            };
+        for (op, response) in responses(self.prepared) {
             let (requested, returned) = match (&*op.request, &response.reply) {
                 (Request::LeaseKeepAlive(requested), Reply::LeaseKeepAlive(returned)) => {
                     (requested.id, returned.id)
@@ -218,13 +221,10 @@ impl<'p> LeaseChecker<'p, '_> {
     fn check_keys(&mut self, timeline: &Timeline) {
         let archive = &timeline.archive;
         let everything = KeyRange::new(&Text::from("\0"), &Text::from("\0"));
-        for op in &self.prepared.ops {
-            let (Request::LeaseTimeToLive(requested), Outcome::Ok(response)) =
-                (&*op.request, &op.source.outcome)
+        for (op, response) in responses(self.prepared) {
+            let (Request::LeaseTimeToLive(requested), Reply::LeaseTimeToLive(reply)) =
+                (&*op.request, &response.reply)
             else {
-                continue;
-            };
-            let Reply::LeaseTimeToLive(reply) = &response.reply else {
                 continue;
             };
             let revision = response.header.revision;

@@ -376,19 +376,20 @@ impl StreamChecker {
     }
 }
 
-impl WatchChecker {
-    fn matches_filter(&self, event: &WatchEvent) -> bool {
-        let filtered = match event.kind {
-            EventKind::Put => self.request.no_put,
-            EventKind::Delete => self.request.no_delete,
-        };
-        !filtered && self.range.has(&event.kv.key)
-    }
+/// Returns true if a watch on `range` must deliver the event.
+pub(crate) fn matches_filter(request: &WatchRequest, range: &KeyRange, event: &WatchEvent) -> bool {
+    let filtered = match event.kind {
+        EventKind::Put => request.no_put,
+        EventKind::Delete => request.no_delete,
+    };
+    !filtered && range.has(&event.kv.key)
+}
 
+impl WatchChecker {
     /// Checks one event on its own and against the previous events of the watch.
     fn on_event(&mut self, event: &WatchEvent, mismatches: &mut Vec<(Guarantee, String)>) {
         let (revision, key) = (event.kv.mod_revision, &event.kv.key);
-        if !self.matches_filter(event) {
+        if !matches_filter(&self.request, &self.range, event) {
             let text = format!("{key:?} at {revision} does not match the watch");
             mismatches.push((Guarantee::WatchFilter, text));
         }
@@ -506,7 +507,7 @@ impl WatchChecker {
                 && archive
                     .events_at(revision)
                     .iter()
-                    .any(|event| self.matches_filter(event))
+                    .any(|event| matches_filter(&self.request, &self.range, event))
             {
                 missing = Some(revision);
             }
@@ -522,7 +523,7 @@ impl WatchChecker {
             return;
         }
         let events = log.timeline.archive.events_at(revision).iter();
-        let mut due = events.filter(|event| self.matches_filter(event));
+        let mut due = events.filter(|event| matches_filter(&self.request, &self.range, event));
         if let Some(absent) = due.find(|it| !self.keys.contains(&(it.kv.key.clone(), it.kind))) {
             let text = format!("{:?} at {revision} is missing", absent.kv.key);
             mismatches.push((Guarantee::WatchReliable, text));

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use super::prepare::{PreparedHistory, is_serializable};
 use super::times::seen;
+use super::watch::matches_filter;
 use crate::history::*;
 use crate::model::{KeyRange, Model, outcome_matches};
 
@@ -253,13 +254,9 @@ impl<'h> WatchSpan<'h> {
         {
             return true;
         }
-        let expected = events.iter().filter(|event| {
-            let filtered = match event.kind {
-                EventKind::Put => self.request.no_put,
-                EventKind::Delete => self.request.no_delete,
-            };
-            !filtered && self.range.has(&event.kv.key)
-        });
+        let expected = events
+            .iter()
+            .filter(|event| matches_filter(self.request, &self.range, event));
         let seen = self.events.get(&revision).map_or(&[][..], Vec::as_slice);
         let mut expected: Vec<_> = expected.map(|event| (event.kind, &event.kv)).collect();
         let mut seen: Vec<_> = seen.iter().map(|event| (event.kind, &event.kv)).collect();

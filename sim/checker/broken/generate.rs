@@ -3,8 +3,10 @@
 //! Several clients send overlapping requests to a model that executes one request at a time,
 //! between its call and its return. Some requests and responses are lost, and watches lag behind.
 
+use super::recording::{SECOND, outcome_of};
 use crate::history::*;
 use crate::model::{KeyRange, Model, ModelResponse, Refusal};
+use crate::watch::matches_filter;
 
 /// Small pseudorandom generator. The seed determines the whole history.
 #[derive(Clone, Debug)]
@@ -112,8 +114,6 @@ struct HistoryGenerator {
     history: History,
 }
 
-const SECOND: Time = 1_000_000_000;
-
 /// Generates a correct history.
 pub fn history(shape: &HistoryParams) -> History {
     let meta = Meta {
@@ -209,16 +209,7 @@ impl HistoryGenerator {
 
     fn respond(&mut self, mut op: Operation, answer: Result<ModelResponse, Refusal>) {
         op.ret = Some(self.time);
-        op.outcome = match answer {
-            Ok(answer) => Outcome::Ok(Response {
-                header: Header {
-                    revision: answer.revision,
-                    ..Header::default()
-                },
-                reply: answer.reply,
-            }),
-            Err(refusal) => Outcome::Failed(refusal.failure()),
-        };
+        op.outcome = outcome_of(answer);
         self.history.ops.push(op);
     }
 
@@ -532,7 +523,7 @@ impl HistoryGenerator {
                 archive
                     .events_at(at)
                     .iter()
-                    .filter(|e| matches_filter(watcher, e))
+                    .filter(|e| matches_filter(&watcher.request, &watcher.range, e))
                     .cloned(),
             );
         }
@@ -575,14 +566,6 @@ impl HistoryGenerator {
             self.record(stream, WatchItem::Response(response));
         }
     }
-}
-
-fn matches_filter(watcher: &GeneratedWatch, event: &WatchEvent) -> bool {
-    let filtered = match event.kind {
-        EventKind::Put => watcher.request.no_put,
-        EventKind::Delete => watcher.request.no_delete,
-    };
-    !filtered && watcher.range.has(&event.kv.key)
 }
 
 // Earlier names, for programs that use them.

@@ -11,10 +11,7 @@ pub(super) fn lease_cases() -> Vec<TrialCase<Recording>> {
         Request::LeaseKeepAlive(LeaseRequest { id })
     }
     fn set_ttl(op: &mut Operation, ttl: i64) {
-        let Outcome::Ok(response) = &mut op.outcome else {
-            panic!()
-        };
-        match &mut response.reply {
+        match reply(op) {
             Reply::LeaseKeepAlive(reply) => reply.ttl = ttl,
             Reply::LeaseTimeToLive(reply) => reply.granted_ttl = ttl,
             other => panic!("no ttl: {other:?}"),
@@ -98,10 +95,8 @@ pub(super) fn lease_cases() -> Vec<TrialCase<Recording>> {
             "a lease response has the wrong id",
             |recording| {
                 let at = recording.execute(keep_alive(7));
-                let Outcome::Ok(response) = &mut recording.history.ops[at].outcome else {
-                    panic!()
-                };
-                response.reply = Reply::LeaseKeepAlive(LeaseReply { id: 8, ttl: 5 });
+                let reply = reply(&mut recording.history.ops[at]);
+                *reply = Reply::LeaseKeepAlive(LeaseReply { id: 8, ttl: 5 });
                 recording.history.commits.clear();
             },
             LeaseAnswer,
@@ -124,10 +119,8 @@ pub(super) fn lease_cases() -> Vec<TrialCase<Recording>> {
             "a lease is listed that was never granted",
             |recording| {
                 let at = recording.execute(Request::LeaseLeases);
-                let Outcome::Ok(response) = &mut recording.history.ops[at].outcome else {
-                    panic!()
-                };
-                response.reply = Reply::LeaseLeases(LeaseLeasesReply { leases: vec![7, 8] });
+                let reply = reply(&mut recording.history.ops[at]);
+                *reply = Reply::LeaseLeases(LeaseLeasesReply { leases: vec![7, 8] });
                 recording.history.commits.clear();
             },
             LeaseAnswer,

@@ -1,7 +1,7 @@
 //! Builds correct histories step by step. The trials then change one thing in them.
 
 use crate::history::*;
-use crate::model::{Model, Refusal};
+use crate::model::{Model, ModelResponse, Refusal};
 
 /// Records a correct history, one operation after the other.
 pub(crate) struct Recording {
@@ -73,16 +73,7 @@ impl Recording {
         let id = self.history.ops.len() as u64 + 1;
         let (call, applied, ret) = (self.time, self.time + 50, self.time + 100);
         self.time += 200;
-        let outcome = match self.model.step(&request) {
-            Ok(answer) => Outcome::Ok(Response {
-                header: Header {
-                    revision: answer.revision,
-                    ..Header::default()
-                },
-                reply: answer.reply,
-            }),
-            Err(refusal) => Outcome::Failed(refusal.failure()),
-        };
+        let outcome = outcome_of(self.model.step(&request));
         let is_read = matches!(
             request,
             Request::Range(_)
@@ -208,12 +199,16 @@ pub(crate) fn response(history: &mut History, line: usize) -> &mut WatchResponse
     }
 }
 
-pub(crate) fn range_reply(op: &mut Operation) -> &mut RangeReply {
+pub(crate) fn reply(op: &mut Operation) -> &mut Reply {
     match &mut op.outcome {
-        Outcome::Ok(Response {
-            reply: Reply::Range(reply),
-            ..
-        }) => reply,
+        Outcome::Ok(response) => &mut response.reply,
+        other => panic!("no reply: {other:?}"),
+    }
+}
+
+pub(crate) fn range_reply(op: &mut Operation) -> &mut RangeReply {
+    match reply(op) {
+        Reply::Range(reply) => reply,
         other => panic!("not a range: {other:?}"),
     }
 }
@@ -229,6 +224,18 @@ pub(crate) fn failed(text: &str) -> Outcome {
     Outcome::Failed(Failure {
         code: 14,
         text: text.into(),
+    })
+}
+
+pub(crate) fn outcome_of(answer: Result<ModelResponse, Refusal>) -> Outcome {
+    answer.map_or_else(refused, |answer| {
+        Outcome::Ok(Response {
+            header: Header {
+                revision: answer.revision,
+                ..Header::default()
+            },
+            reply: answer.reply,
+        })
     })
 }
 

@@ -3,7 +3,7 @@
 use std::cell::LazyCell;
 
 use super::*;
-use crate::evidence::{Evidence, EvidenceSources};
+use crate::evidence::{Evidence, EvidenceSources, may_change};
 
 /// Extends the initial lifetimes of each lease id by those of the timeline, in order.
 pub(super) fn incarnations(
@@ -32,17 +32,9 @@ pub(super) fn incarnations(
                     .and_then(|incarnations| incarnations.last_mut());
                 if let Some(incarnation) = incarnation {
                     let changed_revision = entry.revision > before;
-                    incarnation.end = end(
-                        entry,
-                        op,
-                        EntryContext {
-                            changed_revision,
-                            is_log: timeline.is_log,
-                            latest_call,
-                        },
-                        incarnation,
-                        times,
-                    );
+                    let log_time = timeline.is_log.then_some(latest_call);
+                    incarnation.end =
+                        end(entry, op, changed_revision, log_time, incarnation, times);
                     incarnation.is_expired = op.is_none();
                     if op.is_none() && changed_revision && incarnation.begin.1 <= incarnation.end.0
                     {
@@ -168,7 +160,7 @@ fn mark_uncertain(
         let keys = timeline.archive.keys_ever_attached(*id);
         let ops = timeline.unresolved.iter().map(|at| &prepared.ops[*at]);
         let related = ops.filter(|op| {
-            op.leases.contains(id) || keys.iter().any(|key| touches(&op.request, key))
+            op.leases.contains(id) || keys.iter().any(|key| may_change(&op.request, key, None))
         });
         let first_call = related.map(|op| op.source.call).min();
         for incarnation in incarnations {
@@ -223,14 +215,6 @@ fn confirm_expiries(
     }
 }
 
-fn touches(request: &Request, key: &Text) -> bool {
-    request.parts().any(|part| match part {
-        Request::Put(put) => put.key == *key,
-        Request::DeleteRange(delete) => KeyRange::new(&delete.key, &delete.range_end).has(key),
-        _ => false,
-    })
-}
-
 fn begin(
     entry: &TimelineEntry,
     grant: &LeaseGrantRequest,
@@ -250,29 +234,16 @@ fn begin(
     }
 }
 
-/// Properties of a timeline entry that bound its time.
-struct EntryContext {
-    /// Whether the entry produced a revision.
-    changed_revision: bool,
-    /// Whether the timeline is the committed log.
-    is_log: bool,
-    /// Latest time or call of the earlier entries. A lower bound only in a log.
-    latest_call: Time,
-}
-
-/// Returns the earliest and latest possible time of the end of a lease.
+/// Returns the earliest and latest possible time of the end of a lease. If the timeline is the
+/// committed log, `log_time` is the latest time or call of the earlier entries.
 fn end(
     entry: &TimelineEntry,
     op: Option<&Operation>,
-    context: EntryContext,
+    changed_revision: bool,
+    log_time: Option<Time>,
     incarnation: &Incarnation,
     times: &RevisionTimes,
 ) -> (Time, Time) {
-    let EntryContext {
-        changed_revision,
-        is_log,
-        latest_call,
-    } = context;
     if let Some(time) = entry.time {
         return (time, time);
     }
@@ -282,10 +253,10 @@ fn end(
     }
     // The search places the end of a lease without keys wherever it is needed, so earlier entries
     // do not bound its time.
-    let earliest = match (is_log, changed_revision) {
-        (true, _) => latest_call,
-        (false, true) => times.born(entry.revision),
-        (false, false) => incarnation.begin.0,
+    let earliest = match (log_time, changed_revision) {
+        (Some(time), _) => time,
+        (None, true) => times.born(entry.revision),
+        (None, false) => incarnation.begin.0,
     };
     (earliest.max(op.map_or(0, |op| op.call)), latest)
 }

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::observations::*;
-use crate::evidence::{Evidence, ObservedChange};
+use crate::evidence::{Evidence, ObservedChange, may_change};
 use crate::history::*;
 use crate::model::{KeyRange, Model};
 
@@ -252,21 +252,4 @@ fn try_step(model: &mut Model, request: &Request) -> Option<Vec<WatchEvent>> {
     let events = model.step(request).ok().map(|_| model.events().to_vec());
     model.take_back(savepoint);
     events
-}
-
-/// Returns true if any branch of a request may change a key, in the observed way if there is one.
-fn may_change(request: &Request, key: &Text, change: Option<&ObservedChange>) -> bool {
-    let has_kind = |kind| change.is_none_or(|it| it.kind == kind);
-    request.parts().any(|part| match part {
-        Request::Put(put) => {
-            let value = change.and_then(|it| it.value.as_ref());
-            has_kind(EventKind::Put)
-                && put.key == *key
-                && (put.ignore_value || value.is_none_or(|value| *value == put.value))
-        }
-        Request::DeleteRange(delete) => {
-            has_kind(EventKind::Delete) && KeyRange::new(&delete.key, &delete.range_end).has(key)
-        }
-        _ => false,
-    })
 }
