@@ -14,7 +14,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use fated_core::bound;
 use futures_util::{StreamExt, stream::unfold};
-use http_body_util::{BodyExt, Limited, StreamBody};
+use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::time::timeout;
 use tonic::{Status, body::Body};
@@ -105,6 +105,49 @@ impl Upload {
     }
 }
 
+/// Copies a large response into separate buffers, which are freed one by one as its client takes
+/// them. The copy belongs on the thread that has built the response.
+pub(super) fn split(response: Bytes) -> Vec<Bytes> {
+    match is_held(&response) {
+        true => Vec::from_iter(response.chunks(PIECE_BYTES).map(Bytes::copy_from_slice)),
+        false => vec![response],
+    }
+}
+
+/// Returns a body with the parts from [`split`]. Those of a large response count at once as unsent
+/// bytes of the current connection.
+pub(super) fn from_parts(mut parts: Vec<Bytes>, handle: &Handle) -> Body {
+    if parts.len() == 1 {
+        return Body::new(Full::new(parts.swap_remove(0)));
+    }
+    let budget = handle.large_reads().unsent();
+    Body::new(PartsBody(budget.hold(&ClientShare::current(), parts)))
+}
+
+/// Response body of known length whose parts count as unsent bytes.
+struct PartsBody(UnsentResponse);
+
+impl HttpBody for PartsBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let piece = self.0.take(PIECE_BYTES)?;
+        Poll::Ready(piece.map(|piece| Ok(Frame::data(piece))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.left() == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.0.left() as u64)
+    }
+}
+
 /// Wraps the body of a response.
 pub(super) fn track_response(
     body: Body,
@@ -190,7 +233,6 @@ impl HttpBody for TrackedResponse {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use http_body_util::Full;
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
@@ -224,6 +266,28 @@ mod tests {
         assert!(!body.is_end_stream());
         let rest = body.collect().await.unwrap().to_bytes();
         assert!([first, rest].concat() == page);
+        assert_eq!(share.unsent.bytes(), 0);
+    }
+
+    /// Goal: a split page counts before its body is polled, leaves the budget and memory as it is
+    /// taken, and arrives whole with its length.
+    #[tokio::test]
+    async fn split_pages_leave_the_budget_piece_by_piece() {
+        let (share, handle) = (ClientShare::new(), handle());
+        let page = Bytes::from_iter((0..limits::RANGE_FIRST_BYTES + 5).map(|at| (at % 251) as u8));
+        let parts = split(page.clone());
+        assert!(page.is_unique());
+        let body = Arc::clone(&share).during(async { from_parts(parts, &handle) });
+        let mut body = track_response(body.await, UNARY, &share, &handle);
+        let mut received = Vec::new();
+        while !body.is_end_stream() {
+            let left = page.len() - received.len();
+            assert_eq!(body.size_hint().exact(), Some(left as u64));
+            assert_eq!(share.unsent.bytes(), left);
+            let piece = body.frame().await.unwrap().unwrap().into_data().unwrap();
+            received.extend_from_slice(&piece);
+        }
+        assert!(received == page);
         assert_eq!(share.unsent.bytes(), 0);
     }
 

@@ -44,7 +44,7 @@ use super::{
     paths,
 };
 use crate::api::{
-    Handle, client::RemoteClient, estimates::PrefixScanner, grpc::GrpcServices,
+    Handle, bodies, client::RemoteClient, estimates::PrefixScanner, grpc::GrpcServices,
     memory::MemoryCharge, pacer::Pacer, response_reader::ResponseReader, status,
 };
 
@@ -129,9 +129,10 @@ impl GatewayCall {
         let reply = grpc.unary(self.request(message), path, codec.clone());
         let (metadata, encoded, _) = reply.await?.into_parts();
         let (handle, bytes) = (self.services.handle(), encoded.len());
-        let body = handle.convert(bytes, move || codec.to_json(encoded)).await;
-        let body = body.map_err(status::from_error)??;
-        let mut response = Response::new(Body::new(Full::new(Bytes::from(body))));
+        let work = move || codec.to_json(encoded).map(Bytes::from).map(bodies::split);
+        let parts = handle.convert(bytes, work).await;
+        let parts = parts.map_err(status::from_error)??;
+        let mut response = Response::new(bodies::from_parts(parts, handle));
         response.headers_mut().insert(header::CONTENT_TYPE, JSON);
         add_metadata_headers(metadata, response.headers_mut());
         Ok(response)

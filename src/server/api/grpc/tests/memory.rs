@@ -96,6 +96,36 @@ async fn a_large_page_waits_for_its_client() {
     assert!(second.await.is_ok());
 }
 
+/// Goal: the part of a list in JSON that its client has taken no longer counts.
+#[tokio::test]
+async fn a_json_list_counts_until_it_is_taken() {
+    use crate::api::{grpc::GrpcServices, http::gateway};
+
+    let fixture = fixture(ApiLimits::default()).await;
+    let (handle, _stop) = fixture.respond_with(|_| {
+        let record = KeyValue {
+            value: Bytes::from_static(&MEBIBYTE),
+            ..Default::default()
+        };
+        Ok(Response::EncodedRange(EncodedRange {
+            rest: rpc::RangeResponse::default(),
+            parts: vec![EncodedRange::part_of(&[record]); 2],
+        }))
+    });
+    let list = r#"{"key":"YQ==","range_end":"Yg==","limit":500}"#.to_owned();
+    let request = http::Request::post("/v3/kv/range").body(tonic::body::Body::new(list));
+    let share = ClientShare::new();
+    let response = gateway::respond(GrpcServices::new(handle), request.unwrap());
+    let mut body = Arc::clone(&share).during(response).await.into_body();
+    let whole = share.unsent.bytes();
+    let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
+    assert_eq!(share.unsent.bytes() + first.len(), whole);
+    let rest = body.collect().await.unwrap().to_bytes();
+    let list: serde_json::Value = serde_json::from_slice(&[first, rest].concat()).unwrap();
+    assert_eq!(list["kvs"].as_array().unwrap().len(), 2);
+    assert_eq!(share.unsent.bytes(), 0);
+}
+
 /// Goal: a message of a stream counts from the time it is queued until the response is dropped,
 /// even if the connection never takes it.
 #[tokio::test]

@@ -12,7 +12,7 @@ use super::{
     ExchangeError, add_cluster_header, add_index_headers, auth, error_page, form::Form, json,
     json_page, now, reject_method, run_listing, stats::StatsOperation, to_v2_error, waits, writes,
 };
-use crate::api::{Handle, estimates, grpc::GrpcServices};
+use crate::api::{Handle, bodies, estimates, grpc::GrpcServices};
 
 const METHODS: [Method; 5] = [
     Method::HEAD,
@@ -106,10 +106,12 @@ async fn run_operation(
                 .record(StatsOperation::Get, found.is_ok());
             let (found, _permit) = found?;
             let (listed, index) = (found.listed, found.index);
-            let body = handle.convert(listing_bytes(&listed), move || json::found(&listed));
-            let mut page = json_page(StatusCode::OK, body.await.map_err(ExchangeError::Store)?);
+            let bytes = listing_bytes(&listed);
+            let parts = handle.convert(bytes, move || bodies::split(json::found(&listed)));
+            let body = bodies::from_parts(parts.await.map_err(ExchangeError::Store)?, handle);
+            let mut page = json_page(StatusCode::OK, Bytes::new());
             add_index_headers(handle, index, &mut page).await;
-            page
+            return Ok(page.map(|_| body));
         }
         KeyOperation::Wait {
             recursive,
