@@ -281,6 +281,18 @@ async fn metadata_go_through() {
     assert_eq!(status, StatusCode::GATEWAY_TIMEOUT, "{text}");
 }
 
+#[tokio::test]
+async fn a_zero_or_empty_timeout_sets_no_deadline() {
+    let server = Server::start_own().await;
+    for timeout in ["0S", ""] {
+        let mut put = request(Method::POST, "/v3/kv/put", r#"{"key":"YQ=="}"#);
+        let timeout = http::HeaderValue::from_static(timeout);
+        put.headers_mut().insert("grpc-timeout", timeout);
+        let (status, _, text) = fetch(&server.address(), put).await;
+        assert_eq!(status, StatusCode::OK, "{text}");
+    }
+}
+
 /// Goal: a stream ends at the client's deadline, and an invalid deadline is rejected.
 #[tokio::test]
 async fn streams_keep_their_deadline() {

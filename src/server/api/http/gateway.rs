@@ -109,11 +109,15 @@ impl GatewayCall {
         timeout: Option<Duration>,
         (client, headers): (Option<RemoteClient>, &HeaderMap),
     ) -> Self {
+        let mut metadata = metadata(headers);
+        if timeout.is_none() {
+            metadata.remove("grpc-timeout");
+        }
         Self {
             services,
             method,
             timeout,
-            metadata: metadata(headers),
+            metadata,
             client: Arc::new(client.unwrap_or_default()),
         }
     }
@@ -374,15 +378,16 @@ fn deadline_exceeded() -> Status {
     status::from_error(ApiError::DeadlineExceeded)
 }
 
-/// Returns the timeout set by the client.
+/// Returns the timeout set by the client. As in etcd's gateway, and unlike in gRPC, a value that is
+/// zero or empty sets none.
 fn parse_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
-    let Some(provided) = headers.get("grpc-timeout") else {
+    let Some(provided) = headers.get("grpc-timeout").filter(|it| !it.is_empty()) else {
         return Ok(None);
     };
     let text = String::from_utf8_lossy(provided.as_bytes());
     let error_response = || Status::invalid_argument(format!("invalid grpc-timeout: {text}"));
     framing::grpc_timeout(headers)
-        .map(Some)
+        .map(|timeout| (!timeout.is_zero()).then_some(timeout))
         .ok_or_else(error_response)
 }
 
