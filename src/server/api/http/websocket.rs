@@ -184,7 +184,8 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let cookie = cookies
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(';'))
-        .find_map(|pair| pair.trim().strip_prefix("token="));
+        .find_map(|pair| pair.trim().strip_prefix("token="))
+        .map(|value| value.trim_matches('"'));
     let named = protocol(headers).split_once("Bearer,");
     let token = named.map(|(_, token)| token.trim_matches(' ')).or(cookie)?;
     HeaderValue::from_str(&format!("{BEARER} {token}")).ok()
@@ -330,6 +331,7 @@ mod tests {
         let bearer = Some("Bearer abc".to_owned());
         assert_eq!(found("sec-websocket-protocol", "Bearer, abc"), bearer);
         assert_eq!(found("cookie", "a=b; token=abc"), bearer);
+        assert_eq!(found("cookie", r#"token="abc""#), bearer);
         assert_eq!(found("sec-websocket-protocol", "chat"), None);
         assert_eq!(found("cookie", "a=b"), None);
         let both = HeaderMap::from_iter([
