@@ -123,6 +123,8 @@ impl Raft {
             self.confirm_reads();
         }
         self.sends_due |= needs_append;
+        // A transferee ignores `TimeoutNow` until it has applied the last configuration change.
+        self.finish_transfer(from);
     }
 
     pub(super) fn send_timer_heartbeats(&mut self) {

@@ -220,6 +220,20 @@ fn only_the_first_timeout_now_restarts_the_timer() {
 }
 
 #[test]
+fn timeout_now_is_repeated_while_the_transferee_follows() {
+    let mut raft = leader(3);
+    raft.transfer_leadership(id(2));
+    assert_eq!(raft.receivers("timeout-now"), [2]);
+    raft.ticks(HEARTBEAT_TICKS);
+    for from in [2, 3] {
+        raft.receive(from, 2, Body::HeartbeatReply { round: 0 });
+    }
+    assert_eq!(raft.receivers("timeout-now"), [2]);
+    raft.ticks(ELECTION_TICKS - HEARTBEAT_TICKS);
+    assert_eq!(raft.transferee(), None);
+}
+
+#[test]
 fn a_second_transfer_waits_while_the_first_target_may_campaign() {
     let ends: [fn(&mut Raft); 2] = [
         |raft| raft.ticks(ELECTION_TICKS),
