@@ -3,7 +3,8 @@
 use super::programs::{FATEDCTL, FATEDUTL, WAIT_TIMEOUT, ctl, names, run};
 use crate::support::{Cluster, Server, permit::Permit, server::MemberPlan, wait_for};
 
-/// Goal: names select members, also those that are hexadecimal numbers.
+/// Goal: names select members, also those that are hexadecimal numbers. The rejected promotion of
+/// an unreachable learner refers to its peer URLs.
 #[test]
 fn members_are_selected_by_name() {
     let _permit = Permit::take(2);
@@ -33,6 +34,12 @@ fn members_are_selected_by_name() {
     let remove = || Some(ctl(dir, first, "member remove db1")).filter(|exit| exit.code == 0);
     let removed = wait_for(WAIT_TIMEOUT, remove).expect("the member is removed");
     removed.assert_success(&format!("{id:x} removed"));
+    let url = second.plan().peer_url();
+    let add = format!("member add third --learner --peer-urls {url}");
+    ctl(dir, first, &add).assert_success("added");
+    let listed = first.client().members().unwrap().members;
+    let learner = listed.iter().find(|member| member.is_learner).unwrap().id;
+    ctl(dir, first, &format!("member promote {learner:x}")).assert_failure("peer URLs");
 }
 
 /// Goal: of several endpoints, `snapshot save` uses one that has all writes.

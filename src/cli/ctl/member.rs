@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use fated_client::Client;
+use fated_core::kernel::ApiError;
 use fated_proto::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, ResponseHeader,
@@ -171,7 +172,8 @@ impl Member {
                 let member = member_argument(&member)?;
                 let client = context.connect().await?;
                 let id = resolve(context, &client, member, id_error_text).await?;
-                let response = context.call(&client, MemberPromoteRequest { id }).await?;
+                let response = context.call(&client, MemberPromoteRequest { id }).await;
+                let response = response.map_err(with_promotion_advice)?;
                 let cluster = cluster(response.header);
                 let line = format!("Member {id:16x} promoted in cluster {cluster:16x}");
                 context
@@ -179,6 +181,18 @@ impl Member {
                     .print(&Confirmation::new("MemberPromoteResponse", response, line))
             }
         }
+    }
+}
+
+/// Adds the causes of a rejection that etcd's text does not name.
+fn with_promotion_advice(failure: Failure) -> Failure {
+    match failure.text.as_deref() == Some(ApiError::LearnerNotReady.text()) {
+        true => failure.with_advice(
+            "the learner is catching up, or the leader cannot connect to it or to too many voters; \
+             if a retry fails, check that they run and that the leader reaches the peer URLs in \
+             `member list`",
+        ),
+        false => failure,
     }
 }
 

@@ -74,10 +74,12 @@ impl Promotion {
         let error = result.err().filter(|_| is_learner && !self.is_committed);
         let is_new = std::mem::replace(&mut self.last_error, error) != error;
         if let Some(error) = error.filter(|_| is_new) {
+            let message = "promotion of this member failed; retrying. If this lasts, check that \
+                           the leader reaches the peer URLs of all members, including this one";
             cx.emit(Effect::Log(LogLine {
                 level: LogLevel::Warn,
                 caller: Caller::here(),
-                message: "promotion of this member failed; retrying".to_owned(),
+                message: message.to_owned(),
                 fields: vec![("error", error.to_string())],
             }));
         }
