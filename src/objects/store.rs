@@ -10,7 +10,10 @@ use std::{
     io,
     mem::ManuallyDrop,
     os::unix::fs::DirBuilderExt,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -31,6 +34,9 @@ use crate::{BackupKeys, BackupUrl, age, providers::ProviderClient};
 pub(crate) const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
 /// Number of unfinished operations, including abandoned ones. Each holds a file in memory.
 const OPERATIONS_MAX: usize = 24;
+/// Pauses between the attempts of a read that a provider throttles. The library repeats a request
+/// only for about a second, which suits a wrong endpoint but would abort a long restore.
+const THROTTLE_PAUSES_SECONDS: [u64; 7] = [1, 2, 4, 8, 15, 15, 15];
 /// Number of files that one operation deletes, so that it stays far below its time limit.
 const DELETIONS_MAX: usize = 1000;
 /// Time for which a drop waits for abandoned operations on a directory, which cannot be cancelled.
@@ -53,6 +59,8 @@ struct StoreAccess {
     keys: Option<BackupKeys>,
     client: ProviderClient,
     directory: Mutex<DirectoryState>,
+    /// Whether a read has succeeded. A proxy may also reply with status 503 for a wrong endpoint.
+    has_read: AtomicBool,
 }
 
 /// Result of the last check of a directory.
@@ -99,6 +107,7 @@ impl BackupStore {
                 keys,
                 client,
                 directory,
+                has_read: AtomicBool::new(false),
             }),
             runtime: handle,
             permits: Arc::new(Semaphore::new(OPERATIONS_MAX)),
@@ -128,6 +137,30 @@ impl BackupStore {
                 self.shared.url
             ))),
         }
+    }
+
+    /// Runs a read, and repeats it while the provider throttles it.
+    async fn run_read<T, F>(
+        &self,
+        read: impl Fn(Arc<StoreAccess>) -> F + Send + Sync + 'static,
+    ) -> Result<T, BackupError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, BackupError>> + Send + 'static,
+    {
+        let access = Arc::clone(&self.shared);
+        let attempts = async move {
+            for seconds in THROTTLE_PAUSES_SECONDS {
+                let result = read(Arc::clone(&access)).await;
+                let has_read = access.has_read.fetch_or(result.is_ok(), Ordering::Relaxed);
+                if !has_read || !result.as_ref().is_err_and(is_throttled) {
+                    return result;
+                }
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+            }
+            read(access).await
+        };
+        self.run(attempts).await
     }
 }
 
@@ -293,13 +326,13 @@ impl ObjectStore for BackupStore {
     }
 
     async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
-        self.run(Arc::clone(&self.shared).get(name.to_owned()))
-            .await
+        let name = name.to_owned();
+        self.run_read(move |access| access.get(name.clone())).await
     }
 
     async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
-        let access = Arc::clone(&self.shared);
-        self.run(access.list(folder.to_owned(), after.to_owned()))
+        let (folder, after) = (folder.to_owned(), after.to_owned());
+        self.run_read(move |access| access.list(folder.clone(), after.clone()))
             .await
     }
 
@@ -310,6 +343,12 @@ impl ObjectStore for BackupStore {
         }
         Ok(())
     }
+}
+
+/// Returns true if the provider is busy. The library exposes the status only in its text.
+fn is_throttled(error: &BackupError) -> bool {
+    let statuses = ["429 Too Many Requests", "503 Service Unavailable"];
+    matches!(error, BackupError::Storage(text) if statuses.iter().any(|it| text.contains(*it)))
 }
 
 /// Collects a listing, which may have any order and overlapping pages. Fails once most of its paths
@@ -389,7 +428,7 @@ pub fn create_durable(path: &std::path::Path, mode: u32) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::channel;
+    use std::{future, sync::mpsc::channel};
 
     use super::*;
 
@@ -426,6 +465,26 @@ mod tests {
         }
         assert_eq!(store.delete(&["a/b/1".to_owned()]).await, Ok(()));
         assert!(!home.path().join("a").exists());
+    }
+
+    /// Method: the first attempt of each read fails with a status, and the second succeeds.
+    #[tokio::test]
+    async fn a_throttled_read_is_repeated_once_the_target_has_responded() {
+        let url: BackupUrl = "file:///var/backups".parse().unwrap();
+        let store = BackupStore::open(&url, None).unwrap();
+        let fail_once = |status: &'static str| {
+            let has_failed = AtomicBool::new(false);
+            store.run_read(move |_| {
+                future::ready(match has_failed.swap(true, Ordering::Relaxed) {
+                    true => Ok(()),
+                    false => Err(BackupError::Storage(status.to_owned())),
+                })
+            })
+        };
+        assert!(fail_once("503 Service Unavailable").await.is_err());
+        store.run_read(|_| future::ready(Ok(()))).await.unwrap();
+        assert!(fail_once("403 Forbidden").await.is_err());
+        assert_eq!(fail_once("503 Service Unavailable").await, Ok(()));
     }
 
     #[tokio::test]
