@@ -50,6 +50,8 @@ pub struct BackupStore {
     shared: Arc<StoreAccess>,
     runtime: Handle,
     permits: Arc<Semaphore>,
+    /// Equals `OPERATION_TIME_MAX`, except in tests.
+    time_max: Duration,
     /// The thread, which ends when the sender is dropped.
     thread: Option<(oneshot::Sender<()>, thread::JoinHandle<()>)>,
 }
@@ -111,6 +113,7 @@ impl BackupStore {
             }),
             runtime: handle,
             permits: Arc::new(Semaphore::new(OPERATIONS_MAX)),
+            time_max: OPERATION_TIME_MAX,
             thread: Some((stop, thread)),
         })
     }
@@ -124,12 +127,17 @@ impl BackupStore {
             access.check_directory().await?;
             operation.await
         };
-        let admitted = async {
+        let (is_directory, time_max) = (self.shared.url.directory().is_some(), self.time_max);
+        let admitted = async move {
             let permit = permits.acquire_owned().await;
+            if !is_directory {
+                return Some(operation.await);
+            }
+            // A system call cannot be cancelled, so it keeps its permit after the timeout.
             let task = tokio::spawn(async { (operation.await, permit) });
             task.await.ok().map(|(result, _)| result)
         };
-        let limited = async { tokio::time::timeout(OPERATION_TIME_MAX, admitted).await };
+        let limited = async move { tokio::time::timeout(time_max, admitted).await };
         match self.runtime.spawn(limited).await {
             Ok(Ok(Some(result))) => result,
             _ => Err(BackupError::Storage(format!(
@@ -485,6 +493,16 @@ mod tests {
         store.run_read(|_| future::ready(Ok(()))).await.unwrap();
         assert!(fail_once("403 Forbidden").await.is_err());
         assert_eq!(fail_once("503 Service Unavailable").await, Ok(()));
+    }
+
+    /// Goal: an operation without end, such as a listing of empty pages, does not keep its permit.
+    #[tokio::test]
+    async fn a_timeout_cancels_the_requests_to_a_provider() {
+        let url: BackupUrl = "s3://bucket?endpoint=http://127.0.0.1:1".parse().unwrap();
+        let mut store = BackupStore::open(&url, None).unwrap();
+        store.time_max = Duration::from_millis(10);
+        assert!(store.run::<()>(future::pending()).await.is_err());
+        assert_eq!(store.permits.available_permits(), OPERATIONS_MAX);
     }
 
     #[tokio::test]
