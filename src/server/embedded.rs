@@ -4,6 +4,7 @@
 //! handlers of signals, reads no environment variables and never ends the process.
 
 use std::{
+    ffi::OsString,
     fmt, io,
     path::{self, Path},
     sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel},
@@ -31,17 +32,17 @@ const CUSTOM_LOOP_SEGMENT_BYTES: u64 = 256 * 1024;
 /// Settings of a [`Server`]: the flags of the `fated` binary, by name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
-    flags: Vec<(String, String)>,
+    flags: Vec<(String, OsString)>,
 }
 
 impl Config {
     /// Creates the settings of a single member that stores its data in this directory. Clients
     /// connect to `127.0.0.1:2379`, and only warnings are logged, to standard error.
+    /// [`Server::start`] rejects a path that is not valid UTF-8.
     pub fn new(data_dir: impl AsRef<Path>) -> Self {
-        let data_dir = data_dir.as_ref().to_string_lossy();
-        Self { flags: Vec::new() }
-            .set("data-dir", data_dir)
-            .set("log-level", "warn")
+        let data_dir = data_dir.as_ref().as_os_str().to_owned();
+        let flags = vec![("data-dir".to_owned(), data_dir)];
+        Self { flags }.set("log-level", "warn")
     }
 
     /// Sets a flag by its name without dashes, such as `listen-client-urls`. The last value counts.
@@ -49,7 +50,7 @@ impl Config {
     #[must_use]
     pub fn set(mut self, flag: &str, value: impl ToString) -> Self {
         self.flags.retain(|(name, _)| name != flag);
-        self.flags.push((flag.to_owned(), value.to_string()));
+        self.flags.push((flag.to_owned(), value.to_string().into()));
         self
     }
 
@@ -65,6 +66,17 @@ impl Config {
     pub fn peer_url(self, url: &str) -> Self {
         self.set("listen-peer-urls", url)
             .set("initial-advertise-peer-urls", url)
+    }
+
+    /// Returns the flags as a command line.
+    fn arguments(&self) -> Result<Vec<String>, ServerError> {
+        let argument = |(name, value): &(String, OsString)| match value.to_str() {
+            Some(value) => Ok(format!("--{name}={value}")),
+            None => Err(ServerError(format!(
+                "the {name} {value:?} is not valid UTF-8; choose another path"
+            ))),
+        };
+        self.flags.iter().map(argument).collect()
     }
 }
 
@@ -115,8 +127,7 @@ impl Server {
         config: &Config,
         custom_loop: Option<CustomLoop>,
     ) -> Result<Self, ServerError> {
-        let flags = config.flags.iter();
-        let flags = flags.map(|(name, value)| format!("--{name}={value}"));
+        let flags = config.arguments()?;
         let mut args = Args::parse(flags, []).map_err(|stop| match stop {
             EarlyExit::Print(text) | EarlyExit::Usage(text) | EarlyExit::Fatal(text) => {
                 ServerError::redacted(text)
@@ -271,7 +282,18 @@ impl EmbedderChannels {
 
 #[cfg(test)]
 mod tests {
+    use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
+
     use super::*;
+
+    /// Goal: two paths that differ in an invalid byte do not select the same directory.
+    #[test]
+    fn a_data_directory_must_be_utf8() {
+        let config = Config::new(OsStr::from_bytes(b"data-\xff"));
+        assert!(config.arguments().unwrap_err().0.contains("UTF-8"));
+        let replaced = config.set("data-dir", "data").arguments().unwrap();
+        assert_eq!(replaced, ["--log-level=warn", "--data-dir=data"]);
+    }
 
     #[test]
     fn only_relative_directories_are_resolved() {
