@@ -314,3 +314,33 @@ fn only_the_data_of_a_dropped_member_is_discarded() {
     assert!(succeed(&endpoint, &command).contains("Moved"));
     assert!(!directory.exists() && directory.with_extension("removed").exists());
 }
+
+/// Goal: a removed member with a separate log joins again on the same directories.
+#[test]
+fn a_separate_log_is_discarded_with_its_data() {
+    let mut cluster = Cluster::builder(1).start();
+    let endpoint = cluster.members[0].endpoint();
+    let mut second = cluster.joining_member();
+    let plan = second.plan_mut();
+    let directory = plan.data_dir.clone();
+    let log = directory.with_extension("separate");
+    let wal_flag = format!("--wal-dir={}", log.display());
+    let url = format!("http://localhost:{}", plan.peer_port);
+    let url_flag = format!("--initial-advertise-peer-urls={url}");
+    plan.flags.extend([wal_flag.clone(), url_flag]);
+    second.start();
+    second.wait_log("this member was promoted to a voter", TIMEOUT);
+    succeed(
+        &endpoint,
+        &["member", "drop", "localhost", "--retry-for=15s"],
+    );
+    second.wait_exit(TIMEOUT);
+
+    let directory = path_text(&directory);
+    let command = ["member", "discard-data", "--name=m1", &wal_flag, directory];
+    assert!(succeed(&endpoint, &command).contains("Moved"));
+    assert!(fs::read_dir(log.join("log.removed")).unwrap().count() > 0);
+    second.start();
+    let members = cluster.members[0].client().members().unwrap().members;
+    assert_eq!(members.len(), 2);
+}

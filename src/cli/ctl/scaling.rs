@@ -110,6 +110,9 @@ pub struct DiscardData {
     /// Name of the member. Its data is not read while the cluster has a member of this name
     #[arg(long)]
     name: String,
+    /// Directory of its log, if not in DIR; the log moves to the folder log.removed in it
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
 }
 
 impl DiscardData {
@@ -132,15 +135,33 @@ impl DiscardData {
             let history = history.and_then(|id| id.to_str().ok()?.parse::<u64>().ok());
             Ok::<_, Failure>((list, status.get_ref().raft_index, history))
         };
+        let dirs = MemberDirs {
+            data_dir: fated_server::startup::takeover::member_dir(&self.data_dir),
+            wal_dir: self.wal_dir.clone(),
+        };
         let reason = match list.await {
-            Ok((list, committed, history)) => self.reason_to_keep(&list, committed, history),
+            Ok((list, committed, history)) => self.reason_to_keep(&dirs, &list, committed, history),
             Err(failure) => Some(failure.reason()),
         };
         if let Some(reason) = reason {
             return print_line(&format!("Kept {shown}: {reason}"));
         }
+        // A relative path could follow the rename.
+        let log_dir = self.wal_dir.as_ref().map(|_| dirs.log().canonicalize());
+        let log_dir = log_dir
+            .transpose()
+            .map_err(|error| Failure::error(format!("cannot resolve --wal-dir: {error}")))?;
         let target = set_aside(&self.data_dir)
             .map_err(|error| Failure::error(format!("cannot rename {shown}: {error}")))?;
+        // The log moves last, so a store never remains with a part of its log.
+        if let Some(log_dir) = log_dir {
+            set_log_aside(&log_dir).map_err(|error| {
+                Failure::error(format!(
+                    "cannot move the log in {}: {error}; move its files *.wal away",
+                    log_dir.display()
+                ))
+            })?;
+        }
         print_line(&format!(
             "Moved {shown} to {}: its member was removed from the cluster",
             target.display()
@@ -151,6 +172,7 @@ impl DiscardData {
     /// if the endpoint is a `grpc-proxy`.
     fn reason_to_keep(
         &self,
+        dirs: &MemberDirs,
         list: &MemberListResponse,
         committed: u64,
         history: Option<u64>,
@@ -158,11 +180,7 @@ impl DiscardData {
         if list.members.iter().any(|member| member.name == self.name) {
             return Some(format!("the cluster has a member {}", self.name));
         }
-        let dirs = MemberDirs {
-            data_dir: fated_server::startup::takeover::member_dir(&self.data_dir),
-            wal_dir: None,
-        };
-        let stored = match OfflineMember::open(&dirs, LOCK_TIMEOUT) {
+        let stored = match OfflineMember::open(dirs, LOCK_TIMEOUT) {
             Ok(stored) => stored,
             Err(reason) => return Some(reason),
         };
@@ -244,6 +262,25 @@ fn set_aside(directory: &Path) -> io::Result<PathBuf> {
     }
     fs::rename(&directory, &target)?;
     Ok(target)
+}
+
+/// Moves the segments of a log to its folder `log.removed`, in place of earlier ones. The directory
+/// stays, because it may be a mount point. It is absent if it has moved with the data directory.
+fn set_log_aside(directory: &Path) -> io::Result<()> {
+    if !directory.try_exists()? {
+        return Ok(());
+    }
+    let target = directory.join("log.removed");
+    if target.try_exists()? {
+        fs::remove_dir_all(&target)?;
+    }
+    fs::create_dir(&target)?;
+    for entry in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
+        if entry.path().extension().is_some_and(|it| it == "wal") {
+            fs::rename(entry.path(), target.join(entry.file_name()))?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
