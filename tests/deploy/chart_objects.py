@@ -304,6 +304,10 @@ def settings_take_effect(bench, _):
     [restorer] = pod_templates(moved)["StatefulSet", "fated"]["spec"]["initContainers"]
     assert "--wal-dir=/jwt/wal" in restorer["command"]
     assert {"name": "jwt", "mountPath": "/jwt"} in restorer["volumeMounts"]
+    moved = render(bench, *EVERYTHING, "config.wal-dir=/jwt/wal")
+    [discarder] = pod_templates(moved)["StatefulSet", "fated"]["spec"]["initContainers"]
+    assert "discard-data" in discarder["command"] and "--wal-dir=/jwt/wal" in discarder["command"]
+    assert {"name": "jwt", "mountPath": "/jwt"} in discarder["volumeMounts"]
 
     policy = objects["NetworkPolicy", "fated"]
     for key, template in templates.items():

@@ -127,7 +127,8 @@ spec:
       initContainers:
         - name: discard-data
           {{- include "fated.container" . | nindent 10 }}
-          command: [fatedctl, member, discard-data, --name=$(POD_NAME), /var/lib/etcd/data]
+          command: [fatedctl, member, discard-data, --name=$(POD_NAME), /var/lib/etcd/data
+            {{- with $walDir }}, {{ printf "--wal-dir=%s" . | quote }}{{ end }}]
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -139,6 +140,9 @@ spec:
             - {name: data, mountPath: /var/lib/etcd}
             {{- if .Values.tls.enabled }}
             - {name: certificates, mountPath: /certificates, readOnly: true}
+            {{- end }}
+            {{- if and .Values.extraVolumeMounts $walDir }}
+            {{- toYaml .Values.extraVolumeMounts | nindent 12 }}
             {{- end }}
       {{- end }}
       containers:
