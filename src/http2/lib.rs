@@ -18,8 +18,8 @@
 //! without a failed call. `time_budget` limits the processor time of clients in a round of tasks.
 //!
 //! Invariants:
-//! - An invalid frame ends its stream or the connection with the error code of the RFC. No input
-//!   causes a panic.
+//! - An invalid frame ends its stream or the connection with the error code of the RFC, except the
+//!   reset of an idle stream. No input causes a panic.
 //! - Frames are always read. Beyond the limits `CLIENT_*` in `limits`, the stream is reset or the
 //!   connection is closed with the reason. The service limits the remaining memory, which grows
 //!   with the number of streams, in [`CallService::poll_memory`].

@@ -579,16 +579,18 @@ impl<V: CallService> FrameReader<V> {
         Ok(())
     }
 
+    /// Ends a stream. Ignores an idle one like grpc-go, and unlike RFC 9113: gRPC's C core, Envoy
+    /// and `h2` may reset a call that is cancelled before its headers are written.
     fn on_reset(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), ConnectionError> {
-        self.verify_used_stream_id(header.stream)?;
+        if header.stream.is_multiple_of(2) {
+            return Err(PROTOCOL);
+        }
         if payload.len() != 4 {
             return Err(FRAME_SIZE);
         }
-        if self.rapid_resets.exceeds_limit(header.stream) {
-            return Err(ConnectionError(
-                ErrorCode::EnhanceYourCalm,
-                rapid_reset::GOAWAY_TEXT,
-            ));
+        if header.stream <= self.last_stream_id && self.rapid_resets.exceeds_limit(header.stream) {
+            let text = rapid_reset::GOAWAY_TEXT;
+            return Err(ConnectionError(ErrorCode::EnhanceYourCalm, text));
         }
         let mut state = self.shared.lock();
         state.accepts_late_frame(header.stream, true);

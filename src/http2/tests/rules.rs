@@ -97,8 +97,8 @@ async fn connections_end_for_the_right_reason() {
             ErrorCode::Protocol,
         ),
         (
-            "a reset of an idle stream",
-            frame(RST_STREAM, 0, 1, &[0; 4]),
+            "a reset of no stream",
+            frame(RST_STREAM, 0, 0, &[0; 4]),
             ErrorCode::Protocol,
         ),
         (
@@ -281,6 +281,23 @@ async fn streams_end_for_the_right_reason() {
         raw.send(&call(3, "/short", b"more")).await;
         assert_eq!(raw.expect_response(3).await, framed(b"more"));
     }
+}
+
+/// Goal: calls that a client cancels before it has written their headers affect no other call, and
+/// are no rapid resets.
+#[tokio::test]
+async fn resets_of_idle_streams_are_ignored() {
+    let mut raw = RawClient::begin(&[]).await;
+    raw.send(&open(1, "/wait", true)).await;
+    raw.wait_for_running_calls(1).await;
+    let cancel = |stream: u32| frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]);
+    let resets: Vec<u8> = (5..1000).step_by(2).flat_map(cancel).collect();
+    raw.send(&resets).await;
+    raw.expect_no_frame().await;
+    // A reset may overtake the headers of an earlier call.
+    raw.send(&call(3, "/short", b"x")).await;
+    assert_eq!(raw.expect_response(3).await, framed(b"x"));
+    raw.wait_for_running_calls(1).await;
 }
 
 #[tokio::test]
