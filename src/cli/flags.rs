@@ -16,7 +16,7 @@ use fated_server::config::{
     values::{parse_bool, parse_duration},
 };
 
-use super::{failure::Failure, go};
+use super::{failure::Failure, go, output};
 
 /// Prefix of the environment variables that set global flags of `fatedctl`.
 pub const PREFIX: &str = "ETCDCTL_";
@@ -190,6 +190,6 @@ pub fn client_options(
         key: key.into(),
     });
     options.tls.trusted_ca = (!cacert.is_empty()).then(|| cacert.into());
-    options.on_warning = Arc::new(|text| eprintln!("Warning: {text}"));
+    options.on_warning = Arc::new(output::warn);
     Ok(options)
 }

@@ -7,15 +7,23 @@ use std::{
     fmt::Arguments,
     io::{self, ErrorKind, Write},
     process::ExitCode,
-    sync::OnceLock,
+    sync::{OnceLock, mpsc},
+    thread,
+    time::Duration,
 };
 
 use fated_core::kernel::redact::redact;
+use tokio::sync::Semaphore;
 
 use crate::failure::Failure;
 
 /// First error of standard output, other than a closed pipe.
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
+/// Limits the threads that write a warning. Further warnings are dropped.
+static WARNING_THREADS: Semaphore = Semaphore::const_new(8);
+/// Time that the caller waits for its warning, so that lines normally keep their order. All waits
+/// for a blocked standard error together are shorter than a lease.
+const WARNING_WAIT_MAX: Duration = Duration::from_millis(100);
 
 macro_rules! print {
     ($($argument:tt)+) => {{
@@ -53,6 +61,21 @@ pub(crate) fn to_stdout(text: Arguments<'_>, end: &str) {
 /// Writes to standard error without secrets, and ignores an error.
 pub(crate) fn to_stderr(text: Arguments<'_>, end: &str) {
     let _ = write!(io::stderr(), "{}{end}", redact(&text.to_string()));
+}
+
+/// Prints a warning on another thread. A full pipe or a suspended terminal would otherwise stop all
+/// tasks of the caller's runtime, such as those that renew a lock or report its loss.
+pub(crate) fn warn(text: &str) {
+    let Ok(permit) = WARNING_THREADS.try_acquire() else {
+        return;
+    };
+    let text = text.to_owned();
+    let (sender, written) = mpsc::channel::<()>();
+    let _ = thread::Builder::new().spawn(move || {
+        to_stderr(format_args!("Warning: {text}"), "\n");
+        drop((permit, sender));
+    });
+    let _ = written.recv_timeout(WARNING_WAIT_MAX);
 }
 
 /// Prints the error and returns the exit code of the process. A command also fails if a part of its

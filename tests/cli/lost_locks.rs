@@ -1,11 +1,19 @@
 //! `lock` and `elect` report the loss of their key, whether they hold it or wait with it.
 
-use std::{ffi::OsStr, os::unix::ffi::OsStrExt, process::Command};
+use std::{
+    ffi::OsStr,
+    io::Write,
+    os::{
+        fd::OwnedFd,
+        unix::{ffi::OsStrExt, net::UnixStream},
+    },
+    process::Command,
+};
 
 use fated::pb::mvccpb::KeyValue;
 
 use super::programs::WAIT_TIMEOUT;
-use crate::support::{Client, Server, Tool, wait_for};
+use crate::support::{Client, Process, Server, Tool, wait_for};
 
 /// Command that prints a line, and runs for about a minute unless it receives SIGTERM.
 const JOB: &str = "trap 'echo terminated; exit 0' TERM; echo started; \
@@ -13,6 +21,26 @@ const JOB: &str = "trap 'echo terminated; exit 0' TERM; echo started; \
 
 fn start(server: &Server, arguments: &[&str]) -> Tool {
     Tool::start(&[&["--endpoints", &server.endpoint()], arguments].concat())
+}
+
+/// Starts a command whose writes to this file descriptor block while the returned socket is open.
+fn start_blocked(server: &Server, descriptor: u8, arguments: &[&str]) -> (Process, UnixStream) {
+    let (mut full, reader) = UnixStream::pair().unwrap();
+    full.set_nonblocking(true).unwrap();
+    while full.write_all(b"x").is_ok() {}
+    full.set_nonblocking(false).unwrap();
+    let mut command = Command::new("/bin/sh");
+    command
+        .env_clear()
+        .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+        .args(["-c", &format!("exec \"$@\" {descriptor}>&0"), "sh"])
+        .arg(env!("CARGO_BIN_EXE_fatedctl"))
+        .args(["--endpoints", &server.endpoint()])
+        .args(arguments);
+    let mut process = Process::new(&arguments.join(" "));
+    let spawn = |command: &mut Command| command.stdin(OwnedFd::from(full)).spawn();
+    process.launch_with(&mut command, spawn).unwrap();
+    (process, reader)
 }
 
 /// Waits until this many participants exist, and returns the key of the newest.
@@ -106,4 +134,15 @@ fn holders_and_waiters_exit_when_their_key_is_lost() {
         client.delete(held.key).unwrap();
         assert_exit(&mut holder, 1, "session expired");
     }
+}
+
+/// Goal: neither the warning of the outage nor that of the loss holds back the signal.
+#[test]
+fn a_command_is_terminated_although_standard_error_is_blocked() {
+    let mut server = Server::single(&[]);
+    let arguments = ["lock", "--ttl=5", "a", "--", "sh", "-c", JOB];
+    let (holder, _reader) = start_blocked(&server, 2, &arguments);
+    holder.wait_log("started", WAIT_TIMEOUT);
+    server.kill();
+    holder.wait_log("terminated", WAIT_TIMEOUT);
 }

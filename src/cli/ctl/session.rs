@@ -41,7 +41,7 @@ use super::{
     range::prefix_end,
     resumable_watch::{OTHER_CLUSTER_REASON, ResumableWatch, SET_BACK_REASON},
 };
-use crate::{failure::Failure, flags::number, go};
+use crate::{failure::Failure, flags::number, go, output};
 
 const DEFAULT_TTL: i64 = 60;
 /// Pause before a participant reads its key again after an error or a cancelled watch.
@@ -217,7 +217,8 @@ impl Session {
                     status = child.wait() => status,
                     never = forward_signals(send) => match never {},
                     cause = wait_for_loss(&self.client, &mut self.renewal, participant) => {
-                        eprintln!("Warning: lost the lock {key}; sending SIGTERM to the command");
+                        let text = format!("lost the lock {key}; sending SIGTERM to the command");
+                        output::warn(&text);
                         send(Signal::TERM);
                         tokio::select! {
                             status = child.wait() => status?,
