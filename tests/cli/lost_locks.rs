@@ -8,6 +8,7 @@ use std::{
         unix::{ffi::OsStrExt, net::UnixStream},
     },
     process::Command,
+    time::Duration,
 };
 
 use fated::pb::mvccpb::KeyValue;
@@ -145,4 +146,16 @@ fn a_command_is_terminated_although_standard_error_is_blocked() {
     holder.wait_log("started", WAIT_TIMEOUT);
     server.kill();
     holder.wait_log("terminated", WAIT_TIMEOUT);
+}
+
+#[test]
+fn leases_are_renewed_although_standard_output_is_blocked() {
+    let server = Server::single(&[]);
+    let client = server.client();
+    let _holder = start_blocked(&server, 1, &["lock", "--ttl=5", "a"]);
+    newest_key(&client, "a/", 1);
+    let lease = format!("{:x}", client.grant(5, 0).unwrap().id);
+    let _renewer = start_blocked(&server, 1, &["lease", "keep-alive", &lease]);
+    std::thread::sleep(Duration::from_secs(7));
+    assert_eq!(client.leases().unwrap().leases.len(), 2);
 }

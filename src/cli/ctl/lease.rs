@@ -8,6 +8,7 @@ use fated_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
+use tokio::{sync::mpsc, task::spawn_blocking};
 use tonic::{Code, Status};
 
 use super::{
@@ -20,6 +21,8 @@ use crate::{failure::Failure, flags::number, go};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of the first renewal, before the TTL is known. Equals that of etcd's client.
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of renewals that wait for standard output. Further ones are not printed, as in `etcdctl`.
+const UNPRINTED_MAX: usize = 16;
 
 /// Lease related commands
 #[derive(Subcommand, Clone, Debug)]
@@ -160,7 +163,22 @@ async fn keep_alive(context: &CommandContext, id: i64, once: bool) -> Result<(),
     }
     let client = context.global.connect_without_timeout().await?;
     let printer = context.printer;
-    renew_until_expired(&client, id, |renewed| printer.print(&LeaseRenewal(renewed))).await?;
+    // Another thread prints, so that renewals continue while standard output is not read.
+    let (sender, mut unprinted) = mpsc::channel::<LeaseKeepAliveResponse>(UNPRINTED_MAX);
+    let mut printed = spawn_blocking(move || {
+        while let Some(renewed) = unprinted.blocking_recv() {
+            printer.print(&LeaseRenewal(renewed))?;
+        }
+        Ok::<_, Failure>(())
+    });
+    let enqueue = move |renewed: LeaseKeepAliveResponse| {
+        let _ = sender.try_send(renewed);
+    };
+    tokio::select! {
+        expired = renew_until_expired(&client, id, enqueue) => expired?,
+        failed = &mut printed => return failed.map_err(Failure::error)?,
+    }
+    printed.await.map_err(Failure::error)??;
     match context.printer.format {
         OutputFormat::Simple => print_line(&format!("lease {id:016x} expired or revoked.")),
         OutputFormat::Json
@@ -210,7 +228,7 @@ async fn renew_with_failover(
 pub async fn renew_until_expired(
     client: &Client,
     id: i64,
-    mut renewed: impl FnMut(LeaseKeepAliveResponse) -> Result<(), Failure>,
+    mut renewed: impl FnMut(LeaseKeepAliveResponse),
 ) -> Result<(), Failure> {
     let mut lifetime = FIRST_RENEWAL_TIMEOUT;
     let mut last_renewal = tokio::time::Instant::now();
@@ -231,7 +249,7 @@ pub async fn renew_until_expired(
                 lifetime = Duration::from_secs(response.ttl.unsigned_abs());
                 last_renewal = sent_at;
                 outage.on_success();
-                renewed(response)?;
+                renewed(response);
                 tokio::time::sleep((lifetime / 3).saturating_sub(sent_at.elapsed())).await;
                 continue;
             }

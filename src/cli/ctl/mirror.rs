@@ -20,6 +20,7 @@ use fated_proto::{
     },
     mvccpb::event::EventType,
 };
+use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use super::{
@@ -155,7 +156,10 @@ impl MakeMirror {
         let report = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(REPORT_INTERVAL).await;
-                if print_line(&counter.load(Ordering::Relaxed).to_string()).is_err() {
+                let line = counter.load(Ordering::Relaxed).to_string();
+                // The mirror continues while standard output is not read.
+                let printed = spawn_blocking(move || print_line(&line)).await;
+                if !matches!(printed, Ok(Ok(()))) {
                     return;
                 }
             }

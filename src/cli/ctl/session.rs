@@ -31,7 +31,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::Command,
     signal::unix::{Signal as SignalListener, SignalKind, signal},
-    task::JoinHandle,
+    task::{JoinHandle, spawn_blocking},
 };
 
 use super::{
@@ -74,7 +74,7 @@ impl Session {
         let lease = lease::grant(context, &client, ttl).await?.id;
         let own = client.clone();
         let renewal =
-            tokio::spawn(async move { lease::renew_until_expired(&own, lease, |_| Ok(())).await });
+            tokio::spawn(async move { lease::renew_until_expired(&own, lease, |_| ()).await });
         Ok(Self {
             context: context.clone(),
             client,
@@ -168,10 +168,13 @@ impl Session {
         own: &RangeResponse,
         text: &str,
     ) -> Result<(), Failure> {
-        if let Err(failure) = self.context.printer.print(own) {
-            return self.delete_key(participant).await.and(Err(failure));
-        }
+        // Another thread prints, so that renewals continue while standard output is not read.
+        let (printer, own) = (self.context.printer, own.clone());
+        let printed = spawn_blocking(move || printer.print(&own));
         let cause = tokio::select! {
+            Ok(Err(failure)) = printed => {
+                return self.delete_key(participant).await.and(Err(failure));
+            }
             () = termination_signal() => match self.delete_key(participant).await? {
                 true => return Ok(()),
                 false => KEY_DELETED.to_owned(),
