@@ -4,7 +4,7 @@ use std::{ffi::OsString, io::Read, os::unix::ffi::OsStringExt, time::Duration};
 
 use bytes::Bytes;
 use clap::Args;
-use fated_client::Client;
+use fated_client::{Client, normalize_status};
 use fated_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
     range_request::{SortOrder, SortTarget},
@@ -210,7 +210,7 @@ impl Get {
 async fn range_stream(client: &Client, request: RangeRequest) -> Result<RangeResponse, Status> {
     let mut parts = client.server_streaming(request).await?;
     let mut merged = RangeResponse::default();
-    while let Some(part) = parts.message().await? {
+    while let Some(part) = parts.message().await.map_err(normalize_status)? {
         let part = part.range_response.unwrap_or_default().encode_to_vec();
         // Merging keeps the fields that a part lacks and appends lists.
         merged

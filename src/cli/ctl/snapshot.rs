@@ -9,7 +9,7 @@ use std::{
 
 use aws_lc_rs::digest::{self, SHA256};
 use clap::Subcommand;
-use fated_client::{Client, Login};
+use fated_client::{Client, Login, normalize_status};
 use fated_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse, StatusRequest};
 use futures_util::future::join_all;
 use tonic::{Status, Streaming};
@@ -150,7 +150,7 @@ async fn request_snapshot(
     let request = || async {
         let mut parts = client.server_streaming(SnapshotRequest {}).await?;
         // fated rejects a token only after the headers of the response.
-        Ok::<_, Status>((parts.message().await?, parts))
+        Ok::<_, Status>((parts.message().await.map_err(normalize_status)?, parts))
     };
     for _ in 0..LOGINS_MAX {
         let token = client.token_number();
@@ -207,7 +207,7 @@ pub(super) async fn save_with(
         if !next.version.is_empty() {
             version = next.version;
         }
-        received = parts.message().await?;
+        received = parts.message().await.map_err(normalize_status)?;
     }
     if let Some(bar) = bar {
         bar.finish_and_clear();
@@ -224,4 +224,52 @@ pub(super) async fn save_with(
     fs::rename(&part, path).map_err(|error| to_failure("rename", &error))?;
     sync_name(path)?;
     Ok(version)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use fated_client::ClientOptions;
+    use prost::Message;
+    use tokio::{
+        io::{AsyncReadExt, copy},
+        net::{TcpListener, TcpStream},
+    };
+
+    use super::*;
+    use crate::ctl::mock::with_server;
+
+    /// Method: a relay closes the connection in the middle of the first part.
+    #[tokio::test]
+    async fn a_lost_connection_is_reported_with_its_cause() {
+        let respond = |_: &str| {
+            let part = SnapshotResponse {
+                blob: vec![0_u8; 200_000].into(),
+                ..Default::default()
+            };
+            Ok(part.encode_to_vec())
+        };
+        let test = async |mut options: ClientOptions| {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let relay = listener.local_addr().unwrap().to_string();
+            let server = std::mem::replace(&mut options.endpoints[0], relay);
+            tokio::spawn(async move {
+                let (mut near, _) = listener.accept().await.unwrap();
+                let mut far = TcpStream::connect(server).await.unwrap();
+                let (mut from_client, mut to_client) = near.split();
+                let (from_server, mut to_server) = far.split();
+                let mut from_server = from_server.take(100_000);
+                tokio::select! {
+                    _ = copy(&mut from_client, &mut to_server) => {}
+                    _ = copy(&mut from_server, &mut to_client) => {}
+                }
+            });
+            let client = Client::connect_lazy(&options).unwrap();
+            let status = request_snapshot(&client).await.err().unwrap();
+            let text = status.message();
+            assert!(text.starts_with("error reading from server: "), "{text}");
+        };
+        with_server(Duration::ZERO, respond, test).await;
+    }
 }
