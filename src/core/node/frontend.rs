@@ -195,7 +195,10 @@ impl Frontend {
                 }
             }
             FrontendInput::LinkChanged { peer } => self.on_link_changed(peer, cx),
-            FrontendInput::SnapshotAccepted => self.proposer.on_snapshot(),
+            FrontendInput::SnapshotAccepted => {
+                self.proposer.on_snapshot();
+                self.publication.repeat(&mut self.proposer, cx);
+            }
             FrontendInput::Corrupt => self.on_corrupt(cx),
             FrontendInput::Terminate => self.on_terminate(cx),
             FrontendInput::Published => self.on_published(cx),

@@ -34,7 +34,7 @@ struct PublicationAttempts {
     /// Request ids of all attempts. If a commit takes long, an earlier attempt may be applied
     /// first.
     requests: Vec<RequestId>,
-    /// Number of attempts with the current leader.
+    /// Number of attempts since the last new leader or snapshot.
     count: u32,
     retry_at: Instant,
 }
@@ -69,14 +69,19 @@ impl Publication {
         }
     }
 
-    /// Publishes again under a new leader, because the earlier proposal may be lost. Resets the
-    /// retry interval, since the delay of the earlier leader is irrelevant.
+    /// Starts or repeats the publication under a new leader.
     pub fn on_new_leader(&mut self, proposer: &mut Proposer, cx: &mut Context<'_, Mail>) {
+        self.repeat(proposer, cx);
+        self.maybe_start(proposer, cx);
+    }
+
+    /// Repeats a publication in progress, because its proposals may be lost with a leader, or be
+    /// part of a snapshot, which reports no results. Resets the retry interval, since the delay so
+    /// far is irrelevant.
+    pub fn repeat(&mut self, proposer: &mut Proposer, cx: &mut Context<'_, Mail>) {
         if let Some(attempts) = &mut self.in_flight {
             attempts.count = 0;
             self.propose(proposer, cx);
-        } else {
-            self.maybe_start(proposer, cx);
         }
     }
 

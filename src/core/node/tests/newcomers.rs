@@ -142,6 +142,22 @@ fn a_late_member_serves_no_empty_store() {
     assert_eq!(seen[0].kv.as_ref().unwrap().value, "new");
 }
 
+/// Goal: a member does not wait for the retry of a publication that is part of its snapshot.
+/// Method: its log stalls, which delays its request for the snapshot, but not its proposal.
+#[test]
+fn a_member_publishes_again_after_a_snapshot() {
+    let mut world = TestCluster::new(1, members::quick());
+    world.run_until("ready", TestCluster::all_ready);
+    let learner = world.join(0, true);
+    let joined_at = world.now;
+    let stall_end = joined_at + 3 * SECOND / 10;
+    world
+        .stalled_until
+        .insert((learner, IoQueue::Wal), stall_end);
+    world.run_until("the learner is ready", TestCluster::all_ready);
+    assert!(world.now - joined_at < SECOND);
+}
+
 /// Goal: a member that has served shows its data without a quorum, even if only its log has them.
 #[test]
 fn a_member_serves_the_data_of_its_log() {
