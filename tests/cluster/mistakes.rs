@@ -528,15 +528,47 @@ fn a_second_cluster_with_the_same_id_does_not_start() {
     second.wait_log("a separate cluster", TIMEOUT);
 
     cluster.members[0].kill();
+    restore_each_as_single(&mut cluster, &file);
+    cluster.members[0].start();
+    assert_exits(&mut cluster.members[1], "a separate cluster");
+}
+
+/// Restores the directory of each member with the same flags, which name only one member.
+fn restore_each_as_single(cluster: &mut Cluster, file: &Path) {
     let mut single = cluster.joining_member().plan().clone();
     single.initial_cluster = format!("{}={}", single.name, single.peer_url());
     for member in &cluster.members {
         single.data_dir = member.plan().data_dir.clone();
         fs::remove_dir_all(&single.data_dir).unwrap();
-        assert!(restore(&file, &single, &[]).status.success());
+        assert!(restore(file, &single, &[]).status.success());
     }
-    cluster.members[0].start();
-    assert_exits(&mut cluster.members[1], "a separate cluster");
+}
+
+/// Goal: single members with one cluster id detect each other although none replies during its
+/// boot.
+#[test]
+fn of_clusters_with_the_same_id_that_start_together_only_one_serves() {
+    let mut cluster = Cluster::builder(3).start();
+    let file = cluster.members[0].plan().data_dir.with_extension("db");
+    save(&cluster.members[0].client(), &file);
+    cluster.kill_all();
+    restore_each_as_single(&mut cluster, &file);
+    cluster.members.iter_mut().for_each(Server::spawn);
+    crate::support::eventually("two members exit", || {
+        let mut running = 0;
+        for member in &mut cluster.members {
+            running += usize::from(member.is_running());
+        }
+        (running == 1).then_some(())
+    });
+    for member in &mut cluster.members {
+        match member.is_running() {
+            true => member.wait_ready(),
+            false => {
+                member.wait_log("a separate cluster", TIMEOUT);
+            }
+        }
+    }
 }
 
 /// Goal: a single member does not miss a separate cluster that replies late. Method: a listener

@@ -74,34 +74,39 @@ pub(crate) fn fetch(
     access: PeerAccess<'_>,
     timeout: Duration,
 ) -> Result<Vec<RunningCluster>, String> {
-    let responses: Vec<Result<RunningCluster, String>> = thread::scope(|scope| {
-        let threads = urls.iter().map(|url| {
-            thread::Builder::new().spawn_scoped(scope, move || inquire(url, access, timeout))
-        });
-        let threads: Vec<_> = threads.collect();
-        let responses = threads.into_iter().zip(urls);
-        let responses = responses.map(|(thread, url)| {
-            let response = match thread {
-                Ok(thread) => thread.join().expect("the request thread does not panic"),
-                // An error would make a running member count as unreachable.
-                Err(_) => inquire(url, access, timeout),
-            };
-            let response = response.map(|(running, _)| running);
-            response.map_err(|reason| format!("{url}: {reason}"))
-        });
-        responses.collect()
-    });
+    let responses = inquire_all(urls, |url| inquire(url, access, timeout));
     let (mut reports, mut reasons) = (Vec::new(), Vec::new());
-    for response in responses {
+    for (response, url) in responses.into_iter().zip(urls) {
         match response {
-            Ok(running) => reports.push(running),
-            Err(reason) => reasons.push(reason),
+            Ok((running, _)) => reports.push(running),
+            Err(reason) => reasons.push(format!("{url}: {reason}")),
         }
     }
     match reports.is_empty() {
         true => Err(reasons.join("; ")),
         false => Ok(reports),
     }
+}
+
+/// Runs `inquiry` for all URLs concurrently. Returns the results in the order of the URLs.
+pub(super) fn inquire_all(
+    urls: &[String],
+    inquiry: impl Fn(&str) -> InquiryResult + Sync,
+) -> Vec<InquiryResult> {
+    let inquiry = &inquiry;
+    thread::scope(|scope| {
+        let threads = urls
+            .iter()
+            .map(|url| thread::Builder::new().spawn_scoped(scope, move || inquiry(url)));
+        let threads: Vec<_> = threads.collect();
+        let threads = threads.into_iter().zip(urls);
+        let results = threads.map(|(thread, url)| match thread {
+            Ok(thread) => thread.join().expect("the request thread does not panic"),
+            // An error would make a running member count as unreachable.
+            Err(_) => inquiry(url),
+        });
+        results.collect()
+    })
 }
 
 /// The report of a member with its id, or the reason why there is none.

@@ -252,16 +252,29 @@ pub(super) fn reject_split(
     }
     let advertised = Vec::from_iter(config.advertise_peer.iter().map(ToString::to_string));
     let initial = parse_initial_cluster(&config.initial_cluster).unwrap_or_default();
-    let urls = initial.values().flatten();
-    for url in urls.filter(|url| !advertised.contains(url)) {
+    let own_urls = initial.get(&node.name).cloned().unwrap_or_default();
+    let inquire = |url: &str| {
         // No later check finds the split, so a busy member gets more time. An own URL in another
         // spelling leads to this process, which does not reply during its boot.
-        let reply_timeout = match initial.get(&node.name).is_some_and(|own| own.contains(url)) {
+        let reply_timeout = match own_urls.iter().any(|own| own == url) {
             true => INITIAL_TIMEOUT,
             false => JOIN_TIMEOUT,
         };
-        let reply =
-            cluster_info::inquire_with_timeouts(url, access, INITIAL_TIMEOUT, reply_timeout);
+        cluster_info::inquire_with_timeouts(url, access, INITIAL_TIMEOUT, reply_timeout)
+    };
+    // Members that start together all miss the replies of the first round. The one whose name sorts
+    // first then completes its start, and replies to the second round of the others.
+    let earlier = initial.iter().filter(|(name, _)| **name < node.name);
+    let rounds = [
+        Vec::from_iter(initial.values().flatten().cloned()),
+        Vec::from_iter(earlier.flat_map(|(_, urls)| urls.clone())),
+    ];
+    let replies = rounds.into_iter().flat_map(|mut urls| {
+        urls.retain(|url| !advertised.contains(url));
+        let replies = cluster_info::inquire_all(&urls, inquire);
+        urls.into_iter().zip(replies)
+    });
+    for (url, reply) in replies {
         let Ok((running, id)) = reply else {
             continue;
         };
