@@ -571,8 +571,8 @@ fn of_clusters_with_the_same_id_that_start_together_only_one_serves() {
     }
 }
 
-/// Goal: a single member does not miss a separate cluster that replies late. Method: a listener
-/// never replies, so the start must last for the whole timeout of 3 s.
+/// Goal: a single member does not miss a separate cluster that replies late, and reports that it
+/// remains alone. Method: a listener never replies, so the start must last for the timeout of 3 s.
 #[test]
 fn a_single_member_waits_for_the_reply_of_another_initial_member() {
     let mut member = Server::single(&[]);
@@ -583,6 +583,7 @@ fn a_single_member_waits_for_the_reply_of_another_initial_member() {
     let start = Instant::now();
     member.start();
     assert!(start.elapsed().as_secs() >= 2);
+    member.wait_log("--initial-cluster has no effect", TIMEOUT);
 }
 
 /// Goal: an empty member at the earlier address of another one does not keep the id of that one,

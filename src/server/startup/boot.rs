@@ -260,7 +260,7 @@ fn identify_member(
         duplicates::reject_copy(config, &cluster, &node_config, access)?;
         duplicates::reject_split(config, &cluster, &node_config, access)?;
         duplicates::check_force(config, &cluster, &node_config, access)?;
-        warn_of_cluster_flags(config, &cluster, &node_config, log);
+        warn_of_cluster_flags(config, &cluster, &node_config, log)?;
     } else if config.node.force_new_cluster {
         duplicates::record_unused_force(&config.data_dir, node_config.member, log)?;
     }
@@ -273,18 +273,31 @@ fn identify_member(
     }))
 }
 
-/// Logs a warning if a member with data is forced, or has `--join` and no other member.
-fn warn_of_cluster_flags(config: &ServerConfig, cluster: &Cluster, node: &NodeConfig, log: &Log) {
+/// Logs a warning if a member with data is forced, or is alone although its flags name others.
+fn warn_of_cluster_flags(
+    config: &ServerConfig,
+    cluster: &Cluster,
+    node: &NodeConfig,
+    log: &Log,
+) -> Result<(), Fault> {
     if config.node.force_new_cluster {
         log.warn("forcing restart member", &ids(node));
     }
-    let has_join = !config.join.is_empty() && !config.join_options.is_fallback;
-    if has_join && cluster.members().map(|it| it.id).eq([node.member]) {
+    if !cluster.members().map(|it| it.id).eq([node.member]) {
+        return Ok(());
+    }
+    if !config.join.is_empty() && !config.join_options.is_fallback {
         let message = "--join has no effect, because the data directory holds a cluster with only \
                        this member; to join another cluster, stop this member and move its data \
                        away";
         log.warn(message, &ids(node));
+    } else if node.initial_members.len() > 1 && !duplicates::was_forced(&config.data_dir)? {
+        let message = "--initial-cluster has no effect, because the data directory holds a cluster \
+                       with only this member; the other members in that flag do not receive its \
+                       writes until they join this cluster";
+        log.warn(message, &ids(node));
     }
+    Ok(())
 }
 
 fn is_restored(view: &View<Store>) -> Result<bool, Fault> {
