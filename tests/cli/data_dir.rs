@@ -264,7 +264,7 @@ fn a_log_that_was_left_behind_is_rejected() {
     for (copy_end, blank, error) in [
         (first, first + 64..last, "the two logs cannot be compared"),
         (first, last + 64..log.len(), "the newest log of this member"),
-        (last, last + 64..log.len(), "the newest log of this member"),
+        (last, last + 64..log.len(), "move the remaining ones"),
     ] {
         fs::write(&left, without(copy_end..log.len())).unwrap();
         fs::write(&segment, without(blank)).unwrap();

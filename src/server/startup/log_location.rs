@@ -61,9 +61,10 @@ pub(super) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     }
     if is_older(&current, &earlier) {
         return Err(Fault::State(format!(
-            "the newest log of this member is in {}, not in {}; start with the earlier --wal-dir, \
-             or move that log to the new directory in place of the segments there. To discard \
-             its newer writes on purpose, rename the earlier directory",
+            "the newest log of this member is in {}, not in {}; if a move of the log was \
+             interrupted, keep the segments in both directories and move the remaining ones. \
+             Otherwise start with the earlier --wal-dir, or move the older copy away and that log \
+             into its place. To discard its newer writes on purpose, rename the earlier directory",
             earlier_dir.display(),
             wal_dir.display()
         )));
