@@ -175,7 +175,7 @@ async fn keep_alive(context: &CommandContext, id: i64, once: bool) -> Result<(),
         let _ = sender.try_send(renewed);
     };
     tokio::select! {
-        expired = renew_until_expired(&client, id, enqueue) => expired?,
+        expired = renew_until_expired(&client, id, None, enqueue) => expired?,
         failed = &mut printed => return failed.map_err(Failure::error)?,
     }
     printed.await.map_err(Failure::error)??;
@@ -224,15 +224,17 @@ async fn renew_with_failover(
 }
 
 /// Renews a lease three times per TTL until the cluster reports that it no longer exists. Returns
-/// an error if the lease may have expired because no renewal succeeded within its TTL.
+/// an error if the lease may have expired because no renewal succeeded within its TTL. `granted` is
+/// the TTL of a lease that has just been granted.
 pub async fn renew_until_expired(
     client: &Client,
     id: i64,
+    granted: Option<Duration>,
     mut renewed: impl FnMut(LeaseKeepAliveResponse),
 ) -> Result<(), Failure> {
-    let mut lifetime = FIRST_RENEWAL_TIMEOUT;
+    let mut lifetime = granted.unwrap_or(FIRST_RENEWAL_TIMEOUT);
     let mut last_renewal = tokio::time::Instant::now();
-    let (mut outage, mut is_first) = (client.outage_report(), true);
+    let (mut outage, mut is_first) = (client.outage_report(), granted.is_none());
     loop {
         let rest = lifetime.saturating_sub(last_renewal.elapsed());
         // The lease is renewed before the response arrives, so its TTL counts from the request.
@@ -279,4 +281,22 @@ fn is_permanent(status: &Status) -> bool {
             | Code::InvalidArgument
             | Code::Unimplemented
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ctl::mock::with_server;
+
+    /// Goal: the holder of a lock notices its loss even if no renewal has ever succeeded.
+    #[tokio::test]
+    async fn a_new_lease_is_lost_after_its_ttl() {
+        let test = async |options| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let renewal = renew_until_expired(&client, 7, Some(Duration::from_secs(1)), |_| ());
+            let reason = renewal.await.unwrap_err().reason();
+            assert!(reason.contains("was not renewed for 1s"), "{reason}");
+        };
+        with_server(2 * FIRST_RENEWAL_TIMEOUT, |_| Ok(Vec::new()), test).await;
+    }
 }

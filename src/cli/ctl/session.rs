@@ -71,10 +71,11 @@ impl Session {
     async fn new(context: &CommandContext, ttl: i64) -> Result<Self, Failure> {
         let client = context.connect().await?.wait_for_ready();
         let ttl = if ttl > 0 { ttl } else { DEFAULT_TTL };
-        let lease = lease::grant(context, &client, ttl).await?.id;
-        let own = client.clone();
+        let granted = lease::grant(context, &client, ttl).await?;
+        let (own, lease) = (client.clone(), granted.id);
+        let ttl = Some(Duration::from_secs(granted.ttl.unsigned_abs()));
         let renewal =
-            tokio::spawn(async move { lease::renew_until_expired(&own, lease, |_| ()).await });
+            tokio::spawn(async move { lease::renew_until_expired(&own, lease, ttl, |_| ()).await });
         Ok(Self {
             context: context.clone(),
             client,
