@@ -52,21 +52,7 @@ pub fn request(request: &Request) -> Option<h::Request> {
 
 /// Returns the range request that reads the keys of one chunk of a RangeStream.
 pub fn chunk_request(chunk: &RangeChunk) -> rpc::RangeRequest {
-    let mut range = chunk.request.clone();
-    range.set_sort_order(rpc::range_request::SortOrder::None);
-    range.set_sort_target(rpc::range_request::SortTarget::Key);
-    if range.count_only {
-        return range;
-    }
-    if let Some(after) = &chunk.after {
-        range.key = successor(after);
-    }
-    let keys_max = i64::try_from(chunk.keys_max.max(1)).unwrap_or(i64::MAX);
-    range.limit = match range.limit {
-        ..=0 => keys_max,
-        limit => limit.min(keys_max),
-    };
-    range
+    chunk.range_request()
 }
 
 /// Turns one of several chunks into a complete read of the keys that it covers, because the `count`
