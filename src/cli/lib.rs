@@ -14,6 +14,7 @@ mod go;
 mod input;
 mod progress;
 pub mod proxy;
+mod signals;
 mod subcommands;
 mod table;
 pub mod utl;

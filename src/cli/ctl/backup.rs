@@ -20,12 +20,12 @@ use super::{
     CommandContext,
     print::print_line,
     retry::RetryFlag,
-    session::termination_signal,
     snapshot::{connect_to_current_member, reject_corrupt, save_with},
 };
 use crate::{
     failure::Failure,
     flags::duration,
+    signals::termination_signal,
     utl::{backup::KeyFlag, file::sync_name, status},
 };
 

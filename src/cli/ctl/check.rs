@@ -20,11 +20,8 @@ use tokio::{
     time::{MissedTickBehavior, interval, timeout},
 };
 
-use super::{
-    CommandContext, metrics::MetricsPage, print::print_line, range::with_prefix,
-    session::termination_signal,
-};
-use crate::{failure::Failure, go, progress};
+use super::{CommandContext, metrics::MetricsPage, print::print_line, range::with_prefix};
+use crate::{failure::Failure, go, progress, signals::termination_signal};
 
 const PERF_TIME: Duration = Duration::from_secs(60);
 const PERF_KEY_BYTES: usize = 256;

@@ -41,7 +41,12 @@ use super::{
     range::prefix_end,
     resumable_watch::{OTHER_CLUSTER_REASON, ResumableWatch, SET_BACK_REASON},
 };
-use crate::{failure::Failure, flags::number, go, output};
+use crate::{
+    failure::Failure,
+    flags::number,
+    go, output,
+    signals::{listen_for_hangup, termination_signal},
+};
 
 const DEFAULT_TTL: i64 = 60;
 /// Pause before a participant reads its key again after an error or a cancelled watch.
@@ -278,14 +283,6 @@ async fn forward_signals(send: impl Fn(Signal)) -> Infallible {
     std::future::pending().await
 }
 
-/// Installs a handler for SIGHUP. Returns `None` if the signal is ignored, as under `nohup`.
-pub(super) fn listen_for_hangup() -> io::Result<Option<SignalListener>> {
-    match fated_platform::is_hangup_ignored() {
-        true => Ok(None),
-        false => signal(SignalKind::hangup()).map(Some),
-    }
-}
-
 impl ParticipantKey {
     /// Returns true if the response contains this key, and not a later one of the same name.
     fn is_in(&self, response: &RangeResponse) -> bool {
@@ -391,18 +388,6 @@ fn created_at(key: Bytes, revision: i64) -> Compare {
         key,
         target_union: Some(TargetUnion::CreateRevision(revision)),
         ..Default::default()
-    }
-}
-
-/// Returns when this process receives SIGINT or SIGTERM.
-pub async fn termination_signal() {
-    let interrupt = signal(SignalKind::interrupt());
-    let terminate = signal(SignalKind::terminate());
-    if let (Ok(mut interrupt), Ok(mut terminate)) = (interrupt, terminate) {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
     }
 }
 

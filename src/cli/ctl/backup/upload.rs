@@ -25,10 +25,7 @@ use fated_lmdb::{Lmdb, LmdbSnapshot};
 use fated_objects::BackupStore;
 use fated_proto::etcdserverpb::ResponseHeader;
 use fated_server::host::clock::Clock;
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    sync::{Notify, watch},
-};
+use tokio::sync::{Notify, watch};
 
 use super::changes::{ChangeFeed, current_header};
 use crate::{
@@ -37,6 +34,7 @@ use crate::{
         snapshot::{reject_corrupt, save},
     },
     failure::Failure,
+    signals::listen_for_termination,
     utl::{file, restore::import_file},
 };
 
@@ -76,14 +74,7 @@ fn warn_of_retention(_: &&ClientHost, error: BackupError) {
 /// Passes a signal to the running attempt of [`upload_continuously`]. Returns an error if none is
 /// running, or if it does not end in time.
 pub(super) async fn stop_on_signal(stop: &watch::Sender<()>) -> Result<(), Failure> {
-    let (mut interrupt, mut terminate) = (
-        signal(SignalKind::interrupt())?,
-        signal(SignalKind::terminate())?,
-    );
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
+    listen_for_termination()?.await;
     stop.send_replace(());
     let _ = tokio::time::timeout(FLUSH_TIME_MAX, stop.closed()).await;
     Err(Failure::interrupted(INCOMPLETE_TEXT))

@@ -29,10 +29,7 @@ use fated_proto::etcdserverpb::{
     alarm_request::AlarmAction,
 };
 use indicatif::ProgressBar;
-use tokio::{
-    io::{AsyncBufReadExt, BufReader},
-    signal::unix::{SignalKind, signal},
-};
+use tokio::io::{AsyncBufReadExt, BufReader};
 
 use self::{
     leases::LeaseMirror,
@@ -45,7 +42,11 @@ use super::{
     CommandContext, endpoint::reject_namespace, global::Global, mirror::DestinationFlags,
     print::print_line, snapshot,
 };
-use crate::{failure::Failure, progress};
+use crate::{
+    failure::Failure,
+    progress,
+    signals::{listen_for_hangup, listen_for_termination},
+};
 
 /// Pause between attempts to connect to the new cluster, and interval of progress updates.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -89,13 +90,11 @@ fn cutover_timeout(trial_time: Duration) -> Duration {
 
 /// Installs the handlers, and returns a future that waits for a signal to end the command.
 fn interruption() -> io::Result<impl Future<Output = ()>> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let hangup = super::session::listen_for_hangup()?;
+    let termination = listen_for_termination()?;
+    let hangup = listen_for_hangup()?;
     Ok(async move {
         tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
+            () = termination => {}
             Some(()) = async { hangup?.recv().await } => {}
         }
     })

@@ -12,14 +12,11 @@ mod terminal;
 #[cfg(test)]
 mod tests;
 
-use std::{io::IsTerminal, time::Duration};
+use std::{io::IsTerminal, pin::pin, time::Duration};
 
 use bytes::Bytes;
 use clap::Args;
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    sync::watch,
-};
+use tokio::sync::watch;
 
 use self::{
     keyspace::KeyspaceSampler,
@@ -31,6 +28,7 @@ use super::{CommandContext, print::write_stdout};
 use crate::{
     failure::Failure,
     flags::{duration, number},
+    signals::listen_for_termination,
 };
 
 /// Number of prefixes in output without a terminal.
@@ -106,8 +104,7 @@ impl Top {
         members: MemberSampler,
         keyspace: KeyspaceSampler,
     ) -> Result<(), Failure> {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut termination = pin!(listen_for_termination()?);
         let (prefix, selected_prefix) = watch::channel(screen.prefix().clone());
         screen.set_members(members.latest());
         let mut member_samples = members.spawn(self.interval.max(INTERVAL_MIN));
@@ -126,8 +123,7 @@ impl Top {
                     TerminalInput::Resize => {}
                     TerminalInput::Action(action) => screen.on_action(action),
                 },
-                _ = terminate.recv() => return Ok(()),
-                _ = interrupt.recv() => return Ok(()),
+                () = &mut termination => return Ok(()),
             }
             if *prefix.borrow() != screen.prefix() {
                 prefix.send_replace(screen.prefix().clone());

@@ -21,17 +21,14 @@ use fated_server::{
     },
     config::ETCD_VERSION,
 };
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    sync::{
-        mpsc::{UnboundedReceiver, unbounded_channel},
-        watch,
-    },
+use tokio::sync::{
+    mpsc::{UnboundedReceiver, unbounded_channel},
+    watch,
 };
 
 use self::{relay::RecordingRelay, tasks::RelayTargets};
 use super::upstream::MemberPool;
-use crate::failure::Failure;
+use crate::{failure::Failure, signals::listen_for_termination};
 
 /// Proxy that forwards every call unchanged and records it.
 pub(crate) struct RecordingProxy {
@@ -78,13 +75,11 @@ impl RecordingProxy {
         }
         handle.set_upstream(Arc::clone(&members) as _);
         let (terminate, signals) = unbounded_channel();
-        for kind in [SignalKind::interrupt(), SignalKind::terminate()] {
-            let (mut received, terminate) = (signal(kind)?, terminate.clone());
-            tokio::spawn(async move {
-                received.recv().await;
-                let _ = terminate.send(Event::Signal(Signal::Terminate));
-            });
-        }
+        let termination = listen_for_termination()?;
+        tokio::spawn(async move {
+            termination.await;
+            let _ = terminate.send(Event::Signal(Signal::Terminate));
+        });
         let proxy_url = format!("http://{}", listener.local_addr()?);
         let targets = RelayTargets {
             members,
