@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use fated_client::Client;
+use fated_client::{Client, UnaryCall};
 use fated_proto::{
     authpb::{Permission, UserAddOptions, permission::Type},
     etcdserverpb::{
@@ -198,6 +198,19 @@ fn new_password(user: &str, interactive: bool) -> Result<String, Failure> {
         .to_owned())
 }
 
+/// Connects, changes a user or role, and prints the response. The simple format shows only `line`.
+async fn send_change<Q: UnaryCall>(
+    context: &CommandContext,
+    request: Q,
+    response_name: &'static str,
+    line: String,
+) -> Result<(), Failure> {
+    let client = context.connect().await?;
+    let response = client.call(request).await?;
+    let output = Confirmation::with_header(response_name, response, line);
+    context.printer.print(&output)
+}
+
 impl User {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         match self {
@@ -207,15 +220,9 @@ impl User {
                     name,
                     "user delete command requires user name as its argument",
                 )?;
-                let client = context.connect().await?;
                 let request = AuthUserDeleteRequest { name: name.clone() };
-                let response = client.call(request).await?;
                 let line = format!("User {name} deleted");
-                context.printer.print(&Confirmation::with_header(
-                    "AuthUserDeleteResponse",
-                    response,
-                    line,
-                ))
+                send_change(context, request, "AuthUserDeleteResponse", line).await
             }
             Self::Get { name, detail } => {
                 let user =
@@ -239,41 +246,27 @@ impl User {
                     "user passwd command requires user name as its argument",
                 )?;
                 let password = new_password(&name, interactive)?;
-                let client = context.connect().await?;
                 let request = AuthUserChangePasswordRequest {
                     name,
                     password,
                     ..Default::default()
                 };
-                let response = client.call(request).await?;
-                let (name, line) = ("AuthUserChangePasswordResponse", "Password updated");
-                context
-                    .printer
-                    .print(&Confirmation::with_header(name, response, line.to_owned()))
+                let line = "Password updated".to_owned();
+                send_change(context, request, "AuthUserChangePasswordResponse", line).await
             }
             Self::GrantRole { words } => {
                 let usage = "user grant command requires user name and role name as its argument";
                 let (user, role) = two_arguments(words, usage)?;
                 let line = format!("Role {role} is granted to user {user}");
-                let client = context.connect().await?;
                 let request = AuthUserGrantRoleRequest { user, role };
-                let response = client.call(request).await?;
-                let name = "AuthUserGrantRoleResponse";
-                context
-                    .printer
-                    .print(&Confirmation::with_header(name, response, line))
+                send_change(context, request, "AuthUserGrantRoleResponse", line).await
             }
             Self::RevokeRole { words } => {
                 let usage = "user revoke-role requires user name and role name as its argument";
                 let (name, role) = two_arguments(words, usage)?;
                 let line = format!("Role {role} is revoked from user {name}");
-                let client = context.connect().await?;
                 let request = AuthUserRevokeRoleRequest { name, role };
-                let response = client.call(request).await?;
-                let name = "AuthUserRevokeRoleResponse";
-                context
-                    .printer
-                    .print(&Confirmation::with_header(name, response, line))
+                send_change(context, request, "AuthUserRevokeRoleResponse", line).await
             }
         }
     }
@@ -312,7 +305,6 @@ impl UserAdd {
                 (word, password)
             }
         };
-        let client = context.connect().await?;
         let request = AuthUserAddRequest {
             name: name.clone(),
             password,
@@ -321,13 +313,8 @@ impl UserAdd {
             }),
             ..Default::default()
         };
-        let response = client.call(request).await?;
         let line = format!("User {name} created");
-        context.printer.print(&Confirmation::with_header(
-            "AuthUserAddResponse",
-            response,
-            line,
-        ))
+        send_change(context, request, "AuthUserAddResponse", line).await
     }
 }
 
@@ -409,15 +396,10 @@ impl RangeFlags {
 }
 
 fn permission(text: &str) -> Result<Type, Failure> {
-    match &*text.to_uppercase() {
-        "READ" => Ok(Type::Read),
-        "WRITE" => Ok(Type::Write),
-        "READWRITE" => Ok(Type::Readwrite),
-        _ => {
-            let text = format!("invalid permission type: {text}");
-            Err(Failure::arguments(text).with_advice("it is read, write or readwrite"))
-        }
-    }
+    Type::from_str_name(&text.to_uppercase()).ok_or_else(|| {
+        let text = format!("invalid permission type: {text}");
+        Failure::arguments(text).with_advice("it is read, write or readwrite")
+    })
 }
 
 impl Role {
@@ -427,14 +409,8 @@ impl Role {
                 let name =
                     one_argument(role, "role add command requires role name as its argument")?;
                 let line = format!("Role {name} created");
-                let client = context.connect().await?;
                 let request = AuthRoleAddRequest { name };
-                let response = client.call(request).await?;
-                context.printer.print(&Confirmation::with_header(
-                    "AuthRoleAddResponse",
-                    response,
-                    line,
-                ))
+                send_change(context, request, "AuthRoleAddResponse", line).await
             }
             Self::Delete { role } => {
                 let role = one_argument(
@@ -442,14 +418,8 @@ impl Role {
                     "role delete command requires role name as its argument",
                 )?;
                 let line = format!("Role {role} deleted");
-                let client = context.connect().await?;
                 let request = AuthRoleDeleteRequest { role };
-                let response = client.call(request).await?;
-                context.printer.print(&Confirmation::with_header(
-                    "AuthRoleDeleteResponse",
-                    response,
-                    line,
-                ))
+                send_change(context, request, "AuthRoleDeleteResponse", line).await
             }
             Self::Get { role } => {
                 let role =
@@ -491,7 +461,6 @@ impl Grant {
         let (key, range_end) = self.range_flags.key_range(keys)?;
         let name = role.to_string_lossy().into_owned();
         let line = format!("Role {name} updated");
-        let client = context.connect().await?;
         let perm = Permission {
             perm_type: kind.into(),
             key,
@@ -501,11 +470,7 @@ impl Grant {
             name,
             perm: Some(perm),
         };
-        let response = client.call(request).await?;
-        let name = "AuthRoleGrantPermissionResponse";
-        context
-            .printer
-            .print(&Confirmation::with_header(name, response, line))
+        send_change(context, request, "AuthRoleGrantPermissionResponse", line).await
     }
 }
 
@@ -532,17 +497,12 @@ impl Revoke {
                 format!("Permission of range [{key_text}, {end}) is revoked from role {role}")
             }
         };
-        let client = context.connect().await?;
         let request = AuthRoleRevokePermissionRequest {
             role,
             key,
             range_end,
         };
-        let response = client.call(request).await?;
-        let name = "AuthRoleRevokePermissionResponse";
-        context
-            .printer
-            .print(&Confirmation::with_header(name, response, line))
+        send_change(context, request, "AuthRoleRevokePermissionResponse", line).await
     }
 }
 
