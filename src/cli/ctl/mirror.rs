@@ -29,7 +29,7 @@ use super::{
     endpoint::{lists_proxies, reject_namespace},
     global::Global,
     print::print_line,
-    range::with_prefix,
+    range::{count_request, next_page, with_prefix},
     resumable_watch::ResumableWatch,
 };
 use crate::{failure::Failure, flags::number};
@@ -198,16 +198,14 @@ impl MakeMirror {
             self.warn_of_future_revision(from, first.clone()).await;
         }
         let mut cluster = None;
-        let mut next = (revision == 0).then(|| first.clone());
-        while let Some(key) = next.take() {
-            let request = RangeRequest {
-                key,
-                range_end: end.clone(),
-                limit: PAGE_KEYS_MAX,
-                revision,
-                ..Default::default()
-            };
-            let page = from.call(request).await?;
+        let mut next = (revision == 0).then(|| RangeRequest {
+            key: first.clone(),
+            range_end: end.clone(),
+            limit: PAGE_KEYS_MAX,
+            ..Default::default()
+        });
+        while let Some(request) = next {
+            let page = from.call(request.clone()).await?;
             cluster = page
                 .header
                 .map(|header| header.cluster_id)
@@ -215,9 +213,7 @@ impl MakeMirror {
             if revision == 0 {
                 revision = page.header.map_or(0, |header| header.revision);
             }
-            if let Some(last) = page.kvs.last().filter(|_| page.more) {
-                next = Some([&last.key[..], b"\0"].concat().into());
-            }
+            next = next_page(request, &page);
             for found in page.kvs {
                 let request = PutRequest {
                     key: self.destination_key(&found.key),
@@ -243,12 +239,7 @@ impl MakeMirror {
     /// Prints a warning if `--rev` skips changes that the source has not made yet. A failed read is
     /// ignored, because the watch retries or reports its cause.
     async fn warn_of_future_revision(&self, from: &Client, key: Bytes) {
-        let request = RangeRequest {
-            key,
-            count_only: true,
-            ..Default::default()
-        };
-        if let Ok(response) = from.call(request).await
+        if let Ok(response) = from.call(count_request(key)).await
             && let Some(header) = response.header
             && header.revision < self.rev - 1
         {

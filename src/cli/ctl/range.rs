@@ -1,6 +1,7 @@
-//! Ranges of keys that the flags `--prefix` and `--from-key` select.
+//! Ranges of keys that the flags `--prefix` and `--from-key` select, and requests that read them.
 
 use bytes::Bytes;
+use fated_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 /// End of a range without an upper bound.
 const OPEN_END: &[u8] = b"\0";
@@ -35,6 +36,30 @@ pub fn from_key(key: Bytes) -> (Bytes, Bytes) {
         key
     };
     (key, Bytes::from_static(OPEN_END))
+}
+
+/// Returns a linearizable read of a key whose response has only the header and the count.
+pub fn count_request(key: Bytes) -> RangeRequest {
+    RangeRequest {
+        key,
+        count_only: true,
+        ..Default::default()
+    }
+}
+
+/// Returns the request for the keys after a page, or `None` after the last page. All pages are read
+/// at the revision of the first.
+pub fn next_page(request: RangeRequest, page: &RangeResponse) -> Option<RangeRequest> {
+    let last = page.kvs.last().filter(|_| page.more)?;
+    let revision = match request.revision {
+        0 => page.header.map_or(0, |header| header.revision),
+        pinned => pinned,
+    };
+    Some(RangeRequest {
+        key: [&last.key[..], b"\0"].concat().into(),
+        revision,
+        ..request
+    })
 }
 
 #[cfg(test)]

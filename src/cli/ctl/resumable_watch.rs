@@ -11,13 +11,15 @@ use std::time::Duration;
 use fated_client::{Client, DialError, OutageReport, normalize_status};
 use fated_core::kernel::WatchId;
 use fated_proto::etcdserverpb::{
-    RangeRequest, ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest,
-    WatchResponse, watch_request::RequestUnion,
+    ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    watch_request::RequestUnion,
 };
 use futures_util::stream::{BoxStream, unfold};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
+
+use super::range::count_request;
 
 /// Pause before a lost watch is requested again. Each further failure extends it by the same time.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -192,11 +194,7 @@ impl ResumableWatch {
             return None;
         }
         // The member may only lag behind, so a linearizable read must confirm the revision.
-        let request = RangeRequest {
-            key: self.create.key.clone(),
-            count_only: true,
-            ..Default::default()
-        };
+        let request = count_request(self.create.key.clone());
         let read = tokio::time::timeout(CONFIRM_TIME_MAX, self.client.call(request)).await;
         let revision = read.ok()?.ok()?.header?.revision;
         (revision < self.highest_revision).then_some(SET_BACK_REASON)

@@ -16,8 +16,7 @@ use fated_core::{
 };
 use fated_proto::{
     etcdserverpb::{
-        LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader,
-        WatchCreateRequest,
+        LeaseLeasesRequest, LeaseTimeToLiveRequest, ResponseHeader, WatchCreateRequest,
     },
     fated::record::EtcdLease,
     mvccpb::{Event, KeyValue, event::EventType},
@@ -31,6 +30,7 @@ use tonic::Status;
 use crate::{
     ctl::{
         endpoint::reject_namespace,
+        range::count_request,
         resumable_watch::{ResumableWatch, cancel_reason},
     },
     failure::Failure,
@@ -52,11 +52,7 @@ type WallClock = fn() -> WallTime;
 
 /// Returns the header of a linearizable read.
 pub(super) async fn current_header(client: &Client) -> Result<ResponseHeader, Status> {
-    let request = RangeRequest {
-        key: b"\0"[..].into(),
-        count_only: true,
-        ..Default::default()
-    };
+    let request = count_request("\0".into());
     Ok(client.call(request).await?.header.unwrap_or_default())
 }
 

@@ -10,7 +10,10 @@ use fated_core::kernel::ApiError;
 use fated_proto::etcdserverpb as rpc;
 use fated_record::convert;
 
-use crate::{ctl::CommandContext, failure::Failure};
+use crate::{
+    ctl::{CommandContext, range::next_page},
+    failure::Failure,
+};
 
 /// Number of keys in one response. Keeps responses with the largest values below 2 GiB.
 const PAGE_KEYS: i64 = 500;
@@ -113,8 +116,8 @@ impl InitialStateReader<'_> {
                 )));
             }
             meta.kvs.extend(pairs);
-            match page.kvs.last().filter(|_| page.more) {
-                Some(last) => request.key = [&last.key[..], &[0]].concat().into(),
+            match next_page(request, &page) {
+                Some(next) => request = next,
                 None => return Ok(()),
             }
         }

@@ -25,8 +25,7 @@ use std::{
 use clap::Args;
 use fated_client::{Client, Login};
 use fated_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, AuthStatusRequest, RangeRequest,
-    alarm_request::AlarmAction,
+    AlarmMember, AlarmRequest, AlarmType, AuthStatusRequest, alarm_request::AlarmAction,
 };
 use indicatif::ProgressBar;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -40,7 +39,7 @@ use self::{
 };
 use super::{
     CommandContext, endpoint::reject_namespace, global::Global, mirror::DestinationFlags,
-    print::print_line, snapshot,
+    print::print_line, range::count_request, snapshot,
 };
 use crate::{
     failure::Failure,
@@ -101,12 +100,7 @@ fn interruption() -> io::Result<impl Future<Output = ()>> {
 }
 
 async fn revision(client: &Client) -> Result<i64, Failure> {
-    let request = RangeRequest {
-        key: "\0".into(),
-        count_only: true,
-        ..Default::default()
-    };
-    let response = retry(|| client.call(request.clone())).await?;
+    let response = retry(|| client.call(count_request("\0".into()))).await?;
     Ok(response.header.map_or(0, |header| header.revision))
 }
 

@@ -18,7 +18,7 @@ use fated_proto::{
 };
 
 use crate::{
-    ctl::CommandContext,
+    ctl::{CommandContext, range::next_page},
     failure::Failure,
     utl::{
         backup::{self, KeyFlag, MomentFlags},
@@ -49,28 +49,21 @@ pub(super) struct RangeReader<'a> {
 
 impl RangeReader<'_> {
     /// Returns the pairs at a revision. Zero selects the current one.
-    pub async fn read(&self, mut revision: i64) -> Result<Pairs, Failure> {
-        let (mut pairs, mut key) = (Pairs::new(), self.key.clone());
-        loop {
-            let request = RangeRequest {
-                key,
-                range_end: self.end.clone(),
-                revision,
-                limit: PAGE_KEYS,
-                ..Default::default()
-            };
-            let page = self.context.call(self.client, request).await?;
-            if revision == 0 {
-                revision = page.header.unwrap_or_default().revision;
-            }
-            let next = page.kvs.last().filter(|_| page.more);
-            let next = next.map(|last| [&last.key[..], b"\0"].concat());
+    pub async fn read(&self, revision: i64) -> Result<Pairs, Failure> {
+        let mut pairs = Pairs::new();
+        let mut next = Some(RangeRequest {
+            key: self.key.clone(),
+            range_end: self.end.clone(),
+            revision,
+            limit: PAGE_KEYS,
+            ..Default::default()
+        });
+        while let Some(request) = next {
+            let page = self.context.call(self.client, request.clone()).await?;
+            next = next_page(request, &page);
             pairs.extend(page.kvs.into_iter().map(|pair| (pair.key.clone(), pair)));
-            match next {
-                Some(next) => key = next.into(),
-                None => return Ok(pairs),
-            }
         }
+        Ok(pairs)
     }
 
     /// Returns the pairs at a moment, and its revision.
