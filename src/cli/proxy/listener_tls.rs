@@ -6,7 +6,7 @@ use clap::Args;
 use fated_server::{config::security, host::log::Log};
 use fated_tls::{
     SelfSignedCertificate, Tls, TrafficKind, ciphers,
-    settings::{KeyPair, Protocol, TlsSettings},
+    settings::{Protocol, TlsSettings},
 };
 
 #[derive(Args, Clone, Debug)]
@@ -45,16 +45,7 @@ impl ListenerTlsFlags {
     fn settings(&self, listen: &str, data_dir: &str) -> Result<Option<TlsSettings>, String> {
         let protocol = self.protocol()?;
         let path = |text: &str| (!text.is_empty()).then(|| PathBuf::from(text));
-        let server = match (path(&self.cert_file), path(&self.key_file)) {
-            (None, None) => None,
-            (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
-            (Some(_), None) | (None, Some(_)) => {
-                return Err(format!(
-                    "KeyFile and CertFile must both be present[key: {}, cert: {}]",
-                    self.key_file, self.cert_file
-                ));
-            }
-        };
+        let server = security::key_pair(&self.cert_file, &self.key_file)?;
         let own_made = match server.is_none() && self.auto_tls {
             false => None,
             true if self.self_signed_cert_validity == 0 => {

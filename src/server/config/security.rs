@@ -251,30 +251,17 @@ impl Security {
             let path = args.text(name);
             (!path.is_empty()).then(|| PathBuf::from(path))
         };
-        let (certificate, key) = (args.text(names.certificate), args.text(names.key));
-        let server = match (path(names.certificate), path(names.key)) {
-            (None, None) => None,
-            (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
-            (None, Some(_)) | (Some(_), None) => {
-                return Err(format!(
-                    "KeyFile and CertFile must both be present[key: {key}, cert: {certificate}]"
-                ));
-            }
-        };
+        let server = key_pair(args.text(names.certificate), args.text(names.key))?;
         let (certificate, key) = (
             args.text(names.client_certificate),
             args.text(names.client_key),
         );
-        let client = match (path(names.client_certificate), path(names.client_key)) {
-            (None, None) => None,
-            (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
-            (None, Some(_)) | (Some(_), None) => {
-                return Err(format!(
-                    "ClientKeyFile and ClientCertFile must both be present or both absent: key: \
-                     {key}, cert: {certificate}]"
-                ));
-            }
-        };
+        let client = key_pair(certificate, key).map_err(|_| {
+            format!(
+                "ClientKeyFile and ClientCertFile must both be present or both absent: key: \
+                 {key}, cert: {certificate}]"
+            )
+        })?;
         let auto_tls = args.bool(names.auto);
         if auto_tls && server.is_some() {
             let reason = "ignoring auto TLS since certs given";
@@ -332,6 +319,20 @@ impl Security {
             peers: open_optional(TrafficKind::Members, &self.peers)?,
         })
     }
+}
+
+/// Returns the files that two flags name, or `None` if both are empty. Rejects a single file.
+#[doc(hidden)]
+pub fn key_pair(certificate: &str, key: &str) -> Result<Option<KeyPair>, String> {
+    if certificate.is_empty() != key.is_empty() {
+        return Err(format!(
+            "KeyFile and CertFile must both be present[key: {key}, cert: {certificate}]"
+        ));
+    }
+    Ok((!key.is_empty()).then(|| KeyPair {
+        certificate: certificate.into(),
+        key: key.into(),
+    }))
 }
 
 /// Returns the fields of a log line that helps to diagnose failed connections.
@@ -435,30 +436,14 @@ fn quote_list(texts: &[String]) -> String {
 /// Returns the settings for the discovery service. `None` if no TLS flag for it is set and plain
 /// text is allowed.
 fn discovery(args: &Args, protocol: &Protocol) -> Result<Option<TlsSettings>, String> {
+    let client = key_pair(args.text("discovery-cert"), args.text("discovery-key"))?;
     let file = |name: &str| Some(args.text(name)).filter(|path| !path.is_empty());
-    let (certificate, key) = (file("discovery-cert"), file("discovery-key"));
     let (trusted_ca, name) = (file("discovery-cacert"), file("discovery-server-name"));
     let insecure = args.bool("discovery-insecure-skip-tls-verify");
-    let has_tls_flags = [certificate, key, trusted_ca, name]
-        .iter()
-        .any(Option::is_some);
+    let has_tls_flags = client.is_some() || trusted_ca.is_some() || name.is_some();
     if !has_tls_flags && !insecure && args.bool("discovery-insecure-transport") {
         return Ok(None);
     }
-    let client = match (certificate, key) {
-        (None, None) => None,
-        (Some(certificate), Some(key)) => Some(KeyPair {
-            certificate: certificate.into(),
-            key: key.into(),
-        }),
-        (certificate, key) => {
-            return Err(format!(
-                "KeyFile and CertFile must both be present[key: {}, cert: {}]",
-                key.unwrap_or_default(),
-                certificate.unwrap_or_default()
-            ));
-        }
-    };
     Ok(Some(TlsSettings {
         client,
         trusted_ca: trusted_ca.map(PathBuf::from),
