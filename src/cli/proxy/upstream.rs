@@ -390,10 +390,7 @@ impl Upstream {
     ) {
         let (members, events) = (Arc::clone(&self.members), self.events.clone());
         let (requests, request_queue) = unbounded_channel();
-        let create = RequestUnion::CreateRequest(create);
-        let _ = requests.send(WatchRequest {
-            request_union: Some(create),
-        });
+        let _ = requests.send(RequestUnion::CreateRequest(create).into());
         let credentials = credentials.clone();
         let task = tokio::spawn(async move {
             let stream_task = watch(
@@ -417,9 +414,7 @@ impl Upstream {
         if let Some((requests, _)) = self.watches.get(&source) {
             let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
             // The stream may have just ended.
-            let _ = requests.send(WatchRequest {
-                request_union: Some(request),
-            });
+            let _ = requests.send(request.into());
         }
     }
 
@@ -581,18 +576,13 @@ async fn renew(
     let ready = grpc.ready().await;
     ready.map_err(|error| classify_status(&Status::from_error(error.into())))?;
     let path = PathAndQuery::from_static(LeaseKeepAliveRequest::PATH);
-    let responses = grpc.streaming(request, path, ProstCodec::default()).await;
+    let codec = ProstCodec::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>::default();
+    let responses = grpc.streaming(request, path, codec).await;
     let responses = responses.map_err(|status| classify_status(&status))?;
     match responses.into_inner().next().await {
-        Some(Ok(response)) => {
-            let response: LeaseKeepAliveResponse = response;
-            match response.id == id {
-                true => Ok(Response::LeaseKeepAlive(response)),
-                false => Err(UpstreamError::Lost),
-            }
-        }
+        Some(Ok(response)) if response.id == id => Ok(Response::LeaseKeepAlive(response)),
         Some(Err(status)) => Err(classify_status(&status)),
-        None => Err(UpstreamError::Lost),
+        Some(Ok(_)) | None => Err(UpstreamError::Lost),
     }
 }
 
@@ -604,14 +594,8 @@ fn has_error(response: &HttpResponse<Body>, error: ApiError) -> bool {
 
 /// Returns true if there was no connection, or the member refused the call because it stops.
 fn is_undelivered(status: &Status) -> bool {
-    let mut cause: Option<&(dyn Error + 'static)> = status.source();
-    while let Some(error) = cause {
-        if error.is::<ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    is_unprocessed(status)
+    let mut causes = std::iter::successors(status.source(), |error| (*error).source());
+    causes.any(|error| error.is::<ConnectError>()) || is_unprocessed(status)
 }
 
 /// Converts a status to a failure. Errors of etcd are identified by their texts.
