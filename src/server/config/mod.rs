@@ -113,6 +113,11 @@ pub struct ServerConfig {
 }
 
 impl ServerConfig {
+    /// Returns the advertised peer URLs as texts, for comparisons with those of a member list.
+    pub(crate) fn peer_urls(&self) -> Vec<String> {
+        Vec::from_iter(self.advertise_peer.iter().map(ToString::to_string))
+    }
+
     /// Validates the flags. Uses only the arguments, so that each rule can be tested.
     pub fn from_args(args: &Args) -> Result<Self, String> {
         let listen_peer = urls(args, "listen-peer-urls")?;

@@ -413,8 +413,7 @@ pub(super) fn configured_members(
     let local = &config.node.name;
     verify_local(&initial, local).map_err(text)?;
     if let Some(resolver) = resolver {
-        let advertised = config.advertise_peer.iter().map(ToString::to_string);
-        let advertised: Vec<String> = advertised.collect();
+        let advertised = config.peer_urls();
         if let Err(error) = verify_advertised(&initial, local, &advertised) {
             let same = resolver.compare(&advertised, &initial[local]);
             same.map_err(|reason| format!("{error} ({reason})"))?;

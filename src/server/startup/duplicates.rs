@@ -187,7 +187,7 @@ pub(super) fn reject_copy(
     node: &NodeConfig,
     access: PeerAccess<'_>,
 ) -> Result<(), Fault> {
-    let advertised = Vec::from_iter(config.advertise_peer.iter().map(ToString::to_string));
+    let advertised = config.peer_urls();
     // After a force, the removal of the other members may be only in the log.
     let forced = read_forces(&config.data_dir)?.join("\n");
     let is_lost = |id: MemberId| forced.lines().any(|it| it == format!("{:x}", id.get()));
@@ -250,7 +250,7 @@ pub(super) fn reject_split(
     if !is_forced && !cluster.members().map(|it| it.id).eq([node.member]) {
         return Ok(());
     }
-    let advertised = Vec::from_iter(config.advertise_peer.iter().map(ToString::to_string));
+    let advertised = config.peer_urls();
     let initial = parse_initial_cluster(&config.initial_cluster).unwrap_or_default();
     let own_urls = initial.get(&node.name).cloned().unwrap_or_default();
     let inquire = |url: &str| {
@@ -348,15 +348,11 @@ pub(super) fn check_force(
     }
     // A URL of a lost member can lead to this process without being an advertised one.
     let own_reply = cluster_info::forced_reason(crate::host::starting::reply_token(node));
+    let advertised = config.peer_urls();
     for other in cluster.members().filter(|other| other.id != node.member) {
         // The disk of this member may have been moved to the machine of a lost one.
         let mut urls = other.peer_urls.clone();
-        urls.retain(|url| {
-            config
-                .advertise_peer
-                .iter()
-                .all(|own| own.to_string() != *url)
-        });
+        urls.retain(|url| !advertised.contains(url));
         let runs = match cluster_info::fetch(&urls, access, JOIN_TIMEOUT) {
             Err(reasons) if reasons.contains(NO_TLS_ERROR) => {
                 return Err(Fault::State(format!(

@@ -262,8 +262,7 @@ fn add_self_to_cluster(
     node: &mut NodeConfig,
     log: &Log,
 ) -> Result<bool, Fault> {
-    let advertised = config.advertise_peer.iter().map(ToString::to_string);
-    let advertised: Vec<String> = advertised.collect();
+    let advertised = config.peer_urls();
     let peer_urls = parse_urls(&advertised).map_err(|error| Fault::State(error.to_string()))?;
     let applicant = JoiningMember {
         name: &node.name,
