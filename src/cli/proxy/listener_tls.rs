@@ -54,7 +54,7 @@ impl ListenerTlsFlags {
             }
             true => Some(SelfSignedCertificate {
                 directory: PathBuf::from(data_dir).join("fixtures").join("proxy"),
-                hosts: vec![listen.rsplit_once(':').map_or(listen, |it| it.0).to_owned()],
+                hosts: Vec::from_iter(listen_host(listen).map(str::to_owned)),
                 years: self.self_signed_cert_validity,
             }),
         };
@@ -86,5 +86,24 @@ impl ListenerTlsFlags {
         };
         let opened = security::open(TrafficKind::Clients, &settings, log);
         opened.map(Some).map_err(|fault| fault.to_string())
+    }
+}
+
+/// Returns the host of `--listen-addr`, which may have a scheme, unless it names only a port.
+fn listen_host(address: &str) -> Option<&str> {
+    let address = address.split_once("://").map_or(address, |it| it.1);
+    let host = address.rsplit_once(':').map_or(address, |it| it.0);
+    Some(host.trim_matches(['[', ']'])).filter(|host| !host.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_generated_certificate_names_only_the_host() {
+        let addresses = ["a:1", "https://127.0.0.1:1", "[::1]:1", ":1"];
+        let hosts = [Some("a"), Some("127.0.0.1"), Some("::1"), None];
+        assert_eq!(addresses.map(listen_host), hosts);
     }
 }
