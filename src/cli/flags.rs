@@ -10,9 +10,10 @@ use clap::{
     builder::{PathBufValueParser, TypedValueParser, ValueParser},
     error::{ContextKind, ContextValue, ErrorKind},
 };
-use fated_client::{ClientOptions, KeyPair};
+use fated_client::ClientOptions;
 use fated_server::config::{
     files::reject_url,
+    security,
     values::{parse_bool, parse_duration},
 };
 
@@ -180,15 +181,9 @@ pub fn client_options(
     files: &TlsFileFlags<'_>,
 ) -> Result<ClientOptions, Failure> {
     let TlsFileFlags { cert, key, cacert } = *files;
-    if cert.is_empty() != key.is_empty() {
-        let text = format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");
-        return Err(Failure::arguments(text).with_advice("give both --cert and --key"));
-    }
     let mut options = ClientOptions::new(endpoints);
-    options.tls.key_pair = (!cert.is_empty()).then(|| KeyPair {
-        certificate: cert.into(),
-        key: key.into(),
-    });
+    options.tls.key_pair = security::key_pair(cert, key)
+        .map_err(|text| Failure::arguments(text).with_advice("give both --cert and --key"))?;
     options.tls.trusted_ca = (!cacert.is_empty()).then(|| cacert.into());
     options.on_warning = Arc::new(output::warn);
     Ok(options)
