@@ -187,6 +187,15 @@ impl Lmdb {
         self.shared.layout.discard_all(&self.shared.older)
     }
 
+    /// Completes a store that was filled without a log, so that it keeps its last commit if the
+    /// disk loses the write of a meta page.
+    #[doc(hidden)]
+    pub fn repeat_commit(&self) -> Result<(), DiskError> {
+        self.check()?;
+        let live = self.live().store;
+        self.fatal(live.repeat_commit())
+    }
+
     /// Returns the directory passed to `open`.
     pub fn dir(&self) -> &Path {
         self.shared.layout.dir()
@@ -516,6 +525,7 @@ impl Backend for Lmdb {
             .take_if(|(staged, _)| *staged == id)
             .ok_or_else(|| missing(&layout.stage(id)))?;
         self.crash_point("seal: before the data is durable")?;
+        store.repeat_commit()?;
         seal_store(layout, store)?;
         self.crash_point("seal: before the rename")?;
         layout.rename_unsynced(&layout.stage(id), &layout.sealed(id))?;

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use fated_core::{
     backend::{Backend, Bucket, ReadSnapshot, WriteBatch, stream},
-    kernel::{DiskError, DiskErrorKind, Entropy},
+    kernel::{DiskError, DiskErrorKind, Entropy, SnapshotId},
 };
 
 use super::{
@@ -334,27 +334,37 @@ fn an_earlier_file_fails_reads_and_commits() {
     }
 }
 
-/// Goal: a copy keeps its position if the write of its last meta page is lost, so that no entry is
-/// applied twice. Method: give that page its earlier transaction id.
+/// Goal: a copy and a received snapshot keep their position if the write of their last meta page is
+/// lost. Method: give that page its earlier transaction id.
 #[test]
-fn a_copy_keeps_its_position_without_its_last_meta_page() {
+fn a_new_store_keeps_its_position_without_its_last_meta_page() {
     const TRANSACTION_OFFSET: u64 = 144;
-    let (dir, batch) = (tempfile::tempdir().unwrap(), tests::batch(7));
-    let lmdb = Lmdb::open(dir.path()).unwrap();
-    lmdb.commit(&batch).unwrap();
-    lmdb.defragment().unwrap();
-    let (records, store) = (transfer(&lmdb).unwrap(), lmdb.live().store);
-    let (path, page_bytes) = (store.dir().join(DATA_FILE), store.page_bytes() as u64);
-    let last = store.pause_commits().transaction;
-    drop((store, lmdb));
-    let file = File::options().write(true).open(path).unwrap();
-    let offset = last % pages::META_PAGES * page_bytes + TRANSACTION_OFFSET;
-    let earlier = last - pages::META_PAGES;
-    file.write_all_at(&earlier.to_ne_bytes(), offset).unwrap();
-    let lmdb = Lmdb::open(dir.path()).unwrap();
-    assert_eq!(lmdb.live().store.pause_commits().transaction, last - 1);
-    assert_eq!(lmdb.snapshot().unwrap().consistent(), Ok(batch.consistent));
-    assert_eq!(transfer(&lmdb).unwrap(), records);
+    let (id, batch) = (SnapshotId::new(1), tests::batch(7));
+    for is_received in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let lmdb = Lmdb::open(dir.path()).unwrap();
+        if is_received {
+            lmdb.stage_open(id).unwrap();
+            lmdb.stage_write(id, &batch).unwrap();
+            lmdb.stage_seal(id).unwrap();
+            lmdb.stage_install(id).unwrap();
+        } else {
+            lmdb.commit(&batch).unwrap();
+            lmdb.defragment().unwrap();
+        }
+        let (records, store) = (transfer(&lmdb).unwrap(), lmdb.live().store);
+        let (path, page_bytes) = (store.dir().join(DATA_FILE), store.page_bytes() as u64);
+        let last = store.pause_commits().transaction;
+        drop((store, lmdb));
+        let file = File::options().write(true).open(path).unwrap();
+        let offset = last % pages::META_PAGES * page_bytes + TRANSACTION_OFFSET;
+        let earlier = last - pages::META_PAGES;
+        file.write_all_at(&earlier.to_ne_bytes(), offset).unwrap();
+        let lmdb = Lmdb::open(dir.path()).unwrap();
+        assert_eq!(lmdb.live().store.pause_commits().transaction, last - 1);
+        assert_eq!(lmdb.snapshot().unwrap().consistent(), Ok(batch.consistent));
+        assert_eq!(transfer(&lmdb).unwrap(), records);
+    }
 }
 
 /// Goal: the lock file matters neither to a start nor to a running store.

@@ -143,11 +143,8 @@ impl StoreCopy {
             state.state_hash = source.state.state_hash;
             Ok(())
         })?;
-        // If the disk loses the write of a meta page, a start opens the commit before. That one
-        // must have the position too, or the log would be applied to its records a second time.
-        // The sync keeps the two meta pages out of one write.
-        self.fresh.sync()?;
-        self.fresh.transact(|_, _| Ok(()))
+        // Without the position, the log would be applied to the records a second time.
+        self.fresh.repeat_commit()
     }
 
     /// Returns the copy, which must be complete.

@@ -201,6 +201,14 @@ impl Environment {
         run().map_err(|failure| self.health.report(failure))
     }
 
+    /// Commits the last state again. If the disk loses the write of a meta page, a start opens the
+    /// commit before, so a store that no log can complete must have its content in both.
+    pub fn repeat_commit(&self) -> Result<(), DiskError> {
+        // Keeps the two meta pages out of one write.
+        self.sync()?;
+        self.transact(|_, _| Ok(()))
+    }
+
     /// Returns the last commit. No other one starts until the guard is dropped.
     pub fn pause_commits(&self) -> MutexGuard<'_, LastCommit> {
         self.last_commit.lock().expect("the lock is not poisoned")

@@ -20,6 +20,7 @@
 //!   succeeds only if the table matches its digest. A lookup or a bounded range in `Bucket::Key`
 //!   can miss a record, which the caller detects with its index.
 //! - A directory is complete before it is renamed to `store-…`.
+//! - A store that is filled without a log ends with `repeat_commit`.
 //! - Only one process opens a directory. The lock of the data directory ensures it.
 //! - After a failed commit or switch it is undefined which data are durable, so every later write
 //!   fails with the same error.

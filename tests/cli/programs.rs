@@ -85,6 +85,20 @@ pub fn assert_no_start(plan: MemberPlan, needle: &str) {
     server.wait_log(needle, WAIT_TIMEOUT);
 }
 
+/// Gives the newest meta page of the first store its earlier transaction id, as a lost write does.
+pub fn lose_last_meta_page(data_dir: &Path) {
+    const PAGE_BYTES_OFFSET: usize = 40;
+    const TRANSACTION_OFFSET: usize = 144;
+    let path = data_dir.join("member/store-0000000000000001/data.mdb");
+    let mut file = fs::read(&path).unwrap();
+    let page_bytes = u32::from_ne_bytes(*file[PAGE_BYTES_OFFSET..].first_chunk().unwrap());
+    let offsets = [0, page_bytes as usize].map(|page| page + TRANSACTION_OFFSET);
+    let ids = offsets.map(|at| (u64::from_ne_bytes(*file[at..].first_chunk().unwrap()), at));
+    let (last, at) = ids[0].max(ids[1]);
+    file[at..at + 8].copy_from_slice(&(last - 2).to_ne_bytes());
+    fs::write(path, file).unwrap();
+}
+
 /// Returns the sorted names in a directory.
 pub fn names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).unwrap().map(Result::unwrap);

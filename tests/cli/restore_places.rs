@@ -3,7 +3,8 @@
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use super::programs::{
-    Exit, FATEDUTL, WAIT_TIMEOUT, assert_no_start, names, plan_in, run, save_snapshot,
+    Exit, FATEDUTL, WAIT_TIMEOUT, assert_no_start, lose_last_meta_page, names, plan_in, run,
+    save_snapshot,
 };
 use crate::support::{Server, permit::Permit, server::MemberPlan, wait_for};
 
@@ -130,6 +131,16 @@ fn a_restore_accepts_mounted_volumes() {
         restore(dir, &format!("--data-dir e --wal-dir {wal_dir}")).assert_failure(link);
         assert!(dir.join(link).is_symlink());
     }
+}
+
+#[test]
+fn a_restored_store_starts_without_its_last_meta_page() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    save_snapshot(dir);
+    restore(dir, "--data-dir new").assert_success("restored");
+    lose_last_meta_page(&dir.join("new"));
+    assert_restored(plan_in(dir, "new", &[]));
 }
 
 /// Goal: the log that remains on its own volume does not undo a restore.

@@ -7,7 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::programs::{Exit, FATEDUTL, WAIT_TIMEOUT, assert_no_start, ctl, names, run};
+use super::programs::{
+    Exit, FATEDUTL, WAIT_TIMEOUT, assert_no_start, ctl, lose_last_meta_page, names, run,
+};
 use crate::support::{Cluster, Server, wait_for};
 
 /// Replaces the directory of a stopped member by one for etcd. Returns the former one.
@@ -87,6 +89,7 @@ fn a_single_member_is_taken_over() {
     for step in ["AfterConversion", "BeforeRecord", "AfterRecord"] {
         crash_at(&mut member, &format!("takeover{step}"));
     }
+    lose_last_meta_page(&dir.join("fated"));
     member.start();
     member.wait_log("--from-etcd is still set", WAIT_TIMEOUT);
     member.kill();

@@ -221,6 +221,8 @@ impl Restore {
             .bootstrap(cluster, identity.member, &identity.members)
             .map_err(|error| text(&error))?;
         machine.commit_now().map_err(|error| text(&error))?;
+        let store = machine.view().backend();
+        store.repeat_commit().map_err(|error| text(&error))?;
         // With the ids in its log, the member ignores the flags for a new cluster.
         let wal = WalDir::open(&target.wal_dir, true).map_err(|error| text(&error))?;
         let records = [Record::HardState(&HardState::default())];

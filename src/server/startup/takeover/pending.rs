@@ -492,6 +492,7 @@ fn seal(store: &Lmdb, term: Term, last_index: u64) -> Result<(SnapshotMeta, Form
         state_hash: random_seed(),
         ..WriteBatch::default()
     })?;
+    store.repeat_commit()?;
     Ok((SnapshotMeta { id, conf_state }, format))
 }
 
