@@ -328,7 +328,7 @@ impl Lmdb {
     /// Replaces the live store by a copy in a data format.
     fn rewrite(&self, format: DataFormat) -> Result<BackendSize, DiskError> {
         let size = loop {
-            if let Some(size) = self.rewrite_part(DEFRAGMENT_BYTES, format)? {
+            if let Some(size) = self.rewrite_part(DEFRAGMENT_BYTES, format, true)? {
                 break size;
             }
         };
@@ -336,13 +336,15 @@ impl Lmdb {
         Ok(size)
     }
 
+    /// With `reads_back`, the last part also reads the whole copy, and no commit may run meanwhile.
     fn rewrite_part(
         &self,
         bytes_max: usize,
         format: DataFormat,
+        reads_back: bool,
     ) -> Result<Option<BackendSize>, DiskError> {
         self.check()?;
-        let outcome = match self.copy_part(bytes_max, format) {
+        let outcome = match self.copy_part(bytes_max, format, reads_back) {
             Ok(false) => Ok(None),
             Ok(true) => {
                 failpoint::hit("defragBeforeRename");
@@ -369,6 +371,7 @@ impl Lmdb {
         }
         let mut copy = self.start_copy(&source, format)?;
         while !copy.copy(&source, DEFRAGMENT_BYTES)? {}
+        copy.read_back()?;
         seal_store(layout, copy.into_store())?;
         source.close();
         self.crash_point("sealed copy: before the rename")?;
@@ -394,7 +397,12 @@ impl Lmdb {
     }
 
     /// Copies a part of the live store. Returns true if the copy is complete and durable.
-    fn copy_part(&self, bytes_max: usize, format: DataFormat) -> Result<bool, DiskError> {
+    fn copy_part(
+        &self,
+        bytes_max: usize,
+        format: DataFormat,
+        reads_back: bool,
+    ) -> Result<bool, DiskError> {
         let layout = &self.shared.layout;
         let mut running = lock(&self.shared.defragmentation);
         let live = self.live().store;
@@ -411,6 +419,9 @@ impl Lmdb {
             return Ok(false);
         }
         drop(running);
+        if reads_back {
+            defragmentation.read_back()?;
+        }
         self.crash_point("copy: before the seal")?;
         seal_store(layout, defragmentation.into_store())?;
         Ok(true)
@@ -458,7 +469,7 @@ impl Backend for Lmdb {
     /// Copies the next part. If copying fails, for example because the disk is full, the live store
     /// is unchanged and remains usable.
     fn defragment_part(&self, bytes_max: usize) -> Result<Option<BackendSize>, DiskError> {
-        self.rewrite_part(bytes_max, self.data_format())
+        self.rewrite_part(bytes_max, self.data_format(), false)
     }
 
     /// Leaves a store to the next call if the process lacks a resource for its removal, such as a

@@ -367,6 +367,25 @@ fn a_new_store_keeps_its_position_without_its_last_meta_page() {
     }
 }
 
+/// Goal: a copy that the disk has damaged does not replace the intact store. Method: change a value
+/// in the first part of the copy.
+#[test]
+fn a_damaged_copy_does_not_replace_the_store() {
+    let sample = Sample::new();
+    let lmdb = sample.open();
+    assert_eq!(lmdb.defragment_part(5 * sample.page_bytes), Ok(None));
+    let path = sample.dir.path().join("fresh").join(DATA_FILE);
+    let copy = fs::read(&path).unwrap();
+    let file = File::options().write(true).open(path).unwrap();
+    let chunks = copy.chunks(100).enumerate();
+    for (at, _) in chunks.filter(|(_, bytes)| *bytes == [10; 100]) {
+        file.write_all_at(&[11], at as u64 * 100).unwrap();
+    }
+    assert_eq!(lmdb.defragment().unwrap_err().kind, DiskErrorKind::Io);
+    assert!(transfer(&lmdb).unwrap() == sample.records);
+    lmdb.defragment().unwrap();
+}
+
 /// Goal: the lock file matters neither to a start nor to a running store.
 #[test]
 fn a_damaged_lock_file_is_harmless() {

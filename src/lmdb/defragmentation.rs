@@ -23,6 +23,7 @@ use super::{
     os_error::disk_error,
     snapshot::LmdbSnapshot,
     table::TableWriter,
+    verify::verify_live,
 };
 
 /// Free space that a copy must leave on the file system for the log and for commits.
@@ -145,6 +146,18 @@ impl StoreCopy {
         })?;
         // Without the position, the log would be applied to the records a second time.
         self.fresh.repeat_commit()
+    }
+
+    /// Verifies the complete copy as the disk has it. A finding counts as an I/O error, because the
+    /// source is intact and needs no repair.
+    pub fn read_back(&self) -> Result<(), DiskError> {
+        match verify_live(&self.fresh, &mut |_| ControlFlow::Continue(())) {
+            Err(error) if error.kind == DiskErrorKind::Corrupt => {
+                let detail = format!("the disk has damaged a copy of the store: {}", error.detail);
+                Err(DiskError::new(DiskErrorKind::Io, detail))
+            }
+            verified => verified.map(drop),
+        }
     }
 
     /// Returns the copy, which must be complete.
