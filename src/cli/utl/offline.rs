@@ -262,7 +262,7 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
     let directory = &dirs.data_dir;
     if has_incomplete_restore(directory).map_err(text)? {
         return Err(format!(
-            "a restore into {} was interrupted or still runs; run it again",
+            "a restore into {} has failed, was interrupted or still runs; run it again",
             directory.display()
         ));
     }

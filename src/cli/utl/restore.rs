@@ -165,7 +165,8 @@ impl Restore {
             .and_then(|backup| self.build_member(&target, filename, backup.as_ref(), &identity));
         let result = result.and_then(|built| target.complete().map(|()| built).map_err(text));
         if result.is_err() {
-            target.discard();
+            // A directory of etcd is converted in a temporary store.
+            target.discard(filename.is_dir());
         }
         let (revision, cluster) = result?;
         backup?.inspect(BackupRestore::complete);

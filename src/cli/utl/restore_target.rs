@@ -2,7 +2,8 @@
 //!
 //! The store is built in the folder [`RESTORE_FOLDER`] of `member`, which may be a mount point. The
 //! rename of the store into `member` completes the restore. Until then, a folder of the same name
-//! in the data directory prevents the start of a member, and the next restore replaces both.
+//! in the data directory prevents the start of a member, and the next restore replaces both. That
+//! folder outlasts a failure, so that the member does not found an empty cluster.
 //!
 //! Invariant: only files of a restore are removed.
 
@@ -25,6 +26,8 @@ pub struct RestoreTarget {
     pub wal_dir: PathBuf,
     /// Files and directories that did not exist before, each before its parent.
     created: Vec<PathBuf>,
+    /// Whether an earlier restore has left its mark.
+    is_repeated: bool,
     _lock: DirLock,
 }
 
@@ -94,6 +97,7 @@ impl RestoreTarget {
             data_dir: root,
             wal_dir: log_dir,
             created,
+            is_repeated,
             _lock: lock,
         })
     }
@@ -138,15 +142,18 @@ impl RestoreTarget {
         result
     }
 
-    /// Removes the files of a failed restore. If that fails too, the restore remains marked as
-    /// incomplete.
-    pub fn discard(self) {
+    /// Removes the files of a failed restore. It remains marked as incomplete, unless it is the
+    /// first one and has written nothing. `has_written` reports files that are already removed.
+    pub fn discard(self, has_written: bool) {
+        let is_empty = entries(&self.staging_dir()).is_ok_and(|staged| staged.is_empty());
         let is_incomplete = has_incomplete_restore(&self.data_dir).unwrap_or_default();
         if is_incomplete
             && remove_log(&self.wal_dir).is_ok()
             && fs::remove_dir_all(self.staging_dir()).is_ok()
         {
-            let _ = fs::remove_dir(self.data_dir.join(RESTORE_FOLDER));
+            if is_empty && !has_written && !self.is_repeated {
+                let _ = fs::remove_dir(self.data_dir.join(RESTORE_FOLDER));
+            }
             for path in &self.created {
                 let _ = fs::remove_dir(path).or_else(|_| fs::remove_file(path));
             }
@@ -217,7 +224,10 @@ mod tests {
         fs::create_dir(target.staging_dir().join("store-0000000000000001")).unwrap();
         fs::remove_file(dir.join("LOCK")).unwrap();
         assert!(target.complete().is_err());
-        target.discard();
-        assert!(!dir.exists());
+        target.discard(false);
+        assert_eq!(entries(&dir).unwrap(), [dir.join(RESTORE_FOLDER)]);
+        // A repeated restore keeps the mark even if it writes nothing.
+        RestoreTarget::prepare(&dir, None).unwrap().discard(false);
+        assert!(has_incomplete_restore(&dir).unwrap());
     }
 }

@@ -48,8 +48,8 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     let dir = &config.data_dir;
     if has_incomplete_restore(dir)? {
         return Err(Fault::State(format!(
-            "a restore into {} was interrupted or still runs; run fatedutl snapshot restore again \
-             with the same flags, or empty the directory to start without data",
+            "a restore into {} has failed, was interrupted or still runs; run fatedutl snapshot \
+             restore again with the same flags, or empty the directory to start without data",
             dir.display()
         )));
     }
