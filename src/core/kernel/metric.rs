@@ -92,7 +92,7 @@ impl Histogram {
             (bucket, bound) = (bucket + 1, bound.saturating_mul(2));
         }
         self.counts[bucket] += times;
-        self.sum = self.sum.saturating_add(value.saturating_mul(times));
+        self.sum = self.sum.wrapping_add(value.wrapping_mul(times));
     }
 
     /// Adds a duration.
@@ -118,7 +118,8 @@ impl Histogram {
         &self.counts
     }
 
-    /// Returns the sum of all values.
+    /// Returns the sum of all values, modulo 2^64. The durations of 500 concurrent calls reach that
+    /// in 14 months. Prometheus treats the wrap as a reset, so that rates remain valid.
     pub fn sum(&self) -> u64 {
         self.sum
     }
@@ -219,6 +220,14 @@ mod tests {
         histogram.took(Duration::MAX);
         histogram.took(Duration::from_millis(2));
         assert_eq!(histogram.counts(), [0, 1, 1]);
-        assert_eq!(histogram.sum(), u64::MAX);
+    }
+
+    #[test]
+    fn the_sum_keeps_rising_after_an_overflow() {
+        let mut histogram = Histogram::new(Scale::seconds(1000, 2));
+        histogram.took_each(Duration::from_secs(1), 20_000_000_000);
+        let before = histogram.sum();
+        histogram.took(Duration::from_millis(2));
+        assert_eq!(histogram.sum() - before, 2_000_000);
     }
 }
