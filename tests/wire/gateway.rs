@@ -452,7 +452,7 @@ async fn a_closed_connection_ends_its_call() {
                 19\r\n{\"name\":\"bQ==\",\"lease\":2}\r\n";
     socket.write_all(call.as_bytes()).await.unwrap();
     count("2").await;
-    socket.write_all(b"0\r\n\r\n").await.unwrap();
+    socket.write_all(b"1\r\n \r\n0\r\n\r\n").await.unwrap();
     drop(socket);
     count("1").await;
 }

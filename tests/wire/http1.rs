@@ -23,6 +23,36 @@ fn exchange(port: u16, target: &str, headers: &str) -> (String, String) {
     (head.to_owned(), body.to_owned())
 }
 
+/// Goal: a connection stays open if a short request is answered before its end has arrived.
+/// Otherwise the response announces the close.
+#[test]
+fn the_late_end_of_a_request_keeps_the_connection() {
+    let server = Server::single(&[]);
+    let chunked = "Transfer-Encoding: chunked\r\n\r\ne\r\n{\"key\":\"YQ==\"}\r\n";
+    let next = "GET /version HTTP/1.1\r\nHost: m\r\nConnection: close\r\n\r\n";
+    for (path, start, end) in [
+        ("/v3/kv/put", chunked, Some("0\r\n\r\n")),
+        ("/v3/kv/put", "Content-Length: 4\r\n\r\n{x}", Some("\n")),
+        ("/v3/none", "Content-Length: 2\r\n\r\n", Some("{}")),
+        ("/v3/none", "Content-Length: 2\r\n\r\n", None),
+        ("/v3/none", "Content-Length: 999999\r\n\r\n", None),
+    ] {
+        let mut socket = TcpStream::connect(("127.0.0.1", server.plan().client_port)).unwrap();
+        let limit = Some(Duration::from_secs(30));
+        socket.set_read_timeout(limit).unwrap();
+        let request = format!("POST {path} HTTP/1.1\r\nHost: m\r\n{start}");
+        socket.write_all(request.as_bytes()).unwrap();
+        if let Some(end) = end {
+            std::thread::sleep(Duration::from_millis(30));
+            socket.write_all(format!("{end}{next}").as_bytes()).unwrap();
+        }
+        let mut text = String::new();
+        socket.read_to_string(&mut text).unwrap();
+        assert_eq!(text.contains("etcdserver"), end.is_some(), "{text}");
+        assert_eq!(text.matches("Connection: close").count(), 1, "{text}");
+    }
+}
+
 /// Goal: HTTP/1.1 has the same limits for header fields as HTTP/2.
 #[test]
 fn header_fields_have_the_limits_of_http2() {

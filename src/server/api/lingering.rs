@@ -4,6 +4,8 @@
 //! the socket were closed then, the kernel would reset the connection because of the remaining
 //! body, and the client could lose the response. Therefore the socket is first closed for writing,
 //! and the data that the client still sends is read and discarded, up to a limit in bytes and time.
+//!
+//! A short rest of a body is discarded before the response instead, so the connection stays open.
 
 use std::{
     future::Future,
@@ -19,14 +21,21 @@ use std::{
 
 use bytes::Bytes;
 use fated_core::kernel::limits;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use http_body_util::BodyExt;
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::{Instant, Sleep, sleep},
+    sync::oneshot,
+    time::{Instant, Sleep, sleep, timeout},
 };
+use tonic::{Status, body::Body};
 
 /// Time without data after which the connection is closed although the client has not closed it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum bytes of a body that are discarded before its response. Equals the limit of Go's server.
+const REST_BYTES_MAX: u64 = 256 * 1024;
+/// Time that a response waits for the rest of its request. Exceeds a delayed TCP acknowledgement.
+const REST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether the last request of a connection was answered before its body was read.
 #[derive(Clone, Default, Debug)]
@@ -39,28 +48,57 @@ impl UnreadBodyFlag {
     }
 
     /// Wraps the body of a request to record whether it is read completely.
-    pub fn observe(&self, body: Incoming) -> ObservedBody {
+    pub fn observe(&self, body: Body) -> (ObservedBody, BodyRest) {
         self.clear();
-        let unread = self.clone();
-        ObservedBody { body, unread }
+        let (sender, receiver) = oneshot::channel();
+        let (unread, rest) = (self.clone(), Some(sender));
+        (ObservedBody { body, unread, rest }, BodyRest(receiver))
+    }
+}
+
+/// Receives a request body that the service has dropped before its end. hyper would close the
+/// connection, possibly without announcing it in the response, and the next request would fail.
+#[derive(Debug)]
+pub(super) struct BodyRest(oneshot::Receiver<Body>);
+
+impl BodyRest {
+    /// Discards the rest, unless the service still reads the body. Returns false if the rest is too
+    /// long or late, so that the connection must be closed.
+    pub async fn discard(mut self) -> bool {
+        let Ok(mut body) = self.0.try_recv() else {
+            return true;
+        };
+        let reaches_end = async move {
+            let mut bytes = 0;
+            while body.size_hint().lower().saturating_add(bytes) <= REST_BYTES_MAX {
+                match body.frame().await {
+                    Some(Ok(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len) as u64,
+                    Some(Err(_)) => return false,
+                    None => return true,
+                }
+            }
+            false
+        };
+        timeout(REST_TIMEOUT, reaches_end).await.unwrap_or(false)
     }
 }
 
 /// Request body that records whether it was read completely.
 #[derive(Debug)]
 pub(super) struct ObservedBody {
-    body: Incoming,
+    body: Body,
     unread: UnreadBodyFlag,
+    rest: Option<oneshot::Sender<Body>>,
 }
 
-impl Body for ObservedBody {
+impl HttpBody for ObservedBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = Status;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         Pin::new(&mut self.body).poll_frame(cx)
     }
 
@@ -75,8 +113,10 @@ impl Body for ObservedBody {
 
 impl Drop for ObservedBody {
     fn drop(&mut self) {
-        if !self.body.is_end_stream() {
+        if let Some(rest) = self.rest.take().filter(|_| !self.body.is_end_stream()) {
             self.unread.0.store(true, Ordering::Relaxed);
+            // Fails if the response has already begun.
+            let _ = rest.send(std::mem::take(&mut self.body));
         }
     }
 }
@@ -187,10 +227,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringSocket<S> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::{
-        io::{AsyncReadExt, AsyncWriteExt, duplex},
-        time::timeout,
-    };
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
 

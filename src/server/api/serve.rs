@@ -360,10 +360,10 @@ impl ClientService {
             input.on_request(request.headers());
             is_lock_call.send_replace(paths::waits_for_lock(request.uri().path()));
             let input = Arc::clone(&input);
-            let request = request.map(|body| {
-                let body = unread.observe(body);
-                Body::new(body.inspect_frame(move |_| input.on_delivered(usize::MAX)))
-            });
+            let (parts, body) = request.into_parts();
+            let body = Body::new(body.inspect_frame(move |_| input.on_delivered(usize::MAX)));
+            let (body, rest) = unread.observe(body);
+            let request = Request::from_parts(parts, Body::new(body));
             let mut request = with_client_extension(&client, request);
             request.extensions_mut().insert(slot.clone());
             let hold = service.services.handle().drain().hold();
@@ -371,7 +371,8 @@ impl ClientService {
                 let kind = call_kind(request.uri());
                 let response = service.respond_tracked(request, kind, None, stop.clone());
                 let mut response = response.await;
-                if *stop.borrow() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                let is_last = !rest.discard().await || *stop.borrow();
+                if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                     let close = HeaderValue::from_static("close");
                     response.headers_mut().insert(CONNECTION, close);
                 }
