@@ -8,8 +8,9 @@
 
 /// Reason sent to such clients.
 pub(super) const GOAWAY_TEXT: &[u8] = b"too_many_resets";
-/// Maximum number by which such calls may exceed all others.
-const RAPID_RESETS_MAX: i64 = 200;
+/// Maximum number by which such calls may exceed all others. A new connection has no earlier calls,
+/// and its client may start thousands and cancel them together.
+const RAPID_RESETS_MAX: i64 = 10_000;
 /// Maximum number of such calls that earlier calls offset. Equals the limit of running calls.
 const ALLOWANCE_MAX: i64 = 50_000;
 
@@ -56,7 +57,7 @@ mod tests {
     fn exceeds(reads: &[(i64, i64)]) -> bool {
         let mut counter = RapidResetCounter::default();
         (0..)
-            .step_by(200_000)
+            .step_by(100_000)
             .zip(reads)
             .any(|(id, (calls, resets))| {
                 counter.on_read(id);
@@ -67,9 +68,9 @@ mod tests {
 
     #[test]
     fn only_rapid_resets_exceed_the_limit() {
-        assert!(!exceeds(&[(200, 200)]));
-        assert!(exceeds(&[(200, 200), (1, 1)]));
-        assert!(!exceeds(&[(1, 0), (1, 1)].repeat(10_000)));
+        assert!(!exceeds(&[(10_000, 10_000)]));
+        assert!(exceeds(&[(10_000, 10_000), (1, 1)]));
+        assert!(!exceeds(&[(1, 0), (1, 1)].repeat(10_001)));
         let mut late = RapidResetCounter::default();
         for call in (1..100_000).step_by(4) {
             late.on_read(call);
@@ -79,7 +80,7 @@ mod tests {
 
     #[test]
     fn earlier_calls_offset_a_burst_of_resets() {
-        for (earlier, allowed) in [(1000, 1200), (90_000, 50_200)] {
+        for (earlier, allowed) in [(1000, 11_000), (90_000, 60_000)] {
             assert!(!exceeds(&[(earlier, 0), (allowed, allowed)]));
             assert!(exceeds(&[(earlier, 0), (allowed + 1, allowed + 1)]));
         }

@@ -458,7 +458,7 @@ fn hostile_http2() -> Vec<Vec<u8>> {
         ),
         // Rapid reset: streams that are repeatedly opened and reset.
         with(
-            (0..5000_u32)
+            (0..11_000_u32)
                 .flat_map(|at| {
                     let stream = at * 2 + 1;
                     let reset = frame(3, 0, stream, &[0, 0, 0, 8]);

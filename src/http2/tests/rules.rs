@@ -291,7 +291,7 @@ async fn resets_of_idle_streams_are_ignored() {
     raw.send(&open(1, "/wait", true)).await;
     raw.wait_for_running_calls(1).await;
     let cancel = |stream: u32| frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]);
-    let resets: Vec<u8> = (5..1000).step_by(2).flat_map(cancel).collect();
+    let resets: Vec<u8> = (5..21_000).step_by(2).flat_map(cancel).collect();
     raw.send(&resets).await;
     raw.expect_no_frame().await;
     // A reset may overtake the headers of an earlier call.

@@ -25,8 +25,8 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Names of the kinds of frames, in the order of their numbers.
 const KINDS: &str =
     "DATA HEADERS PRIORITY RESET SETTINGS PUSH PING GOAWAY WINDOW CONTINUATION UNKNOWN";
-const LAST_CALL: &str = "HEADERS/4/1001/call WINDOW/0/1001/00001000 DATA/1/1001/key";
-const LAST_STREAM: u32 = 1001;
+const LAST_CALL: &str = "HEADERS/4/30001/call WINDOW/0/30001/00001000 DATA/1/30001/key";
+const LAST_STREAM: u32 = 30001;
 /// Capacity of the socket. It holds each case.
 const SOCKET_BYTES: usize = 4 << 20;
 
