@@ -314,6 +314,9 @@ async fn deadlines_end_calls() {
                     // calls.
                     let known = server.is_external() || code != Code::Unknown;
                     assert!(known, "{method} {timeout}");
+                    if timeout.len() == 2 && timeout.starts_with('0') && !server.is_external() {
+                        assert_eq!(code, Code::DeadlineExceeded, "{method} {timeout}");
+                    }
                 }
                 Err(error) => assert!(!error.contains(NO_RESPONSE), "{method} {timeout}: {error}"),
             }

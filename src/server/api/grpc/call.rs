@@ -70,6 +70,8 @@ impl GrpcServices {
 async fn with_timeout<F: Future>(timeout: Option<Duration>, future: F) -> Option<F::Output> {
     match timeout {
         None => Some(future.await),
+        // `tokio::time::timeout` would start the call.
+        Some(timeout) if timeout.is_zero() => None,
         Some(timeout) => tokio::time::timeout(timeout, future).await.ok(),
     }
 }

@@ -77,11 +77,15 @@ impl GrpcServices {
         if header.method != Method::POST || header.headers.contains_key("grpc-encoding") {
             return None;
         }
+        let timeout = grpc_timeout(&header.headers);
+        if timeout == Some(Duration::ZERO) {
+            return None; // The slow path rejects the call.
+        }
         let logins = self.api.handle.logins();
         Some(FastPathPlan {
             action,
             credentials: logins.cached_credentials(&header.headers, client).ok()?,
-            timeout: grpc_timeout(&header.headers),
+            timeout,
             metrics: self.rpcs().fast_path(path, &header.headers)?,
         })
     }
