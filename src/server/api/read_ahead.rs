@@ -6,8 +6,8 @@
 //! connection once the client is gone.
 //!
 //! Invariants: the bytes read ahead are bounded and reach hyper in order. A client that has only
-//! shut down its sending side still has `HALF_CLOSE_GRACE` to receive its responses, unless it
-//! waits for a lock.
+//! shut down its sending side has at most `HALF_CLOSE_GRACE` to receive its responses. It has none
+//! if it waits for a lock, or if hyper itself reads the end of the connection.
 
 use std::{
     future::{Future, poll_fn},
