@@ -236,7 +236,8 @@ impl Cache {
         self.unknown_write_at.is_none_or(|at| at < sent_at)
     }
 
-    /// Records all writes of a transaction.
+    /// Records all writes of a transaction. The keys of failed compares count as written, because
+    /// the client reads them again, and would repeat its transaction until their responses expire.
     pub fn on_txn(&mut self, request: &TxnRequest, response: &TxnResponse, revision: i64) {
         let mut spans = Vec::new();
         Self::collect_writes(request, response, &mut spans);
@@ -253,6 +254,10 @@ impl Cache {
             true => &request.success,
             false => &request.failure,
         };
+        if !response.succeeded {
+            let compares = request.compare.iter();
+            spans.extend(compares.map(|it| CacheSpan::new(&it.key, &it.range_end)));
+        }
         for (RequestOp { request }, answer) in ops.iter().zip(&response.responses) {
             match (request, &answer.response) {
                 (Some(request_op::Request::RequestPut(put)), _) => {

@@ -18,6 +18,7 @@ use fated_proto::{
 
 use super::*;
 
+mod invalidation;
 mod order;
 mod resumptions;
 mod watches;
