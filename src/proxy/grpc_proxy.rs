@@ -449,7 +449,9 @@ impl Proxy {
                 self.cache.on_written(span, revision);
             }
             (Request::Txn(txn), Response::Txn(answer)) => self.cache.on_txn(txn, answer, revision),
-            (Request::LeaseRevoke(_), _) => self.cache.on_written(CacheSpan::ALL, revision),
+            (Request::LeaseRevoke(_) | Request::Compact(_), _) => {
+                self.cache.on_written(CacheSpan::ALL, revision);
+            }
             (_, _) => {}
         }
     }

@@ -1,6 +1,8 @@
 //! Goal: requests that show a cached response to be outdated remove it.
 
-use fated_proto::etcdserverpb::{Compare, TxnRequest, TxnResponse};
+use fated_proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, Compare, TxnRequest, TxnResponse,
+};
 
 use super::*;
 
@@ -36,4 +38,11 @@ fn a_failed_compare_removes_the_responses_for_its_keys() {
         });
         assert_eq!(stays_cached(request, response), stays, "{key} {succeeded}");
     }
+}
+
+#[test]
+fn a_compaction_removes_all_responses() {
+    let request = Request::Compact(CompactionRequest::default());
+    let response = Response::Compact(CompactionResponse { header: header(5) });
+    assert!(!stays_cached(request, response));
 }
