@@ -261,7 +261,7 @@ impl Lmdb {
     ) -> Result<Verified, DiskError> {
         loop {
             let LiveStore { generation, store } = self.live();
-            let verified = verify::verify_live(&store, pace);
+            let verified = verify::verify_live(&store, false, pace);
             // The successor of a replaced store has passed a digest, so it inherits no damage.
             let is_obsolete =
                 generation != self.live().generation && store.format() == DataFormat::Checksummed;

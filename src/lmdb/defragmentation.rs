@@ -151,7 +151,7 @@ impl StoreCopy {
     /// Verifies the complete copy as the disk has it. A finding counts as an I/O error, because the
     /// source is intact and needs no repair.
     pub fn read_back(&self) -> Result<(), DiskError> {
-        match verify_live(&self.fresh, &mut |_| ControlFlow::Continue(())) {
+        match verify_live(&self.fresh, true, &mut |_| ControlFlow::Continue(())) {
             Err(error) if error.kind == DiskErrorKind::Corrupt => {
                 let detail = format!("the disk has damaged a copy of the store: {}", error.detail);
                 Err(DiskError::new(DiskErrorKind::Io, detail))

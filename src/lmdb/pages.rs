@@ -19,7 +19,10 @@ use std::{
     io,
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use fated_core::kernel::DiskError;
@@ -50,6 +53,8 @@ const META_TREES: usize = HEADER_BYTES + 24;
 const NODE_BYTES: usize = 8;
 /// Possible sizes of a page. The first is also the alignment of reads without the page cache.
 const PAGE_SIZES: [usize; 4] = [4096, 8192, 16384, 32768];
+/// Size of a read with read-ahead. Equals the largest single operation of many network disks.
+const READ_AHEAD_BYTES: u64 = 256 * 1024;
 
 /// Reason why a walk has ended early.
 pub enum WalkEnd {
@@ -72,6 +77,8 @@ pub struct DataFile {
     /// Whether a walk continues behind an unreadable page. It may then report only the consequence,
     /// such as an invalid record.
     pub skips_bad_sectors: bool,
+    /// Offset and bytes of the last read from the file. `None` without read-ahead.
+    window: Option<Mutex<(u64, Vec<u8>)>>,
 }
 
 /// Aligned memory for reads.
@@ -135,11 +142,38 @@ impl DataFile {
             bytes,
             has_bad_sector: AtomicBool::new(false),
             skips_bad_sectors: false,
+            window: None,
         })
+    }
+
+    /// Extends each read from the file, which must not change. Without the page cache, a walk
+    /// otherwise waits for the disk twice for each large value.
+    pub fn enable_read_ahead(&mut self) {
+        self.window = Some(Mutex::default());
     }
 
     /// Reads whole pages. A sector that the disk cannot read in two attempts counts as damage.
     pub fn read<'b>(
+        &self,
+        offset: u64,
+        length: usize,
+        buffer: &'b mut PageBuffer,
+    ) -> Result<&'b [u8], WalkEnd> {
+        let Some(window) = &self.window else {
+            return self.read_file(offset, length, buffer);
+        };
+        let mut window = window.lock().expect("the lock is not poisoned");
+        let (start, bytes) = &mut *window;
+        if offset < *start || offset.saturating_add(length as u64) > *start + bytes.len() as u64 {
+            let ahead = self.bytes.saturating_sub(offset).min(READ_AHEAD_BYTES) as usize;
+            *bytes = self.read_file(offset, length.max(ahead), buffer)?.to_vec();
+            *start = offset;
+        }
+        buffer.0 = bytes[(offset - *start) as usize..][..length].to_vec();
+        Ok(buffer.0.as_slice())
+    }
+
+    fn read_file<'b>(
         &self,
         offset: u64,
         length: usize,
@@ -336,4 +370,35 @@ fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
 #[inline]
 pub fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// Method: change the file after the first read, so that each result shows when it was read.
+    #[test]
+    fn read_ahead_serves_the_following_pages() {
+        const PAGE_BYTES: usize = PAGE_SIZES[0];
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data");
+        let content = Vec::from_iter((1..=70_u8).flat_map(|page| [page; PAGE_BYTES]));
+        fs::write(&path, &content).unwrap();
+        let mut file = DataFile::open(&path).unwrap();
+        file.enable_read_ahead();
+        let last_byte = |first: usize, count: usize| {
+            let (offset, mut buffer) = ((first * PAGE_BYTES) as u64, PageBuffer::default());
+            let bytes = file.read(offset, count * PAGE_BYTES, &mut buffer).ok()?;
+            bytes.last().copied()
+        };
+        assert_eq!(last_byte(0, 66), Some(66));
+        assert_eq!(last_byte(65, 2), Some(67));
+        assert_eq!(last_byte(69, 2), None);
+        assert_eq!(last_byte(1, 1), Some(2));
+        fs::write(&path, vec![0_u8; content.len()]).unwrap();
+        assert_eq!(last_byte(63, 2), Some(65));
+        assert_eq!(last_byte(64, 2), Some(0));
+    }
 }

@@ -172,9 +172,11 @@ pub fn check_file(dir: &Path, depth: CheckDepth) -> Result<(), DiskError> {
     checked.map_err(|end| disk_error_of(&path, end))
 }
 
-/// Checks the last commit of an open store. See `Lmdb::verify`.
+/// Checks the last commit of an open store. See `Lmdb::verify`. `reads_ahead` suits a new copy,
+/// whose pages are in key order and do not change.
 pub fn verify_live(
     store: &Environment,
+    reads_ahead: bool,
     pace: &mut dyn FnMut(u64) -> ControlFlow<()>,
 ) -> Result<Verified, DiskError> {
     store.health.check()?;
@@ -202,7 +204,11 @@ pub fn verify_live(
         let last_commit = store.pause_commits();
         let reader = store.snapshot().map_err(WalkEnd::Failed)?;
         let file = DataFile::open_uncached(&store.dir().join(DATA_FILE));
-        let pages = open_pages(file.map_err(WalkEnd::Failed)?, &mut reject_damage)?;
+        let mut file = file.map_err(WalkEnd::Failed)?;
+        if reads_ahead {
+            file.enable_read_ahead();
+        }
+        let pages = open_pages(file, &mut reject_damage)?;
         if pages.meta.transaction != last_commit.transaction {
             return Err(WalkEnd::Damaged(
                 "the meta page is not that of the last commit".to_owned(),
