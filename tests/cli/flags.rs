@@ -177,11 +177,12 @@ fn a_long_duration_without_a_unit_causes_a_warning() {
     let home = tempfile::tempdir().expect("a directory");
     let path = home.path().join("etcd.yml");
     // The election timeout is invalid, so that no member starts.
-    let file = "election-timeout: 1\nfounding-timeout: 300\ntorn-write-timeout: 1ms\n";
+    let file = "election-timeout: 1\nfounding-timeout: 300\ntorn-write-timeout: 1ms\n\
+                backup-retention: 15552000\nscrub-interval: 1000000000\n";
     std::fs::write(&path, file).expect("written");
     let log = text(&fated(&[&format!("--config-file={}", path.display())], &[]).stderr);
-    assert_eq!(log.matches("counts in nanoseconds").count(), 1, "{log}");
-    assert!(log.contains("300ns"), "{log}");
+    assert_eq!(log.matches("counts in nanoseconds").count(), 2, "{log}");
+    assert!(log.contains("300ns") && log.contains("15552000ns"), "{log}");
 }
 
 /// Goal: `ETCDCTL_CLUSTER` sets `endpoint --cluster`. Method: only the member list has the scheme.

@@ -6,9 +6,15 @@ use super::{REQUEST_BYTES_LIMIT, ServerConfig, advertised, args::Args, auth_toke
 use crate::{host::log::Log, startup::data_dir};
 
 /// Flags that endanger data or overload the disk if a number of seconds is read as nanoseconds.
-const LONG_DURATIONS: [&str; 3] = ["founding-timeout", "torn-write-timeout", "scrub-interval"];
-/// Shortest value of these flags that causes no warning, apart from 0.
-const LONG_DURATION_NANOS_MIN: i64 = 1_000_000;
+const LONG_DURATIONS: [&str; 5] = [
+    "auto-compaction-min-retention",
+    "backup-retention",
+    "founding-timeout",
+    "scrub-interval",
+    "torn-write-timeout",
+];
+/// Smallest number of nanoseconds that causes no warning for these flags, apart from 0.
+const LONG_DURATION_NANOS_MIN: i64 = 1_000_000_000;
 
 /// Validates the flags, after completing the advertised URLs with the address of this machine.
 pub(crate) fn load(args: &Args, log: &Log) -> Result<ServerConfig, String> {
@@ -37,7 +43,9 @@ fn log_arguments(args: &Args, log: &Log) {
         log.warn("unknown configuration key ignored", &[("key", json!(key))]);
     }
     for key in LONG_DURATIONS {
-        if args.file.is_some() && (1..LONG_DURATION_NANOS_MIN).contains(&args.nanos(key)) {
+        // The parser of the file appends this unit to a number without one.
+        let is_in_nanos = args.file.is_some() && args.text(key).ends_with("ns");
+        if is_in_nanos && (1..LONG_DURATION_NANOS_MIN).contains(&args.nanos(key)) {
             let message = "a duration without a unit counts in nanoseconds; write it with its \
                            unit, such as 30s";
             let fields = [("key", json!(key)), ("value", json!(args.text(key)))];
