@@ -101,7 +101,32 @@ impl Security {
         };
         security.peers = security.peer_settings(args, urls, data_dir, &protocol)?;
         security.clients = security.client_settings(args, urls, data_dir, &protocol)?;
+        let client_urls = [urls.listen_client, urls.listen_http, urls.listen_metrics];
+        security.report_unused_checks(args, &CLIENT_FLAG_NAMES, &client_urls.concat());
+        security.report_unused_checks(args, &PEER_FLAG_NAMES, urls.listen_peer);
         Ok(security)
+    }
+
+    /// Reports the flags that restrict incoming connections, if no listen URL uses TLS.
+    fn report_unused_checks(&mut self, args: &Args, names: &TlsFlagNames, listen: &[Url]) {
+        // With `client_cert_auth`, each URL has a warning already.
+        if listen.iter().any(Url::is_secure) || args.bool(names.client_cert_auth) {
+            return;
+        }
+        let checks = [
+            names.trusted_ca,
+            names.revoked,
+            names.allowed_names,
+            names.allowed_hostnames,
+        ];
+        for name in checks
+            .into_iter()
+            .filter(|name| !args.text(name).is_empty())
+        {
+            let reason = "without TLS in the listen URLs, incoming connections need no \
+                          certificate; the flag does not restrict them";
+            self.ignored.push((reason, format!("--{name}")));
+        }
     }
 
     fn peer_settings(
@@ -111,6 +136,13 @@ impl Security {
         data_dir: &Path,
         protocol: &Protocol,
     ) -> Result<Option<TlsSettings>, String> {
+        for url in urls.listen_peer {
+            let reason = "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client \
+                          cert auth for this URL";
+            if !url.is_secure() && args.bool(PEER_FLAG_NAMES.client_cert_auth) {
+                self.ignored.push((reason, url.to_string()));
+            }
+        }
         let is_secure = |urls: &[Url]| urls.iter().any(Url::is_secure);
         let is_configured = |names: &TlsFlagNames| {
             let files = [names.certificate, names.key, names.trusted_ca];
@@ -170,11 +202,6 @@ impl Security {
             let reason = "scheme is HTTP while key and cert files are present; ignoring key and \
                           cert files";
             if !url.is_secure() && settings.can_serve() {
-                self.ignored.push((reason, url.to_string()));
-            }
-            let reason = "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client \
-                          cert auth for this URL";
-            if !url.is_secure() && settings.client_cert_auth {
                 self.ignored.push((reason, url.to_string()));
             }
         }
@@ -513,6 +540,21 @@ mod tests {
         assert_eq!(ignored.clients, None);
         assert_eq!(ignored.ignored.len(), 2);
         assert_eq!(security(&["--auto-tls"]).unwrap().ignored.len(), 1);
+    }
+
+    #[test]
+    fn checks_of_certificates_without_tls_urls_are_reported() {
+        for (flag, subject) in [
+            ("--peer-client-cert-auth", "http://localhost:2380"),
+            ("--peer-trusted-ca-file=ca", "--peer-trusted-ca-file"),
+            ("--peer-cert-allowed-cn=a", "--peer-cert-allowed-cn"),
+            ("--trusted-ca-file=ca", "--trusted-ca-file"),
+            ("--client-crl-file=crl", "--client-crl-file"),
+        ] {
+            let ignored = security(&[flag]).unwrap().ignored;
+            assert_eq!(ignored.len(), 1, "{flag}");
+            assert_eq!(ignored[0].1, subject);
+        }
     }
 
     #[test]
