@@ -384,3 +384,19 @@ fn a_proxy_rejects_an_https_address_without_a_certificate() {
     proxy.wait_log("set --cert-file and --key-file", TIMEOUT);
     assert!(!proxy.wait_exit(TIMEOUT).success());
 }
+
+#[test]
+fn a_proxy_warns_of_tls_flags_that_do_not_protect_its_address() {
+    let cluster = Cluster::builder(1).start();
+    let home = tempfile::tempdir().unwrap();
+    let data_dir = format!("--data-dir={}", home.path().display());
+    let plain = ["--listen-addr=http://127.0.0.1:0", "--auto-tls", &data_dir];
+    let proxy = ProxyProcess::start("grpc-proxy", &cluster, &plain);
+    proxy
+        .process
+        .wait_log("clients connect without TLS", TIMEOUT);
+    let proxy = ProxyProcess::start("grpc-proxy", &cluster, &["--client-crl-file=crl"]);
+    proxy
+        .process
+        .wait_log("the flag does not restrict them", TIMEOUT);
+}

@@ -81,9 +81,19 @@ impl ListenerTlsFlags {
 
     /// Reads the files and reloads them when they change.
     pub fn open(&self, listen: &str, data_dir: &str, log: &Log) -> Result<Option<Tls>, String> {
+        if !self.client_crl_file.is_empty() && self.trusted_ca_file.is_empty() {
+            let message = "without a trusted CA, incoming connections need no certificate; the \
+                           flag does not restrict them";
+            log.warn(message, &[("ignored-for", "--client-crl-file".into())]);
+        }
         let Some(settings) = self.settings(listen, data_dir)? else {
             return Ok(None);
         };
+        if listen.starts_with("http://") {
+            let message = "scheme is http while key and cert files are present; clients connect \
+                           without TLS and need no certificate";
+            log.warn(message, &[("ignored-for", listen.into())]);
+        }
         let opened = security::open(TrafficKind::Clients, &settings, log);
         opened.map(Some).map_err(|fault| fault.to_string())
     }
