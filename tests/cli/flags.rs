@@ -185,6 +185,14 @@ fn a_long_duration_without_a_unit_causes_a_warning() {
     assert!(log.contains("300ns") && log.contains("15552000ns"), "{log}");
 }
 
+#[test]
+fn a_feature_gate_without_effect_causes_a_warning() {
+    // The election timeout is invalid, so that no member starts.
+    let gates = "--feature-gates=PriorityRequest=true,LeaseCheckpoint=true,FastLeaseKeepAlive=true";
+    let log = text(&fated(&["--election-timeout=1", gates], &[]).stderr);
+    assert!(log.contains(r#""gates":["PriorityRequest"]"#), "{log}");
+}
+
 /// Goal: `ETCDCTL_CLUSTER` sets `endpoint --cluster`. Method: only the member list has the scheme.
 #[test]
 fn a_variable_selects_all_members() {

@@ -239,7 +239,7 @@ table! {
         Supported, Signed, "distributed-tracing-sampling-rate", "0", "Number of traced requests per million.";
     }
     "Features" {
-        Supported, Gates, "feature-gates", "", "Feature gates to set: Name=true,Name=false,...";
+        Supported, Gates, "feature-gates", "", "Feature gates to set, as Name=true,Name=false. FastLeaseKeepAlive, PriorityRequest, StopGRPCServiceOnDefrag and TxnModeWriteWithSharedBuffer have no effect.";
         Supported, Duration, "watch-progress-notify-interval", "10m", "Time between two progress notifications of a watch.";
         Supported, Duration, "corrupt-check-time", "0s", "Time between two checks of this member for corruption, if shorter than --scrub-interval; 0 adds no checks.";
         Supported, Duration, "compact-hash-check-time", "1m", "With the feature gate CompactHashCheck, interval at which the store is verified if it was compacted.";

@@ -23,6 +23,14 @@ const GATES: &[(&str, Stage, bool)] = &[
     ("TxnModeWriteWithSharedBuffer", Stage::Beta, true),
 ];
 
+/// Gates that are accepted without effect.
+const INERT_GATES: [&str; 4] = [
+    "FastLeaseKeepAlive",
+    "PriorityRequest",
+    "StopGRPCServiceOnDefrag",
+    "TxnModeWriteWithSharedBuffer",
+];
+
 /// Gates that set all gates of a stage.
 const STAGE_GATES: [(&str, Stage); 2] = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
 
@@ -113,6 +121,13 @@ impl FeatureGates {
         non_default
             .map(|(name, is_enabled)| format!("{name}={is_enabled}"))
             .collect()
+    }
+
+    /// Returns the gates that differ from their defaults and have no effect.
+    pub(super) fn inert(&self) -> Vec<&'static str> {
+        let defaults = Self::default();
+        let is_changed = |name: &&str| self.enabled(name) != defaults.enabled(name);
+        INERT_GATES.into_iter().filter(is_changed).collect()
     }
 }
 

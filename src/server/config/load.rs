@@ -2,7 +2,9 @@
 
 use serde_json::json;
 
-use super::{REQUEST_BYTES_LIMIT, ServerConfig, advertised, args::Args, auth_token};
+use super::{
+    REQUEST_BYTES_LIMIT, ServerConfig, advertised, args::Args, auth_token, gates::FeatureGates,
+};
 use crate::{host::log::Log, startup::data_dir};
 
 /// Flags that endanger data or overload the disk if a number of seconds is read as nanoseconds.
@@ -90,5 +92,11 @@ fn log_arguments(args: &Args, log: &Log) {
     if !inert.is_empty() {
         let fields = [("flags", json!(inert))];
         log.warn("these flags have no effect yet", &fields);
+    }
+    let gates = FeatureGates::parse(args.text("feature-gates")).unwrap_or_default();
+    let inert = gates.inert();
+    if !inert.is_empty() {
+        let fields = [("gates", json!(inert))];
+        log.warn("these feature gates have no effect", &fields);
     }
 }
