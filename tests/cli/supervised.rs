@@ -92,6 +92,29 @@ fn a_supervisor_is_notified_of_the_state() {
     assert_eq!(rest, None, "the message appears once");
 }
 
+#[test]
+fn a_failed_reload_is_not_logged_as_a_success() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let (path, log) = (home.path().join("notify"), home.path().join("log"));
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let mut server = supervised_server(home.path(), &path.display().to_string(), &[]);
+    server.plan_mut().flags = vec![format!("--log-outputs=stderr,{}", log.display())];
+    server.spawn();
+    assert!(state(&socket).contains("READY=1"));
+    let old = home.path().join("old");
+    fs::rename(&log, &old).unwrap();
+    fs::create_dir(&log).unwrap();
+    server.signal("HUP");
+    assert!(state(&socket).contains("RELOADING=1"));
+    assert!(state(&socket).contains("READY=1"));
+    assert!(server.terminate(TIMEOUT).success());
+    let text = fs::read_to_string(old).unwrap();
+    assert!(text.contains("cannot reopen a log file"), "{text}");
+    assert!(!text.contains("reopened the log files"), "{text}");
+}
+
 /// Goal: a reload that never ends does not prevent the exit. Method: a named pipe without a reader
 /// replaces the log file, so that opening it blocks.
 #[test]

@@ -130,10 +130,14 @@ fn reopen_logs_on_hangup(log: Log, supervisor: Supervisor) -> io::Result<()> {
             let (log, supervisor) = (log.clone(), supervisor.clone());
             let reload = spawn_blocking(move || {
                 let notified = supervisor.reloading();
-                for reason in log.reopen() {
-                    log.warn(&reason, &[]);
+                let errors = log.reopen();
+                if errors.is_empty() {
+                    log.info("reopened the log files", &[]);
                 }
-                log.info("reopened the log files", &[]);
+                for error in errors {
+                    let message = "cannot reopen a log file; keeping the previous one";
+                    log.warn(message, &[("error", json!(error))]);
+                }
                 if let Err(error) = notified.and_then(|()| supervisor.ready()) {
                     let fields = [("error", json!(error.to_string()))];
                     log.error("failed to notify systemd of a reload", &fields);
