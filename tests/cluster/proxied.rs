@@ -373,16 +373,18 @@ fn the_limits_of_a_proxy_follow_its_flags() {
 #[test]
 fn a_proxy_rejects_an_https_address_without_a_certificate() {
     let cluster = Cluster::builder(1).start();
-    let line = format!(
-        "grpc-proxy start --listen-addr=127.0.0.1:0 --metrics-addr=https://127.0.0.1:0 \
-         --endpoints={}",
-        cluster.members[0].endpoint()
-    );
-    let arguments = Vec::from_iter(line.split(' ').map(str::to_owned));
-    let mut proxy = Process::new("grpc-proxy");
-    proxy.launch(&mut command(&arguments)).unwrap();
-    proxy.wait_log("set --cert-file and --key-file", TIMEOUT);
-    assert!(!proxy.wait_exit(TIMEOUT).success());
+    for scheme in ["https", "HTTPS", "unixs"] {
+        let line = format!(
+            "grpc-proxy start --listen-addr=127.0.0.1:0 --metrics-addr={scheme}://127.0.0.1:0 \
+             --endpoints={}",
+            cluster.members[0].endpoint()
+        );
+        let arguments = Vec::from_iter(line.split(' ').map(str::to_owned));
+        let mut proxy = Process::new("grpc-proxy");
+        proxy.launch(&mut command(&arguments)).unwrap();
+        proxy.wait_log("set --cert-file and --key-file", TIMEOUT);
+        assert!(!proxy.wait_exit(TIMEOUT).success());
+    }
 }
 
 #[test]

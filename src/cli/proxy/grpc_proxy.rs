@@ -319,7 +319,7 @@ impl GrpcProxyFlags {
                 continue;
             }
             let (bare, is_plain) = match address.split_once("://") {
-                Some(("https", _)) if tls.is_none() => {
+                Some((scheme, _)) if tls.is_none() && scheme.ends_with(['s', 'S']) => {
                     return Err(format!(
                         "cannot listen on TLS for {address}: KeyFile and CertFile are not \
                          presented; set --cert-file and --key-file"
