@@ -93,15 +93,18 @@ fn the_log_names_the_commands_for_a_full_quota() {
 #[test]
 fn the_limit_of_connections_is_logged() {
     let _permit = Permit::take(1);
-    let home = tempfile::tempdir().unwrap();
-    let mut plan = MemberPlan::new("crowded", home.path(), &[]);
-    // Allows 150 connections, and leaves 86 descriptors outside of the reserve for other uses.
-    plan.prefix = vec!["prlimit".to_owned(), "--nofile=300".to_owned()];
-    let mut server = Server::new(plan);
-    server.start();
-    let address = ("127.0.0.1", server.plan().client_port);
-    let _idle = Vec::from_iter((0..150).map(|_| TcpStream::connect(address).unwrap()));
-    server.wait_log("reached the limit of connections", WAIT_TIMEOUT);
+    // Each limit leaves descriptors outside of the reserve for the threads and for other members.
+    for (threads, files, connections) in [(1, 300, 150), (24, 600, 335)] {
+        let home = tempfile::tempdir().unwrap();
+        let flags = [format!("--api-threads={threads}")];
+        let mut plan = MemberPlan::new("crowded", home.path(), &flags);
+        plan.prefix = vec!["prlimit".to_owned(), format!("--nofile={files}")];
+        let mut server = Server::new(plan);
+        server.start();
+        let address = ("127.0.0.1", server.plan().client_port);
+        let _idle = Vec::from_iter((0..connections).map(|_| TcpStream::connect(address).unwrap()));
+        server.wait_log("reached the limit of connections", WAIT_TIMEOUT);
+    }
 }
 
 /// Goal: idle connections to the other ports leave descriptors for the next segments of the log.

@@ -67,6 +67,10 @@ impl ConnectionPlacement {
         });
     }
 
+    pub(super) fn thread_count(&self) -> usize {
+        self.threads.len()
+    }
+
     /// Moves a socket to the selected thread and runs `serve` there, with the services of that
     /// thread. A socket that cannot be moved is closed.
     pub(super) fn spawn<S: RuntimeSocket, F: Future<Output = ()> + Send + 'static>(

@@ -62,6 +62,8 @@ const FIRST_READ_BYTES: usize = 1024;
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(300);
 /// File descriptors reserved for the log, the store and connections to other members.
 const FILES_RESERVED: u64 = 150;
+/// File descriptors of each further API thread: its runtime, and its figures of the scheduler.
+const FILES_PER_THREAD: u64 = 5;
 /// Pause after a failed accept, for example when no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -111,7 +113,7 @@ impl ClientService {
             traffic: Traffic::Both,
             is_secure: false,
             deferred: http2::DeferredBytes::default(),
-            connection_permits: Arc::new(Semaphore::new(connections_max())),
+            connection_permits: Arc::new(Semaphore::new(connections_max(None))),
             placement: None,
         }
     }
@@ -119,6 +121,7 @@ impl ClientService {
     /// Returns the same service with its connections distributed over several API threads.
     pub(crate) fn with_placement(self, placement: ConnectionPlacement) -> Self {
         Self {
+            connection_permits: Arc::new(Semaphore::new(connections_max(Some(&placement)))),
             placement: Some(Arc::new(placement)),
             ..self
         }
@@ -126,10 +129,11 @@ impl ClientService {
 
     /// Returns the same service restricted to other protocols.
     pub fn with_traffic(&self, traffic: Traffic) -> Self {
+        let clients_max = connections_max(self.placement.as_deref());
         let connection_permits = match traffic {
             Traffic::Both | Traffic::Grpc | Traffic::Http => Arc::clone(&self.connection_permits),
             // Probes must pass while the clients are at their limit.
-            Traffic::Metrics => Arc::new(Semaphore::new(connections_max().div_ceil(4))),
+            Traffic::Metrics => Arc::new(Semaphore::new(clients_max.div_ceil(4))),
         };
         Self {
             traffic,
@@ -457,10 +461,12 @@ impl ConnectionPermit {
 
 /// Returns the maximum number of client connections. It leaves enough file descriptors for the
 /// member itself.
-fn connections_max() -> usize {
+fn connections_max(placement: Option<&ConnectionPlacement>) -> usize {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     let files = files.current.unwrap_or(u64::MAX);
-    let limit = files - FILES_RESERVED.min(files / 2);
+    let threads = placement.map_or(1, ConnectionPlacement::thread_count) as u64;
+    let reserved = FILES_RESERVED + FILES_PER_THREAD * (threads - 1);
+    let limit = files - reserved.min(files / 2);
     usize::try_from(limit).map_or(Semaphore::MAX_PERMITS, |limit| {
         limit.clamp(1, Semaphore::MAX_PERMITS)
     })
