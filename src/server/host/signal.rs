@@ -15,7 +15,7 @@ use tokio::{
     signal::unix::{self, SignalKind, signal},
     sync::mpsc::UnboundedSender,
     task::spawn_blocking,
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 use super::{log::Log, supervisor::Supervisor, thread_limit::spawn_error};
@@ -26,6 +26,9 @@ const IGNORED_SIGNAL_NUMBERS: RangeInclusive<i32> = 24..=27;
 /// Time from the first signal until the process exits with status 1. It exceeds the time for long
 /// calls, and ends before Kubernetes kills the process at 30 s.
 const STOP_TIME_MAX: Duration = Duration::from_secs(29);
+/// Time in which further signals count as copies of the first. Wrappers such as `timeout` signal
+/// both their child and its process group. A person takes longer to repeat Ctrl-C.
+const SIGNAL_COPY_TIME: Duration = Duration::from_millis(100);
 
 /// Installs the signal handlers. Must be called within a runtime.
 pub fn listen(events: UnboundedSender<Event>, log: Log, supervisor: Supervisor) -> io::Result<()> {
@@ -73,7 +76,8 @@ async fn supervise_stop(
     log.info("received signal; shutting down", &fields);
     // Fails if the event loop has ended. Then the process is already exiting.
     let _ = events.send(Event::Signal(Signal::Terminate));
-    match timeout(STOP_TIME_MAX, next_signal(&mut signals)).await {
+    let second = skip_copies(async || next_signal(&mut signals).await);
+    match timeout(STOP_TIME_MAX, second).await {
         Ok(name) => log.warn(
             "received a second signal; exiting",
             &[("signal", json!(name))],
@@ -82,6 +86,17 @@ async fn supervise_stop(
             let message =
                 "the stop has timed out, probably on a disk that does not respond; exiting";
             log.error(message, &[("timeout", json!(format!("{STOP_TIME_MAX:?}")))]);
+        }
+    }
+}
+
+/// Returns the first signal that arrives after `SIGNAL_COPY_TIME`.
+async fn skip_copies(mut next: impl AsyncFnMut() -> &'static str) -> &'static str {
+    let start = Instant::now();
+    loop {
+        let name = next().await;
+        if start.elapsed() >= SIGNAL_COPY_TIME {
+            return name;
         }
     }
 }
@@ -148,4 +163,22 @@ fn reopen_logs_on_hangup(log: Log, supervisor: Supervisor) -> io::Result<()> {
         }
     });
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn copies_of_the_first_signal_do_not_end_the_process() {
+        let mut names = ["copy", "copy", "second"].into_iter();
+        let next = async || {
+            let name = names.next().unwrap();
+            if name == "second" {
+                tokio::time::sleep(SIGNAL_COPY_TIME).await;
+            }
+            name
+        };
+        assert_eq!(skip_copies(next).await, "second");
+    }
 }
