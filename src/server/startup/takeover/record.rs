@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Invariants: the file exists before any store or log of the folder. These count only once it has
-//! an origin.
+//! an origin, so a record without one is outdated if the member has served.
 
 use std::{
     fs,
@@ -18,7 +18,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::election::Candidacy;
-use crate::{etcd::EtcdPosition, startup::identity::replace_file};
+use crate::{
+    etcd::EtcdPosition,
+    startup::identity::{has_served, replace_file},
+};
 
 const FORMAT: u32 = 1;
 
@@ -64,11 +67,13 @@ impl TakeoverRecord {
         let Some(bytes) = bytes.map_err(|error| Fault::State(error.to_string()))? else {
             return Ok(None);
         };
-        match serde_json::from_slice::<RecordFile>(&bytes) {
-            Ok(file) if file.format == FORMAT && file.crc32 == file.record.checksum() => {
+        let file = serde_json::from_slice::<RecordFile>(&bytes).ok();
+        match file.filter(|file| file.format == FORMAT && file.crc32 == file.record.checksum()) {
+            // If the disk has lost the last version, a repeated takeover would discard all writes.
+            Some(file) if file.record.origin.is_some() || !has_served(folder)? => {
                 Ok(Some(file.record))
             }
-            Ok(_) | Err(_) => Err(Fault::State(format!(
+            Some(_) | None => Err(Fault::State(format!(
                 "{} is damaged, or from a newer version; if this member has served since it took \
                  over from etcd, delete the file, give --data-dir={}, and append /fated to a \
                  --wal-dir",
@@ -114,5 +119,23 @@ mod tests {
         assert_eq!(record.origin.unwrap().last.index, 41);
         fs::write(path(home.path()), example.replace(":41", ":42")).unwrap();
         assert!(TakeoverRecord::load(home.path()).is_err());
+    }
+
+    #[test]
+    fn a_record_without_an_origin_is_rejected_after_the_member_has_served() {
+        let home = tempfile::tempdir().unwrap();
+        let folder = home.path();
+        let example = include_str!("../../../../tests/formats/takeover.json");
+        let finished = serde_json::from_str::<RecordFile>(example).unwrap().record;
+        let pending = TakeoverRecord {
+            origin: None,
+            ..finished.clone()
+        };
+        pending.store(folder).unwrap();
+        assert_eq!(TakeoverRecord::load(folder), Ok(Some(pending)));
+        fs::write(folder.join("member/identity.json"), "").unwrap();
+        assert!(TakeoverRecord::load(folder).is_err());
+        finished.store(folder).unwrap();
+        assert_eq!(TakeoverRecord::load(folder), Ok(Some(finished)));
     }
 }
