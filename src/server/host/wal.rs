@@ -25,8 +25,8 @@ use fated_core::{
         limits,
     },
     wal::{
-        Encoder, LogFiles, Position, Record, extends_log, parse_segment_name, remove_unfinished,
-        segment_name, unfinished_name,
+        Encoder, LogFiles, Position, Record, extends_log, last_readable_entry, parse_segment_name,
+        remove_unfinished, segment_name, unfinished_name,
     },
 };
 use fated_lmdb::{HeldDirectory, disk_error, read_with_retry, sync_path, unshare_file};
@@ -90,16 +90,17 @@ struct LogBounds {
 }
 
 impl WalDir {
-    /// Opens or creates the directory, copies segments that have other hard links, and removes
-    /// incomplete ones.
+    /// Opens or creates the directory, repeats lost renames, copies segments that have other hard
+    /// links, and removes incomplete ones.
     pub fn open(path: &Path, fsync: bool) -> Result<Self, Fault> {
         create_private(path)?;
         let mut dir = Self::open_for_reading(path)?;
         dir.fsync = fsync;
+        dir.repeat_lost_renames()?;
         for segment in segments(path)? {
             unshare_file(path, &segment_name(segment));
         }
-        // Also syncs the names of the copies.
+        // Also syncs the new names.
         remove_unfinished(&mut dir.files())?;
         // Direct I/O has no benefit without syncs, because writes do not wait for the disk.
         if fsync {
@@ -174,6 +175,28 @@ impl WalDir {
 
     fn bounds(&self) -> MutexGuard<'_, LogBounds> {
         self.bounds.lock().expect("the lock is not poisoned")
+    }
+
+    /// Renames each unfinished segment that has intact writes. A segment is written only after its
+    /// rename, so the disk has lost that. If the name belongs to a file with data, the unfinished
+    /// one is a copy of it.
+    fn repeat_lost_renames(&self) -> Result<(), DiskError> {
+        for name in names(&self.path)? {
+            let finished = name.strip_suffix(&unfinished_name(""));
+            let Some(segment) = finished.and_then(parse_segment_name) else {
+                continue;
+            };
+            let (temporary, target) = (self.path.join(&name), self.file(segment));
+            let content = read_with_retry(|| fs::read(&temporary)).unwrap_or_default();
+            let is_unused = || match fs::read(&target) {
+                Ok(bytes) => bytes.iter().all(|byte| *byte == 0),
+                Err(error) => error.kind() == io::ErrorKind::NotFound,
+            };
+            if last_readable_entry(segment, &content).is_some() && is_unused() {
+                fs::rename(&temporary, &target).map_err(|error| disk_error(&temporary, &error))?;
+            }
+        }
+        Ok(())
     }
 
     fn prepare(&self, segment: SegmentId, bytes: u64) -> Result<(), DiskError> {
@@ -557,6 +580,34 @@ mod tests {
         create_private(&private).unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
         assert_eq!((mode(&durable), mode(&private)), (mode(&plain), 0o700));
+    }
+
+    #[test]
+    fn a_segment_whose_rename_is_lost_keeps_its_writes() {
+        let home = tempfile::tempdir().unwrap();
+        let open = || WalDir::open(home.path(), false).unwrap();
+        let owner = (ClusterId::new(1), MemberId::new(2));
+        let state = fated_core::raft::HardState::default();
+        open()
+            .create_log(owner, &[Record::HardState(&state)])
+            .unwrap();
+        let name = segment_name(SegmentId::new(1));
+        let file = home.path().join(&name);
+        let temporary = home.path().join(unfinished_name(&name));
+        let content = fs::read(&file).unwrap();
+        let assert_kept = || {
+            open();
+            assert!(fs::read(&file).unwrap() == content && !temporary.exists());
+        };
+        fs::rename(&file, &temporary).unwrap();
+        assert_kept();
+        // The segment has replaced a smaller one.
+        fs::rename(&file, &temporary).unwrap();
+        fs::write(&file, [0; 4096]).unwrap();
+        assert_kept();
+        // The copy of a segment with other hard links was interrupted.
+        fs::write(&temporary, &content[..4096]).unwrap();
+        assert_kept();
     }
 
     #[test]
