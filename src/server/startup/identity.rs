@@ -128,7 +128,10 @@ pub(super) type MarkerText = Result<String, DiskError>;
 /// Reads a marker file. Returns `None` if it is missing, and an error if that is unknown.
 pub(super) fn read_marker(path: &Path) -> Result<Option<MarkerText>, DiskError> {
     Ok(match fs::read(path) {
-        Ok(text) if text == [0] => Some(Err(disk_error(path, &io::Error::other("no text")))),
+        // Zeros remain of a lost write, or of a marker on a full disk.
+        Ok(text) if text.starts_with(&[0]) => {
+            Some(Err(disk_error(path, &io::Error::other("no text"))))
+        }
         Ok(text) => Some(Ok(String::from_utf8_lossy(&text).into_owned())),
         Err(error) => is_present(path)?.then(|| Err(disk_error(path, &error))),
     })

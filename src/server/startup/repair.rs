@@ -486,6 +486,14 @@ mod tests {
     }
 
     #[test]
+    fn a_marker_whose_write_is_lost_counts_as_lost_writes() {
+        let home = tempfile::tempdir().unwrap();
+        mark(home.path(), LOST_WRITES).unwrap();
+        fs::write(marker(home.path()), vec![0; LOST_WRITES.len()]).unwrap();
+        assert!(reject_lost_writes(home.path()).is_err());
+    }
+
+    #[test]
     fn the_other_voters_of_a_cover_meet_each_quorum() {
         assert_eq!([1, 2, 3, 4, 6].map(quorum_cover), [1, 2, 2, 3, 4]);
     }
