@@ -308,6 +308,18 @@ groups:
           runbook: >-
             Cause: a slow disk, as for FatedLogSyncSlow, or very large values that are written often. Remedy: a
             faster disk; smaller values.
+      # The histograms above record only writes that have ended.
+      - alert: FatedDiskHangs
+        expr: fated_disk_write_pending_seconds > 30
+        labels:
+          severity: critical
+        annotations:
+          summary: "A disk write of {{ $labels.instance }} of {{ $labels.job }} has been pending for {{ $value | humanizeDuration }}"
+          runbook: >-
+            Cause: the disk has failed, a network volume is disconnected, or the file system is frozen. The member may
+            still serve reads, but /livez fails after a minute. Remedy: look for errors of that disk in the kernel log,
+            and reconnect or thaw the volume. If the disk has failed and the other members have a leader, start the
+            member with an empty data directory on another disk.
       - alert: FatedRoundTripsSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, To, le)

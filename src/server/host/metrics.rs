@@ -17,8 +17,8 @@ use std::{
 use fated_core::kernel::{DiskOp, MemberId};
 use fated_lmdb::DataFormat;
 use prometheus::{
-    Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry, core::Collector,
-    exponential_buckets,
+    Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, PullingGauge, Registry,
+    core::Collector, exponential_buckets,
 };
 
 use super::load::{LoadMetrics, MaxDuration};
@@ -202,9 +202,20 @@ impl Metrics {
             ),
             load: LoadMetrics::new(registry),
         };
-        Self {
-            collectors: Arc::new(collectors),
-        }
+        let collectors = Arc::new(collectors);
+        Self { collectors }.with_stall_gauge(registry)
+    }
+
+    /// Exports `stalled`. The histograms omit an operation that never ends.
+    fn with_stall_gauge(self, registry: &Registry) -> Self {
+        let metrics = self.clone();
+        let gauge = PullingGauge::new(
+            "fated_disk_write_pending_seconds",
+            "Age of the oldest running write to the log or the store; 0 without one.",
+            Box::new(move || metrics.stalled().as_secs_f64()),
+        );
+        register(registry, gauge.expect("the metric name is valid"));
+        self
     }
 
     /// Returns the metrics of busy times and delays.
@@ -364,5 +375,22 @@ mod tests {
             assert_eq!(!within.is_zero(), is_stall, "{op:?}");
             assert_eq!(metrics.stalled(), Duration::ZERO, "{op:?}");
         }
+    }
+
+    #[test]
+    fn a_running_commit_is_exported() {
+        let registry = Registry::new();
+        let metrics = Metrics::new(&registry);
+        let pending = || {
+            let name = "fated_disk_write_pending_seconds";
+            let family = registry.gather().into_iter().find(|it| it.name() == name);
+            family.unwrap().get_metric()[0].get_gauge().get_value()
+        };
+        let within = metrics.measure_disk_op(DiskMeasurement::Commit, || {
+            std::thread::sleep(Duration::from_millis(2));
+            pending()
+        });
+        assert!(within > 0.001, "{within}");
+        assert_eq!(pending(), 0.0);
     }
 }

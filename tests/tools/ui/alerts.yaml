@@ -171,6 +171,16 @@ tests:
         eval_time: 30m
         exp_samples: [{labels: 'ALERTS{alertname="FatedCommitsSlow", alertstate="firing", instance="bad", job="a", severity="warning"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedCommitsSlow", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedDiskHangs: one write never ends, and those of a slow disk do.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_disk_write_pending_seconds{job="a", instance="bad"}', values: '0+60x10'}
+      - {series: 'fated_disk_write_pending_seconds{job="a", instance="slow"}', values: '5x10'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedDiskHangs", alertstate="firing"}
+        eval_time: 1m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedDiskHangs", alertstate="firing", instance="bad", job="a", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedDiskHangs", alertstate="firing"}', eval_time: 0m, exp_samples: []}
   # FatedRoundTripsSlow
   - interval: 1m
     input_series:
