@@ -12,7 +12,7 @@ use std::{
     ops::Range,
 };
 
-use super::revision::corrupt;
+use super::{key_index::shrink_if_sparse, revision::corrupt};
 use crate::kernel::DiskError;
 
 /// Size of its records above which a revision is read in parts, like one with many records. A step
@@ -83,6 +83,7 @@ impl RecordCounts {
         while self.marks.get(1).is_some_and(|(main, _)| *main < first) {
             self.marks.pop_front();
         }
+        shrink_if_sparse(&mut self.marks);
         while self.large.first().is_some_and(|main| *main < first) {
             self.large.pop_first();
         }
@@ -150,5 +151,13 @@ mod tests {
                 assert_eq!(counts.first_above(main..4, 1), large, "{records:?}, {main}");
             }
         }
+    }
+
+    #[test]
+    fn forgotten_revisions_use_no_memory() {
+        let mut counts = RecordCounts::default();
+        (0..2000).for_each(|record| counts.add(record / 2));
+        counts.forget_before(999);
+        assert!(counts.marks.capacity() <= 16);
     }
 }

@@ -352,10 +352,8 @@ impl KeyIndex {
             *self = Self::restored(meta.revision(), Some(put));
             return;
         }
-        let changes = &mut history.changes;
-        if changes.capacity() > 8 + 4 * changes.len() {
-            changes.shrink_to(2 * changes.len());
-        }
+        shrink_if_sparse(&mut history.changes);
+        shrink_if_sparse(&mut history.generations);
     }
 
     /// Returns every change with the metadata after it.
@@ -501,5 +499,33 @@ impl KeyHistory {
             self.generations.pop_front();
         }
         change.record_key()
+    }
+}
+
+/// Frees memory of a list that uses less than a quarter of its capacity.
+pub(super) fn shrink_if_sparse<T>(list: &mut VecDeque<T>) {
+    if list.capacity() > 8 + 4 * list.len() {
+        list.shrink_to(2 * list.len());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_compaction_frees_the_memory_of_generations() {
+        let size = ValueSize::default();
+        let mut key = KeyIndex::created(Revision::new(1, 0), 0, size);
+        for round in 1..=500 {
+            key.delete(Revision::new(2 * round, 0));
+            key.put(Revision::new(2 * round + 1, 0), 0, size);
+        }
+        let (target, limit, mut budget) = (999, 999, usize::MAX);
+        assert!(key.compact(CompactionWalk { target, limit }, &mut budget, |_| {}));
+        let KeyIndex::Many(history) = key else {
+            panic!("three changes remain");
+        };
+        assert!(history.generations.capacity() <= 16);
     }
 }
