@@ -17,6 +17,7 @@ use tokio::{
     process::Command,
     signal::unix::{self, SignalKind},
     task::JoinSet,
+    time::timeout_at,
 };
 
 /// Exit code after `--timeout`, as with `timeout`.
@@ -27,6 +28,9 @@ const LINES_MAX: usize = 20_000;
 const LINE_BYTES_MAX: u64 = 4096;
 /// Time for the rest of the output after the end of the command, whose children may keep its pipes.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time in which further signals count as copies. `timeout` signals both its child and its process
+/// group. A person takes longer to repeat Ctrl-C.
+const SIGNAL_COPY_TIME: Duration = Duration::from_millis(100);
 
 type OutputLines = Arc<Mutex<VecDeque<(Duration, String)>>>;
 
@@ -36,6 +40,8 @@ pub(crate) struct StopSignals {
     terminate: unix::Signal,
     /// `None` if SIGHUP is ignored. A handler would undo `nohup`, also for the command.
     hangup: Option<unix::Signal>,
+    /// End of `SIGNAL_COPY_TIME` for the last signal. `None` once its copies have been skipped.
+    copies_until: Option<Instant>,
 }
 
 impl StopSignals {
@@ -50,10 +56,23 @@ impl StopSignals {
                 true => None,
                 false => Some(listen(SignalKind::hangup())?),
             },
+            copies_until: None,
         })
     }
 
+    /// Returns the next signal. Skips the copies of the previous one, also if they have waited
+    /// longer than `SIGNAL_COPY_TIME` for this call.
     pub async fn next(&mut self) -> Signal {
+        if let Some(end) = self.copies_until {
+            while timeout_at(end.into(), self.receive()).await.is_ok() {}
+            self.copies_until = None;
+        }
+        let signal = self.receive().await;
+        self.copies_until = Some(Instant::now() + SIGNAL_COPY_TIME);
+        signal
+    }
+
+    async fn receive(&mut self) -> Signal {
         let hangup = self.hangup.as_mut();
         tokio::select! {
             _ = self.interrupt.recv() => Signal::INT,
@@ -221,4 +240,30 @@ pub(crate) fn signal_code(signal: i32) -> u8 {
 
 fn is_in_foreground() -> bool {
     File::open("/dev/tty").is_ok_and(|tty| rustix::termios::tcgetpgrp(tty) == Ok(getpgrp()))
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::getpid;
+
+    use super::*;
+
+    /// Method: SIGUSR1 stands for SIGTERM, which must still end the tests.
+    #[tokio::test]
+    async fn a_copy_of_a_signal_is_skipped() {
+        let listen = |kind| unix::signal(kind).unwrap();
+        let mut signals = StopSignals {
+            interrupt: listen(SignalKind::user_defined2()),
+            terminate: listen(SignalKind::user_defined1()),
+            hangup: None,
+            copies_until: None,
+        };
+        let mut delivered = listen(SignalKind::user_defined1());
+        for is_copy in [false, true, false] {
+            kill_process(getpid(), Signal::USR1).unwrap();
+            delivered.recv().await;
+            let next = tokio::time::timeout(2 * SIGNAL_COPY_TIME, signals.next());
+            assert_eq!(next.await.is_err(), is_copy);
+        }
+    }
 }
