@@ -72,7 +72,7 @@ pub(super) struct RotatingFile {
 }
 
 impl RotatingFile {
-    /// Opens a file for appending, or creates it.
+    /// Opens a file for appending, or creates it. Removes full files above the limits.
     pub fn open(path: &str, rotation: Rotation) -> io::Result<Self> {
         Self::with_size(PathBuf::from(path), rotation, rotation.bytes_max())
     }
@@ -80,6 +80,12 @@ impl RotatingFile {
     fn with_size(path: PathBuf, rotation: Rotation, bytes_max: u64) -> io::Result<Self> {
         let file = open_append(&path, FILE_MODE)?;
         let bytes = file.metadata()?.len();
+        // Without compression, because after a SIGHUP the previous thread may still compress.
+        let removal = Rotation {
+            compress: false,
+            ..rotation
+        };
+        let _ = clean_up(&path, removal);
         Ok(Self {
             path,
             rotation,
@@ -452,8 +458,12 @@ mod tests {
             local_time: true,
             ..KEEP_ALL
         };
-        drop(written(dir.path(), rotation, 6));
-        assert!(!ancient.exists());
+        let mut file = written(dir.path(), rotation, 5);
+        assert!(!ancient.exists(), "at the start");
+        fs::write(&ancient, "").unwrap();
+        file.write_all(b"next\n").unwrap();
+        file.cleanup_thread.take().unwrap().join().unwrap();
+        assert!(!ancient.exists(), "at a rotation");
         assert_eq!(names(dir.path()).len(), 2);
     }
 }
