@@ -191,6 +191,25 @@ fn unrelated_files_do_not_prevent_a_start() {
     assert!(server.client().get("k").unwrap().is_some());
 }
 
+#[test]
+fn configured_logs_cause_no_warning() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("m1");
+    // Names are checked in order, so the warning for `notes` is the last one.
+    for name in ["audit.log", "m1.log", "notes"] {
+        write(&dir.join(name), b"");
+    }
+    let flags = [
+        format!("--audit-log={}/audit.log", dir.display()),
+        format!("--log-outputs=stderr,file://{}/m1.log", dir.display()),
+    ];
+    let mut server = Server::new(MemberPlan::new("m1", home.path(), &flags));
+    server.start();
+    let line = server.wait_log("found invalid file under data directory", TIMEOUT);
+    assert!(line.contains(r#""filename":"notes""#), "{line}");
+}
+
 /// Goal: a member that is given the `--wal-dir` of another one leaves that log unchanged.
 #[test]
 fn the_log_of_another_member_is_rejected() {

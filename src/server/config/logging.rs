@@ -122,7 +122,7 @@ fn log_outputs(args: &Args) -> Result<Vec<LogOutput>, String> {
 }
 
 /// Returns the path of a log file, which may be given as a URL: `file:///var/log/fated.log`.
-fn file_path(output: &str) -> Result<String, String> {
+pub(super) fn file_path(output: &str) -> Result<String, String> {
     let Some((scheme, rest)) = output.split_once("://") else {
         return Ok(output.to_owned());
     };

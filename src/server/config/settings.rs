@@ -7,7 +7,7 @@ use super::{
     auth_token,
     backup::BackupSettings,
     gates::FeatureGates,
-    logging::audit_output,
+    logging::{audit_output, file_path},
     security,
     urls::Url,
     values::{parse_duration, urls, valid_values_text},
@@ -155,7 +155,8 @@ impl ServerSettings {
             _ => args.duration("warning-unary-request-duration"),
         };
         let outputs = args.list("log-outputs").into_iter();
-        let files = outputs.chain(args.file.as_deref());
+        let outputs = outputs.filter_map(|output| file_path(output).ok());
+        let files = outputs.chain(args.file.as_deref().map(str::to_owned));
         Ok(Self {
             data_dir_is_default: args.text("data-dir").is_empty(),
             configured_files: files.map(PathBuf::from).collect(),

@@ -25,7 +25,10 @@ pub use super::{
     identity::check_log_owner,
     repair::{explain_missing_log, lost_writes, reject_lost_writes},
 };
-use crate::{config::ServerConfig, host::log::Log};
+use crate::{
+    config::ServerConfig,
+    host::log::{Log, LogOutput},
+};
 
 /// Folder of the data directory that marks a restore, and of `member` in which it builds the store.
 pub const RESTORE_FOLDER: &str = "restoring";
@@ -264,6 +267,11 @@ fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
                 path.display()
             )));
         }
+        if let Some(LogOutput::Rotated(audit, _)) = &config.settings.audit
+            && is_within(Path::new(audit), &path)
+        {
+            continue;
+        }
         let fields = [("filename", json!(name)), ("data-dir", json!(dir))];
         log.warn("found invalid file under data directory", &fields);
     }
@@ -298,8 +306,13 @@ fn skip_refused<T: Default>(found: Result<T, Fault>) -> Result<T, Fault> {
 fn is_configured(path: &Path, config: &ServerConfig) -> bool {
     let files = config.settings.configured_files.iter();
     let mut configured = files.chain([&config.wal_dir]);
+    configured.any(|configured| is_within(configured, path))
+}
+
+/// Returns true if `inner` is `outer` or lies below it.
+fn is_within(inner: &Path, outer: &Path) -> bool {
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    configured.any(|configured| absolute(configured).starts_with(absolute(path)))
+    absolute(inner).starts_with(absolute(outer))
 }
 
 /// Returns the path of etcd's data. `dir` may be its data directory or a subdirectory of that.
