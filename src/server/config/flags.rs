@@ -224,7 +224,7 @@ table! {
         Supported, List, "log-outputs", "default", "Comma-separated log outputs: default, stderr, stdout, systemd/journal, or file paths.";
         Supported, Bool, "enable-log-rotation", "false", "Rotate the file in --log-outputs according to --log-rotation-config-json.";
         Supported, Text, "log-rotation-config-json", r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#, "Log rotation: file size in MiB, age in days and number of rotated files, local time in file names, gzip compression.";
-        Supported, File, "audit-log", "", "File that records each client call as a JSON line with user, address, keys and result. Rotated according to --log-rotation-config-json.";
+        Supported, File, "audit-log", "", "File that records each client call as a JSON line with user, address, keys and result. Rotated according to --log-rotation-config-json. stdout and stderr name the standard streams.";
         Supported, Text, "metrics", "basic", "Detail of metrics: basic, or extensive to add RPC latency histograms.";
         Ignored, Bool, "enable-pprof", "false", "Serve profiles of the Go runtime, which fated does not have.";
         Supported, Bool, "enable-grpc-gateway", "true", "Serve the JSON gateway.";

@@ -67,6 +67,8 @@ pub(crate) fn log_config(args: &Args) -> Result<LogConfig, String> {
 pub(crate) fn audit_output(args: &Args) -> Result<Option<LogOutput>, String> {
     match args.text("audit-log") {
         "" => Ok(None),
+        "stdout" => Ok(Some(LogOutput::Stdout)),
+        "stderr" => Ok(Some(LogOutput::Stderr)),
         path if path.ends_with('/') => Err(format!(
             "--audit-log names a directory, {path}; give the path of a file"
         )),
@@ -279,5 +281,16 @@ mod tests {
             let refused = outputs(names, json).unwrap_err();
             assert!(refused.starts_with(reason), "{names} {json}: {refused}");
         }
+    }
+
+    #[test]
+    fn the_audit_log_can_be_a_standard_stream() {
+        let output = |name: &str| {
+            let args = Args::parse([format!("--audit-log={name}")], []).unwrap();
+            audit_output(&args).unwrap()
+        };
+        assert_eq!(output("stdout"), Some(LogOutput::Stdout));
+        assert_eq!(output("stderr"), Some(LogOutput::Stderr));
+        assert!(matches!(output("./stdout"), Some(LogOutput::Rotated(..))));
     }
 }
