@@ -371,6 +371,19 @@ fn the_limits_of_a_proxy_follow_its_flags() {
 }
 
 #[test]
+fn a_proxy_rejects_an_empty_address() {
+    let cluster = Cluster::builder(1).start();
+    let endpoints = format!("--endpoints={}", cluster.members[0].endpoint());
+    let arguments = ["grpc-proxy", "start", "--listen-addr=", endpoints.as_str()];
+    let mut proxy = Process::new("grpc-proxy");
+    proxy
+        .launch(&mut command(&arguments.map(str::to_owned)))
+        .unwrap();
+    proxy.wait_log("--listen-addr is empty", TIMEOUT);
+    assert!(!proxy.wait_exit(TIMEOUT).success());
+}
+
+#[test]
 fn a_proxy_rejects_an_https_address_without_a_certificate() {
     let cluster = Cluster::builder(1).start();
     for scheme in ["https", "HTTPS", "unixs"] {

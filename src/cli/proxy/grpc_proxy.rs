@@ -162,6 +162,9 @@ impl GrpcProxyFlags {
 
     /// Rejects flags that contradict each other.
     fn check(&self) -> Result<(), String> {
+        if self.listen_addr.is_empty() {
+            return Err("--listen-addr is empty; give host:port".to_owned());
+        }
         let (prefix, ttl) = (&self.resolver_prefix, self.resolver_ttl);
         if !prefix.is_empty() && ttl < 1 {
             return Err(format!("invalid resolver-ttl {ttl}"));
