@@ -19,6 +19,8 @@ use fated_core::{
 
 /// If some targets have a weight, those without one receive one in this many connections.
 const WEIGHTLESS_ODDS: u64 = 100;
+/// Shortest interval between probes. Each failed probe writes a line to the log.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// Address that serves clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -89,7 +91,7 @@ impl Gateway {
         Self {
             inactive: vec![false; targets.len()],
             targets,
-            retry_delay,
+            retry_delay: retry_delay.max(RETRY_DELAY_MIN),
             probe_at: None,
             running_probes: 0,
             waiting: Vec::new(),

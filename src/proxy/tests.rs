@@ -457,6 +457,23 @@ fn the_gateway_skips_failed_targets() {
     assert_eq!(chosen(step(122, accepted())), Some(1));
 }
 
+#[test]
+fn the_gateway_pauses_between_probes() {
+    let target = Target {
+        address: "a:1".into(),
+        priority: 0,
+        weight: 0,
+    };
+    let mut gateway = Gateway::new(vec![target], Duration::from_nanos(1), 1);
+    let mut events = vec![GatewayEvent::Failed {
+        connection: LinkId::new(1),
+        target: 0,
+        reason: "refused".to_owned(),
+    }];
+    gateway.step(Instant::from_nanos(0), &mut events, &mut Vec::new());
+    assert_eq!(gateway.deadline(), Some(Instant::from_nanos(100_000_000)));
+}
+
 /// Returns the effects that concern streams that require a leader.
 fn leader_effects(effects: &[ProxyEffect]) -> Vec<String> {
     let name = |effect: &ProxyEffect| match effect {

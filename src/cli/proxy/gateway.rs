@@ -56,7 +56,8 @@ pub(super) struct GatewayFlags {
     /// Client addresses of the members
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// Time before a failed member is probed again, unless all members have failed; 0 means 5m
+    /// Time before a failed member is probed again, unless all members have failed; at least 100ms;
+    /// 0 means 5m
     #[arg(long, default_value = "1m0s", value_parser = duration)]
     retry_delay: Duration,
 }
