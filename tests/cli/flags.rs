@@ -193,6 +193,15 @@ fn a_feature_gate_without_effect_causes_a_warning() {
     assert!(log.contains(r#""gates":["PriorityRequest"]"#), "{log}");
 }
 
+#[test]
+fn a_setting_of_a_disabled_feature_causes_a_warning() {
+    // The election timeout is invalid, so that no member starts.
+    let flags = ["--election-timeout=1", "--backup-interval=1h"];
+    let log = text(&fated(&flags, &[]).stderr);
+    assert!(log.contains("--backup-interval has no effect"), "{log}");
+    assert_eq!(log.matches("has no effect without").count(), 1, "{log}");
+}
+
 /// Goal: `ETCDCTL_CLUSTER` sets `endpoint --cluster`. Method: only the member list has the scheme.
 #[test]
 fn a_variable_selects_all_members() {

@@ -44,6 +44,7 @@ fn log_arguments(args: &Args, log: &Log) {
     for key in &args.unknown_keys {
         log.warn("unknown configuration key ignored", &[("key", json!(key))]);
     }
+    warn_of_disabled_features(args, log);
     for key in LONG_DURATIONS {
         // The parser of the file appends this unit to a number without one.
         let is_in_nanos = args.file.is_some() && args.text(key).ends_with("ns");
@@ -98,5 +99,24 @@ fn log_arguments(args: &Args, log: &Log) {
     if !inert.is_empty() {
         let fields = [("gates", json!(inert))];
         log.warn("these feature gates have no effect", &fields);
+    }
+}
+
+/// Logs a warning for each setting of a feature that is disabled, although it looks configured.
+fn warn_of_disabled_features(args: &Args, log: &Log) {
+    let has_backup = !args.text("backup-url").is_empty();
+    let has_rotation = args.bool("enable-log-rotation") || !args.text("audit-log").is_empty();
+    for (flag, required, is_enabled) in [
+        ("backup-interval", "backup-url", has_backup),
+        ("backup-retention", "backup-url", has_backup),
+        (
+            "log-rotation-config-json",
+            "enable-log-rotation",
+            has_rotation,
+        ),
+    ] {
+        if args.is_set(flag) && !is_enabled {
+            log.warn(&format!("--{flag} has no effect without --{required}"), &[]);
+        }
     }
 }
