@@ -147,7 +147,7 @@ impl DataFile {
     }
 
     /// Extends each read from the file, which must not change. Without the page cache, a walk
-    /// otherwise waits for the disk twice for each large value.
+    /// otherwise waits for the disk for each large value.
     pub fn enable_read_ahead(&mut self) {
         self.window = Some(Mutex::default());
     }

@@ -298,6 +298,28 @@ fn the_stored_leaf_page_size_is_exact() {
     }
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_verification_reads_a_large_value_once() {
+    let reads = || {
+        let text = fs::read_to_string("/proc/thread-self/io").ok()?;
+        let line = text.lines().find_map(|line| line.strip_prefix("syscr: "));
+        line?.parse::<u64>().ok()
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let lmdb = Lmdb::open(dir.path()).unwrap();
+    let mut batch = WriteBatch::default();
+    for number in 0..100_u8 {
+        batch.put(Bucket::Key, vec![number].into(), vec![0_u8; 40_000].into());
+    }
+    lmdb.commit(&batch).unwrap();
+    // Some kernels do not count reads.
+    let Some(before) = reads() else { return };
+    lmdb.verify(&mut |_| ControlFlow::Continue(())).unwrap();
+    let count = reads().unwrap() - before;
+    assert!(count < 150, "{count}");
+}
+
 /// Goal: installing a snapshot aborts a running defragmentation and removes its copy.
 #[test]
 fn a_snapshot_aborts_a_defragmentation() {

@@ -281,9 +281,13 @@ impl<'a> TreeWalk<'a> {
             None => Ok(()),
             Some(first) => {
                 let mut buffer = self.buffers.pop().unwrap_or_default();
-                self.check_overflow(first, node.number, &mut buffer)?;
+                let end = HEADER_BYTES + node.number as usize;
+                let read = self.check_overflow(first, end, reads_entries, &mut buffer)?;
                 if reads_entries {
-                    let value = self.pages.value(node, &mut buffer)?;
+                    let value = match read.get(HEADER_BYTES..end) {
+                        Some(value) => value,
+                        None => self.pages.value(node, &mut buffer)?,
+                    };
                     (self.visit)(WalkEvent::Read((HEADER_BYTES + value.len()) as u64))?;
                     (self.visit)(WalkEvent::Entry(node.key, value))?;
                 }
@@ -294,21 +298,31 @@ impl<'a> TreeWalk<'a> {
     }
 
     /// Checks the header of a large value, and claims its pages. A value that has shrunk within its
-    /// transaction has more pages than it needs.
-    fn check_overflow(
+    /// transaction has more pages than it needs. Returns the pages that were read, which include a
+    /// value of moderate size if `reads_value` is set. The value ends at the offset `end`.
+    fn check_overflow<'b>(
         &mut self,
         first: u64,
-        value_bytes: u32,
-        buffer: &mut PageBuffer,
-    ) -> Result<(), WalkEnd> {
-        let count = match self.pages.read(first, 1, buffer) {
-            Ok(page) => pages::overflow_pages(page, first),
-            Err(WalkEnd::Damaged(text)) => return self.damage(&text),
-            Err(end) => return Err(end),
+        end: usize,
+        reads_value: bool,
+        buffer: &'b mut PageBuffer,
+    ) -> Result<&'b [u8], WalkEnd> {
+        let needed = end.div_ceil(self.pages.meta.page_bytes);
+        // A damaged length must not cause a large read, nor a bad sector hide an intact header.
+        let is_whole = reads_value && needed <= RUN_PAGES_MAX && !self.pages.file.skips_bad_sectors;
+        let length = if is_whole { needed } else { 1 };
+        let read = match self.pages.read(first, length, buffer) {
+            Ok(read) => read,
+            Err(WalkEnd::Damaged(text)) => {
+                self.damage(&text)?;
+                return Ok(&[]);
+            }
+            Err(failure) => return Err(failure),
         };
-        let needed = (HEADER_BYTES + value_bytes as usize).div_ceil(self.pages.meta.page_bytes);
+        let count = pages::overflow_pages(read, first);
         let Some(count) = count.filter(|count| *count >= needed as u64) else {
-            return self.damage(&format!("page {first} is malformed or misplaced"));
+            self.damage(&format!("page {first} is malformed or misplaced"))?;
+            return Ok(read);
         };
         self.counts[OVERFLOWS] += count;
         for page in first..first + count {
@@ -316,7 +330,7 @@ impl<'a> TreeWalk<'a> {
                 break;
             }
         }
-        Ok(())
+        Ok(read)
     }
 
     /// Shares pages among threads, so that the check of a large store adds little to a start.
