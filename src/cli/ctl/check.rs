@@ -38,6 +38,9 @@ const MEMORY_METRIC: &str = "process_resident_memory_bytes";
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
 /// Exit code after a signal. Shells report it for SIGINT.
 const INTERRUPTED_CODE: u8 = 130;
+/// Pause after a signal, so that its copy does not end the cleanup. `timeout` signals both its
+/// child and its process group.
+const SIGNAL_COPY_TIME: Duration = Duration::from_millis(100);
 
 /// commands for checking properties of the etcd cluster
 #[derive(Subcommand, Clone, Debug)]
@@ -197,7 +200,10 @@ async fn send(
 async fn until_signal<T>(part: impl Future<Output = T>) -> Result<T, Failure> {
     tokio::select! {
         biased;
-        () = termination_signal() => Err(Failure::silent(INTERRUPTED_CODE)),
+        () = termination_signal() => {
+            tokio::time::sleep(SIGNAL_COPY_TIME).await;
+            Err(Failure::silent(INTERRUPTED_CODE))
+        }
         result = part => Ok(result),
     }
 }
