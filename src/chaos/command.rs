@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use fated_platform::SIGNAL_COPY_TIME;
 use rustix::process::{Pid, Signal, getpgrp, kill_process, kill_process_group};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
@@ -28,9 +29,6 @@ const LINES_MAX: usize = 20_000;
 const LINE_BYTES_MAX: u64 = 4096;
 /// Time for the rest of the output after the end of the command, whose children may keep its pipes.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time in which further signals count as copies. `timeout` signals both its child and its process
-/// group. A person takes longer to repeat Ctrl-C.
-const SIGNAL_COPY_TIME: Duration = Duration::from_millis(100);
 
 type OutputLines = Arc<Mutex<VecDeque<(Duration, String)>>>;
 

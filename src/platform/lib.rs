@@ -13,8 +13,6 @@ pub mod crash;
 #[cfg(feature = "process")]
 pub mod early_stop;
 pub mod failpoint;
-#[cfg(feature = "process")]
-mod hangup;
 #[cfg(all(target_os = "linux", not(portable)))]
 mod linux;
 #[cfg(not(all(target_os = "linux", not(portable))))]
@@ -23,6 +21,8 @@ mod portable;
 pub mod restart;
 #[cfg(feature = "rsa")]
 pub mod rsa;
+#[cfg(feature = "process")]
+mod signals;
 
 #[cfg(all(target_os = "linux", not(portable)))]
 use linux as system;
@@ -32,7 +32,7 @@ use portable as system;
 #[cfg(feature = "process")]
 pub use address_space::conserve_address_space;
 #[cfg(feature = "process")]
-pub use hangup::is_hangup_ignored;
+pub use signals::{SIGNAL_COPY_TIME, is_hangup_ignored};
 pub use system::{UNCACHED, detach_map, prefetch, release_pages, reserve};
 #[cfg(feature = "process")]
 pub use system::{

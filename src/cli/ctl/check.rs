@@ -10,6 +10,7 @@ use std::{
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use fated_client::{Client, Login};
+use fated_platform::SIGNAL_COPY_TIME;
 use fated_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
@@ -38,9 +39,6 @@ const MEMORY_METRIC: &str = "process_resident_memory_bytes";
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
 /// Exit code after a signal. Shells report it for SIGINT.
 const INTERRUPTED_CODE: u8 = 130;
-/// Pause after a signal, so that its copy does not end the cleanup. `timeout` signals both its
-/// child and its process group.
-const SIGNAL_COPY_TIME: Duration = Duration::from_millis(100);
 
 /// commands for checking properties of the etcd cluster
 #[derive(Subcommand, Clone, Debug)]
@@ -201,6 +199,7 @@ async fn until_signal<T>(part: impl Future<Output = T>) -> Result<T, Failure> {
     tokio::select! {
         biased;
         () = termination_signal() => {
+            // A copy of the signal would end the cleanup.
             tokio::time::sleep(SIGNAL_COPY_TIME).await;
             Err(Failure::silent(INTERRUPTED_CODE))
         }

@@ -8,7 +8,7 @@
 use std::{io, ops::RangeInclusive, sync::mpsc::channel, thread, time::Duration};
 
 use fated_core::kernel::{Event, Signal};
-use fated_platform as platform;
+use fated_platform::{self as platform, SIGNAL_COPY_TIME};
 use serde_json::json;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -26,9 +26,6 @@ const IGNORED_SIGNAL_NUMBERS: RangeInclusive<i32> = 24..=27;
 /// Time from the first signal until the process exits with status 1. It exceeds the time for long
 /// calls, and ends before Kubernetes kills the process at 30 s.
 const STOP_TIME_MAX: Duration = Duration::from_secs(29);
-/// Time in which further signals count as copies of the first. Wrappers such as `timeout` signal
-/// both their child and its process group. A person takes longer to repeat Ctrl-C.
-const SIGNAL_COPY_TIME: Duration = Duration::from_millis(100);
 
 /// Installs the signal handlers. Must be called within a runtime.
 pub fn listen(events: UnboundedSender<Event>, log: Log, supervisor: Supervisor) -> io::Result<()> {

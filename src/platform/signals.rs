@@ -1,6 +1,10 @@
-//! Detects that the process was started with SIGHUP ignored, as by `nohup`.
+//! Effects of wrappers such as `nohup` and `timeout` on the signals of the process.
 
-use std::{mem, ptr};
+use std::{mem, ptr, time::Duration};
+
+/// Time in which further signals count as copies of the first. `timeout` signals both its child and
+/// its process group. A person takes longer to repeat Ctrl-C.
+pub const SIGNAL_COPY_TIME: Duration = Duration::from_millis(100);
 
 /// Returns true if this process ignores SIGHUP. A handler would replace this setting, also for the
 /// programs that the process starts.
