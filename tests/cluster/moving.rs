@@ -134,6 +134,33 @@ fn a_move_copies_leases_and_compactions_before_it_pauses_writes() {
     assert!(ctl(&to, &["get", "k", "--rev=2"]).1.contains("compacted"));
 }
 
+/// Goal: the history of the new cluster does not grow without limit while the command follows.
+#[test]
+fn a_move_repeats_compactions_while_it_follows() {
+    let (home, old) = (tempfile::tempdir().unwrap(), Server::single(&[]));
+    let client = old.client();
+    client.put("k", "0").unwrap();
+    let new = start_copy(&old, &[]);
+    let (to, mut moving) = (new.endpoint(), follow(&old, &new, home.path()));
+    let is_compacted = |revision: i64| {
+        let flag = format!("--rev={revision}");
+        let (_, text) = Tool::run(&["--endpoints", &to, "get", "k", &flag]);
+        text.contains("compacted")
+    };
+    for revision in [4, 11] {
+        for _ in 0..5 {
+            client.put("k", "1").unwrap();
+        }
+        client.compact(revision).unwrap();
+        eventually("the new cluster is compacted", || {
+            is_compacted(revision - 1).then_some(())
+        });
+        assert!(!is_compacted(revision));
+    }
+    fs::write(home.path().join("input"), "cut\n").unwrap();
+    moving.wait_log("with equal hashes", TIMEOUT);
+}
+
 /// Goal: a compaction of the new cluster is not reported as a difference of the data, and the
 /// advice lets the move complete.
 #[test]

@@ -222,8 +222,10 @@ impl Move {
         let progress = replay.progress();
         let bar = progress::count("following", None);
         let confirmation = async {
-            self.wait_for_cutover(&clusters.from, &progress, &bar)
-                .await?;
+            tokio::select! {
+                request = self.wait_for_cutover(&clusters.from, &progress, &bar) => request?,
+                never = clusters.follow_compactions(&progress) => match never {},
+            }
             bar.set_message("preparing the cutover");
             prepare_cutover(clusters, &leases, &progress).await
         };

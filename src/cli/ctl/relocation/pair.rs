@@ -2,6 +2,8 @@
 //!
 //! Invariant: the keys and the history of an unrelated cluster are not changed.
 
+use std::{convert::Infallible, time::Duration};
+
 use bytes::Bytes;
 use fated_client::Client;
 use fated_core::kernel::ApiError;
@@ -12,13 +14,15 @@ use fated_proto::{
     mvccpb::KeyValue,
 };
 
-use super::{leases::LeaseMirror, revision};
+use super::{leases::LeaseMirror, position::ReplayProgress, revision};
 use crate::{ctl::mirror::is_one_cluster, failure::Failure};
 
 /// Number of keys that are compared before the new cluster is compacted.
 const SAMPLE_KEYS: i64 = 500;
 /// Number of keys in one response if values are compared. A value may have megabytes.
 const PAGE_KEYS: i64 = 100;
+/// Interval at which the old cluster is checked for a new compaction.
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Clients of the old and the new cluster.
 pub(super) struct ClusterPair {
@@ -52,15 +56,18 @@ async fn first_keys(client: &Client, revision: i64) -> Result<Vec<KeyValue>, Fai
 }
 
 /// Returns true if the history before a revision is compacted.
-async fn is_compacted_up_to(client: &Client, revision: i64) -> bool {
+async fn is_compacted_up_to(client: &Client, revision: i64) -> Result<bool, Failure> {
     let request = RangeRequest {
         key: "\0".into(),
         revision: revision - 1,
         count_only: true,
         ..Default::default()
     };
-    let response = client.call(request).await;
-    response.is_err_and(|status| status.message() == ApiError::Compacted.text())
+    match client.call(request).await {
+        Ok(_) => Ok(false),
+        Err(status) if status.message() == ApiError::Compacted.text() => Ok(true),
+        Err(status) => Err(status.into()),
+    }
 }
 
 impl ClusterPair {
@@ -99,6 +106,47 @@ impl ClusterPair {
         }
     }
 
+    /// Repeats the compactions of the old cluster. The history of the new one would otherwise grow
+    /// until it exceeds the quota. A failed attempt is repeated after the interval.
+    pub async fn follow_compactions(&self, progress: &ReplayProgress) -> Infallible {
+        let mut repeated = 1;
+        loop {
+            tokio::time::sleep(COMPACTION_POLL_INTERVAL).await;
+            let attempt = self.repeat_compaction(repeated, progress.written());
+            repeated = attempt.await.unwrap_or(repeated);
+        }
+    }
+
+    /// Compacts the new cluster at the compact revision of the old one, if that is above `repeated`
+    /// and below `written`. Returns that revision, or else `repeated`.
+    ///
+    /// A compaction at `written` would store a hash that [`Self::compare`] cannot always use.
+    async fn repeat_compaction(&self, repeated: i64, written: i64) -> Result<i64, Failure> {
+        if !is_compacted_up_to(&self.from, repeated + 1).await? {
+            return Ok(repeated);
+        }
+        let (mut low, mut high) = (repeated + 1, written);
+        while high - low > 1 {
+            let middle = low + (high - low) / 2;
+            match is_compacted_up_to(&self.from, middle).await? {
+                true => low = middle,
+                false => high = middle,
+            }
+        }
+        // The old cluster may be compacted beyond the range, also since the search has begun.
+        if low >= written || is_compacted_up_to(&self.from, low + 1).await? {
+            return Ok(repeated);
+        }
+        if !is_compacted_up_to(&self.to, low).await? {
+            let request = CompactionRequest {
+                revision: low,
+                physical: true,
+            };
+            self.to.call(request).await?;
+        }
+        Ok(low)
+    }
+
     /// Verifies that the new cluster has no revision after the last one that was replayed.
     pub async fn check_end(&self, last: i64) -> Result<(), Failure> {
         match revision(&self.to).await? {
@@ -131,7 +179,7 @@ impl ClusterPair {
         // For the revision of a compaction, a member returns the hash that it has stored before
         // that compaction. A restored member lacks that hash.
         if compacted == revision
-            && is_compacted_up_to(&self.from, revision).await
+            && is_compacted_up_to(&self.from, revision).await?
             && self.have_equal_keys(revision).await?
         {
             return Ok("keys and values");
@@ -176,12 +224,9 @@ impl ClusterPair {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        sync::{
-            Arc,
-            atomic::{AtomicUsize, Ordering::Relaxed},
-        },
-        time::Duration,
+    use std::sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
     };
 
     use fated_client::ClientOptions;
