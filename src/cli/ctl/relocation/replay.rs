@@ -21,6 +21,7 @@ use futures_util::{
     StreamExt,
     stream::{BoxStream, FuturesOrdered},
 };
+use prost::Message;
 use tonic::{Code, Status};
 
 use super::{
@@ -40,8 +41,9 @@ use crate::{
 /// `WINDOW_GROWTH_INTERVAL` transactions it grows by one.
 pub const WINDOW_MAX: usize = 64;
 const WINDOW_GROWTH_INTERVAL: usize = 100;
-/// Number of pending revisions from which no more events are read from the old cluster.
+/// Number and size of pending revisions from which no more events are read from the old cluster.
 const PENDING_MAX: usize = 10_000;
+const PENDING_BYTES_MAX: usize = 256 << 20;
 
 /// A revision with its events.
 #[derive(Clone, Debug)]
@@ -58,6 +60,8 @@ pub struct Replay {
     progress: Rc<ReplayProgress>,
     /// Revisions without a confirmation by the new cluster, in order.
     pending: VecDeque<PendingRevision>,
+    /// Encoded size of the events in `pending`.
+    pending_bytes: usize,
     /// Number of steps in flight.
     sent: usize,
     window: usize,
@@ -91,6 +95,7 @@ impl Replay {
             leases,
             progress: Rc::new(ReplayProgress::new(written)),
             pending: VecDeque::new(),
+            pending_bytes: 0,
             sent: 0,
             window: WINDOW_MAX,
             successes: 0,
@@ -156,7 +161,7 @@ impl Replay {
                         self.sync_progress().await?;
                     }
                 }
-                Some(response) = self.events.next(), if self.pending.len() < PENDING_MAX => {
+                Some(response) = self.events.next(), if self.has_room() => {
                     let response = response?;
                     if response.canceled {
                         let reason = cancel_reason(&response);
@@ -189,10 +194,16 @@ impl Replay {
         self.to.call(request).await
     }
 
+    /// Returns true if more events may be read from the old cluster.
+    fn has_room(&self) -> bool {
+        self.pending.len() < PENDING_MAX && self.pending_bytes < PENDING_BYTES_MAX
+    }
+
     /// Groups events by revision and appends them to the steps.
     fn add(&mut self, events: Vec<Event>) {
         for event in events.into_iter().filter(|it| self.progress.admit(it)) {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            self.pending_bytes += event.encoded_len();
             match self.pending.back_mut() {
                 Some(last) if last.revision == revision => last.events.push(event),
                 Some(_) | None => self.pending.push_back(PendingRevision {
@@ -229,6 +240,7 @@ impl Replay {
     /// Removes the first step and updates the progress.
     fn confirm_first(&mut self) {
         if let Some(step) = self.pending.pop_front() {
+            self.pending_bytes -= step.events.iter().map(Event::encoded_len).sum::<usize>();
             self.sent = self.sent.saturating_sub(1);
             self.progress.on_written(step.revision);
         }
@@ -324,9 +336,13 @@ fn unchanged_since(event: &Event) -> Compare {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use fated_client::ClientOptions;
     use fated_proto::mvccpb::KeyValue;
 
     use super::*;
+    use crate::ctl::mock::with_server;
 
     fn event(kind: EventType, key: &'static str, revision: i64, before: i64) -> Event {
         let pair = |revision| KeyValue {
@@ -362,5 +378,25 @@ mod tests {
             events: vec![event(delete, "b", 7, 6)],
         };
         assert_eq!(deletes.first_put(), None);
+    }
+
+    #[tokio::test]
+    async fn pending_revisions_are_limited_by_their_size() {
+        let test = async |options: ClientOptions| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let leases = LeaseMirror::load(&client, &client).await.unwrap();
+            let mut replay = Replay::new(&client, &client, leases, 1);
+            let value = Bytes::from(vec![0_u8; PENDING_BYTES_MAX / 64]);
+            for revision in 2..2 + 64 {
+                assert!(replay.has_room());
+                let mut put = event(EventType::Put, "k", revision, 0);
+                put.kv.as_mut().unwrap().value = value.clone();
+                replay.add(vec![put]);
+            }
+            assert!(!replay.has_room());
+            replay.confirm_first();
+            assert!(replay.has_room());
+        };
+        with_server(Duration::ZERO, |_: &str| Ok(Vec::new()), test).await;
     }
 }
