@@ -141,7 +141,7 @@ fn a_move_repeats_compactions_while_it_follows() {
     let client = old.client();
     client.put("k", "0").unwrap();
     let new = start_copy(&old, &[]);
-    let (to, mut moving) = (new.endpoint(), follow(&old, &new, home.path()));
+    let (to, moving) = (new.endpoint(), follow(&old, &new, home.path()));
     let is_compacted = |revision: i64| {
         let flag = format!("--rev={revision}");
         let (_, text) = Tool::run(&["--endpoints", &to, "get", "k", &flag]);
@@ -394,4 +394,28 @@ fn a_move_cuts_over_while_leases_end() {
         copy.hash,
         client.hash_kv(copy.header.unwrap().revision).unwrap().hash
     );
+}
+
+/// Goal: a move that cannot continue names the remedy.
+#[test]
+fn a_failed_move_names_its_remedy() {
+    let old = Server::single(&[]);
+    let client = old.client();
+    client.put("k", "1").unwrap();
+    let new = start_copy(&old, &["--max-request-bytes=10000"]);
+    let (from, to) = (old.endpoint(), new.endpoint());
+    let assert_fails = |cause: &str, remedy: &str| {
+        let (code, text) = Tool::run(&["move", "--yes", "--from", &from, "--to", &to]);
+        assert!(
+            code == 1 && text.contains(cause) && text.contains(remedy),
+            "{text}"
+        );
+    };
+    client.put("k", "x".repeat(20_000)).unwrap();
+    assert_fails("too large", "a larger --max-request-bytes");
+    new.client().put("k", "other").unwrap();
+    assert_fails("the clusters differ", "saves a new snapshot");
+    client.put("k", "2").unwrap();
+    client.compact(4).unwrap();
+    assert_fails("has compacted the history", "saves a new snapshot");
 }

@@ -53,6 +53,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// cluster rejects writes meanwhile.
 const CUTOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const CUTOVER_COMMAND: &str = "cut";
+/// Remedy if the new cluster cannot become equal to the old one.
+const RESTART_ADVICE: &str = "if --from and --to are right and no client uses the new cluster, \
+     stop that and run this command again, which then saves a new snapshot";
 /// Member id of the alarm of a cutover: "move" in ASCII. Under the id of a real member, the alarm
 /// could coincide with one of the quota, which that member clears when there is space again.
 const FENCE_MEMBER_ID: u64 = 0x6d6f_7665;
@@ -127,6 +130,18 @@ fn reject_earlier_cutover(raised: &[AlarmMember]) -> Result<(), Failure> {
         ));
     }
     Ok(())
+}
+
+/// Adds to the remedy of a reverted cutover whether the old cluster accepts puts.
+fn with_old_cluster_state(mut failure: Failure, earlier: &[AlarmMember]) -> Failure {
+    let state = match earlier.is_empty() {
+        true => "the old cluster continues to serve clients",
+        false => "the old cluster keeps the alarm that it had before, and rejects puts",
+    };
+    match failure.advice.take() {
+        Some(remedy) => failure.with_advice(format!("{state}; {remedy}")),
+        None => failure.with_advice(state),
+    }
 }
 
 fn is_rejected_login(failure: &Failure) -> bool {
@@ -274,10 +289,7 @@ impl Move {
                 fence(&clusters.from, AlarmAction::Deactivate)
                     .await
                     .inspect_err(|_| eprintln!("Warning: no cutover: {}", failure.reason()))?;
-                Err(failure.with_advice(match earlier.is_empty() {
-                    true => "the old cluster continues to serve clients",
-                    false => "the old cluster keeps the alarm that it had before, and rejects puts",
-                }))
+                Err(with_old_cluster_state(failure, &earlier))
             }
         }
     }

@@ -14,7 +14,7 @@ use fated_proto::{
     mvccpb::KeyValue,
 };
 
-use super::{leases::LeaseMirror, position::ReplayProgress, revision};
+use super::{RESTART_ADVICE, leases::LeaseMirror, position::ReplayProgress, revision};
 use crate::{ctl::mirror::is_one_cluster, failure::Failure};
 
 /// Number of keys that are compared before the new cluster is compacted.
@@ -73,7 +73,12 @@ async fn is_compacted_up_to(client: &Client, revision: i64) -> Result<bool, Fail
 impl ClusterPair {
     /// Verifies that the new cluster has the history of the old one. Returns its revision.
     pub async fn check_start(&self) -> Result<i64, Failure> {
-        let start_revision = revision(&self.to).await?;
+        let start_revision = match revision(&self.to).await {
+            Err(failure) if failure.reason() == ApiError::UserEmpty.text() => {
+                return Err(failure.with_advice("log in to the new cluster with --dest-user"));
+            }
+            result => result?,
+        };
         let newest = revision(&self.from).await?;
         let revisions =
             format!("the new cluster is at revision {start_revision} and the old one at {newest}");
@@ -102,7 +107,13 @@ impl ClusterPair {
         let leases = LeaseMirror::load(&self.from, &self.to).await?;
         tokio::select! {
             failure = leases.keep_alive() => Err(failure),
-            compared = self.compare(start_revision) => compared.map(|_| start_revision),
+            compared = self.compare(start_revision) => match compared {
+                Err(failure) if failure.reason() == ApiError::Compacted.text() => {
+                    let text = format!("{revisions}, which has compacted the history between them");
+                    Err(Failure::error(text).with_advice(RESTART_ADVICE))
+                }
+                compared => compared.map(|_| start_revision),
+            },
         }
     }
 
@@ -193,10 +204,11 @@ impl ClusterPair {
                  the old cluster up to that revision, and run this command again"
             )));
         }
-        Err(Failure::error(format!(
+        let text = format!(
             "the clusters differ at revision {revision}: hash {} of the old one, {} of the new one",
             old.hash, new.hash
-        )))
+        );
+        Err(Failure::error(text).with_advice(RESTART_ADVICE))
     }
 
     /// Returns true if both clusters have the same keys, values and metadata at a revision.

@@ -10,6 +10,7 @@ use std::{collections::VecDeque, rc::Rc};
 
 use bytes::Bytes;
 use fated_client::Client;
+use fated_core::kernel::ApiError;
 use fated_proto::{
     etcdserverpb::{
         Compare, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
@@ -25,6 +26,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::{
+    RESTART_ADVICE,
     leases::LeaseMirror,
     operations,
     outage::{RETRY_DELAY, may_retry},
@@ -166,8 +168,7 @@ impl Replay {
                     if response.canceled {
                         let reason = cancel_reason(&response);
                         let text = format!("the old cluster ended the watch: {reason}");
-                        let advice = "start again with a new snapshot";
-                        return Err(Failure::error(text).with_advice(advice));
+                        return Err(Failure::error(text).with_advice(RESTART_ADVICE));
                     }
                     self.add(response.events);
                 }
@@ -283,15 +284,19 @@ fn is_too_large(status: &Status) -> bool {
 
 fn txn_failure(status: &Status) -> Failure {
     let failure = Failure::from(status.clone());
-    match status
-        .message()
-        .ends_with("too many operations in txn request")
-    {
-        true => failure.with_advice(
-            "start the members of the new cluster with a larger --max-txn-ops, and run this again",
-        ),
-        false => failure,
-    }
+    let text = status.message();
+    let flag = if text.ends_with("too many operations in txn request") {
+        "--max-txn-ops"
+    } else if text == ApiError::RequestTooLarge.text() || text.contains("message larger than max") {
+        "--max-request-bytes"
+    } else if text == ApiError::NoSpace.text() {
+        "--quota-backend-bytes, clear their alarm"
+    } else {
+        return failure;
+    };
+    failure.with_advice(format!(
+        "start the members of the new cluster with a larger {flag}, and run this again"
+    ))
 }
 
 fn transaction(step: &PendingRevision, before: Option<&Event>) -> TxnRequest {
