@@ -18,6 +18,9 @@ const ALPHABET: &[u8; 32] = b"qpzry9x8gf2tvdw0s3jn54khce6mua7l";
 const CHECKSUM_GROUPS: usize = 6;
 /// Number of bytes that are read of a key file, which may be a device without an end.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Remedy for an invalid key file. A new key does not open the files of an existing backup.
+const REMEDY: &str = "each key needs a line of its own. For an existing backup, repair the file or \
+     use a copy of it; for a new one, create a key with `fatedutl backup key`";
 
 /// The keys of a key file. Files are encrypted for all of them.
 #[derive(Clone, PartialEq, Eq)]
@@ -47,20 +50,22 @@ impl BackupKeys {
 
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let (mut identities, mut recipients) = (Vec::new(), Vec::new());
-        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+        // Editors on Windows may add a byte order mark, and `cat` moves it to a later line.
+        let lines = text
+            .lines()
+            .map(|line| line.trim_start_matches('\u{feff}').trim());
+        for (number, line) in (1..).zip(lines) {
             if let Some(secret) = decode(SECRET_PREFIX, line) {
                 identities.push(secret);
                 recipients.push(age::public_key(&secret));
             } else if let Some(public) = decode(PUBLIC_PREFIX, line).filter(age::is_usable) {
                 recipients.push(public);
             } else if !line.is_empty() && !line.starts_with('#') {
-                return Err(format!(
-                    "line {number} is no X25519 key of age; create one with `fatedutl backup key`"
-                ));
+                return Err(format!("line {number} is no X25519 key of age; {REMEDY}"));
             }
         }
         match identities.is_empty() {
-            true => Err("it has no secret key; create one with `fatedutl backup key`".to_owned()),
+            true => Err(format!("it has no secret key; {REMEDY}")),
             false => Ok(Self {
                 identities,
                 recipients,
@@ -156,5 +161,13 @@ mod tests {
             let error = BackupKeys::parse(&wrong).unwrap_err();
             assert!(error.starts_with("line 1 is no") && !error.contains(&secret[20..30]));
         }
+    }
+
+    #[test]
+    fn byte_order_marks_and_carriage_returns_are_ignored() {
+        let text = BackupKeys::generate();
+        let saved = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let keys = BackupKeys::parse(&text.repeat(2)).unwrap();
+        assert_eq!(BackupKeys::parse(&saved.repeat(2)), Ok(keys));
     }
 }
