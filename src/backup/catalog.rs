@@ -328,7 +328,9 @@ impl Timeline {
             BackupError::Damaged { name, .. } => name.clone(),
             other => other.to_string(),
         };
-        if self.damage.iter().all(|known| name(known) != name(&error)) {
+        // The text of a key error contains the name. That file must not also count as missing.
+        let new = name(&error);
+        if !self.damage.iter().any(|known| name(known).contains(&new)) {
             self.damage.push(error);
         }
     }

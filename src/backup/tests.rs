@@ -191,6 +191,24 @@ fn a_snapshot_that_cannot_be_decrypted_is_skipped_and_replaced() {
 }
 
 #[test]
+fn a_segment_that_cannot_be_decrypted_is_not_reported_as_missing() {
+    let mut cluster = TestCluster::with(1, |it| it.interval = Duration::from_secs(3600));
+    for _ in 0..5 {
+        cluster.work(3);
+        cluster.wait(5000);
+    }
+    let objects = cluster.objects.clone();
+    objects.lock(&crate::layout::segment(1, 2));
+    let mut verified = catalog(&objects);
+    complete(verified.verify(&objects, || {})).unwrap();
+    let damage = Vec::from_iter(verified.damage().map(ToString::to_string));
+    assert!(
+        damage.len() == 1 && damage[0].contains("another key"),
+        "{damage:?}"
+    );
+}
+
+#[test]
 fn uploads_continue_after_the_only_snapshot_cannot_be_decrypted() {
     let mut cluster = TestCluster::with(1, |it| it.interval = Duration::from_secs(3600));
     cluster.work(3);
