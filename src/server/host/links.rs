@@ -447,6 +447,13 @@ async fn run_incoming(
         outgoing: false,
     });
     let reason = transfer_frames(&registry, link, socket, channel).await;
+    // The core logs only the end of outgoing links, and the sender cannot detect the damage.
+    let id = format!("{:x}", peer.get());
+    if reason.starts_with(wire::DAMAGED) && registry.rejections.is_due(&id, Instant::now()) {
+        let fields = [("remote-peer-id", json!(id)), ("error", json!(reason))];
+        let message = "closed a link that delivered damaged data";
+        registry.log.warn(message, &fields);
+    }
     registry.emit(Event::LinkDown { link, reason });
 }
 

@@ -55,7 +55,7 @@ struct Member {
     host: TokioHost,
     url: String,
     replies: Replies,
-    _home: tempfile::TempDir,
+    home: tempfile::TempDir,
 }
 
 async fn member(cluster: u64, id: u64) -> Member {
@@ -77,7 +77,7 @@ async fn member_with(
         .unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let file = home.path().join("log").to_str().unwrap().to_owned();
-    let log = Log::open(LogLevel::Error, LogFormat::Json, &[LogOutput::File(file)]).unwrap();
+    let log = Log::open(LogLevel::Warn, LogFormat::Json, &[LogOutput::File(file)]).unwrap();
     let identity = LinkIdentity {
         cluster: ClusterId::new(cluster),
         member: MemberId::new(id),
@@ -109,7 +109,7 @@ async fn member_with(
         host,
         url,
         replies,
-        _home: home,
+        home,
     };
     (member, sender)
 }
@@ -184,6 +184,32 @@ async fn links_deliver_frames_in_order() {
     let until = Some(one.host.now().after(Duration::from_millis(50)));
     one.host.wait(until, &mut events).await;
     assert!(events.is_empty(), "closing is not answered: {events:?}");
+}
+
+#[tokio::test]
+async fn damage_on_an_incoming_link_is_logged() {
+    let one = member(1, 10).await;
+    let handshake = wire::Handshake {
+        verdict: wire::HandshakeVerdict::Accepted,
+        cluster: ClusterId::new(1),
+        sender: MemberId::new(20),
+        receiver: MemberId::new(10),
+    };
+    let bytes = [&handshake.encode()[..], &wire::header(b"a")[..], &b"b"[..]].concat();
+    let mut socket = std::net::TcpStream::connect(one.url.trim_start_matches("http://")).unwrap();
+    std::io::Write::write_all(&mut socket, &bytes).unwrap();
+    let path = one.home.path().join("log");
+    let is_logged = || {
+        let log = std::fs::read_to_string(&path).unwrap_or_default();
+        log.contains("damaged data received: frame checksum mismatch")
+    };
+    let logged = async {
+        while !is_logged() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let waited = tokio::time::timeout(Duration::from_secs(20), logged).await;
+    waited.expect("the damage is logged");
 }
 
 #[tokio::test]

@@ -11,6 +11,8 @@ const READ_STEP_BYTES: usize = 1024 * 1024;
 /// Verdict of a process that is still booting. [`Handshake::decode`] rejects it, so the dial of an
 /// older version fails as well.
 const VERDICT_STARTING: u32 = 4;
+/// Start of the error for bytes that differ from those that the other side has sent.
+pub(super) const DAMAGED: &str = "damaged data received: ";
 
 /// Waits for the first byte. Returns `None` if the other side closes the connection without sending
 /// data, like a port check.
@@ -99,11 +101,14 @@ pub(super) async fn read_frame<R: AsyncRead + Unpin>(
     mut on_part: impl FnMut(),
 ) -> Result<Option<Bytes>, String> {
     let mut header = [0; HEADER_BYTES];
-    if reader.read(&mut header[..1]).await.map_err(text)? == 0 {
+    if reader.read(&mut header[..1]).await.map_err(read_error)? == 0 {
         return Ok(None);
     }
-    reader.read_exact(&mut header[1..]).await.map_err(text)?;
-    let header = FrameHeader::decode(&header)?;
+    reader
+        .read_exact(&mut header[1..])
+        .await
+        .map_err(read_error)?;
+    let header = FrameHeader::decode(&header).map_err(damaged)?;
     let length = header.length();
     let mut payload = BytesMut::new();
     while payload.len() < length {
@@ -111,19 +116,31 @@ pub(super) async fn read_frame<R: AsyncRead + Unpin>(
         payload.reserve(left.min(READ_STEP_BYTES));
         let step = payload.capacity() - payload.len();
         let mut part = (&mut *reader).take(left.min(step) as u64);
-        if part.read_buf(&mut payload).await.map_err(text)? == 0 {
-            break; // The link ended within the frame, which `Header::check` reports.
+        if part.read_buf(&mut payload).await.map_err(read_error)? == 0 {
+            return Err("the link ended within a frame".to_owned());
         }
         if payload.len() < length {
             on_part();
         }
     }
-    header.check(&payload)?;
+    header.check(&payload).map_err(damaged)?;
     Ok(Some(payload.freeze()))
 }
 
 fn text(error: std::io::Error) -> String {
     error.to_string()
+}
+
+/// Converts the error of a read on an open link. TLS reports a damaged record as invalid data.
+fn read_error(error: std::io::Error) -> String {
+    match error.kind() == std::io::ErrorKind::InvalidData {
+        true => damaged(error),
+        false => text(error),
+    }
+}
+
+fn damaged(cause: impl std::fmt::Display) -> String {
+    format!("{DAMAGED}{cause}")
 }
 
 #[cfg(test)]
@@ -154,7 +171,8 @@ mod tests {
             assert!(read_all(&damaged).await.is_err(), "byte {at}");
         }
         for cut in [3, 8, 9 + 4, 9 + 10, stream.len() - 1] {
-            assert!(read_all(&stream[..cut]).await.is_err(), "cut at {cut}");
+            let error = read_all(&stream[..cut]).await.unwrap_err();
+            assert!(!error.starts_with(DAMAGED), "cut at {cut}");
         }
     }
 
