@@ -23,6 +23,9 @@
 //! member yet. The reply is a handshake with the verdict `Accepted` and one frame with a
 //! `MemberListResponse`. Then the link is closed.
 //!
+//! On sockets, the host adds frames that announce the length of long ones: see
+//! `src/server/host/wire.rs`.
+//!
 //! This module only encodes and decodes, for the sockets of production and for simulated links.
 
 use crate::{

@@ -512,6 +512,7 @@ async fn receive<R: AsyncRead + Unpin>(
     metrics: &LinkMetrics,
 ) -> String {
     let mut reader = BufReader::with_capacity(64 * 1024, reader);
+    let mut announced = None;
     loop {
         let mut reported_at: Option<Instant> = None;
         let on_part = move || {
@@ -522,7 +523,7 @@ async fn receive<R: AsyncRead + Unpin>(
                 registry.emit(Event::Frame { link, bytes });
             }
         };
-        match wire::read_frame(&mut reader, on_part).await {
+        match wire::read_frame(&mut reader, &mut announced, on_part).await {
             Ok(Some(bytes)) => {
                 let length = u32::try_from(bytes.len()).expect("bounded by FRAME_BYTES_MAX");
                 let permits = flow.credit.acquire_many(length).await;
@@ -544,6 +545,7 @@ async fn transmit<W: AsyncWrite + Unpin>(
 ) -> String {
     let mut frames = Vec::new();
     let mut buffer = BytesMut::new();
+    wire::put_notice(&mut buffer, 0);
     loop {
         if queue.recv_many(&mut frames, FRAMES_PER_WRITE_MAX).await == 0 {
             return "the link was closed locally".to_owned();
@@ -566,9 +568,8 @@ async fn write_frames<W: AsyncWrite + Unpin>(
     frames: &[Bytes],
     buffer: &mut BytesMut,
 ) -> std::io::Result<()> {
-    buffer.clear();
     for frame in frames {
-        buffer.extend_from_slice(&wire::header(frame));
+        wire::put_header(buffer, frame);
         if frame.len() <= COPY_BYTES_MAX {
             buffer.extend_from_slice(frame);
         } else {
@@ -578,6 +579,7 @@ async fn write_frames<W: AsyncWrite + Unpin>(
         }
     }
     writer.write_all(buffer).await?;
+    buffer.clear();
     writer.flush().await
 }
 

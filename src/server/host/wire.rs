@@ -1,5 +1,10 @@
 //! Reads and writes the link protocol of `host::wire` on sockets. Memory for a payload is allocated
 //! in steps as its bytes arrive, so that a wrong length does not cause a large allocation.
+//!
+//! The checksum of a frame does not cover its length. After a damaged length, the receiver would
+//! take hours of heartbeats for the parts of one frame on a slow link. A *length notice*, which is
+//! a short frame with the length of the next one, therefore precedes each long frame. Earlier
+//! versions send none, so notices are required only after the first, with which a sender begins.
 
 use bytes::{Bytes, BytesMut};
 pub(super) use fated_core::host::wire::{DecodedHandshake, Handshake, HandshakeVerdict, header};
@@ -11,6 +16,11 @@ const READ_STEP_BYTES: usize = 1024 * 1024;
 /// Verdict of a process that is still booting. [`Handshake::decode`] rejects it, so the dial of an
 /// older version fails as well.
 const VERDICT_STARTING: u32 = 4;
+/// Longest payload without a length notice. Heartbeats supply as many bytes within seconds.
+const UNANNOUNCED_BYTES_MAX: usize = 1024;
+/// Start of a length notice, before the length in four bytes. Earlier versions decode it as a
+/// `PeerMessage` with the unknown field 2047, and ignore it.
+const NOTICE_PREFIX: [u8; 3] = [2, 0xfd, 0x7f];
 /// Start of the error for bytes that differ from those that the other side has sent.
 pub(super) const DAMAGED: &str = "damaged data received: ";
 
@@ -94,10 +104,43 @@ pub(super) async fn write_frame<W: AsyncWrite + Unpin>(
     writer.flush().await.map_err(text)
 }
 
-/// Reads one frame. Returns `None` if the other side closed the link between two frames. Calls
-/// `on_part` after each read that leaves the payload incomplete.
+/// Appends a length notice.
+pub(super) fn put_notice(buffer: &mut BytesMut, length: usize) {
+    let length = u32::try_from(length).expect("bounded by FRAME_BYTES_MAX");
+    let notice = [&NOTICE_PREFIX[..], &length.to_le_bytes()[..]].concat();
+    buffer.extend_from_slice(&header(&notice));
+    buffer.extend_from_slice(&notice);
+}
+
+/// Appends the header of a frame, after a length notice if the payload needs one.
+pub(super) fn put_header(buffer: &mut BytesMut, payload: &[u8]) {
+    if payload.len() > UNANNOUNCED_BYTES_MAX {
+        put_notice(buffer, payload.len());
+    }
+    buffer.extend_from_slice(&header(payload));
+}
+
+/// Reads the next frame that is no length notice. Returns `None` if the other side closed the link
+/// between two frames. `announced` is the length in the link's last notice. Calls `on_part` after
+/// each read that leaves the payload incomplete, unless it is long and has no notice.
 pub(super) async fn read_frame<R: AsyncRead + Unpin>(
     reader: &mut R,
+    announced: &mut Option<usize>,
+    mut on_part: impl FnMut(),
+) -> Result<Option<Bytes>, String> {
+    while let Some(payload) = read_payload(reader, *announced, &mut on_part).await? {
+        let length = payload.strip_prefix(&NOTICE_PREFIX[..]);
+        let Some(length) = length.and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()) else {
+            return Ok(Some(payload));
+        };
+        *announced = Some(u32::from_le_bytes(length) as usize);
+    }
+    Ok(None)
+}
+
+async fn read_payload<R: AsyncRead + Unpin>(
+    reader: &mut R,
+    announced: Option<usize>,
     mut on_part: impl FnMut(),
 ) -> Result<Option<Bytes>, String> {
     let mut header = [0; HEADER_BYTES];
@@ -110,6 +153,11 @@ pub(super) async fn read_frame<R: AsyncRead + Unpin>(
         .map_err(read_error)?;
     let header = FrameHeader::decode(&header).map_err(damaged)?;
     let length = header.length();
+    let is_plausible = length <= UNANNOUNCED_BYTES_MAX || announced == Some(length);
+    if !is_plausible && announced.is_some() {
+        let cause = format!("a frame of {length} bytes was not announced");
+        return Err(damaged(cause));
+    }
     let mut payload = BytesMut::new();
     while payload.len() < length {
         let left = length - payload.len();
@@ -119,7 +167,7 @@ pub(super) async fn read_frame<R: AsyncRead + Unpin>(
         if part.read_buf(&mut payload).await.map_err(read_error)? == 0 {
             return Err("the link ended within a frame".to_owned());
         }
-        if payload.len() < length {
+        if is_plausible && payload.len() < length {
             on_part();
         }
     }
@@ -148,8 +196,8 @@ mod tests {
     use super::*;
 
     async fn read_all(mut bytes: &[u8]) -> Result<Vec<Bytes>, String> {
-        let mut frames = Vec::new();
-        while let Some(frame) = read_frame(&mut bytes, || {}).await? {
+        let (mut frames, mut announced) = (Vec::new(), None);
+        while let Some(frame) = read_frame(&mut bytes, &mut announced, || {}).await? {
             frames.push(frame);
         }
         Ok(frames)
@@ -181,8 +229,28 @@ mod tests {
         let start = [&header(b"abc")[..], &b"a"[..]].concat();
         let mut stream = start.as_slice().chain(&b"b"[..]).chain(&b"c"[..]);
         let mut parts = 0;
-        let frame = read_frame(&mut stream, || parts += 1).await;
+        let frame = read_frame(&mut stream, &mut None, || parts += 1).await;
         assert_eq!((frame, parts), (Ok(Some(Bytes::from_static(b"abc"))), 2));
+    }
+
+    #[tokio::test]
+    async fn a_damaged_length_is_rejected_without_its_payload() {
+        let payloads = [vec![7; UNANNOUNCED_BYTES_MAX + 1], vec![8]];
+        let mut stream = BytesMut::new();
+        for payload in &payloads {
+            put_header(&mut stream, payload);
+            stream.extend_from_slice(payload);
+        }
+        let frames = read_all(&stream).await.unwrap();
+        assert_eq!(frames, payloads.map(Bytes::from).to_vec());
+        let last_header = stream.len() - 1 - HEADER_BYTES;
+        stream[last_header + 2] ^= 16;
+        let error = read_all(&stream).await.unwrap_err();
+        assert!(error.contains("was not announced"), "{error}");
+        // Without an earlier notice, the core detects the silence instead.
+        let (mut rest, mut parts) = (&stream[last_header..], 0);
+        let frame = read_frame(&mut rest, &mut None, || parts += 1).await;
+        assert_eq!((frame.is_err(), parts), (true, 0));
     }
 
     #[tokio::test]
