@@ -13,6 +13,7 @@ mod delivery;
 mod departure;
 mod histories;
 mod liveness;
+mod loss_log;
 mod replies;
 
 use std::{
@@ -30,7 +31,7 @@ use prost::Message as _;
 
 use self::{
     counters::ConnectionCounters, delivery::deliver, departure::DepartureProbe, liveness::Liveness,
-    replies::reply_to_wire,
+    loss_log::LossLog, replies::reply_to_wire,
 };
 use super::{
     mail::{ConsensusInput, FrontendInput, Mail, PeerRequest, PeersInput},
@@ -106,8 +107,7 @@ struct Peer {
     backoff: Duration,
     /// Time at which the current outgoing link was established.
     up_since: Option<Instant>,
-    /// Whether the loss of the connection was logged.
-    loss_logged: bool,
+    loss_log: LossLog,
     /// Reason for the end of the last link or dial.
     last_error: String,
     /// Time of the last warning about the peer's clock.
@@ -282,7 +282,7 @@ impl Peers {
                 dialled_at: cx.now,
                 backoff: BACKOFF_MIN,
                 up_since: None,
-                loss_logged: false,
+                loss_log: LossLog::default(),
                 last_error: String::new(),
                 drift_warned_at: None,
                 liveness: Liveness::default(),
@@ -368,7 +368,7 @@ impl Peers {
                 known.state = LinkState::Up(link);
                 known.backoff = BACKOFF_MIN;
                 known.up_since = Some(cx.now);
-                known.loss_logged = false;
+                known.loss_log = LossLog::default();
                 known.liveness = Liveness::new(self.pings + 1);
                 let election = self.election.saturating_mul(2);
                 let vote_request = known.vote_request.take();
@@ -437,14 +437,9 @@ impl Peers {
         }
         let id = *id;
         reason.clone_into(&mut peer.last_error);
-        if !std::mem::replace(&mut peer.loss_logged, true) {
-            log(
-                cx,
-                LogLevel::Warn,
-                "lost TCP streaming connection with remote peer",
-                id,
-                reason,
-            );
+        if peer.loss_log.is_due(reason, cx.now) {
+            let message = "lost TCP streaming connection with remote peer";
+            log(cx, LogLevel::Warn, message, id, reason);
         }
         // A failed dial loses no message. Raft would repeat the appends on an incoming link.
         if was_up {
