@@ -84,7 +84,7 @@ pub struct LinkIdentity {
     pub cluster: ClusterId,
     /// Id of this member.
     pub member: MemberId,
-    /// Time limit for connecting and the handshake together. Equals the election timeout.
+    /// Election timeout, from which the time limits of connections and handshakes are derived.
     pub timeout: Duration,
     /// Source address of connections to other members. Chosen by the operating system if `None`.
     pub source: Option<IpAddr>,

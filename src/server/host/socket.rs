@@ -27,7 +27,7 @@ pub(crate) const NO_TLS_ERROR: &str = "the peer URL requires TLS, but this membe
 /// Time limits for connections to other members, derived from the election timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LinkTimeouts {
-    /// Time limit of a dial. A tenth of the election timeout remains for the handshake.
+    /// Time limit of the lookup and the connect of a dial, without the handshakes.
     pub connect: Duration,
     /// Interval of repeated connection attempts while a dial is unanswered.
     pub retry: Duration,

@@ -4,7 +4,10 @@
 //! Docker's, accepts the connection and then closes or resets it. Depending on the timing, that
 //! ends the connect, the TLS handshake, the write of this member's handshake or the first read.
 
-use std::io::{self, ErrorKind};
+use std::{
+    io::{self, ErrorKind},
+    time::Duration,
+};
 
 use fated_core::{
     host::wire::{absent_reason, unanswered_reason},
@@ -18,6 +21,10 @@ use crate::host::{
     socket::{LinkTimeouts, PeerAddress, PeerSocket},
     wire::{self, Handshake, HandshakeVerdict},
 };
+
+/// Time that a dial has in addition to the election timeout, as in etcd. With TLS, it needs three
+/// round trips.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
 
 /// Evidence of a failed dial that no member runs at a URL, from the weakest to the strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -77,14 +84,17 @@ pub(super) async fn dial(
 ) -> Result<PeerSocket, String> {
     let mut reason = "the member has no peer URL".to_owned();
     let mut evidence = Vec::new();
+    let limit = identity.timeout.saturating_add(HANDSHAKE_TIME);
+    // The lookup and the connect have a shorter limit with errors of their own.
+    let timeout_text = || format!("connected, but no handshake arrived within {limit:?}");
     for url in urls {
         // A missing unix socket fails without a wait, so a long list would block the thread.
         if !evidence.is_empty() {
             tokio::task::yield_now().await;
         }
         let attempt = dial_url(identity, tls, peer, url);
-        let attempt = tokio::time::timeout(identity.timeout, attempt).await;
-        match attempt.unwrap_or_else(|_| Err("no answer in time".to_owned().into())) {
+        let attempt = tokio::time::timeout(limit, attempt).await;
+        match attempt.unwrap_or_else(|_| Err(timeout_text().into())) {
             Ok(socket) => return Ok(socket),
             Err(error) => {
                 evidence.push(error.evidence);
@@ -136,8 +146,6 @@ async fn dial_url(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use fated_core::{
         host::wire::{HANDSHAKE_BYTES, absence_cause, is_unanswered},
         kernel::ClusterId,
@@ -197,6 +205,23 @@ mod tests {
         let urls = ["unsupported".to_owned(), closing_url(0, b"").await];
         assert_eq!(evidence(&urls).await, AbsenceEvidence::None);
         assert_eq!(evidence(&[]).await, AbsenceEvidence::None);
+    }
+
+    #[tokio::test]
+    async fn a_handshake_may_outlast_the_election_timeout() {
+        let identity = LinkIdentity {
+            cluster: ClusterId::new(1),
+            member: MemberId::new(1),
+            timeout: Duration::from_millis(200),
+            source: None,
+        };
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let urls = [format!("http://{}", silent.local_addr().unwrap())];
+        let start = std::time::Instant::now();
+        let dialed = dial(&identity, None, MemberId::new(2), &urls).await;
+        let reason = dialed.err().expect("no member runs there");
+        assert!(reason.contains("no handshake arrived"), "{reason}");
+        assert!(start.elapsed() >= HANDSHAKE_TIME);
     }
 
     #[tokio::test]
