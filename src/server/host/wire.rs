@@ -122,7 +122,7 @@ pub(super) fn put_header(buffer: &mut BytesMut, payload: &[u8]) {
 
 /// Reads the next frame that is no length notice. Returns `None` if the other side closed the link
 /// between two frames. `announced` is the length in the link's last notice. Calls `on_part` after
-/// each read that leaves the payload incomplete, unless it is long and has no notice.
+/// each read that leaves the payload incomplete.
 pub(super) async fn read_frame<R: AsyncRead + Unpin>(
     reader: &mut R,
     announced: &mut Option<usize>,
@@ -153,8 +153,7 @@ async fn read_payload<R: AsyncRead + Unpin>(
         .map_err(read_error)?;
     let header = FrameHeader::decode(&header).map_err(damaged)?;
     let length = header.length();
-    let is_plausible = length <= UNANNOUNCED_BYTES_MAX || announced == Some(length);
-    if !is_plausible && announced.is_some() {
+    if length > UNANNOUNCED_BYTES_MAX && announced.is_some_and(|it| it != length) {
         let cause = format!("a frame of {length} bytes was not announced");
         return Err(damaged(cause));
     }
@@ -167,7 +166,7 @@ async fn read_payload<R: AsyncRead + Unpin>(
         if part.read_buf(&mut payload).await.map_err(read_error)? == 0 {
             return Err("the link ended within a frame".to_owned());
         }
-        if is_plausible && payload.len() < length {
+        if payload.len() < length {
             on_part();
         }
     }
@@ -247,10 +246,10 @@ mod tests {
         stream[last_header + 2] ^= 16;
         let error = read_all(&stream).await.unwrap_err();
         assert!(error.contains("was not announced"), "{error}");
-        // Without an earlier notice, the core detects the silence instead.
+        // An earlier version sends no notices, and its long frames may arrive slowly.
         let (mut rest, mut parts) = (&stream[last_header..], 0);
         let frame = read_frame(&mut rest, &mut None, || parts += 1).await;
-        assert_eq!((frame.is_err(), parts), (true, 0));
+        assert_eq!((frame.is_err(), parts), (true, 1));
     }
 
     #[tokio::test]
