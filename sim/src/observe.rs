@@ -310,6 +310,16 @@ impl Observer {
         } else {
             self.claimed.remove(&member);
         }
+        // A sole voter wins before its vote is durable. Until then it sends and commits nothing.
+        let conf = raft.conf_state();
+        let needs_votes = conf.voters.len() > 1 || !conf.voters_outgoing.is_empty();
+        if leading && (needs_votes || raft.durable().term == raft.term()) {
+            let first = *self.leaders.entry(raft.term()).or_insert(member);
+            if first != member {
+                let message = format!("{first:x?} and {member:x?} lead term {:?}", raft.term());
+                return Err(Violation::new("election safety", message));
+            }
+        }
         if leading && !(previous.leading && previous.term == raft.term()) {
             counters.hit("raft: leader elected");
             self.elected_at = self.now;
@@ -408,11 +418,6 @@ impl Observer {
 
     fn on_leader(&mut self, node: &Node<Store>) -> Verdict {
         let (member, raft) = (node.member(), node.raft());
-        let first = *self.leaders.entry(raft.term()).or_insert(member);
-        if first != member {
-            let message = format!("{first:x?} and {member:x?} lead term {:?}", raft.term());
-            return Err(Violation::new("election safety", message));
-        }
         let voted = |voter| *self.votes.get(&(voter, raft.term())).unwrap_or(&voter) == member;
         if !self.roster.reached(node, voted) {
             let message = format!(
