@@ -157,7 +157,7 @@ impl DiscardData {
         if let Some(log_dir) = log_dir {
             set_log_aside(&log_dir).map_err(|error| {
                 Failure::error(format!(
-                    "cannot move the log in {}: {error}; move its files *.wal away",
+                    "cannot move the log in {}: {error}; move its files *.wal* away",
                     log_dir.display()
                 ))
             })?;
@@ -276,7 +276,9 @@ fn set_log_aside(directory: &Path) -> io::Result<()> {
     }
     fs::create_dir(&target)?;
     for entry in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
-        if entry.path().extension().is_some_and(|it| it == "wal") {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // A start gives a temporary segment with intact writes its final name.
+        if name.ends_with(".wal") || name.ends_with(".wal.tmp") {
             fs::rename(entry.path(), target.join(entry.file_name()))?;
         }
     }
@@ -306,6 +308,15 @@ mod tests {
         ] {
             assert_eq!(parse_host(text).unwrap(), host);
         }
+    }
+
+    #[test]
+    fn temporary_segments_move_with_the_log() {
+        let home = tempfile::tempdir().unwrap();
+        let name = "0000000000000001.wal.tmp";
+        fs::write(home.path().join(name), "").unwrap();
+        set_log_aside(home.path()).unwrap();
+        assert!(home.path().join("log.removed").join(name).exists());
     }
 
     #[test]
