@@ -11,7 +11,7 @@ pub(crate) use self::verify::LOST_WRITES;
 pub use fated_objects::create_durable;
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     fs::{self, File},
     io,
     path::{Path, PathBuf},
@@ -53,6 +53,8 @@ pub struct WalDir {
     held: HeldDirectory,
     fsync: bool,
     io_mode: IoMode,
+    /// Segments whose rename the disk has lost. Empty unless opened for reading.
+    unnamed: Vec<SegmentId>,
     bounds: Arc<Mutex<LogBounds>>,
     /// The segment of `LogBounds::end`. It has its own lock, which a write that hangs leaves free.
     active: Arc<Mutex<Option<ActiveSegment>>>,
@@ -96,7 +98,11 @@ impl WalDir {
         create_private(path)?;
         let mut dir = Self::open_for_reading(path)?;
         dir.fsync = fsync;
-        dir.repeat_lost_renames()?;
+        for segment in std::mem::take(&mut dir.unnamed) {
+            let temporary = temporary_file(path, segment);
+            let renamed = fs::rename(&temporary, dir.file(segment));
+            renamed.map_err(|error| disk_error(&temporary, &error))?;
+        }
         for segment in segments(path)? {
             unshare_file(path, &segment_name(segment));
         }
@@ -117,6 +123,7 @@ impl WalDir {
             held: HeldDirectory::open(path)?,
             fsync: false,
             io_mode: IoMode::Cached,
+            unnamed: lost_renames(path)?,
             bounds: Arc::default(),
             active: Arc::default(),
         })
@@ -160,7 +167,18 @@ impl WalDir {
 
     /// Returns the path of a segment.
     pub(crate) fn file(&self, segment: SegmentId) -> PathBuf {
-        self.path.join(segment_name(segment))
+        match self.unnamed.contains(&segment) {
+            true => temporary_file(&self.path, segment),
+            false => self.path.join(segment_name(segment)),
+        }
+    }
+
+    /// Returns the segments in ascending order, including those whose rename the disk has lost.
+    #[doc(hidden)]
+    pub fn segments(&self) -> Result<Vec<SegmentId>, DiskError> {
+        let named = segments(&self.path)?.into_iter();
+        let all = BTreeSet::from_iter(named.chain(self.unnamed.iter().copied()));
+        Ok(Vec::from_iter(all))
     }
 
     /// Returns the directory as it was opened.
@@ -177,32 +195,10 @@ impl WalDir {
         self.bounds.lock().expect("the lock is not poisoned")
     }
 
-    /// Renames each unfinished segment that has intact writes. A segment is written only after its
-    /// rename, so the disk has lost that. If the name belongs to a file with data, the unfinished
-    /// one is a copy of it.
-    fn repeat_lost_renames(&self) -> Result<(), DiskError> {
-        for name in names(&self.path)? {
-            let finished = name.strip_suffix(&unfinished_name(""));
-            let Some(segment) = finished.and_then(parse_segment_name) else {
-                continue;
-            };
-            let (temporary, target) = (self.path.join(&name), self.file(segment));
-            let content = read_with_retry(|| fs::read(&temporary)).unwrap_or_default();
-            let is_unused = || match fs::read(&target) {
-                Ok(bytes) => bytes.iter().all(|byte| *byte == 0),
-                Err(error) => error.kind() == io::ErrorKind::NotFound,
-            };
-            if last_readable_entry(segment, &content).is_some() && is_unused() {
-                fs::rename(&temporary, &target).map_err(|error| disk_error(&temporary, &error))?;
-            }
-        }
-        Ok(())
-    }
-
     fn prepare(&self, segment: SegmentId, bytes: u64) -> Result<(), DiskError> {
         self.held.check()?;
         let target = self.file(segment);
-        let temporary = self.path.join(unfinished_name(&segment_name(segment)));
+        let temporary = temporary_file(&self.path, segment);
         let write = || -> io::Result<()> {
             let mut output = self.io_mode.create(&temporary)?;
             output.write_zeros(bytes)?;
@@ -304,7 +300,9 @@ impl LogFiles for SegmentFiles<'_> {
     type Stop = Fault;
 
     fn names(&mut self) -> Result<Vec<String>, Fault> {
-        Ok(names(&self.dir.path)?)
+        let mut names = BTreeSet::from_iter(names(&self.dir.path)?);
+        names.extend(self.dir.unnamed.iter().copied().map(segment_name));
+        Ok(Vec::from_iter(names))
     }
 
     fn remove(&mut self, name: &str) -> Result<(), Fault> {
@@ -485,6 +483,31 @@ pub fn segments(path: &Path) -> Result<Vec<SegmentId>, DiskError> {
     Ok(segments)
 }
 
+fn temporary_file(path: &Path, segment: SegmentId) -> PathBuf {
+    path.join(unfinished_name(&segment_name(segment)))
+}
+
+/// Returns the unfinished segments that have intact writes. A segment is written only after its
+/// rename, so the disk has lost that. If the name belongs to a file with data, the unfinished one is
+/// a copy of it.
+fn lost_renames(path: &Path) -> Result<Vec<SegmentId>, DiskError> {
+    let is_written = |segment: &SegmentId| {
+        let content = read_with_retry(|| fs::read(temporary_file(path, *segment)));
+        content.is_ok_and(|content| last_readable_entry(*segment, &content).is_some())
+    };
+    let has_unused_name = |segment: &SegmentId| match fs::read(path.join(segment_name(*segment))) {
+        Ok(bytes) => bytes.iter().all(|byte| *byte == 0),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
+    let (names, suffix) = (names(path)?, unfinished_name(""));
+    let unfinished = names.iter().filter_map(|name| name.strip_suffix(&suffix));
+    let segments = unfinished.filter_map(parse_segment_name);
+    Ok(segments
+        .filter(is_written)
+        .filter(has_unused_name)
+        .collect())
+}
+
 fn names(path: &Path) -> Result<Vec<String>, DiskError> {
     let to_error = |error: io::Error| disk_error(path, &error);
     let mut names = Vec::new();
@@ -596,6 +619,11 @@ mod tests {
         let temporary = home.path().join(unfinished_name(&name));
         let content = fs::read(&file).unwrap();
         let assert_kept = || {
+            let reader = WalDir::open_for_reading(home.path()).unwrap();
+            assert_eq!(reader.segments().unwrap()[0], SegmentId::new(1));
+            assert!(reader.files().names().unwrap().contains(&name));
+            assert!(reader.files().read(SegmentId::new(1)).unwrap() == content);
+            assert!(temporary.exists());
             open();
             assert!(fs::read(&file).unwrap() == content && !temporary.exists());
         };

@@ -22,7 +22,7 @@ use crate::{
     config::ServerConfig,
     host::{
         log::Log,
-        wal::{WalDir, create_private, segments},
+        wal::{WalDir, create_private},
     },
 };
 
@@ -106,7 +106,8 @@ fn last_entry_of_log(dir: &Path, log: &Log) -> Option<EntryId> {
         return None;
     }
     let wal = WalDir::open_for_reading(dir).map_err(warn).ok()?;
-    let entries = segments(dir)
+    let entries = wal
+        .segments()
         .map_err(|error| warn(error.into()))
         .ok()?
         .into_iter()

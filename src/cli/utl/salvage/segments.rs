@@ -5,10 +5,7 @@ use fated_core::{
     wal::{LogSalvage, RecoveredLog},
 };
 use fated_lmdb::Lmdb;
-use fated_server::{
-    host::wal::{WalDir, segments},
-    startup::data_dir::check_log_owner,
-};
+use fated_server::{host::wal::WalDir, startup::data_dir::check_log_owner};
 
 use crate::utl::offline::MemberDirs;
 
@@ -16,7 +13,7 @@ use crate::utl::offline::MemberDirs;
 pub fn read_intact_part(dirs: &MemberDirs, store: &Lmdb, applied: EntryId) -> Option<RecoveredLog> {
     let dir = WalDir::open_for_reading(&dirs.log()).ok()?;
     let mut salvage = LogSalvage::new(applied);
-    for id in segments(&dirs.log()).ok()? {
+    for id in dir.segments().ok()? {
         let bytes = dir.read_damaged(id, |fault| println!("damaged: {fault}"));
         salvage.feed(id, &bytes);
     }
