@@ -276,29 +276,40 @@ fn a_move_repeats_large_deletions() {
     );
 }
 
-/// Goal: a transaction that deletes all keys from one on and puts one of them again is repeated.
+/// Goal: each legal form of a transaction that puts and deletes one key is repeated.
 #[test]
-fn a_move_repeats_a_put_into_a_deleted_open_range() {
+fn a_move_repeats_a_put_and_a_deletion_of_one_key() {
     let old = Server::single(&[]);
     let client = old.client();
-    for key in ["a", "b", "c", "d"] {
+    for key in ["a", "b", "c", "d", "e"] {
         client.put(key, "1").unwrap();
     }
     let new = start_copy(&old, &[]);
-    let delete = Request::RequestDeleteRange(DeleteRangeRequest {
-        key: "b".into(),
-        range_end: "\0".into(),
-        ..Default::default()
-    });
-    let put = Request::RequestPut(PutRequest {
-        key: "c".into(),
-        ..Default::default()
-    });
-    let request = TxnRequest {
-        success: vec![delete.into(), put.into()],
+    let delete = |key: &'static str, range_end: &'static str| {
+        Request::RequestDeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            ..Default::default()
+        })
+    };
+    let put = |key: &'static str| {
+        Request::RequestPut(PutRequest {
+            key: key.into(),
+            ..Default::default()
+        })
+    };
+    let txn = |requests: Vec<Request>| TxnRequest {
+        success: requests.into_iter().map(Into::into).collect(),
         ..Default::default()
     };
-    client.txn(request).unwrap();
+    let nested = |request| Request::RequestTxn(txn(vec![request]));
+    for requests in [
+        vec![nested(put("a")), nested(delete("a", ""))],
+        vec![delete("c", "\0"), put("d")],
+        vec![put("c"), delete("c", "\0")],
+    ] {
+        client.txn(txn(requests)).unwrap();
+    }
     let (from, to) = (old.endpoint(), new.endpoint());
     let (code, text) = Tool::run(&["move", "--yes", "--from", &from, "--to", &to]);
     assert!(code == 0 && text.contains("with equal hashes"), "{text}");

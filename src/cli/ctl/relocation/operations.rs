@@ -2,10 +2,14 @@
 //!
 //! Invariant: the operations cause the same events in the same order, which the hash depends on.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use fated_client::Client;
 use fated_proto::{
-    etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, request_op::Request},
+    etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
+    },
     mvccpb::{Event, event::EventType},
 };
 use tonic::Status;
@@ -65,10 +69,24 @@ pub async fn with_ranges(
         Ok(usize::try_from(cluster.call(request).await?.count) == Ok(deletions.len()))
     };
     let mut operations = Vec::new();
-    // Servers accept a put and a deletion of one key if the deleted range has no end.
-    let is_also_put = |it: &Event| it.r#type() == EventType::Delete && put_keys.contains(&key(it));
+    // Servers accept a deletion and a later put of one key only if the deleted range has no end.
+    // They accept the opposite order in nested transactions.
+    let deletions = events.iter().filter(|it| it.r#type() == EventType::Delete);
+    let deleted_keys = BTreeSet::from_iter(deletions.map(key));
+    let alone = |event: &Event| {
+        let is_both = put_keys.contains(&key(event)) && deleted_keys.contains(key(event));
+        match is_both {
+            true => nested(single(event)),
+            false => single(event),
+        }
+    };
+    let mut later_puts = BTreeSet::from_iter(put_keys.iter().copied());
     for run in events.chunk_by(are_ordered_deletions) {
-        let open_start = run.iter().position(is_also_put).unwrap_or(run.len());
+        if run[0].r#type() == EventType::Put {
+            later_puts.remove(key(&run[0]));
+        }
+        let open_start = run.iter().position(|it| later_puts.contains(key(it)));
+        let open_start = open_start.unwrap_or(run.len());
         let (mut run, open) = run.split_at(open_start);
         while !run.is_empty() {
             // Bisection for the longest start that is a range. It is usually the whole run.
@@ -81,7 +99,7 @@ pub async fn with_ranges(
                 length = (low + high).div_ceil(2);
             }
             operations.push(match low {
-                1 => single(&run[0]),
+                1 => alone(&run[0]),
                 _ => Request::RequestDeleteRange(covering_range(&run[..low])).into(),
             });
             run = &run[low..];
@@ -93,6 +111,13 @@ pub async fn with_ranges(
         }
     }
     Ok(operations)
+}
+
+fn nested(operation: RequestOp) -> RequestOp {
+    RequestOp::from(Request::RequestTxn(TxnRequest {
+        success: vec![operation],
+        ..Default::default()
+    }))
 }
 
 /// Returns the deletion from the first to the last key of at least one event.

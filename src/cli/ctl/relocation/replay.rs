@@ -222,11 +222,15 @@ impl Replay {
             Err(status) if may_retry(&status) => return Ok(false),
             Err(status) => return Err(txn_failure(&status)),
         };
-        if !response.succeeded {
-            return Ok(false);
-        }
         let revision = response.header.map_or(0, |header| header.revision);
         let step = self.pending.front().map_or(0, |step| step.revision);
+        // Without other transactions in flight, only a different key fails the comparison.
+        if !response.succeeded && self.window == 1 && revision + 1 == step {
+            let text = format!("the clusters differ at revision {revision}");
+            return Err(Failure::error(text).with_advice(RESTART_ADVICE));
+        } else if !response.succeeded {
+            return Ok(false);
+        }
         if revision != step {
             return Err(concurrent_writer(revision, step));
         }
@@ -383,6 +387,19 @@ mod tests {
             events: vec![event(delete, "b", 7, 6)],
         };
         assert_eq!(deletes.first_put(), None);
+    }
+
+    #[tokio::test]
+    async fn a_comparison_that_cannot_succeed_ends_the_replay() {
+        let test = async |options: ClientOptions| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let leases = LeaseMirror::load(&client, &client).await.unwrap();
+            let mut replay = Replay::new(&client, &client, leases, 0);
+            replay.add(vec![event(EventType::Put, "k", 1, 0)]);
+            let reason = replay.run().await.reason();
+            assert_eq!(reason, "the clusters differ at revision 0");
+        };
+        with_server(Duration::ZERO, |_: &str| Ok(Vec::new()), test).await;
     }
 
     #[tokio::test]
