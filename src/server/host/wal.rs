@@ -488,8 +488,8 @@ fn temporary_file(path: &Path, segment: SegmentId) -> PathBuf {
 }
 
 /// Returns the unfinished segments that have intact writes. A segment is written only after its
-/// rename, so the disk has lost that. If the name belongs to a file with data, the unfinished one is
-/// a copy of it.
+/// rename, so the disk has lost that. If the name belongs to a file with data, the unfinished one
+/// is a copy of it.
 fn lost_renames(path: &Path) -> Result<Vec<SegmentId>, DiskError> {
     let is_written = |segment: &SegmentId| {
         let content = read_with_retry(|| fs::read(temporary_file(path, *segment)));
