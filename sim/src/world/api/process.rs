@@ -213,6 +213,7 @@ impl ApiProcess {
         let (plan, member) = (super::plan_of(env), &hosts[at]);
         let status = ProcessStatus {
             hogs: HOGS_MAX * usize::from(plan.window_bytes < WIDE_WINDOW_BYTES),
+            wall: Duration::from_nanos(member.clock.wall(env.now()).as_nanos()),
             ..ProcessStatus::default()
         };
         let machine = Arc::new(ApiMachine {
