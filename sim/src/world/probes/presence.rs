@@ -191,14 +191,15 @@ impl Presence {
         if now <= loss.since + detection_nanos {
             return;
         }
-        let probe = match loss.probe {
+        let probe = loss.probe;
+        let lost = self.losses.iter().filter(|&(&(one, other), loss)| {
+            one == from && !is_over(other, loss) && now > loss.since + detection_nanos
+        });
+        let must_reject = must_reject_new_voter(env, hosts, lost.map(|(&(_, other), _)| other));
+        let probe = match probe {
             LossProbe::Unsent => {
                 let metrics = hosts.call(env, from, Request::Metrics);
-                let lost = self.losses.iter().filter(|&(&(one, other), loss)| {
-                    one == from && !is_over(other, loss) && now > loss.since + detection_nanos
-                });
-                let lost = lost.map(|(&(_, other), _)| other);
-                let add = must_reject_new_voter(env, hosts, lost).then(|| {
+                let add = must_reject.then(|| {
                     let peer_ur_ls = vec!["http://nobody:2380".to_owned()];
                     let request = rpc::MemberAddRequest {
                         peer_ur_ls,
@@ -207,6 +208,11 @@ impl Presence {
                     hosts.call(env, from, Request::MemberAdd(request))
                 });
                 LossProbe::Pending(metrics, add)
+            }
+            // Another machine is back, and the call may still wait for a quorum.
+            LossProbe::Pending(metrics, Some(call)) if !must_reject => {
+                hosts.deliver(env, from, Event::Cancel { call });
+                LossProbe::Pending(metrics, None)
             }
             LossProbe::Pending(metrics, add) => check_loss(env, hosts, (from, to), metrics, add),
             LossProbe::Complete => return,
