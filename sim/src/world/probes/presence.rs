@@ -210,7 +210,9 @@ impl Presence {
                 LossProbe::Pending(metrics, add)
             }
             // Another machine is back, and the call may still wait for a quorum.
-            LossProbe::Pending(metrics, Some(call)) if !must_reject => {
+            LossProbe::Pending(metrics, Some(call))
+                if !must_reject && !hosts.has_response(call) =>
+            {
                 hosts.deliver(env, from, Event::Cancel { call });
                 LossProbe::Pending(metrics, None)
             }
