@@ -92,17 +92,24 @@ fn a_supervisor_is_notified_of_the_state() {
     assert_eq!(rest, None, "the message appears once");
 }
 
+/// Starts a supervised member that also logs to a file, and waits until it is ready.
+fn start_with_log(home: &std::path::Path, log: &std::path::Path) -> (Server, UnixDatagram) {
+    let path = home.join("notify");
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let mut server = supervised_server(home, &path.display().to_string(), &[]);
+    server.plan_mut().flags = vec![format!("--log-outputs=stderr,{}", log.display())];
+    server.spawn();
+    assert!(state(&socket).contains("READY=1"));
+    (server, socket)
+}
+
 #[test]
 fn a_failed_reload_is_not_logged_as_a_success() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let (path, log) = (home.path().join("notify"), home.path().join("log"));
-    let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_nonblocking(true).unwrap();
-    let mut server = supervised_server(home.path(), &path.display().to_string(), &[]);
-    server.plan_mut().flags = vec![format!("--log-outputs=stderr,{}", log.display())];
-    server.spawn();
-    assert!(state(&socket).contains("READY=1"));
+    let log = home.path().join("log");
+    let (mut server, socket) = start_with_log(home.path(), &log);
     let old = home.path().join("old");
     fs::rename(&log, &old).unwrap();
     fs::create_dir(&log).unwrap();
@@ -121,13 +128,8 @@ fn a_failed_reload_is_not_logged_as_a_success() {
 fn a_blocked_reload_does_not_prevent_the_exit() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let (path, log) = (home.path().join("notify"), home.path().join("log"));
-    let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_nonblocking(true).unwrap();
-    let mut server = supervised_server(home.path(), &path.display().to_string(), &[]);
-    server.plan_mut().flags = vec![format!("--log-outputs=stderr,{}", log.display())];
-    server.spawn();
-    assert!(state(&socket).contains("READY=1"));
+    let log = home.path().join("log");
+    let (mut server, socket) = start_with_log(home.path(), &log);
     fs::remove_file(&log).unwrap();
     let created = std::process::Command::new("mkfifo").arg(&log).status();
     assert!(created.unwrap().success());
