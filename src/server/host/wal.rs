@@ -490,20 +490,35 @@ fn temporary_file(path: &Path, segment: SegmentId) -> PathBuf {
 /// Returns the unfinished segments that have intact writes. A segment is written only after its
 /// rename, so the disk has lost that. If the name belongs to a file with data, the unfinished one
 /// is a copy of it.
+///
+/// An unreadable file counts as written, so the recovery reports it like any unreadable segment.
+/// If it turns out to be blank or incomplete, the recovery takes it for an unused segment.
 fn lost_renames(path: &Path) -> Result<Vec<SegmentId>, DiskError> {
-    let is_written = |segment: &SegmentId| {
-        let content = read_with_retry(|| fs::read(temporary_file(path, *segment)));
-        content.is_ok_and(|content| last_readable_entry(*segment, &content).is_some())
+    let may_be_written = |segment: &SegmentId| {
+        let temporary = temporary_file(path, *segment);
+        match read_with_retry(|| fs::read(&temporary)) {
+            Ok(content) => last_readable_entry(*segment, &content).is_some(),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        }
     };
-    let has_unused_name = |segment: &SegmentId| match fs::read(path.join(segment_name(*segment))) {
-        Ok(bytes) => bytes.iter().all(|byte| *byte == 0),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    let length = |file: &Path| fs::metadata(file).ok().map(|file| file.len());
+    let has_unused_name = |segment: &SegmentId| {
+        let named = path.join(segment_name(*segment));
+        match fs::read(&named) {
+            Ok(bytes) => bytes.iter().all(|byte| *byte == 0),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => true,
+            // A copy is never longer than its original, and only unused segments are enlarged.
+            Err(_) => {
+                let lengths = length(&named).zip(length(&temporary_file(path, *segment)));
+                lengths.is_some_and(|(named, unfinished)| named < unfinished)
+            }
+        }
     };
     let (names, suffix) = (names(path)?, unfinished_name(""));
     let unfinished = names.iter().filter_map(|name| name.strip_suffix(&suffix));
     let segments = unfinished.filter_map(parse_segment_name);
     Ok(segments
-        .filter(is_written)
+        .filter(may_be_written)
         .filter(has_unused_name)
         .collect())
 }
@@ -521,7 +536,7 @@ fn names(path: &Path) -> Result<Vec<String>, DiskError> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt;
+    use std::os::unix::fs::{MetadataExt, symlink};
 
     use bytes::Bytes;
     use fated_core::wal::read_log;
@@ -633,9 +648,33 @@ mod tests {
         fs::rename(&file, &temporary).unwrap();
         fs::write(&file, [0; 4096]).unwrap();
         assert_kept();
+        // The smaller one is unreadable.
+        fs::rename(&file, &temporary).unwrap();
+        symlink(home.path(), &file).unwrap();
+        assert_kept();
         // The copy of a segment with other hard links was interrupted.
         fs::write(&temporary, &content[..4096]).unwrap();
         assert_kept();
+    }
+
+    /// Method: a link to a directory is unreadable, also for root, until a file replaces that.
+    #[test]
+    fn an_unreadable_unfinished_segment_is_kept() {
+        let home = tempfile::tempdir().unwrap();
+        let (path, target) = (home.path().join("wal"), home.path().join("target"));
+        let open = || WalDir::open(&path, false).unwrap();
+        let owner = (ClusterId::new(1), MemberId::new(2));
+        let state = fated_core::raft::HardState::default();
+        let records = [Record::HardState(&state)];
+        open().create_log(owner, &records).unwrap();
+        let (first, saved) = (SegmentId::new(1), home.path().join("saved"));
+        fs::rename(path.join(segment_name(first)), &saved).unwrap();
+        fs::create_dir(&target).unwrap();
+        symlink(&target, temporary_file(&path, first)).unwrap();
+        assert!(read_log(&mut open().files()).is_err());
+        fs::remove_dir(&target).unwrap();
+        fs::rename(&saved, &target).unwrap();
+        assert_eq!(read_log(&mut open().files()).unwrap().owner(), Some(owner));
     }
 
     #[test]
