@@ -177,6 +177,22 @@ fn a_restored_store_does_not_start_with_another_log_directory() {
     assert_restored(plan_in(dir, "new", &[]));
 }
 
+/// Goal: a restored single member without its store exits at each start, until the store returns.
+#[test]
+fn a_restored_log_does_not_start_without_its_store() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    save_snapshot(dir);
+    restore(dir, "--data-dir new").assert_success("restored");
+    let store = dir.join("new/member/store-0000000000000001");
+    fs::rename(&store, dir.join("away")).unwrap();
+    for _ in 0..2 {
+        assert_no_start(plan_in(dir, "new", &[]), "has a log but no store in");
+    }
+    fs::rename(dir.join("away"), &store).unwrap();
+    assert_restored(plan_in(dir, "new", &[]));
+}
+
 /// Goal: two commands never write into one snapshot or temporary store. Method: holds the lock of
 /// the first one, and leaves its store.
 #[test]

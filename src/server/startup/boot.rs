@@ -28,7 +28,7 @@ use super::{
     fallback::{InitialPeers, extend_inquiries},
     identity::{MemberIdentity, check_log_owner, has_served},
     log_location,
-    member_ids::{find_peers, resume_identity, start_without_data},
+    member_ids::{find_peers, lacks_peers, resume_identity, start_without_data},
     outage, repair,
     resolve::PeerUrlResolver,
     start::thread_error,
@@ -197,7 +197,8 @@ fn identify_member(
         Some(identity) => repair::discard_if_marked(config, identity, (wal, dirs), access, log)?,
         None => repair::reject_lost_writes(&config.data_dir).map(|()| None)?,
     };
-    if identity.is_some() {
+    // The log of a restore has no entries, so a member without peers would wait for a refill.
+    if identity.is_some() || lacks_peers(config) {
         outage::reject_missing_store(&config.data_dir, &config.wal_dir)?;
     }
     let (store, recovered, loaded) = read_data(config, wal, log)?;

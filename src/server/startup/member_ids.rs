@@ -241,6 +241,14 @@ fn adopt_running_urls(
     last_error
 }
 
+/// Returns true if neither the flags nor a takeover name a member that could refill this one.
+pub(super) fn lacks_peers(config: &ServerConfig) -> bool {
+    matches!(config.bootstrap, Bootstrap::Static)
+        && !has_join_urls(config)
+        && parse_initial_cluster(&config.initial_cluster).is_ok_and(|initial| initial.len() == 1)
+        && super::takeover::initial_members(&config.data_dir).is_ok_and(|it| it.is_empty())
+}
+
 fn has_join_urls(config: &ServerConfig) -> bool {
     !config.join.is_empty()
 }
