@@ -6,7 +6,7 @@
 //! the interval is shorter, so that each address is attempted before the time limit expires.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     future::Future,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -141,9 +141,10 @@ impl Dialer {
 }
 
 /// Returns the addresses in the order of the attempts: that of the lookup, but with alternating
-/// families.
+/// families. Each address occurs once, even if several lines of `/etc/hosts` have it.
 fn interleave_families(resolved: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
-    let resolved: Vec<SocketAddr> = resolved.collect();
+    let mut seen = BTreeSet::new();
+    let resolved: Vec<SocketAddr> = resolved.filter(|address| seen.insert(*address)).collect();
     let preferred = resolved.first().map(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) = resolved
         .into_iter()
@@ -335,6 +336,13 @@ mod tests {
         let expected = ["[::1]:1", "1.1.1.1:1", "[::2]:1", "1.1.1.2:1", "[::3]:1"];
         assert_eq!(order, addresses(&expected));
         assert_eq!(interleave_families(std::iter::empty()), []);
+    }
+
+    #[test]
+    fn a_repeated_address_is_attempted_once() {
+        let resolved = addresses(&["1.1.1.1:1", "[::1]:1", "1.1.1.1:1"]);
+        let order = interleave_families(resolved.into_iter());
+        assert_eq!(order, addresses(&["1.1.1.1:1", "[::1]:1"]));
     }
 
     /// Reaction of a simulated address to an attempt.
