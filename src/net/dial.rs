@@ -71,10 +71,10 @@ impl Dialer {
     pub async fn connect(&self, address: &str) -> io::Result<TcpStream> {
         let proxies = self.proxies.as_deref();
         let Some(proxy) = proxies.and_then(|proxies| proxies.for_address(address)) else {
-            return self.connect_directly(address).await;
+            return self.connect_next(address, &mut Vec::new()).await;
         };
         let start_time = Instant::now();
-        let socket = self.connect_directly(proxy.address()).await;
+        let socket = self.connect_next(proxy.address(), &mut Vec::new()).await;
         let mut socket = socket.map_err(|error| proxy.connect_error(&error))?;
         let remaining = self.limit.saturating_sub(start_time.elapsed());
         let opened = timeout(remaining, proxy.open_tunnel(&mut socket, address)).await;
@@ -95,8 +95,33 @@ impl Dialer {
         Ok(socket)
     }
 
-    async fn connect_directly(&self, address: &str) -> io::Result<TcpStream> {
+    /// Connects without a proxy to one of the `remaining` addresses, or to any address of
+    /// `host:port` if there are none. Leaves the other addresses in `remaining`, for a caller that
+    /// finds the wrong server at this one. Leaves none if it fails or is cancelled.
+    pub async fn connect_next(
+        &self,
+        address: &str,
+        remaining: &mut Vec<SocketAddr>,
+    ) -> io::Result<TcpStream> {
         let start_time = Instant::now();
+        let mut order = std::mem::take(remaining);
+        if order.is_empty() {
+            order = self.attempt_order(address).await?;
+        }
+        let schedule = AttemptSchedule::new(self, order.len(), start_time.elapsed());
+        let source = self.source;
+        let connect = |target: SocketAddr| async move {
+            open(target, source).await.map(|socket| (target, socket))
+        };
+        let (connected, socket) = race_attempts(&order, schedule, connect).await?;
+        prepare(&socket);
+        order.retain(|target| *target != connected);
+        *remaining = order;
+        Ok(socket)
+    }
+
+    /// Returns the addresses of `host:port` that the source address can reach, at least one.
+    async fn attempt_order(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         let resolved = timeout(self.limit, self.resolve(address)).await;
         let resolved = resolved.unwrap_or_else(|_| {
             let text = format!("lookup {address}: no answer within {:?}", self.limit);
@@ -111,11 +136,7 @@ impl Dialer {
             let text = format!("lookup {address}: no suitable address");
             return Err(io::Error::new(io::ErrorKind::NotFound, text));
         }
-        let schedule = AttemptSchedule::new(self, order.len(), start_time.elapsed());
-        let source = self.source;
-        let socket = race_attempts(&order, schedule, |target| open(target, source)).await?;
-        prepare(&socket);
-        Ok(socket)
+        Ok(order)
     }
 
     async fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
@@ -480,6 +501,17 @@ mod tests {
             .unwrap_err();
         let text = other_family.to_string();
         assert!(text.contains("no suitable address"), "{text}");
+    }
+
+    /// Method: an empty host has both loopback addresses.
+    #[tokio::test]
+    async fn a_connection_leaves_the_other_addresses() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let dialer = Dialer::with_timeout(Duration::from_secs(10));
+        let (address, mut remaining) = (format!(":{port}"), Vec::new());
+        dialer.connect_next(&address, &mut remaining).await.unwrap();
+        assert_eq!(remaining, [SocketAddr::from((Ipv6Addr::LOCALHOST, port))]);
     }
 
     #[test]

@@ -70,7 +70,8 @@ pub(crate) async fn fetch(
     let address = PeerAddress::parse(url).ok_or_else(|| io::Error::other("unsupported URL"))?;
     let timeouts = LinkTimeouts::from_election(election);
     let exchange = async {
-        let mut socket = PeerSocket::connect(address, timeouts, source, tls).await?;
+        let remaining = &mut Vec::new();
+        let mut socket = PeerSocket::connect(address, remaining, timeouts, source, tls).await?;
         // A member that boots waits for as many bytes as a handshake has.
         let request = format!("GET {path} HTTP/1.0\r\nConnection: close\r\n\r\n");
         assert!(request.len() >= HANDSHAKE_BYTES, "the request is too short");

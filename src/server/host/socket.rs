@@ -6,7 +6,11 @@
 //! without a packet from the other machine. Machines with slow or stopped processes still send
 //! acknowledgements, so their connections remain open.
 
-use std::{io, net::IpAddr, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use fated_net::{Dialer, TcpListener};
 use fated_platform::set_tcp_timeout;
@@ -150,8 +154,10 @@ pub(super) struct PeerSocket {
 }
 
 impl PeerSocket {
+    /// Connects to a peer endpoint. `remaining` is that of [`Dialer::connect_next`].
     pub(super) async fn connect(
         address: PeerAddress<'_>,
+        remaining: &mut Vec<SocketAddr>,
         timeouts: LinkTimeouts,
         source: Option<IpAddr>,
         tls: Option<&Tls>,
@@ -164,11 +170,11 @@ impl PeerSocket {
         let dialer = dialer(timeouts, source);
         Ok(match (address.target, tls) {
             (SocketTarget::Tcp(address), None) => {
-                Self::tcp(dialer.connect(address).await?, timeouts)
+                Self::tcp(dialer.connect_next(address, remaining).await?, timeouts)
             }
             (SocketTarget::Unix(path), None) => Self::unix(UnixStream::connect(path).await?),
             (SocketTarget::Tcp(address), Some(tls)) => {
-                let socket = dialer.connect(address).await?;
+                let socket = dialer.connect_next(address, remaining).await?;
                 Self::tls(tls.connect(socket, host, Protocol::Link).await?, timeouts)
             }
             (SocketTarget::Unix(path), Some(tls)) => {

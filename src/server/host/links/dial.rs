@@ -6,6 +6,7 @@
 
 use std::{
     io::{self, ErrorKind},
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -84,17 +85,12 @@ pub(super) async fn dial(
 ) -> Result<PeerSocket, String> {
     let mut reason = "the member has no peer URL".to_owned();
     let mut evidence = Vec::new();
-    let limit = identity.timeout.saturating_add(HANDSHAKE_TIME);
-    // The lookup and the connect have a shorter limit with errors of their own.
-    let timeout_text = || format!("connected, but no handshake arrived within {limit:?}");
     for url in urls {
         // A missing unix socket fails without a wait, so a long list would block the thread.
         if !evidence.is_empty() {
             tokio::task::yield_now().await;
         }
-        let attempt = dial_url(identity, tls, peer, url);
-        let attempt = tokio::time::timeout(limit, attempt).await;
-        match attempt.unwrap_or_else(|_| Err(timeout_text().into())) {
+        match dial_url(identity, tls, peer, url, Vec::new()).await {
             Ok(socket) => return Ok(socket),
             Err(error) => {
                 evidence.push(error.evidence);
@@ -109,17 +105,49 @@ pub(super) async fn dial(
     })
 }
 
-/// Connects and runs the dialing side of the handshake.
+/// Dials the `remaining` addresses, or all of the URL if there are none, until the peer accepts
+/// the link. An address that accepts connections may belong to another member or program.
+///
+/// Evidence of absence at the first address ends the dial, because an unreachable second one would
+/// delay the failover.
 async fn dial_url(
     identity: &LinkIdentity,
     tls: Option<&Tls>,
     peer: MemberId,
     url: &str,
+    mut remaining: Vec<SocketAddr>,
+) -> Result<PeerSocket, PeerDialError> {
+    let limit = identity.timeout.saturating_add(HANDSHAKE_TIME);
+    // The lookup and the connect have a shorter limit with errors of their own.
+    let timeout_text = || format!("connected, but no handshake arrived within {limit:?}");
+    let mut reasons = Vec::new();
+    loop {
+        let attempt = dial_next(identity, tls, peer, url, &mut remaining);
+        let attempt = tokio::time::timeout(limit, attempt).await;
+        match attempt.unwrap_or_else(|_| Err(timeout_text().into())) {
+            Err(error) if error.evidence == AbsenceEvidence::None || !reasons.is_empty() => {
+                reasons.push(error.reason);
+            }
+            result => return result,
+        }
+        if remaining.is_empty() {
+            return Err(reasons.join("; at another address: ").into());
+        }
+    }
+}
+
+/// Connects to the next address of the URL, and runs the dialing side of the handshake.
+async fn dial_next(
+    identity: &LinkIdentity,
+    tls: Option<&Tls>,
+    peer: MemberId,
+    url: &str,
+    remaining: &mut Vec<SocketAddr>,
 ) -> Result<PeerSocket, PeerDialError> {
     let address = PeerAddress::parse(url)
         .ok_or_else(|| "only http(s)://host:port and unix(s)://path are supported".to_owned())?;
     let limits = LinkTimeouts::from_election(identity.timeout);
-    let mut socket = PeerSocket::connect(address, limits, identity.source, tls).await?;
+    let mut socket = PeerSocket::connect(address, remaining, limits, identity.source, tls).await?;
     let handshake = Handshake {
         verdict: HandshakeVerdict::Accepted,
         cluster: identity.cluster,
@@ -205,6 +233,41 @@ mod tests {
         let urls = ["unsupported".to_owned(), closing_url(0, b"").await];
         assert_eq!(evidence(&urls).await, AbsenceEvidence::None);
         assert_eq!(evidence(&[]).await, AbsenceEvidence::None);
+    }
+
+    /// Returns the address of a listener that replies to one handshake as a member of cluster 1.
+    async fn member_address(id: u64) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let mut bytes = [0; HANDSHAKE_BYTES];
+            socket.read_exact(&mut bytes).await.unwrap();
+            let received = Handshake::decode(&bytes).unwrap();
+            let reply = Handshake::reply(received, ClusterId::new(1), MemberId::new(id));
+            socket.write_all(&reply.encode()).await.unwrap();
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn a_dial_continues_after_the_address_of_another_member() {
+        let identity = LinkIdentity {
+            cluster: ClusterId::new(1),
+            member: MemberId::new(1),
+            timeout: Duration::from_secs(60),
+            source: None,
+        };
+        // The given addresses replace those of the URL.
+        let (peer, url) = (MemberId::new(2), "http://localhost:1");
+        let addresses = vec![member_address(3).await, member_address(2).await];
+        let dialed = dial_url(&identity, None, peer, url, addresses).await;
+        assert!(dialed.is_ok());
+        let addresses = vec![member_address(3).await, member_address(4).await];
+        let dialed = dial_url(&identity, None, peer, url, addresses).await;
+        let error = dialed.err().expect("the peer has neither address");
+        assert!(error.reason.contains("at another address"));
+        assert_eq!(error.evidence, AbsenceEvidence::None);
     }
 
     #[tokio::test]
