@@ -9,6 +9,7 @@
 use bytes::{Bytes, BytesMut};
 pub(super) use fated_core::host::wire::{DecodedHandshake, Handshake, HandshakeVerdict, header};
 use fated_core::host::wire::{FrameHeader, HANDSHAKE_BYTES, HEADER_BYTES};
+use rustls::AlertDescription::{BadRecordMac, DecodeError, RecordOverflow};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Bytes allocated at a time for a payload.
@@ -178,11 +179,17 @@ fn text(error: std::io::Error) -> String {
     error.to_string()
 }
 
-/// Converts the error of a read on an open link. TLS reports a damaged record as invalid data.
+/// Converts the error of a read on an open link. TLS reports a damaged record as invalid data, and
+/// also an alert of the other side.
 fn read_error(error: std::io::Error) -> String {
-    match error.kind() == std::io::ErrorKind::InvalidData {
-        true => damaged(error),
-        false => text(error),
+    let cause: Option<&rustls::Error> = error.get_ref().and_then(|inner| inner.downcast_ref());
+    match cause {
+        Some(rustls::Error::AlertReceived(BadRecordMac | DecodeError | RecordOverflow)) => {
+            format!("the peer has received damaged data: {error}")
+        }
+        Some(rustls::Error::AlertReceived(_)) => error.to_string(),
+        Some(_) | None if error.kind() == std::io::ErrorKind::InvalidData => damaged(&error),
+        Some(_) | None => error.to_string(),
     }
 }
 
@@ -221,6 +228,18 @@ mod tests {
             let error = read_all(&stream[..cut]).await.unwrap_err();
             assert!(!error.starts_with(DAMAGED), "cut at {cut}");
         }
+    }
+
+    #[test]
+    fn an_alert_of_the_peer_is_no_damage_of_received_data() {
+        let reason = |cause: rustls::Error| {
+            read_error(std::io::Error::new(std::io::ErrorKind::InvalidData, cause))
+        };
+        assert!(reason(rustls::Error::DecryptError).starts_with(DAMAGED));
+        let sent = reason(rustls::Error::AlertReceived(BadRecordMac));
+        assert!(sent.starts_with("the peer has received damaged"), "{sent}");
+        let other = rustls::Error::AlertReceived(rustls::AlertDescription::InternalError);
+        assert!(!reason(other).contains("damaged"));
     }
 
     #[tokio::test]
