@@ -77,8 +77,18 @@ pub struct DataFile {
     /// Whether a walk continues behind an unreadable page. It may then report only the consequence,
     /// such as an invalid record.
     pub skips_bad_sectors: bool,
-    /// Offset and bytes of the last read from the file. `None` without read-ahead.
-    window: Option<Mutex<(u64, Vec<u8>)>>,
+    /// `None` without read-ahead.
+    window: Option<Mutex<ReadAheadWindow>>,
+}
+
+/// The bytes of the last extended read.
+#[derive(Default)]
+struct ReadAheadWindow {
+    /// Offset of `bytes` in the file.
+    start: u64,
+    bytes: Vec<u8>,
+    /// Offset at which the last requested read has ended.
+    last_end: u64,
 }
 
 /// Aligned memory for reads.
@@ -146,8 +156,9 @@ impl DataFile {
         })
     }
 
-    /// Extends each read from the file, which must not change. Without the page cache, a walk
-    /// otherwise waits for the disk for each large value.
+    /// Extends each read from the file that continues the previous one. Without the page cache, a
+    /// walk otherwise waits for the disk for each large value. The pages that the walk needs must
+    /// not change.
     pub fn enable_read_ahead(&mut self) {
         self.window = Some(Mutex::default());
     }
@@ -163,8 +174,14 @@ impl DataFile {
             return self.read_file(offset, length, buffer);
         };
         let mut window = window.lock().expect("the lock is not poisoned");
-        let (start, bytes) = &mut *window;
-        if offset < *start || offset.saturating_add(length as u64) > *start + bytes.len() as u64 {
+        let end = offset.saturating_add(length as u64);
+        let is_sequential = std::mem::replace(&mut window.last_end, end) == offset;
+        let ReadAheadWindow { start, bytes, .. } = &mut *window;
+        if offset < *start || end > *start + bytes.len() as u64 {
+            // A reused page lies apart from its neighbors, and the walk then returns to the window.
+            if !is_sequential {
+                return self.read_file(offset, length, buffer);
+            }
             let ahead = self.bytes.saturating_sub(offset).min(READ_AHEAD_BYTES) as usize;
             *bytes = self.read_file(offset, length.max(ahead), buffer)?.to_vec();
             *start = offset;
@@ -394,11 +411,11 @@ mod tests {
             bytes.last().copied()
         };
         assert_eq!(last_byte(0, 66), Some(66));
-        assert_eq!(last_byte(65, 2), Some(67));
+        assert_eq!(last_byte(66, 1), Some(67));
         assert_eq!(last_byte(69, 2), None);
         assert_eq!(last_byte(1, 1), Some(2));
         fs::write(&path, vec![0_u8; content.len()]).unwrap();
-        assert_eq!(last_byte(63, 2), Some(65));
-        assert_eq!(last_byte(64, 2), Some(0));
+        assert_eq!(last_byte(68, 2), Some(70));
+        assert_eq!(last_byte(2, 1), Some(0));
     }
 }
