@@ -17,7 +17,7 @@ use fated_platform::failpoint;
 use super::tests;
 use super::{
     checksum::DataFormat,
-    defragmentation::{self, StoreCopy},
+    defragmentation::{self, StoreCopy, damaged_copy_error},
     environment::Environment,
     layout::{self, DirectoryLayout},
     map_size::MapSize,
@@ -261,7 +261,7 @@ impl Lmdb {
     ) -> Result<Verified, DiskError> {
         loop {
             let LiveStore { generation, store } = self.live();
-            let verified = verify::verify_live(&store, false, pace);
+            let verified = verify::verify_live(&store, pace);
             // The successor of a replaced store has passed a digest, so it inherits no damage.
             let is_obsolete =
                 generation != self.live().generation && store.format() == DataFormat::Checksummed;
@@ -336,15 +336,15 @@ impl Lmdb {
         Ok(size)
     }
 
-    /// With `reads_back`, the last part also reads the whole copy, and no commit may run meanwhile.
+    /// With `is_offline`, the last part reads the whole copy, and no commit may run meanwhile.
     fn rewrite_part(
         &self,
         bytes_max: usize,
         format: DataFormat,
-        reads_back: bool,
+        is_offline: bool,
     ) -> Result<Option<BackendSize>, DiskError> {
         self.check()?;
-        let outcome = match self.copy_part(bytes_max, format, reads_back) {
+        let outcome = match self.copy_part(bytes_max, format, is_offline) {
             Ok(false) => Ok(None),
             Ok(true) => {
                 failpoint::hit("defragBeforeRename");
@@ -396,12 +396,12 @@ impl Lmdb {
         Ok(StoreCopy::new(copy))
     }
 
-    /// Copies a part of the live store. Returns true if the copy is complete and durable.
+    /// Copies a part of the live store. Returns true if the copy is complete, verified and durable.
     fn copy_part(
         &self,
         bytes_max: usize,
         format: DataFormat,
-        reads_back: bool,
+        is_offline: bool,
     ) -> Result<bool, DiskError> {
         let layout = &self.shared.layout;
         let mut running = lock(&self.shared.defragmentation);
@@ -414,12 +414,16 @@ impl Lmdb {
             None => self.start_copy(&live, format)?,
         };
         self.crash_point("copy: before the data")?;
-        if !defragmentation.copy(&live, bytes_max)? {
+        let is_complete = match is_offline {
+            true => defragmentation.copy(&live, bytes_max)?,
+            false => defragmentation.copy_and_verify(&live, bytes_max)?,
+        };
+        if !is_complete {
             *running = Some(Ok(defragmentation));
             return Ok(false);
         }
         drop(running);
-        if reads_back {
+        if is_offline {
             defragmentation.read_back()?;
         }
         self.crash_point("copy: before the seal")?;
@@ -466,10 +470,18 @@ impl Backend for Lmdb {
         Ok(size)
     }
 
-    /// Copies the next part. If copying fails, for example because the disk is full, the live store
-    /// is unchanged and remains usable.
+    /// Copies or verifies the next part. If that fails, for example because the disk is full, the
+    /// live store is unchanged and remains usable. A damaged copy is reported as `Refused`, because
+    /// `Corrupt` and `Io` would halt the member.
     fn defragment_part(&self, bytes_max: usize) -> Result<Option<BackendSize>, DiskError> {
-        self.rewrite_part(bytes_max, self.data_format(), false)
+        // The live store keeps each damage that a read has found in it.
+        let is_store_intact = || self.check().is_ok() && self.live().store.health.check().is_ok();
+        match self.rewrite_part(bytes_max, self.data_format(), false) {
+            Err(error) if error.kind == DiskErrorKind::Corrupt && is_store_intact() => {
+                Err(damaged_copy_error(DiskErrorKind::Refused, &error))
+            }
+            outcome => outcome,
+        }
     }
 
     /// Leaves a store to the next call if the process lacks a resource for its removal, such as a

@@ -5,7 +5,7 @@ use std::{
     fs::{self, File},
     ops::ControlFlow,
     os::unix::fs::FileExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use bytes::Bytes;
@@ -196,7 +196,7 @@ fn a_changed_value_fails_every_access() {
         lmdb.commit(&batch).map(drop)
     }
     let sample = Sample::new();
-    let accesses: [Access; 8] = [
+    let accesses: [Access; 9] = [
         |lmdb| {
             lmdb.snapshot()?
                 .find_all(Bucket::Key, &[&key(99), &key(100)])
@@ -206,6 +206,7 @@ fn a_changed_value_fails_every_access() {
         |lmdb| transfer(lmdb).map(drop),
         |lmdb| verify(lmdb).map(drop),
         |lmdb| lmdb.defragment().map(drop),
+        |lmdb| lmdb.defragment_part(usize::MAX).map(drop),
         |lmdb| lmdb.convert(DataFormat::Plain),
         |lmdb| write(lmdb, Some("new")),
         |lmdb| write(lmdb, None),
@@ -367,23 +368,91 @@ fn a_new_store_keeps_its_position_without_its_last_meta_page() {
     }
 }
 
-/// Goal: a copy that the disk has damaged does not replace the intact store. Method: change a value
-/// in the first part of the copy.
-#[test]
-fn a_damaged_copy_does_not_replace_the_store() {
-    let sample = Sample::new();
-    let lmdb = sample.open();
-    assert_eq!(lmdb.defragment_part(5 * sample.page_bytes), Ok(None));
-    let path = sample.dir.path().join("fresh").join(DATA_FILE);
+/// Changes each value in the copy of a running defragmentation that consists of `byte`.
+fn damage_copy(dir: &Path, byte: u8) {
+    let path = dir.join("fresh").join(DATA_FILE);
     let copy = fs::read(&path).unwrap();
     let file = File::options().write(true).open(path).unwrap();
     let chunks = copy.chunks(100).enumerate();
-    for (at, _) in chunks.filter(|(_, bytes)| *bytes == [10; 100]) {
-        file.write_all_at(&[11], at as u64 * 100).unwrap();
+    for (at, _) in chunks.filter(|(_, bytes)| *bytes == [byte; 100]) {
+        file.write_all_at(&[!byte], at as u64 * 100).unwrap();
     }
-    assert_eq!(lmdb.defragment().unwrap_err().kind, DiskErrorKind::Io);
-    assert!(transfer(&lmdb).unwrap() == sample.records);
-    lmdb.defragment().unwrap();
+}
+
+/// Goal: a copy that the disk has damaged does not replace the intact store, offline or online.
+/// Method: change a value in the first part of the copy.
+#[test]
+fn a_damaged_copy_does_not_replace_the_store() {
+    for kind in [DiskErrorKind::Io, DiskErrorKind::Refused] {
+        let sample = Sample::new();
+        let lmdb = sample.open();
+        assert_eq!(lmdb.defragment_part(5 * sample.page_bytes), Ok(None));
+        damage_copy(sample.dir.path(), 10);
+        let error = match kind == DiskErrorKind::Io {
+            true => lmdb.defragment().unwrap_err(),
+            false => lmdb.defragment_part(usize::MAX).unwrap_err(),
+        };
+        assert_eq!(error.kind, kind, "{error}");
+        assert!(transfer(&lmdb).unwrap() == sample.records);
+        lmdb.defragment().unwrap();
+    }
+}
+
+/// Returns a store of 10 MB with a complete copy, whose verification takes three parts of 4 MiB.
+fn store_with_unverified_copy(dir: &Path) -> Lmdb {
+    let lmdb = Lmdb::open(dir).unwrap();
+    let mut batch = WriteBatch::default();
+    for number in 1..=100_u8 {
+        let value = vec![number; 100_000];
+        batch.put(Bucket::Key, key(u64::from(number)), value.into());
+    }
+    lmdb.commit(&batch).unwrap();
+    // The first part ends with the last record, and the second one finds no further ones.
+    for bytes_max in [100 * 100_000, 1] {
+        assert_eq!(lmdb.defragment_part(bytes_max), Ok(None));
+    }
+    lmdb
+}
+
+/// Goal: each part of a verification reads only its share of the copy. Damage there removes the
+/// copy, with an error that does not halt the member.
+#[test]
+fn a_large_copy_is_verified_in_parts() {
+    for (intact_parts, byte) in [1, 60, 100_u8].into_iter().enumerate() {
+        let dir = tempfile::tempdir().unwrap();
+        let lmdb = store_with_unverified_copy(dir.path());
+        damage_copy(dir.path(), byte);
+        for _ in 0..intact_parts {
+            assert_eq!(lmdb.defragment_part(1), Ok(None));
+        }
+        let error = lmdb.defragment_part(1).unwrap_err();
+        let text = format!("revision {byte} fails its checksum");
+        assert!(error.is_shortage(), "{error}");
+        assert!(error.detail.contains(&text), "{error}");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+        lmdb.commit(&WriteBatch::default()).unwrap();
+        assert!(lmdb.defragment_part(usize::MAX).unwrap().is_some());
+        assert_eq!(verify(&lmdb), Ok(100));
+    }
+}
+
+/// Goal: commits do not disturb the verification of a copy, which receives their records and their
+/// position. Method: commit often enough before each part that LMDB would reuse pages.
+#[test]
+fn commits_during_the_verification_of_a_copy_are_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let lmdb = store_with_unverified_copy(dir.path());
+    for part in 1..=3 {
+        for index in 0..5 {
+            lmdb.commit(&tests::batch(10 * part + index)).unwrap();
+        }
+        let records = transfer(&lmdb).unwrap();
+        assert_eq!(lmdb.defragment_part(1).unwrap().is_some(), part == 3);
+        assert!(transfer(&lmdb).unwrap() == records);
+    }
+    let consistent = lmdb.snapshot().unwrap().consistent();
+    assert_eq!(consistent, Ok(tests::batch(34).consistent));
+    verify(&lmdb).unwrap();
 }
 
 /// Goal: the lock file matters neither to a start nor to a running store.

@@ -7,6 +7,10 @@
 //! Each part is synced, so that neither the final sync nor a concurrent sync of the log has much to
 //! write.
 //!
+//! Further parts verify the complete copy as the disk has it, while commits write to both stores.
+//! The last part verifies the meta pages, the position and the free list. Other pages of these
+//! commits are not read back, like those of any commit to the live store.
+//!
 //! Invariants: between two calls, both stores have the same records before the cursor. The last
 //! part copies the position of the last commit. The copy computes its own digest, and is complete
 //! only if that equals the digest of the source. The two stores may have different data formats.
@@ -21,9 +25,10 @@ use fated_core::{
 use super::{
     environment::{Environment, TxnError},
     os_error::disk_error,
+    read_back::{ReadBack, check_copy},
     snapshot::LmdbSnapshot,
     table::TableWriter,
-    verify::verify_live,
+    verify::CheckDepth,
 };
 
 /// Free space that a copy must leave on the file system for the log and for commits.
@@ -31,6 +36,12 @@ const SPARE_BYTES: u64 = 64 * 1024 * 1024;
 /// Bytes of the copy after which its resident pages are released. Writes load neighboring pages
 /// into the memory map, and unmapping many of them at once when the copy is closed would take long.
 const MAPPED_BYTES: u64 = 16 * 1024 * 1024;
+/// Bytes that a part verifies for each byte that it would copy. The copy reuses no page meanwhile,
+/// so this limits the data of the commits during a verification to an eighth of the copy.
+const READ_FACTOR: u64 = 8;
+/// Bytes that a part verifies at least. The stores of the simulator, which allows no threads, are
+/// smaller.
+const READ_BYTES_MIN: u64 = 4 * 1024 * 1024;
 
 /// An incomplete copy of a store.
 pub struct StoreCopy {
@@ -43,6 +54,8 @@ pub struct StoreCopy {
     committed: usize,
     /// File offset up to which resident pages of the copy have been released.
     released_offset: u64,
+    /// The running verification, once all records are copied.
+    verification: Option<ReadBack>,
 }
 
 impl StoreCopy {
@@ -54,7 +67,38 @@ impl StoreCopy {
             next: Vec::new(),
             committed: 0,
             released_offset: 0,
+            verification: None,
         }
+    }
+
+    /// Copies a part like [`Self::copy`], or verifies a part of the complete copy. Returns true if
+    /// the copy is complete and verified. Then no commit may run before the switch to the copy.
+    pub fn copy_and_verify(
+        &mut self,
+        live: &Environment,
+        bytes_max: usize,
+    ) -> Result<bool, DiskError> {
+        let part_bytes = bytes_max.saturating_add(self.committed) as u64;
+        let read_bytes = part_bytes.saturating_mul(READ_FACTOR).max(READ_BYTES_MIN);
+        if let Some(verification) = &self.verification {
+            if !verification.advance(read_bytes)? {
+                self.committed = 0;
+                return self.sync().map(|()| false);
+            }
+            self.verification = None;
+            // Commits have advanced the position of the source.
+            self.finish(&live.snapshot()?)?;
+            self.sync()?;
+            return check_copy(&self.fresh, CheckDepth::Outline).map(|()| true);
+        }
+        if !self.copy(live, bytes_max)? {
+            return Ok(false);
+        }
+        if self.fresh.file_bytes()? <= read_bytes {
+            return check_copy(&self.fresh, CheckDepth::Records).map(|()| true);
+        }
+        self.verification = Some(ReadBack::start(&self.fresh)?);
+        Ok(false)
     }
 
     /// Copies about `bytes_max` bytes, plus the number of bytes committed since the last call, and
@@ -72,13 +116,19 @@ impl StoreCopy {
         if is_complete {
             self.finish(&source)?;
         }
+        self.sync()?;
+        Ok(is_complete)
+    }
+
+    /// Syncs the copy, and releases its resident pages.
+    fn sync(&mut self) -> Result<(), DiskError> {
         self.fresh.sync()?;
         let bytes = self.fresh.file_bytes()?;
         if bytes >= self.released_offset + MAPPED_BYTES {
             self.fresh.release_map_pages(self.released_offset);
             self.released_offset = bytes;
         }
-        Ok(is_complete)
+        Ok(())
     }
 
     /// Applies the changes of a commit up to the cursor.
@@ -148,15 +198,14 @@ impl StoreCopy {
         self.fresh.repeat_commit()
     }
 
-    /// Verifies the complete copy as the disk has it. A finding counts as an I/O error, because the
-    /// source is intact and needs no repair.
+    /// Verifies the complete copy at once. A finding counts as an I/O error, because the source is
+    /// intact and needs no repair.
     pub fn read_back(&self) -> Result<(), DiskError> {
-        match verify_live(&self.fresh, true, &mut |_| ControlFlow::Continue(())) {
+        match check_copy(&self.fresh, CheckDepth::Records) {
             Err(error) if error.kind == DiskErrorKind::Corrupt => {
-                let detail = format!("the disk has damaged a copy of the store: {}", error.detail);
-                Err(DiskError::new(DiskErrorKind::Io, detail))
+                Err(damaged_copy_error(DiskErrorKind::Io, &error))
             }
-            verified => verified.map(drop),
+            verified => verified,
         }
     }
 
@@ -164,6 +213,15 @@ impl StoreCopy {
     pub fn into_store(self) -> Environment {
         self.fresh
     }
+}
+
+/// Returns the error for damage in a copy whose source is intact.
+pub fn damaged_copy_error(kind: DiskErrorKind, damage: &DiskError) -> DiskError {
+    let detail = format!(
+        "the disk has damaged a copy of the store: {}; the store is unchanged, check the disk",
+        damage.detail
+    );
+    DiskError::new(kind, detail)
 }
 
 /// Returns the free space of a file system in bytes, or `None` if it reports no size, as ramfs and

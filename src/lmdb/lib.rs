@@ -48,6 +48,7 @@ mod os_error;
 mod pages;
 mod presence;
 mod read_ahead;
+mod read_back;
 mod read_only;
 mod repack;
 mod snapshot;

@@ -25,6 +25,7 @@ use super::{
     layout::{DATA_FILE, DirectoryLayout},
     longkey,
     pages::{self, DataFile, FLAG_LEAF, META_PAGES, PageBuffer, Tree, WalkEnd},
+    snapshot::LmdbSnapshot,
     state::{INTERNAL_NAME, STATE_KEY, StateError, StateRecord},
     tree_walk::{PageSet, TreeKind, WalkEvent},
 };
@@ -163,20 +164,14 @@ fn inspect_store(
 pub fn check_file(dir: &Path, depth: CheckDepth) -> Result<(), DiskError> {
     let path = dir.join(DATA_FILE);
     let file = DataFile::open(&path)?;
-    let checked = open_pages(file, &mut reject_damage).and_then(|pages| {
-        let mut visit = reject_damage;
-        let mut check = StoreCheck::new(&pages, &mut visit);
-        check.check_trees(depth)?;
-        check.check_digests(depth)
-    });
+    let pages = open_pages(file, &mut reject_damage);
+    let checked = pages.and_then(|pages| check_pages(&pages, depth, reject_damage));
     checked.map_err(|end| disk_error_of(&path, end))
 }
 
-/// Checks the last commit of an open store. See `Lmdb::verify`. `reads_ahead` suits a new copy,
-/// whose pages are in key order and do not change.
+/// Checks the last commit of an open store. See `Lmdb::verify`.
 pub fn verify_live(
     store: &Environment,
-    reads_ahead: bool,
     pace: &mut dyn FnMut(u64) -> ControlFlow<()>,
 ) -> Result<Verified, DiskError> {
     store.health.check()?;
@@ -200,26 +195,8 @@ pub fn verify_live(
         reject_damage(item)
     };
     let mut run = || {
-        // The reader protects the pages of its commit, except for the meta page.
-        let last_commit = store.pause_commits();
-        let reader = store.snapshot().map_err(WalkEnd::Failed)?;
-        let file = DataFile::open_uncached(&store.dir().join(DATA_FILE));
-        let mut file = file.map_err(WalkEnd::Failed)?;
-        if reads_ahead {
-            file.enable_read_ahead();
-        }
-        let pages = open_pages(file, &mut reject_damage)?;
-        if pages.meta.transaction != last_commit.transaction {
-            return Err(WalkEnd::Damaged(
-                "the meta page is not that of the last commit".to_owned(),
-            ));
-        }
-        drop(last_commit);
-        let mut check = StoreCheck::new(&pages, &mut visit);
-        check.check_trees(CheckDepth::Records)?;
-        let checked = check.check_digests(CheckDepth::Records);
-        drop(reader);
-        checked
+        let (_reader, pages) = open_last_commit(store)?;
+        check_pages(&pages, CheckDepth::Records, &mut visit)
     };
     match run() {
         Ok(()) => {
@@ -233,7 +210,34 @@ pub fn verify_live(
     }
 }
 
-fn reject_damage(item: StoreItem<'_>) -> Result<(), WalkEnd> {
+/// Opens the last commit of a store for reads from the disk. The returned reader protects the pages
+/// of that commit, except for the meta page, which is already read.
+pub fn open_last_commit(store: &Environment) -> Result<(LmdbSnapshot, PageSet), WalkEnd> {
+    let last_commit = store.pause_commits();
+    let reader = store.snapshot().map_err(WalkEnd::Failed)?;
+    let file = DataFile::open_uncached(&store.dir().join(DATA_FILE));
+    let pages = open_pages(file.map_err(WalkEnd::Failed)?, &mut reject_damage)?;
+    if pages.meta.transaction != last_commit.transaction {
+        return Err(WalkEnd::Damaged(
+            "the meta page is not that of the last commit".to_owned(),
+        ));
+    }
+    Ok((reader, pages))
+}
+
+/// Checks the trees and the digests of a commit.
+pub fn check_pages(
+    pages: &PageSet,
+    depth: CheckDepth,
+    mut visit: impl FnMut(StoreItem<'_>) -> Result<(), WalkEnd>,
+) -> Result<(), WalkEnd> {
+    let mut check = StoreCheck::new(pages, &mut visit);
+    check.check_trees(depth)?;
+    check.check_digests(depth)
+}
+
+/// Ends a check at the first damage.
+pub fn reject_damage(item: StoreItem<'_>) -> Result<(), WalkEnd> {
     match item {
         StoreItem::Record(..) | StoreItem::Read(_) => Ok(()),
         StoreItem::DamagedRecord(bucket, key, _) => {
@@ -243,9 +247,10 @@ fn reject_damage(item: StoreItem<'_>) -> Result<(), WalkEnd> {
     }
 }
 
-fn disk_error_of(path: &Path, end: WalkEnd) -> DiskError {
+/// Converts the end of a check that was not cancelled.
+pub fn disk_error_of(path: &Path, end: WalkEnd) -> DiskError {
     match end {
-        WalkEnd::Cancelled => unreachable!("only the verification of a live store is cancelled"),
+        WalkEnd::Cancelled => unreachable!("a cancelled check has no result"),
         WalkEnd::Damaged(text) => damage_error(path, &text),
         WalkEnd::Failed(error) => error,
     }

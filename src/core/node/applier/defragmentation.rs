@@ -195,7 +195,7 @@ impl<B: Backend> Applier<B> {
             Ok(DiskOutcome::Backend(size)) => self.on_defragmented(*size, cx)?,
             Ok(_) => self.on_part_done(cx),
             Err(error) if error.is_shortage() => {
-                // The copy could not be written. The store itself is unchanged.
+                // The copy could not be written, or is damaged. The store itself is unchanged.
                 self.log_with_db_size(
                     LogLevel::Warn,
                     "failed to defragment",
