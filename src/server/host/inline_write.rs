@@ -1,10 +1,11 @@
-//! Writes to the log on the event loop's thread, if only one client is active.
+//! Writes to the log on the event loop's thread, if no other client is active.
 //!
 //! Passing a write to its I/O queue and receiving the completion takes two thread switches, which
 //! last about as long as a sync of a fast disk. They allow other requests to be processed
-//! meanwhile, and have no benefit if there are none. If a step received a single call and its only
-//! effect is one log write, the host therefore defers this write until the event loop would wait.
-//! If no event has arrived by then, the event loop runs the write itself.
+//! meanwhile, and have no benefit if there are none. If a step received a single call, or the
+//! writes of a whole group (see `group_commit`), and its only effect is one log write, the host
+//! therefore defers this write until the event loop would wait. If no event has arrived by then,
+//! the event loop runs the write itself.
 //!
 //! Events that arrive during such a write wait for its completion. Invariants: a write is not
 //! deferred if another effect of the step would wait for it, or while the queue has operations. If
@@ -29,7 +30,7 @@ const BYTES_MAX: usize = 16 * 1024;
 /// Decides whether the event loop runs the log write of a step.
 #[derive(Debug, Default)]
 pub(super) struct InlineWritePolicy {
-    /// Whether the step received only one call and has had no other effects so far.
+    /// Whether the step received only one call or a whole group, and has had no other effects so far.
     is_eligible: bool,
     deferred: Option<(Ticket, DiskOp)>,
     queued_writes_left: u32,
@@ -38,8 +39,8 @@ pub(super) struct InlineWritePolicy {
 }
 
 impl InlineWritePolicy {
-    /// Starts a step with these events.
-    pub(super) fn begin_step(&mut self, events: &[Event]) {
+    /// Starts a step with these events. `is_group` is whether they are the writes of all writers.
+    pub(super) fn begin_step(&mut self, events: &[Event], is_group: bool) {
         assert!(
             self.deferred.is_none(),
             "a deferred write was not submitted"
@@ -47,7 +48,7 @@ impl InlineWritePolicy {
         // Tests with failpoints observe the event loop while a disk operation hangs, so they need
         // the queue.
         let needs_queue = failpoint::in_use();
-        self.is_eligible = !needs_queue && matches!(events, [Event::Call { .. }]);
+        self.is_eligible = !needs_queue && (is_group || matches!(events, [Event::Call { .. }]));
     }
 
     /// Defers a write if the event loop may run it. Returns operations that are not deferred.
@@ -118,7 +119,7 @@ mod tests {
             credentials: Credentials::default(),
             request: Request::Health,
         };
-        lone.begin_step(&[call]);
+        lone.begin_step(&[call], false);
         let op = DiskOp::WalWrite {
             segment: SegmentId::new(1),
             offset: 0,

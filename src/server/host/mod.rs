@@ -8,6 +8,7 @@
 
 pub(crate) mod direct_io;
 pub(crate) mod dns;
+mod group_commit;
 mod inline_write;
 mod journal_log;
 pub mod links;
@@ -60,6 +61,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use self::{
     clock::Clock,
+    group_commit::WriterGroup,
     inline_write::InlineWritePolicy,
     io_queues::{IoQueues, IoWorkers},
     links::Links,
@@ -124,6 +126,7 @@ pub struct TokioHost {
     /// Whether a step has begun and its duration has not been recorded.
     is_stepping: bool,
     inline_writes: InlineWritePolicy,
+    writers: WriterGroup,
     timer: DeadlineTimer,
     watchdog: Watchdog,
 }
@@ -153,6 +156,7 @@ impl TokioHost {
             step_start: tokio::time::Instant::now(),
             is_stepping: false,
             inline_writes: InlineWritePolicy::default(),
+            writers: WriterGroup::default(),
             timer: DeadlineTimer::default(),
             watchdog: Watchdog::default(),
         })
@@ -188,8 +192,9 @@ impl TokioHost {
     }
 
     /// Waits for events until a deadline, and sends watchdog notifications meanwhile.
-    async fn receive(&mut self, until: Option<Instant>, events: &mut Vec<Event>, limit: usize) {
-        let until = until.map(|at| self.clock.deadline(at));
+    async fn receive(&mut self, until: Option<tokio::time::Instant>, events: &mut Vec<Event>) {
+        let limit = limits::EVENTS_PER_STEP_MAX.saturating_sub(events.len());
+        assert!(limit > 0, "the event loop passed a full event list");
         loop {
             let next = [until, self.watchdog.maybe_notify()]
                 .into_iter()
@@ -229,6 +234,21 @@ impl TokioHost {
         times.into_iter().flatten().min()
     }
 
+    /// Records the events from position `new` on. Returns the time until which the step for all of
+    /// them waits for further writes, if it does.
+    fn delay_for_writers(
+        &mut self,
+        until: Option<Instant>,
+        events: &[Event],
+        new: usize,
+    ) -> Option<tokio::time::Instant> {
+        let now = tokio::time::Instant::now();
+        self.writers.on_events(&events[new..], now);
+        let end = self.writers.delay(events)?;
+        let end = until.map_or(end, |at| end.min(self.clock.deadline(at)));
+        (now < end).then_some(end)
+    }
+
     /// Prepares a step. Returns false if none is needed, because there are no events and `until`
     /// has not passed.
     fn begin_step(&mut self, until: Option<Instant>, events: &[Event]) -> bool {
@@ -245,7 +265,8 @@ impl TokioHost {
             self.links.on_handover(event);
             self.watchdog.on_event(event);
         }
-        self.inline_writes.begin_step(events);
+        let is_group = self.writers.is_complete(events);
+        self.inline_writes.begin_step(events, is_group);
         (self.step_start, self.is_stepping) = (now, true);
         true
     }
@@ -326,14 +347,21 @@ impl Host for TokioHost {
             time_slice::maybe_yield();
         }
         let first = events.len();
-        let limit = limits::EVENTS_PER_STEP_MAX.saturating_sub(first);
-        assert!(limit > 0, "the event loop passed a full event list");
-        self.receive(until, events, limit).await;
+        let mut end = until.map(|at| self.clock.deadline(at));
+        loop {
+            let known = events.len() - first;
+            self.receive(end, events).await;
+            end = self.delay_for_writers(until, &events[first..], known);
+            if end.is_none() {
+                break;
+            }
+        }
         self.begin_step(until, &events[first..]);
     }
 
     fn execute(&mut self, effect: Effect) {
         self.watchdog.on_effect(&effect);
+        self.writers.on_effect(&effect, self.step_start);
         if let Some((ticket, op)) = self.inline_writes.on_effect(&effect) {
             self.submit(ticket, op);
         }

@@ -137,6 +137,26 @@ impl Member {
     }
 }
 
+/// Goal: the writes of a group share a step, and the end of the round replaces missing ones.
+#[tokio::test]
+async fn a_step_waits_for_the_writers_of_a_group() {
+    use group_commit::tests::{after_rounds, puts};
+
+    for (writes, millis) in [(3, 10_000), (1, 20)] {
+        let (mut member, sender) = member_with(1, 10, |_| Box::new(Broken)).await;
+        let round_start = tokio::time::Instant::now() + Duration::from_millis(millis);
+        member.host.writers = after_rounds(1000, 3, round_start);
+        tokio::spawn(async move {
+            for event in puts(writes) {
+                sender.send(event).unwrap();
+                tokio::task::yield_now().await;
+            }
+        });
+        assert_eq!(member.next().await.len(), writes);
+        assert_eq!(tokio::time::Instant::now() < round_start, writes == 3);
+    }
+}
+
 #[tokio::test]
 async fn links_deliver_frames_in_order() {
     let (mut one, mut two) = (member(1, 10).await, member(1, 20).await);

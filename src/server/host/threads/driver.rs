@@ -25,10 +25,14 @@ use fated_core::{
 use tokio::{sync::mpsc::UnboundedReceiver, time::Instant};
 
 use super::exchange::{Exchange, ExchangeLimits, Mailbox, SharedCore};
-use crate::host::{ClientOutput, ClientResponder, TokioHost, time_slice, timer::DeadlineTimer};
+use crate::host::{
+    ClientOutput, ClientResponder, TokioHost, group_commit::DELAYED_EVENTS_MAX, time_slice,
+    timer::DeadlineTimer,
+};
 
-/// Completions of the disk in one step. The other events of the step come from the threads.
+/// Completions of the disk and delayed events in one step. Its other events come from the threads.
 const COMPLETIONS_MAX: usize = 64;
+const _: () = assert!(DELAYED_EVENTS_MAX < COMPLETIONS_MAX);
 const LIMITS: ExchangeLimits = ExchangeLimits {
     step: limits::EVENTS_PER_STEP_MAX - COMPLETIONS_MAX,
     // A frame of another member waits for at most this many events and one batch per thread.
@@ -52,6 +56,8 @@ pub(super) struct HostedMachine<M> {
     /// Reason why the machine has halted.
     pub fault: Option<Fault>,
     effects: Vec<Effect>,
+    /// Events that wait for further writes.
+    delayed: Vec<Event>,
     /// For each thread, a waker that makes it run a step.
     wakers: Vec<Waker>,
     has_started: bool,
@@ -64,8 +70,16 @@ impl<M: MemberMachine> SharedCore for HostedMachine<M> {
     type Response = ClientOutput;
 
     fn step(&mut self, thread: usize, events: &mut Vec<Event>) -> bool {
-        let waker = &self.wakers[thread];
-        self.host.take_events(waker, events, COMPLETIONS_MAX);
+        let (waker, known) = (&self.wakers[thread], self.delayed.len());
+        (self.host).take_events(waker, events, COMPLETIONS_MAX - known);
+        if known > 0 {
+            events.splice(..0, self.delayed.drain(..));
+        }
+        self.next_step = (self.host).delay_for_writers(self.machine.deadline(), events, known);
+        if self.next_step.is_some() {
+            self.delayed.append(events);
+            return true;
+        }
         let mut is_first = !mem::replace(&mut self.has_started, true);
         while mem::take(&mut is_first) | self.host.begin_step(self.machine.deadline(), events) {
             let (machine, host) = (&mut self.machine, &mut self.host);
@@ -126,6 +140,7 @@ impl<M: MemberMachine> CoreAccess<M> {
             host,
             fault: None,
             effects: Vec::new(),
+            delayed: Vec::new(),
             wakers: wakers.collect(),
             has_started: false,
             next_step: None,
