@@ -115,7 +115,8 @@ api_errors! {
     90 DefragmentDiskFull ResourceExhausted
         "no space left on device for a copy of the store; free disk space and defragment again"
     91 DefragmentRefused ResourceExhausted
-        "no address space, descriptor or permission for a copy of the store; see the member's log"
+        "no address space, descriptor or permission for a copy of the store, or the disk has \
+         damaged it; see the member's log"
     27 TooManyRequests Unknown "too many requests"
     28 LeaseExist FailedPrecondition "lease already exists"
     29 MemberExist FailedPrecondition "member ID already exist"
