@@ -192,8 +192,11 @@ impl Presence {
             return;
         }
         let probe = loss.probe;
+        // Otherwise another machine may return and become healthy before a poll cancels the call.
+        let counts_others = env.plan.membership.health_ms * 1_000_000 > 2 * POLL_NANOS;
         let lost = self.losses.iter().filter(|&(&(one, other), loss)| {
-            one == from && !is_over(other, loss) && now > loss.since + detection_nanos
+            let is_detected = !is_over(other, loss) && now > loss.since + detection_nanos;
+            one == from && (other == to || counts_others) && is_detected
         });
         let must_reject = must_reject_new_voter(env, hosts, lost.map(|(&(_, other), _)| other));
         let probe = match probe {
