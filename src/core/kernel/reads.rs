@@ -31,7 +31,10 @@ impl ReadOp {
     pub fn is_bulk(&self) -> bool {
         match self {
             Self::Records(RecordsRead(RecordSource::Index(read))) => read.is_bulk,
-            Self::Sort(_) => false,
+            Self::Sort(_)
+            | Self::Records(RecordsRead(RecordSource::History(HistoryRead::NewPrevious(_)))) => {
+                false
+            }
             Self::Records(_) | Self::HashHistory(_) | Self::HashBuckets => true,
         }
     }
@@ -100,7 +103,7 @@ pub(crate) enum RecordSource {
     History(HistoryRead),
 }
 
-/// Request for the records that watches need to catch up. Each gets memory of its own.
+/// Request for the records that watches need. Each gets memory of its own.
 #[derive(Debug)]
 pub(crate) enum HistoryRead {
     /// Whole revisions of `from..=to`, until they have `bytes_max`. A deletion has no version.
@@ -115,6 +118,8 @@ pub(crate) enum HistoryRead {
         bytes_max: usize,
         spare_bytes: usize,
     },
+    /// Previous values of new events, up to a fixed size.
+    NewPrevious(Vec<PreviousLookup>),
 }
 
 /// Index entry of a key at the revision before an event.

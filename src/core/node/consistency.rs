@@ -82,7 +82,7 @@ impl<B: Backend> Node<B> {
             ),
             (
                 "revisions in the watches",
-                self.watches.is_paused()
+                self.watches.has_held_work()
                     || self.watches.revisions() == (store.revision(), store.compact_revision()),
             ),
             (

@@ -90,17 +90,6 @@ impl<B: Backend> Node<B> {
         }
     }
 
-    /// Runs the work of the watches if it is due, and passes their next read to the workers.
-    pub(super) fn continue_watches(&mut self, cx: &mut Context<'_, Mail>) {
-        if self.watches.deadline().is_some_and(|at| at <= cx.now) {
-            let history = self.applier.committed_history();
-            (self.watches).on_deadline(self.applier.machine(), history, cx);
-            if let Some(read) = self.watches.take_read(cx.now) {
-                self.applier.read_history(read, cx);
-            }
-        }
-    }
-
     /// Returns the time of the next step if no event arrives before.
     pub fn deadline(&self) -> Option<Instant> {
         [

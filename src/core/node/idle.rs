@@ -31,7 +31,7 @@ impl<B: Backend> Node<B> {
             ("raft", self.raft().is_idle() && self.held_append.is_none()),
             ("journal", self.journal.is_idle()),
             ("applier", self.applier.is_idle()),
-            ("watches", !self.watches.is_paused()),
+            ("watches", !self.watches.has_held_work()),
             ("snapshots", self.snapshots.is_idle()),
             ("integrity", self.integrity.is_idle()),
             ("refusals", self.refusals.is_idle()),

@@ -44,6 +44,7 @@ pub(crate) mod respond;
 pub(crate) mod snapshots;
 pub(crate) mod ticket;
 mod tokens;
+mod watch_reads;
 pub(crate) mod watches;
 pub mod wire;
 mod writers;
@@ -196,10 +197,7 @@ impl<B: Backend> Node<B> {
             } else if machine.auth().is_used() {
                 self.journal.ensure_format(Format::Users);
             }
-            if let Some(records) = self.applier.take_history() {
-                self.watches.on_read(records, cx.now);
-                self.continue_watches(&mut cx);
-            }
+            self.pass_records_to_watches(&mut cx);
             self.applier.flush_keep_alives(&mut cx);
             self.finish_replay(&mut cx);
             self.release_held_append(&mut cx);
@@ -372,14 +370,7 @@ impl<B: Backend> Node<B> {
                     self.frontend.set_apply_gap(self.applier.apply_gap());
                 }
             }
-            Mail::Watches(input) => {
-                if let WatchesInput::Item { stream, .. } = &input
-                    && let Some(identity) = self.watches.identity(*stream)
-                {
-                    self.tokens.on_use(identity, cx.now);
-                }
-                self.watches.on_input(input, self.applier.machine(), cx);
-            }
+            Mail::Watches(input) => self.deliver_to_watches(input, cx),
             Mail::Leases(input) => self.leases.on_input(input, self.applier.machine_mut(), cx),
             Mail::Peers(mut input) => {
                 if let PeersInput::Members { members, removed } = &mut input {
@@ -523,10 +514,14 @@ impl<B: Backend> Node<B> {
     }
 
     /// Lets the read workers serve pages while this member has at least `calls_min` calls. Useful
-    /// only if the workers have a processor of their own.
+    /// only if the workers have a processor of their own. With zero, they also read the previous
+    /// values of new events.
     #[doc(hidden)]
     pub fn read_pages_in_parallel(&mut self, calls_min: usize) {
         self.applier.read_pages_in_parallel(calls_min);
+        if calls_min == 0 {
+            self.watches.read_previous_in_parallel();
+        }
     }
 
     /// Builds no responses that may be large before `until`, because the host has not passed on the

@@ -2,12 +2,14 @@
 //! up in slices, and fills in the response headers.
 //!
 //! While a delivery is paused, the actor holds requests and revisions in their order, and the
-//! applier waits.
+//! applier waits. It also holds them while a worker reads previous values; see `previous`.
 //!
 //! Inputs: `WatchesInput`, and the records that a read worker has fetched for a slice.
 //! Timers: progress notifications, the next catch-up slice, the sweep of large responses, and the
 //! end of streams that require a leader, including keep-alive streams.
 //! Invariants: those of the hub. Every applied revision reaches the hub once and in order.
+
+mod previous;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,9 +19,10 @@ use std::{
 
 use fated_proto::{
     etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse, watch_request::RequestUnion},
-    mvccpb::Event,
+    mvccpb::{Event, KeyValue},
 };
 
+use self::previous::PreviousRead;
 use super::{
     NodeConfig,
     mail::{Mail, WatchesInput},
@@ -27,6 +30,7 @@ use super::{
 use crate::{
     apply::StateMachine,
     backend::Backend,
+    bound,
     kernel::{
         ApiError, ClusterId, Context, DiskError, Effect, Fault, Identity, Instant, MemberId,
         StreamId, StreamItem, StreamRequest, Term, limits, reads::HistoryRead,
@@ -76,18 +80,22 @@ pub struct Watches {
     /// Time of the step to which the budget of the hub belongs.
     step_at: Option<Instant>,
     held: VecDeque<OrderedInput>,
+    /// Number of previous values of new events from which a worker reads them.
+    worker_values_min: usize,
     /// Identities of the authenticated streams.
     identities: BTreeMap<StreamId, Identity>,
     /// Streams without watches (lease keep-alives) that require a leader.
     leader_streams: BTreeSet<StreamId>,
 }
 
-/// Input that waits for a paused delivery.
+/// Input that waits for a paused delivery or for a worker.
 #[derive(Debug)]
 enum OrderedInput {
     /// Request, and the result of its permission check.
     Request(StreamId, WatchRequest, Result<(), ApiError>),
-    Revision(i64, Vec<Event>),
+    Read(PreviousRead),
+    /// Events, and the previous value of the only one if a worker has read it.
+    Revision(i64, Vec<Event>, Option<KeyValue>),
     Installed(i64),
 }
 
@@ -119,6 +127,7 @@ impl Watches {
             sweep_at: None,
             step_at: None,
             held: VecDeque::new(),
+            worker_values_min: bound!("watch worker_values", usize::MAX),
             identities: BTreeMap::new(),
             leader_streams: BTreeSet::new(),
         }
@@ -131,9 +140,7 @@ impl Watches {
         store: &StateMachine<B>,
         cx: &mut Context<'_, Mail>,
     ) {
-        if self.step_at.replace(cx.now) != Some(cx.now) {
-            self.hub.begin_step();
-        }
+        self.begin_step(cx.now);
         match input {
             WatchesInput::Opened { stream, .. } if self.is_corrupt => {
                 let item = StreamItem::End(ApiError::Corrupt);
@@ -167,7 +174,7 @@ impl Watches {
                     }
                     Some(_) | None => Ok(()),
                 };
-                if self.is_paused() {
+                if self.has_held_work() {
                     self.hub.on_request_held(bytes);
                     (self.held).push_back(OrderedInput::Request(stream, request, permitted));
                 } else {
@@ -185,12 +192,14 @@ impl Watches {
             }
             WatchesInput::LeaderRequired { stream } => end_without_leader(stream, cx),
             WatchesInput::Revisions(revisions) => {
-                let input = |(revision, events)| OrderedInput::Revision(revision, events);
+                let input = |(revision, events)| OrderedInput::Revision(revision, events, None);
                 self.held.extend(revisions.into_iter().map(input));
             }
             WatchesInput::Compacted => self.hub.on_compacted(store),
             WatchesInput::Installed { revision } => {
-                self.held.push_back(OrderedInput::Installed(revision))
+                // No catch-up may read the new store before the hub has received this input.
+                self.held.retain(|it| !matches!(it, OrderedInput::Read(_)));
+                self.held.push_back(OrderedInput::Installed(revision));
             }
             WatchesInput::Role(role) => self.on_role(role, cx.now),
             WatchesInput::End(error) => {
@@ -205,8 +214,20 @@ impl Watches {
         self.send(cx);
     }
 
+    /// Renews the budget of the hub, once for each step.
+    fn begin_step(&mut self, now: Instant) {
+        if self.step_at.replace(now) != Some(now) {
+            self.hub.begin_step();
+        }
+    }
+
     /// Returns true if events of applied revisions, or requests, wait for the next step.
     pub(super) fn is_paused(&self) -> bool {
+        self.hub.is_paused() || (!self.held.is_empty() && self.awaited_read().is_none())
+    }
+
+    /// Returns true if they wait for the next step or for a worker.
+    pub(super) fn has_held_work(&self) -> bool {
         self.hub.is_paused() || !self.held.is_empty()
     }
 
@@ -224,12 +245,13 @@ impl Watches {
                 {
                     self.hub.request(stream, request, permitted, store);
                 }
-                OrderedInput::Revision(revision, events) if self.hub.start_watches() => {
-                    let outcome = self.hub.on_revision(revision, &events, store);
+                OrderedInput::Read(read) if read.deadline <= cx.now => {}
+                OrderedInput::Revision(revision, events, previous) if self.hub.start_watches() => {
+                    let outcome = self.hub.deliver(revision, &events, previous, store);
                     self.halt_on_error(outcome, cx);
                 }
                 OrderedInput::Installed(revision) => self.hub.on_installed(revision, store),
-                OrderedInput::Request(..) | OrderedInput::Revision(..) => {
+                OrderedInput::Request(..) | OrderedInput::Read(_) | OrderedInput::Revision(..) => {
                     self.held.push_front(input);
                     break;
                 }
@@ -339,6 +361,7 @@ impl Watches {
             self.hub.deadline(),
             self.catch_up_at,
             self.sweep_at,
+            self.awaited_read().map(|read| read.deadline),
             leaderless,
         ]
         .into_iter()
@@ -375,7 +398,10 @@ impl Watches {
 
     /// Returns the name of the records that a worker is reading, if any.
     pub(super) fn awaited_records(&self) -> Option<&'static str> {
-        self.hub.awaited_records()
+        let new = self
+            .awaited_read()
+            .map(|_| "divided: new events at a worker");
+        self.hub.awaited_records().or(new)
     }
 
     /// Runs a slice of catch-up. Returns true if there is more to do now.

@@ -128,7 +128,11 @@ impl EventBatch {
     }
 
     /// Sets the previous values of the first of these events.
-    pub fn set_previous(&mut self, positions: &[usize], values: Vec<KeyValue>) {
+    pub fn set_previous(
+        &mut self,
+        positions: &[usize],
+        values: impl IntoIterator<Item = KeyValue>,
+    ) {
         for (position, value) in positions.iter().zip(values) {
             let item = &mut self.items[*position];
             item.previous = Some(item.with_size(Some(value)));

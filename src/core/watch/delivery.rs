@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use fated_proto::mvccpb::Event;
+use fated_proto::mvccpb::{Event, KeyValue};
 
 use super::{
     History,
@@ -171,7 +171,12 @@ impl Hub {
     }
 
     /// Finds the recipients of the events of the hub's revision.
-    pub(super) fn plan_delivery(&mut self, events: &[Event], store: &dyn History) -> Delivery {
+    pub(super) fn plan_delivery(
+        &mut self,
+        events: &[Event],
+        previous: Option<KeyValue>,
+        store: &dyn History,
+    ) -> Delivery {
         let revision = self.revision;
         if events.is_empty() {
             let mut watches = match store.key_bounds(revision) {
@@ -186,6 +191,7 @@ impl Hub {
         }
         let mut batch = EventBatch::new([(revision, events)].into_iter());
         batch.mark_as_slices();
+        batch.set_previous(&[0], previous);
         batch.shared_header = self.shared_header;
         let mut hits = Vec::new();
         for (position, item) in batch.items().iter().enumerate() {

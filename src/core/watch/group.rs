@@ -1,7 +1,8 @@
 //! Index of the synced watches by key.
 //!
 //! A search finds only watches that receive the event, so the others add nothing to the cost of a
-//! write. Each filter has a group of its own, and a watch joins its group at its start revision.
+//! write. Each filter has a group with and one without previous values. A watch joins its group at
+//! its start revision.
 //!
 //! Invariant: contains exactly the watches whose position is `Synced`, also those of closed streams
 //! that are not removed yet.
@@ -17,12 +18,19 @@ use super::interval::IntervalTree;
 use super::watcher::{EventFilter, WatchKey, WatchPosition, WatchSpan, Watcher};
 use crate::mutant;
 
+/// Filter of a group, and whether its watches receive previous values.
+type GroupKey = (EventFilter, bool);
+
+fn group_key(watcher: &Watcher) -> GroupKey {
+    (watcher.filter, watcher.prev_kv)
+}
+
 /// Finds the synced watches that receive an event.
 #[derive(Debug, Default)]
 pub(super) struct SyncedWatches {
-    groups: BTreeMap<EventFilter, WatcherGroup>,
+    groups: BTreeMap<GroupKey, WatcherGroup>,
     /// Watches that are in no group yet, by their first revision.
-    future: BTreeMap<(i64, WatchKey), (EventFilter, WatchSpan)>,
+    future: BTreeMap<(i64, WatchKey), (GroupKey, WatchSpan)>,
 }
 
 impl SyncedWatches {
@@ -30,10 +38,10 @@ impl SyncedWatches {
     pub fn insert(&mut self, watcher: &Watcher, watch: WatchKey, revision: i64) {
         let from = first_revision(watcher);
         if from > revision + 1 && !mutant!("future-watch-hears-the-present") {
-            let entry = (watcher.filter, watcher.span.clone());
+            let entry = (group_key(watcher), watcher.span.clone());
             self.future.insert((from, watch), entry);
         } else {
-            self.group(watcher.filter).insert(&watcher.span, watch);
+            self.group(group_key(watcher)).insert(&watcher.span, watch);
         }
     }
 
@@ -41,7 +49,7 @@ impl SyncedWatches {
     pub fn remove(&mut self, watcher: &Watcher, watch: WatchKey) {
         let key = (first_revision(watcher), watch);
         if self.future.remove(&key).is_none() {
-            self.group(watcher.filter).remove(&watcher.span, watch);
+            self.group(group_key(watcher)).remove(&watcher.span, watch);
         }
     }
 
@@ -51,24 +59,34 @@ impl SyncedWatches {
         let Some(first) = (self.future.first_entry()).filter(|it| it.key().0 <= revision) else {
             return false;
         };
-        let ((_, watch), (filter, span)) = first.remove_entry();
-        self.group(filter).insert(&span, watch);
+        let ((_, watch), (key, span)) = first.remove_entry();
+        self.group(key).insert(&span, watch);
         true
     }
 
     /// Calls `on_match` once for each watch that receives the event.
     pub fn visit(&self, event: &Event, on_match: &mut dyn FnMut(WatchKey)) {
-        for (filter, group) in &self.groups {
+        for ((filter, _), group) in &self.groups {
             if filter.passes(event) {
                 group.visit(event_key(event), on_match);
             }
         }
     }
 
+    /// Returns true if a watch receives the event with its previous value.
+    pub fn needs_previous(&self, event: &Event) -> bool {
+        let key = event_key(event);
+        self.groups.iter().any(|((filter, prev_kv), group)| {
+            *prev_kv
+                && filter.passes(event)
+                && (group.keys.contains_key(key) || group.ranges.covers(key))
+        })
+    }
+
     /// Returns the watches that receive any of these events, in order and each once.
     pub fn matching(&self, events: &[Event]) -> Vec<WatchKey> {
         let mut watches = Vec::new();
-        for (filter, group) in &self.groups {
+        for ((filter, _), group) in &self.groups {
             let passed = events.iter().filter(|event| filter.passes(event));
             let mut keys: Vec<&[u8]> = passed.map(event_key).collect();
             keys.sort_unstable();
@@ -96,8 +114,8 @@ impl SyncedWatches {
         self.groups.values().map(WatcherGroup::check).sum::<usize>() + self.future.len()
     }
 
-    fn group(&mut self, filter: EventFilter) -> &mut WatcherGroup {
-        self.groups.entry(filter).or_default()
+    fn group(&mut self, key: GroupKey) -> &mut WatcherGroup {
+        self.groups.entry(key).or_default()
     }
 }
 

@@ -15,7 +15,11 @@ use std::{
     time::Duration,
 };
 
-use fated_proto::{etcdserverpb as rpc, etcdserverpb::watch_request::RequestUnion, mvccpb::Event};
+use fated_proto::{
+    etcdserverpb as rpc,
+    etcdserverpb::watch_request::RequestUnion,
+    mvccpb::{Event, KeyValue},
+};
 
 use super::{
     History, HubSettings,
@@ -194,6 +198,22 @@ impl Hub {
         events: &[Event],
         store: &dyn History,
     ) -> Result<(), DiskError> {
+        self.deliver(revision, events, None, store)
+    }
+
+    /// Returns true if a synced watch would receive this event with its previous value.
+    pub(crate) fn needs_previous(&self, event: &Event) -> bool {
+        self.synced.needs_previous(event)
+    }
+
+    /// Like `on_revision`, with the previous value of the first event if the caller has read it.
+    pub(crate) fn deliver(
+        &mut self,
+        revision: i64,
+        events: &[Event],
+        previous: Option<KeyValue>,
+        store: &dyn History,
+    ) -> Result<(), DiskError> {
         assert_eq!(
             revision,
             self.revision + 1,
@@ -212,7 +232,7 @@ impl Hub {
         if self.streams.is_empty() {
             return Ok(());
         }
-        let delivery = self.plan_delivery(events, store);
+        let delivery = self.plan_delivery(events, previous, store);
         self.run_delivery(delivery, store)
     }
 

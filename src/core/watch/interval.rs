@@ -51,6 +51,20 @@ impl IntervalTree {
         visit(self.root.as_deref(), bounds, on_match);
     }
 
+    /// Returns true if any range contains the key. Follows one path of the tree.
+    pub fn covers(&self, key: &[u8]) -> bool {
+        let mut tree = self.root.as_deref();
+        while let Some(node) = tree {
+            let left = node.left.as_deref().filter(|it| it.end_max.is_after(key));
+            tree = match node.start[..] <= *key {
+                true if left.is_some() || node.end.is_after(key) => return true,
+                true => node.right.as_deref(),
+                false => left,
+            };
+        }
+        false
+    }
+
     /// Appends each watch whose range contains any of these sorted keys.
     pub fn collect_matching(&self, keys: &[&[u8]], watches: &mut Vec<WatchKey>) {
         collect_matching(self.root.as_deref(), keys, watches);
@@ -319,6 +333,7 @@ mod tests {
                     naive.iter().filter(hit).map(|range| range.2).collect();
                 found.sort_unstable();
                 expected.sort_unstable();
+                prop_assert!(width > 0 || tree.covers(&[key]) != expected.is_empty());
                 prop_assert_eq!(found, expected);
             }
         }

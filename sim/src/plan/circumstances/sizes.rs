@@ -86,6 +86,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("v2 lookups", 2, 16),
     ("login cache_entries", 1, 4),
     ("unsent part_bytes", 16, 1 << 10),
+    ("watch worker_values", 1, 2),
 ];
 
 fn set_bound(plan: &mut Plan, name: &str, value: u64) {

@@ -21,6 +21,8 @@ const WORKER_RECORDS_MIN: usize = 32;
 /// Number of records after which a worker begins no further revision. One step sorts their events
 /// and finds their previous values in the index.
 const WORKER_RECORDS_MAX: usize = 1024;
+/// Size of the previous values of new events after which a read ends. The step reads the others.
+const NEW_PREVIOUS_BYTES_MAX: usize = 1024 * 1024;
 
 /// Part of the history that the read workers may read.
 #[derive(Clone, Copy)]
@@ -65,6 +67,29 @@ impl CommittedHistory<'_> {
         events: impl Iterator<Item = (usize, &'e KeyValue)>,
         (bytes_max, spare_bytes): (usize, usize),
     ) -> Option<(HistoryRead, Vec<usize>)> {
+        let (lookups, numbers) = self.previous_lookups(events);
+        let read = HistoryRead::Previous {
+            lookups,
+            bytes_max,
+            spare_bytes,
+        };
+        (numbers.len() >= records_min()).then_some((read, numbers))
+    }
+
+    /// Like `previous`, for new events that have at least `values_min` such values.
+    pub fn new_previous<'e>(
+        self,
+        events: impl Iterator<Item = (usize, &'e KeyValue)>,
+        values_min: usize,
+    ) -> Option<(HistoryRead, Vec<usize>)> {
+        let (lookups, numbers) = self.previous_lookups(events);
+        (numbers.len() >= values_min).then_some((HistoryRead::NewPrevious(lookups), numbers))
+    }
+
+    fn previous_lookups<'e>(
+        self,
+        events: impl Iterator<Item = (usize, &'e KeyValue)>,
+    ) -> (Vec<PreviousLookup>, Vec<usize>) {
         let lookup = |(number, kv): (usize, &KeyValue)| {
             let revision = kv.mod_revision - 1;
             let may_exist =
@@ -78,13 +103,7 @@ impl CommittedHistory<'_> {
             (meta.modified <= self.revision).then_some((lookup, number))
         };
         let events = events.take_while(|_| self.revision > 0);
-        let (lookups, numbers): (_, Vec<usize>) = events.filter_map(lookup).unzip();
-        let read = HistoryRead::Previous {
-            lookups,
-            bytes_max,
-            spare_bytes,
-        };
-        (numbers.len() >= records_min()).then_some((read, numbers))
+        events.filter_map(lookup).unzip()
     }
 }
 
@@ -111,18 +130,11 @@ pub(crate) fn read_history<B: Backend>(
             ref lookups,
             bytes_max,
             spare_bytes,
-        } => {
-            let (mut bytes, mut revision) = (0_usize, 0);
-            for lookup in lookups {
-                let continues =
-                    std::mem::replace(&mut revision, lookup.revision) == lookup.revision;
-                if bytes.saturating_sub(spare_bytes * usize::from(continues)) >= bytes_max {
-                    break;
-                }
-                let kv = fetch(view, &lookup.key, lookup.meta)?;
-                bytes += kv.key.len() + kv.value.len();
-                decoded.push(kv);
-            }
+        } => decoded = read_previous(view, lookups, bytes_max, spare_bytes)?,
+        HistoryRead::NewPrevious(ref lookups) => {
+            decoded = read_previous(view, lookups, NEW_PREVIOUS_BYTES_MAX, 0)?;
+            // The first clone of a buffer allocates its counter, which the core would do otherwise.
+            drop(decoded.clone());
         }
     }
     Ok(ReadOutcome::Records {
@@ -130,4 +142,24 @@ pub(crate) fn read_history<B: Backend>(
         encoded: Bytes::new(),
         decoded,
     })
+}
+
+/// Reads previous values until they have `bytes_max`, or `spare_bytes` more within a revision.
+fn read_previous<B: Backend>(
+    view: &View<B>,
+    lookups: &[PreviousLookup],
+    bytes_max: usize,
+    spare_bytes: usize,
+) -> Result<Vec<KeyValue>, DiskError> {
+    let (mut values, mut bytes, mut revision) = (Vec::new(), 0_usize, 0);
+    for lookup in lookups {
+        let continues = std::mem::replace(&mut revision, lookup.revision) == lookup.revision;
+        if bytes.saturating_sub(spare_bytes * usize::from(continues)) >= bytes_max {
+            break;
+        }
+        let kv = fetch(view, &lookup.key, lookup.meta)?;
+        bytes += kv.key.len() + kv.value.len();
+        values.push(kv);
+    }
+    Ok(values)
 }

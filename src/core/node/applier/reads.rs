@@ -9,6 +9,8 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use fated_proto::mvccpb::KeyValue;
+
 use super::{Applier, Mail};
 use crate::{
     backend::Backend,
@@ -32,6 +34,9 @@ pub(super) struct ReadsInFlight {
     on_replaced_file: BTreeSet<Ticket>,
     /// Read for the watches, until they have taken its result.
     history: Option<(Ticket, Option<HistoryRecords>)>,
+    /// Reads of the previous values of new events, until the watches have taken their results. A
+    /// dropped or failed read has no values.
+    previous: Vec<(Ticket, Vec<KeyValue>)>,
 }
 
 impl ReadsInFlight {
@@ -85,6 +90,25 @@ impl<B: Backend> Applier<B> {
         Some(history.take_if(|(own, _)| !tickets.contains(own))?.1)
     }
 
+    /// Gives a read of the previous values of new events to the workers.
+    pub(in crate::node) fn read_previous(
+        &mut self,
+        read: HistoryRead,
+        cx: &mut Context<'_, Mail>,
+    ) -> Ticket {
+        let read = ReadOp::Records(RecordsRead(RecordSource::History(read)));
+        let ticket = self.submit_read(read, cx);
+        self.reads.previous.push((ticket, Vec::new()));
+        ticket
+    }
+
+    /// Removes such a read that has ended, and returns its values.
+    pub(in crate::node) fn take_previous(&mut self) -> Option<(Ticket, Vec<KeyValue>)> {
+        let mut open = self.reads.previous.iter();
+        let ended = open.position(|(ticket, _)| !self.reads.contains(*ticket))?;
+        Some(self.reads.previous.remove(ended))
+    }
+
     /// Passes the result of a read to its task.
     pub(super) fn on_read_done(
         &mut self,
@@ -104,13 +128,14 @@ impl<B: Backend> Applier<B> {
             DiskOutcome::Read(outcome) => *outcome,
             other => panic!("the host completed a read with {other:?}"),
         });
-        match &mut self.reads.history {
-            Some((own, records)) if *own == ticket => {
-                *records = Some(outcome.map(|outcome| match outcome {
-                    ReadOutcome::Records { decoded, .. } => decoded,
-                    other => panic!("the host completed a read of the history with {other:?}"),
-                }));
-            }
+        let decoded = |outcome| match outcome {
+            ReadOutcome::Records { decoded, .. } => decoded,
+            other => panic!("the host completed a read of the history with {other:?}"),
+        };
+        let previous = self.reads.previous.iter_mut().find(|it| it.0 == ticket);
+        match (&mut self.reads.history, previous) {
+            (Some((own, records)), _) if *own == ticket => *records = Some(outcome.map(decoded)),
+            (_, Some((_, values))) => *values = outcome.map(decoded).unwrap_or_default(),
             _ if self.hashes.waits_for(ticket) => self.on_hash_read(outcome, cx)?,
             _ => self.on_range_read(ticket, outcome, cx)?,
         }

@@ -226,3 +226,82 @@ fn the_steps_take_over_from_a_worker_that_is_outpaced() {
         assert_received(&world, 1);
     }
 }
+
+/// Returns a member whose worker has not yet read the previous values of a put of each key.
+fn with_new_events(watched: Vec<Event>) -> (TestCluster, i64) {
+    let mut world = filled(1, NodeConfig::default());
+    world.run_for(SECOND);
+    let node = world.members[0].node.as_mut().unwrap();
+    node.read_pages_in_parallel(0);
+    world.step(0, watched);
+    let from = world.state_machine(0).store().revision() + 1;
+    world.held_reads = Some(Vec::new());
+    let calls = (0..KEYS).map(|number| Event::Call {
+        call: CallId::new(1000 + number as u64),
+        credentials: Credentials::default(),
+        request: Request::Put(put(&format!("k{number:02}"), "new")),
+    });
+    world.step(0, calls.collect());
+    world.run_until("the writes", |it| it.replies.len() == KEYS);
+    (world, from)
+}
+
+#[test]
+fn a_worker_reads_the_previous_values_of_new_events() {
+    let (mut world, from) = with_new_events(watch(STREAM, 0));
+    assert_eq!(responses(&world).count(), 1);
+    let before = world.state_machine(0).view().read_bytes();
+    world.release_reads();
+    world.run_until("the events", |it| responses(it).count() > KEYS);
+    assert_eq!(world.state_machine(0).view().read_bytes(), before);
+    assert_received(&world, from);
+}
+
+#[test]
+fn no_worker_reads_previous_values_that_no_watch_needs() {
+    let mut events = watch(STREAM, 0);
+    if let Event::StreamItem { item, .. } = &mut events[1]
+        && let StreamRequest::Watch(request) = item
+        && let Some(rpc::watch_request::RequestUnion::CreateRequest(create)) =
+            &mut request.request_union
+    {
+        create.prev_kv = false;
+    }
+    let (world, _) = with_new_events(events);
+    assert!(world.held_reads.as_ref().unwrap().is_empty());
+    assert_eq!(responses(&world).count(), 1 + KEYS);
+}
+
+/// Goal: the step reads the values of a worker that is late, fails, or returns only some.
+#[test]
+fn new_events_do_not_depend_on_a_worker() {
+    for count in [None, Some(0), Some(3)] {
+        let (mut world, from) = with_new_events(watch(STREAM, 0));
+        let (_, ticket, op) = world.held_reads.take().unwrap().remove(0);
+        let mut outcome = world.disk(0, &op);
+        match (count, &mut outcome) {
+            (None, _) => world.run_for(SECOND / 100),
+            (Some(count @ 1..), Ok(DiskOutcome::Read(read))) => {
+                if let ReadOutcome::Records { decoded, .. } = &mut **read {
+                    decoded.truncate(count);
+                }
+            }
+            _ => outcome = Err(DiskError::new(DiskErrorKind::Io, "bad sector")),
+        }
+        assert_eq!(responses(&world).count() > 1, count.is_none());
+        world.step(0, vec![Event::DiskDone { ticket, outcome }]);
+        assert_received(&world, from);
+    }
+}
+
+/// Goal: a watch that is created after the response to a write does not receive its event.
+#[test]
+fn a_request_waits_for_the_events_before_it() {
+    let (mut world, from) = with_new_events(watch(StreamId::new(2), 0));
+    world.step(0, watch(STREAM, 0));
+    assert_eq!(responses(&world).count(), 0);
+    world.release_reads();
+    world.run_for(SECOND);
+    let revisions = Vec::from_iter(responses(&world).map(|it| it.header.unwrap().revision));
+    assert_eq!(revisions, [from + KEYS as i64 - 1]);
+}
