@@ -490,6 +490,30 @@ fn keys_are_reverted_to_a_time_before_a_loss_of_data() {
     assert_eq!(server.client().get("a").unwrap(), Some("good".into()));
 }
 
+/// Goal: `revert` names a limit with which it restores the largest value that a put accepts.
+#[test]
+fn revert_names_the_request_limit_that_a_value_needs() {
+    let mut server = Server::single(&["--max-request-bytes=4096"]);
+    let client = server.client();
+    let mut values = (0..4096).rev().map(|size| "x".repeat(size));
+    let largest = values.find(|value| client.put("a", value.clone()).is_ok());
+    let to = format!("--to-revision={}", put(&client, "a", "bad") - 1);
+    let endpoints = format!("--endpoints={}", server.endpoint());
+    let revert = [&*endpoints, "revert", "a", "-y", &to];
+    let (code, text) = Tool::run(&revert);
+    assert_eq!(code, 1, "{text}");
+    let mut words = text.split([' ', ',']);
+    let flag = words.find(|word| word.starts_with("--max-request-bytes="));
+    let flag = flag.expect("the warning names the limit");
+
+    server.plan_mut().flags = vec![flag.to_owned()];
+    assert!(server.terminate(TIMEOUT).success());
+    server.start();
+    let (code, text) = Tool::run(&[&revert[..], &[flag]].concat());
+    assert_eq!(code, 0, "{text}");
+    assert_eq!(server.client().get("a").unwrap(), largest.map(Into::into));
+}
+
 /// Goal: a time before the whole backup is taken only from a history that reaches its start.
 #[test]
 fn a_time_before_the_backup_is_rejected_after_a_loss_of_data() {

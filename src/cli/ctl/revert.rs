@@ -16,6 +16,7 @@ use bytes::Bytes;
 use clap::Args;
 use fated_backup::RestoreTarget;
 use fated_client::Client;
+use fated_core::kernel::ApiError;
 use fated_proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp, TxnRequest,
@@ -36,6 +37,9 @@ use crate::{
 /// Limits of one transaction: etcd's default for operations, and a part of that for requests.
 const TXN_KEYS_MAX: usize = 128;
 const TXN_BYTES_MAX: usize = 1 << 20;
+/// Bytes that a member counts for the transaction of one key, besides the key and the value. Leaves
+/// room for the header of the entry, which has the name of the user.
+const TXN_OVERHEAD_BYTES: usize = 1024;
 /// Number of bytes of a value in the preview.
 const PREVIEW_BYTES: usize = 40;
 
@@ -218,6 +222,19 @@ impl KeyChange {
         2 * self.key.len() + self.earlier.as_ref().map_or(0, |pair| pair.value.len())
     }
 
+    /// Appends the remedy to `reason` if the transaction of this key was rejected for its size. A
+    /// plain put may fit, but it could overwrite a change that the preview did not show.
+    fn with_size_advice(&self, reason: String) -> String {
+        if reason != ApiError::RequestTooLarge.text() && !reason.contains("larger than max") {
+            return reason;
+        }
+        let limit = self.bytes() + TXN_OVERHEAD_BYTES;
+        format!(
+            "{reason}; the write needs a transaction, which is larger than a put: give the members \
+             and this command at least --max-request-bytes={limit}, and run it again"
+        )
+    }
+
     fn is_unchanged(&self) -> Compare {
         let revision = self.current.as_ref().map_or(0, |pair| pair.mod_revision);
         Compare {
@@ -288,6 +305,7 @@ async fn write(
                 }
             };
             if let [change] = batch {
+                let reason = change.with_size_advice(reason);
                 eprintln!("Warning: skipped {}: {reason}", go::quoted(&change.key));
                 skipped += 1;
                 continue;
