@@ -183,6 +183,7 @@ fn a_long_duration_without_a_unit_causes_a_warning() {
     let log = text(&fated(&[&format!("--config-file={}", path.display())], &[]).stderr);
     assert_eq!(log.matches("counts in nanoseconds").count(), 2, "{log}");
     assert!(log.contains("300ns") && log.contains("15552000ns"), "{log}");
+    assert!(log.contains("all backup files are kept"), "{log}");
 }
 
 #[test]

@@ -3,14 +3,14 @@
 use serde_json::json;
 
 use super::{
-    REQUEST_BYTES_LIMIT, ServerConfig, advertised, args::Args, auth_token, gates::FeatureGates,
+    REQUEST_BYTES_LIMIT, ServerConfig, advertised, args::Args, auth_token, backup,
+    gates::FeatureGates,
 };
 use crate::{host::log::Log, startup::data_dir};
 
 /// Flags that endanger data or overload the disk if a number of seconds is read as nanoseconds.
-const LONG_DURATIONS: [&str; 5] = [
+const LONG_DURATIONS: [&str; 4] = [
     "auto-compaction-min-retention",
-    "backup-retention",
     "founding-timeout",
     "scrub-interval",
     "torn-write-timeout",
@@ -54,6 +54,13 @@ fn log_arguments(args: &Args, log: &Log) {
             let fields = [("key", json!(key)), ("value", json!(args.text(key)))];
             log.warn(message, &fields);
         }
+    }
+    if backup::retention_lacks_unit(args) {
+        let message = "a duration without a unit counts in nanoseconds, so this retention is \
+                       ignored and all backup files are kept; write it with its unit, such as 72h";
+        let key = "backup-retention";
+        let fields = [("key", json!(key)), ("value", json!(args.text(key)))];
+        log.warn(message, &fields);
     }
     for (name, value) in &args.used_variables {
         let fields = [
