@@ -44,6 +44,7 @@ use crate::{
 pub const WINDOW_MAX: usize = 64;
 const WINDOW_GROWTH_INTERVAL: usize = 100;
 /// Number and size of pending revisions from which no more events are read from the old cluster.
+/// The last watch response is added as a whole, and can exceed both.
 const PENDING_MAX: usize = 10_000;
 const PENDING_BYTES_MAX: usize = 256 << 20;
 
