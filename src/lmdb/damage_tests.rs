@@ -455,6 +455,19 @@ fn commits_during_the_verification_of_a_copy_are_kept() {
     verify(&lmdb).unwrap();
 }
 
+/// Goal: a verification keeps pace with the growth of the copy, which reuses no page meanwhile.
+/// Method: commits without records write three pages each, together more than an eighth of it.
+#[test]
+fn a_growing_copy_is_verified_in_larger_parts() {
+    let dir = tempfile::tempdir().unwrap();
+    let lmdb = store_with_unverified_copy(dir.path());
+    for _ in 0..200 {
+        lmdb.commit(&WriteBatch::default()).unwrap();
+    }
+    assert!(lmdb.defragment_part(1).unwrap().is_some());
+    assert_eq!(verify(&lmdb), Ok(100));
+}
+
 /// Goal: the lock file matters neither to a start nor to a running store.
 #[test]
 fn a_damaged_lock_file_is_harmless() {

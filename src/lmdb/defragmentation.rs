@@ -36,8 +36,8 @@ const SPARE_BYTES: u64 = 64 * 1024 * 1024;
 /// Bytes of the copy after which its resident pages are released. Writes load neighboring pages
 /// into the memory map, and unmapping many of them at once when the copy is closed would take long.
 const MAPPED_BYTES: u64 = 16 * 1024 * 1024;
-/// Bytes that a part verifies for each byte that it would copy. The copy reuses no page meanwhile,
-/// so this limits the data of the commits during a verification to an eighth of the copy.
+/// Bytes that a part verifies for each byte of its size, and of the growth of the copy since the
+/// previous part. The copy reuses no page meanwhile, so this limits its growth to about an eighth.
 const READ_FACTOR: u64 = 8;
 /// Bytes that a part verifies at least. The stores of the simulator, which allows no threads, are
 /// smaller.
@@ -50,8 +50,10 @@ pub struct StoreCopy {
     table: usize,
     /// First key of that table that has not been copied.
     next: Vec<u8>,
-    /// Bytes committed since the last part.
+    /// Bytes committed since the last part that has copied records.
     committed: usize,
+    /// Length of the file after the last part.
+    synced_bytes: u64,
     /// File offset up to which resident pages of the copy have been released.
     released_offset: u64,
     /// The running verification, once all records are copied.
@@ -66,6 +68,7 @@ impl StoreCopy {
             table: 0,
             next: Vec::new(),
             committed: 0,
+            synced_bytes: 0,
             released_offset: 0,
             verification: None,
         }
@@ -78,11 +81,12 @@ impl StoreCopy {
         live: &Environment,
         bytes_max: usize,
     ) -> Result<bool, DiskError> {
-        let part_bytes = bytes_max.saturating_add(self.committed) as u64;
+        // A commit of a few bytes can write many pages, so the length of the file counts.
+        let growth = self.fresh.file_bytes()?.saturating_sub(self.synced_bytes);
+        let part_bytes = growth.saturating_add(bytes_max as u64);
         let read_bytes = part_bytes.saturating_mul(READ_FACTOR).max(READ_BYTES_MIN);
         if let Some(verification) = &self.verification {
             if !verification.advance(read_bytes)? {
-                self.committed = 0;
                 return self.sync().map(|()| false);
             }
             self.verification = None;
@@ -124,6 +128,7 @@ impl StoreCopy {
     fn sync(&mut self) -> Result<(), DiskError> {
         self.fresh.sync()?;
         let bytes = self.fresh.file_bytes()?;
+        self.synced_bytes = bytes;
         if bytes >= self.released_offset + MAPPED_BYTES {
             self.fresh.release_map_pages(self.released_offset);
             self.released_offset = bytes;
