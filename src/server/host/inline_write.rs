@@ -30,7 +30,7 @@ const BYTES_MAX: usize = 16 * 1024;
 /// Decides whether the event loop runs the log write of a step.
 #[derive(Debug, Default)]
 pub(super) struct InlineWritePolicy {
-    /// Whether the step received only one call or a whole group, and has had no other effects so far.
+    /// Whether the step received one call or a whole group, and has had no other effects yet.
     is_eligible: bool,
     deferred: Option<(Ticket, DiskOp)>,
     queued_writes_left: u32,
