@@ -91,8 +91,8 @@ pub struct Watches {
 /// Input that waits for a paused delivery or for a worker.
 #[derive(Debug)]
 enum OrderedInput {
-    /// Request, and the result of its permission check.
-    Request(StreamId, WatchRequest, Result<(), ApiError>),
+    /// Request, the result of its permission check, and the revision of the store at its arrival.
+    Request(StreamId, WatchRequest, Result<(), ApiError>, i64),
     Read(PreviousRead),
     /// Events, and the previous value of the only one if a worker has read it.
     Revision(i64, Vec<Event>, Option<KeyValue>),
@@ -176,7 +176,9 @@ impl Watches {
                 };
                 if self.has_held_work() {
                     self.hub.on_request_held(bytes);
-                    (self.held).push_back(OrderedInput::Request(stream, request, permitted));
+                    let arrival = store.store().revision();
+                    let input = OrderedInput::Request(stream, request, permitted, arrival);
+                    self.held.push_back(input);
                 } else {
                     self.hub.request(stream, request, permitted, store);
                 }
@@ -240,10 +242,10 @@ impl Watches {
             && let Some(input) = self.held.pop_front()
         {
             match input {
-                OrderedInput::Request(stream, request, permitted)
+                OrderedInput::Request(stream, request, permitted, arrival)
                     if self.hub.admit_held_request() =>
                 {
-                    self.hub.request(stream, request, permitted, store);
+                    self.hub.request_at(stream, request, permitted, arrival);
                 }
                 OrderedInput::Read(read) if read.deadline <= cx.now => {}
                 OrderedInput::Revision(revision, events, previous) if self.hub.start_watches() => {

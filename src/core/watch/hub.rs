@@ -158,8 +158,19 @@ impl Hub {
         permitted: Result<(), ApiError>,
         store: &dyn History,
     ) {
+        self.request_at(stream, request, permitted, store.revision());
+    }
+
+    /// Like `request`, for a request that arrived when the store had the revision `arrival`.
+    pub(crate) fn request_at(
+        &mut self,
+        stream: StreamId,
+        request: rpc::WatchRequest,
+        permitted: Result<(), ApiError>,
+        arrival: i64,
+    ) {
         assert!(!self.is_paused(), "requests wait for a delivery");
-        let revision = max(self.revision, store.revision());
+        let revision = max(self.revision, arrival);
         if !self.streams.contains_key(&stream) {
             return;
         }

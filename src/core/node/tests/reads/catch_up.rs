@@ -229,21 +229,31 @@ fn the_steps_take_over_from_a_worker_that_is_outpaced() {
 
 /// Returns a member whose worker has not yet read the previous values of a put of each key.
 fn with_new_events(watched: Vec<Event>) -> (TestCluster, i64) {
-    let mut world = filled(1, NodeConfig::default());
+    hold_new_events(filled(1, NodeConfig::default()), watched)
+}
+
+fn hold_new_events(mut world: TestCluster, watched: Vec<Event>) -> (TestCluster, i64) {
     world.run_for(SECOND);
     let node = world.members[0].node.as_mut().unwrap();
     node.read_pages_in_parallel(0);
     world.step(0, watched);
     let from = world.state_machine(0).store().revision() + 1;
     world.held_reads = Some(Vec::new());
+    overwrite_in_one_step(&mut world);
+    (world, from)
+}
+
+fn overwrite_in_one_step(world: &mut TestCluster) {
+    let first = world.calls + 1;
+    world.calls += KEYS as u64;
+    world.replies.clear();
     let calls = (0..KEYS).map(|number| Event::Call {
-        call: CallId::new(1000 + number as u64),
+        call: CallId::new(first + number as u64),
         credentials: Credentials::default(),
         request: Request::Put(put(&format!("k{number:02}"), "new")),
     });
     world.step(0, calls.collect());
     world.run_until("the writes", |it| it.replies.len() == KEYS);
-    (world, from)
 }
 
 #[test]
@@ -304,4 +314,16 @@ fn a_request_waits_for_the_events_before_it() {
     world.run_for(SECOND);
     let revisions = Vec::from_iter(responses(&world).map(|it| it.header.unwrap().revision));
     assert_eq!(revisions, [from + KEYS as i64 - 1]);
+}
+
+/// Goal: a watch whose request waits receives the writes that are applied meanwhile.
+#[test]
+fn a_held_watch_starts_at_its_arrival() {
+    let (mut world, from) = with_new_events(watch(StreamId::new(2), 0));
+    world.step(0, watch(STREAM, 0));
+    world.put(0, "k00", "later").unwrap();
+    assert_eq!(responses(&world).count(), 0);
+    world.release_reads();
+    world.run_for(SECOND);
+    assert_received(&world, from + KEYS as i64);
 }
