@@ -194,13 +194,17 @@ impl Watches {
             }
             WatchesInput::LeaderRequired { stream } => end_without_leader(stream, cx),
             WatchesInput::Revisions(revisions) => {
+                // The store has the key bounds of a divided revision only until the next one.
+                if revisions.iter().any(|(_, events)| events.is_empty()) {
+                    self.cancel_waits();
+                }
                 let input = |(revision, events)| OrderedInput::Revision(revision, events, None);
                 self.held.extend(revisions.into_iter().map(input));
             }
             WatchesInput::Compacted => self.hub.on_compacted(store),
             WatchesInput::Installed { revision } => {
                 // No catch-up may read the new store before the hub has received this input.
-                self.held.retain(|it| !matches!(it, OrderedInput::Read(_)));
+                self.cancel_waits();
                 self.held.push_back(OrderedInput::Installed(revision));
             }
             WatchesInput::Role(role) => self.on_role(role, cx.now),

@@ -97,6 +97,11 @@ impl Watches {
         self.send(cx);
     }
 
+    /// Stops waiting for the workers. Their results are dropped.
+    pub(super) fn cancel_waits(&mut self) {
+        self.held.retain(|it| !matches!(it, OrderedInput::Read(_)));
+    }
+
     /// Returns the read for which the held inputs wait, if any.
     pub(super) fn awaited_read(&self) -> Option<&PreviousRead> {
         match self.held.front()? {

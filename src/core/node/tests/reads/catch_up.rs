@@ -327,3 +327,29 @@ fn a_held_watch_starts_at_its_arrival() {
     world.run_for(SECOND);
     assert_received(&world, from + KEYS as i64);
 }
+
+/// Goal: divided revisions behind a read do not make the watches of other keys fall behind.
+#[test]
+fn a_divided_revision_ends_the_wait() {
+    let (mut world, ranges) = (filled(1, NodeConfig::default()), [("x", "y"), ("y", "z")]);
+    for (prefix, _) in ranges {
+        for number in 0..1500 {
+            world.send(0, Request::Put(put(&format!("{prefix}{number}"), "v")));
+        }
+        world.run_for(SECOND);
+    }
+    let (mut world, _) = hold_new_events(world, watch(STREAM, 0));
+    assert_eq!(responses(&world).count(), 1);
+    for (key, range_end) in ranges {
+        let delete = rpc::DeleteRangeRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            prev_kv: false,
+        };
+        world.send(0, Request::DeleteRange(delete));
+    }
+    world.run_for(SECOND);
+    assert_eq!(responses(&world).count(), 1 + KEYS);
+    let node = world.members[0].node.as_ref().unwrap();
+    assert_eq!(node.watch_counters().fell_behind, 0);
+}
