@@ -210,6 +210,11 @@ impl Watches {
             WatchesInput::Role(role) => self.on_role(role, cx.now),
             WatchesInput::End(error) => {
                 self.is_corrupt |= error == ApiError::Corrupt;
+                // The writes of the held events may be acknowledged.
+                if !self.is_corrupt {
+                    self.cancel_waits();
+                    self.resume(store, cx);
+                }
                 self.hub.cancel_all(error);
             }
         }

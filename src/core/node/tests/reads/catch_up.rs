@@ -353,3 +353,11 @@ fn a_divided_revision_ends_the_wait() {
     let node = world.members[0].node.as_ref().unwrap();
     assert_eq!(node.watch_counters().fell_behind, 0);
 }
+
+/// Goal: an orderly stop sends the events of acknowledged writes before it ends the streams.
+#[test]
+fn a_stop_ends_the_wait() {
+    let (mut world, _) = with_new_events(watch(STREAM, 0));
+    world.step(0, vec![Event::Signal(Signal::Terminate)]);
+    assert_eq!(responses(&world).count(), 1 + KEYS);
+}
