@@ -7,13 +7,14 @@ use super::{
 use crate::{backend::Backend, kernel::Context};
 
 impl<B: Backend> Node<B> {
-    /// Delivers an input to the watches. For new revisions, a worker may read previous values first.
+    /// Delivers an input to the watches. A worker may first read previous values for it.
     pub(super) fn deliver_to_watches(&mut self, input: WatchesInput, cx: &mut Context<'_, Mail>) {
         if let WatchesInput::Item { stream, .. } = &input
             && let Some(identity) = self.watches.identity(*stream)
         {
             self.tokens.on_use(identity, cx.now);
         } else if let WatchesInput::Revisions(revisions) = &input
+            && self.applier.accepts_previous()
             && let history = self.applier.committed_history()
             && let Some((read, positions)) = self.watches.plan_previous(revisions, history)
         {

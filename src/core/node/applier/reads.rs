@@ -16,7 +16,7 @@ use crate::{
     backend::Backend,
     kernel::{
         CallId, Context, DiskError, DiskOp, DiskOutcome, Effect, Fault, ReadOp, ReadOutcome,
-        Ticket,
+        Ticket, limits,
         reads::{HistoryRead, RecordSource, RecordsRead},
     },
     mvcc::CommittedHistory,
@@ -25,6 +25,9 @@ use crate::{
 
 /// Number of operations at the workers from which watches would wait too long for a further one.
 const BUSY_READS_MIN: usize = 16;
+/// Number of open reads for new events. Ranges get no further part while the workers have
+/// `RANGE_PARTS_MAX` operations, so steady writes must not occupy all of them.
+const PREVIOUS_READS_MAX: usize = limits::RANGE_PARTS_MAX / 2;
 
 /// Operations at the read workers, including those whose task has ended.
 #[derive(Debug, Default)]
@@ -88,6 +91,11 @@ impl<B: Backend> Applier<B> {
             history, tickets, ..
         } = &mut self.reads;
         Some(history.take_if(|(own, _)| !tickets.contains(own))?.1)
+    }
+
+    /// Returns true if the workers may get a further read of the previous values of new events.
+    pub(in crate::node) fn accepts_previous(&self) -> bool {
+        self.reads.previous.len() < PREVIOUS_READS_MAX
     }
 
     /// Gives a read of the previous values of new events to the workers.

@@ -5,7 +5,8 @@
 //! continues meanwhile.
 //!
 //! Invariants: a read stands directly before its revisions. It only saves work: the step reads each
-//! value that the worker has not provided in time, and so also finds any damage itself.
+//! value that the worker has not provided in time, and so also finds any damage itself. As in
+//! etcd, an event has no previous value if a compaction removes that before it is read.
 
 use std::time::Duration;
 

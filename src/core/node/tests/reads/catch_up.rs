@@ -361,3 +361,16 @@ fn a_stop_ends_the_wait() {
     world.step(0, vec![Event::Signal(Signal::Terminate)]);
     assert_eq!(responses(&world).count(), 1 + KEYS);
 }
+
+/// Goal: steady writes leave operations for the parts of ranges while the workers are slow.
+#[test]
+fn new_events_do_not_starve_ranges() {
+    let (mut world, from) = with_new_events(watch(STREAM, 0));
+    for _ in 0..limits::RANGE_PARTS_MAX {
+        world.run_for(SECOND);
+        overwrite_in_one_step(&mut world);
+    }
+    assert!(world.held_reads.as_ref().unwrap().len() < limits::RANGE_PARTS_MAX);
+    world.run_for(SECOND);
+    assert_received(&world, from);
+}
