@@ -111,9 +111,7 @@ fn a_member_with_a_removed_initial_id_and_an_empty_log_joins() {
     let mut cluster = builder.start();
     cluster.settle();
     let mut plan = cluster.members[0].plan().clone();
-    let mut outdated = cluster.members.pop().unwrap();
-    outdated.terminate(TIMEOUT);
-    cluster.settle();
+    let mut outdated = stop_last_member(&mut cluster);
     cluster.remove_member(0);
     cluster.settle();
     let urls = cluster.endpoints().join(",");
@@ -135,6 +133,16 @@ fn a_member_with_a_removed_initial_id_and_an_empty_log_joins() {
     first.wait_log("this member was promoted to a voter", TIMEOUT * 2);
 }
 
+/// Stops and returns the last member of a settled cluster. It has the names of all members after a
+/// restart, because a later entry has written their commit index to its log.
+fn stop_last_member(cluster: &mut Cluster) -> crate::support::Server {
+    let mut last = cluster.members.pop().unwrap();
+    last.client().put("after", "publications").unwrap();
+    last.terminate(TIMEOUT);
+    cluster.settle();
+    last
+}
+
 /// Goal: such a member also joins if it has waited for a refill under the removed id. Method: its
 /// name does not sort first, so it waits for the report of a member that has missed the removal.
 #[test]
@@ -143,9 +151,7 @@ fn a_member_that_has_returned_with_a_removed_initial_id_joins() {
     let mut cluster = builder.start();
     cluster.settle();
     let mut plan = cluster.members[1].plan().clone();
-    let mut outdated = cluster.members.pop().unwrap();
-    outdated.terminate(TIMEOUT);
-    cluster.settle();
+    let mut outdated = stop_last_member(&mut cluster);
     cluster.remove_member(1);
     cluster.settle();
     let urls = cluster.endpoints().join(",");
