@@ -28,7 +28,7 @@ const ROUND_DURATION_MAX: Duration = Duration::from_millis(1);
 const SCORE_MIN: u32 = 128;
 /// Highest score, which outlasts a few stalls of the clients.
 const SCORE_MAX: u32 = 4 * SCORE_MIN;
-/// Loss for a failed round below `SCORE_MIN`. Independent writes fail about every second round.
+/// Loss for a failed round below `SCORE_MIN`. The score rises only if over two thirds end in time.
 const FAILURE_LOSS: u32 = 2;
 
 /// Predicts the next writes from the recent responses.
