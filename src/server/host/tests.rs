@@ -27,7 +27,8 @@ use super::{
 
 type Replies = Arc<Mutex<BTreeMap<CallId, Result<Response, ApiError>>>>;
 
-struct Responder(Replies);
+#[derive(Default)]
+pub(super) struct Responder(Replies);
 
 impl ClientResponder for Responder {
     fn reply(&self, call: CallId, result: Result<Response, ApiError>) {
@@ -51,14 +52,14 @@ impl IoWorker for Broken {
     }
 }
 
-struct Member {
-    host: TokioHost,
+pub(super) struct Member {
+    pub host: TokioHost,
     url: String,
     replies: Replies,
     home: tempfile::TempDir,
 }
 
-async fn member(cluster: u64, id: u64) -> Member {
+pub(super) async fn member(cluster: u64, id: u64) -> Member {
     let wal = |dir: &WalDir| {
         Box::new(WalWriter::new(dir.clone(), Metrics::default())) as Box<dyn IoWorker>
     };

@@ -261,3 +261,112 @@ impl<M: MemberMachine> ThreadDriver<M> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use fated_core::kernel::{self, DiskOutcome, Request, Signal, Ticket, WallTime};
+
+    use super::*;
+    use crate::host::{
+        self,
+        group_commit::tests::{after_rounds, call, puts},
+        tests::{Responder, member},
+    };
+
+    /// Stores the events of the first step that has any, and halts.
+    #[derive(Default)]
+    struct OneStepMachine {
+        events: Vec<Event>,
+        deadline: Option<kernel::Instant>,
+    }
+
+    impl Machine for OneStepMachine {
+        type Event = Event;
+        type Effect = Effect;
+
+        fn step(
+            &mut self,
+            _now: kernel::Instant,
+            _wall: WallTime,
+            events: &mut Vec<Event>,
+            effects: &mut Vec<Effect>,
+        ) {
+            self.events.append(events);
+            if !self.events.is_empty() {
+                effects.push(Effect::Halt(Fault::Stopped));
+            }
+        }
+
+        fn stepped(&mut self, _took: Duration) {}
+
+        fn deadline(&self) -> Option<kernel::Instant> {
+            self.deadline
+        }
+
+        fn end(effect: &Effect) -> Option<&Fault> {
+            let Effect::Halt(fault) = effect else {
+                return None;
+            };
+            Some(fault)
+        }
+    }
+
+    /// Goal: the last writer, any other event and a timer of the core end a delay. The delayed
+    /// writes then come first, and count towards the limit of the step.
+    #[tokio::test]
+    async fn delayed_writes_lead_the_next_step() {
+        let delayed = [
+            puts(1),
+            vec![call(Request::DeleteRange(Default::default()))],
+        ];
+        let done = Event::DiskDone {
+            ticket: Ticket::new(1),
+            outcome: Ok(DiskOutcome::Done),
+        };
+        for (mut last, completions, deadline) in [
+            (puts(1), vec![], None),
+            (vec![call(Request::Health)], vec![], None),
+            (vec![Event::Signal(Signal::Terminate)], vec![], None),
+            (vec![], vec![done.clone()], None),
+            (vec![], vec![], Some(kernel::Instant::ZERO)),
+            (puts(LIMITS.step), vec![done; COMPLETIONS_MAX], None),
+        ] {
+            let mut expected = [delayed.concat(), last.clone(), completions.clone()].concat();
+            expected.truncate(limits::EVENTS_PER_STEP_MAX);
+            let (mut member, (disk, queue)) = (member(1, 10).await, host::events());
+            let round_start = Instant::now() + Duration::from_secs(3600);
+            member.host.writers = after_rounds(1000, 3, round_start);
+            member.host.events = queue;
+            let access = CoreAccess::new(OneStepMachine::default(), member.host, 2);
+            let mut core = access.exchange.take_core().unwrap();
+            for (thread, mut events) in delayed.iter().cloned().enumerate() {
+                assert!(core.step(thread, &mut events) && events.is_empty());
+                assert!(core.next_step > Some(round_start));
+            }
+            for event in completions {
+                disk.send(event).unwrap();
+            }
+            core.machine.deadline = deadline;
+            assert!(!core.step(0, &mut last) && core.delayed.is_empty());
+            assert_eq!(
+                format!("{:?}", core.machine.events),
+                format!("{expected:?}")
+            );
+        }
+    }
+
+    /// Goal: a delayed write runs at the end of the round, without the timer of the first thread.
+    #[tokio::test]
+    async fn the_end_of_a_round_wakes_the_last_thread() {
+        let (mut member, (sender, queue)) = (member(1, 10).await, host::events());
+        let round_start = Instant::now() + Duration::from_millis(20);
+        member.host.writers = after_rounds(1000, 3, round_start);
+        let access = CoreAccess::new(OneStepMachine::default(), member.host, 2);
+        let responder: Box<dyn ClientResponder> = Box::new(Responder::default());
+        let driver = tokio::spawn(ThreadDriver::new(access, 1, (queue, responder)).run());
+        sender.send(call(Request::Put(Default::default()))).unwrap();
+        let halted = tokio::time::timeout(Duration::from_secs(20), driver).await;
+        halted.expect("the write reaches the machine").unwrap();
+        assert!(Instant::now() > round_start);
+    }
+}
