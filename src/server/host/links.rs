@@ -68,6 +68,9 @@ pub(super) const HANDSHAKES_MAX: usize = 128;
 pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Time for queued frames after the core has halted. Only a stalled link uses all of it.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
+/// Time after the loss of a link in which dials are probes for a failover. Covers the quick dials
+/// of the core, the last of which starts after 60 ms.
+const PROBE_DURATION: Duration = Duration::from_millis(250);
 /// Returns the member list as an encoded `MemberListResponse`, for a process that joins the
 /// cluster.
 pub type MemberListSource =
@@ -110,6 +113,8 @@ struct LinkRegistry {
     metrics: Metrics,
     rejections: RepeatLimiter,
     table: Mutex<BTreeMap<LinkId, Link>>,
+    /// Time at which the last outgoing link to each peer was lost.
+    lost_at: Mutex<BTreeMap<MemberId, Instant>>,
     next_accepted: AtomicU64,
     /// Set when the core has halted. Handshakes that end later open no link.
     is_closed: AtomicBool,
@@ -172,6 +177,7 @@ impl Links {
             metrics,
             rejections: RepeatLimiter::default(),
             table: Mutex::default(),
+            lost_at: Mutex::default(),
             next_accepted: AtomicU64::new(ACCEPTED_FIRST.get()),
             is_closed: AtomicBool::new(false),
         });
@@ -259,6 +265,10 @@ impl Links {
 impl LinkRegistry {
     fn table(&self) -> MutexGuard<'_, BTreeMap<LinkId, Link>> {
         self.table.lock().expect("the lock is not poisoned")
+    }
+
+    fn lost_at(&self) -> MutexGuard<'_, BTreeMap<MemberId, Instant>> {
+        self.lost_at.lock().expect("the lock is not poisoned")
     }
 
     /// Adds a link to the table and starts its task. The table remains locked during both, so that
@@ -464,14 +474,19 @@ async fn run_outgoing(
     urls: Vec<String>,
     channel: LinkChannel,
 ) {
-    let reason = match dial::dial(&registry.identity, registry.tls.as_ref(), peer, &urls).await {
+    let lost_at = registry.lost_at().get(&peer).copied();
+    let is_probe = lost_at.is_some_and(|at| at.elapsed() < PROBE_DURATION);
+    let tls = registry.tls.as_ref();
+    let reason = match dial::dial(&registry.identity, tls, peer, &urls, is_probe).await {
         Ok(socket) => {
             registry.emit(Event::LinkUp {
                 link,
                 peer,
                 outgoing: true,
             });
-            transfer_frames(&registry, link, socket, channel).await
+            let reason = transfer_frames(&registry, link, socket, channel).await;
+            registry.lost_at().insert(peer, Instant::now());
+            reason
         }
         Err(reason) => reason,
     };

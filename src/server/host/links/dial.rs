@@ -82,6 +82,7 @@ pub(super) async fn dial(
     tls: Option<&Tls>,
     peer: MemberId,
     urls: &[String],
+    is_probe: bool,
 ) -> Result<PeerSocket, String> {
     let mut reason = "the member has no peer URL".to_owned();
     let mut evidence = Vec::new();
@@ -90,7 +91,7 @@ pub(super) async fn dial(
         if !evidence.is_empty() {
             tokio::task::yield_now().await;
         }
-        match dial_url(identity, tls, peer, url, Vec::new()).await {
+        match dial_url(identity, tls, peer, url, Vec::new(), is_probe).await {
             Ok(socket) => return Ok(socket),
             Err(error) => {
                 evidence.push(error.evidence);
@@ -108,30 +109,32 @@ pub(super) async fn dial(
 /// Dials the `remaining` addresses, or all of the URL if there are none, until the peer accepts
 /// the link. An address that accepts connections may belong to another member or program.
 ///
-/// Evidence of absence at the first address ends the dial, because an unreachable second one would
-/// delay the failover.
+/// A failure has the evidence of the first address. If there is any, a probe ends there, because an
+/// unreachable second address would delay the failover.
 async fn dial_url(
     identity: &LinkIdentity,
     tls: Option<&Tls>,
     peer: MemberId,
     url: &str,
     mut remaining: Vec<SocketAddr>,
+    is_probe: bool,
 ) -> Result<PeerSocket, PeerDialError> {
     let limit = identity.timeout.saturating_add(HANDSHAKE_TIME);
     // The lookup and the connect have a shorter limit with errors of their own.
     let timeout_text = || format!("connected, but no handshake arrived within {limit:?}");
-    let mut reasons = Vec::new();
+    let (mut reasons, mut first_evidence) = (Vec::new(), None);
     loop {
         let attempt = dial_next(identity, tls, peer, url, &mut remaining);
         let attempt = tokio::time::timeout(limit, attempt).await;
-        match attempt.unwrap_or_else(|_| Err(timeout_text().into())) {
-            Err(error) if error.evidence == AbsenceEvidence::None || !reasons.is_empty() => {
-                reasons.push(error.reason);
-            }
-            result => return result,
-        }
-        if remaining.is_empty() {
-            return Err(reasons.join("; at another address: ").into());
+        let error = match attempt.unwrap_or_else(|_| Err(timeout_text().into())) {
+            Ok(socket) => return Ok(socket),
+            Err(error) => error,
+        };
+        let evidence = *first_evidence.get_or_insert(error.evidence);
+        reasons.push(error.reason);
+        if remaining.is_empty() || (is_probe && evidence != AbsenceEvidence::None) {
+            let reason = reasons.join("; at another address: ");
+            return Err(PeerDialError { reason, evidence });
         }
     }
 }
@@ -202,7 +205,7 @@ mod tests {
             timeout: Duration::from_secs(60),
             source: None,
         };
-        let dialed = dial(&identity, None, MemberId::new(2), urls).await;
+        let dialed = dial(&identity, None, MemberId::new(2), urls, false).await;
         let reason = dialed.err().expect("no member runs there");
         match absence_cause(&reason) {
             Some(_) => AbsenceEvidence::Absent,
@@ -261,13 +264,36 @@ mod tests {
         // The given addresses replace those of the URL.
         let (peer, url) = (MemberId::new(2), "http://localhost:1");
         let addresses = vec![member_address(3).await, member_address(2).await];
-        let dialed = dial_url(&identity, None, peer, url, addresses).await;
+        let dialed = dial_url(&identity, None, peer, url, addresses, true).await;
         assert!(dialed.is_ok());
         let addresses = vec![member_address(3).await, member_address(4).await];
-        let dialed = dial_url(&identity, None, peer, url, addresses).await;
+        let dialed = dial_url(&identity, None, peer, url, addresses, true).await;
         let error = dialed.err().expect("the peer has neither address");
         assert!(error.reason.contains("at another address"));
         assert_eq!(error.evidence, AbsenceEvidence::None);
+    }
+
+    #[tokio::test]
+    async fn only_a_probe_ends_at_an_address_that_closes() {
+        let identity = LinkIdentity {
+            cluster: ClusterId::new(1),
+            member: MemberId::new(1),
+            timeout: Duration::from_secs(60),
+            source: None,
+        };
+        let unanswered = Some(AbsenceEvidence::Unanswered);
+        for (second, is_probe, evidence) in [
+            (2, false, None),
+            (2, true, unanswered),
+            (3, false, unanswered),
+        ] {
+            let url = closing_url(0, b"").await;
+            let first: SocketAddr = url.trim_start_matches("http://").parse().unwrap();
+            let addresses = vec![first, member_address(second).await];
+            let peer = MemberId::new(2);
+            let dialed = dial_url(&identity, None, peer, &url, addresses, is_probe).await;
+            assert_eq!(dialed.err().map(|error| error.evidence), evidence);
+        }
     }
 
     #[tokio::test]
@@ -281,7 +307,7 @@ mod tests {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let urls = [format!("http://{}", silent.local_addr().unwrap())];
         let start = std::time::Instant::now();
-        let dialed = dial(&identity, None, MemberId::new(2), &urls).await;
+        let dialed = dial(&identity, None, MemberId::new(2), &urls, false).await;
         let reason = dialed.err().expect("no member runs there");
         assert!(reason.contains("no handshake arrived"), "{reason}");
         assert!(start.elapsed() >= HANDSHAKE_TIME);
