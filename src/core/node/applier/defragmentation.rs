@@ -11,7 +11,8 @@
 //!
 //! Invariants: at most one defragmentation runs at a time. A snapshot to be installed waits for at
 //! most one part and then ends the defragmentation, because the snapshot replaces the file.
-//! Replaced files are removed once this actor and the read workers no longer read them.
+//! Replaced files are removed once this actor and the read workers no longer read them. No part
+//! starts during a removal, because the copy may need the disk space and the address space.
 
 use std::{mem, time::Duration};
 
@@ -92,7 +93,7 @@ impl Defragmentation {
     /// Returns the time at which `continue_defragmentation` is due.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match &self.run {
-            Some(run) => run.part.is_none().then_some(run.next),
+            Some(run) => (run.part.is_none() && self.removals.is_empty()).then_some(run.next),
             None => self.waste.due(),
         }
     }
@@ -147,23 +148,14 @@ impl<B: Backend> Applier<B> {
 
     /// Starts a due automatic defragmentation, or the next part of the current one.
     pub(super) fn continue_defragmentation(&mut self, cx: &mut Context<'_, Mail>) {
-        if self.install.is_some() {
+        let deadline = self.defragmentation.deadline();
+        if self.install.is_some() || deadline.is_none_or(|due| due > cx.now) {
             return;
         }
-        let is_due = self
-            .defragmentation
-            .waste
-            .due()
-            .is_some_and(|due| due <= cx.now);
         let Some(run) = &mut self.defragmentation.run else {
-            if is_due {
-                self.begin_defragmentation(Vec::new(), cx);
-            }
+            self.begin_defragmentation(Vec::new(), cx);
             return;
         };
-        if run.part.is_some() || run.next > cx.now {
-            return;
-        }
         let ticket = self.tickets.issue();
         run.part = Some(ticket);
         run.part_started_at = cx.now;

@@ -62,17 +62,18 @@ fn installations(outbox: &Outbox<Mail>) -> Vec<Ticket> {
     outbox.effects.iter().filter_map(ticket).collect()
 }
 
-fn removes_replaced_file(outbox: &Outbox<Mail>) -> bool {
-    let mut effects = outbox.effects.iter();
-    effects.any(|effect| {
-        matches!(
-            effect,
-            Effect::Disk {
-                op: DiskOp::RemoveReplaced,
-                ..
-            }
-        )
+fn removal_ticket(outbox: &Outbox<Mail>) -> Option<Ticket> {
+    outbox.effects.iter().find_map(|effect| match effect {
+        Effect::Disk {
+            ticket,
+            op: DiskOp::RemoveReplaced,
+        } => Some(*ticket),
+        _ => None,
     })
+}
+
+fn removes_replaced_file(outbox: &Outbox<Mail>) -> bool {
+    removal_ticket(outbox).is_some()
 }
 
 /// An applier with an empty store.
@@ -303,7 +304,7 @@ fn a_wasteful_snapshot_is_defragmented() {
 }
 
 /// Goal: a call during a defragmentation succeeds with it, or with the next one if the file is
-/// still too large.
+/// still too large. That one starts only after the replaced file is removed.
 #[test]
 fn concurrent_calls_share_a_defragmentation() {
     let part = |effect: &Effect| match effect {
@@ -339,6 +340,12 @@ fn concurrent_calls_share_a_defragmentation() {
                 Vec::from_iter(outbox.mail.iter().filter_map(success)),
                 answered
             );
+            assert_eq!(outbox.effects.iter().find_map(part), None);
+            let deadline = fixture.applier.defragmentation.deadline();
+            assert!(deadline.is_none_or(|due| due > NOW));
+            let (ticket, outcome) = (removal_ticket(&outbox).unwrap(), Ok(DiskOutcome::Done));
+            fixture.input(ApplierInput::Done { ticket, outcome });
+            outbox = Outbox::of(NOW, |cx| fixture.applier.continue_defragmentation(cx));
         }
         assert!(!fixture.applier.defragmentation.is_running());
     }
