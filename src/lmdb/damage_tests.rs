@@ -284,6 +284,7 @@ fn a_lost_record_fails_transfers_and_copies() {
         if records.is_none() {
             assert_eq!(unless_corrupt(verify(&damage())), None);
             assert_eq!(unless_corrupt(damage().defragment()), None);
+            assert_eq!(unless_corrupt(damage().defragment_part(usize::MAX)), None);
             detected += 1;
         }
     }
@@ -395,6 +396,39 @@ fn a_damaged_copy_does_not_replace_the_store() {
         assert_eq!(error.kind, kind, "{error}");
         assert!(transfer(&lmdb).unwrap() == sample.records);
         lmdb.defragment().unwrap();
+    }
+}
+
+/// Goal: a removal that misses its record in a damaged copy makes the digests differ, which does
+/// not count as damage of the store. Method: a leaf of the copy loses its last record.
+#[test]
+fn a_record_lost_in_the_copy_does_not_fail_the_store() {
+    for format in [DataFormat::Plain, DataFormat::Checksummed] {
+        let sample = Sample::new();
+        let lmdb = sample.open();
+        lmdb.convert(format).unwrap();
+        assert_eq!(lmdb.defragment_part(5 * sample.page_bytes), Ok(None));
+        let path = sample.dir.path().join("fresh").join(DATA_FILE);
+        let copy = fs::read(&path).unwrap();
+        let is_first_leaf = |page: &[u8]| {
+            let first = pages::node(page, FLAG_LEAF, 0);
+            first.is_some_and(|node| key(1) == node.key)
+        };
+        let mut leaves = copy.chunks(sample.page_bytes).enumerate();
+        let (number, page) = leaves.find(|(_, page)| is_first_leaf(page)).unwrap();
+        let lost = pages::nodes(page, FLAG_LEAF).flatten().last().unwrap().key;
+        let lower = u16::from_ne_bytes([page[12], page[13]]) - 2;
+        let offset = number * sample.page_bytes + 12;
+        let file = File::options().write(true).open(path).unwrap();
+        file.write_all_at(&lower.to_ne_bytes(), offset as u64)
+            .unwrap();
+        let mut batch = WriteBatch::default();
+        batch.delete(Bucket::Key, Bytes::copy_from_slice(lost));
+        lmdb.commit(&batch).unwrap();
+        let error = lmdb.defragment_part(usize::MAX).unwrap_err();
+        assert_eq!(error.kind, DiskErrorKind::Refused, "{error}");
+        assert!(lmdb.defragment_part(usize::MAX).unwrap().is_some());
+        assert_eq!(verify(&lmdb), Ok(sample.records.len() as u64 - 1));
     }
 }
 

@@ -13,7 +13,8 @@
 //!
 //! Invariants: between two calls, both stores have the same records before the cursor. The last
 //! part copies the position of the last commit. The copy computes its own digest, and is complete
-//! only if that equals the digest of the source. The two stores may have different data formats.
+//! only if that equals the digest of the source. A difference counts as damage of the source only
+//! if the copy passes a verification. The two stores may have different data formats.
 
 use std::{io, ops::ControlFlow, path::Path};
 
@@ -182,18 +183,12 @@ impl StoreCopy {
 
     /// Compares the complete copy with its source, and stores the position of the source in it.
     fn finish(&self, source: &LmdbSnapshot) -> Result<(), DiskError> {
-        let copy = self.fresh.snapshot()?;
-        for bucket in Bucket::ALL {
-            if let Some(copied) = copy.state.table(bucket) {
-                source.check_digest(bucket, copied)?;
-            }
-        }
-        let (copied, counted) = (copy.extent()?.records, source.extent()?.records);
-        if copied != counted {
-            let text = format!("the store has {copied} records, but {counted} were committed");
+        if let Some(text) = self.difference(source)? {
+            // The cause may be a commit that has missed a record on a damaged page of the copy.
+            self.fresh.sync()?;
+            check_copy(&self.fresh, CheckDepth::Records)?;
             return Err(source.health.report(TxnError::Damaged(text)));
         }
-        drop(copy);
         self.fresh.transact(|_, state| {
             state.consistent = source.state.consistent;
             state.state_hash = source.state.state_hash;
@@ -201,6 +196,18 @@ impl StoreCopy {
         })?;
         // Without the position, the log would be applied to the records a second time.
         self.fresh.repeat_commit()
+    }
+
+    /// Describes how the digest or the number of copied records differs from that of the source.
+    fn difference(&self, source: &LmdbSnapshot) -> Result<Option<String>, DiskError> {
+        let copy = self.fresh.snapshot()?;
+        let (copied, counted) = (copy.extent()?.records, source.extent()?.records);
+        let of_table = Bucket::ALL.into_iter().find_map(|bucket| {
+            let committed = source.state.table(bucket)?;
+            committed.difference(bucket, copy.state.table(bucket)?)
+        });
+        let text = || format!("the store has {copied} records, but {counted} were committed");
+        Ok(of_table.or_else(|| (copied != counted).then(text)))
     }
 
     /// Verifies the complete copy at once. A finding counts as an I/O error, because the source is

@@ -144,7 +144,7 @@ impl LmdbSnapshot {
     }
 
     /// Returns an error unless `found` is the committed digest of a table, or the format has none.
-    pub(crate) fn check_digest(&self, bucket: Bucket, found: TableDigest) -> Result<(), DiskError> {
+    fn check_digest(&self, bucket: Bucket, found: TableDigest) -> Result<(), DiskError> {
         let committed = self.state.table(bucket);
         match committed.and_then(|committed| committed.difference(bucket, found)) {
             Some(text) => Err(self.health.report(TxnError::Damaged(text))),
