@@ -1,6 +1,7 @@
 //! Runs uploaders on a real state machine, an object store in memory and a manual clock. A restore
 //! must equal the state that the machine had at its target.
 
+mod clocks;
 mod cluster;
 mod external;
 mod histories;

@@ -32,14 +32,19 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let parse = |name: &String| SnapshotName::parse(own, name);
         let snapshots: Vec<_> = names.iter().filter_map(parse).collect();
         let (earlier, mut result) = self.last_ranges_before(own).await?;
-        let ends = earlier.iter().map(|range| range.end().time_ms);
-        let times = snapshots.iter().map(|at| at.moment.time_ms).chain(ends);
         let now_ms = self.host.wall().as_millis();
         // Single runs have no interval, and their pauses are usually long if the retention is.
         let step_max = self.settings.interval.max(self.settings.retention / 3);
         let step_max = step_max.max(IDLE_INTERVAL);
         let step_ms_max = u64::try_from(step_max.as_millis()).unwrap_or(u64::MAX);
-        let limit_ms = retention_limit(&times.collect(), now_ms, retention_ms, step_ms_max);
+        // A timeline does not age by the ends of earlier ones, which a wrong clock puts after it.
+        let limit_of = |timeline: u64| {
+            let later = earlier.iter().filter(|range| range.timeline() >= timeline);
+            let ends = later.map(|range| range.end().time_ms);
+            let times = snapshots.iter().map(|at| at.moment.time_ms).chain(ends);
+            retention_limit(&times.collect(), now_ms, retention_ms, step_ms_max)
+        };
+        let limit_ms = limit_of(own);
         // The state at the limit is restored from the last snapshot before it.
         let oldest_needed = (snapshots.iter())
             .filter(|at| at.moment.time_ms <= limit_ms && at.sequence <= verified.sequence)
@@ -54,15 +59,16 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let is_own = |range: &RestorableRange| range.last.cluster == verified.cluster;
         let own_ranges = earlier.iter().filter(|range| is_own(range));
         let first_own = own_ranges.fold(verified.lineage, |first, it| first.min(it.last.lineage));
+        let is_old = |range: &&RestorableRange| range.end().time_ms < limit_of(range.timeline());
+        let expired: Vec<_> = earlier.iter().filter(is_old).collect();
         for range in &earlier {
             let (number, end) = (range.timeline(), range.end());
             let is_successor = !is_own(range) && number > first_own;
             let is_same_history = range.last.lineage == verified.lineage;
             // An end in the future is from a wrong clock. The true end precedes the timelines that
             // continue its history.
-            let mut expired = earlier.iter().filter(|it| it.end().time_ms < limit_ms);
-            let is_expired = end.time_ms < limit_ms
-                || (end.time_ms > now_ms && expired.any(|later| range.is_set_back_by(later)))
+            let is_expired = expired.iter().any(|it| it.timeline() == number)
+                || (end.time_ms > now_ms && expired.iter().any(|it| range.is_set_back_by(it)))
                 || (is_same_history && end.time_ms > now_ms && oldest_needed.is_some());
             let is_ahead = is_same_history && end.index > verified.end.index;
             // An abandoned history may be the only copy of the data that this cluster has lost.
