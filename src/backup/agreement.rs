@@ -100,6 +100,7 @@ fn decode(content: &[u8]) -> Option<(u64, RestorePlan)> {
         target: RestoreTarget::Latest,
         bases: lines.map(str::to_owned).collect(),
         last_sequence,
+        unique_ms: 0..=u64::MAX,
     };
     (!plan.bases.is_empty()).then_some((time_ms, plan))
 }

@@ -3,7 +3,7 @@
 //! A range begins with a snapshot and extends over the segments that follow it without a hole. The
 //! names of the files determine it, so only its last file is read.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use fated_core::kernel::ClusterId;
 
@@ -122,8 +122,12 @@ impl RestorableRange {
         }
     }
 
-    /// Returns the plan for a target within the range.
-    fn plan(&self, target: RestoreTarget) -> RestorePlan {
+    /// Returns the plan for a target within the range. `others` may repeat some of its times.
+    fn plan(&self, target: RestoreTarget, others: &[&Self]) -> RestorePlan {
+        let preceding = others.iter().filter(|other| other.is_set_back_by(self));
+        let following = others.iter().filter(|other| self.is_set_back_by(other));
+        let first_ms = preceding.map(|other| other.end().time_ms).max();
+        let last_ms = following.map(|other| other.start.time_ms).min();
         let is_before = |snapshot: &&SnapshotName| match target {
             RestoreTarget::Latest => snapshot.moment.index <= self.end().index,
             // A snapshot with this revision may have later changes of leases and users.
@@ -137,6 +141,7 @@ impl RestorableRange {
             target,
             bases: bases.rev().map(|base| base.name.clone()).collect(),
             last_sequence: self.last.sequence,
+            unique_ms: first_ms.unwrap_or(0)..=last_ms.unwrap_or(u64::MAX),
         }
     }
 }
@@ -150,6 +155,8 @@ pub struct RestorePlan {
     pub(crate) bases: Vec<String>,
     /// Last segment that may be needed.
     pub(crate) last_sequence: u64,
+    /// Times of the timeline across which the clock was not set back.
+    pub(crate) unique_ms: RangeInclusive<u64>,
 }
 
 /// The files of a timeline.
@@ -558,7 +565,7 @@ impl Catalog {
         requires_one_history: bool,
     ) -> Result<RestorePlan, BackupError> {
         let wanted = match target {
-            RestoreTarget::Latest => return Ok(self.latest()?.plan(target)),
+            RestoreTarget::Latest => return Ok(self.latest()?.plan(target, &[])),
             RestoreTarget::Revision(revision) => format!("revision {revision}"),
             RestoreTarget::Time(time_ms) => {
                 reject_repeated_time(ranges, time_ms)?;
@@ -577,7 +584,7 @@ impl Catalog {
             });
         };
         match containing.find(|other| requires_one_history && range.may_differ(other)) {
-            None => Ok(range.plan(target)),
+            None => Ok(range.plan(target, ranges)),
             Some(other) => Err(BackupError::Unrestorable {
                 reason: format!(
                     "timelines {} and {} both contain {wanted}, but have different histories; \

@@ -7,7 +7,11 @@
 //! Invariant: the same target gives the same state and the same digest from every snapshot, or else
 //! different digests. Members with different states therefore never form a cluster.
 
-use std::{collections::BTreeMap, mem, ops::ControlFlow};
+use std::{
+    collections::BTreeMap,
+    mem,
+    ops::{ControlFlow, RangeInclusive},
+};
 
 use bytes::Bytes;
 use fated_core::{
@@ -79,7 +83,7 @@ pub async fn restore<B: Backend>(
 ) -> Result<RestoredState, BackupError> {
     let mut skipped = Vec::new();
     for name in &plan.bases {
-        let mut replay = Replay::new(backend, plan.target);
+        let mut replay = Replay::new(backend, plan);
         match replay.load(store, name, &mut on_progress).await {
             Ok(base) => {
                 replay.run(store, &base, plan, &mut on_progress).await?;
@@ -141,6 +145,8 @@ fn remove_records<B: Backend>(backend: &B) -> Result<(), DiskError> {
 struct Replay<'b, B> {
     backend: &'b B,
     target: RestoreTarget,
+    /// Times across which the clock was not set back.
+    unique_ms: RangeInclusive<u64>,
     /// Records that are not committed yet.
     records: WriteBatch,
     /// Content of the other buckets.
@@ -157,10 +163,11 @@ struct Replay<'b, B> {
 }
 
 impl<'b, B: Backend> Replay<'b, B> {
-    fn new(backend: &'b B, target: RestoreTarget) -> Self {
+    fn new(backend: &'b B, plan: &RestorePlan) -> Self {
         Self {
             backend,
-            target,
+            target: plan.target,
+            unique_ms: plan.unique_ms.clone(),
             records: WriteBatch::default(),
             tables: BTreeMap::new(),
             at: Moment::default(),
@@ -306,7 +313,7 @@ impl<'b, B: Backend> Replay<'b, B> {
             }
             let is_past = match (self.target, &change) {
                 (RestoreTarget::Latest, _) => false,
-                (RestoreTarget::Time(target), _) => time_ms > target,
+                (RestoreTarget::Time(target), _) => self.is_after(time_ms, target)?,
                 (RestoreTarget::Revision(target), Change::Put(Bucket::Key, key, _)) => {
                     file.revision_of(key)? > target
                 }
@@ -325,10 +332,29 @@ impl<'b, B: Backend> Replay<'b, B> {
         }
         Ok(match self.target {
             RestoreTarget::Revision(target) if self.at.revision >= target => ControlFlow::Break(()),
-            RestoreTarget::Time(target) if file.header.end.time_ms > target => {
+            RestoreTarget::Time(target) if self.is_after(file.header.end.time_ms, target)? => {
                 ControlFlow::Break(())
             }
             _ => ControlFlow::Continue(()),
+        })
+    }
+
+    /// Returns true if the next moment is after the target. Fails if the target lies in a jump of
+    /// the clock, because the changes with wrong times may have been made on either side of it.
+    fn is_after(&self, next_ms: u64, target_ms: u64) -> Result<bool, BackupError> {
+        let is_unique = |time_ms: u64| self.unique_ms.contains(&time_ms);
+        if next_ms <= target_ms || (is_unique(self.at.time_ms) && is_unique(next_ms)) {
+            return Ok(next_ms > target_ms);
+        }
+        Err(BackupError::Unrestorable {
+            reason: format!(
+                "the revision at {} is unknown, because a clock was wrong: the backup jumps from \
+                 {} to {}, and another timeline repeats one of these times; give --to-revision",
+                time_text(target_ms),
+                self.at,
+                time_text(next_ms)
+            ),
+            nearest: None,
         })
     }
 
