@@ -242,9 +242,12 @@ fn clean_up(path: &Path, rotation: Rotation) -> io::Result<()> {
     };
     let age_max = TimeDelta::from_std(Duration::from_secs(86_400) * rotation.days_max)
         .unwrap_or(TimeDelta::MAX);
+    // Files with later times, as after a wrong clock, must not displace the one that is just full.
+    let later_count = old.partition_point(|file| (file.at - now).num_seconds() > 0);
     // The oldest files go first, because a compression may need their space.
     for (rank, file) in old.iter().enumerate().rev() {
-        let too_many = rotation.files_max > 0 && rank >= rotation.files_max;
+        let too_many =
+            rotation.files_max > 0 && rank.saturating_sub(later_count) >= rotation.files_max;
         let too_old = rotation.days_max > 0 && now.signed_duration_since(file.at) > age_max;
         // An error affects only this file, which the next rotation handles again.
         if too_many || too_old {
@@ -446,6 +449,20 @@ mod tests {
         };
         clean_up(&dir.path().join("x.log"), rotation).unwrap();
         assert_eq!(names(dir.path()), BTreeSet::from([newest.to_owned()]));
+    }
+
+    #[test]
+    fn a_file_with_a_later_time_does_not_displace_the_newest_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let later = dir.path().join("x-2200-01-01T00-00-00.000.log");
+        fs::write(&later, "").unwrap();
+        let rotation = Rotation {
+            files_max: 1,
+            ..KEEP_ALL
+        };
+        drop(written(dir.path(), rotation, 11));
+        assert!(later.exists());
+        assert_eq!(names(dir.path()).len(), 3);
     }
 
     #[test]
