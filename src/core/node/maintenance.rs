@@ -51,6 +51,8 @@ pub struct Maintenance {
     version: Option<Version>,
     /// Term in which this member is the leader.
     leader_term: Option<Term>,
+    /// Whether this member has caught up with the cluster since its start.
+    pub(super) is_serving: bool,
     space: SpaceMonitor,
     compactor: Option<Compactor>,
     size_compactor: Option<SizeCompactor>,
@@ -69,6 +71,7 @@ impl Maintenance {
             member: config.member,
             version: config.version.parse().ok(),
             leader_term: None,
+            is_serving: false,
             space: SpaceMonitor::new(config),
             compactor: config.auto_compaction.map(Compactor::new),
             size_compactor: config.size_compaction_keep.map(SizeCompactor::new),
@@ -120,6 +123,7 @@ impl Maintenance {
             now: cx.now,
             can_free_space: can_free_space && !mutant!("alarm-before-compaction"),
             live_bytes: applier.live_bytes(),
+            is_size_outdated: !self.is_serving || applier.is_compacting(),
             alarms: machine.alarms(),
             cluster: machine.cluster(),
             is_leader: self.leader_term.is_some(),

@@ -392,7 +392,10 @@ impl<B: Backend> Node<B> {
             Mail::Integrity(mail::IntegrityInput::Report { .. })
                 if self.divergence.persists(self.consensus.raft()) => {}
             Mail::Integrity(input) => self.integrity.on_input(input, cx),
-            Mail::Maintenance(input) => self.maintenance.on_input(input, &self.applier, cx),
+            Mail::Maintenance(input) => {
+                self.maintenance.is_serving = self.frontend.is_published();
+                self.maintenance.on_input(input, &self.applier, cx);
+            }
             Mail::Refusals(RefusalsInput::CaughtUp(outcome)) => {
                 let machine = self.applier.machine();
                 for event in self.refusals.on_caught_up(outcome, machine, cx) {

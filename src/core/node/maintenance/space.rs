@@ -6,7 +6,9 @@
 //! `ALARM_CLEAR_DELAY`. The required free space covers the largest rejected request and a share of
 //! the quota, so that the alarm is not raised again at once.
 //!
-//! No alarm is raised while compactions by size may free space.
+//! No alarm is raised while compactions by size may free space. The used space alone raises none
+//! during a compaction, or before the member has caught up after its start: the other members may
+//! have freed that space long ago, and the alarm would block their writes.
 //!
 //! The leader clears the alarm of a member that was removed or is permanently unreachable, based on
 //! the size of its own store.
@@ -73,6 +75,8 @@ pub struct SpaceStatus<'a> {
     pub now: Instant,
     /// Used space of this member in bytes.
     pub live_bytes: u64,
+    /// Whether the member is still catching up after its start, or a compaction is running.
+    pub is_size_outdated: bool,
     /// Whether compactions by size may free space.
     pub can_free_space: bool,
     /// Active alarms.
@@ -138,7 +142,8 @@ impl SpaceMonitor {
         let is_low = quota == 0 || live.saturating_add(self.margin(quota)) < quota;
         let was_active = mem::replace(&mut self.was_active, is_active);
         self.is_tolerated = !is_low && !is_active && (was_active || self.is_tolerated);
-        self.must_raise |= quota > 0 && live >= quota && !self.is_tolerated;
+        let is_full = quota > 0 && live >= quota && !status.is_size_outdated;
+        self.must_raise |= is_full && !self.is_tolerated;
         if is_active || quota == 0 || status.can_free_space {
             self.must_raise = false;
         } else if !self.must_raise {

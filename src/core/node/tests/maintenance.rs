@@ -245,6 +245,31 @@ fn a_rejected_request_raises_the_alarm_again() {
     world.run_until("alarmed again", |world| world.alarms_at(0) == 1);
 }
 
+/// Goal: a member that returns with a full store raises no alarm if the others have emptied theirs.
+/// Method: the member is cut off at first, and then its compaction waits for the disk.
+#[test]
+fn an_outdated_full_store_raises_no_alarm() {
+    let mut world = TestCluster::new(3, small(-1, false));
+    world.run_until("ready", TestCluster::all_ready);
+    let leader = world.leader().expect("a leader");
+    let follower = (leader + 1) % 3;
+    let value = "v".repeat(60_000);
+    world.put(leader, "k", &value).expect("no quota");
+    world.run_for(SECOND);
+    world.kill(follower);
+    world.empty(leader);
+    world.config.quota_bytes = 40_000;
+    world.cut_off.insert(follower);
+    world.boot(follower);
+    world.run_for(SECOND);
+    let queue = (follower, IoQueue::Backend);
+    world.stalled_until.insert(queue, world.now + 4 * SECOND);
+    world.cut_off.clear();
+    world.run_until("ready", TestCluster::all_ready);
+    world.run_for(10 * SECOND);
+    assert_eq!(world.alarms_at(leader), 0);
+}
+
 /// Goal: clients cannot raise an unlimited number of alarms with arbitrary member ids.
 #[test]
 fn the_number_of_alarms_is_limited() {
