@@ -124,6 +124,7 @@ impl Maintenance {
             can_free_space: can_free_space && !mutant!("alarm-before-compaction"),
             live_bytes: applier.live_bytes(),
             is_size_outdated: !self.is_serving || applier.is_compacting(),
+            additions: applier.additions(),
             alarms: machine.alarms(),
             cluster: machine.cluster(),
             is_leader: self.leader_term.is_some(),

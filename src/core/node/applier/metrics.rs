@@ -3,7 +3,8 @@
 //! The clock of the core does not advance within a step. The events of a step are therefore
 //! collected, and `on_stepped` then adds the duration that the host measured for the whole step.
 //! This is an upper limit for each event, and the time that its caller waited. Durations of more
-//! than one step are measured with the times of the steps. Only `/metrics` reads these counters.
+//! than one step are measured with the times of the steps.
+//! Except for `Applier::additions`, only `/metrics` reads these counters.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -309,6 +310,11 @@ impl<B: Backend> Applier<B> {
     /// Records the duration of the last step, as measured by the host.
     pub fn on_stepped(&mut self, duration: Duration) {
         self.metrics.on_stepped(duration);
+    }
+
+    /// Returns the number of puts and lease grants that were applied since the start.
+    pub(in crate::node) fn additions(&self) -> u64 {
+        self.metrics.puts + self.metrics.granted
     }
 
     /// Adds the metrics of the applier and of the state machine to a report.

@@ -13,8 +13,8 @@
 //! The leader clears the alarm of a member that was removed or is permanently unreachable, based on
 //! the size of its own store.
 //!
-//! After an operator has cleared the alarm of a full store, only a request that does not fit raises
-//! it again, as in etcd.
+//! After the alarm of a full store was cleared, only a request that does not fit raises it again,
+//! as in etcd. This includes a put or a grant that another member has admitted.
 //!
 //! Invariant: alarms that were raised by a client call are never cleared automatically.
 
@@ -60,8 +60,10 @@ pub struct SpaceMonitor {
     low_since: Option<Instant>,
     /// Whether the alarm of this member was active at the last check.
     was_active: bool,
-    /// Whether an operator has cleared the alarm while the store was full.
+    /// Whether the alarm was cleared while the store was full, and nothing was added since.
     is_tolerated: bool,
+    /// Value of `SpaceStatus::additions` at the last check.
+    additions: u64,
     /// Last proposed action, and the earliest time to repeat it.
     last_proposal: Option<(AlarmAction, Instant)>,
     /// On a leader, the time since which each silent member has not responded.
@@ -77,6 +79,8 @@ pub struct SpaceStatus<'a> {
     pub live_bytes: u64,
     /// Whether the member is still catching up after its start, or a compaction is running.
     pub is_size_outdated: bool,
+    /// Number of puts and lease grants that this member has applied.
+    pub additions: u64,
     /// Whether compactions by size may free space.
     pub can_free_space: bool,
     /// Active alarms.
@@ -100,6 +104,7 @@ impl SpaceMonitor {
             low_since: None,
             was_active: false,
             is_tolerated: false,
+            additions: 0,
             last_proposal: None,
             silent_since: BTreeMap::new(),
         }
@@ -141,7 +146,9 @@ impl SpaceMonitor {
         let is_active = status.alarms.is_raised(self.member, AlarmType::Nospace);
         let is_low = quota == 0 || live.saturating_add(self.margin(quota)) < quota;
         let was_active = mem::replace(&mut self.was_active, is_active);
-        self.is_tolerated = !is_low && !is_active && (was_active || self.is_tolerated);
+        let has_grown = mem::replace(&mut self.additions, status.additions) != status.additions;
+        let was_cleared = !is_active && (was_active || self.is_tolerated);
+        self.is_tolerated = was_cleared && !is_low && !has_grown;
         let is_full = quota > 0 && live >= quota && !status.is_size_outdated;
         self.must_raise |= is_full && !self.is_tolerated;
         if is_active || quota == 0 || status.can_free_space {

@@ -270,6 +270,27 @@ fn an_outdated_full_store_raises_no_alarm() {
     assert_eq!(world.alarms_at(leader), 0);
 }
 
+/// Goal: after its alarm was cleared, the quota of a member still limits writes at other members.
+#[test]
+fn writes_at_other_members_raise_the_alarm_again() {
+    let mut world = TestCluster::new(3, small(-1, true));
+    world.run_until("ready", TestCluster::all_ready);
+    let leader = world.leader().expect("a leader");
+    let follower = (leader + 1) % 3;
+    world.kill(follower);
+    world.config.quota_bytes = 40_000;
+    world.boot(follower);
+    world.run_until("ready", TestCluster::all_ready);
+    for _ in 0..2 {
+        world.fill(leader);
+        world.run_for(SECOND);
+        let cleared = world.alarm(leader, AlarmAction::Deactivate, 0);
+        assert_eq!(cleared, [id_of(follower).get()]);
+        world.run_for(SECOND);
+        assert_eq!(world.alarms_at(leader), 0);
+    }
+}
+
 /// Goal: clients cannot raise an unlimited number of alarms with arbitrary member ids.
 #[test]
 fn the_number_of_alarms_is_limited() {
