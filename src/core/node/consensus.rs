@@ -310,11 +310,11 @@ impl Consensus {
             cx,
         );
         if compact > self.raft.first().index {
-            let is_postponed = self.retention.postpones(&self.raft, compact);
-            let message = if is_postponed {
+            let index = self.retention.compact_index(&self.raft, compact);
+            self.raft.compact(index);
+            let message = if index < compact {
                 "skip compaction since there is an inflight snapshot"
             } else {
-                self.raft.compact(compact);
                 "compacted Raft logs"
             };
             log_index(message, "compact-index", compact, cx);

@@ -2,6 +2,7 @@
 //!
 //! Such a member needs all entries after its snapshot. If the leader compacted them during the
 //! transfer, the member would need one snapshot after the other for as long as clients write.
+//! Entries that it has received are compacted, so they do not count towards the limit.
 //!
 //! Invariant: beyond a requested compaction, at most `LOG_BYTES_MAX` bytes of entries are kept for
 //! each `STORE_UNIT_BYTES` of the store. A smaller store counts as one unit.
@@ -27,9 +28,9 @@ pub(super) struct LogRetention {
     receivers: BTreeMap<MemberId, Option<LogIndex>>,
     /// Last index of the postponed compactions.
     postponed: LogIndex,
-    /// Size in memory of the entries that they would have removed.
+    /// Size in memory of the entries up to that index that are still in the log.
     bytes: u64,
-    /// Used bytes of the store. Set before each call of `postpones`.
+    /// Used bytes of the store. Set before each call of `compact_index`.
     pub store_bytes: u64,
 }
 
@@ -39,9 +40,10 @@ impl LogRetention {
         self.receivers.insert(peer, None);
     }
 
-    /// Returns true if the log must not be compacted up to `index` yet.
-    pub fn postpones(&mut self, raft: &Raft, index: LogIndex) -> bool {
-        let mut is_needed = false;
+    /// Returns the index up to which the caller must compact the log, instead of `index`.
+    pub fn compact_index(&mut self, raft: &Raft, index: LogIndex) -> LogIndex {
+        let first = raft.first().index;
+        let mut received = index;
         self.receivers.retain(|receiver, previous| {
             let Some((_, view)) = raft.progress().find(|(id, _)| id == receiver) else {
                 return false;
@@ -49,30 +51,35 @@ impl LogRetention {
             let is_reachable = view.state != ProgressState::Probe || view.recent_active;
             // A member is silent while it loads the snapshot, for minutes if that is large. It
             // acknowledges the snapshot and some entries first, so only later progress ends this.
-            let has_snapshot = view.matched >= raft.first().index;
+            let has_snapshot = view.matched >= first;
             let has_loaded = previous.is_some_and(|matched| matched < view.matched);
             *previous = has_snapshot.then_some(view.matched);
             let is_behind = view.matched < index;
             let is_kept = (is_reachable || has_snapshot) && (is_behind || !has_loaded);
-            is_needed |= is_kept && is_behind;
+            if is_kept {
+                received = received.min(view.matched.max(first));
+            }
             is_kept
         });
-        if !is_needed {
+        if received == index {
             (self.postponed, self.bytes) = Default::default();
-            return false;
+            return index;
         }
-        let counted = self.postponed.max(raft.first().index);
-        if counted < index {
-            let entries = raft.entries(counted.next(), index, usize::MAX);
-            let size = |entry: &Entry| (size_of::<Entry>() + entry.data.len()) as u64;
-            self.bytes += entries.iter().map(size).sum::<u64>();
-            self.postponed = index;
-        }
+        self.bytes += entries_bytes(raft, self.postponed.max(first), index);
+        self.postponed = self.postponed.max(index);
         let units = (self.store_bytes / STORE_UNIT_BYTES).max(1);
-        if self.bytes > units * bound!(limits::LOG_BYTES_MAX) {
-            *self = Self::default();
-            return false;
+        self.bytes -= entries_bytes(raft, first, received);
+        if self.bytes <= units * bound!(limits::LOG_BYTES_MAX) {
+            return received;
         }
-        true
+        *self = Self::default();
+        index
     }
+}
+
+/// Returns the size in memory of the entries after `after` and up to `last`.
+fn entries_bytes(raft: &Raft, after: LogIndex, last: LogIndex) -> u64 {
+    let entries = raft.entries(after.next(), last, usize::MAX);
+    let size = |entry: &Entry| (size_of::<Entry>() + entry.data.len()) as u64;
+    entries.iter().map(size).sum()
 }

@@ -155,6 +155,11 @@ fn write_thirty_times(world: &mut TestCluster, leader: usize) {
     (0..30).for_each(|_| drop(world.put(leader, "a", "1").expect("written")));
 }
 
+fn write_mebibytes(world: &mut TestCluster, leader: usize, count: usize) {
+    let value = "x".repeat(1 << 20);
+    (0..count).for_each(|_| drop(world.put(leader, "a", &value).expect("written")));
+}
+
 fn snapshots_sent(world: &TestCluster) -> usize {
     let messages = world.logs.iter().map(|(_, line)| &line.message);
     messages
@@ -220,6 +225,24 @@ fn the_log_is_kept_for_a_silent_receiver_of_a_snapshot() {
         world.run_until("caught up", |world| world.state_hashes().len() == 1);
         assert_eq!(snapshots_sent(&world), 1, "{catchup_entries}");
     }
+}
+
+/// Goal: clients may write more than the limit until a member has caught up, if it never lacks that
+/// much.
+#[test]
+fn received_entries_do_not_count_towards_the_kept_log() {
+    let (mut world, leader) = stalled_transfer(2 * SECOND, 2);
+    write_mebibytes(&mut world, leader, 40);
+    world.run_until("half of them are received", |world| {
+        let raft = world.members[leader].node.as_ref().expect("it runs").raft();
+        (raft.progress()).all(|(_, view)| view.matched.forward(20) >= raft.last().index)
+    });
+    let behind = (leader + 1) % 3;
+    world.kill(behind);
+    write_mebibytes(&mut world, leader, 35);
+    world.boot(behind);
+    world.run_until("caught up", |world| world.state_hashes().len() == 1);
+    assert_eq!(snapshots_sent(&world), 1);
 }
 
 /// Returns the MiB that clients write during a transfer until the leader compacts its log, at most
