@@ -430,7 +430,7 @@ impl Consensus {
             cx.send(Mail::Frontend(FrontendInput::ReadState { id, index }));
         }
         for peer in output.snapshot_wanted {
-            self.retention.on_snapshot(peer);
+            self.retention.on_snapshot(peer, self.raft.applied());
             let term = self.raft.term();
             cx.send(Mail::Snapshots(SnapshotsInput::Wanted { peer, term }));
         }

@@ -2,7 +2,8 @@
 //!
 //! Such a member needs all entries after its snapshot. If the leader compacted them during the
 //! transfer, the member would need one snapshot after the other for as long as clients write.
-//! Entries that it has received are compacted, so they do not count towards the limit.
+//! Entries that it has received are compacted, so they do not count towards the limit. Those that
+//! its snapshot contains are compacted once the limit is reached.
 //!
 //! Invariant: beyond a requested compaction, at most `LOG_BYTES_MAX` bytes of entries are kept for
 //! each `STORE_UNIT_BYTES` of the store. A smaller store counts as one unit.
@@ -23,9 +24,10 @@ const STORE_UNIT_BYTES: u64 = 2 << 30;
 /// Members for which the leader postpones the compaction of its log.
 #[derive(Debug, Default)]
 pub(super) struct LogRetention {
-    /// Members that were sent a snapshot and have not caught up since. Each has its matched index
-    /// at the last requested compaction, if it had accepted the snapshot by then.
-    receivers: BTreeMap<MemberId, Option<LogIndex>>,
+    /// Members that were sent a snapshot and have not caught up since. Each has an index that the
+    /// snapshot contains, and its matched index at the last requested compaction, if it had
+    /// accepted the snapshot by then.
+    receivers: BTreeMap<MemberId, (LogIndex, Option<LogIndex>)>,
     /// Last index of the postponed compactions.
     postponed: LogIndex,
     /// Size in memory of the entries up to that index that are still in the log.
@@ -35,16 +37,16 @@ pub(super) struct LogRetention {
 }
 
 impl LogRetention {
-    /// Records that a snapshot is sent to a member.
-    pub fn on_snapshot(&mut self, peer: MemberId) {
-        self.receivers.insert(peer, None);
+    /// Records that a member is sent a snapshot with at least the entries up to `applied`.
+    pub fn on_snapshot(&mut self, peer: MemberId, applied: LogIndex) {
+        self.receivers.insert(peer, (applied, None));
     }
 
     /// Returns the index up to which the caller must compact the log, instead of `index`.
     pub fn compact_index(&mut self, raft: &Raft, index: LogIndex) -> LogIndex {
         let first = raft.first().index;
-        let mut received = index;
-        self.receivers.retain(|receiver, previous| {
+        let (mut received, mut covered) = (index, index);
+        self.receivers.retain(|receiver, (snapshot, previous)| {
             let Some((_, view)) = raft.progress().find(|(id, _)| id == receiver) else {
                 return false;
             };
@@ -58,6 +60,7 @@ impl LogRetention {
             let is_kept = (is_reachable || has_snapshot) && (is_behind || !has_loaded);
             if is_kept {
                 received = received.min(view.matched.max(first));
+                covered = covered.min(view.matched.max(first).max(*snapshot));
             }
             is_kept
         });
@@ -68,9 +71,11 @@ impl LogRetention {
         self.bytes += entries_bytes(raft, self.postponed.max(first), index);
         self.postponed = self.postponed.max(index);
         let units = (self.store_bytes / STORE_UNIT_BYTES).max(1);
-        self.bytes -= entries_bytes(raft, first, received);
-        if self.bytes <= units * bound!(limits::LOG_BYTES_MAX) {
-            return received;
+        for (after, last) in [(first, received), (received, covered)] {
+            self.bytes -= entries_bytes(raft, after, last);
+            if self.bytes <= units * bound!(limits::LOG_BYTES_MAX) {
+                return last;
+            }
         }
         *self = Self::default();
         index

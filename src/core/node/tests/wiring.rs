@@ -245,8 +245,26 @@ fn received_entries_do_not_count_towards_the_kept_log() {
     assert_eq!(snapshots_sent(&world), 1);
 }
 
-/// Returns the MiB that clients write during a transfer until the leader compacts its log, at most
-/// 80.
+/// Goal: the entries that a snapshot contains do not use up the limit. Method: they were kept for
+/// an earlier transfer, which has timed out.
+#[test]
+fn entries_before_a_snapshot_do_not_count_towards_the_kept_log() {
+    let (mut world, leader) = stalled_transfer(0, 2);
+    let behind = (leader + 1) % 3;
+    world.kill(behind);
+    write_mebibytes(&mut world, leader, 40);
+    world.run_for(31 * SECOND);
+    world.boot(behind);
+    world.run_until("another transfer", |world| snapshots_sent(world) > 1);
+    let until = world.now + 2 * SECOND;
+    world.stalled_until.insert((behind, IoQueue::Wal), until);
+    write_mebibytes(&mut world, leader, 35);
+    world.run_until("caught up", |world| world.state_hashes().len() == 1);
+    assert_eq!(snapshots_sent(&world), 2);
+}
+
+/// Returns the MiB that clients write during a transfer until the leader removes some of them from
+/// its log, at most 80.
 fn mebibytes_kept(extra_store_bytes: u64) -> u64 {
     let (mut world, leader) = stalled_transfer(20_000_000_000, 2);
     world.extra_store_bytes = extra_store_bytes;
@@ -254,10 +272,11 @@ fn mebibytes_kept(extra_store_bytes: u64) -> u64 {
         let node = world.members[leader].node.as_ref();
         node.expect("it runs").raft().first().index
     };
-    let (kept, value) = (first(&world), "x".repeat(1 << 20));
+    let node = world.members[leader].node.as_ref();
+    let before = node.expect("it runs").raft().last().index;
     let mut mebibytes = 0;
-    while first(&world) == kept && mebibytes < 80 {
-        world.put(leader, "a", &value).expect("written");
+    while first(&world) <= before && mebibytes < 80 {
+        write_mebibytes(&mut world, leader, 1);
         mebibytes += 1;
     }
     mebibytes
