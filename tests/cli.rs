@@ -18,6 +18,7 @@ mod paths;
 mod programs;
 mod resolve;
 mod restore_places;
+mod scripts;
 mod secrets;
 mod signals;
 mod supervised;

@@ -428,7 +428,8 @@ impl Lock {
                     (code, _) => format!("exit status {}", code.unwrap_or(1)),
                 };
                 Err(Failure {
-                    code: code.unwrap_or(1),
+                    // etcdctl exits with -1 if a signal has ended the command.
+                    code: code.unwrap_or(u8::MAX),
                     ..Failure::error(text)
                 })
             }
