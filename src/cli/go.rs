@@ -97,6 +97,14 @@ pub fn duration(duration: Duration) -> String {
     }
 }
 
+/// Formats the id of a lease like `%016x`. A negative id keeps its sign, as [`parse_int`] requires.
+pub fn lease_id(id: i64) -> String {
+    match id < 0 {
+        true => format!("-{:015x}", id.unsigned_abs()),
+        false => format!("{id:016x}"),
+    }
+}
+
 /// Parses a signed number. Errors have Go's text.
 pub fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
     let error_text = |reason| {

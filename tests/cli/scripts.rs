@@ -13,3 +13,21 @@ fn lock_exits_with_255_if_its_command_is_killed() {
     let exit = ctl(dir, &server, "lock a /bin/sh job");
     assert_eq!(exit.code, 255, "{}", exit.printed);
 }
+
+#[test]
+fn a_negative_lease_id_is_printed_as_it_is_parsed() {
+    let home = tempfile::tempdir().unwrap();
+    let (dir, server) = (home.path(), Server::single(&[]));
+    server.client().grant(600, -255).unwrap();
+    let id = "-0000000000000ff";
+    ctl(dir, &server, "lease list").assert_success(&format!("\n{id}\n"));
+    let commands = [
+        "timetolive",
+        "timetolive -w fields --hex",
+        "keep-alive --once",
+        "revoke",
+    ];
+    for command in commands {
+        ctl(dir, &server, &format!("lease {command} -- {id}")).assert_success(id);
+    }
+}

@@ -94,7 +94,7 @@ impl Lease {
                 let request = LeaseRevokeRequest { id };
                 let result = context.call(&client, request).await;
                 let response = result.map_err(|failure| with_operation("revoke", failure))?;
-                let line = format!("lease {id:016x} revoked");
+                let line = format!("lease {} revoked", go::lease_id(id));
                 let output = Confirmation::with_header("LeaseRevokeResponse", response, line);
                 context.printer.print(&output)
             }
@@ -180,7 +180,9 @@ async fn keep_alive(context: &CommandContext, id: i64, once: bool) -> Result<(),
     }
     printed.await.map_err(Failure::error)??;
     match context.printer.format {
-        OutputFormat::Simple => print_line(&format!("lease {id:016x} expired or revoked.")),
+        OutputFormat::Simple => {
+            print_line(&format!("lease {} expired or revoked.", go::lease_id(id)))
+        }
         OutputFormat::Json
         | OutputFormat::Fields
         | OutputFormat::Protobuf
@@ -261,9 +263,10 @@ pub async fn renew_until_expired(
         };
         let reason = failure.reason();
         if last_renewal.elapsed() + RETRY_DELAY >= lifetime {
-            let text = format!("lease {id:016x} was not renewed for {lifetime:?}: {reason}");
+            let id = go::lease_id(id);
+            let text = format!("lease {id} was not renewed for {lifetime:?}: {reason}");
             let advice = format!(
-                "it may have expired; `lease timetolive {id:x}` shows it once the cluster responds"
+                "it may have expired; `lease timetolive {id}` shows it once the cluster responds"
             );
             return Err(Failure::connection(text).with_advice(advice));
         }

@@ -8,6 +8,7 @@ use fated_proto::etcdserverpb::{
 use prost::Message;
 
 use super::{Printable, Printer, json, lines::FieldLines};
+use crate::go::lease_id;
 
 /// Response to the renewal of a lease.
 #[derive(Debug)]
@@ -26,7 +27,11 @@ pub struct LeaseList(pub LeaseLeasesResponse);
 
 impl Printable for LeaseGrantResponse {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
-        let line = format!("lease {:016x} granted with TTL({}s)\n", self.id, self.ttl);
+        let line = format!(
+            "lease {} granted with TTL({}s)\n",
+            lease_id(self.id),
+            self.ttl
+        );
         out.extend_from_slice(line.as_bytes());
     }
 
@@ -54,8 +59,9 @@ impl Printable for LeaseGrantResponse {
 impl Printable for LeaseRenewal {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         let line = format!(
-            "lease {:016x} keepalived with TTL({})\n",
-            self.0.id, self.0.ttl
+            "lease {} keepalived with TTL({})\n",
+            lease_id(self.0.id),
+            self.0.ttl
         );
         out.extend_from_slice(line.as_bytes());
     }
@@ -89,11 +95,12 @@ impl Printable for TimeToLive {
             keys,
             ..
         } = &self.response;
+        let id = lease_id(*id);
         if *granted_ttl == 0 && *ttl == -1 {
-            out.extend_from_slice(format!("lease {id:016x} already expired\n").as_bytes());
+            out.extend_from_slice(format!("lease {id} already expired\n").as_bytes());
             return;
         }
-        let line = format!("lease {id:016x} granted with TTL({granted_ttl}s), remaining({ttl}s)");
+        let line = format!("lease {id} granted with TTL({granted_ttl}s), remaining({ttl}s)");
         out.extend_from_slice(line.as_bytes());
         if self.keys {
             out.extend_from_slice(b", attached keys([");
@@ -146,7 +153,7 @@ impl Printable for LeaseList {
     fn simple(&self, _: &Printer, out: &mut Vec<u8>) {
         out.extend_from_slice(format!("found {} leases\n", self.0.leases.len()).as_bytes());
         for lease in &self.0.leases {
-            out.extend_from_slice(format!("{:016x}\n", lease.id).as_bytes());
+            out.extend_from_slice(format!("{}\n", lease_id(lease.id)).as_bytes());
         }
     }
 

@@ -46,7 +46,7 @@ impl FieldLines {
     /// Appends the id of a lease.
     pub fn lease(&mut self, name: &str, id: i64) {
         match self.hex {
-            true => self.add(name, format_args!("{id:016x}")),
+            true => self.add(name, go::lease_id(id)),
             false => self.add(name, id),
         }
     }
