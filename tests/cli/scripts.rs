@@ -1,8 +1,8 @@
 //! Arguments, output and exit codes on which scripts for `etcdctl` rely.
 
-use std::fs;
+use std::{fs, net::TcpListener};
 
-use super::programs::ctl;
+use super::programs::{FATEDCTL, ctl, run};
 use crate::support::Server;
 
 #[test]
@@ -30,4 +30,17 @@ fn a_negative_lease_id_is_printed_as_it_is_parsed() {
     for command in commands {
         ctl(dir, &server, &format!("lease {command} -- {id}")).assert_success(id);
     }
+}
+
+/// Method: the first endpoint accepts connections and never responds, like a frozen member.
+#[test]
+fn a_serializable_read_skips_an_endpoint_that_hangs() {
+    let home = tempfile::tempdir().unwrap();
+    let server = Server::single(&[]);
+    server.client().put("k", "v").unwrap();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoints = format!("{},{}", silent.local_addr().unwrap(), server.endpoint());
+    let flags = format!("--endpoints={endpoints} --dial-timeout=60s --command-timeout=10s");
+    let line = format!("{flags} get k --consistency=s");
+    run(home.path(), FATEDCTL, &line).assert_success("k\nv\n");
 }

@@ -35,18 +35,33 @@ impl Global {
     /// repeated elsewhere, so the selection precedes the command. If no probe succeeds within
     /// `--command-timeout`, the command is sent anyway, because it may not need a quorum.
     pub async fn connect(&self, login: &Login) -> Result<Client, Failure> {
+        self.select_endpoint(login, true).await
+    }
+
+    /// Like [`Self::connect`], but an endpoint must serve the read only with `needs_quorum`.
+    pub async fn select_endpoint(
+        &self,
+        login: &Login,
+        needs_quorum: bool,
+    ) -> Result<Client, Failure> {
         if self.endpoints.len() < 2 {
             return self.connect_without_probe(login).await;
         }
-        let probes = (0..self.endpoints.len()).map(|first| Box::pin(self.probe(first, login)));
-        select_all(probes).await.0
+        let probe = |first| Box::pin(self.probe(first, login, needs_quorum));
+        select_all((0..self.endpoints.len()).map(probe)).await.0
     }
 
-    /// Connects after `first` delays, beginning with that endpoint, and waits for a quorum.
-    async fn probe(&self, first: usize, login: &Login) -> Result<Client, Failure> {
+    /// Connects after `first` delays, beginning with that endpoint.
+    async fn probe(
+        &self,
+        first: usize,
+        login: &Login,
+        needs_quorum: bool,
+    ) -> Result<Client, Failure> {
         let mut delay = PROBE_DELAY;
-        if login.name_and_password().is_some() {
-            // Each login hashes a password, so the probes are spread over the whole timeout.
+        if !needs_quorum || login.name_and_password().is_some() {
+            // A serializable read prefers the first endpoint, and each login hashes a password, so
+            // the probes are spread over the whole timeout.
             delay = delay.max(self.command_timeout / self.endpoints.len() as u32);
         }
         for _ in 0..first {
@@ -55,9 +70,11 @@ impl Global {
         let mut flags = self.clone();
         flags.endpoints.rotate_left(first);
         let client = flags.connect_without_probe(login).await?;
-        // After a failure of the member, the client moves on by itself. Other errors, such as a
-        // missing login, are left to the command.
-        let _ = self.list_members(&client).await;
+        if needs_quorum {
+            // After a failure of the member, the client moves on by itself. Other errors, such as a
+            // missing login, are left to the command.
+            let _ = self.list_members(&client).await;
+        }
         Ok(client)
     }
 

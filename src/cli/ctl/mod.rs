@@ -151,10 +151,7 @@ impl CommandContext {
     /// Connects for a read. A serializable one does not wait for a quorum.
     async fn connect_for_read(&self, is_serializable: bool) -> Result<Client, Failure> {
         let login = self.global.login()?;
-        match is_serializable {
-            true => self.global.connect_without_probe(&login).await,
-            false => self.global.connect(&login).await,
-        }
+        self.global.select_endpoint(&login, !is_serializable).await
     }
 
     /// Sends a request, with the timeout of short commands.
