@@ -44,3 +44,11 @@ fn a_serializable_read_skips_an_endpoint_that_hangs() {
     let line = format!("{flags} get k --consistency=s");
     run(home.path(), FATEDCTL, &line).assert_success("k\nv\n");
 }
+
+#[test]
+fn an_endpoint_may_have_quotes() {
+    let home = tempfile::tempdir().unwrap();
+    let server = Server::single(&[]);
+    let flags = format!("--endpoints={:?} --command-timeout=30s", server.endpoint());
+    run(home.path(), FATEDCTL, &format!("{flags} put k v")).assert_success("OK");
+}

@@ -214,8 +214,10 @@ fn run(name: &'static str, arguments: &[OsString]) -> Result<(), Failure> {
         .map_err(to_failure)?;
     let parsed = CtlArguments::from_arg_matches(&matches).map_err(to_failure)?;
     let mut global = parsed.global;
-    let endpoints = global.endpoints.iter().map(|url| without_user_info(url));
-    global.endpoints = endpoints.collect();
+    for url in &mut global.endpoints {
+        // etcdctl reads the list as CSV, and files of variables may keep the quotes of a value.
+        *url = without_user_info(url.trim_matches('"'));
+    }
     match parsed.command {
         None => write_stdout(terse.clone().render_help().to_string().as_bytes()),
         Some(CtlCommand::Completion { shell }) => {
