@@ -49,8 +49,12 @@ fn has_closing_quote(text: &str) -> bool {
     false
 }
 
-/// Parses a string in double quotes. Returns it and the text after it.
+/// Parses a string in double quotes, or in backquotes without escapes. Returns it and the text
+/// after it.
 fn unquote(text: &str) -> Result<(Vec<u8>, &str), String> {
+    if let Some((raw, rest)) = text.strip_prefix('`').and_then(|it| it.split_once('`')) {
+        return Ok((raw.as_bytes().to_vec(), rest));
+    }
     let mut rest = text.strip_prefix('"').ok_or("expected quoted string")?;
     let mut bytes = Vec::new();
     loop {
@@ -110,7 +114,8 @@ pub fn comparison(line: &str) -> Result<Compare, Failure> {
             result = &rest[..end];
             if let Ok((read, rest)) = unquote(rest[end..].trim_start()) {
                 // Other text is ignored, as in etcdctl. A lost condition would permit a write.
-                if rest.contains("(\"") && !rest.trim_start().starts_with('#') {
+                let has_another = rest.contains("(\"") || rest.contains("(`");
+                if has_another && !rest.trim_start().starts_with('#') {
                     return Err(malformed(" (write each comparison on its own line)"));
                 }
                 value = Some(read);
@@ -199,6 +204,9 @@ mod tests {
         assert_eq!(read.target_union, Some(TargetUnion::ModRevision(0)));
         let lease = comparison(r#"lease("a") != "ff""#).unwrap();
         assert_eq!(lease.target_union, Some(TargetUnion::Lease(255)));
+        let raw = comparison(r#"val(`a`) = `"\n"`"#).unwrap();
+        let value = TargetUnion::Value(Bytes::from_static(br#""\n""#));
+        assert_eq!((&raw.key[..], raw.target_union), (&b"a"[..], Some(value)));
         for wrong in [
             "",
             "mod",
@@ -208,6 +216,7 @@ mod tests {
             r#"size("a") > "0""#,
             r#"ver("a") > "x""#,
             r#"mod("a") = "1" && mod("b") = "2""#,
+            "mod(`a`) = `1` && mod(`b`) = `2`",
             r#"mod(""#,
             "val(\"é",
         ] {
