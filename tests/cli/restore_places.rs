@@ -38,6 +38,14 @@ fn a_start_without_a_data_directory_finds_a_restore_without_one() {
     server.wait_log("another default directory", WAIT_TIMEOUT);
 }
 
+#[test]
+fn an_empty_wal_dir_selects_the_default() {
+    let home = tempfile::tempdir().unwrap();
+    save_snapshot(home.path());
+    restore(home.path(), "--wal-dir= --data-dir a").assert_success("restored");
+    assert_restored(plan_in(home.path(), "a", &[]));
+}
+
 /// Goal: a configuration file without `data-dir` does not hide the member of the systemd unit.
 #[test]
 fn a_start_without_a_data_directory_founds_no_member_inside_another() {

@@ -8,7 +8,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::Args;
+use clap::{
+    Args, ValueHint,
+    builder::{OsStringValueParser, TypedValueParser},
+};
 use fated_backup::mark_origin;
 use fated_core::{
     apply::{InitialMember, StateMachine, import::Import},
@@ -58,8 +61,8 @@ pub struct Restore {
     #[arg(long)]
     data_dir: Option<PathBuf>,
     /// Directory for the log, if not in the data directory.
-    #[arg(long)]
-    wal_dir: Option<PathBuf>,
+    #[arg(long, value_parser = optional_path(), value_hint = ValueHint::AnyPath)]
+    wal_dir: Option<OsString>,
     /// The member's name.
     #[arg(long, default_value = "default")]
     name: String,
@@ -89,6 +92,11 @@ pub struct Restore {
     /// Has no effect.
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
+}
+
+/// Returns a parser that accepts an empty path, which scripts pass for a variable that is not set.
+fn optional_path() -> impl TypedValueParser<Value = OsString> {
+    OsStringValueParser::new().try_map(|path: OsString| reject_url(&path).map(|()| path))
 }
 
 fn revisions(text: &str) -> Result<u64, String> {
@@ -157,7 +165,8 @@ impl Restore {
                 ));
             }
         }
-        let target = RestoreTarget::prepare(&data_dir, self.wal_dir.as_deref()).map_err(text)?;
+        let wal_dir = self.wal_dir.as_deref().filter(|dir| !dir.is_empty());
+        let target = RestoreTarget::prepare(&data_dir, wal_dir.map(Path::new)).map_err(text)?;
         let peer =
             (identity.members.len() > 1).then_some((identity.initial_cluster, identity.member));
         let backup = url.map(|url| self.backup.open(url, peer)).transpose();
