@@ -313,6 +313,8 @@ fn salvage_applies_the_intact_writes_of_a_damaged_segment() {
         let salvage = utl(dir, &format!("salvage {revision}.db --data-dir m"));
         salvage.assert_success(&format!("it holds revision {revision}"));
         salvage.assert_success("the last writes may be missing");
+        salvage.assert_success("restore with --bump-revision");
+        salvage.assert_success("authentication is disabled in the file");
     }
 }
 

@@ -103,18 +103,25 @@ impl Salvage {
                 newest.display()
             );
         }
+        let lacks_writes = is_lost || applied.is_err();
         warn_of_damage(
             "the last writes may be missing, and their keys outdated",
             applied,
         )?;
         let view = View::new(store).map_err(text)?;
-        auth::print_state(&view, &report);
+        auth::print_state(&view, &report, lacks_writes);
         let revision = mvcc::Store::load(&view).map_err(text)?.revision();
         if revision == 1 && is_lost {
             let earlier_files = salvage_advice(&self.dirs.data_dir);
             return Err(format!(
                 "the store has no intact keys; restore a backup{earlier_files}"
             ));
+        }
+        if lacks_writes || !report.incomplete.is_empty() {
+            println!(
+                "warning: clients may have received other values and higher revisions; restore \
+                 with --bump-revision and --mark-compacted, so that they read all keys again"
+            );
         }
         if is_lost || !report.incomplete.is_empty() {
             let kept = keep_better_snapshot(&self.filename, || None);
@@ -173,7 +180,7 @@ impl Salvage {
             println!(
                 "warning: the entries of the log after index {} were applied without the lost \
                  records, so their results and revisions may differ from those that clients \
-                 received; restore with --bump-revision and --mark-compacted",
+                 received",
                 applied.index
             );
         }
@@ -289,8 +296,7 @@ fn remove_history(
         }
     }
     println!(
-        "warning: the history up to revision {} is marked as compacted; restore with \
-         --bump-revision and --mark-compacted, so that clients read all keys again",
+        "warning: the history up to revision {} is marked as compacted",
         history.revision
     );
     let mut batch = WriteBatch::default();

@@ -53,9 +53,10 @@ pub fn replace_lost_records(store: &Lmdb, report: &StoreReport) -> Result<(), Di
     store.commit(&batch).map(drop)
 }
 
-/// Prints whether authentication is enabled, if that may differ from the damaged store.
-pub fn print_state(view: &View<Lmdb>, report: &StoreReport) {
-    if is_incomplete(report)
+/// Prints whether authentication is enabled, if that may differ from the damaged store. A lost
+/// write may have enabled it.
+pub fn print_state(view: &View<Lmdb>, report: &StoreReport, lacks_writes: bool) {
+    if (lacks_writes || is_incomplete(report))
         && let Ok(auth) = AuthStore::load(view)
     {
         match auth.is_enabled() {
