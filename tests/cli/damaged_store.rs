@@ -160,6 +160,7 @@ fn salvage_saves_the_intact_records_and_names_the_others() {
     salvage.assert_success("lost: lease 7 of key \"b\"");
     salvage.assert_success("lost: key \"c\"");
     salvage.assert_success("table key lacks 3 of its records");
+    salvage.assert_success("the log has all writes");
     assert!(
         !salvage.printed.contains(": key \"a\""),
         "{}",

@@ -108,6 +108,17 @@ impl Salvage {
             "the last writes may be missing, and their keys outdated",
             applied,
         )?;
+        // Only the operator can compare the results, because no log has restored data.
+        if !report.incomplete.is_empty()
+            && let Ok(Some(log)) = self.dirs.read_log(EntryId::ZERO)
+            && !log.entries.is_empty()
+        {
+            println!(
+                "warning: the log has all writes since the cluster was founded or restored, so \
+                 also move the folders store-* out of {} and salvage to another file",
+                self.dirs.store().display()
+            );
+        }
         let view = View::new(store).map_err(text)?;
         auth::print_state(&view, &report, lacks_writes);
         let revision = mvcc::Store::load(&view).map_err(text)?.revision();
@@ -134,17 +145,8 @@ impl Salvage {
     /// the temporary store causes a `Fault::Disk`.
     fn apply_log(&self, store: &Lmdb, report: &StoreReport) -> Result<(), Fault> {
         let Some((applied, _)) = report.position else {
-            let mut reason = "the log cannot be applied without the state record".to_owned();
-            // Only the operator can compare the results, because no log has restored data.
-            let whole_log = self.dirs.read_log(EntryId::ZERO).ok().flatten();
-            if whole_log.is_some_and(|log| !log.entries.is_empty()) {
-                reason += &format!(
-                    "; it has all writes since the cluster was founded or restored, so also move \
-                     the folders store-* out of {} and salvage to another file",
-                    self.dirs.store().display()
-                );
-            }
-            return Err(Fault::State(reason));
+            let reason = "the log cannot be applied without the state record";
+            return Err(Fault::State(reason.to_owned()));
         };
         let log = self.dirs.read_own_log(Some(store), false);
         let (mut log, damage) = match log.and_then(|log| Ok(log.finish(applied)?)) {
