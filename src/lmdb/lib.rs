@@ -69,6 +69,6 @@ pub use presence::{if_present, is_directory, is_present};
 pub use read_only::{ReadOnlySnapshot, ReadOnlyStore};
 pub use snapshot::LmdbSnapshot;
 pub use verify::{
-    StoreItem, StoreReport, Verified, inspect, inspect_applied, inspect_sealed,
+    StoreItem, StoreReport, Verified, inspect, inspect_applied, inspect_previous, inspect_sealed,
     newest_of_several_stores,
 };

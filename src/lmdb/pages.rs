@@ -231,9 +231,8 @@ impl DataFile {
         }
     }
 
-    /// Returns the newest usable meta page, and whether both are intact. Transactions write them
-    /// alternately, so their ids differ by one.
-    pub fn newest_meta(&self) -> Result<(LmdbMeta, bool), WalkEnd> {
+    /// Returns the first and the second meta page, each if it is valid.
+    pub fn metas(&self) -> Result<(Option<LmdbMeta>, Option<LmdbMeta>), WalkEnd> {
         let mut buffer = PageBuffer::default();
         let mut read =
             |number: u64, offset: usize| match self.read(offset as u64, PAGE_SIZES[0], &mut buffer)
@@ -248,7 +247,13 @@ impl DataFile {
                 second = read(1, page_bytes)?.filter(|meta| meta.page_bytes == page_bytes);
             }
         }
-        match (first, second) {
+        Ok((first, second))
+    }
+
+    /// Returns the newest usable meta page, and whether both are intact. Transactions write them
+    /// alternately, so their ids differ by one.
+    pub fn newest_meta(&self) -> Result<(LmdbMeta, bool), WalkEnd> {
+        match self.metas()? {
             (Some(first), Some(second)) if first.page_bytes == second.page_bytes => {
                 let newest = std::cmp::max_by_key(first, second, |meta| meta.transaction);
                 Ok((newest, first.transaction.abs_diff(second.transaction) == 1))

@@ -83,6 +83,8 @@ pub struct StoreReport {
 }
 
 type ItemVisitor<'v> = &'v mut dyn FnMut(StoreItem<'_>) -> Result<(), WalkEnd>;
+/// Selects the commit of a file that an inspection reads.
+type CommitOpener = fn(DataFile, ItemVisitor<'_>) -> Result<PageSet, WalkEnd>;
 
 /// Checks the store in the directory of a stopped member, and passes all its records and all damage
 /// to `visit`. Records may come in any order, and repeatedly. Changes no file, and does not use
@@ -90,14 +92,25 @@ type ItemVisitor<'v> = &'v mut dyn FnMut(StoreItem<'_>) -> Result<(), WalkEnd>;
 ///
 /// Returns `Corrupt` only if nothing can be read.
 pub fn inspect(dir: &Path, visit: &mut dyn FnMut(StoreItem<'_>)) -> Result<StoreReport, DiskError> {
-    inspect_store(&live_store(dir)?, CheckDepth::Records, visit)
+    inspect_store(&live_store(dir)?, open_pages, CheckDepth::Records, visit)
+}
+
+/// Runs [`inspect`] on the commit before the last one. The last one has overwritten none of its
+/// pages.
+#[doc(hidden)]
+pub fn inspect_previous(
+    dir: &Path,
+    visit: &mut dyn FnMut(StoreItem<'_>),
+) -> Result<StoreReport, DiskError> {
+    inspect_store(&live_store(dir)?, open_previous, CheckDepth::Records, visit)
 }
 
 /// Returns the last applied entry of a store that may be damaged, if that is readable. Reads no
 /// other record, and does not use LMDB.
 #[doc(hidden)]
 pub fn inspect_applied(dir: &Path) -> Option<EntryId> {
-    let report = inspect_store(&live_store(dir).ok()?, CheckDepth::Outline, &mut |_| {}).ok()?;
+    let store = live_store(dir).ok()?;
+    let report = inspect_store(&store, open_pages, CheckDepth::Outline, &mut |_| {}).ok()?;
     // Without a checksum, damage could produce an entry that no member ever reaches.
     let is_credible = report.format == Some(DataFormat::Checksummed);
     Some(report.position.filter(|_| is_credible)?.0)
@@ -129,11 +142,12 @@ pub fn inspect_sealed(
     let layout = DirectoryLayout::open(dir)?;
     let absent = || DiskError::new(DiskErrorKind::Missing, "no sealed snapshot".to_owned());
     let id = layout.scan()?.sealed.ok_or_else(absent)?;
-    inspect_store(&layout.sealed(id), CheckDepth::Records, visit)
+    inspect_store(&layout.sealed(id), open_pages, CheckDepth::Records, visit)
 }
 
 fn inspect_store(
     dir: &Path,
+    open: CommitOpener,
     depth: CheckDepth,
     visit: &mut dyn FnMut(StoreItem<'_>),
 ) -> Result<StoreReport, DiskError> {
@@ -145,7 +159,7 @@ fn inspect_store(
         Ok(())
     };
     let run = || {
-        let pages = open_pages(file, &mut visit)?;
+        let pages = open(file, &mut visit)?;
         let mut check = StoreCheck::new(&pages, &mut visit);
         check.check_trees(depth)?;
         if depth == CheckDepth::Records
@@ -263,6 +277,14 @@ fn open_pages(file: DataFile, visit: ItemVisitor<'_>) -> Result<PageSet, WalkEnd
             "a meta page is invalid, or the file is truncated",
         ))?;
     }
+    Ok(PageSet::new(file, meta))
+}
+
+fn open_previous(file: DataFile, _: ItemVisitor<'_>) -> Result<PageSet, WalkEnd> {
+    let (Some(first), Some(second)) = file.metas()? else {
+        return Err(WalkEnd::Damaged("a meta page is invalid".to_owned()));
+    };
+    let meta = std::cmp::min_by_key(first, second, |meta| meta.transaction);
     Ok(PageSet::new(file, meta))
 }
 

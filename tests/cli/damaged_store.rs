@@ -8,7 +8,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fated_core::{apply::StateMachine, kernel::Instant, node::boot::recover};
+use fated_core::{
+    apply::StateMachine,
+    backend::{Backend, Bucket, WriteBatch},
+    kernel::Instant,
+    node::boot::recover,
+};
 use fated_lmdb::Lmdb;
 use fated_server::host::wal::WalDir;
 
@@ -29,19 +34,21 @@ fn stop(mut server: Server) {
     assert!(server.terminate(WAIT_TIMEOUT).success());
 }
 
-/// Stops a member, and applies the rest of its log to its store.
+/// Stops a member, and applies the rest of its log to its store. Both meta pages then lead to the
+/// same records.
 fn stop_and_commit(dir: &Path, server: Server) {
     stop(server);
     let store = Lmdb::open(&dir.join("m/member")).unwrap();
     let wal = WalDir::open_for_reading(&dir.join("m/member/wal")).unwrap();
     let log = recover(&mut wal.files(), &store).unwrap().unwrap();
-    let mut machine = StateMachine::load(store, 1).unwrap();
+    let mut machine = StateMachine::load(store.clone(), 1).unwrap();
     for entry in &log.entries {
         if entry.id.index > machine.applied().index {
             machine.apply(entry, Instant::ZERO).unwrap();
         }
     }
     machine.commit_now().unwrap();
+    store.repeat_commit().unwrap();
 }
 
 /// Returns the content of all files below a directory.
@@ -219,6 +226,29 @@ fn salvage_replaces_the_records_that_the_log_and_a_restore_need() {
     ] {
         salvage.assert_success(line);
     }
+}
+
+/// Goal: damage that only the last commit has costs nothing, and the previous commit is not used
+/// without the log. Method: the last commit writes one record, which is then damaged.
+#[test]
+fn salvage_rebuilds_the_last_commit_from_the_previous_one() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("key", "value").unwrap();
+    stop_and_commit(dir, server);
+    let mut batch = WriteBatch::default();
+    batch.put(Bucket::Meta, "name".into(), "only in the last".into());
+    let store = Lmdb::open(&dir.join("m/member")).unwrap();
+    store.commit(&batch).unwrap();
+    drop(store);
+    change_text(dir, "only in the last");
+    let salvage = utl(dir, "salvage s.db --data-dir m");
+    salvage.assert_success("rebuilt from the previous one");
+    salvage.assert_success("it holds revision 2");
+    assert!(!salvage.printed.contains("warning"), "{}", salvage.printed);
+    utl(dir, "salvage t.db --data-dir m --wal-dir typo").assert_success("table meta lacks 1");
 }
 
 /// Goal: the operator does not give up the writes of a complete log because the store is unusable.

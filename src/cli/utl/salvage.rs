@@ -19,7 +19,7 @@ use bytes::Bytes;
 use clap::Args;
 use fated_core::{
     backend::{Backend, Bucket, View, WriteBatch},
-    kernel::{DiskError, DiskErrorKind, EntryId, Fault},
+    kernel::{DiskError, DiskErrorKind, EntryId, Fault, SnapshotId},
     mvcc,
 };
 use fated_lmdb::{DataFormat, Lmdb, StoreItem, StoreReport};
@@ -74,10 +74,7 @@ impl Salvage {
         partial_path(&self.filename)?;
         let _lock = offline::lock_member(&self.dirs, lock_timeout)?;
         let (_scratch, store) = temporary_store(export::directory_of(&self.filename))?;
-        let (report, damage) = copy_records(&self.dirs, &store).map_err(text)?;
-        for line in damage.lines() {
-            println!("damaged: {line}");
-        }
+        let (report, damage) = copy_best_commit(&self.dirs, &store).map_err(text)?;
         let is_incomplete = |bucket| report.incomplete.iter().any(|(lost, _)| *lost == bucket);
         if is_incomplete(Bucket::Key) || is_incomplete(Bucket::Meta) {
             let mut history = IntactHistory::read(&store).map_err(text)?;
@@ -238,11 +235,43 @@ fn inspect_current(
     })
 }
 
-/// Copies the intact records of the store of a member, with its position in the log.
-fn copy_records(dirs: &MemberDirs, store: &Lmdb) -> Result<(StoreReport, StoreDamage), DiskError> {
+/// Copies the last commit of the store of a member, and prints its damage. Replaces it by the
+/// previous commit if only that one is complete and the log has the entries between the two.
+fn copy_best_commit(
+    dirs: &MemberDirs,
+    store: &Lmdb,
+) -> Result<(StoreReport, StoreDamage), DiskError> {
+    let (last, damage) = copy_records(store, |visit| inspect_current(dirs, visit))?;
+    for line in damage.lines() {
+        println!("damaged: {line}");
+    }
+    let is_in_log = |(applied, _): (EntryId, u64)| matches!(dirs.read_log(applied), Ok(Some(_)));
+    let dir = dirs.store();
+    let prefers_previous = !last.incomplete.is_empty()
+        && last.position.is_none_or(is_in_log)
+        && fated_lmdb::inspect_previous(&dir, &mut |_| {})
+            .is_ok_and(|it| it.incomplete.is_empty() && it.position.is_some_and(is_in_log));
+    if !prefers_previous {
+        return Ok((last, damage));
+    }
+    println!("the last commit of the store is rebuilt from the previous one and the log");
+    // An empty snapshot also resets the position, which a commit cannot decrease.
+    let id = SnapshotId::new(1);
+    store.stage_open(id)?;
+    store.stage_seal(id)?;
+    store.stage_install(id)?;
+    store.remove_replaced()?;
+    copy_records(store, |visit| fated_lmdb::inspect_previous(&dir, visit))
+}
+
+/// Copies the intact records that `inspect` finds, with their position in the log.
+fn copy_records(
+    store: &Lmdb,
+    inspect: impl FnOnce(&mut dyn FnMut(StoreItem<'_>)) -> Result<StoreReport, DiskError>,
+) -> Result<(StoreReport, StoreDamage), DiskError> {
     let (mut damage, mut batch, mut written) =
         (StoreDamage::default(), WriteBatch::default(), Ok(()));
-    let mut report = inspect_current(dirs, &mut |item| {
+    let mut report = inspect(&mut |item: StoreItem<'_>| {
         damage.add(item);
         if let (StoreItem::Record(bucket, key @ [_, ..], value), Ok(())) = (item, &written) {
             batch.put(
