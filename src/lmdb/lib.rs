@@ -43,6 +43,7 @@ mod layout;
 mod longkey;
 mod lookup;
 mod map_size;
+mod meta_search;
 mod open;
 mod os_error;
 mod pages;

@@ -52,7 +52,7 @@ const TREE_BYTES: usize = 48;
 const META_TREES: usize = HEADER_BYTES + 24;
 const NODE_BYTES: usize = 8;
 /// Possible sizes of a page. The first is also the alignment of reads without the page cache.
-const PAGE_SIZES: [usize; 4] = [4096, 8192, 16384, 32768];
+pub const PAGE_SIZES: [usize; 4] = [4096, 8192, 16384, 32768];
 /// Size of a read with read-ahead. Equals the largest single operation of many network disks.
 const READ_AHEAD_BYTES: u64 = 256 * 1024;
 

@@ -24,6 +24,7 @@ use super::{
     environment::{Environment, TxnError, damage_error},
     layout::{DATA_FILE, DirectoryLayout},
     longkey,
+    meta_search::derive_meta,
     pages::{self, DataFile, FLAG_LEAF, META_PAGES, PageBuffer, Tree, WalkEnd},
     snapshot::LmdbSnapshot,
     state::{INTERNAL_NAME, STATE_KEY, StateError, StateRecord},
@@ -92,7 +93,12 @@ type CommitOpener = fn(DataFile, ItemVisitor<'_>) -> Result<PageSet, WalkEnd>;
 ///
 /// Returns `Corrupt` only if nothing can be read.
 pub fn inspect(dir: &Path, visit: &mut dyn FnMut(StoreItem<'_>)) -> Result<StoreReport, DiskError> {
-    inspect_store(&live_store(dir)?, open_pages, CheckDepth::Records, visit)
+    inspect_store(
+        &live_store(dir)?,
+        open_or_derive,
+        CheckDepth::Records,
+        visit,
+    )
 }
 
 /// Runs [`inspect`] on the commit before the last one. The last one has overwritten none of its
@@ -142,7 +148,12 @@ pub fn inspect_sealed(
     let layout = DirectoryLayout::open(dir)?;
     let absent = || DiskError::new(DiskErrorKind::Missing, "no sealed snapshot".to_owned());
     let id = layout.scan()?.sealed.ok_or_else(absent)?;
-    inspect_store(&layout.sealed(id), open_pages, CheckDepth::Records, visit)
+    inspect_store(
+        &layout.sealed(id),
+        open_or_derive,
+        CheckDepth::Records,
+        visit,
+    )
 }
 
 fn inspect_store(
@@ -277,6 +288,18 @@ fn open_pages(file: DataFile, visit: ItemVisitor<'_>) -> Result<PageSet, WalkEnd
             "a meta page is invalid, or the file is truncated",
         ))?;
     }
+    Ok(PageSet::new(file, meta))
+}
+
+/// Like [`open_pages`], but searches the whole file if it has no meta page.
+fn open_or_derive(file: DataFile, visit: ItemVisitor<'_>) -> Result<PageSet, WalkEnd> {
+    let Err(WalkEnd::Damaged(text)) = file.newest_meta() else {
+        return open_pages(file, visit);
+    };
+    let Some(meta) = derive_meta(&file)? else {
+        return Err(WalkEnd::Damaged(text));
+    };
+    visit(StoreItem::Damage(&text))?;
     Ok(PageSet::new(file, meta))
 }
 
