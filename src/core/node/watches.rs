@@ -91,8 +91,8 @@ pub struct Watches {
 /// Input that waits for a paused delivery or for a worker.
 #[derive(Debug)]
 enum OrderedInput {
-    /// Request, the result of its permission check, and the revision of the store at its arrival.
-    Request(StreamId, WatchRequest, Result<(), ApiError>, i64),
+    /// Request, and the result of its permission check.
+    Request(StreamId, WatchRequest, Result<(), ApiError>),
     Read(PreviousRead),
     /// Events, and the previous value of the only one if a worker has read it.
     Revision(i64, Vec<Event>, Option<KeyValue>),
@@ -176,11 +176,10 @@ impl Watches {
                 };
                 if self.has_held_work() {
                     self.hub.on_request_held(bytes);
-                    let arrival = store.store().revision();
-                    let input = OrderedInput::Request(stream, request, permitted, arrival);
+                    let input = OrderedInput::Request(stream, request, permitted);
                     self.held.push_back(input);
                 } else {
-                    self.hub.request(stream, request, permitted, store);
+                    self.on_request(stream, request, permitted);
                 }
             }
             WatchesInput::Credit { stream, bytes } => self.hub.credit(stream, bytes),
@@ -225,6 +224,18 @@ impl Watches {
         self.send(cx);
     }
 
+    /// Handles a request at the last delivered revision, so that no header passes a held event.
+    /// The store may be ahead, but only by writes that were not acknowledged before the request.
+    fn on_request(
+        &mut self,
+        stream: StreamId,
+        request: WatchRequest,
+        permitted: Result<(), ApiError>,
+    ) {
+        let (revision, _) = self.revisions();
+        self.hub.request_at(stream, request, permitted, revision);
+    }
+
     /// Renews the budget of the hub, once for each step.
     fn begin_step(&mut self, now: Instant) {
         if self.step_at.replace(now) != Some(now) {
@@ -251,10 +262,10 @@ impl Watches {
             && let Some(input) = self.held.pop_front()
         {
             match input {
-                OrderedInput::Request(stream, request, permitted, arrival)
+                OrderedInput::Request(stream, request, permitted)
                     if self.hub.admit_held_request() =>
                 {
-                    self.hub.request_at(stream, request, permitted, arrival);
+                    self.on_request(stream, request, permitted);
                 }
                 OrderedInput::Read(read) if read.deadline <= cx.now => {}
                 OrderedInput::Revision(revision, events, previous) if self.hub.start_watches() => {

@@ -106,3 +106,43 @@ fn a_stream_with_many_watches_closes_during_a_delivery() {
     assert_eq!(summary(&world), [(2, 1), (3, 1)]);
     assert!(format!("{:?}", node(&world).watches).len() < 10_000);
 }
+
+/// Goal: the headers of a stream never decrease. Method: a large deletion pauses the applier, so
+/// that the step of a request first applies two puts.
+#[test]
+fn a_request_precedes_the_revisions_of_its_step() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    for number in 0..1500 {
+        world.send(0, Request::Put(put(&format!("x{number}"), "v")));
+    }
+    world.run_for(SECOND);
+    watch(&mut world, READER, 0, 0);
+    let start_revision = node(&world).machine().store().revision() + 2;
+    let delete = Request::DeleteRange(rpc::DeleteRangeRequest {
+        key: "x".into(),
+        range_end: "y".into(),
+        prev_kv: false,
+    });
+    let write = Request::Put(put("k", "v"));
+    let requests = [delete, write.clone(), write];
+    let calls = (1 << 40..).zip(requests).map(|(id, request)| Event::Call {
+        call: CallId::new(id),
+        credentials: Credentials::default(),
+        request,
+    });
+    world.step(0, calls.collect());
+    world.run_until("a pause", |it| node(it).applier.is_paused());
+    let create = RequestUnion::CreateRequest(rpc::WatchCreateRequest {
+        key: "k".into(),
+        start_revision,
+        ..Default::default()
+    });
+    for _ in 0..10 {
+        world.now += SECOND / 1000;
+        world.step(0, vec![request(READER, create.clone())]);
+    }
+    let summary = summary(&world);
+    assert!(summary.contains(&(start_revision, 1)));
+    assert!(summary.is_sorted_by_key(|(revision, _)| *revision));
+}
