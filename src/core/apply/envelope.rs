@@ -12,7 +12,7 @@
 
 use bytes::{BufMut, Bytes};
 use fated_proto::{
-    etcdserverpb::TxnRequest,
+    etcdserverpb::{CompactionRequest, TxnRequest},
     fated::command::{Command, command::Body},
 };
 use prost::{
@@ -26,9 +26,10 @@ use crate::{
 };
 
 const PREFIX: [u8; 2] = [0, 4];
-/// Field numbers of `Command.put` and `Command.txn`.
+/// Field numbers of `Command.put`, `Command.txn` and `Command.compact`.
 const PUT_TAG: u32 = 10;
 const TXN_TAG: u32 = 12;
+const COMPACT_TAG: u32 = 13;
 /// Size of the envelope in bytes.
 pub(crate) const ENVELOPE_BYTES: usize = PREFIX.len() + size_of::<u64>();
 /// Size of a command in bytes above which its entry gets a separate allocation.
@@ -94,6 +95,16 @@ pub(crate) fn first_key(data: &[u8]) -> Option<&[u8]> {
             (PUT_TAG, put) => return first(put, 1),
             (TXN_TAG, txn) => return first(first(txn, 1)?, 3),
             _ => {}
+        }
+    }
+}
+
+/// Returns the revision of a compaction, without decoding other commands.
+pub(crate) fn compact_revision(data: &[u8]) -> Option<i64> {
+    let mut rest = data.get(usize::from(data.starts_with(&PREFIX)) * ENVELOPE_BYTES..)?;
+    loop {
+        if let (COMPACT_TAG, request) = next_message(&mut rest)? {
+            return Some(CompactionRequest::decode(request).ok()?.revision);
         }
     }
 }

@@ -72,7 +72,7 @@ impl<B: Backend> Node<B> {
             self.snapshots.on_deadline(cx);
         }
         if due(self.applier.deadline(), cx.now) {
-            self.applier.wait_for_watches(self.watches.is_paused());
+            self.report_watches_to_applier();
             self.applier.on_deadline(cx);
         }
         self.continue_watches(cx);

@@ -332,7 +332,7 @@ impl<B: Backend> Node<B> {
             Mail::Frontend(input) => self.deliver_to_frontend(input, cx),
             // Raft must not replace its configuration before the entries that it has released.
             Mail::Consensus(ConsensusInput::Restore { .. }) if self.applier.is_paused() => {
-                self.applier.wait_for_watches(false);
+                self.applier.wait_for_watches(false, i64::MAX);
                 while self.applier.is_paused() {
                     self.applier.resume(cx);
                 }
@@ -363,7 +363,7 @@ impl<B: Backend> Node<B> {
             Mail::Journal(input) => self.journal.on_input(input, cx),
             Mail::Applier(input) => {
                 self.applier.set_calls(self.frontend.calls());
-                self.applier.wait_for_watches(self.watches.is_paused());
+                self.report_watches_to_applier();
                 self.applier.on_input(input, cx);
                 // A paused applier reports no load, because its batch is incomplete.
                 if self.applier.is_paused() {

@@ -24,6 +24,12 @@ impl<B: Backend> Node<B> {
         self.watches.on_input(input, self.applier.machine(), cx);
     }
 
+    /// Passes the progress of the deliveries to the applier, before it applies entries.
+    pub(super) fn report_watches_to_applier(&mut self) {
+        let (is_paused, (delivered, _)) = (self.watches.is_paused(), self.watches.revisions());
+        self.applier.wait_for_watches(is_paused, delivered);
+    }
+
     /// Passes the results of the workers to the watches.
     pub(super) fn pass_records_to_watches(&mut self, cx: &mut Context<'_, Mail>) {
         while let Some(result) = self.applier.take_previous() {

@@ -49,8 +49,10 @@ pub(super) struct DeletionSlices {
     pub resume_at: Instant,
     /// Time of the first slice of the unfinished entry.
     unfinished_since: Option<Instant>,
-    /// Whether the watches have not delivered all applied revisions.
+    /// Whether a delivery of the watches is paused.
     waits_for_watches: bool,
+    /// Last revision that the watches have delivered.
+    delivered_revision: i64,
 }
 
 impl DeletionSlices {
@@ -63,6 +65,7 @@ impl DeletionSlices {
             resume_at: Instant::ZERO,
             unfinished_since: None,
             waits_for_watches: false,
+            delivered_revision: i64::MAX,
         }
     }
 
@@ -149,8 +152,18 @@ impl<B: Backend> Applier<B> {
     }
 
     /// Sets whether entries wait, so that their events do not collect before the watches.
-    pub(in crate::node) fn wait_for_watches(&mut self, waits: bool) {
+    pub(in crate::node) fn wait_for_watches(&mut self, waits: bool, delivered_revision: i64) {
         self.slices.waits_for_watches = waits;
+        self.slices.delivered_revision = delivered_revision;
+    }
+
+    /// Returns true if the entry may be applied in this step. A compaction waits for the delivery
+    /// of the events up to its revision, because it removes their previous values.
+    fn may_apply(&self, entry: &Entry, now: Instant) -> bool {
+        let delivered = self.slices.delivered_revision;
+        let removes_previous = delivered < self.machine.store().revision()
+            && envelope::compact_revision(&entry.data) > Some(delivered);
+        !removes_previous && !self.slices.is_used_up(now)
     }
 
     /// Returns true if further entries have to wait for an installation or a deletion.
@@ -213,7 +226,7 @@ impl<B: Backend> Applier<B> {
             request: self.first_request,
         }));
         let mut entries = VecDeque::from(entries);
-        while let Some(entry) = entries.front().filter(|_| !self.slices.is_used_up(cx.now)) {
+        while let Some(entry) = entries.front().filter(|it| self.may_apply(it, cx.now)) {
             if hashes.len().is_multiple_of(PRELOAD_ENTRIES) && entries.len() > 2 {
                 self.preload_keys(&entries);
             }

@@ -2,11 +2,10 @@
 //!
 //! With several API threads, the core limits the rate, and these values are its largest cost under
 //! Kubernetes. So new revisions wait among the held inputs while a worker reads them. The applier
-//! continues meanwhile.
+//! continues meanwhile, up to a compaction that would remove these values.
 //!
 //! Invariants: a read stands directly before its revisions. It only saves work: the step reads each
-//! value that the worker has not provided in time, and so also finds any damage itself. As in
-//! etcd, an event has no previous value if a compaction removes that before it is read.
+//! value that the worker has not provided in time, and so also finds any damage itself.
 
 use std::time::Duration;
 

@@ -354,6 +354,27 @@ fn a_divided_revision_ends_the_wait() {
     assert_eq!(node.watch_counters().fell_behind, 0);
 }
 
+/// Goal: a compaction keeps the previous values of events that wait for a worker, and of an event
+/// that is applied in its own step.
+#[test]
+fn a_compaction_waits_for_the_events_before_it() {
+    let (mut world, from) = with_new_events(watch(STREAM, 0));
+    world.compact_all(0, false);
+    let (revision, physical) = (from + KEYS as i64, false);
+    let compact = Request::Compact(rpc::CompactionRequest { revision, physical });
+    let requests = [Request::Put(put("k00", "later")), compact];
+    let calls = (1 << 40..).zip(requests).map(|(id, request)| Event::Call {
+        call: CallId::new(id),
+        credentials: Credentials::default(),
+        request,
+    });
+    world.step(0, calls.collect());
+    world.run_for(SECOND);
+    assert_eq!(world.state_machine(0).compact_revision(), revision);
+    let events = responses(&world).flat_map(|it| &it.events);
+    assert_eq!(events.filter(|it| it.prev_kv.is_some()).count(), KEYS + 1);
+}
+
 /// Goal: an orderly stop sends the events of acknowledged writes before it ends the streams.
 #[test]
 fn a_stop_ends_the_wait() {
