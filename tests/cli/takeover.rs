@@ -149,6 +149,26 @@ fn a_single_member_is_taken_over() {
     ctl(&dir, &member, "get later").assert_success("later");
 }
 
+/// Goal: the log can be moved after a takeover, as the error for a full disk advises.
+#[test]
+fn a_moved_log_is_found_after_a_takeover() {
+    let mut member = Server::single(&[]);
+    put(&member, "earlier");
+    member.kill();
+    convert(&mut member, "etcd");
+    set_variables(&mut member, &[FROM_ETCD]);
+    member.start();
+    let revision = put(&member, "taken-over");
+    member.kill();
+    let dir = member.plan().data_dir.clone();
+    let log = dir.with_extension("log");
+    fs::rename(dir.join("fated/member/wal"), &log).unwrap();
+    let flag = format!("--wal-dir={}", log.display());
+    member.plan_mut().flags.push(flag);
+    member.start();
+    assert_eq!(put(&member, "moved"), revision + 1);
+}
+
 /// Goal: etcd receives no name that is longer than a key of its store. Backups are still written.
 #[test]
 fn a_name_that_etcd_cannot_store_is_rejected() {

@@ -30,7 +30,7 @@ use self::{
     pending::TakeoverPage,
     record::{ClusterOrigin, TakeoverRecord},
 };
-use super::data_dir::{etcd_default_data_dir, find_etcd_data, has_member};
+use super::data_dir::{etcd_default_data_dir, find_etcd_data, has_member, has_segments};
 use crate::{
     config::ServerConfig,
     etcd::{EtcdDirectory, EtcdLock, EtcdLog, EtcdPaths, segments},
@@ -69,6 +69,8 @@ impl<'a> Takeover<'a> {
         let lock = EtcdLock::acquire(&paths)?;
         let mut own = config.clone();
         own.wal_dir = match has_own_wal_dir(config) {
+            // A pending takeover removes the directory of its log, so it always uses the folder.
+            true if finished.is_some() && has_moved_log(&config.wal_dir)? => config.wal_dir.clone(),
             true => config.wal_dir.join(TAKEOVER_FOLDER),
             false => folder.join("member/wal"),
         };
@@ -106,6 +108,11 @@ impl<'a> Takeover<'a> {
 
 fn has_own_wal_dir(config: &ServerConfig) -> bool {
     config.wal_dir != config.data_dir.join("member/wal")
+}
+
+/// Returns true if the log is directly in `--wal-dir`, as after a move away from a full disk.
+fn has_moved_log(wal_dir: &Path) -> Result<bool, Fault> {
+    Ok(!is_directory(&wal_dir.join(TAKEOVER_FOLDER))? && has_segments(wal_dir)?)
 }
 
 /// Returns the data directory that etcd uses with the same flags, and its paths.
