@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::Path,
 };
 
@@ -106,9 +106,10 @@ fn reserve_lock_file(dir: &Path) -> Result<(), DiskError> {
     }
     let reserved = platform::reserve(&file, LOCK_FILE_BYTES);
     match reserved.map_err(|error| disk_error(&path, &error)) {
-        // A store that has been open before can also be opened on a full file system.
+        // A store that has been open before can also be opened on a full file system, unless a copy
+        // has left holes in the file. An access to one may crash, which would count as damage.
         Err(error) if error.kind == DiskErrorKind::Full => match file.metadata() {
-            Ok(file_metadata) if file_metadata.len() > 0 => Ok(()),
+            Ok(found) if found.len() > 0 && found.blocks() * 512 >= found.len() => Ok(()),
             Ok(_) | Err(_) => Err(error),
         },
         // Some file systems do not support the allocation.

@@ -109,6 +109,34 @@ fn fill(path: &Path, free: u64) -> File {
     ballast
 }
 
+/// Goal: a lock file with holes, as after a sparse copy, does not turn a full disk into damage.
+#[test]
+fn a_sparse_lock_file_on_a_full_disk_is_no_damage() {
+    let test = "a_sparse_lock_file_on_a_full_disk_is_no_damage";
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let disk = home.path().join("disk");
+    fs::create_dir(&disk).unwrap();
+    let Some(mounts) = MountNamespace::disk(test, &disk, "size=4m") else {
+        return;
+    };
+    // The start would free space by removing an incomplete segment, so the log is elsewhere.
+    let flags = [format!("--wal-dir={}", home.path().join("log").display())];
+    let mut plan = MemberPlan::new("data", &disk, &flags);
+    plan.prefix = mounts.prefix();
+    let member = mounts.path(&plan.data_dir.join("member"));
+    let mut server = Server::new(plan);
+    server.start();
+    server.kill();
+    let lock = member.join("store-0000000000000001/lock.mdb");
+    let bytes = fs::metadata(&lock).unwrap().len();
+    File::create(&lock).unwrap().set_len(bytes).unwrap();
+    drop(fill(&mounts.path(&disk.join("ballast")), 0));
+    let line = last_log_line(server);
+    assert!(line.contains("lock.mdb: No space left"), "{line}");
+    assert!(!member.join("DAMAGED").exists());
+}
+
 /// Goal: the tools report a full disk, and save the writes of the log for which the store has no
 /// space.
 #[test]
