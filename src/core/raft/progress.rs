@@ -17,7 +17,7 @@ pub struct Progress {
     pub next: LogIndex,
     /// Mode in which appends are sent.
     pub state: ProgressState,
-    /// Whether the member has replied since the last quorum check.
+    /// Whether the member has replied or forwarded a proposal since the last quorum check.
     pub recent_active: bool,
     /// Highest round of read confirmation that the member has acknowledged.
     pub read_round: u64,
@@ -52,7 +52,7 @@ pub struct ProgressView {
     pub next: LogIndex,
     /// Mode in which appends are sent.
     pub state: ProgressState,
-    /// Whether the member has replied since the last quorum check.
+    /// Whether the member has replied or forwarded a proposal since the last quorum check.
     pub recent_active: bool,
     /// Whether the member is a learner.
     pub learner: bool,

@@ -156,6 +156,10 @@ impl Raft {
         if !self.forwards.accept(from, boot, sequence) {
             return;
         }
+        // On a slow link, the replies of a member wait behind its proposals.
+        if let Some(progress) = self.peer_mut(from) {
+            progress.recent_active = true;
+        }
         if self.transferee.is_some() {
             // The proposals are kept for the next leader. If they were dropped, their member would
             // get no notice of it.

@@ -44,6 +44,17 @@ fn forwarded_counts(raft: &mut Raft) -> Vec<usize> {
 }
 
 #[test]
+fn only_a_new_forward_counts_for_the_quorum_check() {
+    let mut raft = leader(3);
+    raft.ticks(ELECTION_TICKS);
+    for (sequence, role) in [(1, Role::Leader), (2, Role::Leader), (2, Role::Follower)] {
+        raft.receive(2, 2, forwarded(sequence, &[DATA_BYTES]));
+        raft.ticks(ELECTION_TICKS);
+        assert_eq!(raft.role(), role);
+    }
+}
+
+#[test]
 fn a_follower_collects_proposals_up_to_its_limit() {
     let mut raft = led_follower(limited(2 * ENTRY_BYTES));
     for _ in 0..2 {
