@@ -378,6 +378,9 @@ impl<B: Backend> Node<B> {
                     let conf = self.consensus.raft().conf_state();
                     self.peers.update_history(self.applier.machine(), conf, cx);
                 }
+                if let Some(peer) = self.peers.partial_sender(&input) {
+                    self.consensus.raft_mut().report_partial_frame(peer);
+                }
                 self.peers.has_amnesia = self.consensus.raft().amnesia().is_some();
                 self.peers.on_input(input, cx);
             }

@@ -29,7 +29,7 @@ use crate::{
     mutant,
     node::{
         NodeConfig,
-        mail::{ConsensusInput, Mail, RefillInput},
+        mail::{ConsensusInput, Mail, PeersInput, RefillInput},
     },
 };
 
@@ -267,6 +267,15 @@ impl Peers {
     /// it may receive nothing else. It would close the link and send the frame from its start.
     pub(super) fn on_partial_frame(&mut self, from: MemberId, cx: &mut Context<'_, Mail>) {
         self.send_ping(from, cx);
+    }
+
+    /// Returns the sender if the input reports a part of a frame from a peer with this history.
+    pub(in crate::node) fn partial_sender(&self, input: &PeersInput) -> Option<MemberId> {
+        let PeersInput::Frame { link, bytes } = input else {
+            return None;
+        };
+        let from = bytes.is_empty().then(|| self.remote_member(*link))??;
+        (!self.histories.foreign.contains(&from)).then_some(from)
     }
 
     /// Handles an incoming dial of a peer. Its machine may have restarted, so the outgoing link may

@@ -424,3 +424,30 @@ fn snapshot_traffic_replaces_the_heartbeats_behind_it() {
         }
     }
 }
+
+/// Goal: a frame that takes several election timeouts to arrive changes no leader, and confirms no
+/// read. Method: the links deliver only the host's reports of its parts.
+#[test]
+fn parts_of_a_long_frame_replace_the_heartbeats_behind_it() {
+    let (mut world, leader, follower) = idle_cluster(2, NodeConfig::default());
+    world.cut_off.insert(follower);
+    let read = Request::Range(rpc::RangeRequest {
+        key: "k".into(),
+        ..Default::default()
+    });
+    let call = world.send(leader, read);
+    for _ in 0..20 {
+        for at in [follower, leader] {
+            let found = world.links.keys().find(|(member, _)| *member == at);
+            let (&(_, link), bytes) = (found.expect("the members are connected"), Bytes::new());
+            world.step(at, vec![Event::Frame { link, bytes }]);
+        }
+        world.run_exactly(250 * MILLISECOND);
+    }
+    for at in [leader, follower] {
+        assert_eq!(world.running(at).raft().leader(), Some(id_of(leader)));
+    }
+    assert!(!world.replies.get(&call).is_some_and(Result::is_ok));
+    world.run_for(5000 * MILLISECOND);
+    assert_eq!(world.running(leader).raft().leader(), None);
+}

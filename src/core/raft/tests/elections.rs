@@ -411,3 +411,30 @@ fn snapshot_traffic_with_the_id_of_the_leader_does_not_delay_its_quorum_check() 
     raft.tick();
     assert_eq!(raft.role(), Role::Follower);
 }
+
+#[test]
+fn only_a_partial_frame_of_the_leader_replaces_a_heartbeat() {
+    for (from, role, replies) in [(2, Role::Follower, 4), (3, Role::PreCandidate, 0)] {
+        let mut raft = follower(1, 3);
+        raft.receive(2, 1, heartbeat(0));
+        raft.flush();
+        for _ in 0..2 * ELECTION_TICKS {
+            raft.tick();
+            raft.report_partial_frame(id(from));
+        }
+        let reply = (2, Body::HeartbeatReply { round: 0 });
+        let count = raft.sent().iter().filter(|sent| **sent == reply).count();
+        assert_eq!((raft.role(), count), (role, replies));
+    }
+}
+
+#[test]
+fn a_partial_frame_counts_for_one_quorum_check() {
+    let mut raft = leader(3);
+    raft.ticks(ELECTION_TICKS);
+    raft.report_partial_frame(id(2));
+    for role in [Role::Leader, Role::Follower] {
+        raft.ticks(ELECTION_TICKS);
+        assert_eq!(raft.role(), role);
+    }
+}
