@@ -341,7 +341,7 @@ impl Raft {
         self.send_forward(leader, entries);
     }
 
-    fn send_forward(&mut self, leader: MemberId, entries: Vec<(EntryKind, Bytes)>) {
+    pub(super) fn send_forward(&mut self, leader: MemberId, entries: Vec<(EntryKind, Bytes)>) {
         self.outbound_sequence += 1;
         let (boot, sequence) = (self.boot, self.outbound_sequence);
         self.send(

@@ -54,14 +54,14 @@ impl Raft {
     }
 
     /// Records a part of a frame, behind which heartbeats or their replies wait. It counts for the
-    /// quorum check. A follower treats a part from its leader as a heartbeat that confirms no read,
-    /// at most twice per election timeout: older leaders repeat a whole probe after each reply.
+    /// quorum check and the election timer. A follower replies with an empty forward, because a
+    /// heartbeat reply would make the leader repeat a probe that is still arriving.
     pub(crate) fn report_partial_frame(&mut self, from: MemberId) {
-        let is_due = self.election_elapsed >= self.config.election_ticks / 2;
         if let Some(progress) = self.peer_mut(from) {
             progress.recent_active = true;
-        } else if is_due && self.leader == Some(from) {
-            self.on_heartbeat(from, LogIndex::ZERO, 0);
+        } else if self.role == Role::Follower && self.leader == Some(from) {
+            self.election_elapsed = 0;
+            self.send_forward(from, Vec::new());
         }
     }
 

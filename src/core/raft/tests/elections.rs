@@ -414,7 +414,7 @@ fn snapshot_traffic_with_the_id_of_the_leader_does_not_delay_its_quorum_check() 
 
 #[test]
 fn only_a_partial_frame_of_the_leader_replaces_a_heartbeat() {
-    for (from, role, replies) in [(2, Role::Follower, 4), (3, Role::PreCandidate, 0)] {
+    for (from, role, forwards) in [(2, Role::Follower, 20), (3, Role::PreCandidate, 0)] {
         let mut raft = follower(1, 3);
         raft.receive(2, 1, heartbeat(0));
         raft.flush();
@@ -422,9 +422,10 @@ fn only_a_partial_frame_of_the_leader_replaces_a_heartbeat() {
             raft.tick();
             raft.report_partial_frame(id(from));
         }
-        let reply = (2, Body::HeartbeatReply { round: 0 });
-        let count = raft.sent().iter().filter(|sent| **sent == reply).count();
-        assert_eq!((raft.role(), count), (role, replies));
+        let sent = raft.sent();
+        let count = |name: &str| sent.iter().filter(|(_, body)| body.name() == name).count();
+        assert_eq!((raft.role(), count("propose")), (role, forwards));
+        assert_eq!(count("heartbeat-reply"), 0, "a reply repeats the probe");
     }
 }
 
