@@ -469,7 +469,7 @@ impl Raft {
         };
         let result = quorum::vote(&self.conf, active);
         for (&id, progress) in &mut self.progress {
-            progress.recent_active = id == own;
+            progress.on_quorum_check(id == own);
         }
         result == VoteResult::Won
     }

@@ -109,6 +109,7 @@ impl Raft {
                 self.failover = None;
             }
         }
+        self.partial_ticks = 0;
         true
     }
 

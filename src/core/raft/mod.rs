@@ -79,6 +79,9 @@ pub struct Raft {
     led: Option<Term>,
 
     election_elapsed: u32,
+    /// Ticks that parts of a frame have removed from `election_elapsed` since the last complete
+    /// message of the leader.
+    partial_ticks: u32,
     heartbeat_elapsed: u32,
     election_timeout: u32,
     /// Whether the owner currently cannot write the log.
@@ -153,6 +156,7 @@ impl Raft {
             amnesia: None,
             led: None,
             election_elapsed: 0,
+            partial_ticks: 0,
             heartbeat_elapsed: 0,
             election_timeout: 0,
             stalled: false,

@@ -7,6 +7,10 @@ use crate::kernel::LogIndex;
 
 use super::inflights::Inflights;
 
+/// Number of election timeouts for which forwards and parts of a frame replace heartbeats and their
+/// replies. A call times out soon after, and the other members may have faster links to each other.
+pub(super) const DELAYED_TIMEOUTS_MAX: u32 = 5;
+
 /// Replication state of one member. The leader also keeps one for itself, whose `matched` is its
 /// last durable index.
 #[derive(Clone, Debug)]
@@ -19,6 +23,8 @@ pub struct Progress {
     pub state: ProgressState,
     /// Whether the member has replied or forwarded a proposal since the last quorum check.
     pub recent_active: bool,
+    /// Number of quorum checks since the last reply.
+    checks_since_reply: u32,
     /// Highest round of read confirmation that the member has acknowledged.
     pub read_round: u64,
     /// In `Probe`: whether an append is unacknowledged. In `Replicate`: whether the window is full.
@@ -73,6 +79,7 @@ impl Progress {
             next,
             state: ProgressState::Probe,
             recent_active: false,
+            checks_since_reply: 0,
             read_round: 0,
             paused: false,
             ping: false,
@@ -136,6 +143,22 @@ impl Progress {
             }
             ProgressState::Snapshot => unreachable!("an append was sent in state Snapshot"),
         }
+    }
+
+    /// Records any reply for the quorum check.
+    pub fn on_reply(&mut self) {
+        (self.recent_active, self.checks_since_reply) = (true, 0);
+    }
+
+    /// Records a forward or a part of a frame, behind which replies may wait.
+    pub fn on_traffic(&mut self) {
+        self.recent_active |= self.checks_since_reply <= DELAYED_TIMEOUTS_MAX;
+    }
+
+    /// Starts the period of the next quorum check. The leader itself is always active.
+    pub fn on_quorum_check(&mut self, is_leader: bool) {
+        self.recent_active = is_leader;
+        self.checks_since_reply = self.checks_since_reply.saturating_add(1);
     }
 
     /// Records a sent timer heartbeat.

@@ -158,7 +158,7 @@ impl Raft {
         }
         // On a slow link, the replies of a member wait behind its proposals.
         if let Some(progress) = self.peer_mut(from) {
-            progress.recent_active = true;
+            progress.on_traffic();
         }
         if self.transferee.is_some() {
             // The proposals are kept for the next leader. If they were dropped, their member would

@@ -10,7 +10,7 @@ use crate::kernel::{EntryId, LogIndex, MemberId, Term};
 use super::{
     Body, ProgressState, Raft, ReadState, Role,
     log::entry_bytes,
-    progress::Progress,
+    progress::{DELAYED_TIMEOUTS_MAX, Progress},
     quorum,
     read_index::{ReadIndexRequest, ReadRound},
 };
@@ -47,9 +47,9 @@ impl Raft {
             return;
         }
         if let Some(progress) = self.peer_mut(from) {
-            progress.recent_active = true;
+            progress.on_reply();
         } else if self.role == Role::Follower && self.leader == Some(from) {
-            self.election_elapsed = 0;
+            (self.partial_ticks, self.election_elapsed) = (0, 0);
         }
     }
 
@@ -58,10 +58,13 @@ impl Raft {
     /// heartbeat reply would make the leader repeat a probe that is still arriving.
     pub(crate) fn report_partial_frame(&mut self, from: MemberId) {
         if let Some(progress) = self.peer_mut(from) {
-            progress.recent_active = true;
+            progress.on_traffic();
         } else if self.role == Role::Follower && self.leader == Some(from) {
-            self.election_elapsed = 0;
-            self.send_forward(from, Vec::new());
+            let ticks = self.partial_ticks + self.election_elapsed;
+            if ticks <= DELAYED_TIMEOUTS_MAX * self.config.election_ticks {
+                (self.partial_ticks, self.election_elapsed) = (ticks, 0);
+                self.send_forward(from, Vec::new());
+            }
         }
     }
 
@@ -72,7 +75,7 @@ impl Raft {
         let Some(progress) = self.peer_mut(from) else {
             return;
         };
-        progress.recent_active = true;
+        progress.on_reply();
         // Entries below `first` are committed and equal on all members. Above it, the terms must
         // match.
         let matches_log = matched.index < first || term == Some(matched.term);
@@ -104,7 +107,7 @@ impl Raft {
         let Some(progress) = self.peer_mut(from) else {
             return;
         };
-        progress.recent_active = true;
+        progress.on_reply();
         if !progress.decrease_next(rejected, agreed.index.min(hint.index)) {
             return;
         }
@@ -127,7 +130,7 @@ impl Raft {
         let Some(progress) = self.peer_mut(from) else {
             return;
         };
-        progress.recent_active = true;
+        progress.on_reply();
         let needs_append = progress.on_heartbeat_reply(last);
         // Ignores a round number that this leader has not used yet.
         if round <= newest && round > progress.read_round {

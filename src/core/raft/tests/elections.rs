@@ -430,6 +430,23 @@ fn only_a_partial_frame_of_the_leader_replaces_a_heartbeat() {
 }
 
 #[test]
+fn partial_frames_replace_heartbeats_for_a_limited_time() {
+    let mut raft = follower(1, 3);
+    for (timeouts, role) in [
+        (5, Role::Follower),
+        (5, Role::Follower),
+        (7, Role::PreCandidate),
+    ] {
+        raft.receive(2, 1, heartbeat(0));
+        for _ in 0..timeouts * ELECTION_TICKS {
+            raft.tick();
+            raft.report_partial_frame(id(2));
+        }
+        assert_eq!(raft.role(), role);
+    }
+}
+
+#[test]
 fn a_partial_frame_counts_for_one_quorum_check() {
     let mut raft = leader(3);
     raft.ticks(ELECTION_TICKS);

@@ -55,6 +55,20 @@ fn only_a_new_forward_counts_for_the_quorum_check() {
 }
 
 #[test]
+fn forwards_and_partial_frames_replace_replies_for_a_limited_time() {
+    let mut raft = leader(3);
+    for (sequences, role) in [(1..7, Role::Leader), (7..14, Role::Follower)] {
+        raft.receive(2, 2, Body::HeartbeatReply { round: 0 });
+        for sequence in sequences {
+            raft.report_partial_frame(id(2));
+            raft.receive(2, 2, forwarded(sequence, &[]));
+            raft.ticks(ELECTION_TICKS);
+        }
+        assert_eq!(raft.role(), role);
+    }
+}
+
+#[test]
 fn a_follower_collects_proposals_up_to_its_limit() {
     let mut raft = led_follower(limited(2 * ENTRY_BYTES));
     for _ in 0..2 {
