@@ -26,8 +26,11 @@ impl<B: Backend> Node<B> {
 
     /// Passes the progress of the deliveries to the applier, before it applies entries.
     pub(super) fn report_watches_to_applier(&mut self) {
-        let (is_paused, (delivered, _)) = (self.watches.is_paused(), self.watches.revisions());
-        self.applier.wait_for_watches(is_paused, delivered);
+        let (is_paused, limit) = (
+            self.watches.is_paused(),
+            self.watches.compact_revision_max(),
+        );
+        self.applier.wait_for_watches(is_paused, limit);
     }
 
     /// Passes the results of the workers to the watches.

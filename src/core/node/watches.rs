@@ -314,6 +314,15 @@ impl Watches {
         self.hub.revisions()
     }
 
+    /// Returns the highest revision to which a compaction removes no previous value that a watch
+    /// may need.
+    pub(super) fn compact_revision_max(&self) -> i64 {
+        match self.hub.may_need_previous() || self.has_held_work() {
+            true => self.revisions().0,
+            false => i64::MAX,
+        }
+    }
+
     fn on_role(&mut self, role: RoleChange, now: Instant) {
         self.term = role.term;
         self.has_leader = role.leader.is_some();

@@ -83,6 +83,13 @@ impl SyncedWatches {
         })
     }
 
+    /// Returns true if a watch may receive any event with its previous value.
+    pub fn may_need_previous(&self) -> bool {
+        let is_used = |group: &WatcherGroup| !group.keys.is_empty() || !group.ranges.is_empty();
+        let mut groups = self.groups.iter();
+        !self.future.is_empty() || groups.any(|((_, prev_kv), group)| *prev_kv && is_used(group))
+    }
+
     /// Returns the watches that receive any of these events, in order and each once.
     pub fn matching(&self, events: &[Event]) -> Vec<WatchKey> {
         let mut watches = Vec::new();

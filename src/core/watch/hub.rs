@@ -217,6 +217,11 @@ impl Hub {
         self.synced.needs_previous(event)
     }
 
+    /// Returns true if a synced watch may receive any event with its previous value.
+    pub(crate) fn may_need_previous(&self) -> bool {
+        self.synced.may_need_previous()
+    }
+
     /// Like `on_revision`, with the previous value of the first event if the caller has read it.
     pub(crate) fn deliver(
         &mut self,

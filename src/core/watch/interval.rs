@@ -51,6 +51,11 @@ impl IntervalTree {
         visit(self.root.as_deref(), bounds, on_match);
     }
 
+    /// Returns true if the tree has no watch.
+    pub fn is_empty(&self) -> bool {
+        self.root.is_none()
+    }
+
     /// Returns true if any range contains the key. Follows one path of the tree.
     pub fn covers(&self, key: &[u8]) -> bool {
         let mut tree = self.root.as_deref();

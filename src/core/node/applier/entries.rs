@@ -51,8 +51,8 @@ pub(super) struct DeletionSlices {
     unfinished_since: Option<Instant>,
     /// Whether a delivery of the watches is paused.
     waits_for_watches: bool,
-    /// Last revision that the watches have delivered.
-    delivered_revision: i64,
+    /// Highest revision to which a compaction need not wait for the watches.
+    compact_revision_max: i64,
 }
 
 impl DeletionSlices {
@@ -65,7 +65,7 @@ impl DeletionSlices {
             resume_at: Instant::ZERO,
             unfinished_since: None,
             waits_for_watches: false,
-            delivered_revision: i64::MAX,
+            compact_revision_max: i64::MAX,
         }
     }
 
@@ -152,17 +152,22 @@ impl<B: Backend> Applier<B> {
     }
 
     /// Sets whether entries wait, so that their events do not collect before the watches.
-    pub(in crate::node) fn wait_for_watches(&mut self, waits: bool, delivered_revision: i64) {
+    pub(in crate::node) fn wait_for_watches(&mut self, waits: bool, compact_revision_max: i64) {
         self.slices.waits_for_watches = waits;
-        self.slices.delivered_revision = delivered_revision;
+        self.slices.compact_revision_max = compact_revision_max;
     }
 
     /// Returns true if the entry may be applied in this step. A compaction waits for the delivery
-    /// of the events up to its revision, because it removes their previous values.
+    /// of the events up to its revision, because it removes their previous values. One to a future
+    /// revision fails, and does not wait.
     fn may_apply(&self, entry: &Entry, now: Instant) -> bool {
-        let delivered = self.slices.delivered_revision;
-        let removes_previous = delivered < self.machine.store().revision()
-            && envelope::compact_revision(&entry.data) > Some(delivered);
+        let (limit, current) = (
+            self.slices.compact_revision_max,
+            self.machine.store().revision(),
+        );
+        let removes_previous = limit < current
+            && envelope::compact_revision(&entry.data)
+                .is_some_and(|it| limit < it && it <= current);
         !removes_previous && !self.slices.is_used_up(now)
     }
 

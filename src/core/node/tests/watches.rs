@@ -146,3 +146,24 @@ fn a_request_precedes_the_revisions_of_its_step() {
     assert!(summary.contains(&(start_revision, 1)));
     assert!(summary.is_sorted_by_key(|(revision, _)| *revision));
 }
+
+/// Goal: a compaction does not pause the applier if it fails, or if no watch needs previous values.
+#[test]
+fn only_a_compaction_that_removes_needed_values_waits() {
+    for (watches, revision, is_paused) in [(1, 2, true), (0, 2, false), (1, 3, false)] {
+        let mut world = TestCluster::new(1, NodeConfig::default());
+        world.run_until("ready", TestCluster::all_ready);
+        watch(&mut world, READER, watches, 0);
+        let physical = false;
+        let compact = Request::Compact(rpc::CompactionRequest { revision, physical });
+        let requests = [Request::Put(put("k", "v")), compact];
+        let calls = (1 << 40..).zip(requests).map(|(id, request)| Event::Call {
+            call: CallId::new(id),
+            credentials: Credentials::default(),
+            request,
+        });
+        world.step(0, calls.collect());
+        world.run_until("the put", |it| node(it).machine().store().revision() == 2);
+        assert_eq!(node(&world).applier.is_paused(), is_paused);
+    }
+}
