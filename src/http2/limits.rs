@@ -7,6 +7,10 @@ pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// Flow-control window of one connection in bytes. It limits only the data in transit, because
 /// received data is credited at once.
 pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// Received bytes after which the window of the connection is updated. During an upload, the pings
+/// of a client wait behind its data, so only these updates show that the server is running. They
+/// are 2.6 s apart at 100 kB/s.
+pub(crate) const CONNECTION_CREDIT_BYTES: u32 = 256 * 1024;
 /// Bytes of the requests of one client that the service has not read yet. Beyond it, a stream with
 /// more than `SMALL_REQUEST_BYTES` of unread data is reset with ENHANCE_YOUR_CALM, which gRPC
 /// clients report as RESOURCE_EXHAUSTED.

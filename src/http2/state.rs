@@ -21,7 +21,7 @@ use super::{
     frame::{self, ErrorCode},
     handler::HandlerStream,
     hpack::HeaderEncoder,
-    limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES_MIN},
+    limits::{CONNECTION_CREDIT_BYTES, STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES_MIN},
     memory::StreamMemory,
     outbox::SendBuffer,
     service::PreparedCall,
@@ -510,7 +510,7 @@ impl<P: CallPlan> ConnectionState<P> {
     /// Credits received bytes to the receive window of the connection.
     pub fn credit_connection_window(&mut self, bytes: usize) {
         self.pending_credit += u32::try_from(bytes).expect("credit is bounded by the window");
-        if self.pending_credit >= CONNECTION_WINDOW_BYTES / 2 {
+        if self.pending_credit >= CONNECTION_CREDIT_BYTES {
             let pending_credit = std::mem::take(&mut self.pending_credit);
             frame::put_window_update(self.out.frame_buffer(), 0, pending_credit);
             self.wake_driver();

@@ -224,7 +224,7 @@ async fn unprocessed_messages_occupy_the_window() {
     let mut updates = 0;
     for piece in long.chunks(16_000) {
         while provided < piece.len() {
-            let more = raw.receive().await;
+            let more = raw.receive_without_connection_credit().await;
             assert_eq!((more.kind, more.stream), (WINDOW_UPDATE, 1));
             provided += u32::from_be_bytes(more.payload[..].try_into().unwrap()) as usize;
             updates += 1;
@@ -242,7 +242,7 @@ async fn unprocessed_messages_occupy_the_window() {
     let mut before = 0;
     loop {
         raw.send(&frame(PING, 0, 0, b"anythin?")).await;
-        let next = raw.receive().await;
+        let next = raw.receive_without_connection_credit().await;
         if next.kind == PING {
             break;
         }

@@ -144,6 +144,16 @@ impl RawClient {
         self.next().await.expect("not the end yet")
     }
 
+    /// Returns the next frame that is not an update of the connection window.
+    pub async fn receive_without_connection_credit(&mut self) -> ReceivedFrame {
+        loop {
+            let next = self.receive().await;
+            if (next.kind, next.stream) != (WINDOW_UPDATE, 0) {
+                return next;
+            }
+        }
+    }
+
     /// Returns the next frame that is not a window update.
     async fn receive_response_frame(&mut self) -> ReceivedFrame {
         loop {

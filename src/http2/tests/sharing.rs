@@ -47,6 +47,17 @@ async fn unread_requests_block_no_other_call() {
     raw.disconnect().await;
 }
 
+/// Goal: a client that uploads 100 kB/s receives a frame within 3 s, even if no stream is credited.
+#[tokio::test]
+async fn uploads_are_acknowledged_before_pings_time_out() {
+    let mut raw = RawClient::begin(&[]).await;
+    raw.send(&[unread_call(1), unread_call(3)].concat()).await;
+    let credit = (2 * STREAM_WINDOW_BYTES_MIN).to_be_bytes();
+    let update = received_frame(WINDOW_UPDATE, 0, 0, &credit);
+    assert_eq!(raw.receive().await, update);
+    raw.disconnect().await;
+}
+
 /// Goal: when the connection window opens, a small response is sent first, and large responses
 /// alternate.
 #[tokio::test]
