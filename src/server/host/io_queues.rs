@@ -13,7 +13,7 @@ use std::{
     },
     task::Waker,
     thread,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use fated_core::kernel::{DiskError, DiskErrorKind, DiskOp, DiskOutcome, Event, IoQueue, Ticket};
@@ -27,6 +27,9 @@ use super::{
 
 /// Maximum number of read workers. The event loop copies the index entries for all of them.
 const READ_WORKERS_MAX: usize = 4;
+/// Time for which the exit of the process waits for a log write. Suffices for the largest round on
+/// a disk with 2 MB/s that also creates a segment and commits the store.
+const LAST_WRITE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Runs the operations of an I/O queue on its thread.
 pub trait IoWorker: Send {
@@ -123,8 +126,10 @@ impl IoQueues {
         })
     }
 
-    /// Lets the threads that write outlive this value.
+    /// Lets the threads that write outlive this value. Waits for the log first, because a member
+    /// whose last write is incomplete cannot lead until other members have reported their logs.
     pub(super) fn detach_writers(&mut self) {
+        self.wal.finish(LAST_WRITE_TIME_MAX);
         for queue in [
             &mut self.wal,
             &mut self.segments,
@@ -170,6 +175,16 @@ impl IoQueueHandle {
     fn submit(&self, ticket: Ticket, op: DiskOp) -> Option<Waker> {
         self.in_flight.fetch_add(1, Ordering::AcqRel);
         self.operations.send(ticket, op)
+    }
+
+    /// Closes the queue, and waits at most `limit` for the end of its thread.
+    fn finish(&self, limit: Duration) {
+        drop(self.operations.clone());
+        let start_time = Instant::now();
+        let is_running = || self.thread.0.as_ref().is_some_and(|it| !it.is_finished());
+        while is_running() && start_time.elapsed() < limit {
+            thread::sleep(Duration::from_millis(1));
+        }
     }
 }
 
@@ -360,7 +375,7 @@ mod tests {
                 reported.push(ticket);
             }
         };
-        let ended = tokio::time::timeout(std::time::Duration::from_secs(60), collect).await;
+        let ended = tokio::time::timeout(Duration::from_secs(60), collect).await;
         ended.expect("the workers run concurrently");
         drop(std::mem::ManuallyDrop::into_inner(workers));
         assert_eq!(Arc::strong_count(&barrier), 1, "a worker is still running");
@@ -426,7 +441,7 @@ mod tests {
         run(DiskOp::StageInstall {
             id: SnapshotId::new(1),
         });
-        thread::sleep(std::time::Duration::from_millis(10));
+        thread::sleep(Duration::from_millis(10));
         let start_time = Instant::now();
         run(DiskOp::Defragment { bytes_max: 1 });
         let seconds_max = start_time.elapsed().as_secs_f64();
@@ -464,7 +479,7 @@ mod tests {
 
     impl IoWorker for SlowWriter {
         fn run(&mut self, _op: DiskOp) -> Result<DiskOutcome, DiskError> {
-            thread::sleep(std::time::Duration::from_millis(200));
+            thread::sleep(Duration::from_millis(200));
             self.0.fetch_add(1, Ordering::Relaxed);
             Ok(DiskOutcome::Done)
         }
@@ -481,5 +496,32 @@ mod tests {
         drop(queue);
         assert_eq!(runs.load(Ordering::Relaxed), 1);
         assert_eq!(Arc::strong_count(&runs), 1);
+    }
+
+    /// Goal: the exit of the process interrupts no log write, and waits for no other queue. Method:
+    /// the commit blocks until the test ends.
+    #[test]
+    fn detaching_waits_only_for_the_log() {
+        let (runs, barrier) = (
+            Arc::new(AtomicU32::new(0)),
+            Arc::new(std::sync::Barrier::new(2)),
+        );
+        let workers = IoWorkers {
+            wal: Box::new(SlowWriter(Arc::clone(&runs))),
+            keep: Box::new(Panics),
+            backend: Box::new(FailsInPairs(Arc::clone(&barrier))),
+            snapshot: Box::new(Panics),
+        };
+        let (events, _done) = unbounded_channel();
+        let mut queues = IoQueues::start(workers, &events, &Metrics::default()).unwrap();
+        for queue in [&queues.wal, &queues.backend] {
+            let waker = queue.submit(Ticket::new(1), DiskOp::RemoveReplaced);
+            waker.into_iter().for_each(Waker::wake);
+        }
+        // The wait for a queue that hangs is limited.
+        queues.backend.finish(Duration::from_millis(1));
+        queues.detach_writers();
+        assert_eq!(runs.load(Ordering::Relaxed), 1);
+        barrier.wait();
     }
 }

@@ -180,8 +180,8 @@ impl TokioHost {
     }
 
     /// Ends the I/O queues, and keeps the data directory locked while they may write. An embedded
-    /// member waits for them. A process does not wait for the writing threads, because its exit
-    /// ends them and releases the lock.
+    /// member waits for them. A process waits only for the log, because its exit ends the other
+    /// threads and releases the lock.
     pub(crate) fn close(mut self, lock: lock::DirLock, is_embedded: bool) {
         if is_embedded {
             drop((self, lock));
