@@ -24,9 +24,13 @@ use crate::{
         Ticket,
     },
     mutant,
-    raft::{Amnesia, HardState, SnapshotMeta},
+    raft::{Amnesia, Entry, HardState, SnapshotMeta},
     wal::{Encoder, Format, Record},
 };
+
+/// Bytes of entries in one queued item, unless a single entry is larger. An item is never divided
+/// between rounds, and must fit into one segment.
+const ITEM_BYTES_MAX: usize = 1024 * 1024;
 
 /// The actor that owns the log on disk.
 #[derive(Debug)]
@@ -116,7 +120,7 @@ impl Journal {
     /// Handles one input.
     pub fn on_input(&mut self, input: JournalInput, cx: &mut Context<'_, Mail>) {
         match input {
-            JournalInput::Append(append) => self.queue.push_back(JournalItem::Append(append)),
+            JournalInput::Append(append) => self.queue_append(append),
             JournalInput::Snapshot {
                 meta,
                 keep_after,
@@ -148,6 +152,17 @@ impl Journal {
             self.queued_format = format;
             self.queue.push_back(JournalItem::Format(format));
         }
+    }
+
+    /// Queues an append as items of limited size. The last one has the hard state and the mail.
+    fn queue_append(&mut self, mut append: Append) {
+        while let Some(count) = split_position(&append.entries) {
+            self.queue.push_back(JournalItem::Append(Append {
+                entries: append.entries.drain(..count).collect(),
+                ..Append::default()
+            }));
+        }
+        self.queue.push_back(JournalItem::Append(append));
     }
 
     fn on_done(
@@ -361,6 +376,16 @@ impl Journal {
             "the encoder and the journal disagree about the writes in flight"
         );
     }
+}
+
+/// Returns the number of entries in the first item, or `None` if one item holds all of them.
+fn split_position(entries: &[Entry]) -> Option<usize> {
+    let mut bytes = 0;
+    let excess = entries.iter().position(|entry| {
+        bytes += entry.data.len();
+        bytes > ITEM_BYTES_MAX
+    })?;
+    (entries.len() > 1).then_some(excess.max(1))
 }
 
 #[cfg(test)]

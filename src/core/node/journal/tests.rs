@@ -214,6 +214,33 @@ fn a_round_ends_at_the_size_limit() {
     assert_eq!(fixture.released, [1]);
 }
 
+/// Goal: an append that exceeds a segment needs no larger one, and takes several rounds. Its mail
+/// waits for the last of them, and its hard state follows all entries.
+#[test]
+fn a_large_append_is_divided() {
+    let mut fixture = JournalFixture::create(limits::SEGMENT_BYTES);
+    fixture.settle();
+    let entry = |index| Entry {
+        id: entry_id(index),
+        kind: EntryKind::Normal,
+        data: vec![1; limits::REQUEST_BYTES_MAX].into(),
+    };
+    let (term, vote, commit) = (Term::new(1), None, LogIndex::new(7));
+    fixture.input(JournalInput::Append(Append {
+        entries: (1..=7).map(entry).collect(),
+        hard_state: Some(HardState { term, vote, commit }),
+        then: mark(7),
+    }));
+    assert!(fixture.flush(), "the prepared segment suffices");
+    fixture.complete();
+    assert_eq!(fixture.released, [0; 0]);
+    fixture.settle();
+    assert_eq!(fixture.released, [7]);
+    assert_eq!(fixture.recover().hard_state.commit, commit);
+    let mut sizes = fixture.segments.values().map(Vec::len);
+    assert!(sizes.all(|bytes| bytes as u64 == limits::SEGMENT_BYTES));
+}
+
 #[test]
 fn mail_without_records_needs_no_segment() {
     let mut fixture = JournalFixture::create(SEGMENT_BYTES);
