@@ -28,9 +28,9 @@ use crate::{
     wal::{Encoder, Format, Record},
 };
 
-/// Bytes of entries in one queued item, unless a single entry is larger. An item is never divided
-/// between rounds, and must fit into one segment.
-const ITEM_BYTES_MAX: usize = 1024 * 1024;
+/// Number of queued items that fill a round, unless single entries are larger. An item is never
+/// divided between rounds, and must fit into one segment.
+const ITEMS_PER_ROUND: usize = 4;
 
 /// The actor that owns the log on disk.
 #[derive(Debug)]
@@ -380,10 +380,11 @@ impl Journal {
 
 /// Returns the number of entries in the first item, or `None` if one item holds all of them.
 fn split_position(entries: &[Entry]) -> Option<usize> {
+    let bytes_max = bound!(limits::WAL_WRITE_BYTES_MAX) / ITEMS_PER_ROUND;
     let mut bytes = 0;
     let excess = entries.iter().position(|entry| {
         bytes += entry.data.len();
-        bytes > ITEM_BYTES_MAX
+        bytes > bytes_max
     })?;
     (entries.len() > 1).then_some(excess.max(1))
 }
