@@ -151,6 +151,10 @@ fn a_move_repeats_compactions_while_it_follows() {
         for _ in 0..5 {
             client.put("k", "1").unwrap();
         }
+        // The command may not have created its watch yet, which a compaction would then cancel.
+        eventually("the new cluster has the puts", || {
+            (new.client().status().ok()?.header?.revision >= revision).then_some(())
+        });
         client.compact(revision).unwrap();
         eventually("the new cluster is compacted", || {
             is_compacted(revision - 1).then_some(())
