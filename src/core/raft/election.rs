@@ -417,6 +417,7 @@ impl Raft {
             self.term = term;
             self.vote = None;
             self.term_durable = false;
+            self.partial_ticks = 0;
         }
         self.leader = None;
         self.election_elapsed = 0;

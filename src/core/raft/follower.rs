@@ -109,7 +109,6 @@ impl Raft {
                 self.failover = None;
             }
         }
-        self.partial_ticks = 0;
         true
     }
 
@@ -124,6 +123,7 @@ impl Raft {
                 self.log.truncate(entry.id.index);
             }
             self.log.push(entry);
+            self.partial_ticks = 0;
         }
     }
 

@@ -429,15 +429,19 @@ fn only_a_partial_frame_of_the_leader_replaces_a_heartbeat() {
     }
 }
 
+/// Goal: a new entry and a new term renew the time, and a heartbeat does not.
 #[test]
 fn partial_frames_replace_heartbeats_for_a_limited_time() {
     let mut raft = follower(1, 3);
-    for (timeouts, role) in [
-        (5, Role::Follower),
-        (5, Role::Follower),
-        (7, Role::PreCandidate),
+    let next = entry(1, raft.last().index.get() + 1);
+    for (term, message, timeouts, role) in [
+        (1, heartbeat(0), 5, Role::Follower),
+        (1, append(raft.last(), vec![next], 0), 5, Role::Follower),
+        (1, heartbeat(0), 2, Role::PreCandidate),
+        (2, heartbeat(0), 5, Role::Follower),
+        (3, heartbeat(0), 7, Role::PreCandidate),
     ] {
-        raft.receive(2, 1, heartbeat(0));
+        raft.receive(2, term, message);
         for _ in 0..timeouts * ELECTION_TICKS {
             raft.tick();
             raft.report_partial_frame(id(2));
