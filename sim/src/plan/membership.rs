@@ -143,6 +143,14 @@ impl MembershipPlan {
         }
         let mut wrong = entropy.fork("wrong");
         if wrong.one_in(2) {
+            // A learner rarely exists at a random time.
+            for step in steps.clone() {
+                if step.what == (MemberChange::Add { learner: true }) {
+                    let (at_ms, what) = (step.at_ms + 500, InvalidChange::TakenUrl);
+                    let what = MemberChange::Wrong { what, nth: 0 };
+                    steps.push(MemberStep { at_ms, what });
+                }
+            }
             for _ in 0..wrong.between(1, 12) {
                 let what = match wrong.below(6) {
                     0..=2 => InvalidChange::TakenUrl,
