@@ -145,6 +145,7 @@ impl TraceRecord {
                 Some(body) => Self::of_variant(body),
                 None => Self::new("EmptyFrame"),
             },
+            None if bytes.is_empty() => Self::new("PartialFrame"),
             None => Self::new("UndecodableFrame"),
         }
     }

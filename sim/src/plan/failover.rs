@@ -15,6 +15,9 @@ use super::{
 /// Time between two faults of a drill. Covers a restart and the longest dial backoff.
 pub(crate) const DRILL_INTERVAL_MS: u64 = 5_000;
 
+/// Rate of all links while they are slow in a drill.
+pub(crate) const DRILL_BYTES_PER_MS: u64 = 20;
+
 /// Longest outage of the leader's proxy that must not change the term, in milliseconds.
 const PROXY_OUTAGE_MS_MAX: u64 = 30;
 
@@ -96,7 +99,7 @@ pub(super) fn draw_target(members: usize, entropy: &mut Entropy) -> Target {
 fn drill_fault(members: usize, has_tcp_proxies: bool, entropy: &mut Entropy) -> FaultKind {
     let target = draw_target(members, entropy);
     let firewall = |scope| FaultKind::Firewall { target, scope };
-    match entropy.below(8) {
+    match entropy.below(9) {
         0..=2 => FaultKind::Kill { target },
         3 => FaultKind::Terminate { target },
         4 => FaultKind::MoveLeader {
@@ -105,7 +108,15 @@ fn drill_fault(members: usize, has_tcp_proxies: bool, entropy: &mut Entropy) -> 
         5 if has_tcp_proxies => firewall(FirewallScope::All),
         5 => FaultKind::Reset { target },
         6 => firewall(FirewallScope::Inbound),
-        _ => firewall(FirewallScope::OnePeer),
+        7 => firewall(FirewallScope::OnePeer),
+        _ => slow_links(0),
+    }
+}
+
+fn slow_links(member: usize) -> FaultKind {
+    FaultKind::SlowLinks {
+        target: Target::Member(member),
+        bytes_per_ms: DRILL_BYTES_PER_MS,
     }
 }
 
@@ -138,7 +149,12 @@ pub(crate) fn drill(plan: &mut Plan, kind: impl Fn(&mut Entropy) -> FaultKind) {
             _ => 150,
         };
         let for_ms = entropy.between(1, for_ms_max);
-        plan.faults.push(Fault::new(at_ms, for_ms, kind));
+        let kinds = match kind {
+            FaultKind::SlowLinks { .. } => (0..plan.cluster.members).map(slow_links).collect(),
+            _ => vec![kind],
+        };
+        let faults = kinds.into_iter().map(|it| Fault::new(at_ms, for_ms, it));
+        plan.faults.extend(faults);
     }
     let mut step = || ClientStep {
         wait_us: entropy.below(400_000),

@@ -6,6 +6,7 @@
 //! - With pre-votes, the stop and the return of a follower change no term.
 //! - No call fails, except at a killed member, or at a terminated one after its signal.
 //! - Resets and firewalls that leave the leader's heartbeats to a majority change no term.
+//! - Neither do writes that occupy slow links for more than two election timeouts.
 //!
 //! Invariant: the checks end if a fault begins before the cluster has recovered from the last one.
 
@@ -20,8 +21,14 @@ use crate::{
         CALLS_SURVIVE, HANDOVER_IS_PROMPT, LEADER_IS_KEPT, LEADER_IS_REPLACED,
         TRANSFER_HAS_ONE_CANDIDATE,
     },
-    plan::faults::{FaultKind, Target},
+    plan::{
+        failover::DRILL_BYTES_PER_MS,
+        faults::{FaultKind, Target},
+    },
 };
+
+/// Time for which a large write occupies a slow link. Exceeds the longest election timer.
+const LONG_FRAME_MS: u64 = 2_500;
 
 /// Expectations for the latest fault of a drill.
 #[derive(Default, Debug)]
@@ -75,6 +82,16 @@ impl Drill {
                 self.stable_term = Some(hosts.term());
                 env.counters
                     .hit("drill: links closed under a running leader");
+            }
+            FaultKind::SlowLinks {
+                target: Target::Member(at),
+                ..
+            } => {
+                self.stable_term = Some(hosts.term());
+                if hosts[at].entropy.one_in(2) {
+                    env.counters.hit("drill: long frame on slow links");
+                    hosts.call_at(env, env.now() + 1, at, large_write_without_effect());
+                }
             }
             FaultKind::Terminate { .. } | FaultKind::MoveLeader { .. } => {
                 self.handover = Some((env.now(), leader, hosts.term()));
@@ -150,6 +167,13 @@ impl Drill {
             self.check_error(env, hosts, at, call, ApiError::Stopped);
         }
     }
+}
+
+fn large_write_without_effect() -> Request {
+    Request::DeleteRange(rpc::DeleteRangeRequest {
+        key: vec![b'~'; (LONG_FRAME_MS * DRILL_BYTES_PER_MS) as usize].into(),
+        ..Default::default()
+    })
 }
 
 /// Schedules a write, a read and a forwarded call for each member, at several moments of the last

@@ -38,6 +38,8 @@ pub const SILENCE_COUNTER: &str = "blocked: silence";
 const CONGESTION_NANOS: u64 = 1_000_000_000;
 /// Maximum queueing delay of a link. Frames that would arrive later are dropped.
 const QUEUE_NANOS_MAX: u64 = 5_000_000_000;
+/// Interval at which an incomplete frame is reported as an empty one, as in production.
+const PROGRESS_NANOS: usize = 125_000_000;
 /// Time until a client detects that a machine without power is unreachable, in nanoseconds.
 const UNREACHABLE_AFTER_NANOS: u64 = 2_000_000_000;
 
@@ -508,6 +510,7 @@ impl Network {
             arrival += self.delay() * self.entropy.between(1, 10);
         } else {
             arrival = arrival.max(end.last_arrival);
+            let first_byte_at = arrival;
             if let Some(rate) = self.bandwidth_limits.get(&frame.to) {
                 arrival += frame.bytes.len() as u64 * 1_000_000 / rate;
                 env.counters.hit("network: frame slowed down");
@@ -515,6 +518,11 @@ impl Network {
             if arrival > env.now() + QUEUE_NANOS_MAX {
                 env.counters.hit("network: frame dropped by a full queue");
                 return;
+            }
+            for at in (first_byte_at..arrival).step_by(PROGRESS_NANOS).skip(1) {
+                let mut part = frame.clone();
+                part.bytes = Bytes::new();
+                env.schedule_at(at, WorldEvent::Frame(part));
             }
             if let Some(end) = self.ends.get_mut(&own) {
                 end.last_arrival = arrival;

@@ -102,7 +102,8 @@ impl Health {
         network: &Network,
     ) -> Option<u64> {
         let is_drill = env.plan.failover.is_drill && !env.faults_ended();
-        let leader = hosts.leader().filter(|at| is_drill && hosts[*at].up);
+        let is_idle = is_drill && !network.has_backlog(env.now());
+        let leader = hosts.leader().filter(|at| is_idle && hosts[*at].up);
         let running = || Vec::from_iter((0..hosts.len()).filter(|at| hosts[*at].up));
         let leader = leader.filter(|at| is_whole(env, hosts, network, &running(), *at));
         self.connected_since = leader.and(self.connected_since.or(Some(env.now())));
