@@ -2,7 +2,8 @@
 //!
 //! The list of tables is one leaf. It leads to the state record, which has the id of its
 //! transaction. Free pages contain earlier lists, whose links may lead to reused pages, so a list
-//! counts only if it has as many keys as its state record. The digests detect a wrong choice.
+//! counts only if it has as many keys as its state record. An earlier list can pass that test with
+//! the newest state record, if that has reused its page. Only the digests distinguish the two.
 
 use fated_core::{backend::Bucket, kernel::EntryId};
 
@@ -22,9 +23,10 @@ const LOST_TREE: Tree = Tree {
     root: u64::MAX,
 };
 
-/// Returns a meta page with the newest list of tables, and without a free list. Returns `None` if
-/// the file has neither such a list nor a record of `Bucket::Key` with a checksum.
-pub fn derive_meta(file: &DataFile) -> Result<Option<LmdbMeta>, WalkEnd> {
+/// Returns a meta page without a free list for each list of tables that leads to the newest state
+/// record. Returns none if the file has neither a list nor a record of `Bucket::Key` with a
+/// checksum.
+pub fn derive_metas(file: &DataFile) -> Result<Vec<LmdbMeta>, WalkEnd> {
     let mut buffer = PageBuffer::default();
     for page_bytes in PAGE_SIZES {
         let mut meta = LmdbMeta {
@@ -34,12 +36,12 @@ pub fn derive_meta(file: &DataFile) -> Result<Option<LmdbMeta>, WalkEnd> {
             free: LOST_TREE,
             main: LOST_TREE,
         };
-        let mut has_keys = false;
+        let (mut newest, mut has_keys) = (Vec::new(), false);
         for root in META_PAGES..=meta.last_page {
             let page = read_leaf(file, page_bytes, root, &mut buffer)?;
             has_keys = has_keys || has_key_record(page);
             if let Some(transaction) = transaction_of_list(file, page)?
-                && transaction > meta.transaction
+                && transaction >= meta.transaction
             {
                 meta.transaction = transaction;
                 meta.main = Tree {
@@ -48,13 +50,18 @@ pub fn derive_meta(file: &DataFile) -> Result<Option<LmdbMeta>, WalkEnd> {
                     counts: [0, 1, 0, pages::nodes(page, FLAG_LEAF).count() as u64],
                     root,
                 };
+                newest.retain(|other: &LmdbMeta| other.transaction == transaction);
+                newest.push(meta);
             }
         }
-        if has_keys || meta.transaction > 0 {
-            return Ok(Some(meta));
+        if !newest.is_empty() {
+            return Ok(newest);
+        }
+        if has_keys {
+            return Ok(vec![meta]);
         }
     }
-    Ok(None)
+    Ok(Vec::new())
 }
 
 /// Returns a page, or no bytes if it is unreadable or no leaf.
@@ -109,8 +116,8 @@ mod tests {
     use super::*;
     use crate::{Lmdb, StoreItem, inspect, layout::DATA_FILE, tests::batch};
 
-    /// Goal: a file without meta pages yields its last commit, and still its keys without any list
-    /// of tables.
+    /// Goal: a file without meta pages yields its last commit, also if an earlier list of tables
+    /// leads to the same state record, and still its keys without any list.
     #[test]
     fn a_file_without_meta_pages_yields_its_records() {
         let dir = tempfile::tempdir().unwrap();
@@ -123,6 +130,7 @@ mod tests {
             lmdb.commit(&writes).unwrap();
         }
         drop(lmdb);
+        let (meta, _) = DataFile::open(&path).unwrap().newest_meta().ok().unwrap();
         let mut file = fs::read(&path).unwrap();
         let inspect_file = |file: &[u8]| {
             fs::write(&path, file).unwrap();
@@ -137,6 +145,19 @@ mod tests {
         let report = inspect_file(&file);
         assert!(report.incomplete.is_empty(), "{report:?}");
         assert_eq!(report.position.unwrap().0, batch(9).consistent);
+        // The list moves to the end, and its old page gets a wrong root for the keys.
+        let start = meta.main.root as usize * page_bytes;
+        let mut moved = file[start..][..page_bytes].to_vec();
+        let keys = pages::nodes(&moved, FLAG_LEAF)
+            .flatten()
+            .find(|node| node.key == Bucket::Key.name().as_bytes());
+        let end = keys.unwrap().data.as_ptr_range().end.addr() - moved.as_ptr().addr();
+        file[start + end - 8..start + end].fill(0);
+        let number = (file.len() / page_bytes) as u64;
+        moved[..8].copy_from_slice(&number.to_ne_bytes());
+        file.extend(moved);
+        let report = inspect_file(&file);
+        assert!(report.incomplete.is_empty(), "{report:?}");
         for page in file.chunks_mut(page_bytes) {
             let is_list = pages::nodes(page, FLAG_LEAF)
                 .flatten()

@@ -24,7 +24,7 @@ use super::{
     environment::{Environment, TxnError, damage_error},
     layout::{DATA_FILE, DirectoryLayout},
     longkey,
-    meta_search::derive_meta,
+    meta_search::derive_metas,
     pages::{self, DataFile, FLAG_LEAF, META_PAGES, PageBuffer, Tree, WalkEnd},
     snapshot::LmdbSnapshot,
     state::{INTERNAL_NAME, STATE_KEY, StateError, StateRecord},
@@ -292,15 +292,35 @@ fn open_pages(file: DataFile, visit: ItemVisitor<'_>) -> Result<PageSet, WalkEnd
 }
 
 /// Like [`open_pages`], but searches the whole file if it has no meta page.
-fn open_or_derive(file: DataFile, visit: ItemVisitor<'_>) -> Result<PageSet, WalkEnd> {
+fn open_or_derive(mut file: DataFile, visit: ItemVisitor<'_>) -> Result<PageSet, WalkEnd> {
     let Err(WalkEnd::Damaged(text)) = file.newest_meta() else {
         return open_pages(file, visit);
     };
-    let Some(meta) = derive_meta(&file)? else {
+    let metas = derive_metas(&file)?;
+    let Some(mut best) = metas.first().copied() else {
         return Err(WalkEnd::Damaged(text));
     };
     visit(StoreItem::Damage(&text))?;
-    Ok(PageSet::new(file, meta))
+    if metas.len() > 1 {
+        let mut fewest = usize::MAX;
+        for meta in metas {
+            let pages = PageSet::new(file, meta);
+            let incomplete = count_incomplete_tables(&pages)?;
+            if incomplete < fewest {
+                (best, fewest) = (meta, incomplete);
+            }
+            file = pages.file;
+        }
+    }
+    Ok(PageSet::new(file, best))
+}
+
+/// Returns the number of tables whose trees do not lead to the committed records.
+fn count_incomplete_tables(pages: &PageSet) -> Result<usize, WalkEnd> {
+    let mut ignore = |_: StoreItem<'_>| Ok::<(), WalkEnd>(());
+    let mut check = StoreCheck::new(pages, &mut ignore);
+    check.check_trees(CheckDepth::Records)?;
+    Ok(check.report().incomplete.len())
 }
 
 fn open_previous(file: DataFile, _: ItemVisitor<'_>) -> Result<PageSet, WalkEnd> {
