@@ -77,6 +77,32 @@ fn members_bootstrap_by_the_discovery_service() {
     assert_one_cluster(&members);
 }
 
+/// Goal: a name that is registered twice founds no cluster, and the token stays usable.
+#[test]
+fn discovery_rejects_a_name_that_another_member_has_registered() {
+    let service = Server::single(&[]);
+    let (client, home) = (service.client(), tempfile::tempdir().unwrap());
+    client.put("/_etcd/registry/t/_config/size", "2").unwrap();
+    let flags = [
+        format!("--discovery-endpoints={}", service.endpoint()),
+        "--discovery-token=t".to_owned(),
+    ];
+    let mut first = initial_member("a", home.path(), &flags);
+    first.spawn();
+    first.wait_log("waiting for peers from discovery service", TIMEOUT);
+    let other_home = tempfile::tempdir().unwrap();
+    let mut second = initial_member("a", other_home.path(), &flags);
+    second.spawn();
+    assert_eq!(second.wait_exit(TIMEOUT).code(), Some(1));
+    second.wait_log("is already registered as a=http://", TIMEOUT);
+    let registered = client.prefix("/_etcd/registry/t/members/", false).unwrap();
+    assert_eq!(registered.kvs.len(), 1);
+
+    let mut second = initial_member("b", other_home.path(), &flags);
+    second.spawn();
+    assert_one_cluster(&[first, second]);
+}
+
 #[test]
 fn members_bootstrap_by_dns_records() {
     let _permit = Permit::take(1);

@@ -7,11 +7,12 @@
 //!
 //! The members that register first form the cluster. Later ones receive an error because it is
 //! full. Invariant: all members with the same token get the same list, because it is ordered by
-//! create revision and registrations are never removed.
+//! create revision and registrations are never removed. A list in which two members have one name
+//! is never used, because it would define one member with the URLs of both.
 //!
 //! Nothing else runs in this process yet, so these functions may block.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use fated_client::Connector;
@@ -167,11 +168,32 @@ struct RegistryEntry {
     revision: i64,
 }
 
+/// Returns the name in a registration of the form `name=url,name=url`.
+fn registered_name(urls: &str) -> &str {
+    urls.split_once('=').map_or(urls, |(name, _)| name)
+}
+
+/// Rejects the name of this member if another one has registered it earlier.
+fn check_name(members: &[RegistryEntry], own_key: &str, own_urls: &str) -> Result<(), String> {
+    let name = registered_name(own_urls);
+    let mut earlier = members.iter().take_while(|entry| entry.key != own_key);
+    match earlier.find(|entry| registered_name(&entry.urls) == name) {
+        Some(other) => Err(format!(
+            "discovery: the name {name:?} is already registered as {}; give this member another \
+             --name, or, if its peer URLs have changed, start all members with a new token",
+            redact_url(&other.urls)
+        )),
+        None => Ok(()),
+    }
+}
+
 impl DiscoveryClient<'_> {
-    async fn join(&mut self, member: MemberId, own_urls: &str) -> Result<String, &'static str> {
+    async fn join(&mut self, member: MemberId, own_urls: &str) -> Result<String, String> {
         let key = format!("{}/{:x}", self.members_key(), member.get());
-        self.retry_until_response(member, &key, own_urls, DiscoveryRequest::ListMembers)
+        let (_, members) = self
+            .retry_until_response(member, &key, own_urls, DiscoveryRequest::ListMembers)
             .await?;
+        check_name(&members, &key, own_urls)?;
         self.retry_until_response(member, &key, own_urls, DiscoveryRequest::Register)
             .await?;
         self.log.info(
@@ -187,7 +209,12 @@ impl DiscoveryClient<'_> {
             let (size, members) = self
                 .retry_until_response(member, &key, own_urls, DiscoveryRequest::ListMembers)
                 .await?;
-            if members.len() >= size {
+            check_name(&members, &key, own_urls)?;
+            // Two members can register one name at the same time. The later one exits, and replaces
+            // its registration when it starts with another name.
+            let first = members.iter().take(size);
+            let found = BTreeSet::from_iter(first.map(|entry| registered_name(&entry.urls))).len();
+            if found == size {
                 let urls: Vec<String> = members
                     .into_iter()
                     .take(size)
@@ -197,8 +224,8 @@ impl DiscoveryClient<'_> {
                     .info("found all needed peers from discovery service", &[]);
                 return Ok(urls.join(","));
             }
-            if logged_count != members.len() {
-                logged_count = members.len();
+            if logged_count != found {
+                logged_count = found;
                 let fields = [
                     ("clusterSize", json!(size)),
                     ("found-peers", json!(logged_count)),
