@@ -175,7 +175,9 @@ pub fn find_slot(
     applicant: &JoiningMember<'_>,
 ) -> Result<Option<MemberId>, StartRefusal> {
     let peer_urls = applicant.peer_urls;
-    if let Some(other) = members.iter().find(|member| member.name == applicant.name) {
+    // Several members can have one name, for example after they have joined at the same time.
+    let named = members.iter().filter(|it| it.name == applicant.name);
+    if let Some(other) = named.min_by_key(|it| it.peer_urls != peer_urls) {
         return match applicant.may_return && other.peer_urls == peer_urls && members.len() > 1 {
             true => Ok(Some(other.id)),
             false => Err(StartRefusal::NameTaken(other.clone())),

@@ -146,3 +146,19 @@ fn a_slot_is_free_left_over_or_taken() {
         assert!(refused.contains(advice), "{refused}");
     }
 }
+
+#[test]
+fn each_of_two_members_with_one_name_returns_under_its_id() {
+    let members = [
+        member(1, "x", &["http://a:1"]),
+        member(2, "x", &["http://b:1"]),
+    ];
+    for own in &members {
+        let applicant = JoiningMember {
+            name: "x",
+            peer_urls: &own.peer_urls,
+            may_return: true,
+        };
+        assert_eq!(find_slot(&members, &applicant), Ok(Some(own.id)));
+    }
+}
