@@ -242,6 +242,18 @@ fn a_large_append_is_divided() {
 }
 
 #[test]
+fn an_item_ends_before_the_entry_that_exceeds_its_share_of_a_round() {
+    let share = limits::WAL_WRITE_BYTES_MAX / ITEMS_PER_ROUND;
+    let entry = |bytes| Entry {
+        id: entry_id(1),
+        kind: EntryKind::Normal,
+        data: vec![1; bytes].into(),
+    };
+    assert_eq!(split_position(&[share - 1, 1].map(entry)), None);
+    assert_eq!(split_position(&[share - 1, 1, 1].map(entry)), Some(2));
+}
+
+#[test]
 fn mail_without_records_needs_no_segment() {
     let mut fixture = JournalFixture::create(SEGMENT_BYTES);
     fixture.input(JournalInput::Append(Append {

@@ -451,6 +451,26 @@ fn partial_frames_replace_heartbeats_for_a_limited_time() {
 }
 
 #[test]
+fn a_follower_replies_to_partial_frames_for_five_election_timeouts() {
+    let mut raft = follower(1, 3);
+    raft.receive(2, 1, heartbeat(0));
+    raft.flush();
+    for _ in 0..=5 * ELECTION_TICKS {
+        raft.tick();
+        raft.report_partial_frame(id(2));
+    }
+    assert_eq!(raft.sent().len(), 5 * ELECTION_TICKS as usize);
+}
+
+#[test]
+fn a_leader_ignores_a_partial_frame_with_its_own_id() {
+    let mut raft = leader(3);
+    raft.flush();
+    raft.report_partial_frame(id(1));
+    assert_eq!(raft.sent(), []);
+}
+
+#[test]
 fn a_partial_frame_counts_for_one_quorum_check() {
     let mut raft = leader(3);
     raft.ticks(ELECTION_TICKS);
