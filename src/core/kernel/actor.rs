@@ -71,6 +71,11 @@ impl<'a, M> Context<'a, M> {
         !self.outbox.mail.is_empty()
     }
 
+    /// Returns true if an undelivered message satisfies the predicate.
+    pub(crate) fn has_matching_mail(&self, predicate: impl FnMut(&M) -> bool) -> bool {
+        self.outbox.mail.iter().any(predicate)
+    }
+
     /// Queues an effect, which the host runs after the step.
     #[inline(always)]
     pub fn emit(&mut self, effect: Effect) {

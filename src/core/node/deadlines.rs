@@ -72,7 +72,7 @@ impl<B: Backend> Node<B> {
             self.snapshots.on_deadline(cx);
         }
         if due(self.applier.deadline(), cx.now) {
-            self.report_watches_to_applier();
+            self.report_watches_before_mail(cx);
             self.applier.on_deadline(cx);
         }
         self.continue_watches(cx);

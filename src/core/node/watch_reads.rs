@@ -33,6 +33,16 @@ impl<B: Backend> Node<B> {
         self.applier.wait_for_watches(is_paused, limit);
     }
 
+    /// Like `report_watches_to_applier`, for the timer of the applier. The requests of the step are
+    /// still in the mailbox then, and one may create the first watch that needs previous values.
+    pub(super) fn report_watches_before_mail(&mut self, cx: &Context<'_, Mail>) {
+        self.report_watches_to_applier();
+        if cx.has_matching_mail(|it| matches!(it, Mail::Watches(WatchesInput::Item { .. }))) {
+            let (is_paused, (delivered, _)) = (self.watches.is_paused(), self.watches.revisions());
+            self.applier.wait_for_watches(is_paused, delivered);
+        }
+    }
+
     /// Passes the results of the workers to the watches.
     pub(super) fn pass_records_to_watches(&mut self, cx: &mut Context<'_, Mail>) {
         while let Some(result) = self.applier.take_previous() {

@@ -167,3 +167,48 @@ fn only_a_compaction_that_removes_needed_values_waits() {
         assert_eq!(node(&world).applier.is_paused(), is_paused);
     }
 }
+
+/// Goal: a compaction keeps the previous values for a watch that is created in its step. Method: a
+/// large deletion pauses the applier, so that its timer applies a put before the request.
+#[test]
+fn a_compaction_waits_for_a_watch_of_its_step() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.put(0, "k", "v").unwrap();
+    for number in 0..1500 {
+        world.send(0, Request::Put(put(&format!("x{number}"), "v")));
+    }
+    world.run_for(SECOND);
+    watch(&mut world, READER, 0, 0);
+    let deletion = node(&world).machine().store().revision() + 1;
+    let delete = Request::DeleteRange(rpc::DeleteRangeRequest {
+        key: "x".into(),
+        range_end: "y".into(),
+        prev_kv: false,
+    });
+    let (revision, physical) = (deletion + 1, false);
+    let compact = Request::Compact(rpc::CompactionRequest { revision, physical });
+    let requests = [delete, Request::Put(put("k", "later")), compact];
+    let calls = (1 << 40..).zip(requests).map(|(id, request)| Event::Call {
+        call: CallId::new(id),
+        credentials: Credentials::default(),
+        request,
+    });
+    world.step(0, calls.collect());
+    world.run_until("the deletion", |it| {
+        let machine = node(it).machine();
+        machine.store().revision() == deletion && !machine.has_unfinished_entry()
+    });
+    let create = RequestUnion::CreateRequest(rpc::WatchCreateRequest {
+        key: "k".into(),
+        prev_kv: true,
+        ..Default::default()
+    });
+    world.now += SECOND / 1000;
+    world.step(0, vec![request(READER, create)]);
+    world.run_for(SECOND);
+    assert_eq!(node(&world).machine().store().compact_revision(), revision);
+    assert_eq!(summary(&world), [(deletion, 0), (revision, 1)]);
+    let mut events = responses(&world).flat_map(|it| &it.events);
+    assert!(events.all(|it| it.prev_kv.is_some()));
+}
