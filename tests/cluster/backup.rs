@@ -205,6 +205,8 @@ fn a_client_reports_an_incomplete_backup_at_its_stop() {
     assert_eq!(retrying.terminate().code(), Some(5));
 
     let [mut early, mut tool] = ["early", "backup"].map(|path| start(path, "--retry-for=0s"));
+    let mut late = start("late", "--dial-timeout=500ms");
+    late.wait_line("Began timeline 1", TIMEOUT);
     early.wait_line("Began timeline 1", TIMEOUT);
     tool.wait_line("Began timeline 1", TIMEOUT);
     server.pause();
@@ -212,6 +214,9 @@ fn a_client_reports_an_incomplete_backup_at_its_stop() {
     server.kill();
     assert!(tool.terminate().success(), "{}", tool.printed());
     assert!(tool.printed().contains("may lack its last changes"));
+    // A member that hangs accepts new connections, but sends nothing.
+    let _silent = TcpListener::bind(server.endpoint().replace("http://", "")).unwrap();
+    assert_eq!(late.terminate().code(), Some(5), "{}", late.printed());
 }
 
 /// Goal: a client reports each snapshot once, and no recovery while snapshots fail. Method: their

@@ -22,6 +22,8 @@ pub struct DialError {
     pub(crate) is_permanent: bool,
     /// Whether the server did not reply with TLS, so that the port may not support it.
     pub(crate) may_lack_tls: bool,
+    /// Whether an endpoint was silent or has rejected this client, so that its member may run.
+    may_be_running: bool,
 }
 
 /// TLS files that the flags name.
@@ -51,6 +53,11 @@ impl DialError {
         sources(status).find_map(|error| error.downcast_ref())
     }
 
+    /// Returns true if no member runs at any endpoint. A timeout does not show that.
+    pub fn is_every_member_down(&self) -> bool {
+        !self.may_be_running
+    }
+
     /// Creates an error that may resolve itself.
     pub(super) fn transient(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
@@ -58,6 +65,7 @@ impl DialError {
             remedy: remedy.into(),
             is_permanent: false,
             may_lack_tls: false,
+            may_be_running: false,
         }
     }
 
@@ -65,6 +73,7 @@ impl DialError {
     pub(super) fn permanent(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             is_permanent: true,
+            may_be_running: true,
             ..Self::transient(cause, remedy)
         }
     }
@@ -88,12 +97,16 @@ impl DialError {
             _ => "check the address in --endpoints and the network",
         };
         let (first, rest) = text.split_at(text.chars().next().map_or(0, char::len_utf8));
-        Self::transient(format!("{}{rest}", first.to_lowercase()), remedy)
+        Self {
+            may_be_running: error.kind() == io::ErrorKind::TimedOut,
+            ..Self::transient(format!("{}{rest}", first.to_lowercase()), remedy)
+        }
     }
 
     /// Reports that no reply came within `--dial-timeout`.
     pub(super) fn from_dial_timeout(limit: Duration) -> Self {
-        Self::transient(format!("no answer within {limit:?}"), TIMEOUT_REMEDY)
+        let text = format!("no answer within {limit:?}");
+        Self::from_io(&io::Error::new(io::ErrorKind::TimedOut, text))
     }
 
     /// Converts the reason of a failed TLS handshake.
@@ -168,6 +181,7 @@ impl DialError {
     /// all of them are.
     pub(super) fn combine(errors: Vec<Self>) -> Self {
         let is_permanent = errors.iter().all(|error| error.is_permanent);
+        let may_be_running = errors.iter().any(|error| error.may_be_running);
         let mut causes = Vec::new();
         let mut remedies = Vec::new();
         for Self { cause, remedy, .. } in errors {
@@ -181,6 +195,7 @@ impl DialError {
             remedy: remedies.join("; "),
             is_permanent,
             may_lack_tls: false,
+            may_be_running,
         }
     }
 }
@@ -202,6 +217,19 @@ mod tests {
              address in --endpoints"
         );
         assert!(!all.is_permanent);
+    }
+
+    #[test]
+    fn a_silent_or_rejecting_member_is_not_down() {
+        let refused = DialError::from_io(&io::ErrorKind::ConnectionRefused.into());
+        assert!(refused.is_every_member_down());
+        let silent = DialError::from_dial_timeout(Duration::from_secs(1));
+        for other in [
+            silent,
+            DialError::from_tls_failure("expired", <_>::default()),
+        ] {
+            assert!(!DialError::combine(vec![refused.clone(), other]).is_every_member_down());
+        }
     }
 
     #[test]

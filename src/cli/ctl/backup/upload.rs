@@ -222,7 +222,9 @@ impl ClientHost {
         if let Ok(revision) = tokio::time::timeout(CONFIRM_TIME_MAX, read).await {
             self.required_index.set(Some(revision.cast_unsigned()));
             self.reaches(revision, CONFIRM_TIME_MAX).await;
-        } else if let ClientError::Unreachable(_) = self.client.timeout_error() {
+        } else if let ClientError::Unreachable(error) = self.client.timeout_error()
+            && error.is_every_member_down()
+        {
             // The shutdown of a machine often stops the cluster first, which is no failure.
             eprintln!(
                 "Warning: no endpoint accepts a connection, so the backup may lack its last \
