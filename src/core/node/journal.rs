@@ -7,6 +7,9 @@
 //!   writes are complete.
 //! - The term of a vote is durable before the write of that vote. A member whose last write is
 //!   damaged then still has the latest term in which it may have voted.
+//! - An entry is durable only with the commit index that came with it, as far as the log reaches.
+//!   A restarted member acknowledges such an entry without a write, and changes of membership take
+//!   that as proof of the commit index.
 //! - A segment is written only after its preparation completed.
 //! - A failed operation halts the member, because the state on disk after a failed fsync is
 //!   undefined.
@@ -154,12 +157,19 @@ impl Journal {
         }
     }
 
-    /// Queues an append as items of limited size. The last one has the hard state and the mail.
+    /// Queues an append as items of limited size. Each one has the hard state, with a commit index
+    /// up to its last entry. The last one has the mail.
     fn queue_append(&mut self, mut append: Append) {
         while let Some(count) = split_position(&append.entries) {
+            let last = append.entries[count - 1].id.index;
+            let hard_state = append.hard_state.map(|state| HardState {
+                commit: state.commit.min(last),
+                ..state
+            });
             self.queue.push_back(JournalItem::Append(Append {
                 entries: append.entries.drain(..count).collect(),
-                ..Append::default()
+                hard_state,
+                then: Vec::new(),
             }));
         }
         self.queue.push_back(JournalItem::Append(append));

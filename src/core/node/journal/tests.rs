@@ -1,5 +1,7 @@
 //! Tests of the order and the batching of log writes. Disk operations complete only on request.
 
+use std::ops::RangeInclusive;
+
 use super::*;
 use crate::{
     kernel::{ClusterId, DiskErrorKind, EntryId, MemberId, Outbox, Term, limits},
@@ -215,7 +217,7 @@ fn a_round_ends_at_the_size_limit() {
 }
 
 /// Goal: an append that exceeds a segment needs no larger one, and takes several rounds. Its mail
-/// waits for the last of them, and its hard state follows all entries.
+/// waits for the last of them, and its commit index never exceeds the written entries.
 #[test]
 fn a_large_append_is_divided() {
     let mut fixture = JournalFixture::create(limits::SEGMENT_BYTES);
@@ -239,6 +241,45 @@ fn a_large_append_is_divided() {
     assert_eq!(fixture.recover().hard_state.commit, commit);
     let mut sizes = fixture.segments.values().map(Vec::len);
     assert!(sizes.all(|bytes| bytes as u64 == limits::SEGMENT_BYTES));
+}
+
+/// Returns an append of entries of this size, in a new term with a vote.
+fn voted_append(indexes: RangeInclusive<u64>, bytes: usize, commit: u64) -> JournalInput {
+    let entry = |index| Entry {
+        id: entry_id(index),
+        kind: EntryKind::Normal,
+        data: vec![1; bytes].into(),
+    };
+    let (term, vote, commit) = (Term::new(2), Some(MemberId::new(2)), LogIndex::new(commit));
+    JournalInput::Append(Append {
+        entries: indexes.map(entry).collect(),
+        hard_state: Some(HardState { term, vote, commit }),
+        then: Vec::new(),
+    })
+}
+
+/// Completes all disk operations, and checks the log that a crash after each of them would leave.
+fn assert_entries_have_commit(fixture: &mut JournalFixture, commit: u64) {
+    while fixture.flush() || !fixture.pending.is_empty() {
+        fixture.complete();
+        let log = fixture.recover();
+        let last = log.entries.len() as u64;
+        // The first entry precedes the append.
+        assert!(last == 1 || log.hard_state.commit.get() == commit.min(last));
+    }
+    assert_eq!(fixture.recover().hard_state.commit.get(), commit);
+}
+
+/// Goal: a crash between the rounds of an append leaves no entry without its commit index.
+#[test]
+fn each_part_of_an_append_has_the_commit_index() {
+    for commit in [1, 5] {
+        let mut fixture = JournalFixture::create(limits::SEGMENT_BYTES);
+        fixture.append(1);
+        fixture.settle();
+        fixture.input(voted_append(2..=6, limits::REQUEST_BYTES_MAX, commit));
+        assert_entries_have_commit(&mut fixture, commit);
+    }
 }
 
 #[test]
