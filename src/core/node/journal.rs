@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Number of queued items that fill a round, unless single entries are larger. An item is never
-/// divided between rounds, and must fit into one segment.
+/// divided between writes, and must fit into one segment.
 const ITEMS_PER_ROUND: usize = 4;
 
 /// The actor that owns the log on disk.
@@ -238,6 +238,7 @@ impl Journal {
                 break;
             }
             let item = self.queue.pop_front().expect("the front was just seen");
+            self.encoder.keep_together(bytes);
             self.encode(item);
         }
         if encoded_items == 0 {

@@ -263,6 +263,14 @@ impl Encoder {
         }
     }
 
+    /// Begins the next segment unless records of `upcoming` bytes fit into the current one, so that
+    /// they share one write. Requires [`Self::has_space`].
+    pub(crate) fn keep_together(&mut self, upcoming: u64) {
+        if upcoming > 0 && !self.fits_current(upcoming) {
+            self.rotate();
+        }
+    }
+
     /// Appends a record to the current batch. Panics if there is no space for it.
     pub fn append(&mut self, record: Record<'_>) {
         let bytes = record.encoded_bytes();

@@ -282,6 +282,15 @@ fn each_part_of_an_append_has_the_commit_index() {
     }
 }
 
+/// Goal: the end of a segment separates no entry from its commit index. Method: only the first
+/// entry would fit into the current segment.
+#[test]
+fn an_item_is_not_divided_between_segments() {
+    let mut fixture = JournalFixture::new();
+    fixture.input(voted_append(2..=3, 1700, 3));
+    assert_entries_have_commit(&mut fixture, 3);
+}
+
 #[test]
 fn an_item_ends_before_the_entry_that_exceeds_its_share_of_a_round() {
     let share = limits::WAL_WRITE_BYTES_MAX / ITEMS_PER_ROUND;
