@@ -1,6 +1,7 @@
 //! Checks invariants across all members after each step, and reports the guarantee that the step
 //! violates. The recorded facts persist across crashes of members.
 
+mod commit_floors;
 mod disk_image;
 #[cfg_attr(
     not(madsim),
@@ -28,7 +29,7 @@ pub use fated_sim_engine::trace;
 use prost::Message as _;
 
 pub use self::disk_image::DiskImage;
-use self::{resends::ResendModel, roster::Roster};
+use self::{commit_floors::CommitFloors, resends::ResendModel, roster::Roster};
 use crate::{counters::Counters, device::store::Store};
 
 /// Violation of a guarantee.
@@ -90,6 +91,7 @@ pub struct Observer {
     claimed: BTreeMap<MemberId, EntryId>,
     /// Highest term that each member has confirmed to others.
     promised: BTreeMap<MemberId, Term>,
+    commit_floors: CommitFloors,
     /// Members that have lost their log. They replace an unknown vote by one for themselves.
     forgetful: BTreeSet<MemberId>,
     /// Rolled-back members to which no peer has reported the loss yet. They cannot avoid a campaign
@@ -257,7 +259,7 @@ impl Observer {
             );
             return Err(Violation::new("a promise outlives a restart", message));
         }
-        Ok(())
+        self.commit_floors.check(raft)
     }
 
     /// Counts interrupted operations of a member that stops.
@@ -339,6 +341,9 @@ impl Observer {
         }
         if leading {
             self.roster.one_change(node, previous.last.index)?;
+            if raft.last() != previous.last {
+                self.commit_floors.0.insert(raft.last(), previous.commit);
+            }
         }
         self.count_failover(known, node, counters);
         let applied_before = known.map(|previous| previous.applied);
