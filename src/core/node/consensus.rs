@@ -352,6 +352,14 @@ impl Consensus {
         self.expire_transfers(cx);
     }
 
+    /// Returns the time one election timeout before `now` if this leader has lacked the replies of
+    /// a quorum for at least that long.
+    pub(super) fn quorum_delayed_since(&self, now: Instant) -> Option<Instant> {
+        let uptime = now.since(Instant::ZERO);
+        let since = Instant::ZERO.after(uptime.saturating_sub(self.election));
+        self.raft.is_quorum_delayed().then_some(since)
+    }
+
     /// Returns the members that did not respond to this leader since its last quorum check. Empty
     /// on other members.
     fn inactive_members(&self) -> BTreeSet<MemberId> {

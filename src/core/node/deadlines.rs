@@ -51,6 +51,7 @@ impl<B: Backend> Node<B> {
             let log_waits = [
                 self.journal.pending_since(),
                 self.consensus.lagging_since(),
+                self.consensus.quorum_delayed_since(cx.now),
                 self.applier.unfinished_since(),
             ];
             let pending_renewals = PendingRenewals {

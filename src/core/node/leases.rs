@@ -9,7 +9,7 @@
 //! - No lease expires while a renewal that arrived in time is waiting at this member. No lease
 //!   expires while the log write is stalled, the log is behind the commit index, or entries wait
 //!   long for a paused applier either, because renewals cannot be confirmed in time then. This
-//!   period does not count.
+//!   period does not count. The same applies while the replies of a quorum wait on slow links.
 //! - Further writes can keep entries waiting forever, so that alone delays an expiry by at most the
 //!   timeout of a call. Only renewals that wait on their stream behind others need this delay.
 
@@ -71,7 +71,8 @@ struct ExpiryPause {
 #[derive(Debug)]
 pub struct PendingRenewals {
     /// Time since which the log write has made no progress, the durable log has been behind the
-    /// commit index, or one entry has been applied in slices, whichever is earliest.
+    /// commit index, the replies of a quorum have been delayed, or one entry has been applied in
+    /// slices, whichever is earliest.
     pub log_pending_since: Option<Instant>,
     /// Time since which the oldest entry has waited for the paused applier.
     pub held_since: Option<Instant>,

@@ -458,6 +458,19 @@ impl Raft {
             && self.election_elapsed < self.config.election_ticks
     }
 
+    /// Returns true if this member leads only because forwards or parts of frames replace the
+    /// replies of a quorum.
+    pub(crate) fn is_quorum_delayed(&self) -> bool {
+        let has_replied = |id| {
+            let is_overdue = self
+                .progress
+                .get(&id)
+                .is_none_or(Progress::is_reply_overdue);
+            Some(id == self.config.id || !is_overdue)
+        };
+        self.role == Role::Leader && quorum::vote(&self.conf, has_replied) != VoteResult::Won
+    }
+
     /// Returns true if a quorum has replied since the last call, and resets the activity flags.
     fn is_quorum_active(&mut self) -> bool {
         let own = self.config.id;

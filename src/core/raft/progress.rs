@@ -155,6 +155,11 @@ impl Progress {
         self.recent_active |= self.checks_since_reply <= DELAYED_TIMEOUTS_MAX;
     }
 
+    /// Returns true if the whole period of a quorum check has passed since the last reply.
+    pub(super) fn is_reply_overdue(&self) -> bool {
+        self.checks_since_reply > 1
+    }
+
     /// Starts the period of the next quorum check. The leader itself is always active.
     pub fn on_quorum_check(&mut self, is_leader: bool) {
         self.recent_active = is_leader;

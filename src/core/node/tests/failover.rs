@@ -451,3 +451,24 @@ fn parts_of_a_long_frame_replace_the_heartbeats_behind_it() {
     world.run_for(5000 * MILLISECOND);
     assert_eq!(world.running(leader).raft().leader(), None);
 }
+
+/// Goal: a leader revokes no lease while renewals may wait behind a frame, together with the
+/// replies of the quorum. Method: the link delivers only the host's reports of its parts.
+#[test]
+fn no_lease_expires_while_a_long_frame_delays_the_quorum() {
+    let (mut world, leader, follower) = idle_cluster(2, NodeConfig::default());
+    let grant = Request::LeaseGrant(rpc::LeaseGrantRequest { ttl: 3, id: 9 });
+    world.call(leader, grant).expect("granted");
+    world.cut_off.insert(follower);
+    let last = world.running(leader).raft().last();
+    for _ in 0..20 {
+        for at in [follower, leader] {
+            let found = world.links.keys().find(|(member, _)| *member == at);
+            let (&(_, link), bytes) = (found.expect("the members are connected"), Bytes::new());
+            world.step(at, vec![Event::Frame { link, bytes }]);
+        }
+        world.run_exactly(250 * MILLISECOND);
+    }
+    let raft = world.running(leader).raft();
+    assert_eq!((raft.leader(), raft.last()), (Some(id_of(leader)), last));
+}
