@@ -104,6 +104,8 @@ struct Inquiry {
     covered_at: Option<Instant>,
     /// Members of an earlier version that have responded to a ping since the last warning.
     earlier_versions: BTreeSet<MemberId>,
+    /// Latest end of a log that a voter has reported since the last warning.
+    voter_end: EntryId,
 }
 
 impl Refill {
@@ -235,6 +237,9 @@ impl Refill {
         let Some(inquiry) = &mut self.inquiry else {
             return;
         };
+        if !is_learner(from, &position) {
+            inquiry.voter_end = inquiry.voter_end.max(last_entry(&position));
+        }
         let Some(reports) = &mut inquiry.reports else {
             if last_entry(&position) >= raft.last_promised() && !is_learner(from, &position) {
                 inquiry.covered_at = inquiry.covered_at.and(Some(cx.now));
@@ -391,6 +396,7 @@ impl Refill {
                 reports: Some(BTreeMap::new()),
                 covered_at: None,
                 earlier_versions: BTreeSet::new(),
+                voter_end: EntryId::ZERO,
             });
             self.request(None, raft, cx);
         }
@@ -466,16 +472,9 @@ impl Refill {
                            upgrade them, or remove this member and add it again";
             log(LogLevel::Warn, message, &earlier, cx);
         }
+        let voter_end = std::mem::take(&mut inquiry.voter_end);
         if raft.last_promised() > raft.last() && raft.leader().is_none() && !is_newcomer {
-            let message = format!(
-                "this member has lost the entries up to index {}, and votes only for a member that \
-                 has them; start all members. If only a learner has the entries, stop all members \
-                 and start the learner with --force-new-cluster. If none has them, save them from \
-                 member/damaged-* with `fatedutl salvage`, or give them up, stop all members, and \
-                 start the one with the latest `last entry` in `fatedutl doctor` with \
-                 --force-new-cluster",
-                raft.last_promised().index
-            );
+            let message = missing_entries_text(raft.last_promised(), voter_end);
             log(LogLevel::Warn, &message, &[], cx);
         }
         if let Some(reports) = inquiry.reports.as_ref().filter(|_| !raft.has_bounds()) {
@@ -516,6 +515,26 @@ impl Refill {
             "a member with bounds reports a discarded entry"
         );
     }
+}
+
+/// Returns the warning of a member that has no leader and lacks the entries up to `bound`. Remedies
+/// that can discard writes are omitted while a voter has the entries, because it can be elected.
+fn missing_entries_text(bound: EntryId, voter_end: EntryId) -> String {
+    let index = bound.index;
+    if voter_end >= bound {
+        return format!(
+            "waiting for the election of a voter that has the entries up to index {index}; at \
+             least one voter has them, so keep all data, and start the members that are stopped"
+        );
+    }
+    format!(
+        "this member has lost the entries up to index {index}, and votes only for a member that \
+         has them; start all members, and do nothing else if they elect a leader. If they elect \
+         none and only a learner has the entries, stop all members and start the learner with \
+         --force-new-cluster. If no member has them, save them from member/damaged-* with \
+         `fatedutl salvage`, or give them up, stop all members, and start the one with the latest \
+         `last entry` in `fatedutl doctor` with --force-new-cluster"
+    )
 }
 
 #[track_caller]

@@ -2,6 +2,7 @@
 
 mod added;
 mod changes;
+mod warnings;
 
 use super::*;
 use crate::{
