@@ -480,3 +480,14 @@ fn a_partial_frame_counts_for_one_quorum_check() {
         assert_eq!(raft.role(), role);
     }
 }
+
+#[test]
+fn a_quorum_is_delayed_after_a_whole_period_without_replies() {
+    assert!(!follower(1, 3).is_quorum_delayed());
+    let mut raft = leader(3);
+    for is_delayed in [false, true] {
+        raft.report_partial_frame(id(2));
+        raft.ticks(ELECTION_TICKS);
+        assert_eq!(raft.is_quorum_delayed(), is_delayed);
+    }
+}
