@@ -455,7 +455,9 @@ fn status_matches(status: &rpc::StatusResponse, before: RaftStatus, now: RaftSta
     let no_leader = ApiError::NoLeader.text();
     let passes = before.term < status.raft_term && status.raft_term < now.term;
     let is_lost_again = before.term < status.raft_term && now.leader.is_none();
-    (changes || passes || is_lost_again || leaders.contains(&status.leader))
+    // The first leader of a term can be replaced in the turn in which it becomes known.
+    let is_replaced = before.leader.is_none() && status.raft_term < now.term;
+    (changes || passes || is_lost_again || is_replaced || leaders.contains(&status.leader))
         && (before.term..=now.term).contains(&status.raft_term)
         && (before.applied..=now.applied).contains(&status.raft_applied_index)
         && (status.errors.iter()).all(|it| !it.ends_with("NOSPACE") || it.starts_with("memberID:"))
