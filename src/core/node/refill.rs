@@ -84,6 +84,8 @@ pub struct Refill {
     /// Highest index that has shown a loss. If no member has that entry any more, the same evidence
     /// must not stop this member again.
     evidence: LogIndex,
+    /// Highest index that a ping has reported as applied by this member, and its sender.
+    witness: Option<(LogIndex, MemberId)>,
     /// Highest index that another member has reported as applied to an earlier process of this one.
     pub(super) peer_applied: LogIndex,
     /// Last entry that the discarded files of this member show. Zero once it has bounds.
@@ -122,6 +124,7 @@ impl Refill {
             round,
             inquiry: None,
             evidence: LogIndex::ZERO,
+            witness: None,
             peer_applied: LogIndex::ZERO,
             discarded: EntryId::ZERO,
             recorded,
@@ -171,6 +174,7 @@ impl Refill {
             RefillInput::Report { .. } => {}
             RefillInput::Seen { from, applied } => {
                 self.on_evidence(applied, raft);
+                self.witness = self.witness.max(Some((applied, from)));
                 if self.inquiry.is_some() {
                     self.request(Some(from), raft, cx);
                 }
@@ -303,7 +307,7 @@ impl Refill {
         let is_late = timeout.is_some_and(|limit| cx.now.since(inquiry.since) >= limit)
             && (quorum::vote(&conf, has_reported) == VoteResult::Won
                 || (is_newcomer && reports.values().any(leads)));
-        let missing = missing_members(raft, reports);
+        let missing = missing_members(raft, reports, self.witness);
         let has_leader = covers_quorums && reports.values().any(leads);
         let is_certain =
             missing.is_empty() || (has_leader && possible_voters(raft, reports).is_empty());
@@ -499,7 +503,7 @@ impl Refill {
                      --force-new-cluster"
                 }
             };
-            let missing = missing_members(raft, reports);
+            let missing = missing_members(raft, reports, self.witness);
             log(LogLevel::Warn, message, &missing, cx);
         }
     }

@@ -212,9 +212,21 @@ fn conf_changes<'a>(
 pub(super) fn missing_members(
     raft: &Raft,
     reports: &BTreeMap<MemberId, Position>,
+    witness: Option<(LogIndex, MemberId)>,
 ) -> Vec<MemberId> {
     let conf = newest_conf(raft, reports);
     let voters = conf.voters.union(&conf.voters_outgoing).copied();
     let missing = voters.filter(|id| *id != raft.id() && !reports.contains_key(id));
-    missing.chain(possible_voters(raft, reports)).collect()
+    let mut missing = Vec::from_iter(missing.chain(possible_voters(raft, reports)));
+    // If no log has an entry that the witness has seen applied, all reports may come from removed
+    // members, whose configuration lacks the voters with the data.
+    if let Some((index, id)) = witness
+        && missing.is_empty()
+        && !reports.contains_key(&id)
+        && raft.last().index < index
+        && reports.values().all(|it| it.last_index < index.get())
+    {
+        missing.push(id);
+    }
+    missing
 }
