@@ -153,7 +153,8 @@ impl World {
 
     /// Reverts all active faults and prevents new ones.
     pub fn end_fault_phase(&mut self) {
-        let (mut sim, nemesis, ..) = self.split();
+        let (mut sim, nemesis, _, probes) = self.split();
+        probes.presence.end_losses(&mut sim);
         nemesis.end_faults(&mut sim);
     }
 

@@ -163,6 +163,21 @@ impl Presence {
         }
     }
 
+    /// Ends the checks of lost machines, which return with the end of the faults.
+    pub fn end_losses(&mut self, sim: &mut SimCluster<'_>) {
+        while let Some((&pair, _)) = self.losses.first_key_value() {
+            self.end_loss(sim, pair);
+        }
+    }
+
+    /// Cancels the request for a new voter, which the member may accept once the machine is back.
+    fn end_loss(&mut self, sim: &mut SimCluster<'_>, (from, to): (usize, usize)) {
+        let probe = self.losses.remove(&(from, to)).map(|loss| loss.probe);
+        if let Some(LossProbe::Pending(_, Some(call))) = probe {
+            sim.hosts.deliver(sim.env, from, Event::Cancel { call });
+        }
+    }
+
     fn check_lost_member(&mut self, sim: &mut SimCluster<'_>, (from, to): (usize, usize)) {
         let (env, hosts, network) = (&mut *sim.env, &mut *sim.hosts, &*sim.network);
         let member = &hosts[to];
@@ -175,12 +190,7 @@ impl Presence {
         let known = self.losses.get(&(from, to));
         let is_back = known.is_some_and(|it| is_over(to, it) || it.incarnations != incarnations);
         if !is_gone || !can_detect || is_back {
-            // Once the machine is back, the member may add a voter that the plan does not expect.
-            let probe = self.losses.remove(&(from, to)).map(|loss| loss.probe);
-            if let Some(LossProbe::Pending(_, Some(call))) = probe {
-                hosts.deliver(env, from, Event::Cancel { call });
-            }
-            return;
+            return self.end_loss(sim, (from, to));
         }
         let (now, detection_nanos) = (env.now(), time_limit(env, DETECTION_TIMEOUTS_MAX));
         let loss = self.losses.entry((from, to)).or_insert(Loss {
