@@ -7,7 +7,7 @@ use std::{
     cell::Cell,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicU8, Ordering},
+        atomic::{AtomicU8, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -66,12 +66,30 @@ impl MaxDuration {
 
 /// Recent busy share of one API thread. Clones share it.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct BusyShare(Arc<AtomicU8>);
+pub(crate) struct BusyShare {
+    percent: Arc<AtomicU8>,
+    new_connections: Arc<AtomicUsize>,
+}
 
 impl BusyShare {
     /// Returns the share in percent.
     pub(crate) fn percent(&self) -> u8 {
-        self.0.load(Ordering::Relaxed)
+        self.percent.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of connections that the thread has received since that was measured.
+    pub(crate) fn new_connections(&self) -> usize {
+        self.new_connections.load(Ordering::Relaxed)
+    }
+
+    /// Counts a new connection of the thread.
+    pub(crate) fn add_connection(&self) {
+        self.new_connections.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn set(&self, percent: u8) {
+        self.percent.store(percent, Ordering::Relaxed);
+        self.new_connections.store(0, Ordering::Relaxed);
     }
 }
 
@@ -257,8 +275,7 @@ impl LoadMetrics {
             let interval = std::mem::replace(&mut sampled_at, Instant::now()).elapsed();
             for thread in self.api_threads.update().iter_mut() {
                 let busy = thread.counted - std::mem::replace(&mut thread.sampled, thread.counted);
-                let share = percent(busy.as_secs_f64(), interval);
-                thread.share.0.store(share, Ordering::Relaxed);
+                thread.share.set(percent(busy.as_secs_f64(), interval));
             }
             if reported.at.elapsed() >= REPORT_INTERVAL {
                 let times = self.busy_times();
