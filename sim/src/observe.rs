@@ -68,7 +68,8 @@ type Verdict = Result<(), Violation>;
 pub struct Observer {
     /// Whether the members receive wrong state hashes.
     pub expects_corruption: bool,
-    leaders: BTreeMap<Term, MemberId>,
+    /// Leader of each term, unless it was replaced within one turn.
+    pub leaders: BTreeMap<Term, MemberId>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
     /// Digest of each entry. `before` contains the preceding entry.
     entries: BTreeMap<EntryId, u64>,

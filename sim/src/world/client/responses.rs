@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use fated_core::{
     backend::Backend,
-    kernel::{ApiError, CallId, LogIndex, MemberId, Request, Response},
+    kernel::{ApiError, CallId, LogIndex, MemberId, Request, Response, Term},
     node::Node,
     responses,
 };
@@ -261,7 +261,9 @@ impl Clients {
         let (config, alarms) = (&hosts[at].config, node.machine().alarms().list(0).len());
         let is_correct = |it: &rpc::StatusResponse| {
             let errors = alarms + usize::from(it.leader == 0);
+            let leader = hosts.observer().leaders.get(&Term::new(it.raft_term));
             (it.raft_applied_index != now.applied || it.errors.len() == errors)
+                && leader.is_none_or(|id| [0, id.get(), node.member().get()].contains(&it.leader))
                 && it.version == config.version
                 && it.db_size_quota == config.quota_bytes
                 && status_matches(it, before, now)
