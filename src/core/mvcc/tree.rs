@@ -14,9 +14,9 @@
 
 mod search;
 
-use std::{hint::black_box, ops::ControlFlow};
+use std::{hint::black_box, iter::zip, ops::ControlFlow};
 
-use self::search::{Fingerprints, KeyHeads, load};
+use self::search::{Fingerprints, KeyHeads, load, select_child};
 use super::{budget::ReadBudget, key::Key, key_index::KeyIndex};
 use crate::{bound, kernel::order::compare};
 
@@ -124,20 +124,27 @@ impl Tree {
     pub fn get_all(&self, keys: &[&[u8]]) -> Vec<Option<&KeyIndex>> {
         let mut level = vec![&self.root; keys.len()];
         let mut candidates = Vec::with_capacity(level.len());
+        let mut searches = Vec::with_capacity(level.len());
         // All leaves have the same depth, so the last round finds all candidates.
         while candidates.len() < level.len() {
             for node in &level {
                 black_box(node.load());
             }
-            for (key, node) in keys.iter().zip(&mut level) {
+            for (key, node) in keys.iter().zip(&level) {
                 match node {
                     TreeNode::Branch(children, heads) => {
-                        *node = &children[heads.find(children, key)].node;
+                        searches.push((children, heads.candidates(children, key)));
                     }
                     TreeNode::Leaf(entries, prints) => {
                         candidates.push(prints.candidates(entries, key).next().map(|it| it.1));
                     }
                 }
+            }
+            for child in searches.iter().filter_map(|(_, (_, equal))| equal.first()) {
+                black_box(load(child.first.as_slice()));
+            }
+            for ((key, node), (children, found)) in zip(keys, &mut level).zip(searches.drain(..)) {
+                *node = &children[select_child(found, key)].node;
             }
         }
         for (key, entry) in candidates.iter().flatten() {

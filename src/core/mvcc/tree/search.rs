@@ -117,19 +117,22 @@ impl KeyHeads {
 
     /// Returns the position of the child whose key range contains the key.
     pub fn find(&self, children: &[Child], key: &[u8]) -> usize {
+        select_child(self.candidates(children, key), key)
+    }
+
+    /// Returns the number of lower heads, and the children whose heads equal that of the key.
+    #[inline]
+    pub fn candidates<'c>(&self, children: &'c [Child], key: &[u8]) -> (usize, &'c [Child]) {
         let prefix = self.prefix.as_slice();
         let (start, rest) = key.split_at(prefix.len().min(key.len()));
         match compare(start, prefix) {
-            Ordering::Less => 0,
-            Ordering::Greater => self.heads.len(),
+            Ordering::Less => (0, &[]),
+            Ordering::Greater => (self.heads.len(), &[]),
             Ordering::Equal => {
                 let wanted = wide_head(rest);
                 let below = self.count_below(wanted);
                 let equal = self.heads[below..].iter().take_while(|at| **at == wanted);
-                match &children[1 + below..][..equal.count()] {
-                    [] => below,
-                    candidates => below + count_up_to(candidates, |it| it.first.as_slice(), key),
-                }
+                (below, &children[1 + below..][..equal.count()])
             }
         }
     }
@@ -147,6 +150,15 @@ impl KeyHeads {
         let start = BLOCK_ITEMS * blocks.iter().filter(|[.., last]| *last < head).count();
         let block = self.heads[start..].iter().take(BLOCK_ITEMS - 1);
         start + block.filter(|at| **at < head).count()
+    }
+}
+
+/// Returns the position of the child for a key, given the result of [`KeyHeads::candidates`].
+#[inline]
+pub(super) fn select_child((below, equal): (usize, &[Child]), key: &[u8]) -> usize {
+    match equal {
+        [] => below,
+        _ => below + count_up_to(equal, |it| it.first.as_slice(), key),
     }
 }
 
