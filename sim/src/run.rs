@@ -61,7 +61,7 @@ const CONVERGES: &str = "healed members become equal";
 
 /// The allocator of the server. In the unoptimized command line, its wrappers would be slow.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: fated_platform::Allocator = fated_platform::Allocator;
 
 /// Result of a run.
 #[derive(Clone, Debug)]

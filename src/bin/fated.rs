@@ -7,7 +7,7 @@ use fated_server::host::{
 };
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: fated_platform::Allocator = fated_platform::Allocator;
 
 fn main() -> std::process::ExitCode {
     // SAFETY: no other thread exists yet.

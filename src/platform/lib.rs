@@ -9,6 +9,8 @@
 
 #[cfg(feature = "process")]
 mod address_space;
+#[cfg(feature = "process")]
+mod allocator;
 pub mod crash;
 #[cfg(feature = "process")]
 pub mod early_stop;
@@ -31,6 +33,8 @@ use portable as system;
 
 #[cfg(feature = "process")]
 pub use address_space::conserve_address_space;
+#[cfg(feature = "process")]
+pub use allocator::Allocator;
 #[cfg(feature = "process")]
 pub use signals::{SIGNAL_COPY_TIME, is_hangup_ignored};
 pub use system::{UNCACHED, detach_map, prefetch, release_pages, reserve};

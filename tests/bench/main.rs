@@ -87,9 +87,8 @@ enum Command {
 }
 
 /// Allocator, the same as in the server.
-type Allocator = mimalloc::MiMalloc;
 #[cfg_attr(not(feature = "count-allocations"), global_allocator)]
-static ALLOCATOR: Allocator = mimalloc::MiMalloc;
+static ALLOCATOR: fated_platform::Allocator = fated_platform::Allocator;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
