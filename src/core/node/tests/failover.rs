@@ -425,6 +425,18 @@ fn snapshot_traffic_replaces_the_heartbeats_behind_it() {
     }
 }
 
+/// Runs for five seconds, in which the hosts of both members report a frame that is still arriving.
+fn report_partial_frames(world: &mut TestCluster, receivers: [usize; 2]) {
+    for _ in 0..20 {
+        for at in receivers {
+            let found = world.links.keys().find(|(member, _)| *member == at);
+            let (&(_, link), bytes) = (found.expect("the members are connected"), Bytes::new());
+            world.step(at, vec![Event::Frame { link, bytes }]);
+        }
+        world.run_exactly(250 * MILLISECOND);
+    }
+}
+
 /// Goal: a frame that takes several election timeouts to arrive changes no leader, and confirms no
 /// read. Method: the links deliver only the host's reports of its parts.
 #[test]
@@ -436,14 +448,7 @@ fn parts_of_a_long_frame_replace_the_heartbeats_behind_it() {
         ..Default::default()
     });
     let call = world.send(leader, read);
-    for _ in 0..20 {
-        for at in [follower, leader] {
-            let found = world.links.keys().find(|(member, _)| *member == at);
-            let (&(_, link), bytes) = (found.expect("the members are connected"), Bytes::new());
-            world.step(at, vec![Event::Frame { link, bytes }]);
-        }
-        world.run_exactly(250 * MILLISECOND);
-    }
+    report_partial_frames(&mut world, [follower, leader]);
     for at in [leader, follower] {
         assert_eq!(world.running(at).raft().leader(), Some(id_of(leader)));
     }
@@ -461,14 +466,7 @@ fn no_lease_expires_while_a_long_frame_delays_the_quorum() {
     world.call(leader, grant).expect("granted");
     world.cut_off.insert(follower);
     let last = world.running(leader).raft().last();
-    for _ in 0..20 {
-        for at in [follower, leader] {
-            let found = world.links.keys().find(|(member, _)| *member == at);
-            let (&(_, link), bytes) = (found.expect("the members are connected"), Bytes::new());
-            world.step(at, vec![Event::Frame { link, bytes }]);
-        }
-        world.run_exactly(250 * MILLISECOND);
-    }
+    report_partial_frames(&mut world, [follower, leader]);
     let raft = world.running(leader).raft();
     assert_eq!((raft.leader(), raft.last()), (Some(id_of(leader)), last));
 }
