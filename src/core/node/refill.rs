@@ -40,8 +40,8 @@ use fated_proto::fated::peer::{Position, PositionRequest, peer_message};
 
 pub(super) use self::reports::{added_voters, promoted_members};
 use self::reports::{
-    drop_redundant_learners, is_learner, last_entry, missing_members, newest_conf, position,
-    possible_voters, promised_entry,
+    drop_redundant_learners, is_learner, last_entry, missing_members, missing_witnesses,
+    newest_conf, position, possible_voters, promised_entry,
 };
 use super::{
     NodeConfig,
@@ -84,8 +84,9 @@ pub struct Refill {
     /// Highest index that has shown a loss. If no member has that entry any more, the same evidence
     /// must not stop this member again.
     evidence: LogIndex,
-    /// Highest index that a ping has reported as applied by this member, and its sender.
-    witness: Option<(LogIndex, MemberId)>,
+    /// Highest index that the pings of each peer have reported as applied by this member. Has only
+    /// indexes that were beyond the log at that time, and is cleared when the amnesia ends.
+    witnesses: BTreeMap<MemberId, LogIndex>,
     /// Highest index that another member has reported as applied to an earlier process of this one.
     pub(super) peer_applied: LogIndex,
     /// Last entry that the discarded files of this member show. Zero once it has bounds.
@@ -124,7 +125,7 @@ impl Refill {
             round,
             inquiry: None,
             evidence: LogIndex::ZERO,
-            witness: None,
+            witnesses: BTreeMap::new(),
             peer_applied: LogIndex::ZERO,
             discarded: EntryId::ZERO,
             recorded,
@@ -174,7 +175,10 @@ impl Refill {
             RefillInput::Report { .. } => {}
             RefillInput::Seen { from, applied } => {
                 self.on_evidence(applied, raft);
-                self.witness = self.witness.max(Some((applied, from)));
+                if applied > raft.last().index {
+                    let highest = self.witnesses.entry(from).or_insert(applied);
+                    *highest = applied.max(*highest);
+                }
                 if self.inquiry.is_some() {
                     self.request(Some(from), raft, cx);
                 }
@@ -307,8 +311,11 @@ impl Refill {
         let is_late = timeout.is_some_and(|limit| cx.now.since(inquiry.since) >= limit)
             && (quorum::vote(&conf, has_reported) == VoteResult::Won
                 || (is_newcomer && reports.values().any(leads)));
-        let missing = missing_members(raft, reports, self.witness);
-        let has_leader = covers_quorums && reports.values().any(leads);
+        let missing = missing_members(raft, reports, &self.witnesses);
+        // A leader that lacks the entry of a witness may lead removed members.
+        let has_leader = covers_quorums
+            && reports.values().any(leads)
+            && missing_witnesses(raft, reports, &self.witnesses).is_empty();
         let is_certain =
             missing.is_empty() || (has_leader && possible_voters(raft, reports).is_empty());
         if !is_certain && !is_late && !mutant!("refill-without-reports") {
@@ -406,6 +413,7 @@ impl Refill {
         }
         if amnesia.is_none() {
             (self.inquiry, self.founding_timeout) = (None, None);
+            self.witnesses.clear();
         }
         // A new member creates its log with its first vote or entry. Until then, its flags apply.
         let is_founding = self.founding_timeout.is_some();
@@ -503,7 +511,7 @@ impl Refill {
                      --force-new-cluster"
                 }
             };
-            let missing = missing_members(raft, reports, self.witness);
+            let missing = missing_members(raft, reports, &self.witnesses);
             log(LogLevel::Warn, message, &missing, cx);
         }
     }

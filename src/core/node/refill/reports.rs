@@ -5,6 +5,9 @@
 //! at its start, if that report does not list it, or lists it as a learner that may be promoted.
 //! With two voters, the member and a third voter can be a quorum before the other voter has applied
 //! that change. So the member also waits for a voter that only an unapplied entry adds or promotes.
+//!
+//! A witness is a peer whose ping shows that this member has applied an index beyond its log. That
+//! index is committed, so the member waits for the witness until some report reaches the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -208,25 +211,34 @@ fn conf_changes<'a>(
         .filter(|change| change.member_id != 0)
 }
 
-/// Returns the voters and the possible voters that have not reported.
+/// Returns the voters and the possible voters that have not reported, or else such witnesses.
 pub(super) fn missing_members(
     raft: &Raft,
     reports: &BTreeMap<MemberId, Position>,
-    witness: Option<(LogIndex, MemberId)>,
+    witnesses: &BTreeMap<MemberId, LogIndex>,
 ) -> Vec<MemberId> {
     let conf = newest_conf(raft, reports);
     let voters = conf.voters.union(&conf.voters_outgoing).copied();
     let missing = voters.filter(|id| *id != raft.id() && !reports.contains_key(id));
-    let mut missing = Vec::from_iter(missing.chain(possible_voters(raft, reports)));
-    // If no log has an entry that the witness has seen applied, all reports may come from removed
-    // members, whose configuration lacks the voters with the data.
-    if let Some((index, id)) = witness
-        && missing.is_empty()
-        && !reports.contains_key(&id)
-        && raft.last().index < index
-        && reports.values().all(|it| it.last_index < index.get())
-    {
-        missing.push(id);
+    let missing = Vec::from_iter(missing.chain(possible_voters(raft, reports)));
+    match missing.is_empty() {
+        true => missing_witnesses(raft, reports, witnesses),
+        false => missing,
     }
-    missing
+}
+
+/// Returns the witnesses that have not reported, and whose index no log reaches. All reports may
+/// then come from removed members, whose configuration lacks the voters with the data.
+pub(super) fn missing_witnesses(
+    raft: &Raft,
+    reports: &BTreeMap<MemberId, Position>,
+    witnesses: &BTreeMap<MemberId, LogIndex>,
+) -> Vec<MemberId> {
+    let ends = reports.values().map(|report| last_entry(report).index);
+    let end = ends.fold(raft.last().index, LogIndex::max);
+    witnesses
+        .iter()
+        .filter(|(id, applied)| **applied > end && !reports.contains_key(*id))
+        .map(|(id, _)| *id)
+        .collect()
 }

@@ -2,6 +2,7 @@
 
 mod added;
 mod changes;
+mod removed;
 mod warnings;
 
 use super::*;
@@ -729,31 +730,15 @@ fn a_rollback_is_noticed_until_the_member_is_refilled() {
 /// has lost its log. Method: they are all voters of their configuration, and the others are down.
 #[test]
 fn removed_members_do_not_bound_a_loss() {
-    let mut world = TestCluster::new(3, members::quick());
-    world.run_until("ready", TestCluster::all_ready);
-    world.run_for(3 * SECOND);
-    let old = [1, 2].map(|at| (at, world.copy_disk(at)));
-    for at in [1, 2] {
-        world.join(0, false);
-        world.run_for(3 * SECOND);
-        world.call(0, members::remove(id_of(at))).expect("removed");
-        world.run_for(3 * SECOND);
-    }
-    world.put(0, "paid", "yes").expect("written");
-    (0..5).for_each(|at| world.kill(at));
+    let (mut world, _) = removed::with_removed_members();
     let known = [0, 3, 4].map(|at| InitialMember {
         id: world.members[at].id,
         name: format!("m{at}"),
-        peer_urls: vec![format!("http://127.0.0.1:{at}")],
+        peer_urls: vec![members::url(at)],
     });
-    (world.members[0].disk, world.members[0].joined) = (Disk::default(), Some(known.to_vec()));
+    world.members[0].joined = Some(known.to_vec());
     world.boot_with(0, Some(Remains::default()));
-    for (at, disk) in old {
-        world.members[at].disk = disk;
-        world.boot(at);
-    }
-    world.run_for(10 * SECOND);
-    assert_eq!(world.amnesia(0), Some(Amnesia::Total));
+    removed::assert_waits_beside_removed_members(&mut world);
 
     [3, 4].into_iter().for_each(|at| world.boot(at));
     world.run_until("refilled", |world| world.amnesia(0).is_none());
