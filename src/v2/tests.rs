@@ -427,6 +427,26 @@ fn writes_made_together_are_as_if_made_in_turn() {
     assert_eq!(values(&batched), values(&alone));
 }
 
+/// Goal: the revision before the deletion of a directory has the nodes that the deletion removes.
+#[test]
+fn a_directory_is_not_deleted_together_with_changes_in_it() {
+    let delete = WriteKind::Delete {
+        dir: true,
+        recursive: true,
+    };
+    for (earlier, batched) in [
+        (write("/a/new", SET), 1),
+        (write("/a/old", delete.clone()), 1),
+        (write("/ab/new", SET), 2),
+    ] {
+        let mut store = TestStore::default();
+        store.write("/a/old", SET).unwrap();
+        let writes = vec![earlier, write("/a", delete.clone())];
+        let results = store.run(WriteExchange::new(writes, NOW)).unwrap();
+        assert_eq!(results.len(), batched);
+    }
+}
+
 /// Goal: `CreateInOrder` fails if the generated name exists, which only the transaction can detect.
 #[test]
 fn a_name_in_order_may_be_taken() {

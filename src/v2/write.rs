@@ -264,7 +264,18 @@ impl ChangeBatch {
         let fits = operations + more <= limits::TXN_OPS_MAX && self.bytes < EVENTS_BYTES_MAX;
         let mut cleared = self.cleared.iter();
         let is_clear = !cleared.any(|path| write.path == *path || write.path.is_below(path));
-        self.changes == 0 || (fits && !lookups && is_clear)
+        self.changes == 0 || (fits && !lookups && is_clear && !self.deletes_changed_nodes(write))
+    }
+
+    /// Returns true if the write deletes a directory in which the batch has changed a node. A wait
+    /// reads the previous revision to find out whether such a deletion has removed its node.
+    fn deletes_changed_nodes(&self, write: &Write) -> bool {
+        if !matches!(write.kind, WriteKind::Delete { .. }) {
+            return false;
+        }
+        let (begin, end) = layout::below(&write.path);
+        let mut keys = self.puts.keys().chain(self.removals.keys());
+        keys.any(|key| *key >= begin && *key < end)
     }
 
     /// Adds a change, which gets the next index.
@@ -294,7 +305,6 @@ impl ChangeBatch {
             self.remove(layout::node(path));
             if node.dir {
                 let (begin, end) = layout::below(path);
-                self.puts.retain(|key, _| *key < begin || *key >= end);
                 self.removals.insert(begin, end);
                 self.cleared.push(path.clone());
             }
