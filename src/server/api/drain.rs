@@ -17,13 +17,20 @@ use std::{
     time::Duration,
 };
 
-use fated_core::{bound, kernel::Event, mutant};
+use fated_core::{
+    bound,
+    kernel::{ApiError, Event},
+    mutant,
+};
 use tokio::{
     sync::{mpsc::UnboundedReceiver, watch},
     time::{Instant, sleep},
 };
 
-use super::{Handle, shares::STALL_TIMEOUT};
+use super::{
+    Handle,
+    shares::{ClientShare, STALL_TIMEOUT},
+};
 
 /// Time for open calls before the core starts to stop, which takes up to an election timeout more.
 const CALLS_TIMEOUT: Duration = Duration::from_millis(700);
@@ -38,6 +45,8 @@ const TRANSFER_BYTES_MIN: usize = 64 * 1024;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval at which a stop checks all connections for long calls.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval at which a download that waits for a permit or for memory checks for a stop.
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time from the request to stop until the remaining connections are closed. Without long calls,
 /// the process must have exited after two seconds.
 const STOP_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -100,6 +109,27 @@ impl ClientDrain {
     /// Returns true if a long call makes progress.
     fn has_long_calls(&self) -> bool {
         self.work.load(Ordering::Relaxed) > 0 || self.any_connection(TransferActivity::is_moving)
+    }
+
+    /// Runs the wait of a download for a permit or for memory. A download counts as work meanwhile,
+    /// although it may wait for unread responses of its own client. It therefore fails once a stop
+    /// has lasted `STALL_TIMEOUT` and no transfer of its connection moves.
+    pub(super) async fn unless_stalled<T>(
+        &self,
+        wait: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
+        let stalled = async {
+            let activity = Arc::clone(&ClientShare::current().activity);
+            let is_overdue = |started_at: &Instant| started_at.elapsed() >= STALL_TIMEOUT;
+            while !self.started_at.get().is_some_and(is_overdue) || activity.is_moving() {
+                sleep(STALL_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = wait => result,
+            () = stalled => Err(ApiError::Stopped),
+        }
     }
 
     /// Waits until the core may stop.
@@ -317,6 +347,7 @@ mod tests {
     use std::future::pending;
 
     use fated_core::kernel::Signal;
+    use futures_util::FutureExt;
     use tokio::sync::mpsc::unbounded_channel;
 
     use super::*;
@@ -368,6 +399,25 @@ mod tests {
         let started_at = Instant::now() - (LONG_CALLS_TIMEOUT - Duration::from_millis(50));
         drain.wait_for_calls(started_at).await;
         assert!(started_at.elapsed() >= LONG_CALLS_TIMEOUT);
+    }
+
+    /// Goal: the wait of a download fails only during a stop, and only if its connection stalls.
+    #[tokio::test]
+    async fn a_download_behind_unread_responses_fails_during_a_stop() {
+        let (drain, share) = (ClientDrain::default(), ClientShare::new());
+        let poll_wait = || {
+            let wait = drain.unless_stalled::<()>(pending());
+            Arc::clone(&share).during(wait).now_or_never()
+        };
+        assert_eq!(poll_wait(), None);
+        let started_at = Instant::now() - STALL_TIMEOUT;
+        drain.started_at.set(started_at).unwrap();
+        let mut transfer = Transfer::response(&share.activity);
+        transfer.advance(TRANSFER_BYTES_MIN);
+        assert_eq!(poll_wait(), None);
+        share.activity.times().moved_at = Some(started_at);
+        assert_eq!(poll_wait(), Some(Err(ApiError::Stopped)));
+        assert_eq!(drain.unless_stalled(async { Ok(7) }).await, Ok(7));
     }
 
     #[tokio::test]

@@ -333,7 +333,8 @@ impl CoreService {
         target_bytes: usize,
         sender: ChunkSender,
     ) -> Result<(), Status> {
-        let permit = self.handle.large_reads().wait(&request).await;
+        let wait = self.handle.large_reads().wait(&request);
+        let permit = self.handle.drain().unless_stalled(wait).await;
         let permit = permit.map_err(status::from_error)?;
         // The body of a stream delays a stop itself.
         let mut work = None;

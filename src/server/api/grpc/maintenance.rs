@@ -193,7 +193,8 @@ impl CoreService {
         messages: MessageSender<SnapshotResponse>,
     ) -> Result<(), Status> {
         let permits = Arc::clone(self.handle.large_reads().snapshots());
-        let permit = permits.acquire().await.map_err(status::from_error)?;
+        let permit = self.handle.drain().unless_stalled(permits.acquire()).await;
+        let permit = permit.map_err(status::from_error)?;
         let mut pinned = PinnedSnapshot::open(&self.handle, credentials, permit).await?;
         let sender = SnapshotSender { messages, permits };
         let result = self.export(&pinned, &sender).await;
