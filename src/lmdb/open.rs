@@ -2,7 +2,8 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    os::unix::fs::{MetadataExt, OpenOptionsExt},
+    io::{self, Read},
+    os::unix::fs::{FileExt, OpenOptionsExt},
     path::Path,
 };
 
@@ -89,13 +90,14 @@ fn remove_held_lock_file(dir: &Path) -> Result<(), DiskError> {
 
 /// Allocates the disk space of LMDB's lock file in advance. LMDB registers readers in this file
 /// through a memory map. If the file system had no space for one of its pages, the write access
-/// would kill the process without an error message.
+/// would crash the process, and that would count as damage of the store.
 fn reserve_lock_file(dir: &Path) -> Result<(), DiskError> {
     let path = dir.join(LOCK_FILE);
     let is_new = !crate::is_present(&path)?;
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
+        .read(true)
         .write(true)
         .mode(0o600)
         .open(&path)
@@ -104,22 +106,32 @@ fn reserve_lock_file(dir: &Path) -> Result<(), DiskError> {
         // A tool may run as root, and the member must be able to open the file afterwards.
         layout::copy_owner_and_mode(&dir.join(layout::DATA_FILE), &path);
     }
-    let reserved = platform::reserve(&file, LOCK_FILE_BYTES);
+    // A store that has been open before needs no new space, so it can open on a full file system.
+    let reserved = match file.metadata() {
+        Ok(found) if found.len() > 0 => {
+            let _ = platform::reserve(&file, LOCK_FILE_BYTES);
+            overwrite_lock_file(&file)
+        }
+        Ok(_) | Err(_) => platform::reserve(&file, LOCK_FILE_BYTES),
+    };
     match reserved.map_err(|error| disk_error(&path, &error)) {
-        // A store that has been open before can also be opened on a full file system, unless a copy
-        // has left holes in the file. An access to one may crash, which would count as damage.
-        Err(error) if error.kind == DiskErrorKind::Full => match file.metadata() {
-            Ok(found) if found.len() > 0 && found.blocks() * 512 >= found.len() => Ok(()),
-            Ok(_) | Err(_) => Err(error),
-        },
+        Err(error) if error.kind == DiskErrorKind::Full => Err(error),
         // Some file systems do not support the allocation.
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
+/// Writes the content of a lock file again. This fails if a write through the map would lack space:
+/// in the holes of a sparse copy, and in allocated blocks of a copy-on-write file system.
+fn overwrite_lock_file(file: &File) -> io::Result<()> {
+    let mut content = Vec::new();
+    file.take(LOCK_FILE_BYTES).read_to_end(&mut content)?;
+    file.write_all_at(&content, 0)
+}
+
 /// Returns true if the error means that the map is too large: for the operating system, for a tool
 /// such as Valgrind, or for the limit of locked memory.
-fn cannot_map(error: &std::io::Error) -> bool {
+fn cannot_map(error: &io::Error) -> bool {
     use std::io::ErrorKind::{InvalidInput, OutOfMemory, WouldBlock};
     [OutOfMemory, InvalidInput, WouldBlock].contains(&error.kind())
 }

@@ -137,6 +137,21 @@ fn a_sparse_lock_file_on_a_full_disk_is_no_damage() {
     assert!(!member.join("DAMAGED").exists());
 }
 
+/// Goal: a start reports a lock file that cannot be overwritten, as on a full btrfs, before a write
+/// through the map crashes. Method: a file size limit also rejects writes to allocated blocks.
+#[test]
+fn a_lock_file_is_overwritten_before_it_is_mapped() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let mut server = Server::new(MemberPlan::new("data", home.path(), &[]));
+    server.start();
+    server.kill();
+    let mut plan = MemberPlan::new("data", home.path(), &[]);
+    plan.prefix = words("prlimit --fsize=16384");
+    let line = last_log_line(Server::new(plan));
+    assert!(line.contains("lock.mdb: File too large"), "{line}");
+}
+
 /// Goal: the tools report a full disk, and save the writes of the log for which the store has no
 /// space.
 #[test]
