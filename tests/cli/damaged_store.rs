@@ -13,6 +13,8 @@ use fated_core::{
     backend::{Backend, Bucket, WriteBatch},
     kernel::Instant,
     node::boot::recover,
+    raft::HardState,
+    wal::{Record, read_log},
 };
 use fated_lmdb::Lmdb;
 use fated_server::host::wal::WalDir;
@@ -437,6 +439,32 @@ fn the_markers_of_an_earlier_run_are_reported() {
         }
         fs::remove_file(marker).unwrap();
     }
+}
+
+/// Goal: a store with users gets data format 1 only beside a log that a version without users
+/// rejects. Method: a new log replaces that of a restore, like the log before an installation.
+#[test]
+fn a_rewrite_needs_the_format_of_users_in_the_log() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "old");
+    ctl(dir, &server, "role add reader").assert_success("created");
+    ctl(dir, &server, "snapshot save saved.db").assert_success("Snapshot saved");
+    stop(server);
+    utl(dir, "snapshot restore saved.db --data-dir m").assert_success("restored");
+    let rewrite = || utl(dir, "rewrite --data-dir m --data-format 1");
+    rewrite().assert_success("has data format 1");
+    let path = dir.join("m/member/wal");
+    let wal = WalDir::open_for_reading(&path).unwrap();
+    let owner = read_log(&mut wal.files()).unwrap().owner().unwrap();
+    fs::remove_dir_all(&path).unwrap();
+    let wal = WalDir::open(&path, true).unwrap();
+    let records = [Record::HardState(&HardState::default())];
+    wal.create_log(owner, &records).unwrap();
+    rewrite().assert_failure("start the member once");
+    stop(start(dir, "m"));
+    rewrite().assert_success("has data format 1");
 }
 
 /// Goal: only a start and `rewrite` change the data format, and the history stays the same.

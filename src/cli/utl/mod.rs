@@ -207,6 +207,14 @@ impl Rewrite {
                  with this version first"
             ));
         }
+        if self.data_format == DataFormat::Plain
+            && member.lacks_format_record().map_err(|it| it.to_string())?
+        {
+            let text = "the store has users or writers of revisions that the log does not record \
+                        yet, so an earlier version may ignore them; start the member once with \
+                        this version";
+            return Err(text.to_owned());
+        }
         let converted = member.store.convert(self.data_format);
         converted.map_err(|error| error.to_string())?;
         let (directory, format) = (self.dirs.data_dir.display(), self.data_format as u8);

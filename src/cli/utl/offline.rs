@@ -18,12 +18,13 @@ use clap::{
 };
 use fated_core::{
     apply::{AppliedEntry, StateMachine},
-    backend::{Backend, ReadSnapshot, View},
-    kernel::{self, DiskErrorKind, EntryId, Fault},
+    auth::AuthStore,
+    backend::{Backend, Bucket, ReadSnapshot, View},
+    kernel::{self, DiskError, DiskErrorKind, EntryId, Fault, limits},
     membership::Cluster,
     node::boot::{finish_recovery, is_sole_voter},
     raft::{Amnesia, Entry},
-    wal::{RecoveredLog, Recovery, read_log},
+    wal::{Encoder, Format, RecoveredLog, Recovery, read_log},
 };
 use fated_lmdb::{Lmdb, ReadOnlyStore, is_directory};
 use fated_server::{
@@ -206,6 +207,16 @@ impl OfflineMember<Lmdb> {
         };
         recover().map_err(|fault| dirs.explain(&fault))
     }
+
+    /// Returns true if the store needs a later format than the log records. A member records the
+    /// format of a received snapshot only after it has installed that.
+    pub(super) fn lacks_format_record(&self) -> Result<bool, DiskError> {
+        let Some(log) = &self.log else {
+            return Ok(false);
+        };
+        let recorded = Encoder::resume(log, limits::SEGMENT_BYTES).format();
+        Ok(required_format(&View::new(self.store.clone())?)? > recorded)
+    }
 }
 
 impl OfflineMember<ReadOnlyStore> {
@@ -297,6 +308,16 @@ pub(super) fn lacks_members(store: &impl Backend) -> bool {
     let view = View::new(store.clone()).ok();
     let cluster = view.and_then(|view| Cluster::load(&view).ok());
     cluster.is_some_and(|cluster| cluster.members().next().is_none())
+}
+
+/// Returns the log format that a version must support to serve a store.
+pub(super) fn required_format<B: Backend>(view: &View<B>) -> Result<Format, DiskError> {
+    let has_writers = view.find(Bucket::Meta, Bucket::WRITERS_KEY)?.is_some();
+    Ok(match (has_writers, AuthStore::load(view)?.is_used()) {
+        (true, _) => Format::Writers,
+        (false, true) => Format::Users,
+        (false, false) => Format::First,
+    })
 }
 
 /// Applies all entries that the log records as committed to a store. Later entries are committed

@@ -21,7 +21,7 @@ use fated_core::{
         Backup, parse_initial_cluster, restored_cluster_id, verify_advertised, verify_local,
     },
     raft::HardState,
-    wal::Record,
+    wal::{Format, Record},
 };
 use fated_lmdb::Lmdb;
 use fated_server::{
@@ -38,6 +38,7 @@ use super::{
     etcd_dir,
     etcd_log::{EtcdLogFlags, FileUse},
     file::{self, SnapshotFile},
+    offline::required_format,
     one_file,
     restore_backup::{BackupFlags, BackupRestore},
     restore_target::RestoreTarget,
@@ -235,7 +236,11 @@ impl Restore {
         store.repeat_commit().map_err(|error| text(&error))?;
         // With the ids in its log, the member ignores the flags for a new cluster.
         let wal = WalDir::open(&target.wal_dir, true).map_err(|error| text(&error))?;
-        let records = [Record::HardState(&HardState::default())];
+        let hard_state = HardState::default();
+        let mut records = vec![Record::HardState(&hard_state)];
+        // A version without users would otherwise serve the keys to every client.
+        let format = required_format(machine.view()).map_err(|error| text(&error))?;
+        records.extend((format > Format::First).then_some(Record::Format(format)));
         let created = wal.create_log((cluster, identity.member), &records);
         created.map_err(|error| text(&error))?;
         Ok((machine.store().revision(), cluster))
