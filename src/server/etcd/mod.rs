@@ -12,6 +12,7 @@
 mod directory;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
+mod grants;
 mod log;
 mod members;
 mod output;

@@ -31,6 +31,7 @@ use prost::Message;
 use super::{
     EtcdDirectory, EtcdError,
     directory::bucket,
+    grants::EtcdGrants,
     log::REQUEST_ENTRY,
     request::{EtcdAction, EtcdCaller, EtcdRequest},
 };
@@ -70,6 +71,9 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
         settings: ReplaySettings,
     ) -> Result<i64, EtcdError> {
         let mut machine = self.import(backend, settings)?;
+        let roles = bucket(&mut self.store, Bucket::AuthRoles.name());
+        let roles = roles.map_err(|error| EtcdError::unreadable(&self.store_path, error))?;
+        let mut grants = EtcdGrants::new(roles);
         for (at, entry) in self.tail.iter().enumerate() {
             let request = EtcdRequest::decode(&entry.data).filter(|_| entry.kind == REQUEST_ENTRY);
             let command = to_command(request.unwrap_or_default(), &machine, settings);
@@ -78,7 +82,7 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
                 EtcdError::unreadable(&self.wal_dir, cause)
             })?;
             if let Some(command) = command
-                && let Some(error) = apply(&mut machine, &command)?
+                && let Some(error) = apply_logged(&mut machine, &mut grants, &command)?
                 && was_once_permitted(command, error, self.version(), &machine)
             {
                 return Err(EtcdError::conversion(format!(
@@ -202,6 +206,19 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
         StateMachine::load(backend.clone(), 1).map_err(EtcdError::conversion)?;
         Ok((bytes, bytes < bytes_max))
     }
+}
+
+/// Like `apply`, for a command from etcd's log.
+fn apply_logged<B: Backend>(
+    machine: &mut StateMachine<B>,
+    grants: &mut EtcdGrants,
+    command: &Command,
+) -> Result<Option<ApiError>, EtcdError> {
+    let error = apply(machine, &grants.merged(command))?;
+    if error.is_none() {
+        grants.record(command);
+    }
+    Ok(error)
 }
 
 /// Applies a command, and returns the error that its client would receive.

@@ -535,3 +535,53 @@ fn a_deactivation_for_member_zero_keeps_the_alarms_of_other_members() {
     let alarms = machine.alarms().list(0);
     assert!(alarms.iter().map(|alarm| alarm.member_id).eq([7]));
 }
+
+/// Goal: a role keeps the access of etcd's duplicates, so that the puts that it permits are kept.
+#[test]
+fn a_repeated_grant_has_the_effect_that_it_has_in_etcd() {
+    use fated_proto::authpb::{Permission, Role, permission::Type};
+
+    let permission = |end: &'static str, access: Type| Permission {
+        perm_type: access as i32,
+        key: "k".into(),
+        range_end: end.into(),
+    };
+    let name = || "app".to_owned();
+    let grant = |end: &'static str, access: Type| {
+        EtcdAction::RoleGrantPermission(rpc::AuthRoleGrantPermissionRequest {
+            name: name(),
+            perm: Some(permission(end, access)),
+        })
+    };
+    let revoke = EtcdAction::RoleRevokePermission(rpc::AuthRoleRevokePermissionRequest {
+        role: name(),
+        key: "k".into(),
+        range_end: "z".into(),
+    });
+    let assign = EtcdAction::UserGrantRole(rpc::AuthUserGrantRoleRequest {
+        user: "guest".to_owned(),
+        role: name(),
+    });
+    let role = Role {
+        name: name().into(),
+        key_permission: vec![permission("z", Type::Read), permission("", Type::Write)],
+    };
+    let mut dir = with_guest();
+    let mut records = store_records(&members(), APPLIED, Version::new(3, 5, 0));
+    let stored = (name().into_bytes(), role.encode_to_vec());
+    records.insert("authRoles", [stored].into());
+    fs::write(dir.paths.store(), store_file(records)).unwrap();
+    let all = [
+        by("root", 4, assign),
+        by("guest", 5, grant("", Type::Readwrite)),
+        by("root", 5, grant("", Type::Read)),
+        by("guest", 6, EtcdAction::Put(put("k", 0))),
+    ];
+    dir.append(2, 10, &all);
+    assert_eq!(keys(&dir.convert()), "k2");
+    // The permission to write is now the first one with its key, so the grant replaces it.
+    let all = [by("root", 6, revoke), by("root", 7, grant("", Type::Read))];
+    dir.append(2, 14, &all);
+    let expected = [permission("", Type::Read)];
+    assert_eq!(dir.convert().auth().role("app"), Some(&expected[..]));
+}
