@@ -97,7 +97,16 @@ impl EtcdMembers {
     pub fn from_snapshot(file: Bytes) -> Option<Self> {
         let envelope = SnapshotEnvelope::decode(file).ok()?;
         let data = Some(envelope.data).filter(|data| crc32c::crc32c(data) == envelope.crc)?;
-        Self::from_v2_store(&V2Snapshot::decode(data).ok()?.json)
+        let snapshot = V2Snapshot::decode(data).ok()?;
+        let mut list = Self::from_v2_store(&snapshot.json)?;
+        // In some versions of etcd, an update of a learner clears its flag in the v2 store.
+        let roles = snapshot.meta.and_then(|meta| meta.roles);
+        for id in roles.iter().flat_map(|roles| &roles.learners) {
+            if let Some(member) = list.members.get_mut(id) {
+                member.is_learner = true;
+            }
+        }
+        Some(list)
     }
 
     pub fn from_v2_store(json: &[u8]) -> Option<Self> {
@@ -298,4 +307,25 @@ pub(super) fn parse_id(text: &[u8]) -> Option<u64> {
 
 fn children(node: &Value) -> impl Iterator<Item = (&String, &Value)> {
     node["Children"].as_object().into_iter().flat_map(Map::iter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::etcd::fuzz::{APPLIED, member, members};
+
+    /// Goal: a learner whose flag etcd 3.4.23 has cleared in an update does not become a voter.
+    #[test]
+    fn the_learners_of_a_snapshot_are_those_of_raft() {
+        let mut list = members();
+        list.members.insert(2, member(2, false));
+        let envelope = SnapshotEnvelope::decode(&list.to_snapshot(APPLIED)[..]).unwrap();
+        let mut snapshot = V2Snapshot::decode(envelope.data).unwrap();
+        list.members.insert(2, member(2, true));
+        snapshot.meta.as_mut().unwrap().roles = Some(list.roles());
+        let data = Bytes::from(snapshot.encode_to_vec());
+        let crc = crc32c::crc32c(&data);
+        let file = SnapshotEnvelope { crc, data }.encode_to_vec();
+        assert_eq!(EtcdMembers::from_snapshot(file.into()), Some(list));
+    }
 }
