@@ -76,7 +76,8 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
         let mut grants = EtcdGrants::new(roles);
         for (at, entry) in self.tail.iter().enumerate() {
             let request = EtcdRequest::decode(&entry.data).filter(|_| entry.kind == REQUEST_ENTRY);
-            let command = to_command(request.unwrap_or_default(), &machine, settings);
+            let request = request.unwrap_or_default();
+            let command = to_command(request, &machine, settings, self.version());
             let command = command.map_err(|error| {
                 let cause = format!("entry {} is invalid ({error})", entry.index);
                 EtcdError::unreadable(&self.wal_dir, cause)
@@ -314,6 +315,7 @@ fn to_command<B: Backend>(
     request: EtcdRequest,
     machine: &StateMachine<B>,
     settings: ReplaySettings,
+    version: &str,
 ) -> Result<Option<Command>, ApiError> {
     let (Some(action), caller) = (request.action, request.caller.unwrap_or_default()) else {
         return Ok(None);
@@ -360,7 +362,7 @@ fn to_command<B: Backend>(
             (Body::LeaseCheckpoint(LeaseCheckpoint { leases }), None)
         }
         action => {
-            let action = to_auth_action(action, settings.bcrypt_cost);
+            let action = to_auth_action(action, settings.bcrypt_cost, version);
             if action.is_none() {
                 return Ok(None);
             }
@@ -376,9 +378,11 @@ fn to_command<B: Backend>(
 }
 
 /// Returns the change of users or roles that an action makes, if it makes one.
-fn to_auth_action(action: EtcdAction, cost: u32) -> Option<Action> {
+fn to_auth_action(action: EtcdAction, cost: u32, version: &str) -> Option<Action> {
+    // etcd 3.4 also hashes an empty password. Later versions store no hash, so no login succeeds.
+    let hashes_empty = version.starts_with("3.4.");
     let hash = |password: String, hashed: &str| match (password.as_str(), hashed) {
-        (password, "") if !password.is_empty() => bcrypt::hash(password, cost).ok(),
+        (password, "") if hashes_empty || !password.is_empty() => bcrypt::hash(password, cost).ok(),
         _ => Some(String::from_utf8_lossy(&STANDARD.decode(hashed).ok()?).into_owned()),
     };
     Some(match action {

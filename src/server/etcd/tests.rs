@@ -23,7 +23,7 @@ use super::{
     log::{REQUEST_ENTRY, SegmentEncoder, StateRecord},
     members::EtcdMembers,
     output::{store_records, translate},
-    request::{EtcdAction, EtcdCaller, EtcdRequest, V2Request},
+    request::{EtcdAction, EtcdCaller, EtcdRequest, V2Request, VersionRequest},
 };
 
 /// A directory of etcd 3.5 whose store has no keys.
@@ -584,4 +584,25 @@ fn a_repeated_grant_has_the_effect_that_it_has_in_etcd() {
     dir.append(2, 14, &all);
     let expected = [permission("", Type::Read)];
     assert_eq!(dir.convert().auth().role("app"), Some(&expected[..]));
+}
+
+#[test]
+fn an_empty_password_has_a_hash_only_in_the_oldest_version() {
+    for (version, is_valid) in [("3.4.0", true), ("3.5.0", false)] {
+        let version = version.to_owned();
+        let action = EtcdAction::UserChangePassword(rpc::AuthUserChangePasswordRequest {
+            name: "guest".to_owned(),
+            ..Default::default()
+        });
+        let all = [
+            request(EtcdAction::Version(VersionRequest { version })),
+            by("root", 4, action),
+        ];
+        let mut dir = with_guest();
+        dir.append(2, 10, &all);
+        let machine = dir.convert();
+        let hash = machine.auth().user("guest").unwrap().password().unwrap();
+        let verified = bcrypt::verify("", std::str::from_utf8(hash).unwrap());
+        assert_eq!(verified.unwrap_or(false), is_valid);
+    }
 }
