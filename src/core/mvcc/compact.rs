@@ -219,6 +219,12 @@ impl Store {
         self.pass.is_some()
     }
 
+    /// Returns the revision of the running compaction. `compact_slice` removes no record that a
+    /// read at this or a later revision needs, even if a later compaction waits.
+    pub(crate) fn compaction_target(&self) -> Option<i64> {
+        self.pass.as_ref().map(|pass| pass.target)
+    }
+
     /// Returns the revision of the last compaction whose removals are all in the view, or -1 before
     /// the first. A `physical` compaction is complete once this value has reached its revision and
     /// the view's batch is committed.

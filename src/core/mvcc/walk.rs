@@ -2,7 +2,7 @@
 //!
 //! Invariant: all parts are read at the same revision, which was readable when the walk began.
 //! Writes do not change earlier revisions, but compactions do. So the caller must defer the
-//! removals of a compaction while `revision` is below the compact revision.
+//! removals of a compaction while `revision` is below the revision of that compaction.
 
 use std::ops::ControlFlow;
 

@@ -94,8 +94,7 @@ impl HashWalk {
     /// Returns true if the running pass would remove records that the walk still needs. This never
     /// holds for a walk that begins during the pass, so overlapping calls cannot keep it waiting.
     pub fn delays_compaction(&self, store: &Store) -> bool {
-        let target = store.pass.as_ref().map(|pass| pass.target);
-        self.is_fixed && target > Some(self.origin.compacted)
+        self.is_fixed && store.compaction_target() > Some(self.origin.compacted)
     }
 
     /// Restarts the walk after a compaction, unless it is fixed. Returns the result if it is known.

@@ -81,7 +81,9 @@ impl<B: Backend> Applier<B> {
     pub(super) fn slice_at(&self) -> Option<Instant> {
         let at = self.compaction_at?;
         let store = self.machine.store();
-        let is_read = self.ranges.reads_below(store.readable_from());
+        // A range that begins during the pass never delays it, so overlapping ones cannot stop it.
+        let target = store.compaction_target();
+        let is_read = target.is_some_and(|target| self.ranges.reads_below(target));
         if is_read || self.hashes.delays_compaction(store) || self.install.is_some() {
             return None;
         }

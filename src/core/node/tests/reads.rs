@@ -10,6 +10,7 @@ use crate::{
 };
 
 mod catch_up;
+mod compactions;
 mod transactions;
 
 const KEYS: usize = 20;
