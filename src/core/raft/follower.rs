@@ -65,6 +65,10 @@ impl Raft {
         if !self.follow(from) {
             return;
         }
+        // Known entries count too, because a heartbeat reply can make the leader repeat its probe.
+        if !entries.is_empty() {
+            self.partial_ticks = 0;
+        }
         if self.conf.voters.is_empty() {
             // A new member has no configuration and cannot derive it from the log alone. Rejecting
             // even the first entry makes the leader send a snapshot.
@@ -123,7 +127,6 @@ impl Raft {
                 self.log.truncate(entry.id.index);
             }
             self.log.push(entry);
-            self.partial_ticks = 0;
         }
     }
 

@@ -79,9 +79,9 @@ pub struct Raft {
     led: Option<Term>,
 
     election_elapsed: u32,
-    /// Ticks that parts of a frame have removed from `election_elapsed` since the last new entry,
-    /// chunk of a snapshot or term. A heartbeat keeps them, because a link that is too slow for a
-    /// frame times out, and the next link delivers a heartbeat before that frame.
+    /// Ticks that parts of a frame have removed from `election_elapsed` since the last append with
+    /// entries, chunk of a snapshot or new term. A heartbeat keeps them, because a link that is too
+    /// slow for a frame times out, and the next link delivers a heartbeat before that frame.
     partial_ticks: u32,
     heartbeat_elapsed: u32,
     election_timeout: u32,

@@ -429,15 +429,19 @@ fn only_a_partial_frame_of_the_leader_replaces_a_heartbeat() {
     }
 }
 
-/// Goal: a new entry and a new term renew the time, and a heartbeat does not.
+/// Goal: a new or repeated entry and a new term renew the time. A heartbeat and an empty append do
+/// not.
 #[test]
 fn partial_frames_replace_heartbeats_for_a_limited_time() {
     let mut raft = follower(1, 3);
-    let next = entry(1, raft.last().index.get() + 1);
+    let probe = |commit| append(at(1, 2), vec![entry(1, 3)], commit);
     for (term, message, timeouts, role) in [
         (1, heartbeat(0), 5, Role::Follower),
-        (1, append(raft.last(), vec![next], 0), 5, Role::Follower),
+        (1, probe(0), 5, Role::Follower),
+        (1, probe(3), 5, Role::Follower),
+        (1, probe(3), 5, Role::Follower),
         (1, heartbeat(0), 2, Role::PreCandidate),
+        (1, append(at(1, 3), Vec::new(), 3), 2, Role::PreCandidate),
         (2, heartbeat(0), 5, Role::Follower),
         (3, heartbeat(0), 7, Role::PreCandidate),
     ] {
