@@ -43,7 +43,7 @@ fn files(dir: &Path) -> Vec<String> {
 fn no_empty_store_replaces_existing_data() {
     let _permit = Permit::take(1);
     type CreateFiles = fn(&Path);
-    let cases: [(&str, CreateFiles, &str, &str); 12] = [
+    let cases: [(&str, CreateFiles, &str, &str); 14] = [
         (
             "store",
             |dir| write_bolt_page(&dir.join("member/snap/db")),
@@ -96,6 +96,18 @@ fn no_empty_store_replaces_existing_data() {
             |dir| write(&dir.join("m1/member/wal/0000000000000001.wal"), b"x"),
             "",
             "ours/m1 does",
+        ),
+        (
+            "copy",
+            |dir| write(&dir.join("member/member/identity.json"), b"x"),
+            "",
+            "copy/member does",
+        ),
+        (
+            "moved",
+            |dir| write_bolt_page(&dir.join("member/member/snap/db")),
+            "",
+            "member/member/snap/db",
         ),
         (
             "database",

@@ -244,6 +244,8 @@ pub fn etcd_data_error(dir: &Path, etcd_path: &Path, suffix: &str) -> String {
 /// there.
 fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
     let dir = &config.data_dir;
+    // `cp` and `mv` create `member/member` if their target exists.
+    reject_nested_data(dir, &dir.join("member"))?;
     let mut foreign_files = Vec::new();
     for name in names(dir)? {
         let path = dir.join(&name);
@@ -255,17 +257,8 @@ fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
             foreign_files.push(name);
             continue;
         }
-        if !is_file && let Some(etcd_path) = skip_refused(find_etcd_data(&path))? {
-            return Err(Fault::State(etcd_data_error(&path, &etcd_path, "")));
-        }
-        if !is_file && skip_refused(has_member(&path))? {
-            return Err(Fault::State(format!(
-                "{} holds no member, but {} does; give --data-dir={} to start that one, or a \
-                 directory of its own for a new one",
-                dir.display(),
-                path.display(),
-                path.display()
-            )));
+        if !is_file {
+            reject_nested_data(dir, &path)?;
         }
         if let Some(LogOutput::Rotated(audit, _)) = &config.settings.audit
             && is_within(Path::new(audit), &path)
@@ -291,6 +284,23 @@ fn reject_foreign_data(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         foreign_files.join(", "),
         dir.join("fated").display()
     )))
+}
+
+/// Rejects `dir` if its subdirectory `path` is a data directory of fated or etcd.
+fn reject_nested_data(dir: &Path, path: &Path) -> Result<(), Fault> {
+    if let Some(etcd_path) = skip_refused(find_etcd_data(path))? {
+        return Err(Fault::State(etcd_data_error(path, &etcd_path, "")));
+    }
+    if skip_refused(has_member(path))? {
+        return Err(Fault::State(format!(
+            "{} holds no member, but {} does; give --data-dir={} to start that one, or a \
+             directory of its own for a new one",
+            dir.display(),
+            path.display(),
+            path.display()
+        )));
+    }
+    Ok(())
 }
 
 /// Treats a path that the process may not read as empty, because it belongs to another user.
