@@ -39,7 +39,9 @@ use super::{
     cluster_info::{self, InquiryResult, PeerAccess},
     data_dir::{has_segments, has_store},
     displacement::OpenDirectories,
-    identity::{self, MemberIdentity, check_log_owner, read_marker, replace_file, write_marker},
+    identity::{
+        self, MarkerText, MemberIdentity, check_log_owner, read_marker, replace_file, write_marker,
+    },
     outage::{has_files_again, lacks_files, may_be_outage, read_files},
 };
 use crate::{
@@ -80,8 +82,20 @@ fn marker(data_dir: &Path) -> PathBuf {
 
 /// Returns the reason in the marker, or `None` if the member is not marked.
 fn marked_reason(data_dir: &Path) -> Result<Option<String>, DiskError> {
-    let unreadable = |error| format!("{LOG_PREFIX}{UNREADABLE}: {error}");
-    Ok(read_marker(&marker(data_dir))?.map(|reason| reason.unwrap_or_else(unreadable)))
+    read_marker(&marker(data_dir))?.map(reason_of).transpose()
+}
+
+/// Returns the reason that a marker stands for. Fails if the process lacks a permission or a
+/// resource to read it, because the text may name only absent files that have returned.
+fn reason_of(text: MarkerText) -> Result<String, DiskError> {
+    match text {
+        Err(error) if error.is_shortage() => Err(error),
+        text => Ok(text.unwrap_or_else(unreadable_reason)),
+    }
+}
+
+fn unreadable_reason(error: DiskError) -> String {
+    format!("{LOG_PREFIX}{UNREADABLE}: {error}")
 }
 
 /// Writes the marker, unless it exists. If that is unknown, only a reason that a start cannot find
@@ -165,7 +179,9 @@ pub(super) fn save_findings(
 ) -> Fault {
     // `quarantine` reports a directory that cannot be written.
     let _ = identity.map(|identity| identity.store(data_dir));
-    let finding = marked_reason(data_dir).unwrap_or_default();
+    // A marker that cannot be read now must not be overwritten.
+    let text = read_marker(&marker(data_dir)).unwrap_or_default();
+    let finding = text.map(|text| text.unwrap_or_else(unreadable_reason));
     let cause = finding.clone().unwrap_or_else(|| fault.to_string());
     if !cause.starts_with(LOG_PREFIX)
         && let Err(error) = wal.verify(&mut |_| ControlFlow::Continue(()))
@@ -472,6 +488,16 @@ mod tests {
         }
         assert!(reject_lost_writes(dir).is_err());
         assert!(recorded_exclusion(dir).is_some());
+    }
+
+    #[test]
+    fn a_refused_read_of_the_marker_is_no_loss_of_writes() {
+        use rustix::io::Errno;
+        let after = |errno: Errno| reason_of(Err(disk_error(Path::new("DAMAGED"), &errno.into())));
+        for errno in [Errno::ACCESS, Errno::MFILE, Errno::NOMEM] {
+            assert!(after(errno).is_err(), "{errno:?}");
+        }
+        assert!(is_undetectable(&after(Errno::IO).unwrap()));
     }
 
     /// Method: a directory in place of the temporary file makes the write of the reason fail.
