@@ -212,11 +212,11 @@ mod tests {
         }
     }
 
-    #[test]
-    fn an_unfinished_compaction_continues_after_a_restore() {
+    /// Saves a store with these records of compactions, and returns the restored store.
+    fn restore_compactions(records: &[(&'static [u8], i64)]) -> mvcc::Store {
         let (saved, restored) = (Memory::default(), Memory::default());
         let mut batch = WriteBatch::default();
-        for (name, revision) in [(mvcc::FINISHED_KEY, 3), (mvcc::SCHEDULED_KEY, 5)] {
+        for &(name, revision) in records {
             batch.put(Bucket::Meta, name.into(), mvcc::compaction_record(revision));
         }
         saved.commit(&batch).unwrap();
@@ -232,8 +232,20 @@ mod tests {
         let mut import = Import::new(&restored);
         import.read(&mut reader).unwrap();
         import.finish(0).unwrap();
-        let store = mvcc::Store::load(&View::new(restored).unwrap()).unwrap();
+        mvcc::Store::load(&View::new(restored).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn an_unfinished_compaction_continues_after_a_restore() {
+        let store = restore_compactions(&[(mvcc::FINISHED_KEY, 3), (mvcc::SCHEDULED_KEY, 5)]);
         assert_eq!(store.compact_revision(), 5);
         assert_eq!(store.compaction_finished(), 3);
+    }
+
+    #[test]
+    fn a_compaction_of_revision_zero_is_restored() {
+        let store = restore_compactions(&[(mvcc::FINISHED_KEY, 0), (mvcc::SCHEDULED_KEY, 0)]);
+        assert_eq!(store.compact_revision(), 0);
+        assert_eq!(store.compaction_finished(), 0);
     }
 }

@@ -61,13 +61,14 @@ pub struct Import<'b, B: Backend> {
     leases: BTreeSet<i64>,
     /// Digest of all imported records.
     digest: Digest,
-    /// Newest revision, finished compaction and scheduled compaction.
+    /// Newest revision, finished compaction and scheduled compaction. A compaction is -1 if there
+    /// is none, because a client can compact revision 0.
     revision: i64,
     finished: i64,
     scheduled: i64,
     /// Highest revision below `revision` that has no record; 0 if there is none.
     absent: i64,
-    /// Revision that this or an earlier restore has raised the store to; 0 if none did.
+    /// Revision that this or an earlier restore has raised the store to; -1 if none did.
     raised: i64,
     /// Cluster that the file was saved from. Zero if the file does not name it.
     saved_from: ClusterId,
@@ -82,10 +83,10 @@ impl<'b, B: Backend> Import<'b, B> {
             leases: BTreeSet::new(),
             digest: Digest::EMPTY,
             revision: 1,
-            finished: 0,
-            scheduled: 0,
+            finished: -1,
+            scheduled: -1,
             absent: 0,
-            raised: 0,
+            raised: -1,
             saved_from: ClusterId::ZERO,
         }
     }
@@ -161,7 +162,7 @@ impl<'b, B: Backend> Import<'b, B> {
             (mvcc::FINISHED_KEY, self.finished),
             (mvcc::SCHEDULED_KEY, self.scheduled),
         ] {
-            if at > 0 {
+            if at >= 0 {
                 self.put(Bucket::Meta, name, mvcc::compaction_record(at))?;
             }
         }
