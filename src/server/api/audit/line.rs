@@ -184,18 +184,19 @@ fn put_element(out: &mut String, operation: &str, key: &[u8], range_end: &[u8]) 
 fn other_request_details(request: &Request) -> Value {
     let lease = |id: i64| json!({ "lease": format!("{id:x}") });
     let member = |id: u64| json!({ "member": format!("{id:x}") });
+    let redacted = |urls: &[String]| json!(Vec::from_iter(urls.iter().map(|url| redact_url(url))));
     match request {
         Request::Compact(request) => json!({ "up_to_revision": request.revision }),
         Request::Revision(request) => json!({ "of_revision": request.revision }),
         Request::LeaseGrant(request) => lease(request.id),
         Request::LeaseRevoke(request) => lease(request.id),
         Request::LeaseTimeToLive(request) => lease(request.id),
-        Request::MemberAdd(request) => {
-            let urls = request.peer_ur_ls.iter().map(|url| redact_url(url));
-            json!({ "peer_urls": urls.collect::<Vec<_>>() })
-        }
+        Request::MemberAdd(request) => json!({ "peer_urls": redacted(&request.peer_ur_ls) }),
         Request::MemberRemove(request) => member(request.id),
-        Request::MemberUpdate(request) => member(request.id),
+        Request::MemberUpdate(request) => json!({
+            "member": format!("{:x}", request.id),
+            "peer_urls": redacted(&request.peer_ur_ls),
+        }),
         Request::MemberPromote(request) => member(request.id),
         Request::MoveLeader(request) => member(request.target_id),
         Request::Downgrade(request) => {
@@ -226,5 +227,24 @@ fn auth_request_details(request: &AuthRequest) -> Value {
         AuthRequest::RoleGet(request) => json!({ "role": request.role }),
         AuthRequest::RoleDelete(request) => json!({ "role": request.role }),
         _ => Value::Null,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_proto::etcdserverpb::MemberUpdateRequest;
+
+    use super::*;
+
+    #[test]
+    fn the_update_of_a_member_has_its_urls_without_passwords() {
+        let request = Request::MemberUpdate(MemberUpdateRequest {
+            id: 0xab,
+            peer_ur_ls: vec!["http://a:1".into(), "http://ann:secret@b:1".into()],
+        });
+        let details = other_request_details(&request);
+        assert_eq!(details["member"], "ab");
+        assert_eq!(details["peer_urls"][0], "http://a:1");
+        assert!(!details["peer_urls"][1].as_str().unwrap().contains("secret"));
     }
 }
