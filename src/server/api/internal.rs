@@ -3,7 +3,14 @@
 //! Invariants: at most `SCANS_MAX` reads of the keys of locks and elections are in progress. Each
 //! failure of a request that no client waits for is reported.
 
-use std::{fmt, sync::OnceLock};
+use std::{
+    fmt,
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use fated_core::bound;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -18,6 +25,8 @@ pub(crate) type FailureCallback = Box<dyn Fn(&str, &str) + Send + Sync>;
 /// Limits the requests that the API layer creates, and reports their failures.
 pub(crate) struct InternalRequests {
     scans: Semaphore,
+    /// Number of scans that have succeeded.
+    successful_scans: AtomicU64,
     on_failure: OnceLock<FailureCallback>,
 }
 
@@ -25,6 +34,7 @@ impl Default for InternalRequests {
     fn default() -> Self {
         Self {
             scans: Semaphore::new(bound!("lock scans", SCANS_MAX)),
+            successful_scans: AtomicU64::new(0),
             on_failure: OnceLock::new(),
         }
     }
@@ -43,7 +53,28 @@ impl InternalRequests {
         permit.expect("the semaphore is never closed")
     }
 
-    /// Returns the number of such reads that may still begin.
+    /// Returns a permit for such a read if one is free.
+    pub(super) fn try_scan_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.scans.try_acquire().ok()
+    }
+
+    /// Counts a successful scan, which extends the time of those that are queued.
+    pub(super) fn on_successful_scan(&self) {
+        self.successful_scans.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns after the first interval of this length in which no scan succeeds.
+    pub(super) async fn wait_for_scan_stall(&self, interval: Duration) {
+        loop {
+            let before = self.successful_scans.load(Ordering::Relaxed);
+            tokio::time::sleep(interval).await;
+            if self.successful_scans.load(Ordering::Relaxed) == before {
+                return;
+            }
+        }
+    }
+
+    /// Returns the number of scans that may still begin.
     pub(super) fn free_scans(&self) -> usize {
         self.scans.available_permits()
     }

@@ -1,4 +1,4 @@
-//! Reports the loss of the leader and the stop of the member to streams that are served by a task.
+//! Reports the loss of the leader and the stop of the member to streams and queued calls.
 
 use std::sync::Arc;
 

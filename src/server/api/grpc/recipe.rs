@@ -29,10 +29,11 @@ use fated_proto::{
     mvccpb::{KeyValue, event::EventType},
 };
 use prost::Message;
-use tokio::{runtime::Handle as Runtime, task::JoinHandle};
+use tokio::{runtime::Handle as Runtime, sync::SemaphorePermit, task::JoinHandle};
 use tokio_stream::StreamExt;
 use tonic::{Code, Status};
 
+use super::leader_loss::LeaderLoss;
 use crate::api::{
     Handle,
     drain::HoldSuspension,
@@ -109,9 +110,39 @@ impl RecipeClient {
 
     /// Executes a request of `by_creation`, which examines all keys of a lock or an election.
     pub async fn scan(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let permit = self.handle.internal().scan_permit().await;
+        match self.handle.internal().try_scan_permit() {
+            Some(permit) => self.scan_with(permit, request).await,
+            // Boxed, so that the future of a waiter stays small.
+            None => Box::pin(self.queue_scan(request)).await,
+        }
+    }
+
+    /// Waits for a permit and scans. Fails without a required leader, or if no scan succeeds for a
+    /// request timeout. A fixed deadline would fail the waiters of a long queue that advances.
+    async fn queue_scan(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let (internal, timeout) = (self.handle.internal(), self.handle.limits().health_timeout);
+        let mut leader_loss = LeaderLoss::new(&self.handle, &self.credentials.current());
+        let scan = async {
+            let permit = internal.scan_permit().await;
+            self.scan_with(permit, request).await
+        };
+        tokio::select! {
+            biased;
+            result = scan => result,
+            error = leader_loss.error() => Err(to_status(error)),
+            () = internal.wait_for_scan_stall(timeout) => Err(to_status(ApiError::Timeout)),
+        }
+    }
+
+    async fn scan_with(
+        &self,
+        permit: SemaphorePermit<'_>,
+        request: RangeRequest,
+    ) -> Result<RangeResponse, Status> {
         let _permit = (!mutant!("lock-scans-unlimited")).then_some(permit);
-        self.range(request).await
+        let response = self.range(request).await?;
+        self.handle.internal().on_successful_scan();
+        Ok(response)
     }
 
     /// Sends any other request.
@@ -441,6 +472,8 @@ pub(super) fn create_revision(response: &TxnResponse) -> Result<i64, Status> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use fated_core::kernel::{CallId, Event, StreamItem, StreamRequest};
     use fated_proto::etcdserverpb::ResponseHeader;
     use futures_util::FutureExt;
@@ -531,6 +564,43 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
+    }
+
+    /// Goal: a queued scan fails only if no other one succeeds, or without its required leader.
+    #[tokio::test]
+    async fn a_queued_scan_ends_when_the_queue_stalls() {
+        let (sender, mut events) = unbounded_channel();
+        let health_timeout = Duration::from_millis(20);
+        let limits = ApiLimits {
+            health_timeout,
+            ..Default::default()
+        };
+        let handle = Handle::new(sender, limits);
+        let credentials = Credentials {
+            require_leader: true,
+            ..Default::default()
+        };
+        let client = RecipeClient::new(handle.clone(), credentials);
+        let mut first = Box::pin(client.scan(RangeRequest::default()));
+        assert!(first.as_mut().now_or_never().is_none());
+        let (call, _) = next_range_call(&mut events).await;
+        let _permits: Vec<_> = std::iter::from_fn(|| handle.internal().try_scan_permit()).collect();
+        let mut leaderless = Box::pin(client.scan(RangeRequest::default()));
+        assert!(leaderless.as_mut().now_or_never().is_none());
+        let Ok(Event::LeaderRequired { stream }) = events.try_recv() else {
+            panic!("the queued scan requires no leader");
+        };
+        handle.stream_item(stream, StreamItem::End(ApiError::NoLeader));
+        let status = leaderless.await.unwrap_err();
+        assert_eq!(status.message(), ApiError::NoLeader.text());
+        let mut queued = Box::pin(client.scan(RangeRequest::default()));
+        assert!(queued.as_mut().now_or_never().is_none());
+        handle.reply(call, Ok(Response::Range(RangeResponse::default())));
+        first.await.unwrap();
+        tokio::time::sleep(2 * health_timeout).await;
+        assert!(queued.as_mut().now_or_never().is_none());
+        let status = queued.await.unwrap_err();
+        assert_eq!(status.message(), ApiError::Timeout.text());
     }
 
     /// Goal: a wait continues after the compaction of the history that it watches, and needs no
