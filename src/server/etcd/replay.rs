@@ -19,7 +19,8 @@ use fated_core::{
 };
 use fated_proto::{
     etcdserverpb::{
-        AlarmMember, AlarmRequest, alarm_request::AlarmAction, request_op::Request as Operation,
+        AlarmMember, AlarmRequest, AlarmType, alarm_request::AlarmAction,
+        request_op::Request as Operation,
     },
     fated::{
         auth::{AuthCommand, auth_command::Action},
@@ -42,6 +43,9 @@ const ENTRIES_PER_COMMIT: usize = 1000;
 const TXN_OPS_MAX: usize = 1 << 24;
 /// First cluster version in which every release of etcd authorizes all parts of a transaction.
 const STRICT_VERSION: Version = Version::new(3, 7, 0);
+/// First cluster version in which every release of etcd enforces permissions and all raised alarms
+/// after a change of the alarms, and accepts an old token of root for the revocation of a lease.
+const UNIFORM_VERSION: Version = Version::new(3, 6, 0);
 
 /// Settings of etcd that affect the result of an entry.
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +78,13 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
         let roles = bucket(&mut self.store, Bucket::AuthRoles.name());
         let roles = roles.map_err(|error| EtcdError::unreadable(&self.store_path, error))?;
         let mut grants = EtcdGrants::new(roles);
+        let mut has_mixed_alarms = false;
         for (at, entry) in self.tail.iter().enumerate() {
+            let kinds = [AlarmType::Nospace, AlarmType::Corrupt];
+            let [is_full, is_corrupt] = kinds.map(|kind| machine.alarms().any(kind));
+            if is_full == is_corrupt {
+                has_mixed_alarms = is_full;
+            }
             let request = EtcdRequest::decode(&entry.data).filter(|_| entry.kind == REQUEST_ENTRY);
             let request = request.unwrap_or_default();
             let command = to_command(request, &machine, settings, self.version());
@@ -84,12 +94,13 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
             })?;
             if let Some(command) = command
                 && let Some(error) = apply_logged(&mut machine, &mut grants, &command)?
-                && was_once_permitted(command, error, self.version(), &machine)
+                && (is_uncertain(&command, error, self.version(), &machine, has_mixed_alarms)
+                    || was_once_permitted(command, error, self.version(), &machine))
             {
                 return Err(EtcdError::conversion(format!(
                     "entry {} of etcd's log is a request that etcd permits or denies depending \
-                     on its patch version; start etcd on all members, stop each with SIGTERM, and \
-                     try again",
+                     on its patch version or its earlier alarms; start etcd on all members, stop \
+                     each with SIGTERM, and try again",
                     entry.index
                 )));
             }
@@ -258,6 +269,43 @@ fn raise<B: Backend>(machine: &mut StateMachine<B>, alarm: &AlarmMember) -> Resu
     apply(machine, &command(Body::Alarm(request), None)).map(drop)
 }
 
+/// Returns true if the cluster version is lower than `first`, or was never set.
+fn is_before(version: &str, first: Version) -> bool {
+    !Version::parse_target(version).is_ok_and(|it| it >= first)
+}
+
+/// Returns true if etcd before `UNIFORM_VERSION` may have applied the rejected command.
+///
+/// Until its next start, it enforces only the kind of alarm that it has raised last, and none after
+/// it has cleared one kind. `has_mixed_alarms` is true if both were raised since the last state
+/// without alarms. Early releases also stop checking permissions when they raise an alarm.
+fn is_uncertain<B: Backend>(
+    command: &Command,
+    error: ApiError,
+    version: &str,
+    machine: &StateMachine<B>,
+    has_mixed_alarms: bool,
+) -> bool {
+    if !is_before(version, UNIFORM_VERSION) {
+        return false;
+    }
+    if matches!(error, ApiError::NoSpace | ApiError::Corrupt) {
+        return has_mixed_alarms;
+    }
+    let auth = machine.auth();
+    let is_root = auth.user(&command.user).is_some_and(User::is_root);
+    if matches!(command.body, Some(Body::LeaseRevoke(_))) && is_root {
+        return error == ApiError::AuthOldRevision;
+    }
+    // For root, the last two errors refer to the user in the request.
+    let is_denied = matches!(
+        error,
+        ApiError::PermissionDenied | ApiError::AuthOldRevision
+    ) || (matches!(error, ApiError::UserEmpty | ApiError::UserNotFound)
+        && !is_root);
+    is_denied && auth.is_enabled() && !machine.alarms().list(0).is_empty()
+}
+
 /// Returns true if early releases of a cluster version permit the rejected command. They do not
 /// authorize nested transactions, nor the lease and the previous value of a put, and they grant
 /// invalid ranges. Even etcd 3.7.0 applies nested puts during the NOSPACE alarm.
@@ -267,7 +315,7 @@ fn was_once_permitted<B: Backend>(
     version: &str,
     machine: &StateMachine<B>,
 ) -> bool {
-    let is_strict = Version::parse_target(version).is_ok_and(|it| it >= STRICT_VERSION);
+    let is_strict = !is_before(version, STRICT_VERSION);
     if let Some(Body::Auth(auth)) = &command.body
         && let Some(Action::RoleGrantPermission(grant)) = &auth.action
     {
@@ -280,6 +328,12 @@ fn was_once_permitted<B: Backend>(
     if error == ApiError::NoSpace {
         let mut operations = txn.success.iter().chain(&txn.failure);
         return !operations.any(|it| matches!(it.request, Some(Operation::RequestPut(_))));
+    }
+    if matches!(error, ApiError::UserEmpty | ApiError::AuthOldRevision) {
+        // etcd checks the credentials only as part of the permission for a key.
+        let mut operations = txn.success.iter().chain(&txn.failure);
+        let is_nested = operations.all(|it| matches!(it.request, Some(Operation::RequestTxn(_))));
+        return is_nested && txn.compare.is_empty() && !is_strict;
     }
     if error != ApiError::PermissionDenied || is_strict {
         return false;
@@ -338,14 +392,16 @@ fn to_command<B: Backend>(
             (Body::LeaseGrant(grant), None)
         }
         EtcdAction::LeaseRevoke(revoke) => {
-            // etcd checks only the keys of the lease, and only for users other than root.
+            // etcd checks only the keys of the lease. Early releases do so for root too, which
+            // fails with an old token; see `is_uncertain`.
             let has_keys = lessor.keys(LeaseId::new(revoke.id)).next().is_some();
             let is_root = machine.auth().user(&caller.user).is_some_and(User::is_root);
+            let is_checked = !is_root || is_before(version, UNIFORM_VERSION);
             let revoke = LeaseRevoke {
                 ids: vec![revoke.id],
                 ..LeaseRevoke::default()
             };
-            let caller = (has_keys && !is_root).then_some(caller);
+            let caller = (has_keys && is_checked).then_some(caller);
             (Body::LeaseRevoke(revoke), caller)
         }
         EtcdAction::LeaseCheckpoint(request) => {

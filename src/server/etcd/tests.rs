@@ -606,3 +606,54 @@ fn an_empty_password_has_a_hash_only_in_the_oldest_version() {
         assert_eq!(verified.unwrap_or(false), is_valid);
     }
 }
+
+fn txn_of(operations: Vec<rpc::request_op::Request>) -> rpc::TxnRequest {
+    let requests = operations.into_iter().map(Some);
+    rpc::TxnRequest {
+        success: requests.map(|request| rpc::RequestOp { request }).collect(),
+        ..Default::default()
+    }
+}
+
+/// Goal: the last entry of each case is refused up to the versions in which its result is unknown.
+#[test]
+fn a_request_whose_result_is_not_in_the_log_is_refused() {
+    use AlarmType::{Corrupt, Nospace};
+    use rpc::alarm_request::AlarmAction::{Activate, Deactivate};
+    use rpc::request_op::Request::{RequestPut, RequestTxn};
+
+    let alarm = |action: rpc::alarm_request::AlarmAction, kind: AlarmType| {
+        request(EtcdAction::Alarm(rpc::AlarmRequest {
+            action: action as i32,
+            member_id: 1,
+            alarm: kind as i32,
+        }))
+    };
+    let plain = || txn_of(vec![RequestPut(put("k", 0))]);
+    let nested = || EtcdAction::Txn(txn_of(vec![RequestTxn(plain())]));
+    let grant = EtcdAction::LeaseGrant(rpc::LeaseGrantRequest { ttl: 9, id: 8 });
+    let revoke = EtcdAction::LeaseRevoke(rpc::LeaseRevokeRequest { id: 8 });
+    let leased = by("root", 4, EtcdAction::Put(put("k", 8)));
+    let (full, corrupt) = (|| alarm(Activate, Nospace), alarm(Activate, Corrupt));
+    let mixed = vec![full(), corrupt, alarm(Deactivate, Corrupt), leased.clone()];
+    let cases = [
+        (vec![by("root", 3, EtcdAction::Txn(plain()))], 5),
+        (vec![by("root", 3, nested())], 7),
+        (vec![by("", 0, nested())], 7),
+        (vec![full(), by("root", 4, add(""))], 5),
+        (vec![full(), by("guest", 4, add("other"))], 6),
+        (mixed, 6),
+        (vec![request(grant), leased, by("root", 3, revoke)], 6),
+    ];
+    for (case, (all, known_from)) in cases.into_iter().enumerate() {
+        for minor in 5..=7 {
+            let version = format!("3.{minor}.0");
+            let version = request(EtcdAction::Version(VersionRequest { version }));
+            let mut dir = with_guest();
+            dir.append(2, 10, &[version]);
+            dir.append(2, 11, &all);
+            let converted = dir.open().unwrap().convert(&Memory::default(), SETTINGS);
+            assert_eq!(converted.is_ok(), minor >= known_from, "{case} in {minor}");
+        }
+    }
+}
