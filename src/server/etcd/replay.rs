@@ -19,7 +19,7 @@ use fated_core::{
 };
 use fated_proto::{
     etcdserverpb::{
-        AlarmMember, AlarmRequest, AlarmType, alarm_request::AlarmAction,
+        AlarmMember, AlarmRequest, AlarmType, TxnRequest, alarm_request::AlarmAction,
         request_op::Request as Operation,
     },
     fated::{
@@ -381,7 +381,8 @@ fn to_command<B: Backend>(
             check::delete_range(&delete)?;
             (Body::DeleteRange(delete), Some(caller))
         }
-        EtcdAction::Txn(txn) => {
+        EtcdAction::Txn(mut txn) => {
+            clear_sort_options(&mut txn);
             check::txn(&txn, TXN_OPS_MAX)?;
             (Body::Txn(txn), Some(caller))
         }
@@ -431,6 +432,18 @@ fn to_command<B: Backend>(
         }
     };
     Ok(Some(command(body, caller)))
+}
+
+/// Clears the sort options of all ranges. They affect only the response, and etcd 3.4 and 3.5
+/// accept undefined ones.
+fn clear_sort_options(txn: &mut TxnRequest) {
+    for operation in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut operation.request {
+            Some(Operation::RequestRange(range)) => (range.sort_order, range.sort_target) = (0, 0),
+            Some(Operation::RequestTxn(nested)) => clear_sort_options(nested),
+            Some(Operation::RequestPut(_) | Operation::RequestDeleteRange(_)) | None => {}
+        }
+    }
 }
 
 /// Returns the change of users or roles that an action makes, if it makes one.

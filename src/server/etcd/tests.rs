@@ -657,3 +657,18 @@ fn a_request_whose_result_is_not_in_the_log_is_refused() {
         }
     }
 }
+
+#[test]
+fn a_transaction_with_an_undefined_sort_order_is_applied() {
+    use rpc::request_op::Request::{RequestPut, RequestRange, RequestTxn};
+
+    let range = RequestRange(rpc::RangeRequest {
+        key: "k".into(),
+        sort_order: 3,
+        ..Default::default()
+    });
+    let operations = vec![RequestTxn(txn_of(vec![range])), RequestPut(put("k", 0))];
+    let mut dir = TestDirectory::new();
+    dir.append(2, 6, &[request(EtcdAction::Txn(txn_of(operations)))]);
+    assert_eq!(keys(&dir.convert()), "k2");
+}
