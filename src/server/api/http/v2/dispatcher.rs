@@ -111,12 +111,13 @@ impl EventDispatcher {
     }
 
     /// Drops all listeners, so that their clients read the stored events again.
-    fn drop_all_listeners(&self) {
+    pub(super) fn drop_all_listeners(&self) {
         let removed = std::mem::take(&mut self.lock().by_path);
         drop(removed);
     }
 
-    fn dispatch(&self, kv: KeyValue) {
+    /// Sends the event of a record to the listeners that it may affect.
+    pub(super) fn dispatch(&self, kv: KeyValue) {
         // Skip deletions, which have no value, and records that are not v2 events. The latter are
         // reported when they are read.
         let Ok(event) = Event::decode(kv.value) else {

@@ -7,7 +7,7 @@ use std::{convert::Infallible, sync::Arc};
 
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, Credentials, Request, Response as CoreResponse};
-use fated_proto::etcdserverpb::RangeRequest;
+use fated_proto::{etcdserverpb::RangeRequest, fated::v2::event::Action};
 use fated_v2::{EventMatch, Path, WaitExchange, WaitResult, layout};
 use http::Response;
 use http_body_util::StreamBody;
@@ -117,12 +117,25 @@ impl LongPoll {
         waiting: &WaitExchange,
         next: &mut u64,
     ) -> bool {
+        // Revision in which the node has expired. A directory above it can expire in the same
+        // transaction, and the previous revision then still has the node.
+        let mut expired_at = None;
         while let Some(indexed) = subscription.events.recv().await {
+            let event_match = match expired_at == Some(indexed.revision) {
+                true => EventMatch::Passes,
+                false => waiting.match_event(&indexed.event),
+            };
+            let changed = indexed.event.node.as_ref().map(|node| &node.path);
+            if indexed.event.action() == Action::Expire
+                && (event_match == EventMatch::IfThere || changed == Some(self.path.bytes()))
+            {
+                expired_at = Some(indexed.revision);
+            }
             if indexed.index < *next {
                 continue;
             }
             *next = indexed.index + 1;
-            let matches = match waiting.match_event(&indexed.event) {
+            let matches = match event_match {
                 EventMatch::Passes => false,
                 EventMatch::Matches => true,
                 EventMatch::IfThere => self.existed_at(indexed.revision - 1).await,
@@ -156,10 +169,76 @@ impl LongPoll {
 
 #[cfg(test)]
 mod tests {
-    use fated_proto::fated::v2::{Event, Shown};
+    use fated_proto::{
+        fated::v2::{Event, Node, Shown},
+        mvccpb::KeyValue,
+    };
+    use prost::Message;
 
     use super::*;
     use crate::api::{ApiLimits, memory::ClientMemory, metrics::ApiMetrics};
+
+    /// Returns the record of an event in which a directory expires.
+    fn expiry(path: &'static str, index: u64, revision: i64) -> KeyValue {
+        let shown = Shown {
+            path: path.into(),
+            node: Some(Node {
+                dir: true,
+                modified_index: index,
+                ..Node::default()
+            }),
+            ttl: 0,
+        };
+        let event = Event {
+            action: Action::Expire as i32,
+            node: Some(shown.clone()),
+            prev_node: Some(shown),
+            refresh: false,
+        };
+        KeyValue {
+            key: layout::event(index),
+            value: event.encode_to_vec().into(),
+            mod_revision: revision,
+            ..KeyValue::default()
+        }
+    }
+
+    /// Returns the number of lines that a stream of `/a/b/c` receives for these records. The core
+    /// has stopped, so the node counts as existing in every revision.
+    async fn streamed_lines(records: Vec<KeyValue>) -> usize {
+        let (events, _) = mpsc::unbounded_channel();
+        let handle = Handle::new(events, ApiLimits::default());
+        let (lines, receiver) = mpsc::channel(records.len());
+        let path = Path::clean(b"/a/b/c");
+        let mut subscription = EventSubscription::new(&handle, &path, false);
+        for record in records {
+            handle.v2().dispatcher.dispatch(record);
+        }
+        handle.v2().dispatcher.drop_all_listeners();
+        let waiting = WaitExchange::new(path.clone(), false, 0);
+        let long_poll = LongPoll {
+            handle: handle.clone(),
+            credentials: Credentials::default(),
+            path,
+            recursive: false,
+            stream: true,
+            lines,
+            charge: MemoryCharge::current(),
+            _permit: Arc::clone(&handle.v2().waits).try_acquire_owned().unwrap(),
+        };
+        assert!(long_poll.listen(&mut subscription, &waiting, &mut 1).await);
+        receiver.len()
+    }
+
+    #[tokio::test]
+    async fn a_node_that_expires_with_its_directory_is_reported_once() {
+        for first in ["/a/b/c", "/a/b"] {
+            for (revision, expected) in [(5, 1), (6, 2)] {
+                let records = vec![expiry(first, 1, 5), expiry("/a", 2, revision)];
+                assert_eq!(streamed_lines(records).await, expected, "{first}");
+            }
+        }
+    }
 
     #[tokio::test]
     async fn a_stored_event_counts_until_it_is_sent() {
