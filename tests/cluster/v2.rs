@@ -94,6 +94,25 @@ fn the_tree_is_replicated() {
     assert_contains(&get(&cluster.members[leader], "/a/b"), &[r#""value":"1""#]);
 }
 
+/// Goal: a write to a damaged node does not fail the writes that are pending together with it.
+#[test]
+fn a_damaged_node_fails_only_its_own_writes() {
+    let server = &Server::single(&["--enable-v2"]);
+    let damaged = server.client().put("/_v2/nodes//bad", vec![0xff_u8]);
+    damaged.unwrap();
+    thread::scope(|scope| {
+        for (key, expected) in [("/bad", "/_v2/nodes//bad"), ("/good", r#""action":"set""#)] {
+            for _ in 0..4 {
+                scope.spawn(move || {
+                    for _ in 0..20 {
+                        assert_contains(&put(server, key, "value=1"), &[expected]);
+                    }
+                });
+            }
+        }
+    });
+}
+
 /// Goal: a TTL whose end cannot be stored does not wrap around to a time in the past.
 #[test]
 fn a_node_with_a_ttl_of_centuries_does_not_expire() {

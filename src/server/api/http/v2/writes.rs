@@ -131,8 +131,11 @@ async fn execute_batch(handle: &Handle, mut pending: Vec<PendingWrite>) -> Vec<P
     .await;
     let results = match outcome {
         Ok(results) => results,
-        // One of the writes may be too large. Execute each in its own transaction.
-        Err(ExchangeError::Store(ApiError::RequestTooLarge)) if pending.len() > 1 => {
+        // One of the writes may be too large or depend on a damaged node. None was applied, so
+        // execute each in its own transaction.
+        Err(ExchangeError::Store(ApiError::RequestTooLarge) | ExchangeError::Damaged(_))
+            if pending.len() > 1 =>
+        {
             for entry in pending {
                 Box::pin(execute_batch(handle, vec![entry])).await;
             }
