@@ -18,6 +18,10 @@ use super::{
     tree::{Lookup, TreeView},
 };
 
+/// Highest index that a valid record can have. No tree reaches it, and additions to it cannot
+/// overflow.
+pub(super) const INDEX_MAX: u64 = u64::MAX / 2;
+
 /// Next step of an exchange.
 #[derive(Clone, PartialEq, Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are requests")]
@@ -82,6 +86,14 @@ pub(super) fn decoded<M: Message + Default>(kv: &KeyValue) -> Result<M, Exchange
     M::decode(kv.value.clone()).map_err(|_| ExchangeError::Damaged(kv.key.clone()))
 }
 
+/// Decodes the index in the head.
+pub(super) fn head_index(kv: &KeyValue) -> Result<u64, ExchangeError> {
+    match decoded::<Head>(kv)?.index {
+        index @ 0..=INDEX_MAX => Ok(index),
+        _ => Err(ExchangeError::Damaged(kv.key.clone())),
+    }
+}
+
 pub(super) fn range_op(range: RangeRequest) -> RequestOp {
     RequestOp {
         request: Some(request_op::Request::RequestRange(range)),
@@ -141,7 +153,7 @@ impl TreeView {
     pub fn read(lookups: &[Lookup], txn: &mut TxnResponse) -> Result<Self, ExchangeError> {
         let mut view = Self::default();
         if let Some(kv) = range_at(txn, 0).kvs.first() {
-            view.index = decoded::<Head>(kv)?.index;
+            view.index = head_index(kv)?;
             view.guard = kv.mod_revision;
         }
         for (position, lookup) in lookups.iter().enumerate() {

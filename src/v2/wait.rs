@@ -9,12 +9,12 @@ use bytes::Bytes;
 use fated_core::kernel::{ApiError, Request, Response, limits};
 use fated_proto::{
     etcdserverpb::{RangeRequest, RangeResponse},
-    fated::v2::{Event, Head, event::Action},
+    fated::v2::{Event, event::Action},
 };
 
 use super::{
     Code, Error, Exchange, ExchangeError, ExchangeStep, Path,
-    exchange::{decoded, get, range_at, range_op, reads, txn_response},
+    exchange::{INDEX_MAX, decoded, get, head_index, range_at, range_op, reads, txn_response},
     layout,
 };
 
@@ -151,7 +151,7 @@ impl WaitExchange {
         let mut txn = txn_response(reply)?;
         self.revision = txn.header.as_ref().map_or(0, |header| header.revision);
         if let Some(kv) = range_at(&mut txn, 0).kvs.first() {
-            self.index = decoded::<Head>(kv)?.index;
+            self.index = head_index(kv)?;
         }
         if self.since == 0 {
             return Ok(self.ended(None));
@@ -175,9 +175,15 @@ impl WaitExchange {
     ) -> Result<ExchangeStep<WaitResult>, ExchangeError> {
         for kv in &page.kvs {
             let event = decoded(kv)?;
-            if self.matches_stored(&event) {
-                return Ok(self.ended(Some(event)));
+            if !self.matches_stored(&event) {
+                continue;
             }
+            // A stream continues after this index. A wrong one would repeat or skip events.
+            let index = index_of(&event);
+            if index > INDEX_MAX || kv.key != layout::event(index) {
+                return Err(ExchangeError::Damaged(kv.key.clone()));
+            }
+            return Ok(self.ended(Some(event)));
         }
         let Some(last) = page.kvs.last().filter(|_| page.more) else {
             return Ok(self.ended(None));

@@ -1,6 +1,6 @@
 //! Tests that expiry, refreshes and removals work whatever the stored data.
 
-use fated_proto::fated::v2::Shown;
+use fated_proto::fated::v2::{Head, Shown};
 
 use super::*;
 
@@ -79,6 +79,32 @@ fn a_path_that_is_too_deep_is_damage() {
     store.pairs.insert(deep.clone(), (Bytes::new(), 1));
     let read = store.run(ReadExchange::new(Path::clean(b"/"), true, false, NOW));
     assert_eq!(read.err(), Some(ExchangeError::Damaged(deep)));
+}
+
+#[test]
+fn a_head_whose_index_would_overflow_is_damage() {
+    let mut store = TestStore::default();
+    set_expiring(&mut store, "/a", 1);
+    let key = Bytes::from_static(layout::HEAD.as_bytes());
+    let head = Head { index: u64::MAX }.encode_to_vec();
+    store.pairs.insert(key.clone(), (head.into(), 1));
+    let failure = ExchangeError::Damaged(key);
+    assert_eq!(store.write("/a", SET), Err(failure.clone()));
+    assert_eq!(expire_all(&mut store), (0, Err(failure.clone())));
+    let waited = store.run(WaitExchange::new(Path::default(), true, 0));
+    assert_eq!(waited, Err(failure));
+}
+
+/// Goal: a stream does not return to an earlier index, which would repeat an event without end.
+#[test]
+fn an_event_under_the_key_of_another_index_is_damage() {
+    let mut store = TestStore::default();
+    store.write("/a", SET).unwrap();
+    store.write("/a", SET).unwrap();
+    let first = store.pairs[&layout::event(1)].clone();
+    store.pairs.insert(layout::event(2), first);
+    let waited = store.run(WaitExchange::new(Path::clean(b"/a"), false, 2));
+    assert_eq!(waited, Err(ExchangeError::Damaged(layout::event(2))));
 }
 
 #[test]

@@ -126,9 +126,14 @@ impl EventDispatcher {
         let Some(node) = event.node.as_ref().filter(|_| !event.refresh) else {
             return;
         };
+        let index = v2::index_of(&event);
+        // A listener continues after this index. A wrong one would make it skip events.
+        if index == u64::MAX || kv.key != layout::event(index) {
+            return;
+        }
         let changed = Path::clean(&node.path);
         let indexed = Arc::new(IndexedEvent {
-            index: v2::index_of(&event),
+            index,
             revision: kv.mod_revision,
             event,
             json: OnceLock::new(),

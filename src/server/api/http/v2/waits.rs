@@ -241,6 +241,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_event_with_a_wrong_index_hides_no_later_ones() {
+        let misplaced = KeyValue {
+            key: layout::event(1),
+            ..expiry("/a/b/c", 100, 5)
+        };
+        for wrong in [misplaced, expiry("/a/b/c", u64::MAX, 5)] {
+            let records = vec![wrong, expiry("/a/b/c", 2, 6), expiry("/a/b/c", 3, 7)];
+            assert_eq!(streamed_lines(records).await, 2);
+        }
+    }
+
+    #[tokio::test]
     async fn a_stored_event_counts_until_it_is_sent() {
         let (events, _queue) = mpsc::unbounded_channel();
         let handle = Handle::new(events, ApiLimits::default());
