@@ -208,6 +208,7 @@ mod tests {
     async fn streamed_lines(records: Vec<KeyValue>) -> usize {
         let (events, _) = mpsc::unbounded_channel();
         let handle = Handle::new(events, ApiLimits::default());
+        handle.close();
         let (lines, receiver) = mpsc::channel(records.len());
         let path = Path::clean(b"/a/b/c");
         let mut subscription = EventSubscription::new(&handle, &path, false);
