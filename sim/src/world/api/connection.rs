@@ -265,13 +265,16 @@ impl Connection {
         what: &str,
         work: F,
     ) -> F::Output {
-        let (mut work, mut start) = (pin!(work), self.status());
+        let (mut work, mut start, mut long_seconds) = (pin!(work), self.status(), 25);
         loop {
             let now = self.status();
             if allowance == Allowance::LargeResponse && now.hogs >= HOGS_MAX {
                 allowance = Allowance::Long;
             }
-            let seconds = if allowance == Allowance::Long { 25 } else { 3 };
+            // Each group of hogs can hold the budget for five seconds before it is detected.
+            long_seconds = long_seconds.max(6 * (1 + (now.hogs / HOGS_MAX) as u64));
+            let is_long = allowance == Allowance::Long;
+            let seconds = if is_long { long_seconds } else { 3 };
             if now.excuses != start.excuses {
                 start = now;
             } else if now.idle_nanos > start.idle_nanos + seconds * 1_000_000_000 {
