@@ -7,9 +7,6 @@ use fated_proto::etcdserverpb as rpc;
 use super::{CONVERGES, CallResult, PollOutcome, Runner, SERVES};
 use crate::observe::guarantees::NOTHING_WAITS;
 
-/// Time for all members to apply a membership change of a healed cluster, in nanoseconds.
-const SETTLE_NANOS: u64 = 5_000_000_000;
-
 impl Runner {
     /// Checks that every voter returns the applied member list, for both linearizable and local
     /// requests.
@@ -17,13 +14,13 @@ impl Runner {
         // Each learner changes the list at most once, by its own promotion.
         let attempts = self.shared.world().hosts.len() + 1;
         for _ in 0..attempts {
+            self.converge().await;
             let applied = self.applied_members();
             let Some(responses) = self.request_member_lists().await else {
                 let message = "no response to MemberList".to_owned();
                 return self.fail(SERVES, message);
             };
             if self.applied_members() != applied {
-                self.run_until(SETTLE_NANOS, |_| false).await;
                 continue;
             }
             let agrees = |response: &CallResult| match response {
