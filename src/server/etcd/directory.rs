@@ -127,6 +127,8 @@ pub struct EtcdDirectory<S = StoreFile> {
     pub(super) members: EtcdMembers,
     pub(super) store: Reader<S>,
     pub(super) store_path: PathBuf,
+    /// The last entries that the store has, from the start of their segment on.
+    pub(super) stored_entries: Vec<EntryRecord>,
     /// Entries that the store lacks.
     pub(super) tail: Vec<EntryRecord>,
     pub(super) wal_dir: PathBuf,
@@ -229,6 +231,7 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
             members,
             store: store.reader,
             store_path: store.path,
+            stored_entries: log.entries_up_to(applied).to_vec(),
             tail: tail.map_err(|error| log_error(&error))?.to_vec(),
             wal_dir: wal_dir.to_owned(),
         })

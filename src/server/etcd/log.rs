@@ -192,9 +192,14 @@ impl EtcdLog {
         Ok(self.entries_after(index)?.iter().filter(is_write).count())
     }
 
+    /// Returns the entries up to an index that are in the segments read.
+    pub(super) fn entries_up_to(&self, index: u64) -> &[EntryRecord] {
+        &self.entries[..self.entries.partition_point(|entry| entry.index <= index)]
+    }
+
     /// Returns all entries after an index, or an error if one is missing.
     pub(super) fn entries_after(&self, index: u64) -> io::Result<&[EntryRecord]> {
-        let later = &self.entries[self.entries.partition_point(|entry| entry.index <= index)..];
+        let later = &self.entries[self.entries_up_to(index).len()..];
         let is_complete = self.start.saturating_sub(1) <= index
             && (later.last()).is_none_or(|last| last.index - index == later.len() as u64);
         match is_complete {

@@ -78,7 +78,7 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
         let roles = bucket(&mut self.store, Bucket::AuthRoles.name());
         let roles = roles.map_err(|error| EtcdError::unreadable(&self.store_path, error))?;
         let mut grants = EtcdGrants::new(roles);
-        let mut has_mixed_alarms = false;
+        let mut has_mixed_alarms = self.had_other_alarm(&machine);
         for (at, entry) in self.tail.iter().enumerate() {
             let kinds = [AlarmType::Nospace, AlarmType::Corrupt];
             let [is_full, is_corrupt] = kinds.map(|kind| machine.alarms().any(kind));
@@ -113,6 +113,20 @@ impl<S: Source<Error: fmt::Display>> EtcdDirectory<S> {
         drop(machine);
         self.store_members(backend, applied)?;
         Ok(revision)
+    }
+
+    /// Returns true if the store has one kind of alarm, and the entries that it has applied mention
+    /// the other kind. etcd 3.5 commits its store with each change of the alarms.
+    fn had_other_alarm<B: Backend>(&self, machine: &StateMachine<B>) -> bool {
+        let alarms = machine.alarms();
+        let requests = (self.stored_entries.iter()).filter(|entry| entry.kind == REQUEST_ENTRY);
+        let mut kinds = requests.filter_map(|it| match EtcdRequest::decode(&it.data)?.action? {
+            EtcdAction::Alarm(change) if change.action() != AlarmAction::Get => {
+                Some(change.alarm())
+            }
+            _ => None,
+        });
+        !alarms.list(0).is_empty() && kinds.any(|kind| kind != AlarmType::None && !alarms.any(kind))
     }
 
     /// Copies the store with its alarms.

@@ -659,6 +659,24 @@ fn a_request_whose_result_is_not_in_the_log_is_refused() {
 }
 
 #[test]
+fn a_write_is_refused_if_the_store_has_only_one_of_two_earlier_alarms() {
+    for earlier in [AlarmType::Nospace, AlarmType::Corrupt] {
+        let (mut cleared, mut raised) = <(rpc::AlarmRequest, rpc::AlarmMember)>::default();
+        (cleared.action, cleared.alarm) = (2, earlier as i32);
+        (raised.member_id, raised.alarm) = (1, AlarmType::Nospace as i32);
+        let applied = EtcdPosition { term: 2, index: 6 };
+        let mut records = store_records(&members(), applied, Version::new(3, 5, 0));
+        records.insert("alarm", [(raised.encode_to_vec(), Vec::new())].into());
+        let mut dir = TestDirectory::new();
+        fs::write(dir.paths.store(), store_file(records)).unwrap();
+        dir.append(2, 6, &[request(EtcdAction::Alarm(cleared))]);
+        dir.append(2, 7, &puts(&["k"]));
+        let converted = dir.open().unwrap().convert(&Memory::default(), SETTINGS);
+        assert_eq!(converted.is_ok(), earlier == AlarmType::Nospace);
+    }
+}
+
+#[test]
 fn a_transaction_with_an_undefined_sort_order_is_applied() {
     use rpc::request_op::Request::{RequestPut, RequestRange, RequestTxn};
 
