@@ -134,6 +134,7 @@ impl Proxy {
         if !self.started {
             self.start(&mut out);
         }
+        let previous_member = self.endpoints.current();
         for event in events.drain(..) {
             match event {
                 ProxyEvent::Client(event) => self.on_client(event, &mut out),
@@ -171,6 +172,9 @@ impl Proxy {
                     self.requests.resend_renewals(&self.endpoints, &mut out);
                 }
             }
+        }
+        if self.endpoints.current() != previous_member {
+            self.requests.on_member_change(&self.endpoints, now);
         }
         self.fire_deadlines(&mut out);
     }

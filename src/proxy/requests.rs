@@ -24,6 +24,9 @@ use super::{
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a request has been tried at all members.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Time from a change of the current member until waiting renewals move to it. Without a leader
+/// the member changes many times a second, and each move resends all renewals.
+const RENEWAL_MOVE_DELAY: Duration = Duration::from_secs(1);
 
 /// Origin of a request, which determines how its response is used.
 #[derive(Clone, Debug)]
@@ -59,6 +62,8 @@ pub(super) struct PendingRequests {
     last: CallId,
     /// Latest request with `RequestPurpose::Probe`.
     probe: Option<CallId>,
+    /// Time at which the renewals that wait at other members move to the current one.
+    move_renewals_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -171,14 +176,39 @@ impl PendingRequests {
     /// Moves the renewals that wait at other members to the current one. Their leases could expire
     /// before those members fail them, and later keep-alives wait for them.
     pub fn resend_renewals(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
+        for ask in self.renewals_at_other_members(endpoints) {
+            self.resend(ask, out.now, endpoints, out);
+        }
+    }
+
+    /// Schedules a move of the waiting renewals, because the current member has changed. The host
+    /// probes only the current member, so it reports no failure of the previous one.
+    pub fn on_member_change(&mut self, endpoints: &Endpoints, now: Instant) {
+        if self.move_renewals_at.is_none() && !self.renewals_at_other_members(endpoints).is_empty()
+        {
+            self.move_renewals_at = Some(now.after(RENEWAL_MOVE_DELAY));
+        }
+    }
+
+    fn renewals_at_other_members(&self, endpoints: &Endpoints) -> Vec<CallId> {
         let others = (self.open.iter()).filter(|(_, it)| it.endpoint != endpoints.current());
         let renewals = others.filter(|(_, it)| matches!(it.request, Request::LeaseKeepAlive(_)));
-        let renewals: Vec<CallId> = renewals.map(|(ask, _)| *ask).collect();
-        for ask in renewals {
-            let old = self.open.remove(&ask).expect("the entry was found above");
-            out.effects.push(ProxyEffect::GiveUp { ask });
-            self.send(old.purpose, old.credentials, old.request, endpoints, out);
-        }
+        renewals.map(|(ask, _)| *ask).collect()
+    }
+
+    /// Cancels a request and sends it to the current member. Its timeout counts from `since`.
+    fn resend(
+        &mut self,
+        ask: CallId,
+        since: Instant,
+        endpoints: &Endpoints,
+        out: &mut StepOutput<'_>,
+    ) {
+        let old = self.open.remove(&ask).expect("the request is pending");
+        out.effects.push(ProxyEffect::GiveUp { ask });
+        self.send(old.purpose, old.credentials, old.request, endpoints, out);
+        let new = self.open.get_mut(&self.last).expect("the request was sent");
+        new.since = since;
     }
 
     /// Processes the result of a request. Returns `None` if the request will be repeated.
@@ -227,11 +257,21 @@ impl PendingRequests {
 
     /// Returns the time at which `on_deadline` must be called.
     pub fn deadline(&self) -> Option<Instant> {
-        self.retries.first().map(|(at, _)| *at)
+        let retry = self.retries.first().map(|(at, _)| *at);
+        [retry, self.move_renewals_at].into_iter().flatten().min()
     }
 
-    /// Repeats requests that are due.
+    /// Moves renewals and repeats requests that are due.
     pub fn on_deadline(&mut self, endpoints: &Endpoints, out: &mut StepOutput<'_>) {
+        if self.move_renewals_at.take_if(|at| *at <= out.now).is_some() {
+            for ask in self.renewals_at_other_members(endpoints) {
+                // An old renewal stays, so that its clients get an error if no member serves.
+                let since = self.open[&ask].since;
+                if out.now.since(since) < TIMEOUT {
+                    self.resend(ask, since, endpoints, out);
+                }
+            }
+        }
         while let Some((at, ask)) = self.retries.first().copied()
             && at <= out.now
         {

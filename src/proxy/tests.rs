@@ -20,6 +20,7 @@ use super::*;
 
 mod invalidation;
 mod order;
+mod renewals;
 mod resumptions;
 mod watches;
 
