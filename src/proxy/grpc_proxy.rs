@@ -546,12 +546,12 @@ impl Proxy {
         let own = self.settings.advertised.as_ref();
         let own: BTreeSet<&str> = (own.iter())
             .flat_map(|member| &member.client_ur_ls)
-            .map(String::as_str)
+            .map(|url| without_scheme(url))
             .collect();
         let urls = list.members.iter().filter(|member| !member.is_learner);
         let urls = urls.flat_map(|member| &member.client_ur_ls);
         let urls: BTreeSet<&str> = (urls.map(String::as_str))
-            .filter(|url| !own.contains(url))
+            .filter(|url| !own.contains(without_scheme(url)))
             .collect();
         if urls.is_empty() {
             return;
@@ -627,6 +627,11 @@ fn truncate_chunk(response: &mut RangeResponse) {
         fits
     });
     response.more |= response.kvs.len() < count;
+}
+
+/// Removes the scheme of a URL. It is optional in `--advertise-client-url`, but members have one.
+fn without_scheme(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_, rest)| rest)
 }
 
 /// Returns a read that tests whether members serve requests.

@@ -18,6 +18,7 @@ use fated_proto::{
 
 use super::*;
 
+mod discovery;
 mod invalidation;
 mod order;
 mod renewals;
