@@ -310,6 +310,12 @@ impl<W: Write> Recorder<W> {
                 outcome: h::Outcome::Unknown,
                 ..*operation
             }));
+        } else if let h::Record::Watch(watch) = record
+            && line.len() > h::LINE_BYTES_MAX
+        {
+            // Later lines of the stream would show a gap, so its recording ends here.
+            let streams = &mut self.endpoint(&watch.endpoint).streams;
+            streams.retain(|_, open| open.number != watch.stream);
         } else if self.write_error.is_none() {
             self.write_error = self.output.write_all(&line).err();
         }

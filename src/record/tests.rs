@@ -131,6 +131,35 @@ fn a_response_beyond_the_limit_of_a_line_has_an_unknown_outcome() {
 }
 
 #[test]
+fn a_watch_response_beyond_the_limit_of_a_line_ends_the_recording_of_its_stream() {
+    let mut recording = Recording::new();
+    let (stream, credentials) = (StreamId::new(1), Credentials::default());
+    let opened = Event::StreamOpened {
+        stream,
+        credentials,
+    };
+    recording.0.on_event("m", 1, &opened);
+    let mut kvs = pairs("a");
+    kvs[0].value = vec![b'x'; h::LINE_BYTES_MAX].into();
+    let event = mvccpb::Event {
+        kv: kvs.pop(),
+        ..Default::default()
+    };
+    for (created, events) in [(true, vec![]), (false, vec![event]), (false, vec![])] {
+        let response = Box::new(rpc::WatchResponse {
+            header: header(),
+            created,
+            events,
+            ..Default::default()
+        });
+        let item = StreamItem::Watch { response, bytes: 0 };
+        let effect = Effect::Stream { stream, item };
+        recording.0.on_effect("m", 2, &effect);
+    }
+    assert_eq!(recording.finish().watches.len(), 1);
+}
+
+#[test]
 fn calls_are_written_once_in_order_of_completion() {
     let mut recording = Recording::new();
     for (id, origin) in [(1, "x"), (2, "x"), (3, "y")] {
