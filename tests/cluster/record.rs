@@ -220,6 +220,15 @@ fn a_recording_starts_from_the_current_state() {
     assert_eq!(meta["leases"][0], serde_json::json!([7, 600]));
 }
 
+#[test]
+fn a_recording_starts_after_the_compaction_of_an_empty_store() {
+    let server = Server::single(&[]);
+    server.client().compact(1).unwrap();
+    let mut proxy = RecordProcess::start(&server.endpoint(), &[]);
+    proxy.client().compact(1).unwrap_err();
+    assert_eq!(parse(&proxy.finish())[0]["meta"]["compact_revision"], 1);
+}
+
 /// Goal: clients keep their own permissions, and the file is private, has no credentials and is
 /// never overwritten.
 #[test]

@@ -73,6 +73,10 @@ impl InitialStateReader<'_> {
             .await?;
         if compacted > 0 {
             meta.compact_revision = compacted + 1;
+        } else if let Ok(hash) = self.call(rpc::HashKvRequest { revision: 0 }).await {
+            // No read fails after a compaction at 0 or 1, but its repetition does. The hash is
+            // optional, because it can time out on a large store.
+            meta.compact_revision = hash.compact_revision;
         }
         // Members check the length of a transaction before its keys.
         let ops = self.count_while(TXN_OPS_PROBED_MAX, ApiError::EmptyKey, txn_without_keys);
