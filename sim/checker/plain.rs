@@ -48,9 +48,8 @@ pub fn search(
         steps_left: STEPS_MAX.min(options.steps_max),
         deepest_dead_end: None,
     };
-    search
-        .unplaced
-        .sort_by_key(|at| search.ops[*at].source.ret.unwrap_or(Time::MAX));
+    let rank = |op: &Op<'_>| (op.source.ret.is_none(), op.source.ret);
+    search.unplaced.sort_by_key(|at| rank(search.ops[*at]));
     match search.place_all() {
         Some(true) => (Verdict::Ordered, None),
         Some(false) => {
