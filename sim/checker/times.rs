@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{PreparedHistory, Timeline};
+use super::{PreparedHistory, Timeline, prepare::Op};
 use crate::history::*;
 
 /// Bounds on the creation times of revisions.
@@ -26,9 +26,8 @@ pub struct RevisionTimes {
 impl RevisionTimes {
     /// Computes the bounds from an order and from all responses.
     pub fn new(prepared: &PreparedHistory<'_>, timeline: &Timeline) -> RevisionTimes {
-        let mut born = BTreeMap::new();
-        let mut compactions = vec![(prepared.history.meta.compact_revision, 0)];
-        let mut last = prepared.history.meta.revision;
+        let (meta, mut born) = (&prepared.history.meta, BTreeMap::new());
+        let (mut compactions, mut last) = (vec![(meta.compact_revision, 0)], meta.revision);
         // The archive of a segment includes revisions of earlier segments.
         if timeline.archive.first() < last {
             born.insert(last, 0);
@@ -52,6 +51,9 @@ impl RevisionTimes {
             }
         }
         let ops = prepared.ops.iter().filter(|_| !timeline.is_log);
+        // Each unknown outcome and each expiry may add a revision that the order lacks.
+        let may_add = |op: &&Op<'_>| op.source.ret.is_none() || !op.leases.is_empty();
+        last += (ops.clone().filter(may_add).count() + meta.leases.len()) as i64;
         let calls = ops.filter_map(|op| Some((op.kind.revision()?, op.source.call)));
         let mut calls = Vec::from_iter(calls);
         calls.sort_unstable();
@@ -63,7 +65,7 @@ impl RevisionTimes {
             calls,
             seen: seen(prepared),
             compactions,
-            auto_compacted_max: prepared.history.meta.auto_compaction.then_some(last),
+            auto_compacted_max: meta.auto_compaction.then_some(last),
         }
     }
 
