@@ -425,8 +425,8 @@ impl WatchChecker {
     ) {
         let (revision, key) = (event.kv.mod_revision, &event.kv.key);
         let archive = &log.timeline.archive;
-        if revision <= archive.first() {
-            // The log does not cover this revision.
+        if revision <= archive.first() && revision != 1 {
+            // The log does not cover this revision. Revision 1 has no events in any store.
             self.cursor = self.cursor.max(revision);
             return;
         }
