@@ -11,7 +11,8 @@
 //! ```
 //!
 //! The direct children of `/a/b` are the range `/_v2/nodes/a/b//`, and everything below it is the
-//! range `/_v2/nodes/a/b/`.
+//! range `/_v2/nodes/a/b/`. The API layer also uses the key `/_v2/claim`, to order the changes of
+//! competing members.
 //!
 //! An [`Exchange`] is a state machine for one operation. It returns requests for the core, takes
 //! the responses, and finally returns a result. Its caller, the API layer or a simulation, sends

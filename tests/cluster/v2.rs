@@ -3,12 +3,17 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
+    sync::atomic::{AtomicUsize, Ordering},
     thread,
+    time::{Duration, Instant},
 };
 
 use fated::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-    AuthUserGrantRoleRequest, AuthenticateRequest, auth_client::AuthClient,
+    AuthUserGrantRoleRequest, AuthenticateRequest, Compare, PutRequest, RequestOp, TxnRequest,
+    auth_client::AuthClient,
+    compare::{CompareTarget, TargetUnion},
+    request_op,
 };
 
 use crate::support::{Client, Cluster, Server, TIMEOUT, wait_for};
@@ -92,6 +97,64 @@ fn the_tree_is_replicated() {
     cluster.settle();
     cluster.assert_same_hash();
     assert_contains(&get(&cluster.members[leader], "/a/b"), &[r#""value":"1""#]);
+}
+
+/// Rewrites the head unless a member holds the claim, as a change of another member does. Returns
+/// true if it has found a claim.
+fn compete_for_head(client: &Client) -> bool {
+    let request = Some(request_op::Request::RequestPut(PutRequest {
+        key: "/_v2/head".into(),
+        ignore_value: true,
+        ..Default::default()
+    }));
+    let response = client.txn(TxnRequest {
+        compare: vec![Compare {
+            key: "/_v2/claim".into(),
+            target: CompareTarget::Mod as i32,
+            target_union: Some(TargetUnion::ModRevision(0)),
+            ..Default::default()
+        }],
+        success: vec![RequestOp { request }],
+        failure: Vec::new(),
+    });
+    !response.expect("the head exists").succeeded
+}
+
+/// Goal: a member that keeps losing the race for the head stops its competitors with a claim, and
+/// deletes the claim with its change. Method: the competitors are v3 clients, which need no read.
+#[test]
+fn a_member_that_loses_races_gets_priority() {
+    let server = &Server::single(&["--enable-v2"]);
+    assert_contains(&put(server, "/a", "value=1"), &["201 Created"]);
+    let deadline = Instant::now() + TIMEOUT;
+    let claims = &AtomicUsize::new(0);
+    let compete = move || {
+        let client = server.client();
+        while claims.load(Ordering::Relaxed) < 20 {
+            assert!(Instant::now() < deadline, "the member stores no claim");
+            claims.fetch_add(usize::from(compete_for_head(&client)), Ordering::Relaxed);
+        }
+    };
+    thread::scope(|scope| {
+        let competitors: Vec<_> = (0..4).map(|_| scope.spawn(compete)).collect();
+        while !competitors.iter().all(|it| it.is_finished()) {
+            assert_contains(&put(server, "/a", "value=2"), &["200 OK"]);
+        }
+    });
+    assert_eq!(server.client().get("/_v2/claim").unwrap(), None);
+}
+
+/// Goal: a write waits for the claim of another member, but proceeds if that member has stopped.
+#[test]
+fn an_abandoned_claim_delays_one_write() {
+    let server = Server::single(&["--enable-v2"]);
+    let client = server.client();
+    client.put("/_v2/claim", "00000000000000000001").unwrap();
+    let start = Instant::now();
+    let response = put(&server, "/a", "value=1");
+    assert_contains(&response, &["201 Created", "X-Etcd-Index: 1"]);
+    assert!(start.elapsed() >= Duration::from_millis(500));
+    assert_eq!(client.get("/_v2/claim").unwrap(), None);
 }
 
 /// Goal: a write to a damaged node does not fail the writes that are pending together with it.

@@ -9,7 +9,9 @@ use std::time::Duration;
 use fated_core::kernel::{ApiError, Credentials};
 use fated_v2::{EXPIRATIONS_PER_TXN_MAX, ExpiryExchange};
 
-use super::{ExchangeError, health, now, run, to_v2_error, writes::BATCH_WRITES_MAX};
+use super::{
+    ExchangeError, claim::run_with_claim, health, now, to_v2_error, writes::BATCH_WRITES_MAX,
+};
 use crate::api::Handle;
 
 /// Interval between two checks. Same as in etcd.
@@ -61,8 +63,8 @@ async fn expire_nodes(handle: &Handle, grace: i64) -> Result<bool, ExchangeError
     let _guard = handle.v2().writes.txn_lock.lock().await;
     let now = now(handle);
     for _ in 0..CONSECUTIVE_TXNS_MAX {
-        let mut expiring = ExpiryExchange::new(now.saturating_sub(grace), now);
-        let Some(expired) = run(handle, &Credentials::MEMBER, &mut expiring).await? else {
+        let create = || ExpiryExchange::new(now.saturating_sub(grace), now);
+        let Some(expired) = run_with_claim(handle, &Credentials::MEMBER, create).await? else {
             return Ok(false);
         };
         handle.v2().counts.record_expired(expired);

@@ -5,6 +5,7 @@
 //! so that they do not conflict with each other. Permissions are the same as for clients of v3.
 
 mod auth;
+mod claim;
 mod dispatcher;
 mod expiration;
 mod form;

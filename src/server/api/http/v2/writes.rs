@@ -9,7 +9,7 @@ use fated_core::kernel::{ApiError, Credentials, limits};
 use fated_v2::{Write, WriteExchange, WriteKind, WriteResult};
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
-use super::{ExchangeError, now, run};
+use super::{ExchangeError, claim::run_with_claim, now};
 use crate::api::Handle;
 
 /// Maximum number of writes in one transaction.
@@ -119,16 +119,11 @@ async fn execute_batch(handle: &Handle, mut pending: Vec<PendingWrite>) -> Vec<P
     let Some(credentials) = pending.first().map(|first| first.credentials.clone()) else {
         return pending;
     };
-    let writes = pending
-        .iter()
-        .map(|pending| pending.write.clone())
-        .collect();
-    let outcome = run(
-        handle,
-        &credentials,
-        &mut WriteExchange::new(writes, now(handle)),
-    )
-    .await;
+    let create = || {
+        let writes = pending.iter().map(|pending| pending.write.clone());
+        WriteExchange::new(writes.collect(), now(handle))
+    };
+    let outcome = run_with_claim(handle, &credentials, create).await;
     let results = match outcome {
         Ok(results) => results,
         // One of the writes may be too large or depend on a damaged node. None was applied, so
