@@ -52,7 +52,7 @@ pub(crate) fn initial_cluster(query: &SrvQuery<'_>, log: &Log) -> Result<String,
                 ("error", json!(error)),
             ],
         );
-        members.extend(found.unwrap_or_default());
+        append_service(&mut members, &found.unwrap_or_default(), query.name);
         reasons.extend(error);
     }
     if members.is_empty() {
@@ -68,6 +68,36 @@ pub(crate) fn initial_cluster(query: &SrvQuery<'_>, log: &Log) -> Result<String,
         ));
     }
     Ok(members.join(","))
+}
+
+/// Appends the members of a service to those of the previous one, each as `name=url`.
+///
+/// Each service numbers its records from zero, which merges the URLs of a member that has a record
+/// in both. Two records with one number count as different members if their hosts differ, unless
+/// the local member has a record in both services too.
+fn append_service(members: &mut Vec<String>, service: &[String], local: &str) {
+    let has_local = |list: &[String]| list.iter().any(|it| name_and_host(it).0 == local);
+    let has_both = has_local(members.as_slice()) && has_local(service);
+    let numbers = (members.len() + service.len() + 1..).map(|number| number.to_string());
+    let mut numbers = numbers.filter(|number| number != local);
+    for member in service {
+        let (name, host) = name_and_host(member);
+        let mut earlier = members.iter().map(|it| name_and_host(it));
+        let is_taken = earlier.any(|it| it.0 == name && it.1 != host);
+        if is_taken && !has_both && name != local {
+            let number = numbers.next().expect("there are more numbers than records");
+            members.push(format!("{number}{}", &member[name.len()..]));
+        } else {
+            members.push(member.clone());
+        }
+    }
+}
+
+/// Returns the name and the host in `name=scheme://host:port`.
+fn name_and_host(member: &str) -> (&str, &str) {
+    let (name, url) = member.rsplit_once('=').unwrap_or_default();
+    let (_, address) = url.split_once("://").unwrap_or_default();
+    (name, address.rsplit_once(':').unwrap_or_default().0)
 }
 
 /// Client URL of a member, with the priority and weight of its record.
@@ -216,6 +246,32 @@ mod tests {
             initial_cluster(&query, &log).unwrap(),
             "1=http://127.0.0.1:1,0=http://127.0.0.1:2,2=http://127.0.0.1:3"
         );
+    }
+
+    #[test]
+    fn members_with_different_schemes_have_different_numbers() {
+        let plain = vec![("127.0.0.2", 2), ("127.0.0.3", 2)];
+        let resolver = name_server(vec![
+            ("_etcd-server-ssl._tcp.example.com", vec![("127.0.0.1", 1)]),
+            ("_etcd-server._tcp.example.com", plain),
+        ]);
+        assert_eq!(
+            found(&resolver, "", "http://127.0.0.2:2").unwrap(),
+            "0=https://127.0.0.1:1,me=http://127.0.0.2:2,4=http://127.0.0.3:2"
+        );
+    }
+
+    #[test]
+    fn a_member_with_both_schemes_keeps_its_number() {
+        for (secure, plain) in [
+            ("0=https://a:1", "0=http://a:2,me=http://b:2"),
+            ("0=https://a:1,me=https://b:1", "0=http://c:2,me=http://d:2"),
+        ] {
+            let list = |text: &str| Vec::from_iter(text.split(',').map(str::to_owned));
+            let mut members = list(secure);
+            append_service(&mut members, &list(plain), "me");
+            assert_eq!(members.join(","), format!("{secure},{plain}"));
+        }
     }
 
     #[test]
