@@ -95,7 +95,8 @@ pub const SIMULATED: &[Module] = &[
                 ../server/api/grpc/lease.rs ../server/api/grpc/lock.rs \
                 ../server/api/grpc/recipe.rs ../server/api/grpc/renewal_queue.rs \
                 ../server/api/http/v2/expiration.rs ../server/api/http/v2/writes.rs \
-                ../server/api/backlog.rs ../server/startup/admission.rs",
+                ../server/api/http/v2/claim.rs ../server/api/backlog.rs \
+                ../server/startup/admission.rs",
     },
 ];
 

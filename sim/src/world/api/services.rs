@@ -371,6 +371,15 @@ pub(super) async fn logins(episode: &Episode) -> CallResult {
     Ok(())
 }
 
+/// Writes without a pause through a second member, so that the members claim the head of the tree.
+async fn race_for_head(episode: &Episode) -> CallResult {
+    let connection = episode.connect(1)?;
+    for _ in 0..12 {
+        connection.http("PUT", "v2/keys/rival", "value=1").await?;
+    }
+    Ok(())
+}
+
 /// Writes v2 nodes of which no transaction can expire all, and checks that they end with an event.
 pub(super) async fn nodes(episode: &Episode, count: u64) -> CallResult {
     let connection = &episode.connect(0)?;
@@ -378,7 +387,8 @@ pub(super) async fn nodes(episode: &Episode, count: u64) -> CallResult {
     let value = "x".repeat(connection.port.handle.limits().request_bytes_max / 3);
     let form = format!("ttl=1&value={value}");
     let paths = Vec::from_iter((0..count).map(|number| format!("{directory}/{number}")));
-    let writes = join_all(paths.iter().map(|path| connection.http("PUT", path, &form))).await;
+    let writes = join_all(paths.iter().map(|path| connection.http("PUT", path, &form)));
+    let (writes, _) = tokio::join!(biased; writes, race_for_head(episode));
     for write in writes {
         let (status, body) = write?;
         let text = body.escape_ascii().to_string();

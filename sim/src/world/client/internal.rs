@@ -26,7 +26,7 @@ impl Clients {
         let writes =
             |op: &RequestOp| !matches!(op.request, Some(request_op::Request::RequestRange(_)));
         match request {
-            Request::Txn(txn) if txn.success.iter().any(writes) => {
+            Request::Txn(txn) if txn.success.iter().chain(&txn.failure).any(writes) => {
                 let key = format!("{NEVER_PREFIX}api.{position}");
                 txn.compare
                     .push(requests::compare(key, TargetUnion::Version(0)));
