@@ -30,6 +30,10 @@ const AUTH_MESSAGE_PREFIX: &str = "etcdserverpb.Auth";
 /// Maximum number of digits. No integer field needs more.
 const DIGITS_MAX: usize = 30;
 
+/// Number of scalars of a list that are encoded together. A `Value` takes about 100 bytes and its
+/// JSON as few as two, so a whole list could take 50 times the memory of its request.
+const LIST_BATCH_VALUES: usize = 1024;
+
 /// Parses a text that consists of one message, and returns it as protobuf.
 pub(super) fn read(text: &str, descriptor: &MessageDescriptor) -> Result<Bytes, JsonError> {
     let mut text = match descriptor.full_name().starts_with(AUTH_MESSAGE_PREFIX) {
@@ -80,6 +84,10 @@ fn parse_message(text: &mut Parser<'_>, kind: &MessageDescriptor) -> Result<Vec<
                 let out = nested.entry(field.number()).or_default();
                 encoding::bytes::encode(field.number(), &parse_message(text, &kind)?, out);
             } else {
+                if values.len() == LIST_BATCH_VALUES {
+                    let out = nested.entry(field.number()).or_default();
+                    encode_list(kind, &field, std::mem::take(&mut values), out);
+                }
                 values.push(parse_value(text, &field)?);
             }
             Ok(())
@@ -91,7 +99,8 @@ fn parse_message(text: &mut Parser<'_>, kind: &MessageDescriptor) -> Result<Vec<
             }
         } else if text.token()? == JsonToken::Array {
             text.array(parse_one)?;
-            message.set_field(&field, Value::List(values));
+            let out = nested.entry(field.number()).or_default();
+            encode_list(kind, &field, values, out);
         } else {
             return Err(unexpected(text)?);
         }
@@ -103,6 +112,20 @@ fn parse_message(text: &mut Parser<'_>, kind: &MessageDescriptor) -> Result<Vec<
         encoded.extend_from_slice(field);
     }
     Ok(encoded)
+}
+
+/// Appends a part of a list. Protobuf decoders concatenate the parts.
+fn encode_list(
+    kind: &MessageDescriptor,
+    field: &FieldDescriptor,
+    values: Vec<Value>,
+    out: &mut Vec<u8>,
+) {
+    if !values.is_empty() {
+        let mut part = DynamicMessage::new(kind.clone());
+        part.set_field(field, Value::List(values));
+        out.extend_from_slice(&part.encode_to_vec());
+    }
 }
 
 /// Returns the error for valid JSON of the wrong type.
@@ -233,7 +256,33 @@ fn decode_base64(text: &str) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
+    use fated_proto::etcdserverpb::{MemberAddRequest, WatchCreateRequest};
+    use serde_json::json;
+
     use super::*;
+    use crate::api::descriptors::POOL;
+
+    /// Goal: a long list is encoded in parts, and keeps all its values in their order.
+    #[test]
+    fn long_lists_are_encoded_in_parts() {
+        let encode = |name: &str, json: serde_json::Value| {
+            let descriptor = POOL.get_message_by_name(name).unwrap();
+            read(&json.to_string(), &descriptor).unwrap()
+        };
+        for count in [0, 1, LIST_BATCH_VALUES, 3 * LIST_BATCH_VALUES + 1] {
+            let filters: Vec<i32> = (0..).take(count).collect();
+            let json = json!({ "filters": filters });
+            let encoded = encode("etcdserverpb.WatchCreateRequest", json);
+            let watch = WatchCreateRequest::decode(encoded.clone()).unwrap();
+            assert_eq!(watch.filters, filters);
+            // Each part of a packed list has its own tag and length.
+            let has_parts = encoded.len() > watch.encoded_len();
+            assert_eq!(has_parts, count > LIST_BATCH_VALUES);
+            let urls: Vec<String> = filters.iter().map(i32::to_string).collect();
+            let encoded = encode("etcdserverpb.MemberAddRequest", json!({ "peerURLs": urls }));
+            assert_eq!(MemberAddRequest::decode(encoded).unwrap().peer_ur_ls, urls);
+        }
+    }
 
     #[test]
     fn integers_are_read_however_they_are_written() {
