@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::cluster::TestCluster;
-use crate::UploadEvent;
+use super::cluster::{TestCluster, restored};
+use crate::{RestoreTarget, UploadEvent};
 
 /// Goal: a lasting failure of the retention is also reported between two snapshots.
 #[test]
@@ -34,6 +34,25 @@ fn a_damaged_old_snapshot_is_reported() {
     names.iter().for_each(|name| cluster.objects.damage(name));
     cluster.work(150);
     assert!(cluster.count(|event| matches!(event, UploadEvent::Failed(_))) > 0);
+}
+
+/// Goal: a damaged header of age, which looks like another key, costs no moment of the retention.
+#[test]
+fn the_files_before_a_snapshot_that_cannot_be_decrypted_are_kept() {
+    let mut cluster = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(60));
+    cluster.work(50);
+    let names = cluster.objects.names();
+    let snapshot = names.iter().find(|name| name.contains("snapshots"));
+    let snapshot = snapshot.unwrap();
+    cluster.objects.lock(snapshot);
+    let start_ms = cluster.first_restorable().unwrap().time_ms;
+    for _ in 0..20 {
+        cluster.work(1);
+        let limit = RestoreTarget::Time(start_ms.max(cluster.now_ms() - 60_000));
+        restored(&cluster.objects, limit).unwrap();
+    }
+    assert!(cluster.retention_errors() > 0);
+    assert!(!cluster.objects.names().contains(snapshot));
 }
 
 /// Goal: a failed deletion is an error of the retention also while no timeline has segments.

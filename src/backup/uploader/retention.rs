@@ -89,17 +89,37 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         if self.oldest_verified.get() != (timeline, snapshot.sequence) {
             let file = BackupFile::read(&self.store, snapshot.name.clone());
             match async { file.await?.verify(&self.store).await }.await {
+                Ok(()) => {}
+                // A file whose key was removed cannot be verified, and those before it are useless.
+                Err(BackupError::Key(_)) if !self.can_read_before(timeline, snapshot).await? => {}
+                Err(BackupError::Key(reason)) => {
+                    let error = BackupError::damaged(&snapshot.name, reason);
+                    (self.report_retention)(&self.host, error);
+                    return Ok(false);
+                }
                 Err(error @ BackupError::Damaged { .. }) => {
                     (self.report_retention)(&self.host, error);
                     return Ok(false);
                 }
-                // A file whose key was removed cannot be verified.
-                Ok(()) | Err(BackupError::Key(_)) => {}
                 Err(error) => return Err(error),
             }
         }
         self.oldest_verified.set((timeline, snapshot.sequence));
         Ok(true)
+    }
+
+    /// Returns true if the last segment that a snapshot replaces can be read. A key error of the
+    /// snapshot then results from a damaged header, or from a key that only later files have.
+    async fn can_read_before(
+        &self,
+        timeline: u64,
+        snapshot: &SnapshotName,
+    ) -> Result<bool, BackupError> {
+        let name = layout::segment(timeline, snapshot.sequence);
+        match BackupFile::read(&self.store, name).await {
+            Err(error) if error.is_unusable_file() => Ok(false),
+            read => read.map(|_| true),
+        }
     }
 
     /// Returns the last range of each earlier timeline. Omits those that cannot be read, so that
