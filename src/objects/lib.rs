@@ -8,9 +8,9 @@
 #![forbid(unsafe_code)]
 
 mod age;
-mod azure_batch;
 mod keys;
 mod providers;
+mod responses;
 mod store;
 mod url;
 

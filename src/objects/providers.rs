@@ -13,7 +13,7 @@ use object_store::{
 };
 
 use crate::{
-    azure_batch::BatchConnector,
+    responses::ValidatingConnector,
     store::OPERATION_TIME_MAX,
     url::{BackupUrl, Provider, is_endpoint, is_name},
 };
@@ -155,7 +155,8 @@ fn s3(
     // The library panics if the response to a bulk deletion has an error for an unknown key.
     let mut builder = AmazonS3Builder::from_env()
         .with_bucket_name(&url.bucket)
-        .with_disable_bulk_delete(true);
+        .with_disable_bulk_delete(true)
+        .with_http_connector(ValidatingConnector);
     for (key, value) in timeouts("AWS", silence) {
         builder = builder.with_config(Client(key), value);
     }
@@ -236,7 +237,9 @@ fn section(text: &str, name: &str) -> Vec<(String, String)> {
 
 fn google(url: &BackupUrl, silence: Duration) -> Result<GoogleCloudStorageBuilder, String> {
     use GoogleConfigKey::{BaseUrl, BearerToken, Client};
-    let mut builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(&url.bucket);
+    let mut builder = GoogleCloudStorageBuilder::from_env()
+        .with_bucket_name(&url.bucket)
+        .with_http_connector(ValidatingConnector);
     for (key, value) in timeouts("GOOGLE", silence) {
         builder = builder.with_config(Client(key), value);
     }
@@ -257,7 +260,7 @@ fn azure(url: &BackupUrl, silence: Duration) -> Result<MicrosoftAzureBuilder, St
     use AzureConfigKey::{AccessKey, AccountName, Client, ClientSecret, Endpoint, SasKey, Token};
     let mut builder = MicrosoftAzureBuilder::from_env()
         .with_container_name(&url.bucket)
-        .with_http_connector(BatchConnector);
+        .with_http_connector(ValidatingConnector);
     for (key, value) in timeouts("AZURE", silence) {
         builder = builder.with_config(Client(key), value);
     }
@@ -361,7 +364,11 @@ impl Secrets {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
+    use std::{
+        io::{self, BufRead, BufReader, Write},
+        net::TcpListener,
+        thread,
+    };
 
     use super::*;
 
@@ -406,6 +413,35 @@ mod tests {
         let builder = s3(&url, SILENCE_TIME_MAX, &mut Secrets::default()).unwrap();
         let value = builder.get_config_value(&AmazonS3ConfigKey::DisableBulkDelete);
         assert_eq!(value.as_deref(), Some("true"));
+    }
+
+    /// Goal: an error or a page of a proxy with status 200 does not count as an empty folder.
+    #[tokio::test]
+    async fn only_a_listing_shows_that_a_folder_is_empty() {
+        for (body, is_listing) in [
+            ("<ListBucketResult></ListBucketResult>", true),
+            ("<Error><Code>InternalError</Code></Error>", false),
+            ("<html><body>maintenance</body></html>", false),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let address = listener.local_addr().unwrap();
+            let server = thread::spawn(move || {
+                let (mut stream, _) = listener.accept().unwrap();
+                let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
+                while !lines.next().unwrap().unwrap().is_empty() {}
+                let length = body.len();
+                let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
+                stream.write_all(response.as_bytes()).unwrap();
+            });
+            let url = format!("s3://bucket?endpoint=http://{address}");
+            let url: BackupUrl = url.parse().unwrap();
+            let builder = s3(&url, SILENCE_TIME_MAX, &mut Secrets::default()).unwrap();
+            let builder = builder.with_access_key_id("id");
+            let store = builder.with_secret_access_key("secret").build().unwrap();
+            let listed = store.list_with_delimiter(None).await;
+            assert_eq!(listed.is_ok(), is_listing, "{body}");
+            server.join().unwrap();
+        }
     }
 
     #[test]

@@ -1,7 +1,10 @@
-//! Validates the responses to Azure's batches of deletions.
+//! Rejects the responses of a provider that the library would misread.
 //!
-//! The library uses the `Content-ID` of each part as an index, and panics if it is out of range.
-//! It has no other way to delete a file.
+//! The library accepts any XML document as an empty page of a listing. The retention would then
+//! take a timeline for older than it is, and delete it.
+//!
+//! In the response to a batch of Azure, the library uses the `Content-ID` of each part as an index,
+//! and panics if it is out of range. It has no other way to delete a file.
 
 use std::io;
 
@@ -14,24 +17,32 @@ use object_store::{
     },
 };
 
-/// Creates clients that reject the response to a batch if it has an unknown part.
-#[derive(Debug)]
-pub(crate) struct BatchConnector;
+/// Texts of which a listing contains one in its root element. Some servers for S3's API name that
+/// element after the operation.
+const LISTING_ROOTS: [&str; 3] = ["ListBucketResult", "<ListObjects", "EnumerationResults"];
 
-impl HttpConnector for BatchConnector {
+/// Creates clients that validate the responses to listings and batches.
+#[derive(Debug)]
+pub(crate) struct ValidatingConnector;
+
+impl HttpConnector for ValidatingConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = ReqwestConnector::default().connect(options)?;
-        Ok(HttpClient::new(BatchValidator(client)))
+        Ok(HttpClient::new(ResponseValidator(client)))
     }
 }
 
 #[derive(Debug)]
-struct BatchValidator(HttpClient);
+struct ResponseValidator(HttpClient);
 
-impl BatchValidator {
+impl ResponseValidator {
     async fn execute(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let query = request.uri().query().unwrap_or_default();
-        if !query.split('&').any(|pair| pair == "comp=batch") {
+        let has = |parameter: &str| query.split('&').any(|pair| pair == parameter);
+        let (is_listing, is_batch) = (has("list-type=2") || has("comp=list"), has("comp=batch"));
+        if is_listing {
+            return self.list(request).await;
+        } else if !is_batch {
             return self.0.execute(request).await;
         }
         let sent = request.body().as_bytes();
@@ -44,9 +55,26 @@ impl BatchValidator {
         }
         Ok(HttpResponse::from_parts(head, body.into()))
     }
+
+    async fn list(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let response = self.0.execute(request).await?;
+        if !response.status().is_success() {
+            return Ok(response);
+        }
+        let (head, body) = response.into_parts();
+        let body = body.bytes().await?;
+        if !has_listing_root(&body) {
+            let text = "the response is not a listing; check the endpoint and its proxies";
+            return Err(HttpError::new(
+                HttpErrorKind::Decode,
+                io::Error::other(text),
+            ));
+        }
+        Ok(HttpResponse::from_parts(head, body.into()))
+    }
 }
 
-impl HttpService for BatchValidator {
+impl HttpService for ResponseValidator {
     // The lifetimes are those that `async_trait` generates.
     fn call<'own, 'future>(
         &'own self,
@@ -58,6 +86,11 @@ impl HttpService for BatchValidator {
     {
         Box::pin(self.execute(request))
     }
+}
+
+fn has_listing_root(body: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(body);
+    LISTING_ROOTS.iter().any(|root| text.contains(*root))
 }
 
 /// Returns the numbers in the `Content-ID` headers of a multipart body.
