@@ -206,22 +206,32 @@ async fn renew(client: &Client, id: i64) -> Result<LeaseKeepAliveResponse, Statu
     }
 }
 
-/// Renews a lease, and also at the next endpoint if no response arrives within `delay`. A short
-/// lease would otherwise expire before a member that is cut off or frozen causes an error.
+/// Renews a lease, also at the next endpoint if no response arrives within `delay`, and at a third
+/// one after another half of `delay`. A short lease would otherwise expire before a member that is
+/// cut off or frozen causes an error, and a cluster of five serves without two members.
 async fn renew_with_failover(
     client: &Client,
     id: i64,
     delay: Duration,
 ) -> Result<LeaseKeepAliveResponse, Status> {
     let channel = client.channel_number();
-    let second = async {
+    let others = async {
         tokio::time::sleep(delay).await;
         client.replace_channel(channel);
-        renew(client, id).await
+        let second_channel = client.channel_number();
+        let third = async {
+            tokio::time::sleep(delay / 2).await;
+            client.replace_channel(second_channel);
+            renew(client, id).await
+        };
+        tokio::select! {
+            renewed = renew(client, id) => renewed,
+            renewed = third => renewed,
+        }
     };
     tokio::select! {
         renewed = renew(client, id) => renewed,
-        renewed = second => renewed,
+        renewed = others => renewed,
     }
 }
 
@@ -288,8 +298,29 @@ fn is_permanent(status: &Status) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
+    use fated_client::ClientOptions;
+
     use super::*;
     use crate::ctl::mock::with_server;
+
+    /// Goal: a lease outlasts the loss of two members of five. Method: the first two endpoints
+    /// accept connections and never reply.
+    #[tokio::test]
+    async fn a_renewal_passes_two_silent_endpoints() {
+        let test = async |mut options: ClientOptions| {
+            let silent = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+            for listener in &silent {
+                let endpoint = listener.local_addr().unwrap().to_string();
+                options.endpoints.insert(0, endpoint);
+            }
+            let client = Client::connect_lazy(&options).unwrap();
+            let renewal = renew_with_failover(&client, 7, Duration::from_millis(50));
+            renewal.await.unwrap();
+        };
+        with_server(Duration::ZERO, |_: &str| Ok(Vec::new()), test).await;
+    }
 
     /// Goal: the holder of a lock notices its loss even if no renewal has ever succeeded.
     #[tokio::test]
