@@ -39,6 +39,8 @@ pub struct Args {
     pub unknown_keys: Vec<String>,
     /// Names of the flags and variables that are ignored because of the file.
     pub(crate) overridden: Vec<String>,
+    /// Line of the first content of the file after its first YAML document.
+    pub(crate) ignored_line: Option<usize>,
 }
 
 /// Flags whose variables are not read as flags. Images set `ETCD_VERSION` to their own version, and
@@ -142,6 +144,7 @@ impl Args {
             lists: content.lists,
             file: Some(path),
             unknown_keys: content.unknown,
+            ignored_line: content.ignored_line,
             ..Self::default()
         };
         args.validate()

@@ -21,6 +21,8 @@ pub(crate) struct FileContent {
     pub lists: BTreeMap<&'static str, Vec<String>>,
     /// Unknown keys, in the order of the file.
     pub unknown: Vec<String>,
+    /// Line of the first content after the first YAML document.
+    pub ignored_line: Option<usize>,
 }
 
 /// A section, with its keys and their flags. The flag is empty if the key has no effect.
@@ -108,8 +110,12 @@ const SECTIONS: &[Section] = &[
 
 /// Parses a configuration file.
 pub(crate) fn parse(bytes: &[u8]) -> Result<FileContent, String> {
-    let mut content = FileContent::default();
-    match yaml::read(bytes)? {
+    let file = yaml::read(bytes)?;
+    let mut content = FileContent {
+        ignored_line: file.ignored_line,
+        ..FileContent::default()
+    };
+    match file.root {
         None => {}
         Some(document) if document.is_null() => {}
         Some(document) => content.read_section("", &document)?,
@@ -132,6 +138,11 @@ impl FileContent {
                 path => format!("{path}/{}", key.name),
             };
             if value.is_null() {
+                // YAML reads `{key:value}` as one key without a value. The value may be a secret.
+                let name = key_path
+                    .split_once(':')
+                    .map(|(name, _)| format!("{name}:..."));
+                self.unknown.extend(name);
                 continue;
             }
             // Keys are not case-sensitive, as in Go.
@@ -387,6 +398,12 @@ mod tests {
                 assert!(known, "{section}/{key}");
             }
         }
+    }
+
+    #[test]
+    fn a_key_without_a_space_after_its_colon_is_reported_without_its_value() {
+        let content = super::parse(b"{name: a, discovery-password:secret}").unwrap();
+        assert_eq!(content.unknown, ["discovery-password:..."]);
     }
 
     #[test]

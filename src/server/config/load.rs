@@ -44,6 +44,11 @@ fn log_arguments(args: &Args, log: &Log) {
     for key in &args.unknown_keys {
         log.warn("unknown configuration key ignored", &[("key", json!(key))]);
     }
+    if let Some(line) = args.ignored_line {
+        let message = "ignoring the configuration file from this line on; indent all top-level \
+                       keys equally, and put none after ---, ... or a closing brace";
+        log.warn(message, &[("line", json!(line))]);
+    }
     warn_of_disabled_features(args, log);
     for key in LONG_DURATIONS {
         // The parser of the file appends this unit to a number without one.

@@ -8,6 +8,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
+    str::Chars,
 };
 
 use fated_core::kernel::text;
@@ -22,6 +23,15 @@ use yaml_rust2::{
 const ALIASED_BYTES_MAX: usize = 1 << 18;
 /// Maximum nesting depth. Deeper files contain no configuration and could overflow the stack.
 const DEPTH_MAX: usize = 64;
+
+/// Content of a file. Only its first document is read, as in etcd.
+#[derive(Debug)]
+pub(crate) struct YamlFile {
+    /// First document. `None` if there is none.
+    pub root: Option<YamlNode>,
+    /// Line of the first content after that document.
+    pub ignored_line: Option<usize>,
+}
 
 /// A value with its line.
 #[derive(Clone, Debug)]
@@ -57,8 +67,8 @@ impl YamlNode {
     }
 }
 
-/// Parses the first document of a file. Returns `None` if there is none.
-pub(crate) fn read(bytes: &[u8]) -> Result<Option<YamlNode>, String> {
+/// Parses the first document of a file.
+pub(crate) fn read(bytes: &[u8]) -> Result<YamlFile, String> {
     let text = text::decode(bytes).map_err(|error| error.to_string())?;
     let text = replace_tabs_after_keys(text);
     let read = TreeBuilder::default().read(&text);
@@ -158,7 +168,7 @@ struct TreeBuilder {
 }
 
 impl TreeBuilder {
-    fn read(mut self, text: &str) -> Result<Option<YamlNode>, YamlError> {
+    fn read(mut self, text: &str) -> Result<YamlFile, YamlError> {
         let mut parser = Parser::new_from_str(text);
         loop {
             let (event, mark) = parser
@@ -167,7 +177,13 @@ impl TreeBuilder {
             let line = mark.line();
             match event {
                 Event::Nothing | Event::StreamStart | Event::DocumentStart => {}
-                Event::DocumentEnd | Event::StreamEnd => return Ok(self.root),
+                Event::DocumentEnd | Event::StreamEnd => {
+                    let may_continue = matches!(event, Event::DocumentEnd);
+                    let ignored_line = may_continue.then(|| find_later_content(&mut parser));
+                    let ignored_line = ignored_line.flatten();
+                    let root = self.root;
+                    return Ok(YamlFile { root, ignored_line });
+                }
                 Event::Scalar(text, style, anchor, _) => {
                     let bytes = text.len() + 1;
                     self.bytes += bytes;
@@ -252,6 +268,22 @@ impl TreeBuilder {
     }
 }
 
+/// Returns the line of the first content after the end of the first document.
+///
+/// A document also ends at its closing brace, and at a line that is indented less than its first
+/// key. The parser then reports an error when it reads the next document.
+fn find_later_content(parser: &mut Parser<Chars<'_>>) -> Option<usize> {
+    loop {
+        match parser.next_token() {
+            Ok((Event::StreamEnd, _)) => return None,
+            Ok((Event::Nothing | Event::DocumentStart | Event::DocumentEnd, _)) => {}
+            Ok((Event::Scalar(text, ..), _)) if text.is_empty() => {}
+            Ok((_, mark)) => return Some(mark.line()),
+            Err(error) => return Some(error.marker().line()),
+        }
+    }
+}
+
 impl YamlKey {
     fn from_node(node: YamlNode) -> Result<Self, YamlError> {
         let line = node.line;
@@ -323,7 +355,7 @@ mod tests {
     use super::*;
 
     fn keys(bytes: &[u8]) -> Vec<(String, String)> {
-        let node = read(bytes).unwrap().unwrap();
+        let node = read(bytes).unwrap().root.unwrap();
         let YamlValue::Section(parts) = node.value else {
             panic!("no section");
         };
@@ -366,6 +398,24 @@ mod tests {
     }
 
     #[test]
+    fn content_after_the_first_document_is_reported() {
+        for (text, expected) in [
+            ("", None),
+            ("a: 1\n", None),
+            ("---\na: 1\n...\n", None),
+            ("a: 1\n---\n# note\n---\n", None),
+            (" a: 1\nb: 2\n", Some(2)),
+            ("{\"a\": 1}\nb: 2\n", Some(2)),
+            ("a: 1\n---\nb: 2\n", Some(3)),
+            ("a: 1\n...\nb: 2\n", Some(3)),
+            ("---\n# note\n---\nb: 2\n", Some(4)),
+        ] {
+            let line = read(text.as_bytes()).unwrap().ignored_line;
+            assert_eq!(line, expected, "{text}");
+        }
+    }
+
+    #[test]
     fn a_tab_may_follow_the_colon_of_a_key() {
         let expected = [("ü", "1"), ("b", "-2"), ("c", "x:\ty")];
         let expected = expected.map(|(key, value)| (key.to_owned(), value.to_owned()));
@@ -397,8 +447,8 @@ mod tests {
     #[test]
     fn merged_sections_supply_missing_keys() {
         let text = "x: &a {name: one, b: 2}\ny: &b {c: 3, b: 4}\nz:\n  <<: [*a, *b]\n  name: own\n";
-        let Some(YamlValue::Section(parts)) = read(text.as_bytes()).unwrap().map(|node| node.value)
-        else {
+        let root = read(text.as_bytes()).unwrap().root;
+        let Some(YamlValue::Section(parts)) = root.map(|node| node.value) else {
             panic!("no section");
         };
         let YamlValue::Section(parts) = &parts[2].1.value else {
