@@ -112,7 +112,7 @@ pub async fn variables<B>(handle: &Handle, incoming: &Incoming<B>) -> Page {
 
 /// Returns a command line without passwords, tokens and keys.
 fn without_secrets(arguments: impl Iterator<Item = String>) -> Vec<String> {
-    const SECRET: [&str; 4] = ["password", "secret", "token", "user"];
+    const SECRET: [&str; 5] = ["backup-key", "password", "secret", "token", "user"];
     let mut secret_follows = false;
     let hide = |argument: String| {
         let is_value = std::mem::take(&mut secret_follows);
@@ -169,6 +169,7 @@ mod tests {
         assert_eq!(shown, expected);
         for (argument, expected) in [
             ("--auth-token=jwt,priv-key=hidden", "--auth-token=***"),
+            ("--backup-key-file=hidden", "--backup-key-file=***"),
             ("--join=http://u:hidden@a:1", "--join=http://***@a:1"),
             ("u:hidden@a:1", "***@a:1"),
             (
