@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::cluster::{TestCluster, restored};
-use crate::{RestoreTarget, UploadEvent};
+use crate::{RestoreTarget, UploadEvent, layout};
 
 /// Goal: a lasting failure of the retention is also reported between two snapshots.
 #[test]
@@ -53,6 +53,34 @@ fn the_files_before_a_snapshot_that_cannot_be_decrypted_are_kept() {
     }
     assert!(cluster.retention_errors() > 0);
     assert!(!cluster.objects.names().contains(snapshot));
+}
+
+/// Goal: a listing that ends early, or has a hole, does not make a recent timeline expire.
+/// Method: the listing omits the first of the segments that follow a pause.
+#[test]
+fn an_incomplete_listing_does_not_expire_a_timeline() {
+    for recent_segments in [1, 2] {
+        let mut old = TestCluster::with(1, |settings| settings.interval = Duration::MAX);
+        old.work(3);
+        old.wait(100_000);
+        for _ in 0..recent_segments {
+            old.put(1);
+            old.wait(5000);
+        }
+        let mut names = old.objects.names();
+        names.retain(|name| name.contains("segments"));
+        old.objects.unlist(&names[names.len() - recent_segments]);
+        let mut new = old.replaced(|settings| {
+            settings.retention = Duration::from_secs(60);
+            settings.accepts_other_cluster = true;
+        });
+        new.work(2);
+        assert!(new.objects.names().contains(&layout::first_snapshot(1)));
+        assert_eq!(new.retention_errors() > 0, recent_segments == 1);
+        new.objects.unlist("");
+        new.wait(100_000);
+        assert!(!new.objects.names().contains(&layout::first_snapshot(1)));
+    }
 }
 
 /// Goal: a failed deletion is an error of the retention also while no timeline has segments.

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use super::{Uploader, maintenance::IDLE_INTERVAL};
 use crate::{
     BackupError, BackupHost, ObjectStore, UploadEvent,
-    catalog::{ListScope, RestorableRange, Timeline},
+    catalog::{ListScope, RestorableRange, TIME_OVERLAP_MS_MAX, Timeline},
     file::FileHeader,
     layout::{self, PARTS, SEGMENTS, SNAPSHOTS, SnapshotName},
     reader::BackupFile,
@@ -59,8 +59,14 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let is_own = |range: &RestorableRange| range.last.cluster == verified.cluster;
         let own_ranges = earlier.iter().filter(|range| is_own(range));
         let first_own = own_ranges.fold(verified.lineage, |first, it| first.min(it.last.lineage));
-        let is_old = |range: &&RestorableRange| range.end().time_ms < limit_of(range.timeline());
-        let expired: Vec<_> = earlier.iter().filter(is_old).collect();
+        let mut expired = Vec::new();
+        for range in &earlier {
+            match self.has_expired(range, limit_of(range.timeline())).await {
+                Ok(true) => expired.push(range),
+                Ok(false) => {}
+                Err(error) => result = result.and(Err(error)),
+            }
+        }
         for range in &earlier {
             let (number, end) = (range.timeline(), range.end());
             let is_successor = !is_own(range) && number > first_own;
@@ -81,6 +87,42 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             self.host.report(UploadEvent::Deleted(deleted));
         }
         result
+    }
+
+    /// Returns true if the timeline of a range has ended before `limit_ms`. A stale or truncated
+    /// listing makes the range end too early, so the segments after it are checked too.
+    async fn has_expired(
+        &self,
+        range: &RestorableRange,
+        limit_ms: u64,
+    ) -> Result<bool, BackupError> {
+        if range.end().time_ms >= limit_ms {
+            return Ok(false);
+        }
+        let (number, reached) = (range.timeline(), range.last.sequence);
+        let (folder, after) = (layout::folder(number, SEGMENTS), format!("{reached:012}"));
+        let names = self.store.list(&folder, &after).await?;
+        let listed = names.iter().filter_map(|name| layout::numbers::<1>(name));
+        let last = listed.fold(reached, |last, [sequence]| last.max(sequence));
+        let next = layout::segment(number, last.saturating_add(1));
+        // Some policies of S3 deny the read of a file that does not exist.
+        if matches!(self.store.get(&next).await, Ok(Some(_))) {
+            let text = format!(
+                "the file {next} exists, but the listing of the target ends before it, so timeline \
+                 {number} is kept; check that the target returns complete listings"
+            );
+            (self.report_retention)(&self.host, BackupError::Storage(text));
+            return Ok(false);
+        }
+        if last == reached {
+            return Ok(true);
+        }
+        // A time in the future would keep the rest of an interrupted deletion until that time.
+        let retained_ms = limit_ms..=self.host.wall().as_millis() + TIME_OVERLAP_MS_MAX;
+        match BackupFile::read(&self.store, layout::segment(number, last)).await {
+            Err(error) if error.is_unusable_file() => Ok(true),
+            read => Ok(!retained_ms.contains(&read?.header.end.time_ms)),
+        }
     }
 
     /// Reads back the snapshot that is about to become the oldest one. If it is damaged, the
