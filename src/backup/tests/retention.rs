@@ -83,6 +83,25 @@ fn an_incomplete_listing_does_not_expire_a_timeline() {
     }
 }
 
+/// Goal: an emptied cluster keeps the backup of the restored one also while it cannot read the
+/// timeline that shows which of the two began first.
+#[test]
+fn an_unreadable_timeline_does_not_expire_that_of_a_successor() {
+    let mut old = TestCluster::new(1);
+    old.wait(500);
+    old.put(1);
+    old.wait(5000);
+    let from = Some(RestoreTarget::Revision(2));
+    let mut new = TestCluster::start(2, old.objects.clone(), from, old.now_ms());
+    new.work(20);
+    let mut emptied = old.emptied(|settings| settings.retention = Duration::from_secs(20));
+    emptied.work(2);
+    emptied.objects.archive("00000001/");
+    emptied.work(150);
+    assert!(emptied.retention_errors() > 0);
+    assert!(old.objects.names().contains(&layout::first_snapshot(2)));
+}
+
 /// Goal: a failed deletion is an error of the retention also while no timeline has segments.
 /// Method: each snapshot stalls until a compaction has overtaken it.
 #[test]

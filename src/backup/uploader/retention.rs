@@ -20,8 +20,8 @@ use crate::{
 impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     /// Applies the retention. `verified` is a snapshot that was read back, and is kept.
     ///
-    /// An earlier timeline that cannot be read or deleted does not keep the files of the others.
-    /// Its error is returned at the end.
+    /// An earlier timeline that cannot be read or deleted does not keep the other files of this
+    /// cluster. Its error is returned at the end.
     pub(super) async fn prune(&self, verified: &FileHeader) -> Result<(), BackupError> {
         let retention_ms = self.settings.retention.as_millis() as u64;
         if retention_ms == 0 {
@@ -31,7 +31,9 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let names = self.store.list(&layout::folder(own, SNAPSHOTS), "").await?;
         let parse = |name: &String| SnapshotName::parse(own, name);
         let snapshots: Vec<_> = names.iter().filter_map(parse).collect();
-        let (earlier, mut result) = self.last_ranges_before(own).await?;
+        let (earlier, refusal) = self.last_ranges_before(own).await?;
+        let first_refused = refusal.as_ref().map_or(own, |(number, _)| *number);
+        let mut result = refusal.map_or(Ok(()), |(_, error)| Err(error));
         let now_ms = self.host.wall().as_millis();
         // Single runs have no interval, and their pauses are usually long if the retention is.
         let step_max = self.settings.interval.max(self.settings.retention / 3);
@@ -59,6 +61,8 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let is_own = |range: &RestorableRange| range.last.cluster == verified.cluster;
         let own_ranges = earlier.iter().filter(|range| is_own(range));
         let first_own = own_ranges.fold(verified.lineage, |first, it| first.min(it.last.lineage));
+        // A timeline that the target refuses may be the first one of this cluster.
+        let first_own = first_own.min(first_refused);
         let mut expired = Vec::new();
         for range in &earlier {
             match self.has_expired(range, limit_of(range.timeline())).await {
@@ -165,21 +169,21 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
     }
 
     /// Returns the last range of each earlier timeline. Omits those that cannot be read, so that
-    /// they are kept, and returns the first error of the object store with the ranges.
+    /// they are kept, and returns the first one that the object store refuses, with its error.
     async fn last_ranges_before(
         &self,
         own: u64,
-    ) -> Result<(Vec<RestorableRange>, Result<(), BackupError>), BackupError> {
+    ) -> Result<(Vec<RestorableRange>, Option<(u64, BackupError)>), BackupError> {
         let (numbers, mut ranges) = (Timeline::numbers(&self.store).await?, Vec::new());
-        let mut result = Ok(());
+        let mut refusal = None;
         for number in numbers.into_iter().filter(|number| *number < own) {
             match Timeline::load(&self.store, number, ListScope::Recent).await {
                 Err(BackupError::Key(_) | BackupError::Format { .. }) => {}
-                Err(error) => result = result.and(Err(error)),
+                Err(error) => refusal = refusal.or(Some((number, error))),
                 Ok(mut timeline) => ranges.extend(timeline.ranges.pop()),
             }
         }
-        Ok((ranges, result))
+        Ok((ranges, refusal))
     }
 
     /// Deletes all files of a timeline. Returns their number.
