@@ -270,6 +270,28 @@ fn salvage_names_a_complete_log_if_the_state_record_is_lost() {
     utl(dir, "salvage s.db --data-dir m").assert_success("it holds revision 2");
 }
 
+/// Goal: the log in `--wal-dir` is usable after a loss of the store or of the whole data directory.
+#[test]
+fn a_separate_log_is_salvaged_without_its_store() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("key", "value").unwrap();
+    stop(server);
+    fs::rename(dir.join("m/member/wal"), dir.join("log")).unwrap();
+    fs::remove_dir_all(data_file(dir).parent().unwrap()).unwrap();
+    let with_log = |command: &str| utl(dir, &format!("{command} --data-dir m --wal-dir log"));
+    with_log("doctor").assert_failure("a log but no store");
+    with_log("salvage s.db").assert_success("it holds revision 2");
+    fs::remove_dir_all(dir.join("m")).unwrap();
+    for command in ["doctor", "salvage t.db"] {
+        with_log(command).assert_failure("create the folder m/member");
+    }
+    fs::create_dir_all(dir.join("m/member")).unwrap();
+    with_log("salvage t.db").assert_success("it holds revision 2");
+}
+
 /// Goal: a lack of space for the entries of the log yields no file without them.
 #[test]
 fn salvage_fails_if_its_temporary_store_is_full() {

@@ -86,6 +86,7 @@ impl Doctor {
         };
         if !has_member(directory).map_err(text)?
             && !has_incomplete_restore(directory).map_err(text)?
+            && !self.dirs.has_separate_log().map_err(text)?
         {
             let paths = EtcdPaths::new(directory, self.dirs.wal_dir.as_deref());
             if is_present(&paths.store()).map_err(|error| error.to_string())? {

@@ -29,7 +29,10 @@ use fated_core::{
 use fated_lmdb::{Lmdb, ReadOnlyStore, is_directory};
 use fated_server::{
     config::files::reject_url,
-    host::{lock::DirLock, wal::WalDir},
+    host::{
+        lock::DirLock,
+        wal::{WalDir, segments},
+    },
     startup::{
         data_dir::{
             check_log_owner, etcd_data_error, explain_missing_log, find_etcd_data,
@@ -97,6 +100,16 @@ impl MemberDirs {
     /// Returns the directory that contains the store.
     pub fn store(&self) -> PathBuf {
         self.data_dir.join("member")
+    }
+
+    /// Returns true if `--wal-dir` has segments, which may be all that is left of the member. As at
+    /// a start, they do not turn the data of etcd into that of a member.
+    pub(super) fn has_separate_log(&self) -> Result<bool, Fault> {
+        let log = self.log();
+        Ok(self.wal_dir.is_some()
+            && is_directory(&log)?
+            && !segments(&log)?.is_empty()
+            && find_etcd_data(&self.data_dir)?.is_none())
     }
 
     /// Returns the reason why the member does not start, if files other than its store and its log
@@ -277,7 +290,7 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
             directory.display()
         ));
     }
-    if !has_store_or_log(directory).map_err(text)? {
+    if !has_store_or_log(directory).map_err(text)? && !dirs.has_separate_log().map_err(text)? {
         return Err(match find_etcd_data(directory).map_err(text)? {
             Some(found) => etcd_data_error(directory, &found, ""),
             None if has_member(directory).map_err(text)? => format!(
@@ -288,6 +301,16 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
             ),
             None => format!("{} holds no member", directory.display()),
         });
+    }
+    // The path may be mistyped, and an inspection of the store would create the folder.
+    if !is_directory(&dirs.store()).map_err(|error| text(error.into()))? {
+        return Err(format!(
+            "{} holds no member, but {} holds a log; correct --data-dir, or mount its volume. If \
+             the store is lost, create the folder {} and save the log with `fatedutl salvage`",
+            directory.display(),
+            dirs.log().display(),
+            dirs.store().display()
+        ));
     }
     // The member could not open a lock file of root. An existing one may be a link to any file.
     if let Ok(metadata) = directory.metadata()
