@@ -292,6 +292,23 @@ fn a_separate_log_is_salvaged_without_its_store() {
     with_log("salvage t.db").assert_success("it holds revision 2");
 }
 
+/// Goal: the recommended commands read the log too, which has the last writes.
+#[test]
+fn the_advice_for_a_damaged_store_names_a_separate_log() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let server = start(dir, "m");
+    server.client().put("key", "changed value").unwrap();
+    stop_and_commit(dir, server);
+    change_text(dir, "changed value");
+    fs::rename(dir.join("m/member/wal"), dir.join("log")).unwrap();
+    let plan = plan_in(dir, "m", &["--wal-dir=log".to_owned()]);
+    assert_no_start(plan, "fatedutl doctor --data-dir m --wal-dir log");
+    let doctor = utl(dir, "doctor --data-dir m --wal-dir log");
+    doctor.assert_failure("fatedutl salvage FILE --data-dir m --wal-dir log");
+}
+
 /// Goal: a lack of space for the entries of the log yields no file without them.
 #[test]
 fn salvage_fails_if_its_temporary_store_is_full() {

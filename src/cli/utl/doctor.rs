@@ -118,7 +118,7 @@ impl Doctor {
         if machine.members().next().is_none() && !earlier_files.is_empty() {
             (findings.advice).push(format!("Keep this directory{earlier_files}."));
         }
-        size(&mut findings, member.store.files(), directory);
+        size(&mut findings, member.store.files(), &self.dirs);
         let dirs = [self.dirs.store(), self.dirs.log()];
         (findings.advice).extend(dirs.iter().find_map(|dir| space_advice(dir)));
         let write_error = dirs.iter().find_map(|dir| write_error(dir));
@@ -163,8 +163,8 @@ impl Doctor {
             "the store is damaged; check the disk. If the cluster has a healthy voter, start this \
              member, which then repairs itself. If it has only learners, restart an up-to-date \
              one with --force-new-cluster. Otherwise restore a backup, or save the intact records \
-             with fatedutl salvage FILE --data-dir {}\n{COMPARISON_ADVICE}",
-            self.dirs.data_dir.display()
+             with fatedutl salvage FILE {}\n{COMPARISON_ADVICE}",
+            self.dirs.flags()
         ))
     }
 }
@@ -328,7 +328,7 @@ fn store<B: Backend>(findings: &mut Findings, machine: &StateMachine<B>, local_i
     }
 }
 
-fn size(findings: &mut Findings, store: &Lmdb, directory: &Path) {
+fn size(findings: &mut Findings, store: &Lmdb, dirs: &MemberDirs) {
     let Ok(size) = store.size() else {
         return;
     };
@@ -346,8 +346,8 @@ fn size(findings: &mut Findings, store: &Lmdb, directory: &Path) {
     findings.add_fact("data format", format);
     if size.file_bytes > SMALL_BYTES && used * 100 < size.file_bytes * USED_MIN_PERCENT {
         findings.advice.push(format!(
-            "More than half of the store is free space: fatedutl defrag --data-dir {}",
-            directory.display()
+            "More than half of the store is free space: fatedutl defrag {}",
+            dirs.flags()
         ));
     }
 }

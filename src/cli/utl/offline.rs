@@ -134,15 +134,21 @@ impl MemberDirs {
         if !is_unwritable {
             return fault.to_string();
         }
-        let wal_dir = self.wal_dir.as_ref();
-        let wal_flag = wal_dir.map(|dir| format!(" --wal-dir {}", dir.display()));
         format!(
             "{fault}. This command writes to the files of the member; copy them to another disk \
-             and use the copy, or save the data with `fatedutl salvage FILE --data-dir {}{}`, with \
-             FILE on another disk",
-            self.data_dir.display(),
-            wal_flag.unwrap_or_default()
+             and use the copy, or save the data with `fatedutl salvage FILE {}`, with FILE on \
+             another disk",
+            self.flags()
         )
+    }
+
+    /// Returns the flags that select these directories, for a recommended command.
+    pub(super) fn flags(&self) -> String {
+        let data_dir = self.data_dir.display();
+        match &self.wal_dir {
+            Some(wal_dir) => format!("--data-dir {data_dir} --wal-dir {}", wal_dir.display()),
+            None => format!("--data-dir {data_dir}"),
+        }
     }
 
     /// Reads the log without opening the store, which contains the entries up to `applied`.

@@ -212,6 +212,10 @@ pub(super) fn quarantine(
             true => String::new(),
             false => format!(" and {}", config.wal_dir.display()),
         };
+        let flags = match config.wal_dir == config.data_dir.join("member/wal") {
+            true => format!("--data-dir {dir}"),
+            false => format!("--data-dir {dir} --wal-dir {}", config.wal_dir.display()),
+        };
         // A log without the identity of its member may be intact, and the only copy of some writes.
         let has_served = identity::has_served(&config.data_dir).unwrap_or(false);
         let path_advice = match log_dir.is_empty() || has_served {
@@ -219,7 +223,7 @@ pub(super) fn quarantine(
             false => "first check that --data-dir is correct and that its volume is mounted; ",
         };
         return format!(
-            "{fault}; {path_advice}the files are unchanged, and `fatedutl doctor --data-dir {dir}` \
+            "{fault}; {path_advice}the files are unchanged, and `fatedutl doctor {flags}` \
              lists the damage. If other voters run and have the data, move the data \
              directory{log_dir} away and start with --auto-repair to copy them. If the cluster has \
              only learners, restart an up-to-date one with --force-new-cluster. Otherwise keep the \
