@@ -1,6 +1,7 @@
 //! `to-etcd`: writes the data directory with which etcd continues as a stopped member.
 //!
-//! Invariant: the log is written last. Without it, the output is not that of a member of etcd.
+//! Invariant: the store gets its name last. etcd refuses a log without a store, but founds a new
+//! cluster on a store without a log.
 
 use std::{
     fs::{self, DirBuilder, OpenOptions},
@@ -204,16 +205,21 @@ fn write(member: &OfflineMember, output: &EtcdOutput, paths: &EtcdPaths) -> Resu
     for dir in [&paths.snap_dir, &paths.wal_dir] {
         create_private(dir).map_err(|error| text(&error))?;
     }
-    let snapshot = member.store.snapshot().map_err(|error| text(&error))?;
-    export::write(&snapshot, &paths.store(), Some(&output.records))?;
     for (path, bytes) in output.files(paths) {
         write_file(&path, bytes).map_err(|error| format!("{}: {error}", path.display()))?;
         for dir in ["", ".."].map(|up| export::directory_of(&path).join(up)) {
             sync_path(&dir).map_err(|error| text(&error))?;
         }
     }
+    let (store, snapshot) = (paths.store(), member.store.snapshot());
+    let (temporary, snapshot) = (
+        store.with_extension("tmp"),
+        snapshot.map_err(|it| text(&it))?,
+    );
+    export::write(&snapshot, &temporary, Some(&output.records))?;
+    fs::rename(&temporary, &store).map_err(|error| format!("{}: {error}", store.display()))?;
     // The data directory may be new as well.
-    let mut parents = ["../..", "../../.."].into_iter();
+    let mut parents = ["", "../..", "../../.."].into_iter();
     parents.try_for_each(|up| sync_path(&paths.snap_dir.join(up)).map_err(|error| text(&error)))
 }
 

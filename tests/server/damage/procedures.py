@@ -459,6 +459,9 @@ class ToEtcd(Restore, AfterTakeover):
         return ["fatedutl", "to-etcd", self.disk / "restored", f"--data-dir={self.data}", "--etcd-version=3.5"]
 
     def recover(self):
+        member = self.disk / "restored/member"
+        if (member / "snap/db").exists() and not any(member.glob("wal/*.wal")):
+            raise Wrong("etcd would found a new cluster on the store, because it has no log")
         if not self.has_succeeded:
             shutil.rmtree(self.disk / "restored", ignore_errors=True)
             self.tool(*self.command())
