@@ -28,6 +28,7 @@ use crate::{
     file::{FileHeader, FileKind},
     journal::JournalMiss,
     layout::{self, SEGMENTS, TIMELINES},
+    reader::BackupFile,
     replay,
     tasks::race,
 };
@@ -336,7 +337,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         }
         self.next_timeline.set(next);
         let (own, mut clusters, mut ended) = (self.host.cluster(), Vec::new(), None);
-        let (mut unreadable, mut refusal) = (None, None);
+        let (mut unreadable, mut refusal, mut furthest) = (None, None, None);
         for number in numbers.iter().rev() {
             let mut timeline = match Timeline::load(&self.store, *number, ListScope::Recent).await {
                 // An earlier cluster may have had another key.
@@ -376,6 +377,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             // A restore rejects a damaged timeline after the one with the newest state.
             if let Some(damage) = timeline.damage_at_end().or(unreadable.as_ref()) {
                 ended = TimelineEnd::gap(last, damage.to_string());
+                furthest = Some(self.last_readable_file(last).await?);
                 break;
             }
             // From here on, a backup that is ahead of the journal has another history.
@@ -394,13 +396,30 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             return Err(refusal.unwrap_or(BackupError::OtherCluster { found, own }));
         }
         // The failure that has damaged the timeline may also have emptied the cluster.
-        if let Some(last) = ended.as_ref().map(|ended| ended.last) {
+        if let Some(last) = furthest {
             let miss = self.journal.backlog(&last.end).err();
             if has_other_history(&pinned.state, &last.end, miss)? {
                 ended = TimelineEnd::different(last);
             }
         }
         self.begin_timeline(pinned, ended).await
+    }
+
+    /// Returns the last readable segment after the end of a range, or `last` if there is none. A
+    /// range that a hole ends at its first snapshot may match the history of an emptied cluster.
+    async fn last_readable_file(&self, last: FileHeader) -> Result<FileHeader, BackupError> {
+        let folder = layout::folder(last.timeline, SEGMENTS);
+        let after = format!("{:012}", last.sequence);
+        let names = self.store.list(&folder, &after).await?;
+        let sequences = names.iter().filter_map(|name| layout::numbers::<1>(name));
+        let sequences: Vec<u64> = sequences.map(|[sequence]| sequence).collect();
+        for sequence in sequences.into_iter().rev() {
+            match BackupFile::read(&self.store, layout::segment(last.timeline, sequence)).await {
+                Err(error) if error.is_unusable_file() => {}
+                read => return Ok(read?.header),
+            }
+        }
+        Ok(last)
     }
 
     async fn require_quorum(&self) -> Result<(), BackupError> {

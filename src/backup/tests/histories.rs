@@ -4,9 +4,13 @@ use std::time::Duration;
 
 use super::{
     catalog,
-    cluster::{TestCluster, restored},
+    cluster::{TestCluster, complete, restored},
 };
-use crate::RestoreTarget::{Latest, Revision};
+use crate::{
+    ObjectStore,
+    RestoreTarget::{Latest, Revision},
+    layout,
+};
 
 /// Goal: a damaged last segment does not make an emptied cluster count as the same history.
 #[test]
@@ -16,6 +20,21 @@ fn an_emptied_cluster_keeps_a_backup_with_a_damaged_end() {
     let names = old.objects.names();
     let last = names.iter().rfind(|name| name.contains("segments"));
     old.objects.damage(last.unwrap());
+    let mut new = old.emptied(|settings| settings.retention = Duration::from_secs(20));
+    new.work(30);
+    new.wait(100_000);
+    let found = catalog(&old.objects);
+    assert!(found.ranges().map(|range| range.timeline()).eq([1, 2]));
+}
+
+/// Goal: a hole after the first snapshot, which has the state of any new cluster, does not make an
+/// emptied cluster count as the same history.
+#[test]
+fn an_emptied_cluster_keeps_a_backup_with_a_hole() {
+    let mut old = TestCluster::with(1, |settings| settings.interval = Duration::MAX);
+    old.work(40);
+    let lost = [1, 2].map(|sequence| layout::segment(1, sequence));
+    complete(old.objects.delete(&lost)).unwrap();
     let mut new = old.emptied(|settings| settings.retention = Duration::from_secs(20));
     new.work(30);
     new.wait(100_000);
