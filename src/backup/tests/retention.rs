@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::cluster::{TestCluster, restored};
-use crate::{RestoreTarget, UploadEvent, layout};
+use super::cluster::{TestCluster, complete, restored};
+use crate::{ObjectStore, RestoreTarget, UploadEvent, layout};
 
 /// Goal: a lasting failure of the retention is also reported between two snapshots.
 #[test]
@@ -94,12 +94,36 @@ fn an_unreadable_timeline_does_not_expire_that_of_a_successor() {
     let from = Some(RestoreTarget::Revision(2));
     let mut new = TestCluster::start(2, old.objects.clone(), from, old.now_ms());
     new.work(20);
-    let mut emptied = old.emptied(|settings| settings.retention = Duration::from_secs(20));
+    let mut emptied = old.emptied(|settings| {
+        settings.retention = Duration::from_secs(20);
+        // Without this setting, the missing origin would keep the timeline too.
+        settings.accepts_other_cluster = true;
+    });
     emptied.work(2);
     emptied.objects.archive("00000001/");
     emptied.work(150);
     assert!(emptied.retention_errors() > 0);
     assert!(old.objects.names().contains(&layout::first_snapshot(2)));
+}
+
+/// Goal: an emptied cluster keeps the backup of the restored one after the loss of the timeline
+/// that shows which of the two began first.
+#[test]
+fn a_lost_timeline_does_not_expire_that_of_a_successor() {
+    let mut old = TestCluster::new(1);
+    old.wait(500);
+    old.put(1);
+    old.wait(5000);
+    let from = Some(RestoreTarget::Revision(2));
+    let mut new = TestCluster::start(2, old.objects.clone(), from, old.now_ms());
+    new.work(20);
+    let mut emptied = old.emptied(|settings| settings.retention = Duration::from_secs(20));
+    emptied.work(2);
+    complete(old.objects.delete(&[layout::first_snapshot(1)])).unwrap();
+    emptied.work(150);
+    let names = old.objects.names();
+    assert!(names.contains(&layout::first_snapshot(2)));
+    assert!(!names.contains(&layout::segment(3, 1)));
 }
 
 /// Goal: a failed deletion is an error of the retention also while no timeline has segments.

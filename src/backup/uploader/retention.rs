@@ -15,6 +15,7 @@ use crate::{
     file::FileHeader,
     layout::{self, PARTS, SEGMENTS, SNAPSHOTS, SnapshotName},
     reader::BackupFile,
+    replay,
 };
 
 impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
@@ -62,7 +63,10 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let own_ranges = earlier.iter().filter(|range| is_own(range));
         let first_own = own_ranges.fold(verified.lineage, |first, it| first.min(it.last.lineage));
         // A timeline that the target refuses may be the first one of this cluster.
-        let first_own = first_own.min(first_refused);
+        let mut first_own = first_own.min(first_refused);
+        if !earlier.iter().all(is_own) && !self.may_have_predecessor().await? {
+            first_own = 0;
+        }
         let mut expired = Vec::new();
         for range in &earlier {
             match self.has_expired(range, limit_of(range.timeline())).await {
@@ -91,6 +95,17 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             self.host.report(UploadEvent::Deleted(deleted));
         }
         result
+    }
+
+    /// Returns true if this cluster may have replaced another one. Members that were not restored
+    /// have replaced none, also if their first timeline is lost or cannot be decrypted.
+    async fn may_have_predecessor(&self) -> Result<bool, BackupError> {
+        // The state of a client has no origin, and only its first run needs to accept a cluster.
+        if self.settings.is_external || self.settings.accepts_other_cluster {
+            return Ok(true);
+        }
+        let pinned = self.host.pin().await?;
+        Ok(replay::origin(&pinned.state)?.is_some())
     }
 
     /// Returns true if the timeline of a range has ended before `limit_ms`. A stale or truncated
