@@ -189,16 +189,23 @@ impl Timeline {
         Ok(numbers.map(|[number]| number).collect())
     }
 
-    /// Returns the timelines after `newest` that have only lost their first file. Segments that are
-    /// older than the end of `newest` are left from an emptied target, and do not count.
+    /// Returns the timelines after `newest` that a stale listing omits, or that have only lost
+    /// their first file. Segments that are older than the end of `newest` are left from an emptied
+    /// target, and do not count.
     async fn find_unlisted(store: &impl ObjectStore, newest: u64) -> Result<Vec<u64>, BackupError> {
         let (mut found, mut next) = (Vec::new(), newest);
-        while let Some(number) = next.checked_add(1)
-            && let Some(time_ms) = Self::last_segment_time(store, number).await?
-        {
-            let listed = Self::load(store, newest, ListScope::Recent).await?;
-            let is_older = |range: &RestorableRange| range.end().time_ms < time_ms;
-            found.extend(listed.ranges.last().is_none_or(is_older).then_some(number));
+        while let Some(number) = next.checked_add(1) {
+            // Some policies of S3 deny the read of a file that does not exist.
+            let first = BackupFile::read(store, layout::first_snapshot(number)).await;
+            if matches!(first, Ok(_) | Err(BackupError::Key(_))) {
+                found.push(number);
+            } else if let Some(time_ms) = Self::last_segment_time(store, number).await? {
+                let listed = Self::load(store, newest, ListScope::Recent).await?;
+                let is_older = |range: &RestorableRange| range.end().time_ms < time_ms;
+                found.extend(listed.ranges.last().is_none_or(is_older).then_some(number));
+            } else {
+                break;
+            }
             next = number;
         }
         Ok(found)

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{
     catalog,
     cluster::{TestCluster, complete, restored},
+    cluster_after_gap,
 };
 use crate::{
     ObjectStore,
@@ -102,4 +103,13 @@ fn a_listing_that_ends_early_fails_the_restore() {
     let error = restored(&cluster.objects, Latest).unwrap_err().to_string();
     assert!(error.contains("the listing of the target"), "{error}");
     restored(&cluster.objects, Revision(2)).unwrap();
+}
+
+/// Goal: a listing from before the newest timeline does not make an older one count as the newest.
+#[test]
+fn an_unlisted_timeline_is_found_by_its_first_file() {
+    let is_later = |name: &str| name.starts_with("00000002/") && !name.contains("parts");
+    let objects = cluster_after_gap().objects.filtered(|name| !is_later(name));
+    objects.unlist(&layout::first_snapshot(2));
+    assert_eq!(catalog(&objects).plan(Latest).unwrap().timeline, 2);
 }
