@@ -265,7 +265,7 @@ impl UpstreamMembers for MemberPool {
                 }
                 // Only a request that the member has not received may go to the next member.
                 if !is_undelivered(&last_status) {
-                    break;
+                    return status::from_error(ApiError::TimeoutDueToConnectionLost).into_http();
                 }
                 let _ = events.send(ProxyEvent::Unreachable { endpoint });
             }
@@ -638,6 +638,28 @@ mod tests {
         assert_eq!(classify_status(&status), rejection);
         status.set_source(Arc::new(std::io::Error::other("ENHANCE_YOUR_CALM")));
         assert_eq!(classify_status(&status), UpstreamError::Lost);
+    }
+
+    /// Goal: a forwarded call whose connection is lost has the error of an unknown outcome.
+    #[tokio::test]
+    async fn a_lost_forwarded_call_is_unavailable() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let options = ClientOptions::new([listener.local_addr().unwrap().to_string()]);
+        let (dialer, endpoint) = (Dialer::new(&options).unwrap(), options.endpoints[0].clone());
+        let pool = MemberPool::new(dialer, options, Arc::default(), unbounded_channel().0);
+        pool.add(&endpoint).unwrap();
+        tokio::spawn(async move {
+            let (mut socket, mut received) = (listener.accept().await.unwrap().0, Vec::new());
+            let settings_and_ack = b"\0\0\0\x04\0\0\0\0\0\0\0\0\x04\x01\0\0\0\0";
+            socket.write_all(settings_and_ack).await.unwrap();
+            while !received.ends_with(b"body") {
+                received.push(socket.read_u8().await.unwrap());
+            }
+        });
+        let request = HttpRequest::post("/a/b").body(Body::new("body".to_owned()));
+        let response = pool.forward(request.unwrap()).await;
+        assert!(has_error(&response, ApiError::TimeoutDueToConnectionLost));
     }
 
     /// Goal: forwarded calls fail over to a discovered address only while a voter has it, and to a
