@@ -41,8 +41,10 @@ impl RestoreTarget {
         let folders = [&root, &member_dir].map(|dir| dir.join(RESTORE_FOLDER));
         let check_unused = || -> Result<bool, Fault> {
             let is_repeated = has_incomplete_restore(&root)?;
-            // A log elsewhere may be that of another member.
-            let has_own_log = is_repeated && log_dir.starts_with(&root);
+            // A log elsewhere may be that of another member. `..` and links may lead there.
+            let real = log_dir.canonicalize().ok().zip(root.canonicalize().ok());
+            let is_inside = real.is_some_and(|(log_dir, root)| log_dir.starts_with(root));
+            let has_own_log = is_repeated && (wal_dir.is_none() || is_inside);
             let is_replaced = |path: &Path| {
                 (is_repeated && folders.iter().any(|folder| folder == path))
                     || (has_own_log && is_log_file(path, &log_dir))
@@ -229,5 +231,22 @@ mod tests {
         // A repeated restore keeps the mark even if it writes nothing.
         RestoreTarget::prepare(&dir, None).unwrap().discard(false);
         assert!(has_incomplete_restore(&dir).unwrap());
+    }
+
+    #[test]
+    fn a_repeated_restore_rejects_a_log_outside_of_the_data_directory() {
+        for given in ["../log", "link"] {
+            let home = tempfile::tempdir().unwrap();
+            let (dir, log_dir) = (home.path().join("m"), home.path().join("log"));
+            fs::create_dir_all(dir.join(RESTORE_FOLDER)).unwrap();
+            fs::create_dir(&log_dir).unwrap();
+            let segment = log_dir.join("0000000000000001.wal");
+            fs::write(&segment, "entries").unwrap();
+            if given == "link" {
+                std::os::unix::fs::symlink(&log_dir, dir.join(given)).unwrap();
+            }
+            assert!(RestoreTarget::prepare(&dir, Some(&dir.join(given))).is_err());
+            assert!(segment.exists(), "{given}");
+        }
     }
 }
