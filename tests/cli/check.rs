@@ -103,6 +103,8 @@ fn a_report_never_replaces_a_history() {
         code == 128 && printed.contains("would replace"),
         "{printed}"
     );
+    fs::write(path.join("first.jsonl"), &history).unwrap();
+    assert_eq!(check(path, &["--report", "first.jsonl", "a"], b"").0, 128);
     assert_eq!(check(path, &["a", "a", "a", "--report", "b"], b"").0, 128);
     assert_eq!(check(path, &["a", "--report", "missing/b"], b"").0, 2);
     fs::set_permissions(path.join("a"), fs::Permissions::from_mode(0o600)).unwrap();

@@ -121,7 +121,10 @@ impl CheckCommand {
         }
         let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
         let existing = identity(report);
-        if existing.is_some() && self.files.iter().any(|file| identity(file) == existing) {
+        let is_input = self.files.iter().any(|file| identity(file) == existing);
+        // In `--report *.jsonl`, the shell makes the first history the value of the flag.
+        let is_history = report.extension().is_some_and(|it| it == "jsonl");
+        if existing.is_some() && (is_input || is_history) {
             return Err(Failure::arguments(format!(
                 "--report {} would replace the history; choose another file",
                 report.display()
