@@ -414,6 +414,7 @@ impl Timeline {
             let name = snapshot.name.clone();
             let checked = async {
                 let file = BackupFile::read(store, name).await?;
+                file.check_cluster(store).await?;
                 let end = file.header.end;
                 file.verify(store).await.map(|()| end)
             };

@@ -85,6 +85,22 @@ impl BackupFile {
         }
     }
 
+    /// Returns an error if this snapshot was copied from the backup of another cluster. Both the
+    /// first file of the timeline and the preceding segment must differ, because either may be the
+    /// copy. A file that cannot be read does not count as different.
+    pub async fn check_cluster(&self, store: &impl ObjectStore) -> Result<(), BackupError> {
+        let (timeline, cluster) = (self.header.timeline, self.header.cluster);
+        let preceding = layout::segment(timeline, self.header.sequence);
+        for name in [layout::first_snapshot(timeline), preceding] {
+            let read = Self::read(store, name).await;
+            if !read.is_ok_and(|other| other.header.cluster != cluster) {
+                return Ok(());
+            }
+        }
+        let reason = "it belongs to another cluster than its timeline";
+        Err(BackupError::damaged(&self.name, reason))
+    }
+
     /// Checks the changes of a segment or snapshot and of its parts. A segment must have every
     /// revision between its start and its end.
     pub async fn verify(mut self, store: &impl ObjectStore) -> Result<(), BackupError> {

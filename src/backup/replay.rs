@@ -186,7 +186,9 @@ impl<'b, B: Backend> Replay<'b, B> {
         name: &str,
         on_progress: &mut impl FnMut(RestoreProgress),
     ) -> Result<FileHeader, BackupError> {
-        let header = BackupFile::read(store, name.to_owned()).await?.header;
+        let file = BackupFile::read(store, name.to_owned()).await?;
+        file.check_cluster(store).await?;
+        let header = file.header;
         let mut parts = read_parts(store, header);
         while let Some(part) = parts.next().await {
             let mut part = part?;

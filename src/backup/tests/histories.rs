@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use fated_core::kernel::ClusterId;
+
 use super::{
     catalog,
     cluster::{TestCluster, complete, restored},
@@ -10,6 +12,7 @@ use super::{
 use crate::{
     ObjectStore,
     RestoreTarget::{Latest, Revision},
+    file::{FileHeader, FileKind},
     layout,
 };
 
@@ -112,4 +115,25 @@ fn an_unlisted_timeline_is_found_by_its_first_file() {
     let objects = cluster_after_gap().objects.filtered(|name| !is_later(name));
     objects.unlist(&layout::first_snapshot(2));
     assert_eq!(catalog(&objects).plan(Latest).unwrap().timeline, 2);
+}
+
+/// Goal: a snapshot of another cluster is reported and skipped, also if no segment follows it.
+#[test]
+fn a_snapshot_of_another_cluster_is_not_restored() {
+    let mut cluster = TestCluster::with(1, |settings| settings.interval = Duration::MAX);
+    cluster.work(5);
+    let objects = &cluster.objects;
+    let tail = catalog(objects).ranges().next().unwrap().last;
+    let foreign = FileHeader {
+        kind: FileKind::Snapshot,
+        cluster: ClusterId::new(2),
+        parts: 0,
+        ..tail
+    };
+    assert!(complete(objects.create(&layout::name_of(&foreign), foreign.encode(&[]))).unwrap());
+    let (state, result) = restored(objects, Latest).unwrap();
+    assert_eq!((state, result.skipped.len()), (cluster.current(), 1));
+    let mut found = catalog(objects);
+    complete(found.verify(objects, || {})).unwrap();
+    assert_eq!(found.damage().count(), 1);
 }
