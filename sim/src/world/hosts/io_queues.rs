@@ -89,6 +89,8 @@ impl IoStep {
 
 /// Interval at which a stalled I/O queue checks for the end of the stall, in nanoseconds.
 const STALL_POLL_NANOS: u64 = 100_000_000;
+/// Longest delay that a slow disk adds to a step. Shorter than the wait for a healed cluster.
+const SLOWDOWN_NANOS_MAX: u64 = 10_000_000_000;
 
 /// I/O queues, in the order in which a crash interrupts them.
 pub const IO_QUEUES: [IoQueue; 5] = [
@@ -168,7 +170,7 @@ impl Hosts {
         };
         let factor = 1 << member.entropy.below(4);
         let nanos = base * 1000 * factor + member.entropy.below(1000);
-        let when = env.now() + nanos * member.disk_slowdown;
+        let when = env.now() + (nanos * member.disk_slowdown).min(nanos + SLOWDOWN_NANOS_MAX);
         state.busy_until = when;
         let boot = member.boot;
         if member.disk_slowdown > 1 {
