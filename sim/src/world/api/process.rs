@@ -519,6 +519,7 @@ fn api_limits(plan: &ApiPlan, config: &NodeConfig, machine: &Arc<ApiMachine>) ->
         streams_max: 300,
         keepalive_interval: Some(PING_TIMEOUT / 3),
         keepalive_timeout: PING_TIMEOUT,
+        health_timeout: config.call_time_to_live().max(Duration::from_secs(7)),
         bcrypt_cost: 4,
         token_time_to_live: TOKEN_TTL,
         signer,
