@@ -232,7 +232,11 @@ impl Timeline {
         number: u64,
         scope: ListScope,
     ) -> Result<Self, BackupError> {
-        let names = store.list(&layout::folder(number, SNAPSHOTS), "").await?;
+        let mut names = store.list(&layout::folder(number, SNAPSHOTS), "").await?;
+        if names.is_empty() {
+            // Without segments, nothing else shows that the first snapshot is not the end.
+            names = store.list(&layout::folder(number, SNAPSHOTS), "").await?;
+        }
         let parse = |name: &String| SnapshotName::parse(number, name);
         let mut snapshots: Vec<_> = names.iter().filter_map(parse).collect();
         if scope == ListScope::Recent {

@@ -109,6 +109,8 @@ struct StoredObjects {
     locked: Option<String>,
     /// File that can be read, but is not listed.
     unlisted: Option<String>,
+    /// Folder whose next listing is empty.
+    unlisted_once: Option<String>,
     ignores_conditions: bool,
     rejects_deletions: bool,
     /// Number of files from which on the store is full.
@@ -182,6 +184,10 @@ impl MemoryObjects {
         self.0.borrow_mut().unlisted = Some(name.to_owned());
     }
 
+    pub fn unlist_once(&self, folder: &str) {
+        self.0.borrow_mut().unlisted_once = Some(folder.to_owned());
+    }
+
     pub fn clear(&self) {
         self.0.borrow_mut().files.clear();
     }
@@ -237,6 +243,13 @@ impl ObjectStore for MemoryObjects {
 
     async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
         self.request(|stored| {
+            if stored
+                .unlisted_once
+                .take_if(|it| it.as_str() == folder)
+                .is_some()
+            {
+                return Vec::new();
+            }
             let names = stored.files.keys();
             let names = names.filter(|name| stored.unlisted.as_ref() != Some(*name));
             let names = names.filter_map(|name| name.strip_prefix(folder)?.strip_prefix('/'));

@@ -137,3 +137,19 @@ fn a_snapshot_of_another_cluster_is_not_restored() {
     complete(found.verify(objects, || {})).unwrap();
     assert_eq!(found.damage().count(), 1);
 }
+
+/// Goal: one empty listing does not make the first snapshot, which has the state of any new
+/// cluster, the end of a timeline whose segments have expired.
+#[test]
+fn an_emptied_cluster_does_not_continue_after_an_empty_listing() {
+    let mut old = TestCluster::new(1);
+    old.work(30);
+    let mut segments = old.objects.names();
+    segments.retain(|name| name.contains("segments"));
+    complete(old.objects.delete(&segments)).unwrap();
+    old.objects.unlist_once("00000001/snapshots");
+    old.emptied(|_| {}).work(2);
+    let names = old.objects.names();
+    assert!(names.contains(&layout::first_snapshot(2)));
+    assert!(!names.contains(&layout::segment(1, 1)));
+}
