@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{SocketAddr, ToSocketAddrs},
+    net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs},
     time::Duration,
 };
 
@@ -77,7 +77,7 @@ impl GatewayFlags {
 
     async fn serve(
         &self,
-        targets: Vec<Target>,
+        mut targets: Vec<Target>,
         log: &Log,
         supervisor: &Supervisor,
     ) -> Result<Fault, String> {
@@ -86,6 +86,16 @@ impl GatewayFlags {
         reject_own_address(address, &targets, resolve_endpoint).await?;
         let listener = TcpListener::bind(address, ListenOptions::default()).await;
         let listener = listener.map_err(|error| format!("cannot listen on {address}: {error}"))?;
+        if let Ok(own) = listener.local_addr() {
+            targets.retain(|target| {
+                let is_own = is_alias(&target.address, own);
+                if is_own {
+                    let message = "ignored endpoint that is the address of this gateway";
+                    log.warn(message, &[("address", json!(&*target.address))]);
+                }
+                !is_own
+            });
+        }
         let signals = events();
         signal::listen(signals.0, log.clone(), supervisor.clone())
             .map_err(|error| format!("cannot listen for signals: {error}"))?;
@@ -181,6 +191,20 @@ async fn reject_own_address(
         }
     });
     try_join_all(checks).await.map(drop)
+}
+
+/// Returns true if an endpoint is another spelling of the listener's address. The dialer tries
+/// 127.0.0.1 first for an unspecified host, and an IPv4-mapped address reaches IPv4 listeners.
+fn is_alias(endpoint: &str, own: SocketAddr) -> bool {
+    let Ok(target) = endpoint.parse::<SocketAddr>() else {
+        return false;
+    };
+    let ip = match target.ip().to_canonical() {
+        ip if ip.is_unspecified() => IpAddr::from(Ipv4Addr::LOCALHOST),
+        ip => ip,
+    };
+    let is_own = ip == own.ip().to_canonical() || own.ip().is_unspecified() && ip.is_loopback();
+    is_own && target.port() == own.port()
 }
 
 /// Returns the addresses of `host:port`, or `None` if its lookup fails or exceeds the timeout of a
@@ -330,6 +354,16 @@ mod tests {
         match endpoint {
             "hangs:1" => std::future::pending().await,
             _ => Some(vec![LISTEN.parse().unwrap()]),
+        }
+    }
+
+    #[test]
+    fn other_spellings_of_the_own_address_are_detected() {
+        for endpoint in ["0.0.0.0:1", "[::]:1", "[::ffff:127.0.0.1]:1"] {
+            let reaches = |own: &str| is_alias(endpoint, own.parse().unwrap());
+            assert!(reaches(LISTEN) && reaches("[::]:1"), "{endpoint}");
+            assert!(!reaches("127.0.0.1:2"), "{endpoint}");
+            assert!(!reaches("127.0.0.2:1"), "{endpoint}");
         }
     }
 
