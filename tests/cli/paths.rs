@@ -81,7 +81,10 @@ fn a_snapshot_does_not_replace_the_files_of_a_member() {
     fs::write(dir.join(store).join("data.mdb"), "only copy").unwrap();
     std::os::unix::fs::symlink(store, dir.join("link")).unwrap();
     let (data, segment) = (format!("{store}/data.mdb"), "log/0000000000000001.wal");
-    for target in [data.as_str(), "link/saved.db", segment] {
+    fs::create_dir(dir.join("a/member/sealed-1")).unwrap();
+    let (received, identity) = ("a/member/sealed-1/data.mdb", "link/../identity.json");
+    fs::write(dir.join(received), "only copy").unwrap();
+    for target in [data.as_str(), "link/saved.db", segment, received, identity] {
         for command in ["salvage", "snapshot export"] {
             let line = format!("{command} {target} --data-dir a");
             run(dir, FATEDUTL, &line).assert_failure("the store or the log of a member");

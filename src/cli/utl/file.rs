@@ -22,6 +22,17 @@ const DIGEST_BYTES: u64 = 32;
 /// Length unit of saved data in bytes. A remainder shows that a checksum follows.
 const UNIT_BYTES: u64 = 512;
 const CHUNK_BYTES: usize = 1 << 20;
+/// Beginnings of the names of folders with a store: the current one, and received snapshots.
+const STORE_PREFIXES: [&str; 3] = ["store-", "stage-", "sealed-"];
+/// Files in the folder `member` that decide how a member starts.
+const STATE_FILES: [&str; 6] = [
+    "identity.json",
+    "log-location",
+    "DAMAGED",
+    "FORCED",
+    "OUTDATED",
+    "REMOVED",
+];
 
 /// An opened snapshot file.
 pub enum SnapshotFile {
@@ -114,16 +125,19 @@ pub fn partial_path(path: &Path) -> Result<PathBuf, String> {
     Ok(partial.into())
 }
 
-/// Returns true for a segment of a log, and for any path in the folder of a store. A member deletes
-/// that folder with all its files when it replaces the store.
+/// Returns true for a segment of a log, for the state files of a member, and for any path in the
+/// folder of a store. A member deletes that folder with all its files when it replaces the store.
 fn is_member_file(path: &Path) -> bool {
     let name = |path: &Path| Some(path.file_name()?.to_str()?.to_owned());
     let is_store = |dir: &Path| {
-        name(dir).is_some_and(|name| name.starts_with("store-"))
+        name(dir).is_some_and(|name| STORE_PREFIXES.iter().any(|it| name.starts_with(it)))
             && dir.join("data.mdb").try_exists().unwrap_or(true)
     };
     let parent = directory_of(path).canonicalize();
-    name(path).is_some_and(|name| parse_segment_name(&name).is_some())
+    let is_state = |name: &str| {
+        STATE_FILES.contains(&name) && parent.as_ref().is_ok_and(|it| it.ends_with("member"))
+    };
+    name(path).is_some_and(|name| parse_segment_name(&name).is_some() || is_state(&name))
         || parent.is_ok_and(|parent| parent.ancestors().any(is_store))
 }
 
