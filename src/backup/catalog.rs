@@ -3,6 +3,8 @@
 //! A range begins with a snapshot and extends over the segments that follow it without a hole. The
 //! names of the files determine it, so only its last file is read.
 
+mod expiry;
+
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use fated_core::kernel::ClusterId;
@@ -362,7 +364,7 @@ impl Timeline {
                 let [lost, next] = [1, 2].map(|step| layout::segment(self.number, last + step));
                 let next = BackupFile::read(store, next).await;
                 if next.is_ok_and(|file| file.starts_at(&oldest.moment)) {
-                    self.note(BackupError::damaged(&lost, "it is missing"));
+                    self.note(BackupError::missing(&lost));
                     last += 2;
                 }
             }
@@ -397,7 +399,7 @@ impl Timeline {
                     first += count.max(1);
                     if last < self.listed_sequence {
                         let name = layout::segment(self.number, last + 1);
-                        self.note(BackupError::damaged(&name, "it is missing"));
+                        self.note(BackupError::missing(&name));
                     }
                 }
                 None if last > oldest.sequence => drop(self.segments.remove(&last)),
@@ -447,6 +449,7 @@ impl Timeline {
             }
             on_file();
         }
+        self.omit_expired(store).await;
         self.find_ranges(store).await
     }
 }

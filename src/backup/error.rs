@@ -6,6 +6,9 @@ use fated_core::kernel::{ClusterId, DiskError};
 
 use crate::Moment;
 
+/// Reason of the damage of a file that does not exist.
+const MISSING: &str = "it is missing";
+
 /// Error of an upload or a restore.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupError {
@@ -36,6 +39,18 @@ impl BackupError {
         Self::Damaged {
             name: name.to_owned(),
             reason: reason.to_string(),
+        }
+    }
+
+    pub(crate) fn missing(name: &str) -> Self {
+        Self::damaged(name, MISSING)
+    }
+
+    /// Returns the name of the file if the error is that it does not exist.
+    pub(crate) fn missing_file(&self) -> Option<&str> {
+        match self {
+            Self::Damaged { name, reason } if reason == MISSING => Some(name.as_str()),
+            _ => None,
         }
     }
 

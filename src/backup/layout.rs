@@ -93,6 +93,15 @@ pub(crate) fn name_of(header: &FileHeader) -> String {
     }
 }
 
+/// Returns true if the snapshot with this sequence number replaces a file in the folder `kind`.
+pub(crate) fn is_replaced(kind: &str, file: &str, sequence: u64) -> bool {
+    match kind {
+        SNAPSHOTS => numbers::<5>(file).is_some_and(|at| at[0] < sequence),
+        SEGMENTS => numbers::<1>(file).is_some_and(|at| at[0] <= sequence),
+        _ => numbers::<3>(file).is_some_and(|at| at[0] < sequence),
+    }
+}
+
 /// Parses a name that consists of `N` numbers between hyphens.
 pub(crate) fn numbers<const N: usize>(file: &str) -> Option<[u64; N]> {
     let numbers: Option<Vec<u64>> = file.split('-').map(|part| part.parse().ok()).collect();

@@ -25,7 +25,7 @@ impl BackupFile {
     /// Downloads and decodes a file.
     pub async fn read(store: &impl ObjectStore, name: String) -> Result<Self, BackupError> {
         let Some(content) = store.get(&name).await? else {
-            return Err(BackupError::damaged(&name, "it is missing"));
+            return Err(BackupError::missing(&name));
         };
         let (header, body) = FileHeader::decode(&name, &content)?;
         let is_first =

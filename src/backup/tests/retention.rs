@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use super::cluster::{TestCluster, complete, restored};
-use crate::{ObjectStore, RestoreTarget, UploadEvent, layout};
+use super::{
+    catalog,
+    cluster::{TestCluster, complete, restored},
+};
+use crate::{BackupError, ObjectStore, RestoreTarget, UploadEvent, layout};
 
 /// Goal: a lasting failure of the retention is also reported between two snapshots.
 #[test]
@@ -151,4 +154,27 @@ fn a_full_target_is_freed_after_a_gap() {
     cluster.wait(700_000);
     let began = |event: &&UploadEvent| matches!(event, UploadEvent::Began { gap: Some(_), .. });
     assert_eq!(cluster.count(began), 1);
+}
+
+/// Goal: a verification reports a lost file, but none that the retention deletes meanwhile.
+/// Method: the uploader runs between the listing and the reads.
+#[test]
+fn a_verification_ignores_files_that_expire_meanwhile() {
+    let mut cluster = TestCluster::with(1, |settings| settings.retention = Duration::from_secs(60));
+    cluster.work(150);
+    let (listed, names) = (catalog(&cluster.objects), cluster.objects.names());
+    cluster.work(40);
+    let objects = &cluster.objects;
+    let oldest = names.iter().find(|name| name.contains("snapshots"));
+    assert!(!objects.names().contains(oldest.unwrap()));
+    let mut found = listed.clone();
+    complete(found.verify(objects, || {})).unwrap();
+    assert_eq!((found.damage().count(), found.ranges().count()), (0, 1));
+
+    let lost = names.iter().rfind(|name| name.contains("segments"));
+    let objects = objects.filtered(|name| name != lost.unwrap());
+    let mut found = listed;
+    complete(found.verify(&objects, || {})).unwrap();
+    let damage = found.damage().map(BackupError::missing_file);
+    assert!(damage.eq([lost.map(String::as_str)]));
 }

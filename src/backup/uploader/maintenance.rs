@@ -196,7 +196,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         if is_deleted {
             self.tail.set(None);
             let name = layout::first_snapshot(tail.timeline);
-            return Err(BackupError::damaged(&name, "it is missing"));
+            return Err(BackupError::missing(&name));
         }
         // A volume that is mounted late may have another timeline with this number.
         if tail.end.index > state.checked_index

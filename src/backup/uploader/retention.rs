@@ -213,11 +213,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         let mut deleted = 0;
         for kind in [SNAPSHOTS, SEGMENTS, PARTS] {
             let folder = layout::folder(timeline, kind);
-            let is_replaced = |name: &&String| match kind {
-                SNAPSHOTS => layout::numbers::<5>(name).is_some_and(|at| at[0] < sequence),
-                SEGMENTS => layout::numbers::<1>(name).is_some_and(|at| at[0] <= sequence),
-                _ => layout::numbers::<3>(name).is_some_and(|at| at[0] < sequence),
-            };
+            let is_replaced = |name: &&String| layout::is_replaced(kind, name, sequence);
             let names = self.store.list(&folder, "").await?;
             let names = names.iter().filter(is_replaced);
             let names: Vec<String> = names.map(|name| format!("{folder}/{name}")).collect();
