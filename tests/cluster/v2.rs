@@ -157,6 +157,33 @@ fn an_abandoned_claim_delays_one_write() {
     assert_eq!(client.get("/_v2/claim").unwrap(), None);
 }
 
+/// Goal: a write that has timed out is not retried. Method: an earlier claim that keeps changing
+/// delays the write until a second after its timeout.
+#[test]
+fn a_write_is_not_retried_after_its_timeout() {
+    let server = Server::single(&["--enable-v2"]);
+    let client = server.client();
+    let renew_claim = || {
+        client.put("/_v2/claim", "00000000000000000001").unwrap();
+        thread::sleep(Duration::from_millis(20));
+    };
+    renew_claim();
+    let response = thread::scope(|scope| {
+        let writer = scope.spawn(|| put(&server, "/a", "value=1"));
+        while !writer.is_finished() {
+            renew_claim();
+        }
+        writer.join().unwrap()
+    });
+    assert_contains(&response, &[r#""errorCode":300"#, "request timed out"]);
+    for _ in 0..50 {
+        renew_claim();
+    }
+    // A member executes its writes in order, so the first has ended when this one returns.
+    assert_contains(&put(&server, "/b", "value=1"), &["201 Created"]);
+    assert_contains(&get(&server, "/a"), &[r#""errorCode":100"#]);
+}
+
 /// Goal: a write to a damaged node does not fail the writes that are pending together with it.
 #[test]
 fn a_damaged_node_fails_only_its_own_writes() {

@@ -84,6 +84,9 @@ impl HeadClaim {
 
 /// Runs an exchange that changes the tree. It starts again whenever it finds that the claim has
 /// changed, because its reads are then outdated. None of its transactions has succeeded by then.
+///
+/// After the request timeout, a lost race ends the exchange. Its clients have received an error,
+/// and a later attempt could overwrite the values that they have written since.
 pub(super) async fn run_with_claim<E: Exchange>(
     handle: &Handle,
     credentials: &Credentials,
@@ -91,6 +94,7 @@ pub(super) async fn run_with_claim<E: Exchange>(
 ) -> Result<E::End, ExchangeError> {
     let (mut exchange, mut last_result) = (create(), None);
     let (mut claim, mut ticket) = (HeadClaim::default(), None);
+    let deadline = Instant::now() + handle.limits().health_timeout;
     let end = loop {
         let mut request = match exchange.turn(last_result.take()) {
             ExchangeStep::Ask(request) => request,
@@ -114,6 +118,9 @@ pub(super) async fn run_with_claim<E: Exchange>(
                 let known = claim.mod_revision;
                 let current = wait_for_priority(handle, own, is_repeated, known).await;
                 claim = current.map_err(ExchangeError::Store)?;
+                if Instant::now() >= deadline {
+                    break Err(ExchangeError::Store(ApiError::Timeout));
+                }
                 if claim.mod_revision != known {
                     exchange = create();
                     continue;
