@@ -138,6 +138,21 @@ groups:
             Cause: the cluster was founded again or forced while a member was away. That member may have the only copy
             of the earlier data. Remedy: copy its data directory before you follow the remedy of any other alert. Then
             choose one history, as "Two histories" in docs/operating.md describes.
+      # The ranges cover an outage before the new start. The id is 0 while a member is empty.
+      - alert: FatedHistoryReplaced
+        expr: >-
+          max by (namespace, job) (max_over_time(fated_server_history_id[1d]))
+          > min by (namespace, job) (min_over_time((fated_server_history_id > 0)[1d:1m]))
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} was founded again or restored within the last day"
+          runbook: >-
+            Cause: the only member or a majority has started with an empty data directory, for example without its
+            volume, and serves without the earlier keys. Remedy: stop the clients, and keep the former volumes and the
+            directories of members that are down, because they may have the only copy. Start with those data, as
+            "Two histories" in docs/operating.md describes, or restore a backup. If you have restored or replaced the
+            cluster, silence this alert for a day.
       - alert: FatedScrubOverdue
         expr: >-
           time() - fated_scrub_last_success_timestamp_seconds

@@ -388,6 +388,23 @@ tests:
         eval_time: 5m
         exp_samples: [{labels: 'ALERTS{alertname="FatedTwoHistories", alertstate="firing", From="2", job="a", instance="1", severity="critical"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedTwoHistories", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedHistoryReplaced: a higher id, a lower one at another address after an outage, a refill, and two
+  # clusters with the same job.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_server_history_id{job="higher", instance="a"}', values: '5x9 7x100'}
+      - {series: 'fated_server_history_id{job="lower", instance="a"}', values: '5x9 stale'}
+      - {series: 'fated_server_history_id{job="lower", instance="b"}', values: '_x90 0 3x20'}
+      - {series: 'fated_server_history_id{job="refilled", instance="a"}', values: '0 5x9 0x3 5x100'}
+      - {series: 'fated_server_history_id{namespace="x", job="a", instance="a"}', values: '5x110'}
+      - {series: 'fated_server_history_id{namespace="y", job="a", instance="b"}', values: '7x110'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedHistoryReplaced", alertstate="firing"}
+        eval_time: 100m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="FatedHistoryReplaced", alertstate="firing", job="higher", severity="critical"}', value: 1}
+          - {labels: 'ALERTS{alertname="FatedHistoryReplaced", alertstate="firing", job="lower", severity="critical"}', value: 1}
+      - {expr: 'ALERTS{alertname="FatedHistoryReplaced", alertstate="firing"}', eval_time: 5m, exp_samples: []}
   # FatedBackupFails: a failure every five minutes, and an outage of ten minutes.
   - interval: 1m
     input_series:
