@@ -114,6 +114,17 @@ groups:
             After three repairs in an hour, the member delays further ones. Remedy: replace the disk or the machine,
             and start the member with an empty data directory. Keep the old disk until the member is refilled, because
             it may have the only copy of some writes.
+      - alert: FatedFilesLost
+        expr: fated_disk_files_lost == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "Files of {{ $labels.instance }} of {{ $labels.job }} were deleted, moved or truncated while it runs"
+          runbook: >-
+            Cause: a command or another program has changed the data directory or --wal-dir. The member serves from
+            its open files until it needs a new one, and its next start lacks them. Its log names the path. Remedy:
+            unless other members have the data, do not restart it. Stop the writers, and run `fatedctl snapshot save`
+            at once.
       # The range keeps the alert pending while the member restarts.
       - alert: FatedRefillStuck
         expr: last_over_time(fated_member_refilling[5m]) == 1

@@ -244,6 +244,7 @@ fn a_member_stops_when_its_directory_is_replaced() {
     member.client().put("key", "value").unwrap();
     wait_for(TIMEOUT, || fs::remove_dir_all(&dir).ok()).unwrap();
     member.wait_log("the directory of this member was deleted", TIMEOUT);
+    assert_eq!(member.metric("fated_disk_files_lost"), 1);
     save(&member.client(), &moved);
     member.kill();
     assert!(restore(&moved, member.plan(), &[]).status.success());
@@ -298,12 +299,14 @@ fn a_deleted_file_is_logged_while_a_snapshot_can_be_saved() {
         let dir = &member.plan().data_dir;
         let (file, twin) = (dir.join("member").join(name), dir.join("twin"));
         copy(&file, &twin);
+        assert_eq!(member.metric("fated_disk_files_lost"), 0);
         match is_replaced {
             true => fs::rename(twin, file).unwrap(),
             false => fs::remove_file(file).unwrap(),
         }
         let line = member.wait_log("a file of this member was deleted", TIMEOUT);
         assert!(line.contains(name), "{line}");
+        assert_eq!(member.metric("fated_disk_files_lost"), 1);
         save(&member.client(), &dir.with_extension("saved"));
     }
 }
@@ -315,6 +318,7 @@ fn a_truncated_segment_is_logged_while_a_snapshot_can_be_saved() {
     let dir = &member.plan().data_dir;
     fs::write(dir.join("member/wal/0000000000000001.wal"), "").unwrap();
     member.wait_log("the current segment of the log was truncated", TIMEOUT);
+    assert_eq!(member.metric("fated_disk_files_lost"), 1);
     save(&member.client(), &dir.with_extension("saved"));
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
     data_dir::{has_segments, has_store},
-    gauges::DiskSpaceGauge,
+    gauges::DiskGauges,
     identity::MemberIdentity,
     repair::{self, LOG_PREFIX, REPLACED},
     storage::Store,
@@ -118,25 +118,27 @@ impl OpenDirectories {
     }
 
     /// Stops the member once it is replaced, and logs the loss of a directory or a file. Also
-    /// updates `space`, on the blocking thread of each check.
+    /// updates `gauges`, on the blocking thread of each check.
     pub async fn watch(
         self,
-        (store, space): (Store, DiskSpaceGauge),
+        (store, gauges): (Store, DiskGauges),
         events: UnboundedSender<Event>,
         log: Log,
     ) {
         let mut checks_since_loss = 0_u64;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let (own, store, space) = (self.clone(), store.clone(), space.clone());
+            let (own, store, gauges) = (self.clone(), store.clone(), gauges.clone());
             let find_lost = move || {
-                space.update();
+                gauges.update_space();
                 // Without the file of the store, a stop would close the only copy of the data.
                 let checked = own.check().or_else(|fault| match store.missing_file() {
                     Some(_) => own.check_directories(),
                     None => Err(fault),
                 });
-                checked.map(|()| own.find_lost(&store))
+                let lost = checked.map(|()| own.find_lost(&store));
+                gauges.set_files_lost(matches!(lost, Ok(Some(_))));
+                lost
             };
             match tokio::task::spawn_blocking(find_lost).await {
                 Ok(Ok(Some((loss, path)))) => {

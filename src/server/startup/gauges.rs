@@ -1,4 +1,4 @@
-//! Gauges of the available disk space and of the expiry of certificates.
+//! Gauges of the available disk space, of lost files and of the expiry of certificates.
 //!
 //! Invariant: a scrape reads only memory, so a disk that hangs does not delay it.
 
@@ -6,7 +6,7 @@ use std::{path::PathBuf, time::Duration};
 
 use fated_tls::Tls;
 use prometheus::{
-    GaugeVec, Opts, Registry,
+    GaugeVec, IntGauge, Opts, Registry,
     core::{Collector, Desc},
     proto::MetricFamily,
 };
@@ -16,36 +16,46 @@ use crate::host::{metrics::register, wal::WalDir};
 
 const VALID: &str = "the metric name and label are valid";
 
-/// Measures the available space of the file systems of the store and of the log.
+/// Reports the available space for the store and for the log, and the loss of their files.
 #[derive(Clone)]
-pub(super) struct DiskSpaceGauge {
-    gauge: GaugeVec,
+pub(super) struct DiskGauges {
+    space: GaugeVec,
+    files_lost: IntGauge,
     /// Label and path of each directory.
     dirs: [(&'static str, PathBuf); 2],
 }
 
-impl DiskSpaceGauge {
-    /// Registers the gauge with its first values.
+impl DiskGauges {
+    /// Registers the gauges with their first values.
     pub(super) fn new(registry: &Registry, store: &Store, wal: &WalDir) -> Self {
         let options = Opts::new(
             "fated_disk_available_bytes",
             "Bytes available on the file system of the store or of the log.",
         );
-        let gauge = GaugeVec::new(options, &["directory"]).expect(VALID);
+        let space = GaugeVec::new(options, &["directory"]).expect(VALID);
+        let files_lost = IntGauge::new(
+            "fated_disk_files_lost",
+            "1 if a directory or an open file of the store or the log is no longer in place.",
+        );
         let dirs = [("store", store.held_dir()), ("log", wal.held_dir())];
-        let space = Self {
-            gauge: register(registry, gauge),
+        let gauges = Self {
+            space: register(registry, space),
+            files_lost: register(registry, files_lost.expect(VALID)),
             dirs: dirs.map(|(label, dir)| (label, dir.path().to_owned())),
         };
-        space.update();
-        space
+        gauges.update_space();
+        gauges
+    }
+
+    pub(super) fn set_files_lost(&self, is_lost: bool) {
+        self.files_lost.set(i64::from(is_lost));
     }
 
     /// Measures both file systems, and blocks while one hangs. A failure keeps the last value.
-    pub(super) fn update(&self) {
+    pub(super) fn update_space(&self) {
         for (label, path) in &self.dirs {
             if let Ok(Some(bytes)) = fated_lmdb::available_bytes(path) {
-                self.gauge.with_label_values(&[*label]).set(bytes as f64);
+                self.space.with_label_values(&[*label]).set(bytes as f64);
             }
         }
     }

@@ -29,7 +29,7 @@ use super::{
     displacement::{OpenDirectories, on_replaced},
     duplicates,
     fallback::InitialPeers,
-    gauges::{DiskSpaceGauge, register_expiry},
+    gauges::{DiskGauges, register_expiry},
     identity::{self, MemberIdentity},
     listen, repair, reporting,
     scrub::{Scrub, ScrubTarget, register_repairs},
@@ -221,7 +221,7 @@ async fn run_member(
     let handle = create_handle(config, queue.0.clone(), (&registry, &metrics));
     let (audit, timeline) = reporting::start(&handle, &registry, &config.settings, log)?;
     let dirs = OpenDirectories::new(&store, &wal);
-    let watched = (store.clone(), DiskSpaceGauge::new(&registry, &store, &wal));
+    let watched = (store.clone(), DiskGauges::new(&registry, &store, &wal));
     let target = ScrubTarget {
         member: node_config.member,
         store,

@@ -288,6 +288,16 @@ tests:
         eval_time: 200m
         exp_samples: [{labels: 'ALERTS{alertname="FatedDamageRepeats", alertstate="firing", data_dir="/d", instance="fast", job="a", severity="critical"}', value: 1}, {labels: 'ALERTS{alertname="FatedDamageRepeats", alertstate="firing", data_dir="/d", instance="slow", job="a", severity="critical"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedDamageRepeats", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedFilesLost: the directory of one member is deleted after five minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_disk_files_lost{job="a", instance="bad"}', values: '0x4 1x5'}
+      - {series: 'fated_disk_files_lost{job="a", instance="good"}', values: '0x10'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedFilesLost", alertstate="firing"}
+        eval_time: 5m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedFilesLost", alertstate="firing", instance="bad", job="a", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedFilesLost", alertstate="firing"}', eval_time: 0m, exp_samples: []}
   # FatedRefillStuck: a refill without end, and one of three minutes.
   - interval: 1m
     input_series:
