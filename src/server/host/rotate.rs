@@ -97,9 +97,11 @@ impl RotatingFile {
         })
     }
 
-    /// Opens the path again if the file was deleted, moved or replaced.
+    /// Opens the path again if the file was deleted, moved or replaced, and updates the size if it
+    /// was truncated, as by logrotate's `copytruncate`.
     fn maybe_reopen(&mut self) -> io::Result<()> {
         let open = self.file.metadata()?;
+        self.bytes = self.bytes.min(open.len());
         let is_open = |named: fs::Metadata| (named.dev(), named.ino()) == (open.dev(), open.ino());
         if !fs::metadata(&self.path).is_ok_and(is_open) {
             self.file = open_append(&self.path, open.permissions().mode())?;
@@ -359,6 +361,18 @@ mod tests {
         fs::write(&path, "").unwrap();
         file.write_all(b"last\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"last\n");
+    }
+
+    #[test]
+    fn a_truncated_file_is_not_rotated_before_it_is_full() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("x.log");
+        let mut file = written(home.path(), KEEP_ALL, 5);
+        fs::write(&path, "").unwrap();
+        file.write_all(&[b'\n'; 100]).unwrap();
+        assert_eq!(Vec::from_iter(names(home.path())), ["x.log"]);
+        file.write_all(b"next\n").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"next\n");
     }
 
     #[test]
