@@ -251,15 +251,16 @@ fn clean_up(path: &Path, rotation: Rotation) -> io::Result<()> {
         let too_many =
             rotation.files_max > 0 && rank.saturating_sub(later_count) >= rotation.files_max;
         let too_old = rotation.days_max > 0 && now.signed_duration_since(file.at) > age_max;
+        let temporary = compressed(&file.path).with_extension("gz-unfinished");
         // An error affects only this file, which the next rotation handles again.
         if too_many || too_old {
+            // A stop during the compression leaves a partial copy, which no limit counts.
+            let _ = fs::remove_file(&temporary);
             let _ = fs::remove_file(&file.path);
-        } else if rotation.compress && !file.compressed {
-            let temporary = compressed(&file.path).with_extension("gz-unfinished");
-            if compress(&file.path, &temporary).is_err() {
-                // It may fill the disk. The log could then not grow to its next rotation.
-                let _ = fs::remove_file(temporary);
-            }
+        } else if rotation.compress && !file.compressed && compress(&file.path, &temporary).is_err()
+        {
+            // It may fill the disk. The log could then not grow to its next rotation.
+            let _ = fs::remove_file(&temporary);
         }
     }
     Ok(())
@@ -463,6 +464,20 @@ mod tests {
         };
         clean_up(&dir.path().join("x.log"), rotation).unwrap();
         assert_eq!(names(dir.path()), BTreeSet::from([newest.to_owned()]));
+    }
+
+    #[test]
+    fn an_interrupted_compression_is_removed_with_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let old = "x-2001-01-01T00-00-00.000.log";
+        fs::write(dir.path().join(old), "").unwrap();
+        fs::write(dir.path().join(format!("{old}.gz-unfinished")), "").unwrap();
+        let rotation = Rotation {
+            days_max: 1,
+            ..KEEP_ALL
+        };
+        clean_up(&dir.path().join("x.log"), rotation).unwrap();
+        assert_eq!(names(dir.path()), BTreeSet::new());
     }
 
     #[test]
