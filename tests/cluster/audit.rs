@@ -1,11 +1,12 @@
 //! Tests of the audit log.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use fated::pb::{
     etcdserverpb::{AuthDisableRequest, PutRequest, WatchCreateRequest, auth_client::AuthClient},
     fated::audit::{RevisionRequest, RevisionResponse, audit_client::AuditClient},
     mvccpb::event::EventType,
+    v3lockpb::{LockRequest, lock_client::LockClient},
 };
 use serde_json::Value;
 use tonic::{Code, Status};
@@ -118,6 +119,33 @@ fn disabling_authentication_is_logged_with_its_user() {
     let text = fs::read_to_string(&path).unwrap();
     let line = text.lines().find(|line| line.contains("AuthDisable"));
     assert!(line.unwrap().contains(r#""user":"root""#), "{text}");
+}
+
+/// Goal: the deletion of the key of an abandoned Lock has a line with the user of the call.
+#[test]
+fn the_cleanup_of_an_abandoned_lock_is_logged_with_its_user() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("calls.log");
+    let server = Server::single(&[&format!("--audit-log={}", path.display())]);
+    let client = server.client();
+    client.put("app/lock/holder", "").unwrap();
+    let lease = client.grant(600, 0).unwrap().id;
+    enable_users(&client).unwrap();
+    let token = log_in(&client, "ann").unwrap();
+    let mut locks = LockClient::new(client.channel());
+    // On a busy machine, the deadline can expire before the key is written.
+    let line = eventually("the deletion is logged", || {
+        let name = "app/lock".into();
+        let mut request = with_token(LockRequest { name, lease }, &token);
+        request.set_timeout(Duration::from_millis(300));
+        client.run(locks.lock(request)).unwrap_err();
+        let text = fs::read_to_string(&path).unwrap();
+        let line = text.lines().find(|line| line.contains("delete_range"))?;
+        serde_json::from_str::<Value>(line).ok()
+    });
+    assert_eq!(line["user"], "ann");
+    assert_eq!(line["outcome"], "OK");
+    assert_eq!(line["success"][0]["key"], format!("app/lock/{lease:x}"));
 }
 
 /// Returns the author of a revision, requested with this token.

@@ -308,14 +308,22 @@ impl CleanupGuard {
         }
         let runtime = Runtime::try_current().ok()?;
         let mut credentials = self.client.credentials.current();
+        let mut audited = None;
         // The caller had the permission to write the key, but its token may have expired during the
         // wait. A proxy has no permissions of its own.
         if !is_private && handle.upstream().is_none() {
+            // The audit log omits calls of the member, so this one is recorded for the caller.
+            let audit = handle.audit();
+            audited = audit.and_then(|audit| audit.begin(&credentials, &request));
             credentials.identity = Identity::Member;
         }
         let response = self.client.handle.call(credentials, request);
         Some(runtime.spawn(async move {
-            match response.await {
+            let result = response.await;
+            if let Some(guard) = audited {
+                guard.end(&result);
+            }
+            match result {
                 Ok(_) | Err(ApiError::Stopped | ApiError::LeaseNotFound) => {}
                 Err(error) => handle
                     .internal()
