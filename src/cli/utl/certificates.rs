@@ -142,10 +142,10 @@ impl Certificates {
                         hosts.push(host);
                     }
                 }
-                params.subject_alt_names = names(&hosts)?;
             } else if let Some(user) = &self.user {
                 params.distinguished_name.push(DnType::CommonName, user);
             }
+            params.subject_alt_names = names(&hosts)?;
             let key = key(&path.with_extension("key"))?;
             let certificate = params
                 .signed_by(&key, &ca.issuer)

@@ -161,6 +161,20 @@ fn a_reissued_certificate_keeps_its_common_name() {
     assert!(subject.contains("CN=ann"), "{subject}");
 }
 
+/// Goal: a client still matches `--client-cert-allowed-hostname` after a renewal.
+#[test]
+fn a_reissued_client_certificate_keeps_its_hosts() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    make(dir, &["app.example"], None).unwrap();
+    let (ca, client) = (Ca::open(dir).unwrap(), dir.join("client.crt"));
+    assert!(ca.names_of(&client).unwrap().0.is_empty());
+    fs::copy(dir.join("server.crt"), &client).unwrap();
+    let hosts = ca.names_of(&client).unwrap().0;
+    make(dir, &["m2"], None).unwrap();
+    assert_eq!(ca.names_of(&client).unwrap().0, hosts);
+}
+
 /// Goal: files from other sources are not overwritten, and each error names a remedy.
 #[test]
 fn existing_files_are_not_overwritten() {
