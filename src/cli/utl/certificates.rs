@@ -15,6 +15,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::{Args, value_parser};
 use fated_lmdb::sync_path;
 use fated_server::host::wal::create_durable;
@@ -46,6 +47,8 @@ const CA_YEARS: u32 = 10;
 const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Purposes of a member's certificate. Members connect to each other, so they are clients, too.
 const MEMBER_KEY_USAGES: &[ExtendedKeyUsagePurpose] = &[ServerAuth, ClientAuth];
+/// Bytes in a PEM line, which has 64 characters.
+const PEM_LINE_BYTES: usize = 48;
 
 /// Makes certificates for TLS between members and with clients
 ///
@@ -151,7 +154,8 @@ impl Certificates {
                 .signed_by(&key, &ca.issuer)
                 .map_err(certificate_error)?;
             ca.check(certificate.der())?;
-            replace(&path, &certificate.pem())?;
+            let chain = certificate.pem() + ca.intermediates(&path)?.as_str();
+            replace(&path, &chain)?;
             let hosts_text = match hosts.is_empty() {
                 true => String::new(),
                 false => format!(" for {}", hosts.join(", ")),
@@ -262,6 +266,27 @@ impl Ca {
         Ok((names.filter_map(host_text).collect(), Some(subject)))
     }
 
+    /// Returns the PEM text of the CA and its issuers, without the root. The other side may trust
+    /// only the root. Issuers that `ca.crt` lacks are taken from the previous content of `path`.
+    fn intermediates(&self, path: &Path) -> Result<String, String> {
+        let mut files = certificates(&self.path)?;
+        if has_file(path)? {
+            files.extend(certificates(path)?.into_iter().skip(1));
+        }
+        let parsed = files.iter().filter_map(|der| parse(path, der).ok());
+        let mut known: Vec<_> = parsed.collect();
+        let (mut text, mut subject) = (String::new(), self.subject.clone());
+        while let Some(at) = known.iter().position(|ca| ca.subject().as_raw() == subject) {
+            let ca = known.remove(at);
+            if ca.issuer().as_raw() == subject {
+                break;
+            }
+            text.push_str(&to_pem(ca.as_raw()));
+            subject = ca.issuer().as_raw().to_vec();
+        }
+        Ok(text)
+    }
+
     /// Rejects an issued certificate if the encoding of its issuer differs from the CA's subject.
     /// Verifiers compare the bytes of these names.
     fn check(&self, issued: &CertificateDer<'_>) -> Result<(), String> {
@@ -311,10 +336,22 @@ fn to_distinguished_name(name: &X509Name<'_>) -> Result<DistinguishedName, Strin
 
 /// Returns the first certificate of a file.
 fn certificate(path: &Path) -> Result<CertificateDer<'static>, String> {
+    let found = certificates(path)?;
+    Ok(found.into_iter().next().expect("there is at least one"))
+}
+
+/// Returns all certificates of a file. Fails if there is none.
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let file = fs::read(path).map_err(|error| path_error(path, &error))?;
     let found = PemFile::read(&file).certificates();
-    let found = found.map_err(|error| unusable_file_error(path, &error))?;
-    Ok(found.into_iter().next().expect("there is at least one"))
+    found.map_err(|error| unusable_file_error(path, &error))
+}
+
+fn to_pem(der: &[u8]) -> String {
+    let lines = der.chunks(PEM_LINE_BYTES);
+    let lines: Vec<String> = lines.map(|line| BASE64_STANDARD.encode(line)).collect();
+    let body = lines.join("\n");
+    format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n")
 }
 
 /// Formats the error for a file that cannot be used, with the remedy.

@@ -175,6 +175,42 @@ fn a_reissued_client_certificate_keeps_its_hosts() {
     assert_eq!(ca.names_of(&client).unwrap().0, hosts);
 }
 
+/// Writes a CA with this common name to a folder. Without a parent, it signs itself.
+fn write_ca(dir: &Path, name: &str, parent: Option<&Ca>) -> Ca {
+    let mut params = params(SystemTime::now() + DAY);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params.distinguished_name.push(DnType::CommonName, name);
+    let key = key(&dir.join("ca.key")).unwrap();
+    let made = match parent {
+        Some(parent) => params.signed_by(&key, &parent.issuer),
+        None => params.self_signed(&key),
+    };
+    replace(&dir.join("ca.crt"), &made.unwrap().pem()).unwrap();
+    Ca::open(dir).unwrap()
+}
+
+/// Goal: each certificate has the chain up to the root, also if only its previous file has a part
+/// of that chain.
+#[test]
+fn certificates_of_an_intermediate_ca_have_their_chain() {
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let [top, middle, dir] = dirs.each_ref().map(|dir| dir.path());
+    let chain = |dir: &Path| certificates(&dir.join("peer.crt")).unwrap().split_off(1);
+    let root = write_ca(top, "root", None);
+    let parent = write_ca(middle, "middle", Some(&root));
+    let ca = write_ca(dir, "issuing", Some(&parent));
+    make(top, &[], None).unwrap();
+    assert!(chain(top).is_empty());
+    let expected = [&ca, &parent].map(|ca| certificate(&ca.path).unwrap());
+    let texts = [dir, top, middle].map(|dir| read(dir, "ca.crt"));
+    for text in [texts.concat(), texts[0].clone()] {
+        fs::write(&ca.path, text).unwrap();
+        make(dir, &[], None).unwrap();
+        assert_eq!(chain(dir), expected);
+    }
+}
+
 /// Goal: files from other sources are not overwritten, and each error names a remedy.
 #[test]
 fn existing_files_are_not_overwritten() {
