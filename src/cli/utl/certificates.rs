@@ -252,7 +252,10 @@ impl Ca {
         }
         let der = certificate(path)?;
         let parsed = parse(path, &der)?;
-        if parsed.issuer().as_raw() != self.subject {
+        // During a replacement of the CA, `ca.crt` also has the previous one.
+        let trusted = certificates(&self.path)?;
+        let mut issuers = trusted.iter().filter_map(|der| parse(path, der).ok());
+        if !issuers.any(|ca| ca.subject().as_raw() == parsed.issuer().as_raw()) {
             return Err(format!(
                 "{} was issued by {}, and is not replaced; give another --dir",
                 path.display(),

@@ -211,6 +211,22 @@ fn certificates_of_an_intermediate_ca_have_their_chain() {
     }
 }
 
+/// Goal: the steps of `docs/certificates.md` also replace a CA that has another name.
+#[test]
+fn a_ca_with_another_name_is_replaced() {
+    let (dir, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (dir, new) = (dir.path(), new.path());
+    write_ca(dir, "etcd-ca", None);
+    make(dir, &["m1"], None).unwrap();
+    make(new, &[], None).unwrap();
+    let both = [new, dir].map(|dir| read(dir, "ca.crt")).concat();
+    fs::write(dir.join("ca.crt"), both).unwrap();
+    fs::copy(new.join("ca.key"), dir.join("ca.key")).unwrap();
+    make(dir, &[], None).unwrap();
+    fs::copy(new.join("ca.crt"), dir.join("ca.crt")).unwrap();
+    handshake(dir, "m1", "client", "server").unwrap();
+}
+
 /// Goal: files from other sources are not overwritten, and each error names a remedy.
 #[test]
 fn existing_files_are_not_overwritten() {
