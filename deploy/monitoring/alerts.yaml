@@ -29,8 +29,9 @@ groups:
           summary: "{{ $labels.job }} has {{ $value }} members, and not all of them show their metrics"
           runbook: >-
             Cause: a member is down, or Prometheus does not reach it. The cluster can lose fewer others than usual.
-            Remedy: look at the member's log and start it; if its disk is lost, start it with an empty directory;
-            if it runs, put it on the list that Prometheus scrapes.
+            Remedy: look at the member's log and start it; if its disk is lost, start it with an empty data directory
+            and --wal-dir, and with --join if its flags name no other member; if it runs, put it on the list that
+            Prometheus scrapes.
       # The range distinguishes a cluster from the jobs of other programs. The second case covers
       # targets that have left the service discovery, such as pods that are not scheduled.
       - alert: FatedClusterMissing
@@ -110,10 +111,10 @@ groups:
         annotations:
           summary: "The disk with {{ $labels.data_dir }} at {{ $labels.instance }} of {{ $labels.job }} damages data repeatedly"
           runbook: >-
-            Cause: a failing disk, controller or memory module, or another program that writes to this directory.
-            After three repairs in an hour, the member delays further ones. Remedy: replace the disk or the machine,
-            and start the member with an empty data directory. Keep the old disk until the member is refilled, because
-            it may have the only copy of some writes.
+            Cause: a failing disk, controller or memory module, or another program that writes to this directory. After
+            three repairs in an hour, the member delays further ones. Remedy: replace the disk or the machine, and start
+            the member with an empty data directory and --wal-dir, and with --join if its flags name no other member.
+            Keep the old disk until the member is refilled, because it may have the only copy of some writes.
       - alert: FatedFilesLost
         expr: fated_disk_files_lost == 1
         labels:
@@ -121,10 +122,10 @@ groups:
         annotations:
           summary: "Files of {{ $labels.instance }} of {{ $labels.job }} were deleted, moved or truncated while it runs"
           runbook: >-
-            Cause: a command or another program has changed the data directory or --wal-dir. The member serves from
-            its open files until it needs a new one, and its next start lacks them. Its log names the path. Remedy:
-            unless other members have the data, do not restart it. Stop the writers, and run `fatedctl snapshot save`
-            at once.
+            Cause: a command or another program has changed the data directory or --wal-dir. The member serves from its
+            open files until it needs a new one, and its next start lacks them. Its log names the path. Remedy: if other
+            members have the data, restart it, with --join if its flags name no other member. Otherwise do not restart
+            it: stop the writers, and run `fatedctl snapshot save FILE` at once.
       # The range keeps the alert pending while the member restarts.
       - alert: FatedRefillStuck
         expr: last_over_time(fated_member_refilling[5m]) == 1
@@ -345,7 +346,8 @@ groups:
             Cause: the disk has failed, a network volume is disconnected, or the file system is frozen. The member may
             still serve reads, but /livez fails after a minute. Remedy: look for errors of that disk in the kernel log,
             and reconnect or thaw the volume. If the disk has failed and the other members have a leader, start the
-            member with an empty data directory on another disk.
+            member on another disk with an empty data directory and --wal-dir, and with --join if its flags name no
+            other member.
       - alert: FatedRoundTripsSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, To, le)

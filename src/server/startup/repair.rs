@@ -225,9 +225,10 @@ pub(super) fn quarantine(
         return format!(
             "{fault}; {path_advice}the files are unchanged, and `fatedutl doctor {flags}` \
              lists the damage. If other voters run and have the data, move the data \
-             directory{log_dir} away and start with --auto-repair to copy them. If the cluster has \
-             only learners, restart an up-to-date one with --force-new-cluster. Otherwise keep the \
-             files, and save the intact records with `fatedutl salvage` or restore a backup"
+             directory{log_dir} away and start with --auto-repair to copy them, and with --join \
+             if the flags name no other member. If the cluster has only learners, restart an \
+             up-to-date one with --force-new-cluster. Otherwise keep the files, and save the \
+             intact records with `fatedutl salvage` or restore a backup"
         );
     }
     if restarts && restart::is_prepared() {

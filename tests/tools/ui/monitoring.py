@@ -163,6 +163,9 @@ def check_alerts(report, prometheus, is_etcd):
         runbook = rule["annotations"].get("runbook", "")
         if "Cause:" not in runbook or "Remedy" not in runbook:
             wrong.append("the runbook names no cause or no remedy")
+        # A member exits with only its former log, and founds a cluster if its flags name no other member.
+        if "empty" in runbook.partition("Remedy")[2] and not ("--wal-dir" in runbook and "--join" in runbook):
+            wrong.append("the remedy empties a member, but omits --wal-dir or --join")
         report.tell(f"alert {rule['name']}", wrong)
     firing = {alert["labels"]["alertname"]: alert for alert in prometheus.ask("alerts")["alerts"]}
     raised = firing.get("FatedAlarmRaised", {"annotations": {"summary": "none"}})["annotations"]["summary"]
