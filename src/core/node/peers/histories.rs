@@ -179,7 +179,8 @@ impl Peers {
             let message = "ignoring a member with another history, because members with empty \
                            directories have founded this cluster again, or after \
                            --force-new-cluster; to keep the data of one side, stop all members of \
-                           the other, move their data directories away and start them again";
+                           the other, move their data directories away and start them again, with \
+                           --join if their flags name no member of the remaining side";
             log(cx, LogLevel::Error, message, from, "");
         }
     }
