@@ -79,9 +79,12 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has the alarm {{ $labels.alarm_type }} for the member {{ $labels.server_id }}"
           runbook: >-
-            Cause: NOSPACE says that the store has reached its quota, and writes are refused; CORRUPT says that the
-            data of the members differ and none has a majority. Remedy for NOSPACE: compact history, delete keys or
-            raise --quota-backend-bytes. Remedy for CORRUPT: restore a backup.
+            Cause: NOSPACE says that the store has reached its quota, and writes are refused; CORRUPT says that the data
+            of the members differ and none has a majority. Remedy for NOSPACE: compact history, delete keys or raise
+            --quota-backend-bytes. For the member 6d6f7665, delete nothing: `fatedctl move` has raised the alarm, so
+            send the clients to the new cluster once the move is complete. Remedy for CORRUPT: stop all members, keep
+            their data, and follow "state hashes differ between members" in docs/troubleshooting.md, because recent
+            backups may have the wrong state.
       - alert: FatedLeaderChangesOften
         expr: max by (namespace, job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4
         for: 2m
