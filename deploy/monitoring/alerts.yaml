@@ -250,10 +250,12 @@ groups:
             permissions.
 
       # Errors and latency of client requests.
+      # A call ends as Canceled if the client's deadline comes first. For locks and streams, that is normal.
       - alert: FatedRequestsFail
         expr: >-
           100 * sum by (namespace, job, grpc_service, grpc_method)
-          (rate(grpc_server_handled_total{grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+          (rate(grpc_server_handled_total{grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
+          or rate(grpc_server_handled_total{grpc_code="Canceled", grpc_type="unary", grpc_service=~"etcdserverpb.(KV|Lease)"}[5m]))
           / sum by (namespace, job, grpc_service, grpc_method) (rate(grpc_server_handled_total[5m])) > 5
         for: 5m
         labels:

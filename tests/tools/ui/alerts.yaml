@@ -97,6 +97,17 @@ tests:
         eval_time: 15m
         exp_samples: [{labels: 'ALERTS{alertname="FatedRequestsFail", alertstate="firing", grpc_method="Put", grpc_service="etcdserverpb.KV", job="bad", severity="critical"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedRequestsFail", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedRequestsFail: clients stop waiting for puts, for locks and for renewals.
+  - interval: 1m
+    input_series:
+      - {series: 'grpc_server_handled_total{job="a", grpc_service="etcdserverpb.KV", grpc_method="Put", grpc_type="unary", grpc_code="Unavailable"}', values: '0x20'}
+      - {series: 'grpc_server_handled_total{job="a", grpc_service="etcdserverpb.KV", grpc_method="Put", grpc_type="unary", grpc_code="Canceled"}', values: '0+10x20'}
+      - {series: 'grpc_server_handled_total{job="a", grpc_service="v3lockpb.Lock", grpc_method="Lock", grpc_type="unary", grpc_code="Canceled"}', values: '0+10x20'}
+      - {series: 'grpc_server_handled_total{job="a", grpc_service="etcdserverpb.Lease", grpc_method="LeaseKeepAlive", grpc_type="bidi_stream", grpc_code="Canceled"}', values: '0+10x20'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedRequestsFail", alertstate="firing"}
+        eval_time: 15m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedRequestsFail", alertstate="firing", grpc_method="Put", grpc_service="etcdserverpb.KV", job="a", severity="critical"}', value: 1}]
   # FatedRequestsSlow
   - interval: 1m
     input_series:
