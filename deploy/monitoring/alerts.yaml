@@ -154,10 +154,15 @@ groups:
             of the earlier data. Remedy: copy its data directory before you follow the remedy of any other alert. Then
             choose one history, as "Two histories" in docs/operating.md describes.
       # The ranges cover an outage before the new start. The id is 0 while a member is empty.
+      # It stays 0 in a cluster from etcd or an earlier release, so the second case compares revisions.
       - alert: FatedHistoryReplaced
         expr: >-
           max by (namespace, job) (max_over_time(fated_server_history_id[1d]))
           > min by (namespace, job) (min_over_time((fated_server_history_id > 0)[1d:1m]))
+          or (min by (namespace, job) (fated_server_history_id) > 0
+          and max by (namespace, job) (etcd_debugging_mvcc_current_revision)
+          < max by (namespace, job)
+          (max_over_time((etcd_debugging_mvcc_current_revision and fated_server_history_id == 0)[1d:1m])))
         labels:
           severity: critical
         annotations:

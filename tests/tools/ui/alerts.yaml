@@ -426,6 +426,22 @@ tests:
           - {labels: 'ALERTS{alertname="FatedHistoryReplaced", alertstate="firing", job="higher", severity="critical"}', value: 1}
           - {labels: 'ALERTS{alertname="FatedHistoryReplaced", alertstate="firing", job="lower", severity="critical"}', value: 1}
       - {expr: 'ALERTS{alertname="FatedHistoryReplaced", alertstate="firing"}', eval_time: 5m, exp_samples: []}
+  # FatedHistoryReplaced: a cluster without an id is emptied, or refills its member. A member finds the id in
+  # its log after an upgrade, and one with an id is refilled.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_server_history_id{job="emptied", instance="a"}', values: '0x9 7x20'}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="emptied", instance="a"}', values: '500x9 1+1x20'}
+      - {series: 'fated_server_history_id{job="refills", instance="a"}', values: '0x30'}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="refills", instance="a"}', values: '500x9 1x20'}
+      - {series: 'fated_server_history_id{job="upgraded", instance="a"}', values: '0x9 7x20'}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="upgraded", instance="a"}', values: '500x30'}
+      - {series: 'fated_server_history_id{job="refilled", instance="a"}', values: '7x5 0x3 7x20'}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="refilled", instance="a"}', values: '500x5 1x3 500x20'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedHistoryReplaced", alertstate="firing"}
+        eval_time: 20m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedHistoryReplaced", alertstate="firing", job="emptied", severity="critical"}', value: 1}]
   # FatedBackupFails: a failure every five minutes, and an outage of ten minutes.
   - interval: 1m
     input_series:
