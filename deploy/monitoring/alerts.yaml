@@ -107,8 +107,12 @@ groups:
           runbook: >-
             Cause: the store or the log differed from what the member had written. It has copied the data from the
             other members. Remedy: read the reason in its log, and look for errors of that disk in the kernel log.
+      # The last case covers a pod that was created again, because its new address starts a new series.
       - alert: FatedDamageRepeats
-        expr: fated_member_repairs_last_hour > 1 or increase(fated_member_repairs_total[7d]) > 2.5
+        expr: >-
+          fated_member_repairs_last_hour > 1 or increase(fated_member_repairs_total[7d]) > 2.5
+          or fated_member_repairs_total - on (namespace, job, pod) group_left
+          min by (namespace, job, pod) (min_over_time(fated_member_repairs_total{pod!=""}[7d])) > 2
         labels:
           severity: critical
         annotations:

@@ -299,6 +299,19 @@ tests:
         eval_time: 200m
         exp_samples: [{labels: 'ALERTS{alertname="FatedDamageRepeats", alertstate="firing", data_dir="/d", instance="fast", job="a", severity="critical"}', value: 1}, {labels: 'ALERTS{alertname="FatedDamageRepeats", alertstate="firing", data_dir="/d", instance="slow", job="a", severity="critical"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedDamageRepeats", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedDamageRepeats: three repairs at two addresses, a replaced disk, and old repairs outside Kubernetes.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_member_repairs_total{job="a", pod="bad", instance="1"}', values: '0x4 1x4 stale'}
+      - {series: 'fated_member_repairs_total{job="a", pod="bad", instance="2"}', values: '_x11 1x4 2x4 3x9'}
+      - {series: 'fated_member_repairs_total{job="a", pod="replaced", instance="3"}', values: '5x9 stale'}
+      - {series: 'fated_member_repairs_total{job="a", pod="replaced", instance="4"}', values: '_x11 0x19'}
+      - {series: 'fated_member_repairs_total{job="a", instance="5"}', values: '5x30'}
+      - {series: 'fated_member_repairs_total{job="a", instance="6"}', values: '0x30'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedDamageRepeats", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedDamageRepeats", alertstate="firing", pod="bad", instance="2", job="a", severity="critical"}', value: 1}]
   # FatedFilesLost: the directory of one member is deleted after five minutes.
   - interval: 1m
     input_series:

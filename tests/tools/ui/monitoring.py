@@ -52,12 +52,14 @@ class Prometheus:
 
     def __init__(self, home, ports):
         self.address = f"127.0.0.1:{metrics.free_port()}"
-        targets = [f"127.0.0.1:{port}" for port in ports]
-        members = {"targets": targets, "labels": {"namespace": "default"}}
+        members = [
+            {"targets": [f"127.0.0.1:{port}"], "labels": {"namespace": "default", "pod": str(port)}}
+            for port in ports
+        ]
         settings = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": [str(RULES)],
-            "scrape_configs": [{"job_name": JOB, "static_configs": [members]}],
+            "scrape_configs": [{"job_name": JOB, "static_configs": members}],
         }
         (home / "prometheus.json").write_text(json.dumps(settings))  # JSON is valid YAML
         command = [
