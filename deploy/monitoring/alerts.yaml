@@ -252,7 +252,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the backup of {{ $labels.job }} was last read back {{ $value | humanizeDuration }} ago"
+          summary: >-
+            {{ if gt $value 1e9 }}no member of {{ $labels.job }} reports a verified backup{{ else -}}
+            the backup of {{ $labels.job }} was last read back {{ $value | humanizeDuration }} ago{{ end }}
           runbook: >-
             Cause: the leader cannot read from the target, or cannot replace a damaged file. Expired files are not
             deleted meanwhile. Remedy: look for "the backup has failed" in the log of the leader, and check its
