@@ -3,7 +3,7 @@
 
 use std::{fs, ops::Range, path::Path};
 
-use super::programs::assert_no_start;
+use super::programs::{FATEDUTL, assert_no_start, run};
 use crate::support::{Server, TIMEOUT, permit::Permit, server::MemberPlan};
 
 /// Writes the first page of an etcd store.
@@ -301,7 +301,15 @@ fn a_log_that_was_left_behind_is_rejected() {
         fs::write(&segment, without(blank)).unwrap();
         assert_no_start(server.plan().clone(), error);
         assert!(!member.join("DAMAGED").exists());
+        for command in ["doctor --data-dir .", "hashkv ."] {
+            let printed = run(&server.plan().data_dir, FATEDUTL, command).printed;
+            assert!(printed.contains(error), "{printed}");
+            assert!(!printed.contains("No problems"), "{printed}");
+        }
     }
+    let doctor = format!("doctor --data-dir . {}", moved[0]);
+    let printed = run(&server.plan().data_dir, FATEDUTL, &doctor).printed;
+    assert!(!printed.contains("the newest log"), "{printed}");
     server.plan_mut().flags = moved;
     server.start();
     assert!(server.client().get("key").unwrap().is_some());

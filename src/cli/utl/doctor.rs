@@ -15,8 +15,8 @@ use fated_server::{
     etcd::EtcdPaths,
     size_text,
     startup::data_dir::{
-        etcd_data_error, find_etcd_data, has_incomplete_restore, has_member, reject_lost_writes,
-        salvage_advice,
+        etcd_data_error, find_etcd_data, has_incomplete_restore, has_member, outdated_log,
+        reject_lost_writes, salvage_advice,
     },
 };
 use rustix::{
@@ -107,7 +107,8 @@ impl Doctor {
         })?;
         let member = OfflineMember::open_locked(&self.dirs, lock).map_err(text)?;
         let mut findings = Findings::default();
-        if let Some(loss) = self.dirs.recorded_loss() {
+        let outdated = || outdated_log(directory, &self.dirs.log());
+        if let Some(loss) = self.dirs.recorded_loss().or_else(outdated) {
             (findings.advice).push(format!("The member does not start: {loss}."));
         }
         log(&mut findings, member.log.as_ref());

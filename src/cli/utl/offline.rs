@@ -37,7 +37,7 @@ use fated_server::{
         data_dir::{
             check_log_owner, etcd_data_error, explain_missing_log, find_etcd_data,
             has_incomplete_restore, has_member, has_store, has_store_or_log, lost_writes,
-            recorded_exclusion, salvage_advice,
+            outdated_log, recorded_exclusion, salvage_advice,
         },
         takeover::{TAKEOVER_FOLDER, etcd_version, member_dir, reject_reuse, reject_second_member},
     },
@@ -286,7 +286,7 @@ impl OfflineMember<ReadOnlyStore> {
 }
 
 /// Locks a directory that has a member. Waits up to `lock_timeout` for another process to release
-/// the lock, without limit if it is zero.
+/// the lock, without limit if it is zero. Warns if the member has a newer log elsewhere.
 pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock, String> {
     let text = |fault: Fault| fault.to_string();
     let directory = &dirs.data_dir;
@@ -327,6 +327,9 @@ pub fn lock_member(dirs: &MemberDirs, lock_timeout: Duration) -> Result<DirLock,
     let mut lock = lock(directory, lock_timeout).map_err(text)?;
     if is_directory(&dirs.log()).map_err(|error| text(error.into()))? {
         lock.lock_log(&dirs.log()).map_err(text)?;
+    }
+    if let Some(reason) = outdated_log(directory, &dirs.log()) {
+        eprintln!("Warning: the log may lack acknowledged writes: {reason}");
     }
     Ok(lock)
 }

@@ -23,6 +23,7 @@ pub use super::{
     aside::salvage_advice,
     duplicates::recorded_exclusion,
     identity::check_log_owner,
+    log_location::outdated_log,
     repair::{explain_missing_log, lost_writes, reject_lost_writes},
 };
 use crate::{

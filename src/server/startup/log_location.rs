@@ -35,11 +35,23 @@ pub(super) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         log.warn(message, &[("error", json!(error.to_string()))]);
         wal_dir.clone()
     });
+    reject_older_copy(&earlier_dir, &wal_dir)
+}
+
+/// Returns the reason why a start would reject the log in `wal_dir` for that of the last start.
+pub fn outdated_log(data_dir: &Path, wal_dir: &Path) -> Option<String> {
+    let earlier_dir = recorded(data_dir).ok()?;
+    let fault = reject_older_copy(&earlier_dir, &canonical(wal_dir)).err()?;
+    Some(fault.to_string())
+}
+
+/// Rejects the log in `wal_dir` if the one in `earlier_dir` may be newer. Takes canonical paths.
+fn reject_older_copy(earlier_dir: &Path, wal_dir: &Path) -> Result<(), Fault> {
     if earlier_dir == wal_dir {
         return Ok(());
     }
     // Other checks handle a current log that is missing, damaged or that of another member.
-    let logs = (read_unchanged(&earlier_dir), read_unchanged(&wal_dir));
+    let logs = (read_unchanged(earlier_dir), read_unchanged(wal_dir));
     let (Some(earlier), Some(current)) = logs else {
         return Ok(());
     };
