@@ -2,6 +2,7 @@
 
 import base64
 import http.client
+import itertools
 import json
 import os
 import threading
@@ -9,36 +10,46 @@ import time
 
 ENDPOINTS = os.environ.get("ETCDCTL_ENDPOINTS", "127.0.0.1:2379").split(",")
 PAUSE = 0.1
+# Statuses of a member that is overloaded, stops, or has no leader.
+TRANSIENT = (408, 429, 499, 503, 504)
 
 
 def post(path, body, timeout):
     """Sends a request to the first endpoint. If that fails, the next request goes to another one."""
-    host = ENDPOINTS[0].removeprefix("http://")
-    connection = http.client.HTTPConnection(host, timeout=timeout)
+    endpoint = ENDPOINTS[0]
+    connection = http.client.HTTPConnection(endpoint.removeprefix("http://"), timeout=timeout)
     try:
         # With this header, a member without a leader returns an error instead of waiting.
         headers = {"Grpc-Metadata-hasleader": "true"}
         connection.request("POST", f"/v3/{path}", json.dumps(body), headers)
-        return connection.getresponse()
+        response = connection.getresponse()
     except OSError:
-        ENDPOINTS.append(ENDPOINTS.pop(0))
+        move_to_end(endpoint)
         raise
+    if response.status in TRANSIENT:
+        move_to_end(endpoint)
+    return response
+
+
+def move_to_end(endpoint):
+    """Makes an endpoint the last choice. Several threads may report the same failure."""
+    ENDPOINTS[:] = sorted(ENDPOINTS, key=lambda other: other == endpoint)
 
 
 def ask(path, body):
     """Repeats a request until it gets a response. A lost response does not show whether a write was
     applied, so requests must be safe to repeat and to arrive late."""
-    while True:
+    for attempt in itertools.count(1):
         try:
             with post(path, body, timeout=2) as response:
                 answer = json.load(response)
             ask.answered = True
             if response.status == 200:
                 return answer
-            if response.status not in (408, 429, 499, 503, 504):
+            if response.status not in TRANSIENT:
                 raise SystemExit(answer["message"])
         except (OSError, http.client.HTTPException, ValueError) as error:
-            if not ask.answered:
+            if not ask.answered and attempt >= len(ENDPOINTS):
                 raise SystemExit(f"nobody answers at {', '.join(ENDPOINTS)}: {error}") from None
         time.sleep(PAUSE)
 

@@ -1,0 +1,72 @@
+"""Runs the Python recipes with failed members and with lost or late requests.
+
+Each case is a program of its own, because `store.py` keeps its endpoints in the process.
+"""
+
+import os
+import pathlib
+import signal
+import subprocess
+import sys
+import tempfile
+
+ROOT = pathlib.Path(__file__).resolve().parents[3]
+sys.path.append(str(ROOT / "tests/clients"))
+from launcher import Cluster, Member
+from ports import free_port
+
+# Exceeds the election timeout and several retries on a busy machine.
+SECONDS_MAX = 20
+
+CLAIM = "import swap; assert swap.claim('cage', 'lion') == 'lion'"
+# Writes at the healthy member, and starts the watch at the other.
+WATCH = """
+import store
+store.ENDPOINTS.reverse()
+_, _, revision = store.txn([], [store.put('watched', '')])
+store.ENDPOINTS.reverse()
+next(store.changes('watched', revision - 1))
+"""
+UNREACHABLE = """
+import store
+try:
+    store.read(store.prefixed('a'))
+except SystemExit as error:
+    assert 'nobody answers' in str(error)
+else:
+    assert False
+"""
+
+
+def run_case(name: str, program: str, endpoints: list[str], recipes: pathlib.Path) -> bool:
+    """Runs a program beside the recipes and prints the result. Returns true if it has failed."""
+    environment = os.environ | {"ETCDCTL_ENDPOINTS": ",".join(endpoints)}
+    argv = [sys.executable, "-B", "-c", program]
+    try:
+        status = subprocess.call(argv, cwd=recipes, env=environment, timeout=SECONDS_MAX)
+        error = f"exit status {status}" if status else ""
+    except subprocess.TimeoutExpired:
+        error = f"still runs after {SECONDS_MAX} s"
+    print(f"WRONG {name}: {error}" if error else f"ok    {name}", flush=True)
+    return bool(error)
+
+
+def run_cases(server: pathlib.Path, recipes: pathlib.Path) -> int:
+    """Returns the number of failed cases."""
+    with tempfile.TemporaryDirectory(prefix="fated-recipes-") as directory, Member(server, directory) as member:
+        healthy, closed = member.wait_ready().client, f"127.0.0.1:{free_port()}"
+        # To a client, the survivor of two members looks like a member behind a partition.
+        pair = Cluster("pair", server, 2, directory)
+        try:
+            pair.start()
+            pair.stop(pair.members[1:], signal.SIGKILL)
+            isolated = pair.members[0].client
+            cases = [
+                ("the first endpoint is down", CLAIM, [closed, healthy]),
+                ("all endpoints are down", UNREACHABLE, [closed, closed]),
+                ("a request leaves a member without a leader", CLAIM, [isolated, healthy]),
+                ("a watch leaves a member without a leader", WATCH, [isolated, healthy]),
+            ]
+            return sum(run_case(*case, recipes) for case in cases)
+        finally:
+            pair.stop(sig=signal.SIGKILL)
