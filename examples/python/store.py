@@ -36,7 +36,7 @@ def move_to_end(endpoint):
     ENDPOINTS[:] = sorted(ENDPOINTS, key=lambda other: other == endpoint)
 
 
-def ask(path, body):
+def ask(path, body, accepted=(200,)):
     """Repeats a request until it gets a response. A lost response does not show whether a write was
     applied, so requests must be safe to repeat and to arrive late."""
     for attempt in itertools.count(1):
@@ -44,7 +44,7 @@ def ask(path, body):
             with post(path, body, timeout=2) as response:
                 answer = json.load(response)
             ask.answered = True
-            if response.status == 200:
+            if response.status in accepted:
                 return answer
             if response.status not in TRANSIENT:
                 raise SystemExit(answer["message"])
@@ -173,4 +173,5 @@ class Lease:
     def end(self):
         """Revokes the lease, which deletes all its keys immediately."""
         self.ends = 0
-        ask("lease/revoke", {"ID": self.id})
+        # 404: the lease has expired, or the response to a first attempt was lost.
+        ask("lease/revoke", {"ID": self.id}, accepted=(200, 404))

@@ -36,6 +36,8 @@ except SystemExit as error:
 else:
     assert False
 """
+# The first `end` stands for an attempt whose response was lost, or for the expiry.
+END_TWICE = "import store; lease = store.Lease(60); lease.end(); lease.end()"
 
 
 def run_case(name: str, program: str, endpoints: list[str], recipes: pathlib.Path) -> bool:
@@ -66,6 +68,7 @@ def run_cases(server: pathlib.Path, recipes: pathlib.Path) -> int:
                 ("all endpoints are down", UNREACHABLE, [closed, closed]),
                 ("a request leaves a member without a leader", CLAIM, [isolated, healthy]),
                 ("a watch leaves a member without a leader", WATCH, [isolated, healthy]),
+                ("a lease that is gone is revoked", END_TWICE, [healthy]),
             ]
             return sum(run_case(*case, recipes) for case in cases)
         finally:
