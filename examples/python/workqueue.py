@@ -34,7 +34,7 @@ class Queue:
             found, revision = read(everything)
             there = {one["key"] for one in found}
             free = [one for one in found if one["key"].startswith(items)]
-            free = [one for one in free if one["key"].replace("/items/", "/taken/") not in there]
+            free = [one for one in free if self.claim_key(one) not in there]
             if not free or self.barrier in there:
                 # Starts at the revision after the read, so that no change is missed.
                 next(changes(f"{self.name}/", revision), None)
@@ -44,7 +44,7 @@ class Queue:
     def try_take(self, item, lease):
         """Claims an item if it still exists, no other worker has claimed it, and there is no
         barrier."""
-        taken = item["key"].replace("/items/", "/taken/")
+        taken = self.claim_key(item)
         same = equal(item["key"], "mod_revision", item["mod_revision"])
         free = [same, equal(taken, "version", 0), equal(self.barrier, "version", 0)]
         done, found, _ = txn(free, [put(taken, "", lease.id)], [get(taken)])
@@ -54,12 +54,16 @@ class Queue:
     def finish(self, item, lease):
         """Removes a finished item. Returns False if this worker has lost its claim, so that another
         worker processes the item."""
-        taken = item["key"].replace("/items/", "/taken/")
+        taken = self.claim_key(item)
         is_ours = equal(taken, "lease", lease.id)
         # Two transactions, so that the first one can be repeated.
         done, _, _ = txn([is_ours], [delete(item["key"])])
         txn([is_ours], [delete(taken)])
         return done
+
+    def claim_key(self, item):
+        """Returns the key with which a worker claims an item."""
+        return f"{self.name}/taken/" + item["key"].removeprefix(f"{self.name}/items/")
 
     def hold(self):
         """Sets the barrier: workers take no further items."""

@@ -38,6 +38,15 @@ else:
 """
 # The first `end` stands for an attempt whose response was lost, or for the expiry.
 END_TWICE = "import store; lease = store.Lease(60); lease.end(); lease.end()"
+QUEUE = """
+import store, workqueue
+queue, ant, bee = workqueue.Queue('items'), store.Lease(60), store.Lease(60)
+queue.add('1', 'a', ant)
+queue.add('2', 'b', ant)
+first = queue.take(ant)
+assert queue.take(bee)['value'] == 'b'
+assert queue.finish(first, ant)
+"""
 
 
 def run_case(name: str, program: str, endpoints: list[str], recipes: pathlib.Path) -> bool:
@@ -69,6 +78,7 @@ def run_cases(server: pathlib.Path, recipes: pathlib.Path) -> int:
                 ("a request leaves a member without a leader", CLAIM, [isolated, healthy]),
                 ("a watch leaves a member without a leader", WATCH, [isolated, healthy]),
                 ("a lease that is gone is revoked", END_TWICE, [healthy]),
+                ("a queue is named items", QUEUE, [healthy]),
             ]
             return sum(run_case(*case, recipes) for case in cases)
         finally:
