@@ -39,7 +39,14 @@ class Lock:
     def write(self, key, value):
         """Writes only if the lock is still held. The store checks this in the same transaction,
         because the lease may have expired since this process last checked the time."""
-        return txn([self.is_ours], [put(key, value)])[0]
+        while True:
+            ours, found, _ = txn([self.is_ours], [get(key)])
+            if not ours:
+                return False
+            # Without this comparison, a delayed attempt would undo a later write of this holder.
+            unchanged = equal(key, "mod_revision", found[0]["mod_revision"] if found else 0)
+            if txn([self.is_ours, unchanged], [put(key, value)])[0]:
+                return True
 
     def unlock(self):
         txn([self.is_ours], [delete(self.key)])

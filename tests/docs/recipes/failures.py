@@ -47,6 +47,21 @@ first = queue.take(ant)
 assert queue.take(bee)['value'] == 'b'
 assert queue.finish(first, ant)
 """
+# Repeats the requests of the first write after the second, like attempts that have timed out.
+LATE_WRITE = """
+import lock, store
+held, sent, ask = lock.Lock('locks/late', 'ant', store.Lease(60)), [], store.ask
+assert held.wait()
+store.ask = lambda *request: sent.append(request) or ask(*request)
+assert held.write('late', 'old')
+store.ask = ask
+assert held.write('late', 'new')
+for request in sent:
+    ask(*request)
+assert store.read(store.prefixed('late'))[0][0]['value'] == 'new'
+held.unlock()
+assert not held.write('late', 'unlocked')
+"""
 
 
 def run_case(name: str, program: str, endpoints: list[str], recipes: pathlib.Path) -> bool:
@@ -79,6 +94,7 @@ def run_cases(server: pathlib.Path, recipes: pathlib.Path) -> int:
                 ("a watch leaves a member without a leader", WATCH, [isolated, healthy]),
                 ("a lease that is gone is revoked", END_TWICE, [healthy]),
                 ("a queue is named items", QUEUE, [healthy]),
+                ("a write under a lock arrives late", LATE_WRITE, [healthy]),
             ]
             return sum(run_case(*case, recipes) for case in cases)
         finally:
