@@ -176,7 +176,11 @@ impl Server {
     /// Waits until the member serves clients. Returns an error if it does not within `limit`, for
     /// example because the cluster has no quorum, or if it has failed.
     pub fn wait_ready(&mut self, limit: Duration) -> Result<(), ServerError> {
-        if self.is_ready && self.thread.as_ref().is_some_and(|it| !it.is_finished()) {
+        // The channel may still hold the message of a member that was ready before it ended.
+        if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
+            return Err(self.join().err().unwrap_or_else(stopped_error));
+        }
+        if self.is_ready {
             return Ok(());
         }
         match self.ready.recv_timeout(limit) {
@@ -293,6 +297,28 @@ mod tests {
         assert!(config.arguments().unwrap_err().0.contains("UTF-8"));
         let replaced = config.set("data-dir", "data").arguments().unwrap();
         assert_eq!(replaced, ["--log-level=warn", "--data-dir=data"]);
+    }
+
+    /// Goal: the first `wait_ready` returns the error of a member that was ready and has failed.
+    #[test]
+    fn a_failed_member_is_not_ready() {
+        let (ready_sender, ready) = channel();
+        let thread = thread::spawn(move || {
+            ready_sender.send(()).unwrap();
+            Err("the disk has failed".to_owned())
+        });
+        while !thread.is_finished() {
+            thread::yield_now();
+        }
+        let mut server = Server {
+            events: tokio::sync::mpsc::unbounded_channel().0,
+            ready,
+            is_ready: false,
+            thread: Some(thread),
+            result: Ok(()),
+        };
+        let error = server.wait_ready(Duration::ZERO).unwrap_err();
+        assert_eq!(error.0, "the disk has failed");
     }
 
     #[test]
