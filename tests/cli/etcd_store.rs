@@ -190,6 +190,12 @@ fn a_member_without_data_is_not_exported() {
     run(home.path(), FATEDUTL, &export).assert_failure("has not received the data");
     let rewrite = format!("rewrite --data-format 1 --data-dir {data_dir}");
     run(home.path(), FATEDUTL, &rewrite).assert_failure("may have lost writes");
+    // Only the log records the pending refill.
+    let log = empty.plan().data_dir.join("member/wal");
+    fs::rename(log, home.path().join("log")).unwrap();
+    run(home.path(), FATEDUTL, &rewrite).assert_success("repeat the command with its --wal-dir");
+    let rewrite = format!("{rewrite} --wal-dir log");
+    run(home.path(), FATEDUTL, &rewrite).assert_failure("may have lost writes");
 }
 
 #[test]

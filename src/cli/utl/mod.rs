@@ -219,6 +219,14 @@ impl Rewrite {
         converted.map_err(|error| error.to_string())?;
         let (directory, format) = (self.dirs.data_dir.display(), self.data_format as u8);
         println!("the store in {directory} has data format {format}");
+        // A member that waits for a refill has an empty store, which opens without its log.
+        if self.data_format == DataFormat::Plain && member.log.is_none() {
+            eprintln!(
+                "Warning: {} has no log, so the member may have lost writes; repeat the command \
+                 with its --wal-dir, and start an earlier version only if that succeeds",
+                self.dirs.log().display()
+            );
+        }
         Ok(())
     }
 }
