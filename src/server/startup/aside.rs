@@ -57,7 +57,7 @@ pub fn salvage_advice(data_dir: &Path) -> String {
         true => String::new(),
         false => format!(
             ". Its earlier files are in {}/{ASIDE_PREFIX}*; if no other copy exists, first run \
-             `fatedutl salvage` on the directory with the largest store",
+             `fatedutl salvage` on each, and restore the file with the highest revision",
             member.display()
         ),
     }
