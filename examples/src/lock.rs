@@ -77,9 +77,22 @@ impl Lock {
     /// Writes a key if this client still holds the lock. The store checks that atomically, because
     /// the lease may have expired since the last check of the local clock.
     pub async fn write(&self, key: &str, value: &str) -> Result<bool, Error> {
-        let put = TxnOp::put(key, value, None);
-        let txn = Txn::new().when([self.is_ours()]).and_then([put]);
-        Ok(retry::txn(&self.client, txn).await?.succeeded())
+        loop {
+            let get = TxnOp::get(key, None);
+            let txn = Txn::new().when([self.is_ours()]).and_then([get]);
+            let before = retry::txn(&self.client, txn).await?;
+            if !before.succeeded() {
+                return Ok(false);
+            }
+            let revision = retry::found(&before).map_or(0, |pair| pair.mod_revision());
+            // Without this comparison, a delayed attempt could undo a later write of this holder.
+            let unchanged = Compare::mod_revision(key, CompareOp::Equal, revision);
+            let put = TxnOp::put(key, value, None);
+            let txn = Txn::new().when([self.is_ours(), unchanged]).and_then([put]);
+            if retry::txn(&self.client, txn).await?.succeeded() {
+                return Ok(true);
+            }
+        }
     }
 
     /// Releases the lock or the place in the queue.

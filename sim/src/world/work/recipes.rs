@@ -4,11 +4,12 @@
 //! A recipe is ordinary async code that uses a client library. Here the library is `etcd`, which
 //! connects to the simulated members. The job takes the place of the runtime: it polls the future
 //! of the recipe, sends one request at a time and passes on the responses. A process may crash at
-//! any point, or pause just before it sends a request. `roles` contains the behaviour of each
+//! any point, or pause just before it sends a write. `roles` contains the behaviour of each
 //! process, and `facts` the checks.
 
 use std::{fmt, future::Future, pin::Pin, task::Poll};
 
+use fated_core::apply::is_read_only;
 use fated_core::kernel::{Request, Response};
 use fated_proto::etcdserverpb as rpc;
 
@@ -124,7 +125,8 @@ impl Job for Recipe {
         if self.runtime.unsent.is_empty() && self.poll(context).is_ready() {
             return JobAction::Done;
         }
-        if self.runtime.stall_nanos > 0 {
+        let reads = |it: &Request| matches!(it, Request::Txn(txn) if is_read_only(txn));
+        if self.runtime.stall_nanos > 0 && !self.runtime.unsent.values().any(reads) {
             context.counters.hit("recipe: process stood still");
             return JobAction::Pause(std::mem::take(&mut self.runtime.stall_nanos));
         }
