@@ -193,9 +193,9 @@ fn a_member_without_data_is_not_exported() {
     // Only the log records the pending refill.
     let log = empty.plan().data_dir.join("member/wal");
     fs::rename(log, home.path().join("log")).unwrap();
-    run(home.path(), FATEDUTL, &rewrite).assert_success("repeat the command with its --wal-dir");
+    run(home.path(), FATEDUTL, &rewrite).assert_failure("give its --wal-dir");
     let rewrite = format!("{rewrite} --wal-dir log");
-    run(home.path(), FATEDUTL, &rewrite).assert_failure("may have lost writes");
+    run(home.path(), FATEDUTL, &rewrite).assert_failure("until it is refilled");
 }
 
 #[test]

@@ -199,6 +199,17 @@ impl Rewrite {
                     .to_owned(),
             );
         }
+        // A member that waits for a refill has an empty store, which opens without its log.
+        if self.data_format == DataFormat::Plain
+            && member.log.is_none()
+            && offline::lacks_members(&member.store)
+        {
+            return Err(format!(
+                "the store is empty and {} has no log, so this member may have lost writes; give \
+                 its --wal-dir, or start it with this version until it has data",
+                self.dirs.log().display()
+            ));
+        }
         if self.data_format == DataFormat::Plain
             && let Some(reason) = self.dirs.recorded_loss()
         {
@@ -219,14 +230,6 @@ impl Rewrite {
         converted.map_err(|error| error.to_string())?;
         let (directory, format) = (self.dirs.data_dir.display(), self.data_format as u8);
         println!("the store in {directory} has data format {format}");
-        // A member that waits for a refill has an empty store, which opens without its log.
-        if self.data_format == DataFormat::Plain && member.log.is_none() {
-            eprintln!(
-                "Warning: {} has no log, so the member may have lost writes; repeat the command \
-                 with its --wal-dir, and start an earlier version only if that succeeds",
-                self.dirs.log().display()
-            );
-        }
         Ok(())
     }
 }
