@@ -480,6 +480,17 @@ fn the_markers_of_an_earlier_run_are_reported() {
     }
 }
 
+/// Goal: `doctor` reports a marker that delays the start, even if the files are intact again.
+#[test]
+fn doctor_reports_a_marker_without_visible_damage() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    stop(start(dir, "m"));
+    fs::write(dir.join("m/member/DAMAGED"), "a wrong checksum").unwrap();
+    utl(dir, "doctor --data-dir m").assert_success("found damage (a wrong checksum)");
+}
+
 /// Goal: a store with users gets data format 1 only beside a log that a version without users
 /// rejects. Method: a new log replaces that of a restore, like the log before an installation.
 #[test]

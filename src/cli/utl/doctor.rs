@@ -1,6 +1,6 @@
 //! `doctor`: reports the state of a data directory and recommends actions.
 
-use std::{fmt::Display, path::Path, time::Duration};
+use std::{fmt::Display, fs, path::Path, time::Duration};
 
 use clap::Args;
 use fated_core::{
@@ -110,6 +110,8 @@ impl Doctor {
         let outdated = || outdated_log(directory, &self.dirs.log());
         if let Some(loss) = self.dirs.recorded_loss().or_else(outdated) {
             (findings.advice).push(format!("The member does not start: {loss}."));
+        } else {
+            findings.advice.extend(marker_advice(directory));
         }
         log(&mut findings, member.log.as_ref());
         let machine = member.state().map_err(text)?;
@@ -168,6 +170,20 @@ impl Doctor {
             self.dirs.flags()
         ))
     }
+}
+
+/// Returns advice for a member that is marked as damaged although its files pass the checks. The
+/// caller has already rejected an unreadable marker.
+fn marker_advice(data_dir: &Path) -> Option<String> {
+    let path = data_dir.join("member/DAMAGED");
+    let reason = fs::read(&path).ok()?;
+    Some(format!(
+        "An earlier run found damage ({}); check the disk. If the cluster has other voters, the \
+         next start may wait for them and copy their data. To start with the present files \
+         instead, remove {}.",
+        String::from_utf8_lossy(&reason).trim(),
+        path.display()
+    ))
 }
 
 /// Returns the reason why a directory is not writable, which the other steps do not show.
