@@ -27,7 +27,7 @@ use fated_tls::{
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
     ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth},
-    IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
+    IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData, SanType,
 };
 use rustls::pki_types::{CertificateDer, DnsName};
 use x509_parser::{
@@ -149,6 +149,7 @@ impl Certificates {
                 params.distinguished_name.push(DnType::CommonName, user);
             }
             params.subject_alt_names = names(&hosts)?;
+            params.subject_alt_names.extend(other_names(&path)?);
             let key = key(&path.with_extension("key"))?;
             let certificate = params
                 .signed_by(&key, &ca.issuer)
@@ -302,6 +303,34 @@ impl Ca {
             )),
         }
     }
+}
+
+/// Returns the URIs and e-mail addresses among the alternative names of a certificate, if it
+/// exists. Prints a warning for each name that a reissued certificate cannot have.
+fn other_names(path: &Path) -> Result<Vec<SanType>, String> {
+    if !has_file(path)? {
+        return Ok(Vec::new());
+    }
+    let der = certificate(path)?;
+    let parsed = parse(path, &der)?;
+    let names = parsed.subject_alternative_name().ok().flatten();
+    let mut kept = Vec::new();
+    for name in names.iter().flat_map(|names| &names.value.general_names) {
+        let converted = match name {
+            GeneralName::DNSName(_) | GeneralName::IPAddress(_) => continue,
+            GeneralName::URI(uri) => (*uri).try_into().ok().map(SanType::URI),
+            GeneralName::RFC822Name(mail) => (*mail).try_into().ok().map(SanType::Rfc822Name),
+            _ => None,
+        };
+        match converted {
+            Some(name) => kept.push(name),
+            None => eprintln!(
+                "warning: {} loses the unsupported alternative name {name}",
+                path.display()
+            ),
+        }
+    }
+    Ok(kept)
 }
 
 fn host_text(name: &GeneralName<'_>) -> Option<String> {

@@ -175,6 +175,23 @@ fn a_reissued_client_certificate_keeps_its_hosts() {
     assert_eq!(ca.names_of(&client).unwrap().0, hosts);
 }
 
+#[test]
+fn a_reissued_certificate_keeps_its_uris_and_mail_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let (ca, path) = (Ca::open(dir).unwrap(), dir.join("peer.crt"));
+    let mut earlier = params(SystemTime::now() + DAY);
+    earlier.subject_alt_names = vec![
+        SanType::URI("spiffe://example.org/m1".try_into().unwrap()),
+        SanType::Rfc822Name("ann@example.org".try_into().unwrap()),
+    ];
+    let made = earlier.signed_by(&key(&dir.join("peer.key")).unwrap(), &ca.issuer);
+    replace(&path, &made.unwrap().pem()).unwrap();
+    make(dir, &["m1"], None).unwrap();
+    assert_eq!(other_names(&path).unwrap(), earlier.subject_alt_names);
+    handshake(dir, "m1", "peer", "peer").unwrap();
+}
+
 /// Writes a CA with this common name to a folder. Without a parent, it signs itself.
 fn write_ca(dir: &Path, name: &str, parent: Option<&Ca>) -> Ca {
     let mut params = params(SystemTime::now() + DAY);
