@@ -201,6 +201,7 @@ fn no_cluster_is_founded_beside_a_member_of_another() {
         member.spawn();
     }
     cluster.members[0].wait_log("not founding a cluster while", TIMEOUT);
+    cluster.members[0].wait_log("move the data directory away", TIMEOUT);
     cluster.members[2].kill();
     cluster.members[0].wait_ready();
 }

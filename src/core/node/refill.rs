@@ -497,7 +497,7 @@ impl Refill {
                 }
                 Some(_) if self.has_foreign_peer => {
                     "not founding a cluster while a member of another one runs at an initial URL; \
-                     to enter that cluster, empty the data directory and start with \
+                     to enter that cluster, move the data directory away and start with \
                      --initial-cluster-state=existing; to replace it, stop that member"
                 }
                 Some(_) => {
