@@ -135,7 +135,46 @@ pub fn set_tcp_timeout(
 /// names of the Prometheus client libraries.
 #[cfg(feature = "process")]
 pub fn process_metrics() -> Box<dyn prometheus::core::Collector> {
-    Box::new(prometheus::process_collector::ProcessCollector::for_self())
+    use prometheus::{
+        core::{Collector, Desc},
+        process_collector::ProcessCollector,
+        proto::{Counter, MetricFamily},
+    };
+
+    /// Replaces the CPU time of the library's collector, which truncates it to whole seconds.
+    struct PreciseCollector(ProcessCollector);
+
+    impl Collector for PreciseCollector {
+        fn desc(&self) -> Vec<&Desc> {
+            self.0.desc()
+        }
+
+        fn collect(&self) -> Vec<MetricFamily> {
+            let mut families = self.0.collect();
+            for family in &mut families {
+                if family.name() == "process_cpu_seconds_total"
+                    && let Some(seconds) = cpu_seconds()
+                {
+                    let mut counter = Counter::default();
+                    counter.set_value(seconds);
+                    family.mut_metric()[0].set_counter(counter);
+                }
+            }
+            families
+        }
+    }
+
+    Box::new(PreciseCollector(ProcessCollector::for_self()))
+}
+
+/// Returns the user and system CPU time of all threads of this process, including ended ones.
+#[cfg(feature = "process")]
+fn cpu_seconds() -> Option<f64> {
+    // SAFETY: the structure has only integers, for which zero is valid.
+    let mut time: libc::timespec = unsafe { std::mem::zeroed() };
+    // SAFETY: the function writes only to `time`, which outlives the call.
+    let result = unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
+    (result == 0).then_some(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
 }
 
 #[cfg(all(test, feature = "process"))]
@@ -155,6 +194,17 @@ mod tests {
         ];
         assert_eq!(files, expected);
         assert!((1 << 26..1 << 50).contains(&super::memory_bytes().unwrap()));
+    }
+
+    #[test]
+    fn the_cpu_time_has_fractions_of_seconds() {
+        let before = super::cpu_seconds().unwrap();
+        let families = super::process_metrics().collect();
+        let name = "process_cpu_seconds_total";
+        let family = families.iter().find(|family| family.name() == name);
+        let seconds = family.unwrap().get_metric()[0].get_counter().get_value();
+        assert!(before > 0.0);
+        assert!((before..=super::cpu_seconds().unwrap()).contains(&seconds));
     }
 
     #[test]

@@ -92,7 +92,7 @@ mod process {
     use std::{fs, ptr, time::SystemTime};
 
     use prometheus::{
-        IntCounter, IntGauge,
+        Counter, IntGauge,
         core::{Collector, Desc},
         proto::MetricFamily,
     };
@@ -103,7 +103,7 @@ mod process {
     /// space are missing, because there is no portable way to read them.
     pub fn process_metrics() -> Box<dyn Collector> {
         let gauge = |name, help| IntGauge::new(name, help).expect("the metric names are valid");
-        let cpu = IntCounter::new(
+        let cpu = Counter::new(
             "process_cpu_seconds_total",
             "Total user and system CPU time spent in seconds.",
         );
@@ -129,7 +129,7 @@ mod process {
     }
 
     struct ProcessCollector {
-        cpu: IntCounter,
+        cpu: Counter,
         start_time: IntGauge,
         resident: IntGauge,
         open: IntGauge,
@@ -145,8 +145,8 @@ mod process {
 
         fn collect(&self) -> Vec<MetricFamily> {
             let (millis, resident) = resource_usage();
-            let seconds = millis as u64 / 1000;
-            self.cpu.inc_by(seconds.saturating_sub(self.cpu.get()));
+            let seconds = millis as f64 / 1000.0;
+            self.cpu.inc_by((seconds - self.cpu.get()).max(0.0));
             self.resident.set(as_gauge(resident as u64));
             // Listing the directory opens one file itself.
             let open = fs::read_dir("/dev/fd").map_or(0, |files| files.count().saturating_sub(1));
