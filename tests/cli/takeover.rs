@@ -169,6 +169,22 @@ fn a_moved_log_is_found_after_a_takeover() {
     assert_eq!(put(&member, "moved"), revision + 1);
 }
 
+/// Goal: a warning prevents a start of etcd with the new store and its old log, which loses writes.
+#[test]
+fn a_separate_log_without_an_output_directory_gives_a_warning() {
+    let mut member = Server::single(&[]);
+    put(&member, "key");
+    member.terminate(WAIT_TIMEOUT);
+    let dir = member.plan().data_dir.clone();
+    let log = dir.with_extension("log");
+    fs::rename(dir.join("member/wal"), &log).unwrap();
+    let to_etcd = format!("to-etcd --etcd-version 3.5 --wal-dir {}", log.display());
+    utl(&format!("{to_etcd} joined"), &dir).assert_success("--output-wal-dir");
+    let exit = utl(&format!("{to_etcd} split --output-wal-dir new-log"), &dir);
+    exit.assert_success("for etcd 3.5");
+    assert!(!exit.printed.contains("--output-wal-dir"));
+}
+
 /// Goal: etcd receives no name that is longer than a key of its store. Backups are still written.
 #[test]
 fn a_name_that_etcd_cannot_store_is_rejected() {

@@ -124,6 +124,14 @@ impl ToEtcd {
             }
         }
         written?;
+        if self.dirs.wal_dir.is_some() && self.output_wal_dir.is_none() {
+            eprintln!(
+                "Warning: the new log is in {}, and etcd loses writes if it starts with its old \
+                 --wal-dir; start it without that flag, or repeat this command with \
+                 --output-wal-dir",
+                paths.wal_dir.display()
+            );
+        }
         println!(
             "wrote {} for etcd {}: member {:x} at revision {revision}, and {} later entries",
             self.output.display(),
