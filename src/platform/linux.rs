@@ -152,11 +152,9 @@ pub fn process_metrics() -> Box<dyn prometheus::core::Collector> {
         fn collect(&self) -> Vec<MetricFamily> {
             let mut families = self.0.collect();
             for family in &mut families {
-                if family.name() == "process_cpu_seconds_total"
-                    && let Some(seconds) = cpu_seconds()
-                {
+                if family.name() == "process_cpu_seconds_total" {
                     let mut counter = Counter::default();
-                    counter.set_value(seconds);
+                    counter.set_value(cpu_seconds());
                     family.mut_metric()[0].set_counter(counter);
                 }
             }
@@ -169,12 +167,9 @@ pub fn process_metrics() -> Box<dyn prometheus::core::Collector> {
 
 /// Returns the user and system CPU time of all threads of this process, including ended ones.
 #[cfg(feature = "process")]
-fn cpu_seconds() -> Option<f64> {
-    // SAFETY: the structure has only integers, for which zero is valid.
-    let mut time: libc::timespec = unsafe { std::mem::zeroed() };
-    // SAFETY: the function writes only to `time`, which outlives the call.
-    let result = unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
-    (result == 0).then_some(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
+fn cpu_seconds() -> f64 {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
 #[cfg(all(test, feature = "process"))]
@@ -198,13 +193,13 @@ mod tests {
 
     #[test]
     fn the_cpu_time_has_fractions_of_seconds() {
-        let before = super::cpu_seconds().unwrap();
+        let before = super::cpu_seconds();
         let families = super::process_metrics().collect();
         let name = "process_cpu_seconds_total";
         let family = families.iter().find(|family| family.name() == name);
         let seconds = family.unwrap().get_metric()[0].get_counter().get_value();
         assert!(before > 0.0);
-        assert!((before..=super::cpu_seconds().unwrap()).contains(&seconds));
+        assert!((before..=super::cpu_seconds()).contains(&seconds));
     }
 
     #[test]
