@@ -7,6 +7,10 @@
 //! - the leader of the highest term has reported, and each quorum contains a member whose report is
 //!   reliable.
 //!
+//! In the second case, a voter without a report may be a candidate of a later term that still
+//! counts a lost vote. A member that has lost its term therefore skips `SKIPPED_TERMS`. That ends
+//! the term of the leader, so it first waits two election timeouts for the missing reports.
+//!
 //! If a majority has lost its logs, no remaining log may have the last acknowledged writes. A
 //! member without bounds therefore reports the last entry that its discarded files show, and
 //! includes it in its own bound unless each quorum has a reliable report. For the case that these
@@ -40,8 +44,8 @@ use fated_proto::fated::peer::{Position, PositionRequest, peer_message};
 
 pub(super) use self::reports::{added_voters, promoted_members};
 use self::reports::{
-    drop_redundant_learners, is_learner, last_entry, missing_members, missing_witnesses,
-    newest_conf, position, possible_voters, promised_entry,
+    drop_redundant_learners, is_learner, last_entry, may_have_voted, missing_members,
+    missing_witnesses, newest_conf, position, possible_voters, promised_entry,
 };
 use super::{
     NodeConfig,
@@ -62,6 +66,10 @@ use crate::{
 
 /// Interval of the warnings about members whose reports are missing.
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Terms by which a voter without a report is assumed to be ahead at most. An isolated voter
+/// without pre-votes starts one term per election timeout, and needs over 11 days for these.
+const SKIPPED_TERMS: u64 = 1_000_000;
 
 /// The actor that ends the amnesia of this member, and reports its position to others.
 #[derive(Debug)]
@@ -287,7 +295,7 @@ impl Refill {
             return;
         }
         let term = reports.values().map(|report| Term::new(report.term));
-        let term = term.fold(raft.term(), Term::max);
+        let mut term = term.fold(raft.term(), Term::max);
         let is_reliable = |id| match reports.get(&id) {
             Some(report) => report.has_bounds,
             // The term of a lost vote is in an earlier write.
@@ -318,11 +326,20 @@ impl Refill {
             && missing_witnesses(raft, reports, &self.witnesses).is_empty();
         let is_certain =
             missing.is_empty() || (has_leader && possible_voters(raft, reports).is_empty());
+        let has_lost_term = amnesia == Amnesia::Total && self.founding_timeout.is_none();
         if !is_certain && !is_late && !mutant!("refill-without-reports") {
             return;
         }
         if !is_certain {
             let message = "taking part in elections without the reports of these members";
+            log(LogLevel::Warn, message, &missing, cx);
+        } else if has_lost_term && !missing.is_empty() && may_have_voted(own, &conf, reports) {
+            if cx.now.since(inquiry.since) < self.election_timeout.saturating_mul(2) {
+                return;
+            }
+            term = Term::new(term.get().saturating_add(SKIPPED_TERMS));
+            let message = "skipping terms, because these members may hold a vote that this member \
+                           has lost; the cluster elects a leader again";
             log(LogLevel::Warn, message, &missing, cx);
         }
         // A learner cannot lead, so a bound that only its log reaches would block all elections.

@@ -2,6 +2,7 @@
 
 mod added;
 mod changes;
+mod elections;
 mod removed;
 mod warnings;
 
