@@ -305,6 +305,11 @@ fn conflicting_proxy_flags_are_rejected() {
         "--endpoints=http://127.0.0.1:2",
     ]);
     assert!(loop_error.contains("should not resolve to the gateway listen addr"));
+    let port = free_port();
+    let address = format!("--listen-addr=127.0.0.1:{port}");
+    let alias = format!("--endpoints=0.0.0.0:{port}");
+    let alias_error = refused(&["gateway", "start", &address, &alias]);
+    assert!(alias_error.contains("each endpoint is the address of this gateway"));
     let wrong = refused(&["gateway", "start", "--endpoints=nowhere"]);
     assert!(wrong.contains("error parsing endpoint"));
 }

@@ -95,6 +95,12 @@ impl GatewayFlags {
                 }
                 !is_own
             });
+            if targets.is_empty() {
+                return Err(format!(
+                    "each endpoint is the address of this gateway ({address}); set --endpoints to \
+                     the members"
+                ));
+            }
         }
         let signals = events();
         signal::listen(signals.0, log.clone(), supervisor.clone())
