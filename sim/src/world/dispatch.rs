@@ -303,6 +303,7 @@ fn log_counter(message: &str) -> Option<&'static str> {
         "the disk is too slow; looking for another leader" => "stall: leader fell behind",
         "raising alarm" => "space: alarm proposed",
         "clearing alarm" => "space: its end proposed",
+        _ if message.starts_with("skipping terms") => "repair: terms skipped",
         _ => return None,
     })
 }

@@ -4,7 +4,10 @@ use fated_core::kernel::effect::LogLine;
 
 use super::Hosts;
 use crate::{
-    plan::faults::{Fault, FaultKind},
+    plan::faults::{
+        Fault,
+        FaultKind::{ClockJump, WallJump},
+    },
     world::env::Environment,
 };
 
@@ -22,13 +25,7 @@ impl Hosts {
             return;
         }
         env.counters.hit("clock: difference reported");
-        let clock_jumps = |fault: &Fault| {
-            let kind = &fault.kind;
-            matches!(
-                kind,
-                FaultKind::ClockJump { .. } | FaultKind::WallJump { .. }
-            )
-        };
+        let clock_jumps = |fault: &Fault| matches!(fault.kind, ClockJump { .. } | WallJump { .. });
         let mut fields = line.fields.iter();
         let peer = fields.find(|(name, _)| *name == "remote-peer-id");
         let peer = peer.and_then(|(_, id)| u64::from_str_radix(id, 16).ok());
