@@ -462,6 +462,50 @@ fn a_survivor_and_a_second_history_ignore_each_other() {
     cluster.assert_same_hash();
 }
 
+/// Goal: the alert for two histories also covers a survivor that the new cluster does not list,
+/// and ends when that survivor stops.
+#[test]
+fn an_added_survivor_is_reported_while_it_runs() {
+    let mut cluster = Cluster::builder(3).flag("--founding-timeout=0s").start();
+    cluster.add_member(false);
+    cluster.members[3].client().put("key", "value").unwrap();
+    cluster.members[3].terminate(TIMEOUT);
+    cluster.kill_all();
+    let (founders, survivor) = cluster.members.split_at_mut(3);
+    for member in &mut *founders {
+        fs::remove_dir_all(&member.plan().data_dir).unwrap();
+        member.spawn();
+    }
+    founders.iter().for_each(Server::wait_ready);
+
+    let reports = |count| (founders[0].metric("fated_network_peer_foreign") == count).then_some(());
+    survivor[0].spawn();
+    wait_for(TIMEOUT, || reports(1)).expect("the survivor is reported");
+    survivor[0].kill();
+    wait_for(TIMEOUT, || reports(0)).expect("the report ends");
+}
+
+/// Goal: the skip of terms leaves a cluster that serves, and that the absent voter can enter.
+#[test]
+fn a_member_is_refilled_while_another_voter_is_away() {
+    let mut cluster = Cluster::builder(5).start();
+    cluster.members[0].client().put("key", "value").unwrap();
+    cluster.settle();
+    let leader = cluster.leader();
+    let [absent, emptied] = [1, 2].map(|step| (leader + step) % 5);
+    cluster.members[absent].kill();
+    cluster.members[emptied].kill();
+    fs::remove_dir_all(&cluster.members[emptied].plan().data_dir).unwrap();
+    cluster.members[emptied].spawn();
+    cluster.members[emptied].wait_log("skipping terms", TIMEOUT);
+    assert_refilled(&cluster.members[emptied]);
+
+    cluster.members[absent].spawn();
+    assert_refilled(&cluster.members[absent]);
+    assert!(cluster.members[absent].client().status().unwrap().raft_term > 1_000_000);
+    cluster.assert_same_hash();
+}
+
 /// Method: locks all of `lock.mdb` during a restart. A reader of LMDB locks its first byte.
 #[test]
 fn another_reader_of_the_store_causes_no_damage() {

@@ -4,8 +4,13 @@
 //! A round trip includes the event loops of both members, so it also shows a member that is running
 //! but overloaded. Only `/metrics` reads these counters.
 
+use std::collections::BTreeSet;
+
 use super::{super::PEER_APPLIED_METRIC, Peers};
-use crate::kernel::metric::{Histogram, MetricReport, MetricValue, Scale};
+use crate::kernel::{
+    MemberId,
+    metric::{Histogram, MetricReport, MetricValue, Scale},
+};
 
 const ROUND_TRIP: Scale = Scale::seconds(100, 16);
 
@@ -78,9 +83,16 @@ impl Peers {
             let applied = MetricValue::Gauge(self.applied.get(id).copied().unwrap_or(0));
             let help = "Highest log index that another member has reported as applied.";
             report.add(PEER_APPLIED_METRIC, to("From"), applied, help);
+        }
+        // A member that the other history has added is no peer. Only its link shows that it runs.
+        let is_connected = |id: &&MemberId| self.incoming.values().any(|peer| peer == *id);
+        let unlisted = self.histories.foreign.difference(&self.removed);
+        let ids = BTreeSet::from_iter(self.peers.keys().chain(unlisted.filter(is_connected)));
+        for id in ids {
+            let from = vec![("From", format!("{:x}", id.get()))];
             let is_foreign = MetricValue::Gauge(self.histories.foreign.contains(id).into());
             let help = "1 if another member is ignored because it has another history.";
-            report.add("fated_network_peer_foreign", to("From"), is_foreign, help);
+            report.add("fated_network_peer_foreign", from, is_foreign, help);
         }
     }
 }
