@@ -7,9 +7,8 @@
 //! - the leader of the highest term has reported, and each quorum contains a member whose report is
 //!   reliable.
 //!
-//! In the second case, a voter without a report may be a candidate of a later term that still
-//! counts a lost vote. A member that has lost its term therefore skips `SKIPPED_TERMS`. That ends
-//! the term of the leader, so it first waits two election timeouts for the missing reports.
+//! A voter without a report may still count a lost vote. A member that has lost its term therefore
+//! waits one more election timeout for the missing reports, and then skips terms (`skip`).
 //!
 //! If a majority has lost its logs, no remaining log may have the last acknowledged writes. A
 //! member without bounds therefore reports the last entry that its discarded files show, and
@@ -34,6 +33,7 @@
 //! the log before any record that depends on it.
 
 mod reports;
+mod skip;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,8 +44,8 @@ use fated_proto::fated::peer::{Position, PositionRequest, peer_message};
 
 pub(super) use self::reports::{added_voters, promoted_members};
 use self::reports::{
-    drop_redundant_learners, is_learner, last_entry, may_have_voted, missing_members,
-    missing_witnesses, newest_conf, position, possible_voters, promised_entry,
+    drop_redundant_learners, is_learner, last_entry, missing_members, missing_witnesses,
+    newest_conf, position, possible_voters, promised_entry,
 };
 use super::{
     NodeConfig,
@@ -66,10 +66,6 @@ use crate::{
 
 /// Interval of the warnings about members whose reports are missing.
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Terms by which a voter without a report is assumed to be ahead at most. An isolated voter
-/// without pre-votes starts one term per election timeout, and needs over 11 days for these.
-const SKIPPED_TERMS: u64 = 1_000_000;
 
 /// The actor that ends the amnesia of this member, and reports its position to others.
 #[derive(Debug)]
@@ -111,6 +107,9 @@ struct Inquiry {
     warn_at: Instant,
     /// Latest report of each member. `None` once the bounds are set.
     reports: Option<BTreeMap<MemberId, Position>>,
+    /// First reports that were sufficient for a skip of terms, and their time. They remain valid,
+    /// whereas later ones may lack a leader. Set only while the member waits for the missing ones.
+    sufficient: Option<(Instant, BTreeMap<MemberId, Position>)>,
     /// Time of the last report that covers the bound. Set only if the bound can expire.
     covered_at: Option<Instant>,
     /// Members of an earlier version that have responded to a ping since the last warning.
@@ -278,6 +277,19 @@ impl Refill {
     }
 
     fn maybe_set_bounds(&mut self, raft: &mut Raft, cx: &mut Context<'_, Mail>) {
+        let latest = self.inquiry.as_mut().and_then(|inquiry| {
+            let has_waited = |since| cx.now.since(since) >= self.election_timeout;
+            let (_, reports) = (inquiry.sufficient).take_if(|(since, _)| has_waited(*since))?;
+            inquiry.reports.replace(reports)
+        });
+        self.evaluate_reports(raft, latest.is_some(), cx);
+        if let Some(latest) = latest.filter(|_| raft.has_bounds()) {
+            skip::request_election(raft, &latest, cx);
+        }
+    }
+
+    /// Sets the bounds if the reports are sufficient, unless that needs a skip before `may_skip`.
+    fn evaluate_reports(&mut self, raft: &mut Raft, may_skip: bool, cx: &mut Context<'_, Mail>) {
         let (is_newcomer, can_expire) = (self.is_newcomer(), self.bound_can_expire(raft));
         let (Some(inquiry), Some(amnesia)) = (&mut self.inquiry, raft.amnesia()) else {
             return;
@@ -326,21 +338,20 @@ impl Refill {
             && missing_witnesses(raft, reports, &self.witnesses).is_empty();
         let is_certain =
             missing.is_empty() || (has_leader && possible_voters(raft, reports).is_empty());
-        let has_lost_term = amnesia == Amnesia::Total && self.founding_timeout.is_none();
         if !is_certain && !is_late && !mutant!("refill-without-reports") {
             return;
         }
+        let has_lost_term = amnesia == Amnesia::Total && self.founding_timeout.is_none();
+        let candidates = skip::possible_candidates(own, &conf, reports);
         if !is_certain {
             let message = "taking part in elections without the reports of these members";
             log(LogLevel::Warn, message, &missing, cx);
-        } else if has_lost_term && !missing.is_empty() && may_have_voted(own, &conf, reports) {
-            if cx.now.since(inquiry.since) < self.election_timeout.saturating_mul(2) {
+        } else if has_lost_term && !candidates.is_empty() {
+            if !may_skip {
+                (inquiry.sufficient).get_or_insert_with(|| (cx.now, reports.clone()));
                 return;
             }
-            term = Term::new(term.get().saturating_add(SKIPPED_TERMS));
-            let message = "skipping terms, because these members may hold a vote that this member \
-                           has lost; the cluster elects a leader again";
-            log(LogLevel::Warn, message, &missing, cx);
+            term = skip::skip_terms(term, &candidates, cx);
         }
         // A learner cannot lead, so a bound that only its log reaches would block all elections.
         // Its entries are committed only if voters have them, unless it may have been promoted.
@@ -353,7 +364,7 @@ impl Refill {
             drop_redundant_learners(&conf, reports);
         }
         let reports = inquiry.reports.take().unwrap_or_default();
-        inquiry.covered_at = can_expire.then_some(cx.now);
+        (inquiry.sufficient, inquiry.covered_at) = (None, can_expire.then_some(cx.now));
         // An entry that the reliable reports of all quorums lack is not committed.
         let discarded = Some(std::mem::take(&mut self.discarded)).filter(|_| !covers_quorums);
         let last = self.bound(raft, &reports, discarded, cx);
@@ -422,6 +433,7 @@ impl Refill {
                 request_at: cx.now.after(self.request_interval),
                 warn_at: cx.now.after(WARNING_INTERVAL),
                 reports: Some(BTreeMap::new()),
+                sufficient: None,
                 covered_at: None,
                 earlier_versions: BTreeSet::new(),
                 voter_end: EntryId::ZERO,
@@ -488,7 +500,7 @@ impl Refill {
             return;
         };
         inquiry.request_at = cx.now.after(self.request_interval);
-        if cx.now < inquiry.warn_at {
+        if cx.now < inquiry.warn_at || inquiry.sufficient.is_some() {
             return;
         }
         inquiry.warn_at = cx.now.after(WARNING_INTERVAL);
@@ -538,6 +550,10 @@ impl Refill {
         assert!(
             self.inquiry.is_none() || raft.amnesia().is_some(),
             "a member without amnesia requests positions"
+        );
+        assert!(
+            (self.inquiry.as_ref()).is_none_or(|it| it.sufficient.is_none() || !raft.has_bounds()),
+            "a member with bounds waits for a skip of terms"
         );
         assert!(
             self.discarded == EntryId::ZERO || raft.amnesia() == Some(Amnesia::Total),

@@ -84,16 +84,6 @@ pub(super) fn is_learner(sender: MemberId, report: &Position) -> bool {
     conf.is_some_and(|conf| conf.learners.contains(&sender))
 }
 
-/// Returns true if a candidate may have counted a vote of this member. The reports of all quorums
-/// show a committed promotion, as a voter in `conf` or as a pending change.
-pub(super) fn may_have_voted(
-    own: MemberId,
-    conf: &ConfState,
-    reports: &BTreeMap<MemberId, Position>,
-) -> bool {
-    !conf.learners.contains(&own) || reports.values().any(|report| report.has_pending_change)
-}
-
 /// Drops the reports of learners whose committed entries the voters have. A learner may have the
 /// only copy if it may have been promoted, or if it has applied more than any voter reports.
 pub(super) fn drop_redundant_learners(

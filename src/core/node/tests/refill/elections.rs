@@ -46,7 +46,7 @@ fn a_lost_vote_does_not_undo_a_later_write() {
     world.run_for(3 * SECOND);
 
     world.wipe(wiped);
-    world.run_until("the bounds", |world| world.raft(wiped).has_bounds());
+    world.run_for(SECOND / 2);
     world.cut_off.insert(late);
     world.run_for(5 * SECOND);
     world.put(other, "paid", "y").expect("written");
@@ -81,6 +81,47 @@ fn a_refill_starts_no_election_if_all_voters_report() {
     world.run_until("refilled", |world| world.members[wiped].ready);
     assert_eq!(world.raft(wiped).term(), term);
     assert_eq!(world.skipped_terms_warnings(), 0);
+}
+
+/// Goal: the wait for the last report starts with the other reports, not with the process.
+#[test]
+fn a_member_that_connects_late_starts_no_election() {
+    let (mut world, [leader, _, _, slow, wiped]) = five_voters();
+    let term = world.raft(leader).term();
+    world.cut_off = [slow, wiped].into();
+    world.wipe(wiped);
+    world.run_for(3 * SECOND);
+    world.cut_off.remove(&wiped);
+    world.run_for(SECOND / 2);
+    world.cut_off.clear();
+    world.run_until("refilled", |world| world.members[wiped].ready);
+    assert_eq!(world.raft(wiped).term(), term);
+}
+
+#[test]
+fn the_leader_is_elected_again_without_a_timeout() {
+    let (mut world, [leader, _, _, stopped, wiped]) = five_voters();
+    world.kill(stopped);
+    world.wipe(wiped);
+    world.run_until("the bounds", |world| world.raft(wiped).has_bounds());
+    world.run_for(SECOND / 10);
+    assert_eq!(world.raft(leader).role(), Role::Leader);
+    assert!(world.raft(leader).term().get() > 1_000_000);
+}
+
+/// Goal: reports that were sufficient remain so. Method: the leader restarts during the wait, and
+/// no other one can be elected without the emptied member.
+#[test]
+fn a_refill_survives_a_restart_of_the_leader() {
+    let (mut world, [leader, _, _, stopped, wiped]) = five_voters();
+    world.kill(stopped);
+    world.wipe(wiped);
+    world.run_for(SECOND / 2);
+    assert!(!world.raft(wiped).has_bounds());
+    world.kill(leader);
+    world.kill((leader + 1) % 5);
+    world.boot(leader);
+    world.run_until("refilled", |world| world.members[wiped].ready);
 }
 
 #[test]
