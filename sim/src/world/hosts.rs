@@ -386,7 +386,8 @@ impl Hosts {
         let has_caught_up = |seen: &mut u64| line.applied.get() >= *seen;
         member.rolled_back_from.take_if(has_caught_up);
         let is_whole = node.raft().amnesia().is_none() && member.rolled_back_from.is_none();
-        if is_whole && std::mem::take(&mut member.awaits_refill) {
+        // A repair of an empty log keeps its term only in memory until the first write.
+        if is_whole && !line.durable.is_zero() && std::mem::take(&mut member.awaits_refill) {
             env.counters
                 .hit(match env.plan.membership.has_fixed_members() {
                     true => "repair: completed",

@@ -37,8 +37,7 @@ impl Hosts {
         let difference = wall(at).abs_diff(wall(peer));
         if difference < CLOCK_DIFFERENCE_NANOS_MIN {
             let message = format!("m{at} reports m{peer}, whose clock differs by {difference} ns");
-            let guarantee = "only clocks that differ are reported";
-            env.fail_guarantee(guarantee, message);
+            env.fail_guarantee("only clocks that differ are reported", message);
         }
     }
 }

@@ -64,8 +64,7 @@ impl OutdatedDials {
                 "{id:x?} has dialled {peer:x?} at {url} since {}, instead of {current_urls:?}",
                 first.2
             );
-            let guarantee = "a peer is dialled where it listens";
-            env.fail_guarantee(guarantee, message);
+            env.fail_guarantee("a peer is dialled where it listens", message);
         }
     }
 }
