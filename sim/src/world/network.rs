@@ -71,7 +71,7 @@ pub struct Network {
     ends: BTreeMap<(usize, LinkId), LinkEnd>,
     held: Vec<FrameInTransit>,
     accepted: u64,
-    /// Time at which a member last received a frame from another, including replayed frames.
+    /// Time at which a member last received a handshake or a frame, also a replayed one.
     last_received: BTreeMap<(usize, usize), u64>,
     /// Pending snapshot transfers, by slot of the leader and of the receiver.
     transfers: BTreeMap<(usize, usize), Transfer>,
@@ -192,7 +192,7 @@ impl Network {
         &self.quality
     }
 
-    /// Returns the time at which `receiver` last received a frame from `sender`.
+    /// Returns the time at which `receiver` last received a handshake or frame from `sender`.
     pub fn last_received(&self, receiver: usize, sender: usize) -> Option<u64> {
         self.last_received.get(&(receiver, sender)).copied()
     }
@@ -360,6 +360,7 @@ impl Network {
         };
         self.ends.insert((from, link), end(to, other));
         self.ends.insert((to, other), end(from, link));
+        (self.last_received).extend([(from, to), (to, from)].map(|pair| (pair, env.now())));
         let up = |link, peer, outgoing| Event::LinkUp {
             link,
             peer,

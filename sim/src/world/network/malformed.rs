@@ -66,8 +66,7 @@ impl Network {
         match receive(&bytes) {
             Ok(()) => {
                 let message = format!("{name}: the frame was accepted");
-                let guarantee = "a link takes only whole frames";
-                env.fail_guarantee(guarantee, message);
+                env.fail_guarantee("a link takes only whole frames", message);
             }
             Err(_) => env.counters.hit(name),
         }
@@ -152,8 +151,7 @@ impl Network {
         };
         if verdict != expected {
             let message = format!("{own:x?} dials {peer:x?}: {verdict:?} instead of {expected:?}");
-            let guarantee = "a link joins two members of one cluster";
-            env.fail_guarantee(guarantee, message);
+            env.fail_guarantee("a link joins two members of one cluster", message);
         }
         if verdict == HandshakeVerdict::Accepted {
             return None;
