@@ -167,8 +167,7 @@ impl Clients {
         let limit = size.used_bytes + size.used_bytes / 2 + (32 << 10);
         if size.file_bytes > limit {
             let message = format!("m{at} has rewritten its store: {size:?}");
-            let guarantee = "a defragmentation gives back what is free";
-            env.fail_guarantee(guarantee, message);
+            env.fail_guarantee("a defragmentation gives back what is free", message);
         }
     }
 
@@ -196,8 +195,7 @@ impl Clients {
         *times += 1;
         if env.now() > *since + BACKUP_NANOS_MAX && *times > 2 {
             let message = format!("m{at} has rejected backups since {since}");
-            let guarantee = "a backup is refused only while others are made";
-            env.fail_guarantee(guarantee, message);
+            env.fail_guarantee("a backup is refused only while others are made", message);
         }
     }
 
@@ -331,8 +329,7 @@ impl Clients {
         let newest = by_time.chain(by_count).max().unwrap_or(revision);
         if !(1..=newest).contains(&compacted) {
             let message = format!("{compaction:?} is not within 1 to {newest}, of {plan:?}");
-            let guarantee = "history is kept as long as it was asked for";
-            env.fail_guarantee(guarantee, message);
+            env.fail_guarantee("history is kept as long as it was asked for", message);
         }
     }
 

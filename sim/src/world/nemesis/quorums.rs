@@ -34,6 +34,7 @@ pub(super) fn tighten(sim: &mut SimCluster<'_>) -> Undo {
 
 /// Kills all running members. One of the voters, mostly the leader, restarts with damage.
 pub(super) fn damage_quorum(sim: &mut SimCluster<'_>, operator: &Operator, fault: &Fault) -> Undo {
+    use DataDirPart::{All, Log};
     let mut running = Vec::from_iter((0..sim.hosts.len()).filter(|at| sim.hosts[*at].up));
     // The remainder by four selects the damage, and the quotient the member.
     let choice = draw::index(240, &mut sim.hosts[0].entropy);
@@ -42,7 +43,10 @@ pub(super) fn damage_quorum(sim: &mut SimCluster<'_>, operator: &Operator, fault
         sim.hosts[*at].up && sim.hosts.is_voter(*at)
     });
     if let Some(member) = leader.or(voter) {
-        let kind = match [DataDirPart::Log, DataDirPart::All].get(choice % 4) {
+        // A member with an empty directory cannot see that only removed members respond.
+        let has_removed = (sim.hosts.iter()).any(|it| it.has_been_removed && it.start_blocks > 0);
+        let most = if has_removed { Log } else { All };
+        let kind = match [Log, most].get(choice % 4) {
             Some(&part) => FaultKind::LostDisk { member, part },
             None => FaultKind::BlankedWrite { member },
         };

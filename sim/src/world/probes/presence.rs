@@ -300,8 +300,7 @@ fn check_loss(
     let added = add.and_then(|call| hosts.take_response(call));
     if let Some(Ok(_)) = &added {
         let message = format!("member {from} added a voter while member {to} is down");
-        let guarantee = "a machine that is gone is no healthy member";
-        env.fail_guarantee(guarantee, message);
+        env.fail_guarantee("a machine that is gone is no healthy member", message);
     }
     let refused = matches!(added, Some(Err(ApiError::Unhealthy)));
     let name = "presence: another member refused while one is gone";
@@ -318,8 +317,7 @@ fn check_loss(
     };
     if metrics.iter().any(counts) {
         let message = format!("member {from} counts member {to} as connected");
-        let guarantee = "a machine that is gone is not connected";
-        env.fail_guarantee(guarantee, message);
+        env.fail_guarantee("a machine that is gone is not connected", message);
     }
     env.counters
         .hit("presence: a machine that is gone was noticed");
