@@ -5,12 +5,14 @@ import sys
 import threading
 import time
 
+from config import publish
 from store import Lease, equal, follow, get, put, txn
 
 
 def announce(task, what):
     """Publishes a task to all workers that wait for it."""
-    txn([], [put(f"tasks/{task}/what", what)])
+    while not publish(f"tasks/{task}/what", what):
+        pass
 
 
 def await_task(task):

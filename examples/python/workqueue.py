@@ -67,11 +67,21 @@ class Queue:
 
     def hold(self):
         """Sets the barrier: workers take no further items."""
-        txn([], [put(self.barrier, "")])
+        self.change_barrier(put(self.barrier, ""))
 
     def release(self):
         """Removes the barrier."""
-        txn([], [delete(self.barrier)])
+        self.change_barrier(delete(self.barrier))
+
+    def change_barrier(self, change: dict) -> None:
+        """Applies a change, and makes all earlier attempts fail. The comparison needs a key of its
+        own, because a barrier that was set and removed looks like one that never existed."""
+        key = f"{self.name}/barrier-changes"
+        while True:
+            _, found, _ = txn([], [get(key)])
+            unchanged = equal(key, "version", found[0]["version"] if found else 0)
+            if txn([unchanged], [change, put(key, "")])[0]:
+                return
 
 
 if __name__ == "__main__":

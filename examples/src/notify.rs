@@ -1,6 +1,7 @@
 //! Announces a task, receives progress reports from workers and detects failed workers.
 
 use super::{
+    config,
     etcd::{Client, Compare, CompareOp, Error, KeyValue, PutOptions, Txn, TxnOp},
     follow::{News, follow},
     retry,
@@ -17,10 +18,8 @@ pub enum Report {
 
 /// Announces a task to all waiting workers.
 pub async fn announce(client: &Client, task: &str, what: &str) -> Result<(), Error> {
-    let put = TxnOp::put(format!("tasks/{task}/what"), what, None);
-    retry::txn(client, Txn::new().and_then([put]))
-        .await
-        .map(|_| ())
+    while !config::publish(client, &format!("tasks/{task}/what"), what).await? {}
+    Ok(())
 }
 
 /// Waits for a task and returns its description.

@@ -117,14 +117,30 @@ impl Queue {
 
     /// Sets the barrier: no further items are claimed.
     pub async fn hold(&self) -> Result<(), Error> {
-        let txn = Txn::new().and_then([TxnOp::put(self.barrier(), "", None)]);
-        retry::txn(&self.client, txn).await.map(|_| ())
+        let put = TxnOp::put(self.barrier(), "", None);
+        self.change_barrier(put).await
     }
 
     /// Lifts the barrier.
     pub async fn release(&self) -> Result<(), Error> {
-        let txn = Txn::new().and_then([TxnOp::delete(self.barrier(), None)]);
-        retry::txn(&self.client, txn).await.map(|_| ())
+        let delete = TxnOp::delete(self.barrier(), None);
+        self.change_barrier(delete).await
+    }
+
+    /// Applies a change, and makes all earlier attempts fail. The comparison needs a key of its
+    /// own, because a barrier that was set and removed looks like one that never existed.
+    async fn change_barrier(&self, change: TxnOp) -> Result<(), Error> {
+        let key = format!("{}/barrier-changes", self.name);
+        loop {
+            let before = retry::get(&self.client, &key, GetOptions::new()).await?;
+            let version = before.kvs().first().map_or(0, KeyValue::version);
+            let unchanged = Compare::version(key.as_str(), CompareOp::Equal, version);
+            let writes = [change.clone(), TxnOp::put(key.as_str(), "", None)];
+            let txn = Txn::new().when([unchanged]).and_then(writes);
+            if retry::txn(&self.client, txn).await?.succeeded() {
+                return Ok(());
+            }
+        }
     }
 
     fn barrier(&self) -> String {

@@ -47,20 +47,38 @@ first = queue.take(ant)
 assert queue.take(bee)['value'] == 'b'
 assert queue.finish(first, ant)
 """
-# Repeats the requests of the first write after the second, like attempts that have timed out.
+# `overtake` repeats the requests of one call after the next, like attempts that have timed out.
+OVERTAKE = """
+import lock, notify, store, workqueue
+def overtake(first, second):
+    sent, ask = [], store.ask
+    store.ask = lambda *request: sent.append(request) or ask(*request)
+    first()
+    store.ask = ask
+    second()
+    for request in sent:
+        ask(*request)
+"""
 LATE_WRITE = """
-import lock, store
-held, sent, ask = lock.Lock('locks/late', 'ant', store.Lease(60)), [], store.ask
+held = lock.Lock('locks/late', 'ant', store.Lease(60))
 assert held.wait()
-store.ask = lambda *request: sent.append(request) or ask(*request)
-assert held.write('late', 'old')
-store.ask = ask
-assert held.write('late', 'new')
-for request in sent:
-    ask(*request)
+overtake(lambda: held.write('late', 'old'), lambda: held.write('late', 'new'))
 assert store.read(store.prefixed('late'))[0][0]['value'] == 'new'
+assert held.write('late', 'locked')
 held.unlock()
 assert not held.write('late', 'unlocked')
+"""
+LATE_BARRIER = """
+queue = workqueue.Queue('late')
+is_held = lambda: bool(store.read({'key': store.coded(queue.barrier)})[0])
+overtake(queue.hold, queue.release)
+assert not is_held()
+overtake(queue.release, queue.hold)
+assert is_held()
+"""
+LATE_TASK = """
+overtake(lambda: notify.announce('late', 'old'), lambda: notify.announce('late', 'new'))
+assert notify.await_task('late') == 'new'
 """
 
 
@@ -94,7 +112,9 @@ def run_cases(server: pathlib.Path, recipes: pathlib.Path) -> int:
                 ("a watch leaves a member without a leader", WATCH, [isolated, healthy]),
                 ("a lease that is gone is revoked", END_TWICE, [healthy]),
                 ("a queue is named items", QUEUE, [healthy]),
-                ("a write under a lock arrives late", LATE_WRITE, [healthy]),
+                ("a write under a lock arrives late", OVERTAKE + LATE_WRITE, [healthy]),
+                ("a change of a barrier arrives late", OVERTAKE + LATE_BARRIER, [healthy]),
+                ("an announcement arrives late", OVERTAKE + LATE_TASK, [healthy]),
             ]
             return sum(run_case(*case, recipes) for case in cases)
         finally:
