@@ -87,6 +87,8 @@ struct WatchClient {
     /// Time of its last request for a watch or a cancellation, and of the last response.
     sent_at: u64,
     last_arrival: u64,
+    /// Last time at which the cluster was idle, so that no catch-up was running.
+    idle_at: u64,
     /// Whether it cancelled its watch and is checking that no more events arrive.
     cancelled: bool,
     /// Watches it has cancelled, and a copy of that list for each pending progress request.

@@ -166,8 +166,7 @@ impl Clients {
             if by == at && !alarmed && !before.0 && (fits || quota == 0) {
                 let message =
                     format!("m{at} with {live} live bytes of {quota} refused {cost} more");
-                let guarantee = "a write is refused only where space is short";
-                env.fail_guarantee(guarantee, message);
+                env.fail_guarantee("a write is refused only where space is short", message);
             }
         }
         if quota == 0 {

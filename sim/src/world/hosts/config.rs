@@ -164,8 +164,7 @@ pub fn check_checkpoints(env: &mut Environment, hosts: &Hosts, at: usize, node: 
     let planned = node.machine().lessor().next_checkpoint();
     if let Some(due) = planned.filter(|_| !hosts[at].config.lease_checkpoints) {
         let message = format!("m{at} plans a checkpoint for {due:?}");
-        let guarantee = "only members with LeaseCheckpoint record leases";
-        env.fail_guarantee(guarantee, message);
+        env.fail_guarantee("only members with LeaseCheckpoint record leases", message);
     }
 }
 

@@ -183,8 +183,7 @@ pub(super) fn check_promotions(env: &mut Environment, hosts: &mut Hosts) {
         let own = hosts.observer().durable_of(id).index.get();
         if own * 100 < applied.saturating_sub(COMMITTED_SINCE) * READY_PERCENT {
             let message = format!("{id:x?} has {own} entries of {applied}, and votes");
-            let guarantee = "a learner votes only when it has most of the log";
-            env.fail_guarantee(guarantee, message);
+            env.fail_guarantee("a learner votes only when it has most of the log", message);
         }
     }
 }

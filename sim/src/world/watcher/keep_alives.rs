@@ -86,8 +86,7 @@ impl KeepAliveStreams {
         }
         if let Some(stream) = open {
             let message = format!("m{at} has not ended stream {stream} of keep-alives");
-            let guarantee = "a stream that wants a leader ends without one";
-            env.fail_guarantee(guarantee, message);
+            env.fail_guarantee("a stream that wants a leader ends without one", message);
         }
     }
 }

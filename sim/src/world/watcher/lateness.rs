@@ -62,8 +62,7 @@ impl Watchers {
         let is_overdue = state.is_some_and(|state| state.overdue > 1);
         if watcher.plan.requires_leader && is_overdue && matches!(item, StreamItem::Watch { .. }) {
             let message = format!("m{at} still answers watcher {number}: {state:?}");
-            let guarantee = "a stream that wants a leader ends without one";
-            env.fail_guarantee(guarantee, message);
+            env.fail_guarantee("a stream that wants a leader ends without one", message);
         }
     }
 
@@ -85,6 +84,7 @@ impl Watchers {
         self.mark.get_or_insert((now, revision));
         for number in self.open.values() {
             let watcher = &mut self.watchers[*number];
+            watcher.idle_at = now;
             let is_proxied = is_watcher_proxied(&env.plan, *number);
             let is_connected = match is_proxied {
                 true => env.plan.membership.has_fixed_members(),

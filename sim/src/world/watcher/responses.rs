@@ -4,7 +4,7 @@ use fated_proto::etcdserverpb as rpc;
 
 use super::{SimWatch, WatchClient};
 
-/// Time without a response after which no watch of a stream is catching up.
+/// Time without a response that a stream needs before its progress request is checked.
 const QUIET_NANOS_MIN: u64 = 300_000_000;
 
 impl WatchClient {
@@ -13,6 +13,7 @@ impl WatchClient {
         let has_begun = |watch: &SimWatch| watch.request.start_revision <= watch.seen;
         if !self.watches.is_empty()
             && self.last_arrival + QUIET_NANOS_MIN < now
+            && self.last_arrival < self.idle_at
             && self.watches.values().all(has_begun)
             && self.pending_creates.len() + self.pending_cancels.len() == 0
         {
