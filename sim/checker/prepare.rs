@@ -223,8 +223,7 @@ pub(crate) fn format_violation(op: &Operation, text: String) -> Violation {
 fn check_processes(history: &History) -> Result<(), Violation> {
     let mut order: Vec<&Operation> = history.ops.iter().collect();
     order.sort_by_key(|op| (op.client, op.process, op.call));
-    for pair in order.windows(2) {
-        let [before, after] = pair else { continue };
+    for [before, after] in order.array_windows() {
         let same = (before.client, before.process) == (after.client, after.process);
         if same && before.ret.is_some_and(|ret| ret > after.call) {
             let text = format!(

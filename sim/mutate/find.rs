@@ -349,8 +349,8 @@ impl<'ast> Visit<'ast> for MutantFinder<'_> {
     }
 
     fn visit_arm(&mut self, arm: &'ast syn::Arm) {
-        if let Some((_, guard)) = &arm.guard {
-            self.condition(guard, &[false, true]);
+        if let syn::Pat::Guard(pattern) = &arm.pat {
+            self.condition(&pattern.guard, &[false, true]);
         }
         if matches!(*arm.body, Expr::MethodCall(_) | Expr::Assign(_)) {
             self.drop_statement(Operator::Drop, &arm.body);

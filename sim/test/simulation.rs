@@ -168,13 +168,14 @@ fn number_from_env(name: &str) -> Option<u64> {
     number
 }
 
-/// Returns `FATED_REPORT_DIR`, or a directory beside Cargo's directory of test programs.
+/// Returns `FATED_REPORT_DIR`, or a directory in that of Cargo's profile, such as `target/debug`.
 fn report_directory() -> PathBuf {
     if let Some(directory) = env::var_os("FATED_REPORT_DIR") {
         return directory.into();
     }
     let program = env::current_exe().unwrap_or_default();
-    let profile = program.ancestors().nth(2).map(PathBuf::from);
+    // The program is `build/PACKAGE/HASH/out/NAME` in that directory.
+    let profile = program.ancestors().nth(5).map(PathBuf::from);
     profile.unwrap_or_default().join("fated-reports")
 }
 

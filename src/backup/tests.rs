@@ -176,7 +176,7 @@ fn damage_and_an_emptied_target_are_answered_with_a_snapshot() {
 /// Method: a short retention makes the uploader read its snapshot again.
 #[test]
 fn a_snapshot_that_cannot_be_decrypted_is_skipped_and_replaced() {
-    let mut cluster = TestCluster::with(1, |it| it.retention = Duration::from_secs(3600));
+    let mut cluster = TestCluster::with(1, |it| it.retention = Duration::from_hours(1));
     cluster.work(3);
     cluster.wait(20_000);
     let (objects, names) = (cluster.objects.clone(), cluster.objects.names());
@@ -193,7 +193,7 @@ fn a_snapshot_that_cannot_be_decrypted_is_skipped_and_replaced() {
 
 #[test]
 fn a_segment_that_cannot_be_decrypted_is_not_reported_as_missing() {
-    let mut cluster = TestCluster::with(1, |it| it.interval = Duration::from_secs(3600));
+    let mut cluster = TestCluster::with(1, |it| it.interval = Duration::from_hours(1));
     for _ in 0..5 {
         cluster.work(3);
         cluster.wait(5000);
@@ -211,7 +211,7 @@ fn a_segment_that_cannot_be_decrypted_is_not_reported_as_missing() {
 
 #[test]
 fn uploads_continue_after_the_only_snapshot_cannot_be_decrypted() {
-    let mut cluster = TestCluster::with(1, |it| it.interval = Duration::from_secs(3600));
+    let mut cluster = TestCluster::with(1, |it| it.interval = Duration::from_hours(1));
     cluster.work(3);
     cluster.wait(20_000);
     cluster.objects.lock(&crate::layout::first_snapshot(1));
@@ -371,7 +371,7 @@ fn retention_deletes_timelines_without_segments() {
 #[test]
 fn a_long_retention_expires_weekly_snapshots() {
     let mut cluster = TestCluster::with(1, |settings| {
-        settings.retention = Duration::from_secs(30 * 24 * 3600);
+        settings.retention = Duration::from_hours(30 * 24);
     });
     for week in 0..8 {
         cluster.work(30);
@@ -388,7 +388,7 @@ fn a_long_retention_expires_weekly_snapshots() {
 #[test]
 fn retention_survives_a_clock_that_jumps_ahead() {
     let mut cluster = TestCluster::with(1, |settings| {
-        settings.retention = Duration::from_secs(72 * 3600);
+        settings.retention = Duration::from_hours(72);
     });
     for days in [0, 400, -400] {
         cluster.jump_days(days);
@@ -577,8 +577,7 @@ fn a_timeline_without_its_first_file_is_found() {
 
 #[test]
 fn an_idle_cluster_sends_few_requests_and_an_unfit_member_none() {
-    let mut cluster =
-        TestCluster::with(1, |settings| settings.interval = Duration::from_secs(3600));
+    let mut cluster = TestCluster::with(1, |settings| settings.interval = Duration::from_hours(1));
     cluster.work(3);
     cluster.wait(70_000);
     let before = cluster.objects.requests();

@@ -2,6 +2,8 @@
 
 use std::{fmt::Write, io, path::Path, time::Duration};
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// Formats a string like `%q`: in quotes, with Go's escapes.
 pub fn quoted(bytes: &[u8]) -> String {
     let mut text = String::from("\"");
@@ -37,13 +39,12 @@ pub fn quoted(bytes: &[u8]) -> String {
     text
 }
 
-/// Returns true if the character needs no escape. It is tested after a letter, because a combining
-/// mark is printable there.
+/// Returns true if the character needs no escape, like `strconv.IsPrint`.
 fn is_printable(character: char) -> bool {
-    let mut escaped = ['a', character].iter().collect::<String>();
-    let original = escaped.clone();
-    escaped = escaped.escape_debug().collect();
-    escaped == original
+    match character.general_category_group() {
+        GeneralCategoryGroup::Separator => character == ' ',
+        group => group != GeneralCategoryGroup::Other,
+    }
 }
 
 /// Appends a string like `encoding/json`, with escapes for HTML.
@@ -165,6 +166,7 @@ mod tests {
             quoted("\u{a0}\u{200b}e\u{301}".as_bytes()),
             "\"\\u00a0\\u200be\u{301}\""
         );
+        assert_eq!(quoted(b"it's"), r#""it's""#);
         assert_eq!(quoted("\u{e0001}".as_bytes()), r#""\U000e0001""#);
     }
 

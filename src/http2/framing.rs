@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(read("5S"), Some(Duration::from_secs(5)));
         assert_eq!(read("200m"), Some(Duration::from_millis(200)));
         assert_eq!(read("99999999n"), Some(Duration::from_nanos(99_999_999)));
-        assert_eq!(read("1H"), Some(Duration::from_secs(3600)));
+        assert_eq!(read("1H"), Some(Duration::from_hours(1)));
         for wrong in ["", "S", "5", "5s", "123456789S", "-1S", "1.5S"] {
             assert_eq!(read(wrong), None, "{wrong}");
         }

@@ -13,7 +13,7 @@ pub(super) const GOAWAY_TEXT: &[u8] = b"too_many_pings";
 /// Number of strikes without consequences.
 const STRIKES_MAX: u32 = 2;
 /// Minimum interval between pings while no stream is open.
-const IDLE_PING_INTERVAL_MIN: Duration = Duration::from_secs(2 * 60 * 60);
+const IDLE_PING_INTERVAL_MIN: Duration = Duration::from_hours(2);
 
 /// Limits the pings of one client.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
 use http::{HeaderMap, StatusCode};
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -618,8 +618,8 @@ impl<V: CallService> FrameReader<V> {
         }
         let mut state = self.shared.lock();
         let mut window = None;
-        for mut setting in payload.chunks_exact(6) {
-            let (name, value) = (setting.get_u16(), setting.get_u32());
+        for &[high, low, value @ ..] in payload.as_chunks::<6>().0 {
+            let (name, value) = (u16::from_be_bytes([high, low]), u32::from_be_bytes(value));
             match name {
                 setting::INITIAL_WINDOW_SIZE => window = Some(value),
                 _ => apply_setting(&mut state, name, value)?,

@@ -475,9 +475,8 @@ impl<'a> StoreCheck<'a> {
         let (mut is_valid, mut after_end) = (true, BTreeSet::new());
         let is_intact = self.walk(meta.free, TreeKind::FreeList, |_, key, list| {
             let transaction = pages::read_u64(key, 0).filter(|_| key.len() == 8);
-            let mut numbers = list
-                .chunks_exact(8)
-                .filter_map(|word| pages::read_u64(word, 0));
+            let (words, _) = list.as_chunks::<8>();
+            let mut numbers = words.iter().filter_map(|word| pages::read_u64(word, 0));
             let count = numbers
                 .next()
                 .filter(|count| *count < (list.len() / 8) as u64);

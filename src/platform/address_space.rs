@@ -7,10 +7,9 @@
 
 use std::ffi::c_long;
 
+use libmimalloc_sys::{mi_option_arena_reserve, mi_option_set_default};
 use rustix::process::{Resource, getrlimit};
 
-/// Number of `mi_option_arena_reserve` in mimalloc's list of options.
-const ARENA_RESERVE: libmimalloc_sys::mi_option_t = 23;
 /// Size of one reservation of mimalloc under a limit, in KiB.
 const ARENA_RESERVE_KIB: c_long = 128 * 1024;
 
@@ -24,7 +23,7 @@ pub unsafe fn conserve_address_space() {
         return;
     }
     // SAFETY: no other thread reads the option.
-    unsafe { libmimalloc_sys::mi_option_set_default(ARENA_RESERVE, ARENA_RESERVE_KIB) };
+    unsafe { mi_option_set_default(mi_option_arena_reserve, ARENA_RESERVE_KIB) };
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         use std::ffi::c_int;

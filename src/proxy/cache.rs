@@ -142,11 +142,8 @@ impl Cache {
 
     /// Removes expired entries.
     fn evict_expired(&mut self, now: Instant) {
-        while let Some((since, key)) = self.order.front()
-            && now.since(*since) >= AGE_MAX
+        while let Some((since, key)) = self.order.pop_front_if(|(at, _)| now.since(*at) >= AGE_MAX)
         {
-            let (since, key) = (*since, key.clone());
-            self.order.pop_front();
             self.drop_if(&key, |entry| entry.since == since);
         }
     }

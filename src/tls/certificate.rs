@@ -152,9 +152,7 @@ fn attribute_text(part: &AttributeTypeAndValue<'_>) -> String {
     match part.attr_value().header.tag().0 {
         T61_STRING => bytes.iter().copied().map(char::from).collect(),
         BMP_STRING => {
-            let units = bytes.chunks_exact(2);
-            let units = units.map(|pair| u16::from_be_bytes([pair[0], pair[1]]));
-            let text = char::decode_utf16(units).collect::<Result<String, _>>();
+            let text = String::from_utf16be(bytes.as_chunks::<2>().0.as_flattened());
             text.unwrap_or_default().trim_end_matches('\0').to_owned()
         }
         _ => part.as_str().unwrap_or_default().to_owned(),

@@ -16,7 +16,7 @@ use super::{
 
 /// Remaining validity below which a certificate causes a warning. For short-lived certificates it
 /// is a fifth of their validity period, if that is less.
-const WARNING_MARGIN: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+const WARNING_MARGIN: Duration = Duration::from_hours(14 * 24);
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// Maximum number of warnings at a time. A CA file can have hundreds of certificates.
 pub const WARNINGS_MAX: usize = 16;

@@ -11,9 +11,9 @@ use rcgen::{
 };
 
 /// One day.
-pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub const DAY: Duration = Duration::from_hours(24);
 /// Time by which the validity starts in the past, because clocks differ.
-const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60 * 60);
+const CLOCK_SKEW_MARGIN: Duration = Duration::from_hours(1);
 const SERIAL_BYTES: usize = 16;
 
 /// Returns the parameters of a certificate that is valid from now until `not_after` and is not a

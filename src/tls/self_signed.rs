@@ -24,7 +24,7 @@ use super::{
 };
 
 /// Remaining validity below which a certificate is renewed.
-pub const RENEWAL_MARGIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+pub const RENEWAL_MARGIN: Duration = Duration::from_hours(30 * 24);
 /// Maximum validity in years. Later dates cannot be encoded.
 const YEARS_MAX: u64 = 1000;
 

@@ -42,10 +42,9 @@ fn build_fated() -> PathBuf {
         "fated is built"
     );
     let this = std::env::current_exe().expect("the test binary has a path");
-    let deps = this.parent().expect("a test is in a directory");
-    deps.parent()
-        .expect("the directory has a parent")
-        .join("fated")
+    // The test binary is `build/PACKAGE/HASH/out/NAME` in the directory of the profile.
+    let profile = this.ancestors().nth(5).expect("Cargo has built the test");
+    profile.join("fated")
 }
 
 fn launch() -> Launch {

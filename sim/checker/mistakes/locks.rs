@@ -102,12 +102,7 @@ impl TrackedLock {
     fn on_deleted(&mut self, revision: i64, time: Time, table: &mut WriteTable) {
         self.end_revision = Some(self.end_revision.map_or(revision, |end| end.min(revision)));
         self.end_time = self.end_time.min(time);
-        if self
-            .writes
-            .back()
-            .is_some_and(|write| write.revision > revision)
-            && let Some(write) = self.writes.pop_back()
-        {
+        if let Some(write) = self.writes.pop_back_if(|write| write.revision > revision) {
             table.add(WarningKind::ExpiredLock, self, &write);
         }
     }

@@ -70,10 +70,8 @@ pub(super) struct WatchRules {
 impl WatchRules {
     pub fn on_op(&mut self, access: &KeyAccess, programs: &Programs, found: &mut WarningList) {
         let is_due =
-            |gap: &PendingGap| access.op.call.saturating_sub(gap.warning.time) > READ_WINDOW;
-        while self.gaps.front().is_some_and(is_due)
-            && let Some(gap) = self.gaps.pop_front()
-        {
+            |gap: &mut PendingGap| access.op.call.saturating_sub(gap.warning.time) > READ_WINDOW;
+        while let Some(gap) = self.gaps.pop_front_if(is_due) {
             found.add(&gap.request.key, gap.warning);
         }
         let reads = access.reads.iter().map(|(it, _)| (&it.key, &it.range_end));

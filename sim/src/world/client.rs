@@ -200,12 +200,12 @@ impl Clients {
 
     /// Starts the scripts of all clients.
     pub fn start_clients(&self, env: &mut Environment) {
-        for client in 0..self.clients.len() {
+        for (number, client) in self.clients.iter().enumerate() {
             let wait = match env.plan.waits_first {
-                true => self.clients[client].next_wait(),
+                true => client.next_wait(),
                 false => 0,
             };
-            schedule_step(env, client, wait);
+            schedule_step(env, number, wait);
         }
     }
 

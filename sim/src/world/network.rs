@@ -272,12 +272,10 @@ impl Network {
     }
 
     fn release(&mut self, env: &mut Environment, from: usize, to: usize) {
-        let held = std::mem::take(&mut self.held);
-        let (released, kept) = held
-            .into_iter()
-            .partition(|frame| (frame.from, frame.to) == (from, to));
-        self.held = kept;
-        for frame in released {
+        let released = self
+            .held
+            .extract_if(.., |it| (it.from, it.to) == (from, to));
+        for frame in released.collect::<Vec<_>>() {
             env.counters.hit("network: held frame delivered late");
             let delay = self.delay();
             env.schedule_after(delay, WorldEvent::Frame(frame));

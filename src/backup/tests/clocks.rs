@@ -8,7 +8,7 @@ use crate::RestoreTarget::{Revision, Time};
 /// Goal: a member whose clock is a year ahead deletes no recent moment, although it leads daily.
 #[test]
 fn retention_survives_repeated_jumps_of_the_clock() {
-    let mut cluster = TestCluster::with(1, |it| it.retention = Duration::from_secs(72 * 3600));
+    let mut cluster = TestCluster::with(1, |it| it.retention = Duration::from_hours(72));
     for days in [0, 400, -400, 1, 400, -400, 1] {
         cluster.jump_days(days);
         cluster.work(30);

@@ -15,7 +15,7 @@ fn a_failed_retention_is_repeated_within_the_interval() {
     old.work(20);
     let mut new = old.emptied(|settings| {
         settings.retention = Duration::from_secs(20);
-        settings.interval = Duration::from_secs(3600);
+        settings.interval = Duration::from_hours(1);
     });
     new.work(2);
     new.objects.archive("00000001/");

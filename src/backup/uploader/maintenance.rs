@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Time between the snapshots of an idle cluster. They bound the number of its empty segments.
-pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+pub(super) const IDLE_INTERVAL: Duration = Duration::from_hours(24);
 /// Number of periods between two verifications of the new segments.
 const VERIFICATION_PERIODS: u32 = 15;
 

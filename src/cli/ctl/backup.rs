@@ -33,8 +33,8 @@ use crate::{
 const NAME_FORMAT: &str = "snapshot-%Y%m%dT%H%M%SZ.db";
 /// Defaults of --keep, --backup-interval and --backup-retention.
 const KEEP: u32 = 7;
-const INTERVAL: Duration = Duration::from_secs(3600);
-const RETENTION: Duration = Duration::from_secs(72 * 3600);
+const INTERVAL: Duration = Duration::from_hours(1);
+const RETENTION: Duration = Duration::from_hours(72);
 /// Name of the symbolic link to the newest snapshot.
 const LATEST_NAME: &str = "latest.db";
 /// Time without a write after which an incomplete file belongs to a process that was killed.

@@ -94,7 +94,7 @@ impl Watch {
             }
             ([key], None) => (key, None),
             // With more than two arguments, etcdctl ignores the range end.
-            ([key, end, more @ ..], None) => (key, Some(end).filter(|_| more.is_empty())),
+            ([key, end, more @ ..], None) => (key, more.is_empty().then_some(end)),
         };
         let (key, range_end) = match end {
             Some(_) if self.prefix => {

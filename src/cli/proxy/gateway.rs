@@ -131,7 +131,7 @@ impl GatewayFlags {
             log: log.clone(),
         };
         let retry_delay = match self.retry_delay {
-            Duration::ZERO => Duration::from_secs(5 * 60),
+            Duration::ZERO => Duration::from_mins(5),
             delay => delay,
         };
         let mut gateway = Gateway::new(targets, retry_delay, seed);

@@ -145,9 +145,10 @@ impl SessionIds {
 
     fn decode(record: &AppliedSession) -> Self {
         let mut end = 0u64;
-        let ranges = record.lengths.chunks_exact(2).map(|lengths| {
-            let start = end.saturating_add(lengths[0]);
-            end = start.saturating_add(lengths[1]);
+        let (pairs, _) = record.lengths.as_chunks();
+        let ranges = pairs.iter().map(|&[gap, length]| {
+            let start = end.saturating_add(gap);
+            end = start.saturating_add(length);
             start..end
         });
         Self {

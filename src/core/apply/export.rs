@@ -178,7 +178,7 @@ impl Export {
             }
             Bucket::Auth | Bucket::Alarm | Bucket::Members | Bucket::MembersRemoved => return,
         };
-        self.put_raised(Some(key).filter(|_| bucket == Bucket::Key));
+        self.put_raised((bucket == Bucket::Key).then_some(key));
         if self.bucket != Some(bucket) {
             self.writer.begin(bucket.name());
             self.bucket = Some(bucket);

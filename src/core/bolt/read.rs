@@ -287,11 +287,11 @@ impl Page {
             return Err(damaged("is truncated"));
         }
         let count = self.count();
-        let elements = bytes[PAGE_HEADER_BYTES..].chunks_exact(ELEMENT_BYTES);
+        let (elements, _) = bytes[PAGE_HEADER_BYTES..].as_chunks::<ELEMENT_BYTES>();
         if elements.len() < count {
             return Err(damaged("has fewer elements than its header states"));
         }
-        for (number, element) in elements.take(count).enumerate() {
+        for (number, element) in elements[..count].iter().enumerate() {
             let begin = PAGE_HEADER_BYTES + number * ELEMENT_BYTES;
             let is_branch = self.kind() == BRANCH;
             let (pos, key_bytes, value_bytes) = match is_branch {

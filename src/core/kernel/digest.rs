@@ -31,13 +31,10 @@ impl Digest {
     /// Adds the length and then the bytes, so that the boundaries between slices change the hash.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u64);
-        let mut chunks = bytes.chunks_exact(8);
-        for chunk in &mut chunks {
-            self.number(u64::from_le_bytes(
-                chunk.try_into().expect("chunks of eight"),
-            ));
+        let (words, rest) = bytes.as_chunks();
+        for word in words {
+            self.number(u64::from_le_bytes(*word));
         }
-        let rest = chunks.remainder();
         if !rest.is_empty() {
             let mut word = [0; 8];
             word[..rest.len()].copy_from_slice(rest);

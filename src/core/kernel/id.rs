@@ -79,18 +79,54 @@ macro_rules! counter {
     };
 }
 
-id!(/** Raft term. */ Term);
-id!(/** Position in the raft log; the first entry has index 1. */ LogIndex);
-id!(/** A member of the cluster. Never reused. */ MemberId);
-id!(/** The cluster. */ ClusterId);
-id!(/** One disk operation of this boot. */ Ticket);
-id!(/** A client call waiting at the API layer; made by the host. */ CallId);
-id!(/** A client stream open at the API layer; made by the host. */ StreamId);
-id!(/** A connection between two members, as the host counts them. */ LinkId);
-id!(/** One proposal: unique over members and boots. */ RequestId);
-id!(/** One round of read-index confirmation; ever-increasing within a member's boot. */ ReadId);
-id!(/** One WAL segment file. */ SegmentId);
-id!(/** One opened or staged snapshot of the backend, unique per boot. */ SnapshotId);
+id!(
+    /** Raft term. */
+    Term
+);
+id!(
+    /** Position in the raft log; the first entry has index 1. */
+    LogIndex
+);
+id!(
+    /** A member of the cluster. Never reused. */
+    MemberId
+);
+id!(
+    /** The cluster. */
+    ClusterId
+);
+id!(
+    /** One disk operation of this boot. */
+    Ticket
+);
+id!(
+    /** A client call waiting at the API layer; made by the host. */
+    CallId
+);
+id!(
+    /** A client stream open at the API layer; made by the host. */
+    StreamId
+);
+id!(
+    /** A connection between two members, as the host counts them. */
+    LinkId
+);
+id!(
+    /** One proposal: unique over members and boots. */
+    RequestId
+);
+id!(
+    /** One round of read-index confirmation; ever-increasing within a member's boot. */
+    ReadId
+);
+id!(
+    /** One WAL segment file. */
+    SegmentId
+);
+id!(
+    /** One opened or staged snapshot of the backend, unique per boot. */
+    SnapshotId
+);
 counter!(Term);
 counter!(LogIndex);
 counter!(Ticket);

@@ -147,7 +147,7 @@ impl Default for DefragmentRules {
             free_bytes_min: Some(limits::REWRITE_FREE_BYTES_MIN),
             settle: Duration::from_secs(3),
             rest: Duration::from_secs(60),
-            rest_unpaid: Duration::from_secs(3600),
+            rest_unpaid: Duration::from_hours(1),
         }
     }
 }

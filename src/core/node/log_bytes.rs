@@ -49,10 +49,7 @@ impl LogBytes {
         self.snapshot_at = self.total;
         let allowed = self.total.saturating_sub(bound!(limits::LOG_BYTES_MAX));
         let mut point = LogIndex::ZERO;
-        while let Some((index, total)) = self.points.front().copied()
-            && total <= allowed
-        {
-            self.points.pop_front();
+        while let Some((index, _)) = self.points.pop_front_if(|(_, total)| *total <= allowed) {
             point = index;
         }
         point

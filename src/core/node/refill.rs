@@ -366,7 +366,7 @@ impl Refill {
         let reports = inquiry.reports.take().unwrap_or_default();
         (inquiry.sufficient, inquiry.covered_at) = (None, can_expire.then_some(cx.now));
         // An entry that the reliable reports of all quorums lack is not committed.
-        let discarded = Some(std::mem::take(&mut self.discarded)).filter(|_| !covers_quorums);
+        let discarded = (!covers_quorums).then_some(std::mem::take(&mut self.discarded));
         let last = self.bound(raft, &reports, discarded, cx);
         // The vote for itself excludes a second vote in that term.
         let vote = (!raft.has_bounds()).then_some(own);

@@ -306,7 +306,7 @@ mod tests {
         let token = TokenDigest::new([7; TokenDigest::BYTES]);
         let mut tokens = Tokens::new(&NodeConfig::default(), machine.auth());
         let now = Instant::ZERO.after(tokens.time_to_live / 4);
-        tokens.time_to_live = Duration::from_secs(3600);
+        tokens.time_to_live = Duration::from_hours(1);
         tokens.set_used(token, Instant::ZERO);
         tokens.on_use(&Identity::Token(token), now);
         assert_eq!(tokens.unreported.len(), 1);

@@ -150,10 +150,8 @@ impl ConfChange {
             2 => Transition::JointExplicit,
             _ => return None,
         };
-        let changes = changes
-            .chunks_exact(CHANGE_BYTES)
-            .map(decode_change)
-            .collect::<Option<Vec<_>>>()?;
+        let (changes, _) = changes.as_chunks();
+        let changes = changes.iter().map(decode_change).collect::<Option<_>>()?;
         Some(Self {
             changes,
             transition,
@@ -161,8 +159,7 @@ impl ConfChange {
     }
 }
 
-fn decode_change(bytes: &[u8]) -> Option<(ChangeKind, MemberId)> {
-    let (kind, member) = bytes.split_first()?;
+fn decode_change(&[kind, member @ ..]: &[u8; CHANGE_BYTES]) -> Option<(ChangeKind, MemberId)> {
     let kind = match kind {
         0 => ChangeKind::AddVoter,
         1 => ChangeKind::AddLearner,
@@ -170,7 +167,7 @@ fn decode_change(bytes: &[u8]) -> Option<(ChangeKind, MemberId)> {
         3 => ChangeKind::ForceNewCluster,
         _ => return None,
     };
-    let member = MemberId::new(u64::from_be_bytes(member.try_into().ok()?));
+    let member = MemberId::new(u64::from_be_bytes(member));
     (!member.is_zero()).then_some((kind, member))
 }
 

@@ -41,11 +41,7 @@ impl Inflights {
 
     /// Removes the messages acknowledged by a reply for `index`.
     pub fn free_to(&mut self, index: LogIndex) {
-        while let Some(&(last, bytes)) = self.window.front() {
-            if last > index {
-                break;
-            }
-            self.window.pop_front();
+        while let Some((_, bytes)) = self.window.pop_front_if(|(last, _)| *last <= index) {
             self.bytes -= bytes;
         }
     }

@@ -52,7 +52,7 @@ impl Default for ApiLimits {
             txn_ops_max: limits::TXN_OPS_MAX,
             streams_max: u32::MAX,
             keepalive_min_time: Duration::from_secs(5),
-            keepalive_interval: Some(Duration::from_secs(2 * 60 * 60)),
+            keepalive_interval: Some(Duration::from_hours(2)),
             keepalive_timeout: Duration::from_secs(20),
             health_timeout: Duration::from_secs(7),
             version: "3.7.1".to_owned(),

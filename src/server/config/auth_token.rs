@@ -11,7 +11,7 @@ use super::{
 use crate::api::Signer;
 
 /// Default validity of a signed token.
-const TIME_TO_LIVE: Duration = Duration::from_secs(5 * 60);
+const TIME_TO_LIVE: Duration = Duration::from_mins(5);
 
 /// Valid options of `jwt`.
 pub(crate) const OPTIONS: [&str; 4] = ["sign-method", "priv-key", "pub-key", "ttl"];

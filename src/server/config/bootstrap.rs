@@ -74,7 +74,7 @@ impl Bootstrap {
             return Err("--discovery-endpoints must not contain empty endpoints".to_owned());
         }
         let time = |name: &str| match args.duration(name) {
-            Duration::ZERO => Duration::from_secs(3600),
+            Duration::ZERO => Duration::from_hours(1),
             value => value,
         };
         Ok(Self::Discovery(Discovery {

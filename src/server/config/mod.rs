@@ -407,7 +407,7 @@ fn api_limits(args: &Args, settings: &ServerSettings) -> Result<ApiLimits, Strin
             value => value,
         },
         keepalive_min_time: match args.duration("grpc-keepalive-min-time") {
-            Duration::ZERO => Duration::from_secs(5 * 60),
+            Duration::ZERO => Duration::from_mins(5),
             value => value,
         },
         keepalive_interval: pings.then_some(interval),

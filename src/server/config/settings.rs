@@ -24,7 +24,7 @@ const API_THREADS_MAX: u64 = 64;
 const SAMPLES_PER_MILLION_MAX: i64 = 1_000_000;
 /// Default of etcd, which a value of zero selects.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 /// Minimum timeout for reading from and writing to a member.
 const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 

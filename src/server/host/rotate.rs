@@ -242,8 +242,8 @@ fn clean_up(path: &Path, rotation: Rotation) -> io::Result<()> {
         true => DateTime::<Local>::from(Utc::now()).naive_local(),
         false => Utc::now().naive_utc(),
     };
-    let age_max = TimeDelta::from_std(Duration::from_secs(86_400) * rotation.days_max)
-        .unwrap_or(TimeDelta::MAX);
+    let age_max =
+        TimeDelta::from_std(Duration::from_hours(24) * rotation.days_max).unwrap_or(TimeDelta::MAX);
     // Files with later times, as after a wrong clock, must not displace the one that is just full.
     let later_count = old.partition_point(|file| (file.at - now).num_seconds() > 0);
     // The oldest files go first, because a compression may need their space.

@@ -205,7 +205,7 @@ async fn update(
         return;
     }
     let mut has_failed = false;
-    for round in 0_u64.. {
+    for round in 0..=u64::MAX {
         if round.is_multiple_of(PROGRESS_INTERVALS)
             && let Ok(Response::Metrics(metrics)) =
                 handle.call(Credentials::MEMBER, Request::Metrics).await

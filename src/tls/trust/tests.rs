@@ -13,7 +13,7 @@ use super::*;
 type Ca = CertifiedIssuer<'static, KeyPair>;
 type Der = CertificateDer<'static>;
 
-const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 /// The encoded policies extension with the policy 1.2.3.4.
 const POLICIES: [u8; 9] = [0x30, 7, 0x30, 5, 6, 3, 0x2a, 3, 4];
 

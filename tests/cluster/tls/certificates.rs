@@ -12,7 +12,7 @@ use rcgen::{
     SerialNumber, date_time_ymd,
 };
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DAY: Duration = Duration::from_hours(24);
 /// Host names of the test servers.
 pub const HOSTS: &[&str] = &["localhost", "127.0.0.1"];
 

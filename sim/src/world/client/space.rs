@@ -98,10 +98,8 @@ impl QuotaTracker {
         }
         let minimum = [known[0], known[1], live];
         *known = [known[1], live];
-        let (pending, others) = std::mem::take(&mut self.pending)
-            .into_iter()
-            .partition::<Vec<_>, _>(|(pending, call, _)| *pending == at && !is_queued(*call));
-        self.pending = others;
+        let is_due = |(member, call, _): &mut (_, _, _)| *member == at && !is_queued(*call);
+        let pending: Vec<_> = self.pending.extract_if(.., is_due).collect();
         let [Some(one), Some(two), Some(three)] = minimum else {
             return None;
         };

@@ -92,7 +92,7 @@ impl Hosts {
         // may be lost for good. The timeout loses no acknowledged write of an undamaged member.
         let election = Duration::from_millis(cluster.election_ms);
         let repairs = env.plan.circumstances.repairs && member.restored.is_none();
-        let timeout = Some(election).filter(|_| !repairs);
+        let timeout = (!repairs).then_some(election);
         let mut steps = changes.steps.iter();
         let replaces = steps.any(|step| matches!(step.what, MemberChange::Replace { .. }));
         let mut config = NodeConfig {

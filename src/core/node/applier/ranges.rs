@@ -290,8 +290,7 @@ impl RangeTask {
 
     /// Appends the completed parts at the front to the result.
     fn collect_parts(&mut self) {
-        while self.parts.front().is_some_and(RangePart::is_complete) {
-            let mut part = self.parts.pop_front().expect("checked above");
+        while let Some(mut part) = self.parts.pop_front_if(|part| part.is_complete()) {
             self.walk.append_parts(part.encoded);
             match self.decoded.is_empty() {
                 true => self.decoded = part.decoded,

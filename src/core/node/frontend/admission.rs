@@ -197,10 +197,10 @@ impl Admission {
         let Some(weight) = addition_weight(request) else {
             return Ok(());
         };
-        while let Some(&(oldest, bytes)) = self.additions.front()
-            && !pending.contains(oldest)
+        while let Some((_, bytes)) = self
+            .additions
+            .pop_front_if(|(it, _)| !pending.contains(*it))
         {
-            self.additions.pop_front();
             self.addition_bytes -= bytes;
         }
         if self.addition_bytes >= limits::GRANTS_BYTES_MAX {

@@ -155,8 +155,7 @@ impl Forwarder {
     /// Removes and returns the calls whose retry is due.
     pub fn take_overdue(&mut self, now: Instant) -> Vec<(u64, ForwardedCall)> {
         let mut overdue = Vec::new();
-        while let Some((_, id)) = self.retries.front().copied().filter(|(at, _)| *at <= now) {
-            self.retries.pop_front();
+        while let Some((_, id)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
             if let Some(forwarded) = self.calls.get(&id) {
                 overdue.push((id, *forwarded));
             }

@@ -16,7 +16,7 @@ use std::{collections::VecDeque, time::Duration};
 use crate::{kernel::Instant, mvcc::Store};
 
 /// Maximum time between two compactions in periodic mode.
-const PERIOD_MAX: Duration = Duration::from_secs(3600);
+const PERIOD_MAX: Duration = Duration::from_hours(1);
 /// Number of samples per period, or per hour if the period is longer.
 const SAMPLES: u32 = 10;
 

@@ -5,7 +5,7 @@ use crate::kernel::limits;
 
 /// Starts a single member whose batch timer does not expire within a test.
 fn start(mut config: NodeConfig) -> TestCluster {
-    config.batch_interval = Duration::from_secs(3600);
+    config.batch_interval = Duration::from_hours(1);
     let mut world = TestCluster::new(1, config);
     world.run_until("ready", TestCluster::all_ready);
     world

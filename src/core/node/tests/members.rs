@@ -351,7 +351,7 @@ fn one_member_can_force_a_new_cluster() {
 #[test]
 fn a_forced_member_ignores_a_member_of_its_log() {
     let config = NodeConfig {
-        batch_interval: Duration::from_secs(3600),
+        batch_interval: Duration::from_hours(1),
         ..quick()
     };
     let mut world = TestCluster::new(2, config);

@@ -261,7 +261,7 @@ fn the_only_voter_applies_its_log_before_local_reads() {
 fn the_only_voter_applies_its_log_with_outdated_members_in_its_store() {
     for size in [1, 2] {
         let config = NodeConfig {
-            batch_interval: std::time::Duration::from_secs(3600),
+            batch_interval: std::time::Duration::from_hours(1),
             ..NodeConfig::default()
         };
         let mut world = TestCluster::new(size, config);

@@ -262,7 +262,7 @@ fn after_a_torn_write_the_report_of_the_leader_is_enough() {
 #[test]
 fn a_torn_write_is_kept_if_only_the_log_has_the_promotions() {
     let config = NodeConfig {
-        batch_interval: Duration::from_secs(3600),
+        batch_interval: Duration::from_hours(1),
         learners_max: 2,
         ..members::quick()
     };
@@ -334,7 +334,7 @@ fn evidence_of_a_peer_keeps_the_end_of_a_discarded_log() {
 fn a_write_is_kept_if_only_an_unapplied_change_has_its_second_voter() {
     for (is_promoted, is_torn) in [(true, true), (true, false), (false, false)] {
         let config = NodeConfig {
-            batch_interval: Duration::from_secs(3600),
+            batch_interval: Duration::from_hours(1),
             founding_timeout: Duration::from_secs(2),
             ..members::quick()
         };

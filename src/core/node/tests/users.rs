@@ -531,7 +531,7 @@ fn costly_permission_checks_pause_the_applier() {
 #[test]
 fn a_restart_without_a_quorum_keeps_the_last_change_of_authentication() {
     let config = NodeConfig {
-        batch_interval: std::time::Duration::from_secs(3600),
+        batch_interval: std::time::Duration::from_hours(1),
         ..NodeConfig::default()
     };
     let mut world = TestCluster::new(3, config);

@@ -92,7 +92,7 @@ impl History for EventLog {
 
     fn key_bounds(&self, revision: i64) -> Option<[&[u8]; 2]> {
         let keys = self.events_at(revision).iter().map(|it| &kv(it).key[..]);
-        Some([keys.clone().min()?, keys.max()?]).filter(|_| revision % 4 != 0)
+        (revision % 4 != 0).then_some([keys.clone().min()?, keys.max()?])
     }
 
     fn first_large(&self, revisions: Range<i64>, events_max: usize) -> Option<RevisionCursor> {

@@ -104,12 +104,9 @@ pub async fn respond<B>(handle: &Handle, incoming: &Incoming<B>) -> Option<Page>
             None => health(handle, query).await,
         });
     }
-    let (kind, checks, rest) = if let Some(rest) = path.strip_prefix("/livez") {
-        ("livez", LIVEZ, rest)
-    } else if let Some(rest) = path.strip_prefix("/readyz") {
-        ("readyz", READYZ, rest)
-    } else {
-        return None;
+    let (kind, checks, rest) = match path.strip_prefix("/livez") {
+        Some(rest) => ("livez", LIVEZ, rest),
+        None => ("readyz", READYZ, path.strip_prefix("/readyz")?),
     };
     let selected: Vec<HealthCheck> = match rest.strip_prefix('/') {
         None if rest.is_empty() => {

@@ -13,7 +13,7 @@ use super::waits::{CallWaits, WaitKind};
 use crate::host::metrics::register;
 
 /// Time for which slow calls are kept.
-pub(crate) const KEPT: Duration = Duration::from_secs(15 * 60);
+pub(crate) const KEPT: Duration = Duration::from_mins(15);
 /// Time whose calls are counted together.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Number of groups in a period from which further calls are counted without their prefix.

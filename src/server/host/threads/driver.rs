@@ -334,7 +334,7 @@ mod tests {
             let mut expected = [delayed.concat(), last.clone(), completions.clone()].concat();
             expected.truncate(limits::EVENTS_PER_STEP_MAX);
             let (mut member, (disk, queue)) = (member(1, 10).await, host::events());
-            let round_start = Instant::now() + Duration::from_secs(3600);
+            let round_start = Instant::now() + Duration::from_hours(1);
             member.host.writers = after_rounds(1000, 3, round_start);
             member.host.events = queue;
             let access = CoreAccess::new(OneStepMachine::default(), member.host, 2);

@@ -48,10 +48,7 @@ impl RecipeState {
     /// Returns the next item that has arrived on a stream, or an error if the connection is lost.
     pub fn read(&mut self, stream: StreamId, now: u64) -> Option<Result<StreamItem, ApiError>> {
         let open = self.streams.get_mut(&stream)?;
-        let arrived = open.items.front().filter(|(arrival, _)| *arrival <= now);
-        if arrived.is_some()
-            && let Some((_, item)) = open.items.pop_front()
-        {
+        if let Some((_, item)) = open.items.pop_front_if(|(arrival, _)| *arrival <= now) {
             return Some(match item {
                 StreamItem::End(error) => Err(error),
                 StreamItem::Watch { bytes, .. } | StreamItem::Shared { bytes, .. } => {
