@@ -27,7 +27,13 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/prepare
-      - run: tests/packages java:default-jdk-headless mvn:maven
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
       # The suites `backup`, `release` and `switch` install programs from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
       - run: xargs .ci/full <<<"$SUITES"

@@ -25,10 +25,13 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Install system packages
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          tests/packages python3-pip debhelper qemu-user libc6-arm64-cross binutils-aarch64-linux-gnu
+          tests/packages debhelper qemu-user libc6-arm64-cross binutils-aarch64-linux-gnu
       - run: deploy/release "${GITHUB_REF_NAME#v}" --out target/files
       - run: tests/deploy/release/run --release target/files
       - uses: actions/upload-artifact@v4
@@ -53,7 +56,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: deploy/release "${GITHUB_REF_NAME#v}" --arch ${{ matrix.arch }} --out target/files
       - uses: actions/upload-artifact@v4
         with:

@@ -18,7 +18,7 @@ MODULE = HERE / "kubernetes"
 def build(kept):
     """Builds the program that renders charts, and installs the schemas of Kubernetes. Both are cached."""
     if shutil.which("go") is None:
-        raise RuntimeError("Go is missing, which builds what renders the chart; install Go 1.26 or newer")
+        raise RuntimeError("Go is missing, which builds what renders the chart; install Go 1.27 or newer")
     # The same flags as in the other tests, so that they share the build cache.
     flags = ["-gcflags=all=-dwarf=false", "-ldflags=-s -w"]
     command = ["go", "build", *flags, "-o", kept / "render", "."]

@@ -43,7 +43,7 @@ class Program(Suite):
         return CLIENTS / "kubernetes" / (self.folder or self.name)
 
 
-NEEDS = {"go": "install Go 1.26 or newer", "openssl": "apt-get install openssl"}
+NEEDS = {"go": "install Go 1.27 or newer", "openssl": "apt-get install openssl"}
 TESTS = Program(
     "tests",
     NEEDS,

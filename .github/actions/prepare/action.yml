@@ -9,7 +9,10 @@ runs:
         go-version-file: tests/clients/etcd/go.mod
     - uses: actions/setup-node@v5
       with:
-        node-version: 20
+        node-version: 26
+    - uses: actions/setup-python@v6
+      with:
+        python-version-file: .python-version
     - name: Download the server of each release
       shell: bash
       env:

@@ -86,7 +86,7 @@ PYTHON_NEEDS = {"python3": "apt-get install python3-venv"}
 
 SUITES = [
     Suite(
-        "go", {"go": "install Go 1.26 or newer"},
+        "go", {"go": "install Go 1.27 or newer"},
         # Without debug information, which is not needed and slows down the build.
         [["go", "build", "-gcflags=all=-dwarf=false", "-ldflags=-s -w", "-o", "{built}/suite", "."]],
         ["{built}/suite"],
@@ -109,15 +109,15 @@ SUITES = [
         folder="python", prefixes=("/locks/",), single=True,
     ),
     Suite(
-        "node", {"node": "install Node.js 20 or newer", "npm": "install Node.js with npm"},
+        "node", {"node": "install Node.js 26 or newer", "npm": "install Node.js with npm"},
         [["cp", "package.json", "package-lock.json", "suite.js", "{built}/"],
          ["npm", "ci", "--prefix", "{built}", "--no-audit", "--no-fund", "--ignore-scripts"]],
         ["node", "{built}/suite.js"],
     ),
     Suite(
-        "java", {"javac": "apt-get install openjdk-17-jdk-headless", "mvn": "apt-get install maven"},
+        "java", {"javac": "install a JDK for Java 25 or newer", "mvn": "install Maven 3.10 or newer"},
         [["mvn", "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory={built}/jars"],
-         ["javac", "--release", "17", "-Xlint:all,-processing", "-cp", "{built}/jars/*", "-d", "{built}/classes",
+         ["javac", "--release", "25", "-Xlint:all,-processing", "-cp", "{built}/jars/*", "-d", "{built}/classes",
           "Suite.java", "Check.java", "Kill.java"]],
         ["java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", "{built}/classes:{built}/jars/*",
          "Suite"],

@@ -192,7 +192,7 @@ func (c check) addLearner(urls []string) (*clientv3.MemberAddResponse, error) {
 func (c check) moveLeader() {
 	before := have(c.root.Status(c.ctx, c.root.Endpoints()[0])).Leader
 	var transferee uint64
-	for _, id := range strings.Split(os.Getenv("SUITE_MEMBER_IDS"), ",") {
+	for id := range strings.SplitSeq(os.Getenv("SUITE_MEMBER_IDS"), ",") {
 		if member := have(strconv.ParseUint(id, 10, 64)); member != before {
 			transferee = member
 		}

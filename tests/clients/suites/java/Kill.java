@@ -93,20 +93,20 @@ final class Kill implements StreamObserver<LeaseKeepAliveResponse> {
             int before = written;
             int keptBefore = kept;
             long killed = System.nanoTime();
-            c.check("kill/writes", own -> {
+            c.check("kill/writes", _ -> {
                 Check.until("a hundred more", () -> written > before + 100);
                 Check.equal("under 20 seconds", System.nanoTime() - killed < TimeUnit.SECONDS.toNanos(20), true);
             });
-            c.check("kill/lease", own -> {
+            c.check("kill/lease", _ -> {
                 Check.until("it is renewed", () -> kept > keptBefore + 1);
                 Check.equal("its key", Check.insist(() -> c.kv.get(c.key("kept"))).getCount(), 1L);
             });
-            c.check("kill/lock", own -> locked(held));
+            c.check("kill/lock", _ -> locked(held));
             Check.tell("bring it back", "back");
             Thread.sleep(500);
             stop = true;
             writer.join();
-            c.check("kill/watch", own -> complete());
+            c.check("kill/watch", _ -> complete());
             Check.equal("the watch goes on", watcher.isClosed(), false);
             Check.equal("somebody keeps the lease", keeper != null, true);
         }

@@ -194,7 +194,7 @@ public final class Suite {
         Check.have(c.root.getKVClient().compact(revisions.get(2), physical));
         BlockingQueue<Throwable> errors = new LinkedBlockingQueue<>();
         WatchOption options = WatchOption.builder().withRevision(revisions.get(0)).build();
-        try (Watch.Watcher watcher = c.client.getWatchClient().watch(c.key("a"), options, answer -> { }, errors::add)) {
+        try (Watch.Watcher watcher = c.client.getWatchClient().watch(c.key("a"), options, _ -> { }, errors::add)) {
             Throwable error = errors.poll(15, TimeUnit.SECONDS);
             Check.equal("the reason", String.valueOf(error).contains("required revision has been compacted"), true);
             Check.until("it ended", watcher::isClosed);
