@@ -21,10 +21,9 @@ from .common import (
     run,
 )
 
-# conda-forge must have `rust` and `rust-std-aarch64-unknown-linux-gnu` in this version.
-RUST = "1.94.0"
-ZIG = "0.15.2"
-ZIGBUILD = "0.23.4"
+RUST = "1.100.1"
+ZIG = "0.17.1"
+ZIGBUILD = "0.25.1"
 # The version in Debian 11.
 GLIBC = "2.31"
 # Prefixes of variables that change the generated code.
@@ -37,20 +36,8 @@ IGNORED_VARIABLES = (
 
 def install_rust(host, platform):
     """Returns the directory with a `cargo` and a `rustc` for a platform. Leaves the user's toolchains alone."""
-    if host.system == "linux" and shutil.which("micromamba"):
-
-        def install(folder):
-            log(f"installing Rust {RUST} from conda-forge")
-            libraries = [f"rust-std-{arch}-unknown-linux-gnu={RUST}" for arch in ("x86_64", "aarch64")]
-            # The only dependency that this omits is a C compiler, for which the machine's own is used.
-            options = ["--yes", "--quiet", "--no-deps", "--override-channels", "--channel", "conda-forge"]
-            places = ["--root-prefix", folder / "cache", "--prefix", folder / "prefix"]
-            run("micromamba", "create", *options, *places, f"rust={RUST}", *libraries)
-            shutil.rmtree(folder / "cache", ignore_errors=True)
-
-        return install_once(TOOLS / f"rust-{RUST}", install) / "prefix/bin"
     if not shutil.which("rustup"):
-        raise ReleaseError(f"cannot install Rust {RUST}: found neither rustup nor micromamba; install one")
+        raise ReleaseError(f"cannot install Rust {RUST}: rustup is missing; install it")
     home = TOOLS / "rustup"
     folder = home / f"toolchains/{RUST}-{host.triple}"
     if not (folder / "lib/rustlib" / platform.triple).exists():
