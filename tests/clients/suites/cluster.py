@@ -26,6 +26,7 @@ APP_PASSWORD = "one for the app"
 EXTENSIONS = """
 [ca]
 basicConstraints = critical, CA:true
+keyUsage = critical, keyCertSign
 [server]
 basicConstraints = critical, CA:false
 extendedKeyUsage = serverAuth, clientAuth

@@ -10,7 +10,8 @@ const { Etcd3, EtcdPermissionDeniedError, EtcdLockFailedError, EtcdUserNotFoundE
   EtcdLeaseInvalidError, GRPCOutOfRangeError } = require('etcd3');
 
 const setting = (name) => process.env[`SUITE_${name}`];
-const endpoints = setting('ENDPOINTS').split(',');
+// gRPC sends the host as the server name of TLS, where Node.js rejects an IP address.
+const endpoints = setting('ENDPOINTS').replaceAll('127.0.0.1', 'localhost').split(',');
 const prefix = `${setting('PREFIX')}node/`;
 const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 
