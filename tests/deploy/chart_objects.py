@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 
-import yaml
+lazy import yaml  # `install` provides it after the start
 from image import run
 
 HERE = pathlib.Path(__file__).resolve().parent

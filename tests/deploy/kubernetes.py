@@ -8,7 +8,7 @@ import subprocess
 
 import chart_objects
 import chart_scenarios
-import yaml
+lazy import yaml  # `install` provides it after the start
 
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent

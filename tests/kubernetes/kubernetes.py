@@ -51,7 +51,7 @@ TESTS = Program(
     [],
 )
 API = Program("api", NEEDS, [["go", "build", *FAST, "-o", "{built}/api", "./api"]], ["{built}/api"])
-# The same API servers without streamed lists, both from the store and to clients.
+# The same API servers without streamed lists from the store.
 PLAIN = dataclasses.replace(
     API, name="api-without-streams", folder="api", start=["{built}/api", "-streams=false"]
 )

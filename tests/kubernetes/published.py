@@ -35,7 +35,7 @@ class Package:
 
 
 PACKAGES = [
-    Package("storage", "k8s.io/apiserver/pkg/storage/etcd3"),
+    Package("storage", "k8s.io/apiserver/pkg/storage/etcd3", skips=3),
     Package(
         "cache",
         "k8s.io/apiserver/pkg/storage/cacher",

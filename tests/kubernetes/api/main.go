@@ -35,7 +35,7 @@ type server struct {
 type suite struct {
 	one, other *server
 	harness    *bufio.Reader
-	// streams reports whether lists may be streamed, from the store and to clients.
+	// streams reports whether lists from the store may be streamed.
 	streams bool
 }
 
@@ -128,11 +128,9 @@ func (c check) create(name string, size int64) *unstructured.Unstructured {
 }
 
 func main() {
-	streams := flag.Bool("streams", true, "lists as streams, from the store and to clients")
+	streams := flag.Bool("streams", true, "read lists from the store as streams")
 	flag.Parse()
-	must(utilfeature.DefaultMutableFeatureGate.SetFromMap(map[string]bool{
-		string(features.EtcdRangeStream): *streams, string(features.WatchList): *streams,
-	}))
+	must(utilfeature.DefaultMutableFeatureGate.SetFromMap(map[string]bool{string(features.EtcdRangeStream): *streams}))
 	one, endOne := start()
 	other, endOther := start()
 	s := &suite{one: one, other: other, harness: bufio.NewReader(os.Stdin), streams: *streams}

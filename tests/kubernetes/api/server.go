@@ -66,11 +66,11 @@ func start() (*server, func()) {
 	plain := rest.CopyConfig(config)
 	plain.NegotiatedSerializer = serializer.WithoutConversionCodecFactory{CodecFactory: scheme.Codecs}
 	return &server{
-			definitions: have(clientset.NewForConfig(config)),
-			dynamic:     have(dynamic.NewForConfig(config)),
-			plain:       have(rest.UnversionedRESTClientFor(plain)),
-		}, func() {
-			running.TearDownFn()
-			behind.Close()
-		}
+		definitions: have(clientset.NewForConfig(config)),
+		dynamic:     have(dynamic.NewForConfig(config)),
+		plain:       have(rest.UnversionedRESTClientFor(plain)),
+	}, func() {
+		running.TearDownFn()
+		behind.Close()
+	}
 }

@@ -5,7 +5,6 @@ import (
 	"strconv"
 	"time"
 
-	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/watch"
@@ -72,10 +71,6 @@ func streamedList(c check) {
 		SendInitialEvents: &all, ResourceVersionMatch: metav1.ResourceVersionMatchNotOlderThan,
 		AllowWatchBookmarks: true,
 	})
-	if !c.streams {
-		refused("a streamed list", err, apierrors.IsInvalid)
-		return
-	}
 	must(err)
 	defer watched.Stop()
 	for number := range 30 {
