@@ -4,7 +4,7 @@
 #
 # deploy/releasing/image.py writes the same image without a container engine. Change both together.
 
-FROM --platform=$BUILDPLATFORM rust:1-bookworm AS build
+FROM --platform=$BUILDPLATFORM rust:1.100-bookworm AS build
 ARG BUILDARCH TARGETARCH
 # The native compiler is also installed under its prefixed name, such as x86_64-linux-gnu-gcc.
 RUN case "$TARGETARCH" in \

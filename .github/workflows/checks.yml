@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       # Some tests create namespaces and mounts.
       options: --privileged
     steps:

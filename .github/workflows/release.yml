@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       # The test creates namespaces and mounts.
       options: --privileged
     steps:
