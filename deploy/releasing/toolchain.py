@@ -84,7 +84,7 @@ def build(source, host, platform):
         "CARGO_ENCODED_RUSTFLAGS": "\x1f".join(f"--remap-path-prefix={old}={new}" for old, new in mappings),
         "FATED_VERSION": source.version,
         "FATED_COMMIT": source.short_commit,
-        # mimalloc contains `__DATE__`, and Cargo does not recompile it for a new commit. With the time of the
+        # C code may contain `__DATE__`, and Cargo does not recompile it for a new commit. With the time of the
         # commit, a reused target directory would give other binaries than an empty one.
         "SOURCE_DATE_EPOCH": "0",
         "CC_SHELL_ESCAPED_FLAGS": "1",
