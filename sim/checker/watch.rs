@@ -437,10 +437,8 @@ impl WatchChecker {
             } else {
                 Guarantee::WatchReliable
             };
-            mismatches.push((
-                guarantee,
-                format!("revision {missing} is missing before {revision}"),
-            ));
+            let text = format!("revision {missing} is missing before {revision}");
+            mismatches.push((guarantee, text));
         }
         let events = archive.events_at(revision).iter();
         let of_key = events.filter(|real| real.kv.key == *key);

@@ -273,16 +273,11 @@ impl Job for LeaseJob {
                 leases.record_ttl(lease.id, context.now, lease.ttl);
                 context.counters.hit("work: lease renewed");
             }
-            Some(_) => {
-                if let Some(counter) = self.success_counter {
-                    context.counters.hit(counter);
-                }
+            Some(_) if let Some(counter) = self.success_counter => context.counters.hit(counter),
+            None if matches!(outcome, CallOutcome::Failed(_)) && self.success_counter.is_some() => {
+                context.counters.hit(LEASE_ALREADY_EXPIRED);
             }
-            None => {
-                if matches!(outcome, CallOutcome::Failed(_)) && self.success_counter.is_some() {
-                    context.counters.hit(LEASE_ALREADY_EXPIRED);
-                }
-            }
+            _ => {}
         }
     }
 }

@@ -227,13 +227,11 @@ impl Job for UserJob {
                     revision: stored.revision,
                 });
             }
-            (AuthResponse::Login(_), _) => {
-                if let Some(login) = self.login.take() {
-                    let tokens = &mut context.shared.logins.tokens;
-                    tokens.retain(|(user, _)| *user != login.user);
-                    tokens.push((login.user, login.token));
-                    context.counters.hit("users: logged in");
-                }
+            (AuthResponse::Login(_), _) if let Some(login) = self.login.take() => {
+                let tokens = &mut context.shared.logins.tokens;
+                tokens.retain(|(user, _)| *user != login.user);
+                tokens.push((login.user, login.token));
+                context.counters.hit("users: logged in");
             }
             (AuthResponse::Enable(_), _) => context.counters.hit("users: have to say who they are"),
             (_, _) => {}

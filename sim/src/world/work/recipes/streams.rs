@@ -69,26 +69,22 @@ impl RecipeState {
                     self.open_recipe_stream(io, stream, create, member)
                 }
                 StreamOp::Credit { stream, bytes } => {
-                    if let Some(at) = self.member_of(stream) {
-                        let event = Event::StreamCredit { stream, bytes };
-                        io.hosts.deliver(io.env, at, event);
-                    }
+                    self.deliver(io, stream, Event::StreamCredit { stream, bytes });
                 }
                 StreamOp::Close { stream } => {
-                    if let Some(at) = self.member_of(stream) {
-                        let event = Event::StreamClosed { stream };
-                        io.hosts.deliver(io.env, at, event);
-                    }
+                    self.deliver(io, stream, Event::StreamClosed { stream });
                     self.streams.remove(&stream);
                 }
             }
         }
     }
 
-    /// Returns the member to which a stream is connected.
-    fn member_of(&self, stream: StreamId) -> Option<usize> {
-        let open = self.streams.get(&stream)?;
-        open.member.filter(|_| open.lost_at.is_none())
+    /// Delivers an event to the member of a stream, if the stream is connected.
+    fn deliver(&self, io: &mut ClientIo<'_>, stream: StreamId, event: Event) {
+        let open = self.streams.get(&stream).filter(|it| it.lost_at.is_none());
+        if let Some(at) = open.and_then(|it| it.member) {
+            io.hosts.deliver(io.env, at, event);
+        }
     }
 
     fn open_recipe_stream(
