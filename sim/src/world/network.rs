@@ -402,7 +402,6 @@ impl Network {
             env.fail(violation);
         }
         let to = end.peer;
-        self.record_transfer_progress(env, from, to, &bytes);
         let frame = FrameInTransit {
             from,
             to,
@@ -411,6 +410,7 @@ impl Network {
             number: end.sent + 1,
             duplicate: false,
         };
+        self.record_transfer(env.now(), &frame, false);
         if let Some(end) = self.ends.get_mut(&(from, link)) {
             end.sent += 1;
         }
@@ -492,8 +492,8 @@ impl Network {
         }
         let entropy = &mut self.entropy;
         if draw::chance(quality.loss_ppm, entropy) {
-            env.counters.hit("network: frame lost");
-            return;
+            self.record_transfer(env.now(), &frame, true);
+            return env.counters.hit("network: frame lost");
         }
         if draw::chance(quality.duplicate_ppm, entropy) {
             let duplicate = self.delay() * self.entropy.between(1, 50);

@@ -23,7 +23,7 @@ use fated_core::{
 };
 use fated_proto::fated::peer::peer_message::Body;
 
-use super::Network;
+use super::{FrameInTransit, Network};
 use crate::{
     device::store::Store,
     observe::guarantees::{LOG_IS_KEPT, TRANSFERS_ARE_FINISHED},
@@ -37,7 +37,7 @@ use crate::{
     },
 };
 
-/// Maximum time without progress, in nanoseconds. Allows ten retransmissions.
+/// Maximum time without progress, in nanoseconds. Allows three retransmissions.
 const TIMEOUT: u64 = 5_000_000_000;
 /// Maximum backlog of an I/O queue or link after a fault has ended, in nanoseconds.
 const BACKLOG_NANOS_MAX: u64 = 500_000_000;
@@ -140,19 +140,14 @@ impl Network {
         }
     }
 
-    /// Records progress from a snapshot frame that a member sends.
-    pub fn record_transfer_progress(
-        &mut self,
-        env: &Environment,
-        from: usize,
-        to: usize,
-        bytes: &Bytes,
-    ) {
-        let pending = &mut self.transfers;
+    /// Records a snapshot frame that a member sends, or that the network then drops. A loss is a
+    /// fault between the members, unless the receiver first needs an earlier chunk.
+    pub(super) fn record_transfer(&mut self, now: u64, frame: &FrameInTransit, is_lost: bool) {
+        let (from, to, pending) = (frame.from, frame.to, &mut self.transfers);
         if !pending.contains_key(&(from, to)) && !pending.contains_key(&(to, from)) {
             return;
         }
-        let Some(Frame::Peer(message)) = wire::decode(bytes.clone()) else {
+        let Some(Frame::Peer(message)) = wire::decode(frame.bytes.clone()) else {
             return;
         };
         let (key, is_sent, position) = match message.body {
@@ -170,7 +165,10 @@ impl Network {
             return;
         };
         if is_sent && position.2 == 1 && position > transfer.sent {
-            transfer.attempt_at = env.now();
+            transfer.attempt_at = now;
+        }
+        if is_lost && position.2 <= transfer.acknowledged.2 + 1 {
+            transfer.since = now;
         }
         let farthest = match is_sent {
             true => &mut transfer.sent,
@@ -178,7 +176,7 @@ impl Network {
         };
         if position > *farthest {
             *farthest = position;
-            transfer.since = env.now();
+            transfer.since = now;
         }
     }
 
