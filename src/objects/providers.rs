@@ -239,6 +239,8 @@ fn google(url: &BackupUrl, silence: Duration) -> Result<GoogleCloudStorageBuilde
     use GoogleConfigKey::{BaseUrl, BearerToken, Client};
     let mut builder = GoogleCloudStorageBuilder::from_env()
         .with_bucket_name(&url.bucket)
+        // Batches need the JSON API, and an endpoint may serve only the XML API.
+        .with_disable_bulk_delete(true)
         .with_http_connector(ValidatingConnector);
     for (key, value) in timeouts("GOOGLE", silence) {
         builder = builder.with_config(Client(key), value);
@@ -412,6 +414,14 @@ mod tests {
         let url: BackupUrl = "s3://bucket?endpoint=http://127.0.0.1:1".parse().unwrap();
         let builder = s3(&url, SILENCE_TIME_MAX, &mut Secrets::default()).unwrap();
         let value = builder.get_config_value(&AmazonS3ConfigKey::DisableBulkDelete);
+        assert_eq!(value.as_deref(), Some("true"));
+    }
+
+    /// Goal: the retention works at an endpoint without Google's JSON API.
+    #[test]
+    fn google_files_are_deleted_one_by_one() {
+        let builder = google(&"gs://bucket".parse().unwrap(), SILENCE_TIME_MAX).unwrap();
+        let value = builder.get_config_value(&GoogleConfigKey::DisableBulkDelete);
         assert_eq!(value.as_deref(), Some("true"));
     }
 
