@@ -167,7 +167,9 @@ impl Network {
         if is_sent && position.2 == 1 && position > transfer.sent {
             transfer.attempt_at = now;
         }
-        if is_lost && position.2 <= transfer.acknowledged.2 + 1 {
+        let (term, id, next) = transfer.acknowledged;
+        let attempt_so_far = (term, id, 0)..=(term, id, next + 1);
+        if is_lost && (position.2 <= 1 || attempt_so_far.contains(&position)) {
             transfer.since = now;
         }
         let farthest = match is_sent {
