@@ -165,12 +165,17 @@ def main():
     parser.add_argument("--fatedctl", default=built / "fatedctl")
     parser.add_argument("--fatedutl", default=built / "fatedutl")
     parser.add_argument("--rate", type=int, default=1000, help="writes a second, of all writers together (1000)")
+    parser.add_argument("--sync-delay", type=int, default=0, metavar="MS",
+                        help="delays each sync of the new etcd, as a slower disk does; needs strace")
     options = parser.parse_args()
     etcd, etcdctl, etcdutl = (CLIENTS / "etcd" / name for name in ("etcd", "etcdctl", "etcdutl"))
     home = pathlib.Path(tempfile.mkdtemp(prefix="moving-"))
     try:
         first = Member(etcd, home).start().wait_ready()
         second, third = Member(options.subject, home / "to-fated"), Member(etcd, home / "back")
+        if options.sync_delay:
+            third.wrapper = ["strace", "-Dfqq", "--seccomp-bpf", "--output=/dev/null", "--trace=fdatasync",
+                             f"--inject=fdatasync:delay_exit={options.sync_delay}ms"]
         there = move(options, first.client, second, options.fatedutl, etcdctl)
         back = move(options, second.client, third, etcdutl, etcdctl)
     finally:

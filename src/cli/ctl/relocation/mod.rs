@@ -9,6 +9,7 @@
 //!
 //! Invariant: after a failure before that point, the old cluster continues to serve clients.
 
+mod backlog;
 mod leases;
 mod operations;
 mod outage;
@@ -31,6 +32,7 @@ use indicatif::ProgressBar;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use self::{
+    backlog::{BacklogMonitor, BacklogSample},
     leases::LeaseMirror,
     outage::retry,
     pair::{ClusterPair, alarms},
@@ -305,6 +307,7 @@ impl Move {
         let mut lines = BufReader::new(tokio::io::stdin()).lines();
         let mut is_open = !self.yes;
         let mut equal_since = None;
+        let mut backlog = BacklogMonitor::default();
         if is_open && io::stdin().is_terminal() {
             eprintln!("type {CUTOVER_COMMAND} and Enter to cut over");
         }
@@ -328,6 +331,10 @@ impl Move {
                     bar.set_message(format!("{behind} revisions behind"));
                     // Under constant load, some revisions are always in flight.
                     let is_near = progress.is_current(newest);
+                    let sample = BacklogSample { at: Instant::now(), newest, written };
+                    if let Some(warning) = backlog.observe(sample, is_near) {
+                        bar.suspend(|| eprintln!("{warning}"));
+                    }
                     let since = *equal_since.get_or_insert_with(Instant::now);
                     match is_near {
                         true if self.yes && since.elapsed() >= QUIET_PERIOD => return Ok(()),

@@ -6,7 +6,7 @@
 //! without effect are sent again. A revision that only deletes keys cannot be detected by a
 //! comparison, so the next transaction waits for its response.
 
-use std::{collections::VecDeque, rc::Rc};
+use std::{collections::VecDeque, rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use fated_client::Client;
@@ -23,6 +23,7 @@ use futures_util::{
     stream::{BoxStream, FuturesOrdered},
 };
 use prost::Message;
+use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
 
 use super::{
@@ -38,11 +39,14 @@ use crate::{
     failure::Failure,
 };
 
-/// Maximum number of transactions in flight. Some servers process the requests of a connection in
-/// any order, which makes transactions fail. Each failure halves the number, and after
-/// `WINDOW_GROWTH_INTERVAL` transactions it grows by one.
+/// Maximum number of transactions in flight.
 pub const WINDOW_MAX: usize = 64;
-const WINDOW_GROWTH_INTERVAL: usize = 100;
+/// Minimum time between two transactions in flight after a failure. etcd often reorders requests
+/// that arrive together, which makes transactions fail. One at a time, each would wait for a sync.
+const SEND_GAP: Duration = Duration::from_millis(1);
+/// Number of successful transactions after which `SEND_GAP` ends, because the failure may have had
+/// another cause. A failure wastes up to `WINDOW_MAX` transactions.
+const SPACED_TRANSACTIONS: usize = 2_000;
 /// Number and size of pending revisions from which no more events are read from the old cluster.
 /// The last watch response is added as a whole, and can exceed both.
 const PENDING_MAX: usize = 10_000;
@@ -67,9 +71,8 @@ pub struct Replay {
     pending_bytes: usize,
     /// Number of steps in flight.
     sent: usize,
-    window: usize,
-    /// Number of successful transactions since the window changed.
-    successes: usize,
+    /// Number of successful transactions since the last failure. `None` before the first failure.
+    successes: Option<usize>,
 }
 
 impl PendingRevision {
@@ -100,8 +103,7 @@ impl Replay {
             pending: VecDeque::new(),
             pending_bytes: 0,
             sent: 0,
-            window: WINDOW_MAX,
-            successes: 0,
+            successes: None,
         }
     }
 
@@ -122,9 +124,15 @@ impl Replay {
 
     async fn replay_until_error(&mut self) -> Result<std::convert::Infallible, Failure> {
         let mut responses = FuturesOrdered::new();
+        let mut gap_ends_at = Instant::now();
         self.sync_progress().await?;
         loop {
-            while self.sent < self.pending.len().min(self.window) {
+            let mut waits_for_gap = false;
+            while self.sent < self.pending.len().min(self.window()) {
+                if self.needs_gap() && Instant::now() < gap_ends_at {
+                    waits_for_gap = true;
+                    break;
+                }
                 let before = match self.sent {
                     0 => None,
                     sent => match self.pending[sent - 1].first_put() {
@@ -142,8 +150,10 @@ impl Replay {
                 let to = self.to.clone();
                 responses.push_back(async move { to.call(request).await });
                 self.sent += 1;
+                gap_ends_at = Instant::now() + SEND_GAP;
             }
             tokio::select! {
+                () = sleep_until(gap_ends_at), if waits_for_gap => {}
                 Some(response) = responses.next() => {
                     let response = match response {
                         Err(status) if is_too_large(&status) => {
@@ -160,7 +170,6 @@ impl Replay {
                         if was_lost {
                             tokio::time::sleep(RETRY_DELAY).await;
                         }
-                        (self.window, self.successes) = ((self.window / 2).max(1), 0);
                         self.sync_progress().await?;
                     }
                 }
@@ -196,6 +205,21 @@ impl Replay {
         self.to.call(request).await
     }
 
+    /// Returns the number of transactions that may be in flight. The first one after a failure is
+    /// sent alone, so that a second failure shows a difference between the clusters.
+    fn window(&self) -> usize {
+        match self.successes {
+            Some(0) => 1,
+            Some(_) | None => WINDOW_MAX,
+        }
+    }
+
+    /// Returns true if the next transaction must wait for `SEND_GAP` after the previous one.
+    fn needs_gap(&self) -> bool {
+        let has_failed_recently = self.successes.is_some_and(|it| it < SPACED_TRANSACTIONS);
+        self.sent > 0 && has_failed_recently
+    }
+
     /// Returns true if more events may be read from the old cluster.
     fn has_room(&self) -> bool {
         self.pending.len() < PENDING_MAX && self.pending_bytes < PENDING_BYTES_MAX
@@ -218,6 +242,9 @@ impl Replay {
 
     /// Handles a response. Returns true if the first step has taken effect.
     fn on_response(&mut self, response: Result<TxnResponse, Status>) -> Result<bool, Failure> {
+        let was_alone = self.window() == 1;
+        // Each early return is a failure.
+        let successes = self.successes.replace(0);
         let response = match response {
             Ok(response) => response,
             Err(status) if may_retry(&status) => return Ok(false),
@@ -226,7 +253,7 @@ impl Replay {
         let revision = response.header.map_or(0, |header| header.revision);
         let step = self.pending.front().map_or(0, |step| step.revision);
         // Without other transactions in flight, only a different key fails the comparison.
-        if !response.succeeded && self.window == 1 && revision + 1 == step {
+        if !response.succeeded && was_alone && revision + 1 == step {
             let text = format!("the clusters differ at revision {revision}");
             return Err(Failure::error(text).with_advice(RESTART_ADVICE));
         } else if !response.succeeded {
@@ -236,10 +263,7 @@ impl Replay {
             return Err(concurrent_writer(revision, step));
         }
         self.confirm_first();
-        self.successes += 1;
-        if self.successes >= WINDOW_GROWTH_INTERVAL {
-            (self.window, self.successes) = ((self.window + 1).min(WINDOW_MAX), 0);
-        }
+        self.successes = successes.map(|count| count + 1);
         Ok(true)
     }
 
@@ -346,8 +370,6 @@ fn unchanged_since(event: &Event) -> Compare {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use fated_client::ClientOptions;
     use fated_proto::mvccpb::KeyValue;
 
@@ -399,6 +421,33 @@ mod tests {
             replay.add(vec![event(EventType::Put, "k", 1, 0)]);
             let reason = replay.run().await.reason();
             assert_eq!(reason, "the clusters differ at revision 0");
+        };
+        with_server(Duration::ZERO, |_: &str| Ok(Vec::new()), test).await;
+    }
+
+    /// Goal: after a failure, transactions overlap again, but do not arrive together for a while.
+    #[tokio::test]
+    async fn transactions_are_spaced_after_a_failure() {
+        let test = async |options: ClientOptions| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let leases = LeaseMirror::load(&client, &client).await.unwrap();
+            let mut replay = Replay::new(&client, &client, leases, 0);
+            let mut confirm = |revision, succeeded| {
+                replay.add(vec![event(EventType::Put, "k", revision, 0)]);
+                let mut response = TxnResponse::default();
+                response.header.get_or_insert_default().revision = revision;
+                response.succeeded = succeeded;
+                assert_eq!(replay.on_response(Ok(response)).unwrap(), succeeded);
+                replay.sent = 1;
+                (replay.window(), replay.needs_gap())
+            };
+            assert_eq!(confirm(1, true), (WINDOW_MAX, false));
+            assert_eq!(confirm(2, false), (1, true));
+            let last = 1 + i64::try_from(SPACED_TRANSACTIONS).unwrap();
+            for revision in 2..last {
+                assert_eq!(confirm(revision, true), (WINDOW_MAX, true));
+            }
+            assert_eq!(confirm(last, true), (WINDOW_MAX, false));
         };
         with_server(Duration::ZERO, |_: &str| Ok(Vec::new()), test).await;
     }
