@@ -19,6 +19,7 @@ fn invalid_messages_are_ignored() {
         append(at(1, 0), Vec::new(), 0),
         append(at(2, 2), vec![entry(1, 3)], 0),
         append(at(0, 0), vec![entry(0, 1)], 0),
+        append(at(1, 2), vec![entry(6, 3)], 0),
         append_reject(MAX, at(1, 1)),
         append_reject(1, at(1, MAX)),
     ];

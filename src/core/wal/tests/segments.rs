@@ -125,6 +125,8 @@ fn a_restart_keeps_all_spares_in_whole_sectors() {
     log.disk.0.insert(segment(3), vec![0; 5000]);
     let spares = log.disk.recovered().resume.spares;
     assert_eq!(spares, [(segment(2), 4096), (segment(3), 4608)].into());
+    let mut encoder = Encoder::resume(&log.disk.recovered(), SEGMENT_BYTES);
+    assert_eq!(encoder.take_prepare(0), None, "the spare is large enough");
 }
 
 /// Directory that records the operations of a start.

@@ -246,6 +246,15 @@ fn the_resend_interval_does_not_grow_without_a_retransmission() {
 }
 
 #[test]
+fn a_new_transfer_waits_one_interval_for_its_first_acknowledgement() {
+    let mut fixture = SnapshotsFixture::default();
+    fixture.role(Role::Leader);
+    fixture.now_ms = 100;
+    fixture.want(RECEIVER);
+    assert_eq!(fixture.deadline_ms(), 600);
+}
+
+#[test]
 fn an_abandoned_snapshot_is_dropped_unless_it_is_complete() {
     let mut fixture = SnapshotsFixture::receiving();
     fixture.now_ms = 50_000;
