@@ -30,7 +30,9 @@ def copy_commands(root, names):
     for name in names:
         path = shutil.which(name, path="/usr/bin:/bin")
         libraries = re.findall(r"(/\S+) \(0x", run("ldd", path))
-        for source, target in [(path, f"/usr/bin/{name}"), *zip(libraries, libraries, strict=True)]:
+        # The root has no cache of the loader, which alone finds the libraries of another compiler.
+        targets = [re.sub(r"^(?!/lib|/usr/lib).*/", "/usr/lib/", library) for library in libraries]
+        for source, target in [(path, f"/usr/bin/{name}"), *zip(libraries, targets, strict=True)]:
             copy = root / target.lstrip("/")
             if not copy.exists():
                 copy.parent.mkdir(parents=True, exist_ok=True)
