@@ -3,6 +3,9 @@
 //! The crate `mimalloc` always calls the functions for aligned memory. If the page of a size has no
 //! free block, these take a slow path and a block of a larger size. This allocator calls them only
 //! for alignments that the plain functions do not guarantee.
+//!
+//! mimalloc links free blocks through their first word, and a request mostly gets a block that was
+//! freed long ago. Each allocation would wait for memory, so it prefetches the block of the next.
 
 use std::alloc::{GlobalAlloc, Layout};
 
@@ -21,12 +24,26 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: any size is valid, and the alignment is a power of two.
-        unsafe {
+        let block = unsafe {
             match layout.align() {
-                ..=BLOCK_ALIGNMENT => ffi::mi_malloc(layout.size()).cast(),
-                alignment => ffi::mi_malloc_aligned(layout.size(), alignment).cast(),
+                ..=BLOCK_ALIGNMENT => ffi::mi_malloc(layout.size()),
+                alignment => ffi::mi_malloc_aligned(layout.size(), alignment),
+            }
+        };
+        #[cfg(target_arch = "x86_64")]
+        if !block.is_null() {
+            // SAFETY: each block has at least one word. Its content may be anything, because a
+            // prefetch ignores an invalid address. Rust code may not read uninitialized memory.
+            unsafe {
+                std::arch::asm!(
+                    "mov {word}, [{word}]",
+                    "prefetcht0 [{word}]",
+                    word = inout(reg) block => _,
+                    options(nostack, readonly, preserves_flags),
+                );
             }
         }
+        block.cast()
     }
 
     #[inline]
