@@ -32,6 +32,7 @@ fn main() -> std::process::ExitCode {
     if is_chaos {
         return fated_chaos::main();
     }
+    fated_platform::purge_in_background();
     match is_proxy {
         true => fated_cli::proxy::main(&supervisor),
         false => fated_server::startup::main(&supervisor),

@@ -20,6 +20,8 @@ mod linux;
 #[cfg(not(all(target_os = "linux", not(portable))))]
 mod portable;
 #[cfg(feature = "process")]
+mod purge;
+#[cfg(feature = "process")]
 pub mod restart;
 #[cfg(feature = "rsa")]
 pub mod rsa;
@@ -35,6 +37,8 @@ use portable as system;
 pub use address_space::conserve_address_space;
 #[cfg(feature = "process")]
 pub use allocator::Allocator;
+#[cfg(feature = "process")]
+pub use purge::purge_in_background;
 #[cfg(feature = "process")]
 pub use signals::{SIGNAL_COPY_TIME, is_hangup_ignored};
 pub use system::{UNCACHED, detach_map, prefetch, release_pages, reserve};
