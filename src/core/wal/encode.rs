@@ -30,8 +30,9 @@ use crate::{
 /// Space reserved for the records that a new segment repeats, except the snapshot record.
 const CARRY_BYTES: u64 = 256;
 /// Size up to which the memory of a write is used again. Writes differ in size, so new memory for
-/// each would often need page faults.
-const REUSED_BYTES_MAX: usize = 1024 * 1024;
+/// each would often need page faults, which take milliseconds of a step for a full write. The
+/// buffer of such a write has doubled for its last item.
+const REUSED_BYTES_MAX: usize = 2 * (limits::WAL_WRITE_BYTES_MAX + SECTOR_BYTES as usize);
 
 /// Encoder at the end of the log.
 ///

@@ -313,13 +313,15 @@ fn a_part_of_a_log_needs_no_snapshot_record() {
 }
 
 #[test]
-fn the_encoder_reuses_a_buffer_of_up_to_one_mebibyte_and_frees_a_larger_one() {
-    for (upcoming, is_reused) in [((1 << 20) - 512, true), (1 << 20, false)] {
-        let mut log = TestLog::create(SEGMENT_BYTES);
+fn the_encoder_reuses_the_buffer_of_a_full_write_and_frees_a_larger_one() {
+    let full = crate::kernel::limits::WAL_WRITE_BYTES_MAX;
+    for (upcoming, is_reused) in [(100, true), (full + full / 4, true), (3 * full, false)] {
+        let mut log = TestLog::create(4 * full as u64);
         log.prepare(0);
-        let mut write = |index: u64, upcoming: u64| {
-            log.encoder.expect(upcoming);
-            log.encoder.append(Record::Entry(&entry(1, index, "")));
+        let mut write = |index: u64, upcoming: usize| {
+            log.encoder.expect(upcoming as u64);
+            let entry = entry(1, index, vec![1; upcoming]);
+            log.encoder.append(Record::Entry(&entry));
             let mut writes = log.encoder.take_writes();
             log.encoder.on_durable();
             writes.remove(0).bytes
