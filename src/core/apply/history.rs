@@ -30,6 +30,10 @@ impl<B: Backend> History for StateMachine<B> {
         }
     }
 
+    fn previous(&self, kv: &KeyValue) -> Result<Option<KeyValue>, DiskError> {
+        self.store.previous(&self.view, kv)
+    }
+
     fn key_bounds(&self, revision: i64) -> Option<[&[u8]; 2]> {
         let divided = self.divided.as_ref().filter(|it| it.revision == revision)?;
         Some(divided.keys.each_ref().map(|key| &key[..]))

@@ -119,31 +119,31 @@ impl Index {
         }
     }
 
-    /// Adds a put. Lease 0 means no lease. Returns the new metadata of the key, and whether it had
-    /// a lease before.
+    /// Adds a put. Lease 0 means no lease. Returns the new metadata of the key, and the earlier
+    /// one if it existed.
     pub fn put(
         &mut self,
         key: &[u8],
         at: Revision,
         lease: i64,
         size: ValueSize,
-    ) -> (KeyMeta, bool) {
+    ) -> (KeyMeta, Option<KeyMeta>) {
         let again = |entry: &mut KeyIndex| {
-            let had_lease = entry.latest().is_some_and(|meta| meta.has_lease);
-            (entry.put(at, lease, size), had_lease)
+            let replaced = entry.latest();
+            (entry.put(at, lease, size), replaced)
         };
         let first = || KeyIndex::created(at, lease, size);
         let changed = self.keys.upsert(key, at.main, again, first);
         changed.unwrap_or_else(|| {
             let meta = first().latest();
-            (meta.expect("a key that was just put exists"), false)
+            (meta.expect("a key that was just put exists"), None)
         })
     }
 
-    /// Adds a tombstone. The key must exist.
-    pub fn delete(&mut self, key: &[u8], at: Revision) {
+    /// Adds a tombstone. The key must exist. Returns its earlier metadata.
+    pub fn delete(&mut self, key: &[u8], at: Revision) -> KeyMeta {
         let deleted = self.keys.change(key, at.main, |entry| entry.delete(at));
-        deleted.expect("a deleted key must be in the index");
+        deleted.expect("a deleted key must be in the index")
     }
 
     /// Adds a stored record. Records must be added in revision order. `None` is a tombstone.

@@ -225,10 +225,11 @@ impl KeyIndex {
         self.latest().expect("a key that was just put exists")
     }
 
-    /// Adds a tombstone. The key must exist.
-    pub fn delete(&mut self, at: Revision) {
-        assert!(self.latest().is_some(), "a tombstone on a missing key");
+    /// Adds a tombstone. The key must exist. Returns its earlier metadata.
+    pub fn delete(&mut self, at: Revision) -> KeyMeta {
+        let replaced = self.latest().expect("a tombstone needs an existing key");
         self.push(KeyChange::tombstone(at));
+        replaced
     }
 
     /// Adds a stored record. Returns false if it is not newer than all earlier ones or contradicts

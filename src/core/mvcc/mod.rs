@@ -30,6 +30,7 @@ mod ranked;
 mod read;
 mod read_many;
 mod record;
+mod replaced;
 pub(crate) mod revision;
 mod store;
 mod tree;

@@ -101,6 +101,25 @@ impl Store {
         }
     }
 
+    /// Reads the record that an event has replaced. Returns `None` if the event has created its
+    /// key, or if the revision before it is compacted.
+    pub(crate) fn previous<B: Backend>(
+        &self,
+        view: &View<B>,
+        kv: &KeyValue,
+    ) -> Result<Option<KeyValue>, DiskError> {
+        let meta = self.previous_meta(kv);
+        meta.map(|meta| fetch(view, &kv.key, meta)).transpose()
+    }
+
+    /// Returns the index entry of the record that `previous` reads.
+    pub(super) fn previous_meta(&self, kv: &KeyValue) -> Option<KeyMeta> {
+        let revision = kv.mod_revision - 1;
+        let may_exist = kv.create_revision <= revision && revision >= self.readable_from();
+        let kept = may_exist.then(|| self.replaced.get(kv.mod_revision))?;
+        kept.or_else(|| self.index.at(&kv.key, revision))
+    }
+
     /// Reads the current records of single keys. Omits the keys after the first `bytes_max` bytes.
     /// The field `key` stays empty, because the caller has it.
     pub(crate) fn get_many<B: Backend>(

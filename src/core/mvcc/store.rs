@@ -15,6 +15,7 @@ use super::{
     index::Index,
     key_index::{KeyMeta, RestoredPut},
     record::{self, RecordBuffer},
+    replaced::ReplacedEntries,
     revision::{RecordKey, Revision, corrupt},
     value_size::ValueSize,
 };
@@ -32,6 +33,7 @@ pub(super) const NEVER_COMPACTED: i64 = -1;
 #[derive(Debug)]
 pub struct Store {
     pub(super) index: Index,
+    pub(super) replaced: ReplacedEntries,
     pub(super) counts: RecordCounts,
     /// Main revision of the last transaction that changed something.
     pub(super) revision: i64,
@@ -94,6 +96,7 @@ impl Store {
         let compacted = scheduled.max(finished);
         let mut store = Self {
             index: loader.index,
+            replaced: ReplacedEntries::default(),
             counts: loader.counts,
             revision: loader.last.max(compacted).max(1),
             compacted,

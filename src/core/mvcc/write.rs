@@ -74,7 +74,9 @@ impl<B: Backend> WriteTxn<'_, B> {
         assert!(!key.is_empty(), "the key must not be empty");
         let at = self.next();
         let size = ValueSize::new(value.len());
-        let (meta, had_lease) = self.store.index.put(&key, at, lease, size);
+        let (meta, replaced) = self.store.index.put(&key, at, lease, size);
+        self.store.replaced.push(at, replaced);
+        let had_lease = replaced.is_some_and(|it| it.has_lease);
         let mut kv = KeyValue {
             key,
             create_revision: meta.create,
@@ -213,7 +215,8 @@ impl<B: Backend> WriteTxn<'_, B> {
 
     fn delete(&mut self, key: &Bytes) {
         let at = self.next();
-        self.store.index.delete(key, at);
+        let replaced = self.store.index.delete(key, at);
+        self.store.replaced.push(at, Some(replaced));
         let mut kv = KeyValue {
             key: key.clone(),
             ..KeyValue::default()

@@ -338,7 +338,7 @@ impl BatchEvent {
         if self.event.r#type() == EventType::Put && kv.create_revision == kv.mod_revision {
             return Ok((None, self.bytes));
         }
-        let mut previous = store.at(&kv.key, self.revision - 1)?;
+        let mut previous = store.previous(kv)?;
         // A small value that is not committed yet shares its buffer with other records.
         if let Some(previous) = &mut previous
             && !(previous.value.is_unique() || shares_record(previous))

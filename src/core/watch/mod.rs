@@ -70,6 +70,11 @@ pub trait History {
     /// revision was compacted.
     fn at(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>, DiskError>;
 
+    /// Returns the record that an event of this history has replaced, as `at` does.
+    fn previous(&self, kv: &KeyValue) -> Result<Option<KeyValue>, DiskError> {
+        self.at(&kv.key, kv.mod_revision - 1)
+    }
+
     /// Returns the events of all keys from revision `from` to revision `to`, both included. The
     /// result contains only whole revisions, at most `revisions_max` of them, and ends once
     /// `bytes_max` bytes are reached. It covers at least revision `from`, which is never below the

@@ -91,14 +91,11 @@ impl CommittedHistory<'_> {
         events: impl Iterator<Item = (usize, &'e KeyValue)>,
     ) -> (Vec<PreviousLookup>, Vec<usize>) {
         let lookup = |(number, kv): (usize, &KeyValue)| {
-            let revision = kv.mod_revision - 1;
-            let may_exist =
-                kv.create_revision <= revision && revision >= self.store.readable_from();
-            let meta = may_exist.then(|| self.store.index.at(&kv.key, revision))??;
+            let meta = self.store.previous_meta(kv)?;
             let lookup = PreviousLookup {
                 key: kv.key.clone(),
                 meta,
-                revision,
+                revision: kv.mod_revision - 1,
             };
             (meta.modified <= self.revision).then_some((lookup, number))
         };

@@ -121,6 +121,18 @@ impl StoreFixture {
         let committed = txn.finish();
         assert_eq!(committed.events, self.model.txn(ops));
         assert_eq!(committed.revision, self.model.revision());
+        self.check_previous();
+    }
+
+    /// Checks the previous values of more revisions than the store keeps replaced entries for.
+    fn check_previous(&self) {
+        let events = self.model.log.iter().rev().take(6).flatten();
+        for kv in events.filter_map(|event| event.kv.as_ref()) {
+            let before = kv.mod_revision - 1;
+            let is_readable = before >= self.model.compacted && kv.create_revision <= before;
+            let expected = self.model.at(before).get(&kv.key).filter(|_| is_readable);
+            assert_eq!(self.store.previous(&self.view, kv), Ok(expected.cloned()));
+        }
     }
 
     pub fn compact(&mut self, revision: i64) {
