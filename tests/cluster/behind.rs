@@ -5,7 +5,9 @@ use std::{thread, time::Duration};
 use bytes::Bytes;
 use fated::pb::etcdserverpb::RangeRequest;
 
-use crate::support::{Client, Cluster, Random, TIMEOUT, eventually, server::READY_LINE};
+use crate::support::{
+    Client, Cluster, Random, TIMEOUT, cluster::SLOW_ELECTIONS, eventually, server::READY_LINE,
+};
 
 /// Goal: the member catches up by snapshot, has the same state as the others, and its watches miss
 /// nothing.
@@ -106,6 +108,35 @@ fn a_snapshot_survives_a_crash_of_its_sender() {
     cluster.assert_same_hash();
     let client = cluster.members[lagging].client();
     assert_eq!(count_large(&client), LARGE_VALUES);
+}
+
+/// Goal: the flag sets the log that the leader keeps for the receiver of a snapshot, and the leader
+/// reports that limit. Method: the receiver is killed before it counts as caught up.
+#[test]
+fn the_log_for_the_receiver_of_a_snapshot_has_the_configured_limit() {
+    let mut cluster = Cluster::builder(3)
+        .flag("--snapshot-count=20")
+        .flag("--snapshot-catchup-entries=5")
+        .flag("--snapshot-transfer-log-bytes=70000000")
+        // Only the leader that has sent the snapshot keeps the log.
+        .flag(SLOW_ELECTIONS)
+        .start();
+    let leader = cluster.leader();
+    let lagging = (leader + 1) % 3;
+    let client = cluster.members[leader].client();
+    let write = |count: usize, bytes: usize| {
+        (0..count).for_each(|_| drop(client.put("key", vec![0; bytes]).unwrap()));
+    };
+    cluster.members[lagging].kill();
+    write(2 * ENTRIES, 1);
+    await_log_compaction(&cluster, lagging);
+    cluster.members[lagging].start();
+    cluster.members[leader].wait_log("sent database snapshot", TIMEOUT);
+    cluster.members[lagging].kill();
+    write(70, 1 << 20);
+    write(ENTRIES, 1);
+    let line = cluster.members[leader].wait_log("the receiver of a snapshot lags", TIMEOUT);
+    assert!(line.contains("70000000"), "{line}");
 }
 
 const LARGE_VALUES: i64 = 40;

@@ -116,6 +116,11 @@ impl Consensus {
         self.retention.store_bytes = bytes;
     }
 
+    /// Raises the limit of the log that is kept for a snapshot to `bytes`.
+    pub(super) fn keep_log_for_transfers(&mut self, bytes: u64) {
+        self.retention.configured_bytes = bytes;
+    }
+
     /// Reports the sender of a snapshot chunk or acknowledgment to raft as active.
     pub(super) fn on_snapshots_input(&mut self, input: &SnapshotsInput) {
         let (from, term) = if let SnapshotsInput::Chunk { from, chunk } = input {
@@ -310,7 +315,7 @@ impl Consensus {
             cx,
         );
         if compact > self.raft.first().index {
-            let index = self.retention.compact_index(&self.raft, compact);
+            let index = self.retention.compact_index(&self.raft, compact, cx);
             self.raft.compact(index);
             let message = if index < compact {
                 "skip compaction since there is an inflight snapshot"

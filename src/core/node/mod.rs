@@ -530,6 +530,13 @@ impl<B: Backend> Node<B> {
         }
     }
 
+    /// Keeps up to `bytes` of entries for members that catch up by a snapshot, if that is more than
+    /// the limit for the size of the store.
+    #[doc(hidden)]
+    pub fn keep_log_for_transfers(&mut self, bytes: u64) {
+        self.consensus.keep_log_for_transfers(bytes);
+    }
+
     /// Builds no responses that may be large before `until`, because the host has not passed on the
     /// earlier ones. Reads and watches that catch up wait meanwhile.
     #[doc(hidden)]

@@ -106,6 +106,7 @@ table! {
         Supported, Text, "wal-dir", "", "Path of the write-ahead log directory; defaults to member/wal in the data directory.";
         Supported, Unsigned, "snapshot-count", "10000", "Applied entries between two compactions of the log.";
         Supported, Unsigned, "snapshot-catchup-entries", "5000", "Entries kept for slow members when the log is compacted.";
+        Supported, Unsigned, "snapshot-transfer-log-bytes", "0", "Log that a leader keeps for a member that catches up by a snapshot; it keeps at least 64 MiB, and 64 MiB for each full 2 GiB of the store.";
         Supported, Unsigned, "heartbeat-interval", "100", "Time between two heartbeats, in milliseconds.";
         Supported, Unsigned, "election-timeout", "1000", "Time without a leader until an election, in milliseconds.";
         Supported, Bool, "initial-election-tick-advance", "true", "Shorten the first election timeout after a start.";

@@ -594,6 +594,14 @@ mod tests {
     }
 
     #[test]
+    fn the_log_for_transfers_can_only_be_raised() {
+        let value = config(&["--snapshot-transfer-log-bytes=67108864"]).unwrap();
+        assert_eq!(value.settings.transfer_log_bytes, 64 << 20);
+        let error = config(&["--snapshot-transfer-log-bytes=512"]).unwrap_err();
+        assert!(error.contains("set at least 67108864"), "{error}");
+    }
+
+    #[test]
     fn invalid_settings_are_rejected_with_a_reason() {
         let cases: [(&[&str], &str); 13] = [
             (

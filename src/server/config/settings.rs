@@ -2,6 +2,8 @@
 
 use std::{num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
 
+use fated_core::kernel::limits::LOG_BYTES_MAX;
+
 use super::{
     args::Args,
     auth_token,
@@ -134,6 +136,8 @@ pub struct ServerSettings {
     pub(crate) api_threads: Option<usize>,
     /// `--client-memory-bytes`. 0 if the available memory determines it.
     pub(crate) client_memory_bytes: u64,
+    /// `--snapshot-transfer-log-bytes`. 0 if only the size of the store determines it.
+    pub(crate) transfer_log_bytes: u64,
     /// Whether `--data-dir` is unset, so that the directory is derived from the name.
     pub(crate) data_dir_is_default: bool,
     /// Log outputs and the configuration file, which may be inside the data directory.
@@ -162,6 +166,7 @@ impl ServerSettings {
             configured_files: files.map(PathBuf::from).collect(),
             api_threads: api_threads(args)?,
             client_memory_bytes: client_memory_bytes(args)?,
+            transfer_log_bytes: transfer_log_bytes(args)?,
             gates: gates(args)?,
             auto_compaction: auto_compaction(args)?.0,
             http: http(args)?,
@@ -206,6 +211,16 @@ fn client_memory_bytes(args: &Args) -> Result<u64, String> {
             "--client-memory-bytes={bytes} is too small for one large request; set at least \
              {least}, or 0 for the default"
         )),
+    }
+}
+
+fn transfer_log_bytes(args: &Args) -> Result<u64, String> {
+    match args.unsigned("snapshot-transfer-log-bytes") {
+        bytes @ 1..LOG_BYTES_MAX => Err(format!(
+            "--snapshot-transfer-log-bytes={bytes} is less than every leader keeps; set at least \
+             {LOG_BYTES_MAX}, or 0 for the default"
+        )),
+        bytes => Ok(bytes),
     }
 }
 

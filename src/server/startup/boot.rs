@@ -142,6 +142,7 @@ pub(super) fn boot_locked(
     let entropy = Entropy::from_seed(random_seed());
     let mut node = Node::boot_loaded(&node_config, recovered, loaded, entropy).map_err(explain)?;
     node.read_pages_in_parallel(api_layer::parallel_calls_min(&config.settings));
+    node.keep_log_for_transfers(config.settings.transfer_log_bytes);
     if duplicates::was_forced(&config.data_dir)? {
         node = node.with_lost_members();
     }

@@ -3,16 +3,22 @@
 //! Such a member needs all entries after its snapshot. If the leader compacted them during the
 //! transfer, the member would need one snapshot after the other for as long as clients write.
 //! Entries that it has received are compacted, so they do not count towards the limit. Those that
-//! its snapshot contains are compacted once the limit is reached.
+//! its snapshot contains are compacted once the limit is reached. If that is not enough, the member
+//! that lags most loses its entries.
 //!
 //! Invariant: beyond a requested compaction, at most `LOG_BYTES_MAX` bytes of entries are kept for
-//! each `STORE_UNIT_BYTES` of the store. A smaller store counts as one unit.
+//! each `STORE_UNIT_BYTES` of the store. A smaller store counts as one unit. The operator can
+//! raise this limit.
 
 use std::collections::BTreeMap;
 
 use crate::{
     bound,
-    kernel::{LogIndex, MemberId},
+    kernel::{
+        Context, Effect, LogIndex, MemberId,
+        effect::{Caller, LogLevel, LogLine},
+    },
+    node::mail::Mail,
     raft::{Entry, ProgressState, Raft},
 };
 
@@ -34,6 +40,8 @@ pub(super) struct LogRetention {
     bytes: u64,
     /// Used bytes of the store. Set before each call of `compact_index`.
     pub store_bytes: u64,
+    /// `--snapshot-transfer-log-bytes`. Replaces the limit if it is higher.
+    pub configured_bytes: u64,
 }
 
 impl LogRetention {
@@ -43,11 +51,44 @@ impl LogRetention {
     }
 
     /// Returns the index up to which the caller must compact the log, instead of `index`.
-    pub fn compact_index(&mut self, raft: &Raft, index: LogIndex) -> LogIndex {
+    pub fn compact_index(
+        &mut self,
+        raft: &Raft,
+        index: LogIndex,
+        cx: &mut Context<'_, Mail>,
+    ) -> LogIndex {
+        let positions = self.update_receivers(raft, index);
+        let mut last = raft.first().index;
+        let limit = self.limit_bytes();
+        if !positions.is_empty() {
+            self.bytes += entries_bytes(raft, self.postponed.max(last), index);
+            self.postponed = self.postponed.max(index);
+        }
+        for (at, furthest) in positions.iter().enumerate() {
+            let received = positions[at..].iter().map(|position| position.received);
+            for candidate in [received.fold(index, Ord::min), furthest.covered] {
+                if candidate > last {
+                    self.bytes -= entries_bytes(raft, last, candidate);
+                    last = candidate;
+                }
+                if self.bytes <= limit || last == index {
+                    return last;
+                }
+            }
+            self.receivers.remove(&furthest.member);
+            warn_of_lag(furthest.member, limit, cx);
+        }
+        (self.postponed, self.bytes) = Default::default();
+        index
+    }
+
+    /// Removes the receivers that have caught up or are gone. Returns the positions of those that
+    /// lack entries up to `index`, beginning with the one that needs the most.
+    fn update_receivers(&mut self, raft: &Raft, index: LogIndex) -> Vec<ReceiverPosition> {
         let first = raft.first().index;
-        let (mut received, mut covered) = (index, index);
-        self.receivers.retain(|receiver, (snapshot, previous)| {
-            let Some((_, view)) = raft.progress().find(|(id, _)| id == receiver) else {
+        let mut positions = Vec::new();
+        self.receivers.retain(|&member, (snapshot, previous)| {
+            let Some((_, view)) = raft.progress().find(|(id, _)| *id == member) else {
                 return false;
             };
             let is_reachable = view.state != ProgressState::Probe || view.recent_active;
@@ -58,28 +99,48 @@ impl LogRetention {
             *previous = has_snapshot.then_some(view.matched);
             let is_behind = view.matched < index;
             let is_kept = (is_reachable || has_snapshot) && (is_behind || !has_loaded);
-            if is_kept {
-                received = received.min(view.matched.max(first));
-                covered = covered.min(view.matched.max(first).max(*snapshot));
+            if is_kept && is_behind {
+                let received = view.matched.max(first);
+                positions.push(ReceiverPosition {
+                    member,
+                    received,
+                    covered: received.max(*snapshot).min(index),
+                });
             }
             is_kept
         });
-        if received == index {
-            (self.postponed, self.bytes) = Default::default();
-            return index;
-        }
-        self.bytes += entries_bytes(raft, self.postponed.max(first), index);
-        self.postponed = self.postponed.max(index);
-        let units = (self.store_bytes / STORE_UNIT_BYTES).max(1);
-        for (after, last) in [(first, received), (received, covered)] {
-            self.bytes -= entries_bytes(raft, after, last);
-            if self.bytes <= units * bound!(limits::LOG_BYTES_MAX) {
-                return last;
-            }
-        }
-        *self = Self::default();
-        index
+        positions.sort_by_key(|position| position.covered);
+        positions
     }
+
+    fn limit_bytes(&self) -> u64 {
+        let units = (self.store_bytes / STORE_UNIT_BYTES).max(1);
+        (units * bound!(limits::LOG_BYTES_MAX)).max(self.configured_bytes)
+    }
+}
+
+/// Position of a member that catches up by a snapshot.
+struct ReceiverPosition {
+    member: MemberId,
+    /// Last entry that the member has received, or that the log no longer has.
+    received: LogIndex,
+    /// Last entry that the member does not need if its transfer succeeds. At least `received`.
+    covered: LogIndex,
+}
+
+fn warn_of_lag(member: MemberId, limit: u64, cx: &mut Context<'_, Mail>) {
+    cx.emit(Effect::Log(LogLine {
+        level: LogLevel::Warn,
+        caller: Caller::here(),
+        message: "the receiver of a snapshot lags by more than the log that is kept for it, so it \
+                  may need another one; if this repeats, raise --snapshot-transfer-log-bytes on \
+                  all members or lower the write rate"
+            .to_owned(),
+        fields: vec![
+            ("remote-peer-id", format!("{:x}", member.get())),
+            ("limit-bytes", limit.to_string()),
+        ],
+    }));
 }
 
 /// Returns the size in memory of the entries after `after` and up to `last`.

@@ -167,9 +167,20 @@ fn snapshots_sent(world: &TestCluster) -> usize {
         .count()
 }
 
-/// Returns a cluster and its leader, which sends a snapshot. The log of the receiver stalls for
-/// `nanos`, so the snapshot is not acknowledged before.
-fn stalled_transfer(nanos: u64, catchup_entries: u64) -> (TestCluster, usize) {
+/// Returns the members and limits that leaders have named in warnings about the kept log.
+fn lag_warnings(world: &TestCluster) -> Vec<(MemberId, u64)> {
+    let lines = world.logs.iter().map(|(_, line)| line);
+    let warnings = lines.filter(|line| line.message.starts_with("the receiver of a snapshot lags"));
+    let parse = |line: &LogLine| {
+        let member = u64::from_str_radix(&line.fields[0].1, 16).expect("an id");
+        let limit = line.fields[1].1.parse().expect("a number");
+        (MemberId::new(member), limit)
+    };
+    warnings.map(parse).collect()
+}
+
+/// Returns a cluster that compacts its log every five entries, and its leader.
+fn short_log(members: usize, catchup_entries: u64) -> (TestCluster, usize) {
     let config = NodeConfig {
         snapshot_count: 5,
         catchup_entries,
@@ -177,16 +188,29 @@ fn stalled_transfer(nanos: u64, catchup_entries: u64) -> (TestCluster, usize) {
         quota_bytes: 1 << 40,
         ..NodeConfig::default()
     };
-    let mut world = TestCluster::new(3, config);
+    let mut world = TestCluster::new(members, config);
     world.run_until("ready", TestCluster::all_ready);
     let leader = world.leader().expect("a leader");
+    (world, leader)
+}
+
+/// Starts a member that needs a snapshot. Its log stalls for `nanos` from the start of the
+/// transfer, so the snapshot is not acknowledged before.
+fn start_stalled_receiver(world: &mut TestCluster, behind: usize, nanos: u64) {
+    let before = snapshots_sent(world);
+    world.boot(behind);
+    world.run_until("a transfer", |world| snapshots_sent(world) > before);
+    let until = world.now + nanos;
+    world.stalled_until.insert((behind, IoQueue::Wal), until);
+}
+
+/// Returns a cluster and its leader, which sends a snapshot to a stalled receiver.
+fn stalled_transfer(nanos: u64, catchup_entries: u64) -> (TestCluster, usize) {
+    let (mut world, leader) = short_log(3, catchup_entries);
     let behind = (leader + 1) % 3;
     world.kill(behind);
     write_thirty_times(&mut world, leader);
-    world.boot(behind);
-    world.run_until("a transfer", |world| snapshots_sent(world) > 0);
-    let until = world.now + nanos;
-    world.stalled_until.insert((behind, IoQueue::Wal), until);
+    start_stalled_receiver(&mut world, behind, nanos);
     (world, leader)
 }
 
@@ -265,20 +289,23 @@ fn entries_before_a_snapshot_do_not_count_towards_the_kept_log() {
 
 /// Returns the MiB that clients write during a transfer until the leader removes some of them from
 /// its log, at most 80.
-fn mebibytes_kept(extra_store_bytes: u64) -> u64 {
+fn mebibytes_kept(extra_store_bytes: u64, configured_bytes: u64) -> u64 {
     let (mut world, leader) = stalled_transfer(20_000_000_000, 2);
     world.extra_store_bytes = extra_store_bytes;
     let first = |world: &TestCluster| {
         let node = world.members[leader].node.as_ref();
         node.expect("it runs").raft().first().index
     };
-    let node = world.members[leader].node.as_ref();
-    let before = node.expect("it runs").raft().last().index;
+    let node = world.members[leader].node.as_mut().expect("it runs");
+    node.keep_log_for_transfers(configured_bytes);
+    let before = node.raft().last().index;
     let mut mebibytes = 0;
     while first(&world) <= before && mebibytes < 80 {
         write_mebibytes(&mut world, leader, 1);
         mebibytes += 1;
     }
+    let has_warned = !lag_warnings(&world).is_empty();
+    assert_eq!(has_warned, first(&world) > before);
     mebibytes
 }
 
@@ -286,9 +313,28 @@ fn mebibytes_kept(extra_store_bytes: u64) -> u64 {
 /// limit grows with the store, because the duration of a transfer does.
 #[test]
 fn the_log_for_the_receiver_of_a_snapshot_is_limited() {
-    let mebibytes = mebibytes_kept(0);
+    let mebibytes = mebibytes_kept(0, 0);
     assert!((64..80).contains(&mebibytes), "{mebibytes} MiB were kept");
-    assert_eq!(mebibytes_kept(4 << 30), 80);
+    assert_eq!(mebibytes_kept(4 << 30, 64 << 20), 80);
+    let mebibytes = mebibytes_kept(0, 72 << 20);
+    assert!((72..80).contains(&mebibytes), "{mebibytes} MiB were kept");
+}
+
+/// Goal: a receiver that exceeds the limit does not make the later transfer to another one useless.
+#[test]
+fn only_the_receiver_that_lags_most_loses_its_entries() {
+    let (mut world, leader) = short_log(5, 2);
+    let [early, late] = [1, 2].map(|step| (leader + step) % 5);
+    world.kill(early);
+    world.kill(late);
+    write_thirty_times(&mut world, leader);
+    start_stalled_receiver(&mut world, early, 4 * SECOND);
+    write_mebibytes(&mut world, leader, 40);
+    start_stalled_receiver(&mut world, late, 2 * SECOND);
+    write_mebibytes(&mut world, leader, 35);
+    world.run_until("caught up", |world| world.state_hashes().len() == 1);
+    assert_eq!(snapshots_sent(&world), 3);
+    assert_eq!(lag_warnings(&world), [(world.members[early].id, 64 << 20)]);
 }
 
 #[test]
