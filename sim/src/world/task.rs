@@ -11,7 +11,7 @@ use std::{
 use fated_backup::Journal;
 use fated_core::{
     host::port::Host,
-    kernel::{Effect, Event, Fault, Instant, WallTime},
+    kernel::{Effect, Event, Fault, Instant, WallTime, limits},
     reactor,
 };
 
@@ -113,6 +113,10 @@ pub async fn run_member(shared: WorldHandle, at: usize) {
             until = until.max(host.now().after(delay));
             node.delay_responses(until);
             shared.world().hosts[at].calls.delayed_until = until;
+        }
+        // Under a lowered limit, a member can need one snapshot after the other, as documented.
+        if shared.world().env.faults_ended() {
+            node.keep_log_for_transfers(limits::LOG_BYTES_MAX);
         }
         // Same loop as `reactor::run`, with a check of the node after each turn.
         let halt = reactor::run_once(&mut node, &mut host, &mut events, &mut effects);

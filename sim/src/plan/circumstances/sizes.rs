@@ -214,8 +214,6 @@ pub fn prolong_transfers(plan: &mut Plan, entropy: &mut Entropy) {
     set_bound(plan, TRANSFER_TIMEOUT_MS, 2_000);
     // After its snapshot, the member must receive the log faster than clients write.
     plan.overload.bounds.remove("INFLIGHT_APPENDS_MAX");
-    // The leader must keep the writes of a whole transfer, or the member never catches up.
-    plan.overload.bounds.remove("LOG_BYTES_MAX");
     set_bound(plan, "SNAPSHOT_CHUNK_BYTES", 1 << 10);
     plan.cluster.snapshot_count = plan.cluster.snapshot_count.min(10);
     plan.cluster.catchup_entries = plan.cluster.catchup_entries.min(5);
