@@ -66,6 +66,8 @@ const STOP_NANOS_MAX: u64 = 22_000_000_000;
 pub(super) struct ProcessStatus {
     /// Wall time of its machine.
     pub wall: Duration,
+    /// Number of times that the wall time has gone back.
+    pub wall_reversals: u64,
     /// Time for which it ran while the core had none of its calls. A call that waits during this
     /// time waits for the API layer or for its own client.
     pub idle_nanos: u64,
@@ -300,7 +302,8 @@ impl ApiProcess {
         let local_passed = local - self.ran_at.1;
         {
             let mut status = self.port.machine.status();
-            status.wall = Duration::from_nanos(member.clock.wall(now).as_nanos());
+            let wall = Duration::from_nanos(member.clock.wall(now).as_nanos());
+            status.wall_reversals += u64::from(wall < std::mem::replace(&mut status.wall, wall));
             status.excuses += u64::from(member.paused > 0 || local_passed > 2 * TICK_NANOS);
         }
         if member.paused > 0 {

@@ -387,6 +387,7 @@ pub(super) async fn nodes(episode: &Episode, count: u64) -> CallResult {
     let value = "x".repeat(connection.port.handle.limits().request_bytes_max / 3);
     let form = format!("ttl=1&value={value}");
     let paths = Vec::from_iter((0..count).map(|number| format!("{directory}/{number}")));
+    let reversals = connection.status().wall_reversals;
     let writes = join_all(paths.iter().map(|path| connection.http("PUT", path, &form)));
     let (writes, _) = tokio::join!(biased; writes, race_for_head(episode));
     for write in writes {
@@ -417,7 +418,7 @@ pub(super) async fn nodes(episode: &Episode, count: u64) -> CallResult {
             .http("GET", &format!("{path}?quorum=true"), "")
             .await?;
         let after = connection.status();
-        if after.failures != before.failures || after.wall < before.wall + SECOND {
+        if after.failures != before.failures || after.wall_reversals != reversals {
             return Ok(());
         }
         if status.is_success() {
