@@ -252,8 +252,7 @@ impl Episode {
 
     async fn slow_sender(&self) -> CallResult {
         let connection = &self.connect(0)?;
-        let permits = self.plan.overload.bounds.get("CLIENT_RESPONSES_MAX");
-        let permits = permits.map_or(limits::CLIENT_RESPONSES_MAX, |it| draw::usize(*it));
+        let permits = fated_core::bound!(limits::CLIENT_RESPONSES_MAX);
         let (request, mut calls) = (framed(&list_of(1)), Vec::new());
         for _ in 0..=permits {
             let mut call = connection.begin(RANGE, &[SLOW_PATH])?;

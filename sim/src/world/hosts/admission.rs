@@ -15,9 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fated_core::{
     apply::is_counted,
-    kernel::{
-        AuthRequest, CallId, Event, Identity, Instant, LogIndex, Request, Signal, Term, limits,
-    },
+    kernel::{AuthRequest, CallId, Event, Identity, Instant, LogIndex, Request, Signal, Term},
     node::{Node, frontend::InflightLoad},
     raft::{Raft, Role},
     requests,
@@ -146,8 +144,7 @@ impl CallTracker {
 
     /// Returns true if the request of a call is large, and the other large ones reach the limit.
     fn has_too_many_bytes(&self, env: &Environment, call: CallId) -> bool {
-        let drawn = env.plan.overload.bounds.get("LARGE_REQUEST_BYTES");
-        let least = drawn.map_or(limits::LARGE_REQUEST_BYTES, |bytes| *bytes as usize);
+        let least = fated_core::bound!(limits::LARGE_REQUEST_BYTES);
         let total: usize = self.sizes.values().filter(|bytes| **bytes >= least).sum();
         let own = self.sizes.get(&call).filter(|bytes| **bytes >= least);
         own.is_some_and(|own| total - own >= env.plan.overload.proposal_bytes_max)

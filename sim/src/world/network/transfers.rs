@@ -14,7 +14,7 @@
 
 use bytes::Bytes;
 use fated_core::{
-    kernel::{LogIndex, MemberId, limits},
+    kernel::{LogIndex, MemberId, bound},
     node::{
         Node,
         wire::{self, Frame},
@@ -115,7 +115,7 @@ impl Network {
                 kept: (first, 0),
                 ..Transfer::default()
             });
-            if !transfer.keeps_log(env, node.raft()) {
+            if !transfer.keeps_log(node.raft()) {
                 let message = format!(
                     "{:x?} compacts its log up to {first} while it sends a snapshot to {:x?}",
                     hosts[at].id, hosts[to].id,
@@ -226,11 +226,10 @@ impl Network {
 impl Transfer {
     /// Counts the new entries of the leader. Returns false if it has compacted its log although the
     /// entries were within their limit.
-    fn keeps_log(&mut self, env: &Environment, raft: &Raft) -> bool {
+    fn keeps_log(&mut self, raft: &Raft) -> bool {
         let (counted, bytes) = &mut self.kept;
         if raft.first().index > self.first {
-            let limit = env.plan.overload.bounds.get("LOG_BYTES_MAX");
-            return *bytes > limit.copied().unwrap_or(limits::LOG_BYTES_MAX);
+            return *bytes > fated_core::bound!(limits::LOG_BYTES_MAX);
         }
         let last = raft.last().index;
         if *counted < last {
@@ -244,8 +243,7 @@ impl Transfer {
 
     /// Checks the end of a transfer after which the leader sends entries again.
     fn check_end(&self, env: &mut Environment, leader: &SimMember, term: u64) {
-        let timeout_ms = env.plan.overload.bounds.get(TRANSFER_TIMEOUT_MS);
-        let timeout = timeout_ms.map_or(30_000, |ms| *ms) * 1_000_000;
+        let timeout = bound::drawn(TRANSFER_TIMEOUT_MS, 30_000_u64) * 1_000_000;
         if self.has_ended {
             let name = "sizes: snapshot transfer outlasted its timeout";
             let is_long = self.acknowledged_at > Some(self.attempt_at + timeout);

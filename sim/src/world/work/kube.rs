@@ -46,8 +46,8 @@ impl Objects {
 
 /// Creates the job of a step.
 pub(super) fn job(step: &KubeStep) -> Box<dyn Job> {
-    let write = |object, verb, leased| KubeWrite {
-        key: object_key(object),
+    let write = |object: u64, verb, leased| KubeWrite {
+        key: format!("{OBJECTS}{object:04}"),
         verb,
         leased,
         lease: None,
@@ -63,10 +63,6 @@ pub(super) fn job(step: &KubeStep) -> Box<dyn Job> {
         KubeStep::Update { object } => Box::new(write(*object, WriteVerb::Update, false)),
         KubeStep::Delete { object } => Box::new(write(*object, WriteVerb::Delete, false)),
     }
-}
-
-fn object_key(object: u64) -> String {
-    format!("{OBJECTS}{object:04}")
 }
 
 /// Creates, updates or deletes an object.
