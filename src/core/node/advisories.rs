@@ -130,8 +130,13 @@ fn truncate_to_millis(drift: Duration) -> Duration {
     Duration::from_millis(u64::try_from(drift.as_millis()).unwrap_or(u64::MAX))
 }
 
+/// Logs a warning with the location of the caller.
 #[track_caller]
-fn warn(cx: &mut Context<'_, Mail>, message: String, fields: Vec<(&'static str, String)>) {
+pub(super) fn warn(
+    cx: &mut Context<'_, Mail>,
+    message: String,
+    fields: Vec<(&'static str, String)>,
+) {
     cx.emit(Effect::Log(LogLine {
         level: LogLevel::Warn,
         caller: Caller::here(),

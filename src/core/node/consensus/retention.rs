@@ -14,11 +14,8 @@ use std::collections::BTreeMap;
 
 use crate::{
     bound,
-    kernel::{
-        Context, Effect, LogIndex, MemberId,
-        effect::{Caller, LogLevel, LogLine},
-    },
-    node::mail::Mail,
+    kernel::{Context, LogIndex, MemberId},
+    node::{advisories, mail::Mail},
     raft::{Entry, ProgressState, Raft},
 };
 
@@ -129,18 +126,14 @@ struct ReceiverPosition {
 }
 
 fn warn_of_lag(member: MemberId, limit: u64, cx: &mut Context<'_, Mail>) {
-    cx.emit(Effect::Log(LogLine {
-        level: LogLevel::Warn,
-        caller: Caller::here(),
-        message: "the receiver of a snapshot lags by more than the log that is kept for it, so it \
-                  may need another one; if this repeats, raise --snapshot-transfer-log-bytes on \
-                  all members or lower the write rate"
-            .to_owned(),
-        fields: vec![
-            ("remote-peer-id", format!("{:x}", member.get())),
-            ("limit-bytes", limit.to_string()),
-        ],
-    }));
+    let message = "the receiver of a snapshot lags by more than the log that is kept for it, so it \
+                   may need another one; if this repeats, raise --snapshot-transfer-log-bytes on \
+                   all members or lower the write rate";
+    let fields = vec![
+        ("remote-peer-id", format!("{:x}", member.get())),
+        ("limit-bytes", limit.to_string()),
+    ];
+    advisories::warn(cx, message.to_owned(), fields);
 }
 
 /// Returns the size in memory of the entries after `after` and up to `last`.
