@@ -267,15 +267,17 @@ impl Packer {
         self.crowded.take_if(|put| *put > enough).is_some()
     }
 
-    /// Removes and returns the records after `last` that may be on the current page.
+    /// Removes and returns the records after `last` that may be on the current page. It stops
+    /// at large values, which take little of the page but would be copied as a whole.
     fn pull(&mut self, txn: &mut RwTxn<'_>, last: &[u8]) -> Result<Vec<StoredRecord>, TxnError> {
         let mut pulled: Vec<StoredRecord> = Vec::new();
-        let mut bytes = 0;
+        let (mut bytes, mut value_bytes) = (0, 0);
         let bounds = (Bound::Excluded(last), Bound::Unbounded);
         for entry in self.table.range(txn, &bounds)? {
             let (key, value) = entry?;
             bytes += leaf_bytes(key.len(), value.len(), self.page_bytes - PAGE_HEADER);
-            if bytes > self.page_bytes / PULL_SHARE {
+            value_bytes += value.len();
+            if bytes > self.page_bytes / PULL_SHARE || value_bytes > LARGE_SHARE * self.page_bytes {
                 break;
             }
             pulled.push((key.to_vec(), value.to_vec()));
@@ -450,5 +452,29 @@ mod tests {
             assert_eq!(credit - sweep.credit, DENSE_PAGES_MAX);
             assert!(sweep.cursor > cursor);
         }
+    }
+
+    #[test]
+    fn a_rewrite_leaves_the_large_values_behind_its_range_in_place() {
+        let dir = tempfile::tempdir().unwrap();
+        let lmdb = Lmdb::open(dir.path()).unwrap();
+        let keys = lmdb.live().store.table(Bucket::Key);
+        let mut batch = WriteBatch::default();
+        for number in 0..40_u8 {
+            let bytes = match number {
+                ..20 => keys.page_bytes / 10,
+                _ => keys.page_bytes * LARGE_SHARE,
+            };
+            batch.put(Bucket::Key, vec![number].into(), vec![1; bytes].into());
+        }
+        lmdb.commit(&batch).unwrap();
+        let address = |txn: &RoTxn<'_>| keys.database.get(txn, &[20]).unwrap().unwrap().as_ptr();
+        let addresses = lmdb.live().store.transact(|txn, _| {
+            let before = address(txn);
+            rewrite(txn, keys, &(vec![0], vec![19]))?;
+            Ok((before, address(txn)))
+        });
+        let (before, after) = addresses.unwrap();
+        assert_eq!(before, after);
     }
 }
