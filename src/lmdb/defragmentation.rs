@@ -152,6 +152,7 @@ impl StoreCopy {
                 for (key, value) in writes.iter().take_while(|(key, _)| is_behind(key)) {
                     writer.write(txn, key, value.as_deref())?;
                 }
+                writer.finish(txn)?;
             }
             Ok(())
         })
@@ -174,7 +175,8 @@ impl StoreCopy {
                     written => ControlFlow::Break(written.map(|()| [key, &[0]].concat())),
                 }
             });
-            walk.map_err(TxnError::Source)?.transpose()
+            let next = walk.map_err(TxnError::Source)?.transpose()?;
+            writer.finish(txn).map(|()| next)
         })?;
         self.table += usize::from(next.is_none());
         self.next = next.unwrap_or_default();

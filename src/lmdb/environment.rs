@@ -145,6 +145,7 @@ impl Environment {
                 for (key, value) in writes.iter() {
                     writer.write(txn, key, value.as_deref())?;
                 }
+                writer.finish(txn)?;
             }
             if batch.consistent != EntryId::ZERO {
                 state.consistent = batch.consistent;

@@ -8,18 +8,14 @@
 //! record := suffix length u32 | suffix | value length u32 | value   (big-endian)
 //! ```
 
-use std::ops::ControlFlow;
+use std::{collections::BTreeMap, ops::ControlFlow};
 
 /// Maximum length of an LMDB key. Shorter keys are stored directly. An LMDB key of this length is
 /// the prefix of long keys.
 pub const PREFIX_BYTES: usize = 511;
 
-/// The result of [`edit`]: the new bin, and the number of records before and after the change.
-pub struct BinEdit {
-    pub bin: Vec<u8>,
-    pub records_before: usize,
-    pub records_after: usize,
-}
+/// The values of a bin by their suffixes.
+pub type BinRecords = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Returns the records of a bin in order. Yields `None` and stops if the bin is malformed.
 pub fn records(bin: &[u8]) -> impl Iterator<Item = Option<(&[u8], &[u8])>> {
@@ -65,30 +61,20 @@ pub fn find<'a>(bin: &'a [u8], target: &[u8]) -> Option<Option<&'a [u8]>> {
     Some(None)
 }
 
-/// Returns a copy of a bin with the suffix set to `value`, or removed if `value` is `None`. Returns
-/// `None` if the bin is malformed.
-pub fn edit(bin: &[u8], suffix: &[u8], value: Option<&[u8]>) -> Option<BinEdit> {
-    let before: Vec<_> = records(bin).collect::<Option<_>>()?;
-    let mut after = before.clone();
-    match (
-        after.binary_search_by(|(present, _)| (*present).cmp(suffix)),
-        value,
-    ) {
-        (Ok(at), Some(value)) => after[at].1 = value,
-        (Err(at), Some(value)) => after.insert(at, (suffix, value)),
-        (Ok(at), None) => drop(after.remove(at)),
-        (Err(_), None) => {}
+/// Returns a copy of the records of a bin, or `None` if it is malformed.
+pub fn decode(bin: &[u8]) -> Option<BinRecords> {
+    let copy = |(suffix, value): (&[u8], &[u8])| (suffix.to_vec(), value.to_vec());
+    records(bin).map(|record| record.map(copy)).collect()
+}
+
+/// Returns the bin with these records.
+pub fn encode(records: &BinRecords) -> Vec<u8> {
+    let mut bin = Vec::new();
+    for (suffix, value) in records {
+        put_bytes(&mut bin, suffix);
+        put_bytes(&mut bin, value);
     }
-    let mut out = Vec::with_capacity(bin.len() + suffix.len() + 8);
-    for (suffix, value) in &after {
-        put_bytes(&mut out, suffix);
-        put_bytes(&mut out, value);
-    }
-    Some(BinEdit {
-        bin: out,
-        records_before: before.len(),
-        records_after: after.len(),
-    })
+    bin
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {

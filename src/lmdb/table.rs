@@ -9,7 +9,7 @@ use super::{
     checksum::{CheckedValue, DataFormat, damaged_record_text},
     comparator::BytewiseComparator,
     environment::TxnError,
-    longkey::{self, PREFIX_BYTES},
+    longkey::{self, BinRecords, PREFIX_BYTES},
     repack,
     state::StateRecord,
 };
@@ -96,6 +96,9 @@ pub struct TableWriter<'s> {
     end: Option<Vec<u8>>,
     /// Stored form of the current value.
     stored: Vec<u8>,
+    /// Prefix and records of the bin that the last write has changed. It is written only once,
+    /// because a transaction can keep each version of a large value in memory.
+    bin: Option<(Vec<u8>, BinRecords)>,
 }
 
 impl<'s> TableWriter<'s> {
@@ -109,6 +112,7 @@ impl<'s> TableWriter<'s> {
             state,
             end: table.database.last(txn)?.map(|(key, _)| key.to_vec()),
             stored: Vec::new(),
+            bin: None,
         })
     }
 
@@ -121,6 +125,11 @@ impl<'s> TableWriter<'s> {
     ) -> Result<(), TxnError> {
         assert!(!key.is_empty(), "a write to the empty key");
         let table = self.table;
+        if let Some((prefix, _)) = &self.bin
+            && !key.starts_with(prefix)
+        {
+            self.close_bin(txn)?;
+        }
         self.end.take_if(|end| compare(key, end).is_gt());
         if let Some(value) = value {
             let checksum = table
@@ -153,35 +162,54 @@ impl<'s> TableWriter<'s> {
         Ok(())
     }
 
-    /// Changes the entry that stores all long keys with the same prefix.
-    fn write_long(
-        &mut self,
-        txn: &mut RwTxn<'_>,
-        key: &[u8],
-        is_put: bool,
-    ) -> Result<(), TxnError> {
-        let table = self.table;
+    /// Completes the writes. Must be called before the transaction is committed.
+    pub fn finish(mut self, txn: &mut RwTxn<'_>) -> Result<(), TxnError> {
+        self.close_bin(txn)
+    }
+
+    /// Changes a long key in the open bin, which is read first if there is none.
+    fn write_long(&mut self, txn: &RwTxn<'_>, key: &[u8], is_put: bool) -> Result<(), TxnError> {
         let (prefix, suffix) = key.split_at(PREFIX_BYTES);
-        let before = table.entry_before_write(txn, prefix)?;
-        if let Some(bin) = before {
-            table.check_entry(&[], prefix, bin)?;
-            self.count_entry(prefix, bin.len(), -1)?;
-            if let Some(stored) = longkey::find(bin, suffix).flatten() {
-                self.remove_from_digest(key, stored)?;
-            }
+        let mut records = match self.bin.take() {
+            Some((_, records)) => records,
+            None => self.open_bin(txn, prefix)?,
+        };
+        if let Some(stored) = records.remove(suffix) {
+            self.remove_from_digest(key, &stored)?;
         }
-        let stored = is_put.then_some(&self.stored[..]);
-        let edit = longkey::edit(before.unwrap_or_default(), suffix, stored);
-        let edit = edit.ok_or_else(|| table.bin_error())?;
-        if edit.records_after == 0 {
-            table.database.delete(txn, prefix)?;
-        } else {
-            table.database.put(txn, prefix, &edit.bin)?;
-            self.count_entry(prefix, edit.bin.len(), 1)?;
+        if is_put {
+            records.insert(suffix.to_vec(), self.stored.clone());
         }
-        let surplus = |records: usize| records.saturating_sub(1) as i64;
-        let change = surplus(edit.records_after) - surplus(edit.records_before);
-        add_to_counter(&mut self.state.surplus, change)
+        self.bin = Some((prefix.to_vec(), records));
+        Ok(())
+    }
+
+    /// Returns the records of a bin, and subtracts it from the counters.
+    fn open_bin(&mut self, txn: &RwTxn<'_>, prefix: &[u8]) -> Result<BinRecords, TxnError> {
+        let table = self.table;
+        let Some(bin) = table.entry_before_write(txn, prefix)? else {
+            return Ok(BinRecords::new());
+        };
+        table.check_entry(&[], prefix, bin)?;
+        let records = longkey::decode(bin).ok_or_else(|| table.bin_error())?;
+        self.count_entry(prefix, bin.len(), -1)?;
+        add_to_counter(&mut self.state.surplus, -surplus(&records))?;
+        Ok(records)
+    }
+
+    /// Writes the open bin, if there is one, and adds it to the counters.
+    fn close_bin(&mut self, txn: &mut RwTxn<'_>) -> Result<(), TxnError> {
+        let Some((prefix, records)) = self.bin.take() else {
+            return Ok(());
+        };
+        if records.is_empty() {
+            self.table.database.delete(txn, &prefix)?;
+            return Ok(());
+        }
+        let bin = longkey::encode(&records);
+        self.table.database.put(txn, &prefix, &bin)?;
+        self.count_entry(&prefix, bin.len(), 1)?;
+        add_to_counter(&mut self.state.surplus, surplus(&records))
     }
 
     fn remove_from_digest(&mut self, key: &[u8], stored: &[u8]) -> Result<(), TxnError> {
@@ -202,9 +230,41 @@ impl<'s> TableWriter<'s> {
     }
 }
 
+/// Returns the number of records of a bin that LMDB does not count as entries.
+fn surplus(records: &BinRecords) -> i64 {
+    records.len().saturating_sub(1) as i64
+}
+
 fn add_to_counter(counter: &mut u64, change: i64) -> Result<(), TxnError> {
     let changed = counter.checked_add_signed(change);
     *counter =
         changed.ok_or_else(|| TxnError::damaged("the state record counts too few records"))?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use fated_core::backend::{Backend, WriteBatch};
+
+    use super::*;
+    use crate::Lmdb;
+
+    #[test]
+    fn a_commit_writes_a_bin_once() {
+        const KEYS: u8 = 100;
+        const VALUE_BYTES: usize = 8_000;
+        let dir = tempfile::tempdir().unwrap();
+        let lmdb = Lmdb::open(dir.path()).unwrap();
+        let mut batch = WriteBatch::default();
+        for number in 0..KEYS {
+            let key = [&[1; PREFIX_BYTES][..], &[number]].concat();
+            batch.put(Bucket::Key, key.into(), vec![1; VALUE_BYTES].into());
+        }
+        lmdb.commit(&batch).unwrap();
+        let file_bytes = lmdb.live().store.file_bytes().unwrap();
+        assert!(
+            file_bytes < 2 * u64::from(KEYS) * VALUE_BYTES as u64,
+            "{file_bytes}"
+        );
+    }
 }
