@@ -20,7 +20,7 @@ pub fn to_canonical<B>(request: &Request<B>, trees: &[&str]) -> Option<Page> {
         path.push('?');
         path.push_str(query);
     }
-    let location = HeaderValue::from_str(&path).ok()?;
+    let location = HeaderValue::from_str(&escape_non_ascii(&path)).ok()?;
     // This status preserves the method and the body.
     let status = StatusCode::TEMPORARY_REDIRECT;
     let body = match *method {
@@ -55,6 +55,15 @@ fn clean(path: &str) -> String {
     clean
 }
 
+/// Replaces each byte that is not ASCII with its percent escape.
+fn escape_non_ascii(text: &str) -> String {
+    let escape = |byte: u8| match byte.is_ascii() {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    text.bytes().map(escape).collect()
+}
+
 fn escape_html(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     let text = text.replace('>', "&gt;").replace('"', "&#34;");
@@ -83,6 +92,7 @@ mod tests {
             ("/v3//kv/./put", Some("/v3/kv/put")),
             ("/a/../../metrics", Some("/metrics")),
             ("/v3", Some("/v3/")),
+            ("//é?a=€", Some("/%C3%A9?a=%E2%82%AC")),
             ("//", Some("/")),
             ("/a/..", Some("/")),
             ("/", None),
