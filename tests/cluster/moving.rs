@@ -434,3 +434,23 @@ fn a_failed_move_names_its_remedy() {
     client.compact(4).unwrap();
     assert_fails("has compacted the history", "saves a new snapshot");
 }
+
+/// Goal: a key that is created and deleted does not return if the responses of both transactions
+/// are lost. Method: a log write of the new member takes longer than the request timeout.
+#[cfg(any(debug_assertions, feature = "failpoints"))]
+#[test]
+fn a_move_awaits_the_effect_of_transactions_that_timed_out() {
+    let (home, old) = (tempfile::tempdir().unwrap(), Server::single(&[]));
+    let mut copy = start_copy(&old, &[]);
+    copy.kill();
+    let new = super::failpoints::FailpointMember::start(copy.plan().clone(), "");
+    new.server.wait_ready();
+    let moving = follow(&old, &new.server, home.path());
+    new.set("walBeforeSync", "1*sleep(\"9s\")");
+    let client = old.client();
+    client.put("lock", "").unwrap();
+    client.delete("lock").unwrap();
+    fs::write(home.path().join("input"), "cut\n").unwrap();
+    moving.wait_log("with equal hashes", TIMEOUT);
+    assert_eq!(new.client().get("lock").unwrap(), None);
+}

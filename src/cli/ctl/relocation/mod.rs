@@ -20,6 +20,7 @@ mod replay;
 use std::{
     io::{self, IsTerminal},
     path::PathBuf,
+    pin::pin,
     time::{Duration, Instant},
 };
 
@@ -235,8 +236,9 @@ impl Move {
         // Another run of this command may cut over at any time.
         reject_earlier_cutover(&alarms(&clusters.from).await?)?;
         let leases = LeaseMirror::load(&clusters.from, &clusters.to).await?;
-        let mut replay = Replay::new(&clusters.from, &clusters.to, leases.clone(), start_revision);
+        let replay = Replay::new(&clusters.from, &clusters.to, leases.clone(), start_revision);
         let progress = replay.progress();
+        let mut replay = pin!(replay.run());
         let bar = progress::count("following", None);
         let confirmation = async {
             tokio::select! {
@@ -247,7 +249,7 @@ impl Move {
             prepare_cutover(clusters, &leases, &progress).await
         };
         let lease_time = tokio::select! {
-            failure = replay.run() => return Err(failure),
+            failure = &mut replay => return Err(failure),
             confirmation = confirmation => confirmation?,
         };
         bar.finish_and_clear();
@@ -273,7 +275,7 @@ impl Move {
         let limit = cutover_timeout(comparison_time + lease_time);
         let result = tokio::select! {
             result = completion => result,
-            failure = replay.run() => Err(failure),
+            failure = replay => Err(failure),
             () = tokio::time::sleep(limit) => Err(Failure::error(format!(
                 "the last writes or the hashes did not arrive in {} s",
                 limit.as_secs()

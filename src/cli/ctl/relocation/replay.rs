@@ -2,9 +2,13 @@
 //!
 //! Each revision becomes one transaction, and several are in flight at a time. A transaction takes
 //! effect only if the previous revision exists and the first of its keys is unchanged. If a
-//! response is lost or the order changes, no revision is applied twice or skipped: transactions
-//! without effect are sent again. A revision that only deletes keys cannot be detected by a
-//! comparison, so the next transaction waits for its response.
+//! response is lost or the order changes, transactions without effect are sent again. A revision
+//! that only deletes keys cannot be detected by a comparison, so the next transaction waits for its
+//! response.
+//!
+//! A key that is created and deleted looks unchanged. Transactions are therefore repeated only once
+//! the leader has applied all that it received before. One that reaches it even later can take
+//! effect twice, and the move then fails because of the additional revision.
 
 use std::{collections::VecDeque, rc::Rc, time::Duration};
 
@@ -13,8 +17,9 @@ use fated_client::Client;
 use fated_core::kernel::ApiError;
 use fated_proto::{
     etcdserverpb::{
-        Compare, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
+        Compare, DeleteRangeRequest, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
         compare::{CompareResult, CompareTarget, TargetUnion},
+        request_op::Request,
     },
     mvccpb::{Event, event::EventType},
 };
@@ -30,9 +35,8 @@ use super::{
     RESTART_ADVICE,
     leases::LeaseMirror,
     operations,
-    outage::{RETRY_DELAY, may_retry},
+    outage::{RETRY_DELAY, may_retry, retry},
     position::ReplayProgress,
-    revision,
 };
 use crate::{
     ctl::resumable_watch::{ResumableWatch, cancel_reason},
@@ -112,9 +116,8 @@ impl Replay {
         Rc::clone(&self.progress)
     }
 
-    /// Replays revisions until an error occurs. The future may be dropped and the method called
-    /// again: it then reads from the new cluster which transactions have taken effect.
-    pub async fn run(&mut self) -> Failure {
+    /// Replays revisions until an error occurs.
+    pub async fn run(mut self) -> Failure {
         let leases = self.leases.clone();
         tokio::select! {
             Err(failure) = self.replay_until_error() => failure,
@@ -279,7 +282,8 @@ impl Replay {
     /// Removes the steps that the new cluster already has, according to its revision.
     async fn sync_progress(&mut self) -> Result<(), Failure> {
         self.sent = 0;
-        let current_revision = revision(&self.to).await?;
+        let response = retry(|| self.to.call(write_without_effect())).await?;
+        let current_revision = response.header.map_or(0, |header| header.revision);
         while self
             .pending
             .front()
@@ -336,6 +340,22 @@ fn transaction(step: &PendingRevision, before: Option<&Event>) -> TxnRequest {
     TxnRequest {
         compare: compare.collect(),
         success: step.events.iter().map(operations::single).collect(),
+        failure: Vec::new(),
+    }
+}
+
+/// Returns a transaction that changes nothing. Unlike a read, it waits for the writes that are in
+/// the leader's log and not committed yet.
+fn write_without_effect() -> TxnRequest {
+    let key = Bytes::from_static(b"\0");
+    let never = compare_mod_revision(&key, CompareResult::Less, 0);
+    let deletion = Request::RequestDeleteRange(DeleteRangeRequest {
+        key,
+        ..Default::default()
+    });
+    TxnRequest {
+        compare: vec![never],
+        success: vec![deletion.into()],
         failure: Vec::new(),
     }
 }
