@@ -283,7 +283,7 @@ impl Hub {
 
     /// Reports progress on every stream whose tick is due. A watch that received events since its
     /// last tick is skipped once. A watch that is behind or on a blocked stream waits for the next
-    /// tick.
+    /// tick, which begins at the first watch that the window has excluded.
     pub fn on_deadline(&mut self, now: Instant, entropy: &mut Entropy) {
         while let Some((at, stream)) = self.ticks.first().copied() {
             if at > now {
@@ -590,14 +590,18 @@ impl Hub {
                 recipients.push(*id);
             }
         }
+        let first = recipients.partition_point(|id| *id < found.progress_cursor);
+        recipients.rotate_left(first);
         for id in recipients {
             let found = self
                 .streams
-                .get(&stream)
+                .get_mut(&stream)
                 .expect("progress never ends a stream");
-            if !found.is_blocked() {
-                self.respond(stream, ControlResponse::Progress { id, revision });
+            if found.is_blocked() {
+                found.progress_cursor = id;
+                return;
             }
+            self.respond(stream, ControlResponse::Progress { id, revision });
         }
     }
 

@@ -46,6 +46,8 @@ pub(super) struct HubStream {
     pub waiting: BTreeSet<(i64, WatchId)>,
     /// Watch id at which the next catch-up slice begins.
     pub cursor: WatchId,
+    /// Watch id at which the progress notifications of the next tick begin.
+    pub progress_cursor: WatchId,
     /// Whether the stream ends when there is no leader.
     pub require_leader: bool,
     /// Time of the next progress tick.
@@ -183,6 +185,7 @@ impl HubStream {
             notified: BTreeSet::new(),
             waiting: BTreeSet::new(),
             cursor: WatchId::new(i64::MIN),
+            progress_cursor: WatchId::new(i64::MIN),
             require_leader,
             tick_at,
             key_bytes: 0,

@@ -517,3 +517,28 @@ fn a_response_holds_only_its_own_data() {
         assert_ne!(previous.as_ptr(), stored.as_ptr());
     }
 }
+
+/// Goal: each watch gets progress notifications, although those of one tick exceed the window.
+#[test]
+fn periodic_progress_continues_at_the_first_skipped_watch() {
+    let mut fixture = HubFixture::new(blocking_settings());
+    fixture.open(A);
+    for _ in 0..3 {
+        let request = rpc::WatchCreateRequest {
+            progress_notify: true,
+            ..on("a", "")
+        };
+        fixture.create(A, request);
+        fixture.hub.credit(A, u64::MAX);
+    }
+    fixture.take();
+    let mut notified = Vec::new();
+    for _ in 0..4 {
+        fixture.tick();
+        notified.extend(fixture.take().iter().map(|response| response.watch_id));
+        // A tick of a blocked stream does not change the order.
+        fixture.tick();
+        fixture.hub.credit(A, u64::MAX);
+    }
+    assert_eq!(notified, [0, 1, 2, 0]);
+}
