@@ -3,7 +3,10 @@
 use std::{fs, time::Duration};
 
 use fated::pb::{
-    etcdserverpb::{AuthDisableRequest, PutRequest, WatchCreateRequest, auth_client::AuthClient},
+    etcdserverpb::{
+        AuthDisableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
+        PutRequest, WatchCreateRequest, auth_client::AuthClient,
+    },
     fated::audit::{RevisionRequest, RevisionResponse, audit_client::AuditClient},
     mvccpb::event::EventType,
     v3lockpb::{LockRequest, lock_client::LockClient},
@@ -156,6 +159,39 @@ fn revision_author(
 ) -> Result<RevisionResponse, Status> {
     let request = with_token(RevisionRequest { revision }, token);
     client.run(AuditClient::new(client.channel()).revision(request))
+}
+
+/// Goal: a long user name is cut between two characters, because each record has a copy of it.
+#[test]
+fn the_name_of_an_author_is_limited() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("calls.log");
+    let server = Server::single(&[&format!("--audit-log={}", path.display())]);
+    let (client, name) = (server.client(), "€".repeat(1_000));
+    let mut auth = AuthClient::new(client.channel());
+    let user = AuthUserAddRequest {
+        name: name.clone(),
+        password: "secret".into(),
+        ..Default::default()
+    };
+    client.run(auth.user_add(user)).unwrap();
+    enable_users(&client).unwrap();
+    let root = log_in(&client, "root").unwrap();
+    let grant = AuthUserGrantRoleRequest {
+        user: name.clone(),
+        role: "root".into(),
+    };
+    let grant = with_token(grant, &root);
+    client.run(auth.user_grant_role(grant)).unwrap();
+    let password = "secret".into();
+    let login = client.run(auth.authenticate(AuthenticateRequest { name, password }));
+    let put = PutRequest {
+        key: "a".into(),
+        ..Default::default()
+    };
+    let put = client.run(client.kv().put(with_token(put, &login.unwrap().token)));
+    let author = revision_author(&client, put.unwrap().header.unwrap().revision, &root);
+    assert_eq!(author.unwrap().writer.unwrap().user, "€".repeat(256 / 3));
 }
 
 /// Goal: the author of a revision is stored, also when adjacent revisions are compacted and after a

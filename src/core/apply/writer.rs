@@ -9,6 +9,10 @@ use prost_types::Timestamp;
 use super::{ApplyError, StateMachine, identity::identity_of, kv::header};
 use crate::{backend::Backend, kernel::Identity};
 
+/// Maximum length of the stored name in bytes. Each record of a revision has a copy of it, and
+/// neither the quota nor the size of a step limits those of a deletion.
+const WRITER_NAME_BYTES_MAX: usize = 256;
+
 impl<B: Backend> StateMachine<B> {
     /// Returns the author of a revision and the keys that it changed.
     pub fn written(&self, request: &RevisionRequest) -> Result<RevisionResponse, ApplyError> {
@@ -30,11 +34,12 @@ impl<B: Backend> StateMachine<B> {
     }
 
     fn writer_name(&self, identity: &Identity) -> String {
-        match identity {
-            Identity::Anonymous | Identity::Forged | Identity::Member => String::new(),
-            Identity::Token(token) => self.auth.holder(token).unwrap_or_default().to_owned(),
-            Identity::Signed { user, .. } | Identity::Certificate(user) => user.to_string(),
-        }
+        let name = match identity {
+            Identity::Anonymous | Identity::Forged | Identity::Member => "",
+            Identity::Token(token) => self.auth.holder(token).unwrap_or_default(),
+            Identity::Signed { user, .. } | Identity::Certificate(user) => user,
+        };
+        name[..name.floor_char_boundary(WRITER_NAME_BYTES_MAX)].to_owned()
     }
 }
 
