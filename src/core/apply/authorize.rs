@@ -17,7 +17,7 @@ use fated_proto::{
     fated::command::{Command, command::Body},
 };
 
-use super::{StateMachine, identity::identity_of};
+use super::{StateMachine, identity::identity_of, txn::is_read_only};
 use crate::{
     auth::User,
     backend::{Backend, View},
@@ -340,7 +340,9 @@ impl<'a, B: Backend> Principal<'a, B> {
             Request::RangeChunk(chunk) => self.read(&chunk.request.key, &chunk.request.range_end),
             Request::Put(request) => self.put(request),
             Request::DeleteRange(request) => self.delete(request),
-            Request::Txn(request) => self.txn(request),
+            Request::Txn(request) if is_read_only(request) => self.txn(request),
+            // Empty nested transactions have no key to check, but would enter the log.
+            Request::Txn(request) => self.require_user().and_then(|()| self.txn(request)),
             Request::LeaseRevoke(request) => self.change_lease(request.id),
             Request::LeaseKeepAlive(request) => self.change_lease(request.id),
             // The remaining time of a lease is public, the names of its keys are not.

@@ -198,6 +198,19 @@ fn a_member_without_data_serves_no_anonymous_client() {
     }
 }
 
+/// Goal: an anonymous transaction does not enter the log, although it has no key to check.
+#[test]
+fn an_anonymous_transaction_without_keys_is_not_proposed() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    world.enable_authentication(0);
+    let mut txn = rpc::TxnRequest::default();
+    assert!(world.call(0, Request::Txn(txn.clone())).is_ok());
+    let nested = rpc::request_op::Request::RequestTxn(txn.clone());
+    txn.success.push(nested.into());
+    assert_eq!(world.call(0, Request::Txn(txn)), Err(ApiError::UserEmpty));
+}
+
 /// Goal: the users that a new member has received so far reject no client that the cluster admits.
 #[test]
 fn a_member_without_data_confirms_a_rejection() {
