@@ -19,6 +19,8 @@ const OPEN_END: &[u8] = b"\0";
 const SEPARATE_ROLES_MAX: usize = 64;
 /// Number of ranges for each kind of access up to which a role is small. Limits the size of a copy.
 const SMALL_ROLE_RANGES_MAX: usize = 8;
+/// Total length of their bounds up to which a role is small. Limits the time to sort a copy.
+const SMALL_ROLE_BYTES_MAX: usize = 16 * 1024;
 
 /// Merged permissions of a user.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -64,7 +66,7 @@ impl Permissions {
         if roles.len() > SEPARATE_ROLES_MAX {
             let (mut read, mut write) = (Vec::new(), Vec::new());
             roles.retain(|role| {
-                let is_small = role.read.0.len().max(role.write.0.len()) <= SMALL_ROLE_RANGES_MAX;
+                let is_small = role.read.is_small() && role.write.is_small();
                 if is_small {
                     read.extend_from_slice(&role.read.0);
                     write.extend_from_slice(&role.write.0);
@@ -189,6 +191,13 @@ impl PermittedRanges {
         Self(merged)
     }
 
+    /// Returns true if the ranges are few and short enough to be merged for each user.
+    fn is_small(&self) -> bool {
+        let bytes = |it: &PermittedRange| it.from.len() + it.end.as_ref().map_or(0, Bytes::len);
+        self.0.len() <= SMALL_ROLE_RANGES_MAX
+            && self.0.iter().map(bytes).sum::<usize>() <= SMALL_ROLE_BYTES_MAX
+    }
+
     /// Returns the range that contains a key.
     fn find(&self, key: &[u8]) -> Option<&PermittedRange> {
         let after = self.0.partition_point(|range| range.from[..] <= *key);
@@ -277,6 +286,19 @@ mod tests {
             assert_eq!(union.may_read(&key, b""), whole.may_read(&key, b""));
             assert_eq!(union.may_write(&key, b""), whole.may_write(&key, b""));
         }
+    }
+
+    #[test]
+    fn roles_with_long_keys_are_not_merged() {
+        let grant = Permission {
+            key: vec![1; SMALL_ROLE_BYTES_MAX].into(),
+            ..Permission::default()
+        };
+        let roles = vec![Permissions::merged([&grant].into_iter()); SEPARATE_ROLES_MAX + 1];
+        assert_eq!(
+            Permissions::union(roles.iter()).roles.len(),
+            roles.len() + 1
+        );
     }
 
     /// Goal: a check does not iterate over the roles once for each range. Method: each role has one
