@@ -65,8 +65,6 @@ pub(super) struct ChangeFeed {
     revision: i64,
     /// Last event of that revision, once the watch has returned it.
     last_event: Option<Event>,
-    /// Compact revision that has kept a watch from repeating the last revision.
-    compacted: i64,
     /// Leases that were read for a key.
     saved_leases: BTreeSet<i64>,
     /// Leases that the backup may have, from this journal or from a snapshot.
@@ -95,7 +93,6 @@ impl ChangeFeed {
             cluster: header.cluster_id,
             revision: 0,
             last_event: None,
-            compacted: 0,
             saved_leases: BTreeSet::new(),
             known_leases: BTreeSet::new(),
             unread_leases: BTreeSet::new(),
@@ -120,7 +117,7 @@ impl ChangeFeed {
 
     /// Empties the journal. The uploader bridges the distance with a snapshot.
     fn restart_at(&mut self, revision: i64) {
-        (self.revision, self.last_event, self.compacted) = (revision, None, 0);
+        (self.revision, self.last_event) = (revision, None);
         self.saved_leases.clear();
         self.listing = JoinSet::new();
         (self.writer).on_state(LogIndex::new(revision.cast_unsigned()), 0, revision);
@@ -132,7 +129,7 @@ impl ChangeFeed {
         let create = WatchCreateRequest {
             key: b"\0"[..].into(),
             range_end: b"\0"[..].into(),
-            start_revision: self.revision.max(self.compacted),
+            start_revision: self.revision,
             ..Default::default()
         };
         let watch = ResumableWatch::new(&self.client, create, false).with_repetition();
@@ -153,10 +150,7 @@ impl ChangeFeed {
             };
             let response = response?;
             self.check_cluster(response.header.unwrap_or_default())?;
-            if response.compact_revision == self.revision + 1 {
-                self.compacted = response.compact_revision;
-                return Ok(None);
-            }
+            // The compacted revision may be the next one, but older etcd removes its deletions.
             if response.compact_revision != 0 {
                 let header = limited(RESTART_TIME_MAX, current_header(&self.client)).await;
                 return Ok(header.map(|header| header.revision));
@@ -301,8 +295,10 @@ mod tests {
     use std::net::TcpListener;
 
     use fated_client::ClientOptions;
+    use fated_proto::etcdserverpb::WatchResponse;
 
     use super::*;
+    use crate::ctl::mock::with_server;
 
     /// Goal: after a failed read of a lease, no key waits for another one. The listener is silent.
     #[tokio::test]
@@ -323,5 +319,32 @@ mod tests {
         let added = tokio::time::timeout(Duration::ZERO, feed.add(1, &events)).await;
         assert!(matches!(added, Ok(Ok(()))));
         assert_eq!(feed.unread_leases, BTreeSet::from([1, 2]));
+    }
+
+    /// Goal: a compaction of the next revision, whose deletions may be gone, restarts the journal.
+    #[tokio::test]
+    async fn a_compacted_revision_is_not_read_from_the_history() {
+        let header = |revision| ResponseHeader {
+            revision,
+            ..ResponseHeader::default()
+        };
+        let respond = move |path: &str| {
+            // The responses to all other calls have the header in the same field.
+            let mut response = WatchResponse {
+                header: Some(header(9)),
+                ..WatchResponse::default()
+            };
+            if path.ends_with("/Watch") {
+                (response.canceled, response.compact_revision) = (true, 3);
+            }
+            Ok(response.encode_to_vec())
+        };
+        let test = async |options: ClientOptions| {
+            let client = Client::connect_lazy(&options).unwrap();
+            let journal = Journal::new(Journal::BYTES_MAX);
+            let mut feed = ChangeFeed::new(&client, &journal, header(2));
+            assert_eq!(feed.watch().await.ok(), Some(Some(9)));
+        };
+        with_server(Duration::ZERO, respond, test).await;
     }
 }
