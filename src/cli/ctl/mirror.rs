@@ -30,7 +30,7 @@ use super::{
     global::Global,
     print::print_line,
     range::{count_request, next_page, with_prefix},
-    resumable_watch::ResumableWatch,
+    resumable_watch::{ResumableWatch, SET_BACK_REASON},
 };
 use crate::{failure::Failure, flags::number};
 
@@ -197,7 +197,7 @@ impl MakeMirror {
         if revision > 0 {
             self.warn_of_future_revision(from, first.clone()).await;
         }
-        let mut cluster = None;
+        let (mut cluster, mut highest_revision) = (None, 0);
         let mut next = (revision == 0).then(|| RangeRequest {
             key: first.clone(),
             range_end: end.clone(),
@@ -206,12 +206,14 @@ impl MakeMirror {
         });
         while let Some(request) = next {
             let page = from.call(request.clone()).await?;
-            cluster = page
-                .header
-                .map(|header| header.cluster_id)
-                .filter(|id| *id != 0);
+            let header = page.header.unwrap_or_default();
+            check_source(&mut cluster, header.cluster_id)?;
+            if header.revision < highest_revision {
+                return Err(Failure::error(SET_BACK_REASON));
+            }
+            highest_revision = header.revision;
             if revision == 0 {
-                revision = page.header.map_or(0, |header| header.revision);
+                revision = header.revision;
             }
             next = next_page(request, &page);
             for found in page.kvs {
@@ -232,7 +234,8 @@ impl MakeMirror {
             progress_notify: true,
             ..Default::default()
         };
-        let mut events = ResumableWatch::new(from, create, false).with_progress();
+        let events = ResumableWatch::new(from, create, false).with_progress();
+        let mut events = events.after_revision(highest_revision);
         self.follow((&mut events, cluster), to, total).await
     }
 
@@ -259,12 +262,7 @@ impl MakeMirror {
         let ops_max = usize::try_from(self.max_txn_ops).unwrap_or_default().max(1);
         loop {
             let response = events.next().await?;
-            let id = response.header.map_or(0, |header| header.cluster_id);
-            if id != 0 && *cluster.get_or_insert(id) != id {
-                return Err(Failure::error(
-                    "the source is now another cluster, as after a restore; start a new mirror",
-                ));
-            }
+            check_source(&mut cluster, response.header.map_or(0, |it| it.cluster_id))?;
             if response.canceled {
                 return Err(Failure::error(super::resumable_watch::cancel_reason(
                     &response,
@@ -363,4 +361,80 @@ fn needs_split(status: &Status) -> bool {
     text == ApiError::DuplicateKey.text()
         || text == ApiError::RequestTooLarge.text()
         || text.contains("message larger than max")
+}
+
+/// Fails if a response is from another cluster than the first one, whose ID it stores in `cluster`.
+fn check_source(cluster: &mut Option<u64>, id: u64) -> Result<(), Failure> {
+    match id == 0 || *cluster.get_or_insert(id) == id {
+        true => Ok(()),
+        false => Err(Failure::error(
+            "the source is now another cluster, as after a restore; start a new mirror",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+    use fated_client::ClientOptions;
+    use fated_proto::{
+        etcdserverpb::{RangeResponse, ResponseHeader, WatchResponse},
+        mvccpb::KeyValue,
+    };
+    use prost::Message;
+
+    use super::*;
+    use crate::ctl::mock::with_server;
+
+    /// Method: the first page is from cluster 1 at revision 10. Each case has the header of the
+    /// later responses, and whether a second page follows.
+    #[tokio::test]
+    async fn a_change_of_the_source_during_the_first_copy_ends_the_mirror() {
+        for (later, more, reason) in [
+            ((2, 10), true, "another cluster"),
+            ((1, 5), true, SET_BACK_REASON),
+            ((1, 5), false, SET_BACK_REASON),
+        ] {
+            let calls = Arc::new(AtomicU64::new(0));
+            let respond = move |path: &str| {
+                let is_first = calls.fetch_add(1, Ordering::Relaxed) == 0;
+                let (cluster_id, revision) = if is_first { (1, 10) } else { later };
+                let header = Some(ResponseHeader {
+                    cluster_id,
+                    revision,
+                    ..Default::default()
+                });
+                let mut page = RangeResponse {
+                    header,
+                    ..Default::default()
+                };
+                if is_first {
+                    page.more = more;
+                    page.kvs.push(KeyValue {
+                        key: "a".into(),
+                        ..Default::default()
+                    });
+                }
+                let created = WatchResponse {
+                    header,
+                    created: true,
+                    ..Default::default()
+                };
+                Ok(match path.ends_with("/Watch") {
+                    true => created.encode_to_vec(),
+                    false => page.encode_to_vec(),
+                })
+            };
+            let test = async |options: ClientOptions| {
+                let command = MakeMirror::augment_args(clap::Command::new("make-mirror"));
+                let matches = command.get_matches_from(["make-mirror"]);
+                let mirror = MakeMirror::from_arg_matches(&matches).unwrap();
+                let client = Client::connect_lazy(&options).unwrap();
+                let failure = mirror.copy(&client, &client, &AtomicU64::new(0)).await;
+                let text = failure.unwrap_err().reason();
+                assert!(text.contains(reason), "{text}");
+            };
+            with_server(Duration::ZERO, respond, test).await;
+        }
+    }
 }

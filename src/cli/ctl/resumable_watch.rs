@@ -96,6 +96,12 @@ impl ResumableWatch {
         self
     }
 
+    /// Cancels the watch if the cluster is below a revision that the caller has read.
+    pub(super) fn after_revision(mut self, revision: i64) -> Self {
+        self.highest_revision = revision;
+        self
+    }
+
     /// Requests a progress notification.
     pub fn send_progress_request(&self) {
         if let Some((requests, _)) = &self.stream {
