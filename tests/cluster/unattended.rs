@@ -339,7 +339,19 @@ fn a_separate_log_is_discarded_with_its_data() {
     let directory = path_text(&directory);
     let command = ["member", "discard-data", "--name=m1", &wal_flag, directory];
     assert!(succeed(&endpoint, &command).contains("Moved"));
-    assert!(fs::read_dir(log.join("log.removed")).unwrap().count() > 0);
+    // The next run completes one that was killed before the first segment moved.
+    let (removed, staging) = (log.join("log.removed"), log.join(".log.removing"));
+    let segments = fs::read_dir(&removed).unwrap().map(Result::unwrap);
+    let segments: Vec<_> = segments.map(|entry| entry.file_name()).collect();
+    assert!(!segments.is_empty());
+    for name in &segments {
+        fs::rename(removed.join(name), log.join(name)).unwrap();
+    }
+    fs::rename(&removed, &staging).unwrap();
+    for _ in 0..2 {
+        assert!(succeed(&endpoint, &command).contains("holds no member"));
+        assert_eq!(fs::read_dir(&removed).unwrap().count(), segments.len());
+    }
     second.start();
     let members = cluster.members[0].client().members().unwrap().members;
     assert_eq!(members.len(), 2);

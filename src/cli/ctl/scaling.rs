@@ -13,9 +13,13 @@ use std::{
 
 use clap::Args;
 use fated_client::Client;
+use fated_lmdb::sync_path;
 use fated_net::is_missing_address;
 use fated_proto::etcdserverpb::{Member, MemberListResponse, MemberRemoveRequest, StatusRequest};
-use fated_server::{api::HISTORY_HEADER, startup::data_dir::has_member};
+use fated_server::{
+    api::HISTORY_HEADER,
+    startup::{data_dir::has_member, takeover::TAKEOVER_FOLDER},
+};
 use http::Uri;
 
 use super::{
@@ -27,6 +31,9 @@ use crate::{
     utl::offline::{MemberDirs, OfflineMember},
 };
 
+/// Folder that receives the segments of a discarded log. It exists from before the rename of the
+/// data directory until the log has moved, so that the next run can complete an interrupted one.
+const LOG_STAGING_FOLDER: &str = ".log.removing";
 /// Time to wait for the lock of a data directory, which a stopping member may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time within which a process that waits to join is added, once the cluster has a place for it.
@@ -121,7 +128,13 @@ impl DiscardData {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let shown = self.data_dir.display();
         if !has_member(&self.data_dir).map_err(Failure::error)? {
+            self.log_dirs()
+                .try_for_each(|dir| complete_log_move(&dir))?;
             return print_line(&format!("{shown} holds no member"));
+        }
+        // A run that ended before the rename of the data directory has left an empty folder.
+        for dir in self.log_dirs() {
+            let _ = fs::remove_dir(dir.join(LOG_STAGING_FOLDER));
         }
         let login = context.global.login()?;
         let list = async {
@@ -151,21 +164,27 @@ impl DiscardData {
         let log_dir = log_dir
             .transpose()
             .map_err(|error| Failure::error(format!("cannot resolve --wal-dir: {error}")))?;
+        if let Some(log_dir) = &log_dir {
+            begin_log_move(log_dir).map_err(|error| {
+                Failure::error(format!("cannot write to {}: {error}", log_dir.display()))
+            })?;
+        }
         let target = set_aside(&self.data_dir)
             .map_err(|error| Failure::error(format!("cannot rename {shown}: {error}")))?;
         // The log moves last, so a store never remains with a part of its log.
         if let Some(log_dir) = log_dir {
-            set_log_aside(&log_dir).map_err(|error| {
-                Failure::error(format!(
-                    "cannot move the log in {}: {error}; move its files *.wal* away",
-                    log_dir.display()
-                ))
-            })?;
+            complete_log_move(&log_dir)?;
         }
         print_line(&format!(
             "Moved {shown} to {}: its member was removed from the cluster",
             target.display()
         ))
+    }
+
+    /// Returns the directories in `--wal-dir` that may have the log.
+    fn log_dirs(&self) -> impl Iterator<Item = PathBuf> {
+        let given = self.wal_dir.iter();
+        given.flat_map(|dir| [dir.clone(), dir.join(TAKEOVER_FOLDER)])
     }
 
     /// `history` is `None` if an earlier version has founded the cluster or has sent the status, or
@@ -264,25 +283,42 @@ fn set_aside(directory: &Path) -> io::Result<PathBuf> {
     Ok(target)
 }
 
+/// Creates the staging folder in the directory of a log, durably.
+fn begin_log_move(directory: &Path) -> io::Result<()> {
+    fs::create_dir_all(directory.join(LOG_STAGING_FOLDER))?;
+    sync_path(directory).map_err(io::Error::other)
+}
+
 /// Moves the segments of a log to its folder `log.removed`, in place of earlier ones. The directory
-/// stays, because it may be a mount point. It is absent if it has moved with the data directory.
-fn set_log_aside(directory: &Path) -> io::Result<()> {
-    if !directory.try_exists()? {
-        return Ok(());
-    }
-    let target = directory.join("log.removed");
-    if target.try_exists()? {
-        fs::remove_dir_all(&target)?;
-    }
-    fs::create_dir(&target)?;
-    for entry in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        // A start gives a temporary segment with intact writes its final name.
-        if name.ends_with(".wal") || name.ends_with(".wal.tmp") {
-            fs::rename(entry.path(), target.join(entry.file_name()))?;
+/// stays, because it may be a mount point. Does nothing without the staging folder, which may also
+/// have moved with the data directory.
+fn complete_log_move(directory: &Path) -> Result<(), Failure> {
+    let (staging, target) = (
+        directory.join(LOG_STAGING_FOLDER),
+        directory.join("log.removed"),
+    );
+    let complete = || -> io::Result<()> {
+        if !staging.try_exists()? {
+            return Ok(());
         }
-    }
-    Ok(())
+        for entry in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            // A start gives a temporary segment with intact writes its final name.
+            if name.ends_with(".wal") || name.ends_with(".wal.tmp") {
+                fs::rename(entry.path(), staging.join(entry.file_name()))?;
+            }
+        }
+        if target.try_exists()? {
+            fs::remove_dir_all(&target)?;
+        }
+        fs::rename(&staging, &target)
+    };
+    complete().map_err(|error| {
+        Failure::error(format!(
+            "cannot move the log in {}: {error}; move its files *.wal* away",
+            directory.display()
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -315,7 +351,8 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let name = "0000000000000001.wal.tmp";
         fs::write(home.path().join(name), "").unwrap();
-        set_log_aside(home.path()).unwrap();
+        begin_log_move(home.path()).unwrap();
+        complete_log_move(home.path()).unwrap();
         assert!(home.path().join("log.removed").join(name).exists());
     }
 
