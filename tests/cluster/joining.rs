@@ -414,3 +414,17 @@ fn a_joining_member_serves_no_empty_store() {
     joining.wait_ready();
     cluster.members.push(joining);
 }
+
+/// Goal: a member joins although the member list exceeds the default limit of a gRPC client.
+#[test]
+fn a_member_joins_a_cluster_with_long_peer_urls() {
+    let flags = Cluster::builder(1).flag("--max-request-bytes=8000000");
+    let mut cluster = flags.flag("--max-learners=2").start();
+    let url = format!("unix:///{}", "a".repeat(5_000_000));
+    // The response exceeds the limit of this client.
+    let added = cluster.members[0].client().member_add(&url, true);
+    assert_eq!(added.unwrap_err().code(), tonic::Code::OutOfRange);
+    let mut second = cluster.joining_member();
+    second.start();
+    second.wait_log("this member was promoted to a voter", TIMEOUT);
+}

@@ -33,6 +33,9 @@ use crate::host::{
     wire::starting_reply,
 };
 
+/// Maximum number of concurrent requests. A member can have tens of thousands of URLs, and that
+/// many threads would abort the process.
+const INQUIRY_THREADS_MAX: usize = 256;
 /// Minimum timeout for members with TLS. They perform a handshake first, and may look up the name
 /// of the client.
 const SECURE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -88,25 +91,31 @@ pub(crate) fn fetch(
     }
 }
 
-/// Runs `inquiry` for all URLs concurrently. Returns the results in the order of the URLs.
+/// Runs `inquiry` for all URLs, up to `INQUIRY_THREADS_MAX` at a time. Returns the results in the
+/// order of the URLs.
 pub(super) fn inquire_all(
     urls: &[String],
     inquiry: impl Fn(&str) -> InquiryResult + Sync,
 ) -> Vec<InquiryResult> {
     let inquiry = &inquiry;
-    thread::scope(|scope| {
-        let threads = urls
-            .iter()
-            .map(|url| thread::Builder::new().spawn_scoped(scope, move || inquiry(url)));
-        let threads: Vec<_> = threads.collect();
-        let threads = threads.into_iter().zip(urls);
-        let results = threads.map(|(thread, url)| match thread {
-            Ok(thread) => thread.join().expect("the request thread does not panic"),
-            // An error would make a running member count as unreachable.
-            Err(_) => inquiry(url),
-        });
-        results.collect()
-    })
+    let inquire_group = |urls: &[String]| -> Vec<_> {
+        thread::scope(|scope| {
+            let threads = urls
+                .iter()
+                .map(|url| thread::Builder::new().spawn_scoped(scope, move || inquiry(url)));
+            let threads: Vec<_> = threads.collect();
+            let threads = threads.into_iter().zip(urls);
+            let results = threads.map(|(thread, url)| match thread {
+                Ok(thread) => thread.join().expect("the request thread does not panic"),
+                // An error would make a running member count as unreachable.
+                Err(_) => inquiry(url),
+            });
+            results.collect()
+        })
+    };
+    urls.chunks(INQUIRY_THREADS_MAX)
+        .flat_map(inquire_group)
+        .collect()
 }
 
 /// The report of a member with its id, or the reason why there is none.
@@ -219,7 +228,10 @@ fn exchange<S: Read + Write>(mut stream: S) -> Result<InquiryResult, std::io::Er
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::{
+        net::TcpListener,
+        sync::atomic::{AtomicUsize, Ordering},
+    };
 
     use super::*;
 
@@ -246,5 +258,20 @@ mod tests {
         };
         let reply = inquire(&url, access, Duration::from_millis(1));
         assert_eq!(reply.err().as_deref(), Some(IS_FORCED));
+    }
+
+    #[test]
+    fn many_urls_are_inquired_on_a_limited_number_of_threads() {
+        let urls: Vec<_> = (0..3 * INQUIRY_THREADS_MAX)
+            .map(|n| n.to_string())
+            .collect();
+        let running = AtomicUsize::new(0);
+        let results = inquire_all(&urls, |url| {
+            assert!(running.fetch_add(1, Ordering::SeqCst) < INQUIRY_THREADS_MAX);
+            thread::sleep(Duration::from_millis(200));
+            running.fetch_sub(1, Ordering::SeqCst);
+            Err(url.to_owned())
+        });
+        assert!(results.into_iter().filter_map(Result::err).eq(urls));
     }
 }

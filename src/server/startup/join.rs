@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use fated_client::Connector;
 use fated_core::{
-    kernel::{ApiError, ClusterId, Fault, MemberId},
+    kernel::{ApiError, ClusterId, Fault, MemberId, limits::FRAME_BYTES_MAX},
     membership::Member,
 };
 use fated_proto::etcdserverpb::{
@@ -303,7 +303,7 @@ async fn member_list(
         Some(login) => log_in(channel.clone(), login).await?,
         None => None,
     };
-    let client = ClusterClient::new(channel);
+    let client = ClusterClient::new(channel).max_decoding_message_size(FRAME_BYTES_MAX);
     let mut session = JoinSession { client, token };
     let request = session.request(MemberListRequest { linearizable });
     let member_list = with_call_timeout(session.client.member_list(request)).await?;

@@ -418,8 +418,9 @@ fn find_sources(
 ) -> Result<(), Vec<String>> {
     let own = MemberId::new(identity.member);
     let mut urls = Vec::from_iter(identity.voters.iter().flat_map(|(_, urls)| urls.clone()));
+    let mut known = BTreeSet::from_iter(urls.iter().cloned());
     let mut unrecorded = configured.to_vec();
-    unrecorded.retain(|url| !urls.contains(url));
+    unrecorded.retain(|url| known.insert(url.clone()));
     urls.extend_from_slice(&unrecorded);
     let (mut found, mut listed) = (BTreeSet::new(), BTreeSet::new());
     let (mut next, mut reasons) = (0, Vec::new());
@@ -439,7 +440,7 @@ fn find_sources(
                 let voters = report.members.into_iter();
                 for mut voter in voters.filter(|it| it.id != own && !it.learner) {
                     listed.insert(voter.id);
-                    voter.peer_urls.retain(|url| !urls.contains(url));
+                    voter.peer_urls.retain(|url| known.insert(url.clone()));
                     urls.extend(voter.peer_urls);
                 }
             }
