@@ -23,9 +23,10 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns true if the member has started and published its name.
+    /// Returns true if the member has started and published its name or its client URLs. The name
+    /// of a member that has joined may be empty.
     pub fn started(&self) -> bool {
-        !self.name.is_empty()
+        !self.name.is_empty() || !self.client_urls.is_empty()
     }
 
     /// Returns the message for clients.

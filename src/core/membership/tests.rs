@@ -278,6 +278,14 @@ fn removal_is_final_and_keeps_the_last_voter() {
 }
 
 #[test]
+fn a_member_without_a_name_has_started_once_it_has_client_urls() {
+    let mut member = Member::default();
+    assert!(!member.started());
+    member.client_urls.push("http://a:1".to_owned());
+    assert!(member.started());
+}
+
+#[test]
 fn strict_reconfig_requires_a_started_quorum() {
     let (mut cluster, mut view) = two();
     let view = &mut view;
