@@ -161,7 +161,11 @@ fn the_log_from_before_a_restore_is_rejected() {
     {
         let _permit = Permit::take(1);
         let mut old = Server::new(plan("old"));
+        // A restore that was killed before it wrote a segment has left its claim.
+        fs::create_dir(dir.join("log")).unwrap();
+        fs::write(dir.join("log/.restoring"), "").unwrap();
         old.start();
+        assert!(!dir.join("log/.restoring").exists());
         old.client().put("unwanted", "value").unwrap();
     }
     restore(dir, "--data-dir new").assert_success("restored");

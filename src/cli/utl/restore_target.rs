@@ -3,7 +3,8 @@
 //! The store is built in the folder [`RESTORE_FOLDER`] of `member`, which may be a mount point. The
 //! rename of the store into `member` completes the restore. Until then, a folder of the same name
 //! in the data directory prevents the start of a member, and the next restore replaces both. That
-//! folder outlasts a failure, so that the member does not found an empty cluster.
+//! folder outlasts a failure, so that the member does not found an empty cluster. A log outside
+//! of the data directory is replaced only if [`RESTORE_CLAIM_FILE`] names that directory.
 //!
 //! Invariant: only files of a restore are removed.
 
@@ -16,7 +17,10 @@ use fated_core::{kernel::Fault, wal::parse_segment_name};
 use fated_lmdb::{disk_error, if_present, sync_path};
 use fated_server::{
     host::{lock::DirLock, wal::create_private},
-    startup::data_dir::{RESTORE_FOLDER, has_incomplete_restore, is_unrelated_name},
+    startup::data_dir::{
+        RESTORE_CLAIM_FILE, RESTORE_FOLDER, has_incomplete_restore, is_unrelated_name,
+        remove_restore_claim,
+    },
 };
 
 /// Locked directories without other data.
@@ -39,12 +43,18 @@ impl RestoreTarget {
         let member_dir = root.join("member");
         let log_dir = absolute(wal_dir.unwrap_or(&member_dir.join("wal")))?;
         let folders = [&root, &member_dir].map(|dir| dir.join(RESTORE_FOLDER));
+        let claim = log_dir.join(RESTORE_CLAIM_FILE);
+        let claim_text = || {
+            root.canonicalize()
+                .map(|it| it.into_os_string().into_encoded_bytes())
+        };
+        let is_claimed = || matches!((fs::read(&claim), claim_text()), (Ok(a), Ok(b)) if a == b);
         let check_unused = || -> Result<bool, Fault> {
             let is_repeated = has_incomplete_restore(&root)?;
             // A log elsewhere may be that of another member. `..` and links may lead there.
             let real = log_dir.canonicalize().ok().zip(root.canonicalize().ok());
             let is_inside = real.is_some_and(|(log_dir, root)| log_dir.starts_with(root));
-            let has_own_log = is_repeated && (wal_dir.is_none() || is_inside);
+            let has_own_log = is_repeated && (wal_dir.is_none() || is_inside || is_claimed());
             let is_replaced = |path: &Path| {
                 (is_repeated && folders.iter().any(|folder| folder == path))
                     || (has_own_log && is_log_file(path, &log_dir))
@@ -95,6 +105,10 @@ impl RestoreTarget {
         for folder in &folders {
             create_private(folder)?;
         }
+        if wal_dir.is_some() {
+            (claim_text().and_then(|text| fs::write(&claim, text))).map_err(to_fault(&claim))?;
+            sync_path(&claim)?;
+        }
         Ok(Self {
             data_dir: root,
             wal_dir: log_dir,
@@ -129,6 +143,8 @@ impl RestoreTarget {
             // A restore may run as another user than the member, which could not open this file.
             let lock_file = self.data_dir.join("LOCK");
             fs::remove_file(&lock_file).map_err(to_fault(&lock_file))?;
+            // A claim that remains has no effect on a complete restore.
+            let _ = remove_restore_claim(&self.wal_dir);
             // The data is durable, and a member may already use it.
             if let Err(error) = sync_path(&self.data_dir) {
                 eprintln!("Warning: the restore is complete, but the disk then failed: {error}");
@@ -198,7 +214,7 @@ fn remove_log(wal_dir: &Path) -> Result<(), Fault> {
             fs::remove_file(&path).map_err(to_fault(&path))?;
         }
     }
-    Ok(())
+    remove_restore_claim(wal_dir)
 }
 
 /// Returns the paths in a directory. Empty if it does not exist.
@@ -248,5 +264,23 @@ mod tests {
             assert!(RestoreTarget::prepare(&dir, Some(&dir.join(given))).is_err());
             assert!(segment.exists(), "{given}");
         }
+    }
+
+    /// Method: a target that is dropped leaves the same files as a killed restore.
+    #[test]
+    fn a_repeated_restore_replaces_only_its_own_separate_log() {
+        let home = tempfile::tempdir().unwrap();
+        let [dir, other, log_dir] = ["m", "other", "log"].map(|name| home.path().join(name));
+        let segment = log_dir.join("0000000000000001.wal");
+        let interrupt = |dir: &Path| {
+            let result = RestoreTarget::prepare(dir, Some(&log_dir)).map(drop);
+            result.map(|()| fs::File::create_new(&segment).unwrap())
+        };
+        interrupt(&dir).unwrap();
+        interrupt(&dir).unwrap();
+        fs::create_dir_all(other.join(RESTORE_FOLDER)).unwrap();
+        assert!(interrupt(&other).is_err());
+        remove_restore_claim(&log_dir).unwrap();
+        assert!(interrupt(&dir).is_err() && segment.exists());
     }
 }

@@ -108,6 +108,7 @@ pub(super) fn boot_locked(
     let member_dir = config.data_dir.join("member");
     create_private(&config.wal_dir)?;
     lock.lock_log(&config.wal_dir)?;
+    super::data_dir::remove_restore_claim(&config.wal_dir)?;
     let wal = WalDir::open(&config.wal_dir, config.fsync)?;
     let dirs = OpenDirectories::at_start(&member_dir, &wal)?;
     // Damage of a covered directory must not mark the data that have taken its place.

@@ -16,7 +16,7 @@ use fated_core::{
     kernel::{DiskErrorKind, Fault},
     wal::parse_segment_name,
 };
-use fated_lmdb::{disk_error, if_present, is_directory, sync_path};
+use fated_lmdb::{disk_error, if_present, is_directory, is_present, sync_path};
 use serde_json::json;
 
 pub use super::{
@@ -33,6 +33,9 @@ use crate::{
 
 /// Folder of the data directory that marks a restore, and of `member` in which it builds the store.
 pub const RESTORE_FOLDER: &str = "restoring";
+/// File in the directory of a log that has the path of the data directory whose restore writes that
+/// log. A member removes it before it uses the directory.
+pub const RESTORE_CLAIM_FILE: &str = ".restoring";
 /// Files that identify the stores of other programs. Most of these have directories as well.
 const FOREIGN_STORE_FILES: [&str; 8] = [
     "PG_VERSION",
@@ -202,6 +205,15 @@ pub(crate) fn find_restored_default(name: &str, log: &Log) -> Option<PathBuf> {
         return None;
     }
     Some(restored)
+}
+
+/// Removes the file [`RESTORE_CLAIM_FILE`], so that no repeated restore replaces this log.
+pub fn remove_restore_claim(wal_dir: &Path) -> Result<(), Fault> {
+    let path = wal_dir.join(RESTORE_CLAIM_FILE);
+    if is_present(&path)? {
+        fs::remove_file(&path).map_err(|error| disk_error(&path, &error))?;
+    }
+    Ok(())
 }
 
 /// Returns true if a restore into the directory has begun and has not moved its store into place.

@@ -403,6 +403,15 @@ class Restore(Export):
         self.check_data(self.restored)
 
 
+class RestoreSeparateLog(Restore):
+    def prepare(self):
+        super().prepare()
+        self.restored.flags.append(f"--wal-dir={self.disk / 'restored-log'}")
+
+    def command(self):
+        return [*super().command(), self.restored.flags[-1]]
+
+
 class RestoreBackup(Restore):
     only = "of backup"
 
@@ -504,7 +513,7 @@ PROCEDURES = {
         (Repair, Takeover, AfterTakeover, Restart, Founding, OtherFiles, Scrub, Segments, Join, Conversion, Force),
         (Removed, Outdated, LostWrites, LostFiles, ForcedTwice, OlderLog, ParentDirectory, InterruptedRestore),
         (StoreOfEtcd, OutdatedExport, OutdatedRestore, Certificates, Save, Export, Salvage, Defrag, Rewrite),
-        (Restore, RestoreBackup, RestoreEtcd, ToEtcd, Upload),
+        (Restore, RestoreSeparateLog, RestoreBackup, RestoreEtcd, ToEtcd, Upload),
     )
     for procedure in group
 }
