@@ -336,8 +336,19 @@ fn a_separate_log_is_discarded_with_its_data() {
     );
     second.wait_exit(TIMEOUT);
 
+    let obstacle = directory.with_extension("removed");
     let directory = path_text(&directory);
     let command = ["member", "discard-data", "--name=m1", &wal_flag, directory];
+    // After a failed rename, a run with a wrong path must not move the log.
+    fs::write(&obstacle, "").unwrap();
+    let (code, text) = Tool::run(&[&["--endpoints", &endpoint], &command[..]].concat());
+    assert!(code == 1 && text.contains("cannot rename"), "{text}");
+    fs::remove_file(&obstacle).unwrap();
+    succeed(
+        &endpoint,
+        &[&command[..4], &[path_text(&obstacle)]].concat(),
+    );
+    assert!(!log.join("log.removed").exists());
     assert!(succeed(&endpoint, &command).contains("Moved"));
     // The next run completes one that was killed before the first segment moved.
     let (removed, staging) = (log.join("log.removed"), log.join(".log.removing"));

@@ -13,7 +13,7 @@ use std::{
 
 use clap::Args;
 use fated_client::Client;
-use fated_lmdb::sync_path;
+use fated_lmdb::{is_present, sync_path};
 use fated_net::is_missing_address;
 use fated_proto::etcdserverpb::{Member, MemberListResponse, MemberRemoveRequest, StatusRequest};
 use fated_server::{
@@ -128,14 +128,14 @@ impl DiscardData {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let shown = self.data_dir.display();
         if !has_member(&self.data_dir).map_err(Failure::error)? {
-            self.log_dirs()
-                .try_for_each(|dir| complete_log_move(&dir))?;
+            for dir in self.log_dirs() {
+                if is_present(&dir.join(LOG_STAGING_FOLDER)).map_err(Failure::error)? {
+                    complete_log_move(&dir)?;
+                }
+            }
             return print_line(&format!("{shown} holds no member"));
         }
-        // A run that ended before the rename of the data directory has left an empty folder.
-        for dir in self.log_dirs() {
-            let _ = fs::remove_dir(dir.join(LOG_STAGING_FOLDER));
-        }
+        self.cancel_log_move();
         let login = context.global.login()?;
         let list = async {
             let client = context.global.connect_with_deadline(&login).await?;
@@ -170,6 +170,7 @@ impl DiscardData {
             })?;
         }
         let target = set_aside(&self.data_dir)
+            .inspect_err(|_| self.cancel_log_move())
             .map_err(|error| Failure::error(format!("cannot rename {shown}: {error}")))?;
         // The log moves last, so a store never remains with a part of its log.
         if let Some(log_dir) = log_dir {
@@ -179,6 +180,13 @@ impl DiscardData {
             "Moved {shown} to {}: its member was removed from the cluster",
             target.display()
         ))
+    }
+
+    /// Removes the empty staging folder of a run that has not renamed the data directory.
+    fn cancel_log_move(&self) {
+        for dir in self.log_dirs() {
+            let _ = fs::remove_dir(dir.join(LOG_STAGING_FOLDER));
+        }
     }
 
     /// Returns the directories in `--wal-dir` that may have the log.
@@ -290,17 +298,18 @@ fn begin_log_move(directory: &Path) -> io::Result<()> {
 }
 
 /// Moves the segments of a log to its folder `log.removed`, in place of earlier ones. The directory
-/// stays, because it may be a mount point. Does nothing without the staging folder, which may also
-/// have moved with the data directory.
+/// stays, because it may be a mount point. It is absent if it has moved with the data directory.
 fn complete_log_move(directory: &Path) -> Result<(), Failure> {
     let (staging, target) = (
         directory.join(LOG_STAGING_FOLDER),
         directory.join("log.removed"),
     );
     let complete = || -> io::Result<()> {
-        if !staging.try_exists()? {
+        if !directory.try_exists()? {
             return Ok(());
         }
+        // A concurrent run may have cancelled the move.
+        fs::create_dir_all(&staging)?;
         for entry in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
             let name = entry.file_name().to_string_lossy().into_owned();
             // A start gives a temporary segment with intact writes its final name.
@@ -351,7 +360,6 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let name = "0000000000000001.wal.tmp";
         fs::write(home.path().join(name), "").unwrap();
-        begin_log_move(home.path()).unwrap();
         complete_log_move(home.path()).unwrap();
         assert!(home.path().join("log.removed").join(name).exists());
     }
