@@ -39,6 +39,8 @@ struct JournalChunks {
     sealed: VecDeque<Arc<JournalChunk>>,
     sealed_bytes: usize,
     open: JournalChunk,
+    /// Entry up to which the journal may lack changes that a snapshot has.
+    incomplete_index: u64,
 }
 
 #[derive(Default)]
@@ -166,6 +168,11 @@ impl Journal {
         self.chunks().open.end().index
     }
 
+    /// Returns the entry from which a snapshot is needed, or zero.
+    pub(crate) fn incomplete_index(&self) -> u64 {
+        self.chunks().incomplete_index
+    }
+
     /// Returns the amount of changes after a moment.
     pub(crate) fn backlog(&self, after: &Moment) -> Result<JournalBacklog, JournalMiss> {
         let chunks = self.chunks();
@@ -255,6 +262,15 @@ pub struct JournalWriter<C> {
     /// Changes of the current entry. Stops growing above the limit of the journal.
     changes: Vec<u8>,
     revision: i64,
+}
+
+impl<C> JournalWriter<C> {
+    /// Makes the uploader take a snapshot, unless it has one of the last entry. For writes that
+    /// belong to an earlier entry, if no further entry follows to which they could be added.
+    pub fn request_snapshot(&self) {
+        let mut chunks = self.journal.chunks();
+        chunks.incomplete_index = chunks.open.end().index;
+    }
 }
 
 impl<C> fmt::Debug for JournalWriter<C> {

@@ -297,6 +297,22 @@ fn a_client_tracks_leases_over_a_slow_link() {
     });
 }
 
+/// Goal: a lease whose first read has failed reaches the backup although no revision follows.
+#[test]
+fn a_client_saves_a_late_lease_of_an_idle_cluster() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", home.path().display());
+    let server = Server::single(&[]);
+    let endpoints = format!("--endpoints={}", slow_lease_relay(&server));
+    let tool = Tool::start(&[&endpoints, "snapshot", "backup", &url, "--continuous"]);
+    tool.wait_line("Began timeline 1", TIMEOUT);
+    let lease = server.client().put_with_new_lease("kept", SLOW_LEASE).id;
+    tool.wait_line("Snapshot of revision 2", TIMEOUT);
+    let restored = restored_member(&url, &[]);
+    let ttl = restored.client().time_to_live(lease).unwrap().granted_ttl;
+    assert_eq!(ttl, SLOW_LEASE);
+}
+
 /// Goal: a client does not join two histories with the same cluster id, also if the second one has
 /// reached or passed the revision of the first when the client reconnects.
 #[test]

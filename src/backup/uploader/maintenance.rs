@@ -136,7 +136,8 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
                 false => interval.max(IDLE_INTERVAL),
             };
             let age_ms = (self.host.wall().as_millis()).saturating_sub(snapshot.end.time_ms);
-            if Duration::from_millis(age_ms) < interval {
+            let is_requested = snapshot.end.index < self.journal.incomplete_index();
+            if Duration::from_millis(age_ms) < interval && !is_requested {
                 return Ok(true);
             }
             // A snapshot has the time of a segment. With an old time, it would be due again.

@@ -71,6 +71,9 @@ pub(super) struct ChangeFeed {
     known_leases: BTreeSet<i64>,
     /// Leases of keys whose read has failed, or was put off after a failure. Each check reads them.
     unread_leases: BTreeSet<i64>,
+    /// Whether a check has read such a lease since the last revision. Only the next revision or a
+    /// snapshot adds it to the backup.
+    has_late_lease: bool,
     /// The running request for the list of the leases, if any.
     listing: JoinSet<Option<BTreeSet<i64>>>,
     /// Leases that were known at that request, and to which no key was attached since. The list
@@ -96,6 +99,7 @@ impl ChangeFeed {
             saved_leases: BTreeSet::new(),
             known_leases: BTreeSet::new(),
             unread_leases: BTreeSet::new(),
+            has_late_lease: false,
             listing: JoinSet::new(),
             removable_leases: BTreeSet::new(),
         };
@@ -195,11 +199,15 @@ impl ChangeFeed {
         if header.revision < self.revision {
             return Ok(Some(header.revision));
         }
+        if mem::take(&mut self.has_late_lease) {
+            self.writer.request_snapshot();
+        }
         while let Some(id) = self.unread_leases.pop_first() {
             self.save_lease(id).await;
             if self.unread_leases.contains(&id) {
                 break;
             }
+            self.has_late_lease = true;
         }
         if self.listing.is_empty() {
             self.removable_leases.clone_from(&self.known_leases);
@@ -248,7 +256,7 @@ impl ChangeFeed {
             self.removable_leases.remove(&pair.lease);
             (self.writer).on_write(Bucket::Key, &key, Some(&pair.encode_to_vec()));
         }
-        self.revision = revision;
+        (self.revision, self.has_late_lease) = (revision, false);
         (self.writer).on_entry(LogIndex::new(revision.cast_unsigned()), 0);
         Ok(())
     }
