@@ -98,8 +98,12 @@ pub fn command_of(request: AuthRequest) -> Result<AuthCommand, AuthRequest> {
 impl<B: Backend> StateMachine<B> {
     /// Rejects a grant to a role or user whose record is at its limit, and a new role or user whose
     /// list is. Unlike other records, these grow with each request, and are read as a whole.
-    /// Also rejects these requests, and a longer password hash, beyond `AUTH_BYTES_MAX`.
+    /// Also rejects these requests, and a longer password hash, beyond `AUTH_BYTES_MAX`, and a
+    /// login for whose token there is no room.
     pub(crate) fn check_grant(&self, request: &AuthRequest) -> Result<(), ApiError> {
+        if matches!(request, AuthRequest::Login(it) if !self.auth.has_room_for_token(&it.user)) {
+            return Err(ApiError::TooManyRequests);
+        }
         let bytes: usize = if let AuthRequest::RoleGrantPermission(grant) = request {
             let permissions = self.auth.role(&grant.name).unwrap_or_default().iter();
             let permissions = permissions.chain(&grant.perm);

@@ -28,6 +28,11 @@ pub const REVISION_KEY: &[u8] = b"authRevision";
 const TOKEN: &[u8] = b"token/";
 /// Maximum number of tokens in a cluster. A login above it removes the oldest token.
 const TOKENS_MAX: usize = 200_000;
+/// Total length of the user names in tokens from which logins with long names are rejected.
+const TOKEN_NAME_BYTES_MAX: usize = 64 << 20;
+/// Length in bytes up to which a name is short. `TOKENS_MAX` such names stay below that limit.
+const SHORT_NAME_BYTES_MAX: usize = 256;
+const _: () = assert!(TOKENS_MAX * SHORT_NAME_BYTES_MAX < TOKEN_NAME_BYTES_MAX);
 /// Work of a change for each user, role or grant that it visits, in bytes for `View::count_read`.
 const VISIT_BYTES: usize = 512;
 
@@ -92,6 +97,8 @@ pub struct AuthStore {
     /// Total size of the records of users and roles, in bytes.
     record_bytes: usize,
     tokens: BTreeMap<TokenDigest, Token>,
+    /// Total length of the user names in `tokens`, in bytes.
+    token_name_bytes: usize,
     /// Tokens, keyed by the index of the entry that issued them.
     logins: BTreeMap<LogIndex, TokenDigest>,
     /// Digest of the writes since the last call of `take_written`.
@@ -110,6 +117,7 @@ impl AuthStore {
             role_permissions: BTreeMap::new(),
             record_bytes: 0,
             tokens: BTreeMap::new(),
+            token_name_bytes: 0,
             logins: BTreeMap::new(),
             written: None,
         };
@@ -141,8 +149,7 @@ impl AuthStore {
                 user: text(user)?,
                 login: LogIndex::new(u64::from_be_bytes(*index)),
             };
-            self.logins.insert(token.login, digest);
-            self.tokens.insert(digest, token);
+            self.insert_token(digest, token);
         }
         Some(())
     }
@@ -182,6 +189,12 @@ impl AuthStore {
     /// Returns the names of all roles in ascending order.
     pub fn roles(&self) -> impl Iterator<Item = &String> {
         self.roles.keys()
+    }
+
+    /// Returns true if the tokens leave room for another copy of this user name. Short names always
+    /// have room, so that the logins of one user cannot lock out the others.
+    pub(crate) fn has_room_for_token(&self, user: &str) -> bool {
+        user.len() <= SHORT_NAME_BYTES_MAX || self.token_name_bytes < TOKEN_NAME_BYTES_MAX
     }
 
     /// Returns the total size of the records of users and roles, in bytes.
@@ -467,9 +480,15 @@ impl AuthStore {
             user: login.user,
             login: index,
         };
-        self.logins.insert(index, login.token);
-        self.tokens.insert(login.token, token);
+        self.insert_token(login.token, token);
         Ok(())
+    }
+
+    fn insert_token(&mut self, digest: TokenDigest, token: Token) {
+        self.logins.insert(token.login, digest);
+        self.token_name_bytes += token.user.len();
+        let replaced = self.tokens.insert(digest, token);
+        self.token_name_bytes -= replaced.map_or(0, |token| token.user.len());
     }
 
     /// Removes tokens. Skips tokens that no longer exist.
@@ -477,6 +496,7 @@ impl AuthStore {
         for digest in tokens {
             if let Some(token) = self.tokens.remove(digest) {
                 self.logins.remove(&token.login);
+                self.token_name_bytes -= token.user.len();
                 self.delete(view, Bucket::Auth, &token_key(digest));
             }
         }

@@ -366,6 +366,48 @@ fn requests_with_an_unknown_token_are_limited() {
     assert_eq!(world.streams, []);
 }
 
+/// Goal: the tokens of a long name end at 64 MiB. Other users still log in, and ended tokens make
+/// room.
+#[test]
+fn the_user_names_in_tokens_are_limited() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let long = "a".repeat(1 << 20);
+    for name in [&long, "short"] {
+        let add = AuthRequest::UserAdd(rpc::AuthUserAddRequest {
+            name: name.into(),
+            hashed_password: "hash".into(),
+            ..Default::default()
+        });
+        world.call(0, Request::Auth(add)).unwrap();
+    }
+    world.enable_authentication(0);
+    let log_in = |world: &mut TestCluster, user: &str, number| {
+        let login = AuthRequest::Login(Login {
+            user: user.into(),
+            token: TokenDigest::new([number; TokenDigest::BYTES]),
+            revision: world.auth_revision(0),
+        });
+        world.call(0, Request::Auth(login)).err()
+    };
+    (0..64).for_each(|number| assert_eq!(log_in(&mut world, &long, number), None));
+    assert_eq!(
+        log_in(&mut world, &long, 64),
+        Some(ApiError::TooManyRequests)
+    );
+    assert_eq!(log_in(&mut world, "short", 65), None);
+    let change = AuthRequest::UserChangePassword(rpc::AuthUserChangePasswordRequest {
+        name: long.clone(),
+        hashed_password: "other".into(),
+        ..Default::default()
+    });
+    let revision = world.auth_revision(0);
+    world
+        .call_signed(0, revision, Request::Auth(change))
+        .unwrap();
+    assert_eq!(log_in(&mut world, &long, 66), None);
+}
+
 /// Goal: the audit log gets the user of a token at once, also from a member without a quorum.
 #[test]
 fn the_user_of_a_token_is_read_without_a_quorum() {
