@@ -20,11 +20,13 @@ use std::{
 
 #[cfg(feature = "process")]
 mod handler;
+mod system_allocator;
 #[cfg(all(test, feature = "process"))]
 mod tests;
 
 #[cfg(feature = "process")]
 pub use handler::install;
+pub use system_allocator::SystemAllocator;
 
 static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
 

@@ -85,7 +85,7 @@ impl LeaseMirror {
             ttl => ttl,
         };
         let request = LeaseGrantRequest { id, ttl };
-        // The cutover cancels the replay, possibly between an earlier grant and its response.
+        // An earlier grant may have taken effect without a response.
         if let Err(status) = retry(|| self.to.call(request)).await
             && status.message() != ApiError::LeaseExist.text()
         {
