@@ -164,9 +164,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin, V: CallService> Driver<S, V> {
         self.shared.lock().end();
         if self.closing {
             let mut socket = self.socket;
-            poll_fn(|cx| Pin::new(&mut socket).poll_shutdown(cx))
+            // TLS first writes its buffer, which waits for a client that does not read.
+            let shutdown = poll_fn(|cx| Pin::new(&mut socket).poll_shutdown(cx));
+            if tokio::time::timeout(self.close_timeout, shutdown)
                 .await
-                .ok();
+                .is_err()
+            {
+                return;
+            }
             let linger = if self.closed_with_error {
                 LINGER
             } else if self.shared.lock().stop_acknowledged {

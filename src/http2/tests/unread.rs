@@ -296,3 +296,18 @@ async fn headers_may_be_long() {
     );
     raw.wait_for_running_calls(0).await;
 }
+
+/// Goal: a connection ends although its socket cannot write its own buffer, as with TLS.
+#[tokio::test]
+async fn a_buffered_socket_of_a_client_that_never_reads_is_closed() {
+    let (near, _far) = tokio::io::duplex(1);
+    let socket = tokio::io::BufWriter::new(near);
+    let config = ConnectionConfig {
+        ping_timeout: Duration::from_millis(50),
+        ..config()
+    };
+    let invalid = [PREFACE.to_vec(), settings(&[]), frame(DATA, 0, 0, b"x")].concat();
+    let (_stop, stopped) = watch::channel(false);
+    let server = serve(socket, invalid, Echo::default(), config, stopped);
+    assert!(tokio::time::timeout(TIMEOUT, server).await.is_ok());
+}
