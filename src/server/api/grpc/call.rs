@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use tonic::body::Body;
 use tower::ServiceExt;
 
-use super::{GrpcServices, SERVICE_NAMES, unary::BodyOverride};
+use super::{GrpcServices, SERVICE_NAMES, recipe::with_cleanup, unary::BodyOverride};
 use crate::api::{
     estimates::{SMALL_REQUEST_BYTES, charge_messages},
     memory::MemoryCharge,
@@ -72,6 +72,8 @@ async fn with_timeout<F: Future>(timeout: Option<Duration>, future: F) -> Option
         None => Some(future.await),
         // `tokio::time::timeout` would start the call.
         Some(timeout) if timeout.is_zero() => None,
-        Some(timeout) => tokio::time::timeout(timeout, future).await.ok(),
+        Some(timeout) => {
+            with_cleanup(async { tokio::time::timeout(timeout, future).await.ok() }).await
+        }
     }
 }

@@ -11,6 +11,8 @@
 //! logged and not repeated, a call returns its error only after the deletion has ended, and a call
 //! that ends before its key is written leaves it to its lease.
 
+use std::cell::RefCell;
+
 use bytes::{Bytes, BytesMut};
 use fated_core::{
     check,
@@ -335,8 +337,27 @@ impl CleanupGuard {
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        self.send_request();
+        if let Some(task) = self.send_request() {
+            // Without a deadline, only a client that has gone can drop the call.
+            let _ = ABANDONED_CLEANUPS.try_with(|tasks| tasks.borrow_mut().push(task));
+        }
     }
+}
+
+tokio::task_local! {
+    /// Cleanups of the guards that the call of the current task has dropped.
+    static ABANDONED_CLEANUPS: RefCell<Vec<JoinHandle<()>>>;
+}
+
+/// Runs a future that may drop a call at its deadline, and waits for the cleanup of that call.
+pub(super) async fn with_cleanup<T>(call: impl Future<Output = T>) -> T {
+    let run = async { (call.await, ABANDONED_CLEANUPS.with(RefCell::take)) };
+    let (result, tasks) = ABANDONED_CLEANUPS.scope(RefCell::default(), run).await;
+    for task in tasks {
+        // Fails only if the runtime stops.
+        let _ = task.await;
+    }
+    result
 }
 
 /// Converts an error to the status that these services return. etcd runs them on a client of its
