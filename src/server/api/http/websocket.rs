@@ -221,7 +221,7 @@ async fn serve_socket(
                 Some(Ok(control @ (Message::Ping(_) | Message::Pong(_) | Message::Frame(_)))) => {
                     input.on_delivered(CONTROL_FRAME_BYTES + control.len());
                     // The pongs for a client that does not read would otherwise pile up.
-                    if socket.flush().await.is_err() {
+                    if beside_call(call_future.as_mut(), socket.flush()).await.is_err() {
                         return;
                     }
                 }
@@ -232,7 +232,8 @@ async fn serve_socket(
             },
             fragment = next_fragment(call_future.as_mut(), &mut responses) => match fragment {
                 Some(fragment) => {
-                    if socket.send(Message::Frame(fragment)).await.is_err() {
+                    let sent = socket.send(Message::Frame(fragment));
+                    if beside_call(call_future.as_mut(), sent).await.is_err() {
                         return;
                     }
                 }
@@ -256,6 +257,22 @@ async fn next_fragment<T>(
     poll_fn(|cx| {
         let _ = call.as_mut().poll(cx); // Its end closes the queue.
         queue.poll_recv(cx)
+    })
+    .await
+}
+
+/// Runs the call while a write waits for the client. A suspended call would keep its permits.
+async fn beside_call<T>(
+    mut call: Pin<&mut Fuse<impl Future<Output = ()>>>,
+    write: impl Future<Output = T>,
+) -> T {
+    let mut write = pin!(write);
+    poll_fn(|cx| {
+        let written = write.as_mut().poll(cx);
+        if written.is_pending() {
+            let _ = call.as_mut().poll(cx); // Its end closes the queue.
+        }
+        written
     })
     .await
 }
