@@ -181,8 +181,10 @@ impl ExpiryExchange {
 
     /// Continues with less data if the failure depends on the records or nodes.
     fn on_failure(&mut self, failure: ExchangeError) -> ExchangeStep<Option<u64>> {
-        let is_too_large = failure == ExchangeError::Store(ApiError::RequestTooLarge)
-            && !mutant!("v2-expiry-stops-at-large-nodes");
+        let is_too_large = matches!(
+            failure,
+            ExchangeError::Store(ApiError::RequestTooLarge | ApiError::ResponseTooLarge)
+        ) && !mutant!("v2-expiry-stops-at-large-nodes");
         let is_damaged = matches!(&failure, ExchangeError::Damaged(key) if key != layout::HEAD);
         let Some(first) = self.listed.first().filter(|_| is_too_large || is_damaged) else {
             return ExchangeStep::End(Err(failure));

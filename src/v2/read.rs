@@ -20,8 +20,8 @@ use super::{
 
 /// Maximum number of nodes in a page.
 const PAGE_NODES: i64 = 1000;
-/// Maximum number of nodes in the first page. It is read within a transaction, whose limit must
-/// hold for nodes of the largest size.
+/// Maximum number of nodes in the first page. It is read within a transaction, whose limit holds
+/// for nodes of the default largest size.
 const FIRST_PAGE_NODES: i64 = 64;
 
 /// Exchange that reads a node.
@@ -35,6 +35,8 @@ pub struct ReadExchange {
     /// Nodes on the path. `None` until the first page has arrived.
     view: Option<TreeView>,
     revision: i64,
+    /// Number of nodes in a page. It is halved while a page is too large for a response.
+    page_nodes: i64,
     /// Nodes below the path that have been read so far.
     below: BTreeMap<Path, Node>,
 }
@@ -72,6 +74,7 @@ impl ReadExchange {
             now,
             view: None,
             revision: 0,
+            page_nodes: fated_core::bound!("v2 page_items", PAGE_NODES),
             below: BTreeMap::new(),
         }
     }
@@ -88,7 +91,7 @@ impl ReadExchange {
         RangeRequest {
             key: after.unwrap_or(begin),
             range_end,
-            limit: fated_core::bound!("v2 page_items", PAGE_NODES),
+            limit: self.page_nodes,
             revision: self.revision,
             serializable: self.revision != 0 || !self.quorum,
             ..RangeRequest::default()
@@ -101,7 +104,7 @@ impl ReadExchange {
         self.below.clear();
         let mut ops = lookup_ops(&self.lookups(), !self.quorum);
         ops.push(range_op(RangeRequest {
-            limit: fated_core::bound!("v2 page_items", FIRST_PAGE_NODES),
+            limit: self.page_nodes.min(FIRST_PAGE_NODES),
             ..self.page(None)
         }));
         ExchangeStep::Ask(reads(ops))
@@ -185,6 +188,10 @@ impl Exchange for ReadExchange {
         let Some(reply) = reply else {
             return self.begin();
         };
+        if matches!(reply, Err(ApiError::ResponseTooLarge)) && self.page_nodes > 1 {
+            self.page_nodes = self.page_nodes.min(FIRST_PAGE_NODES) / 2;
+            return self.begin();
+        }
         if self.view.is_none() {
             return self
                 .on_first_page(reply)

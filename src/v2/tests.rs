@@ -30,6 +30,8 @@ struct TestStore {
     pairs: BTreeMap<Bytes, (Bytes, i64)>,
     /// Size limit of transactions that write.
     request_bytes_max: Option<usize>,
+    /// Size limit of the responses to transactions that only read.
+    response_bytes_max: Option<usize>,
 }
 
 impl TestStore {
@@ -59,11 +61,16 @@ impl TestStore {
             |op: &RequestOp| !matches!(op.request, Some(request_op::Request::RequestRange(_)));
         self.revision += i64::from(ops.iter().any(writes));
         let responses = ops.into_iter().map(|op| self.operate(op)).collect();
-        Ok(Response::Txn(TxnResponse {
+        let response = TxnResponse {
             header: header(self.revision),
             succeeded: holds,
             responses,
-        }))
+        };
+        let is_too_large = |max| txn.compare.is_empty() && response.encoded_len() > max;
+        match self.response_bytes_max.is_some_and(is_too_large) {
+            true => Err(ApiError::ResponseTooLarge),
+            false => Ok(Response::Txn(response)),
+        }
     }
 
     fn operate(&mut self, op: RequestOp) -> ResponseOp {

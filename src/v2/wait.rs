@@ -10,6 +10,7 @@ use fated_core::kernel::{ApiError, Request, Response, limits};
 use fated_proto::{
     etcdserverpb::{RangeRequest, RangeResponse},
     fated::v2::{Event, event::Action},
+    mvccpb::KeyValue,
 };
 
 use super::{
@@ -20,6 +21,8 @@ use super::{
 
 /// Maximum number of events in a page.
 const PAGE_EVENTS: i64 = 50;
+/// Maximum size of the events of a page that are kept after the first match.
+const FURTHER_BYTES_MAX: usize = 256 * 1024;
 
 /// Exchange that searches the stored events.
 #[derive(Debug)]
@@ -34,6 +37,10 @@ pub struct WaitExchange {
     /// Index of the tree at the first read.
     index: u64,
     revision: i64,
+    /// Number of events in a page. It is halved while a page is too large for a response.
+    page_events: i64,
+    /// Matches that follow the first one in its page.
+    further: Vec<Event>,
 }
 
 /// Result of the search.
@@ -69,6 +76,8 @@ impl WaitExchange {
             history: limits::V2_EVENTS_MAX,
             index: 0,
             revision: 0,
+            page_events: fated_core::bound!("v2 page_items", PAGE_EVENTS),
+            further: Vec::new(),
         }
     }
 
@@ -83,6 +92,12 @@ impl WaitExchange {
     #[must_use]
     pub fn with_first_new(self, first_new: u64) -> Self {
         Self { first_new, ..self }
+    }
+
+    /// Returns the matches that directly follow the result of the search, as far as it has read
+    /// them. A stream that searched again for each event could not keep up with the writers.
+    pub fn take_further_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.further)
     }
 
     /// Returns whether a new event matches.
@@ -126,7 +141,7 @@ impl WaitExchange {
         RangeRequest {
             key,
             range_end,
-            limit: fated_core::bound!("v2 page_items", PAGE_EVENTS),
+            limit: self.page_events,
             revision: self.revision,
             serializable: true,
             ..RangeRequest::default()
@@ -173,17 +188,11 @@ impl WaitExchange {
         &mut self,
         page: &RangeResponse,
     ) -> Result<ExchangeStep<WaitResult>, ExchangeError> {
-        for kv in &page.kvs {
-            let event = decoded(kv)?;
-            if !self.matches_stored(&event) {
-                continue;
+        for (position, kv) in page.kvs.iter().enumerate() {
+            if let Some(event) = self.matching_event(kv)? {
+                self.further = self.further_matches(&page.kvs[position + 1..]);
+                return Ok(self.ended(Some(event)));
             }
-            // A stream continues after this index. A wrong one would repeat or skip events.
-            let index = index_of(&event);
-            if index > INDEX_MAX || kv.key != layout::event(index) {
-                return Err(ExchangeError::Damaged(kv.key.clone()));
-            }
-            return Ok(self.ended(Some(event)));
         }
         let Some(last) = page.kvs.last().filter(|_| page.more) else {
             return Ok(self.ended(None));
@@ -193,6 +202,31 @@ impl WaitExchange {
             key: [&last.key[..], &[0]].concat().into(),
             ..self.page(0)
         })))
+    }
+
+    /// Returns the event of a record if it matches.
+    fn matching_event(&self, kv: &KeyValue) -> Result<Option<Event>, ExchangeError> {
+        let event = decoded(kv)?;
+        if !self.matches_stored(&event) {
+            return Ok(None);
+        }
+        // A stream continues after this index. A wrong one would repeat or skip events.
+        let index = index_of(&event);
+        match index > INDEX_MAX || kv.key != layout::event(index) {
+            true => Err(ExchangeError::Damaged(kv.key.clone())),
+            false => Ok(Some(event)),
+        }
+    }
+
+    /// Returns the matches among the first records. The next search reports a damaged one.
+    fn further_matches(&self, records: &[KeyValue]) -> Vec<Event> {
+        let mut bytes = 0;
+        let records = records.iter().take_while(|kv| {
+            bytes += kv.value.len();
+            bytes <= FURTHER_BYTES_MAX
+        });
+        let matches = records.map_while(|kv| self.matching_event(kv).ok());
+        matches.flatten().collect()
     }
 
     fn ended(&self, event: Option<Event>) -> ExchangeStep<WaitResult> {
@@ -231,6 +265,10 @@ impl Exchange for WaitExchange {
         let Some(reply) = reply else {
             return self.begin();
         };
+        if matches!(reply, Err(ApiError::ResponseTooLarge)) && self.page_events > 1 {
+            self.page_events /= 2;
+            return self.begin();
+        }
         let taken = match self.revision {
             0 => self.on_first_page(reply),
             _ => match reply.map(Response::joined) {

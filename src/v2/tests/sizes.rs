@@ -50,6 +50,33 @@ fn large_nodes_expire_within_the_request_limit() {
     }
 }
 
+/// Goal: listings, waits and the expiry use smaller pages if nodes exceed a response together.
+#[test]
+fn large_nodes_are_read_within_the_response_limit() {
+    let mut store = TestStore::default();
+    (0..9).for_each(|number| set_expiring(&mut store, &format!("/k{number}"), 4000));
+    store.response_bytes_max = Some(10_000);
+    let read = store.run(ReadExchange::new(Path::default(), false, false, NOW));
+    assert_eq!(read.unwrap().listed.nodes.len(), 9);
+    let waited = store.run(WaitExchange::new(Path::clean(b"/k8"), false, 1));
+    assert_eq!(waited.unwrap().event.as_ref().map(index_of), Some(9));
+    assert_eq!(expire_all(&mut store), (9, Ok(None)));
+}
+
+#[test]
+fn a_wait_keeps_the_further_matches_of_its_page_up_to_their_limit() {
+    let mut store = TestStore::default();
+    for (path, bytes) in [("/a", 1), ("/b", 1), ("/a", 1), ("/a", 300_000), ("/a", 1)] {
+        set_expiring(&mut store, path, bytes);
+    }
+    let mut waiting = WaitExchange::new(Path::clean(b"/a"), false, 1);
+    let ExchangeStep::Ask(request) = waiting.turn(None) else {
+        panic!("a wait begins with a read");
+    };
+    waiting.turn(Some(store.execute(request)));
+    assert!(waiting.take_further_events().iter().map(index_of).eq([3]));
+}
+
 /// Goal: a record that cannot be handled is reported, and later nodes expire.
 #[test]
 fn no_record_stops_the_expiry_of_others() {

@@ -27,8 +27,13 @@ use tokio_stream::StreamExt;
 use super::json;
 use crate::api::Handle;
 
-/// Maximum number of events in the queue of one listener.
-const QUEUE_LENGTH_MAX: usize = 16;
+/// Maximum number of events in the queue of one listener. It has room for several transactions,
+/// whose events arrive together.
+const QUEUE_LENGTH_MAX: usize = 512;
+/// Number of events that the queue accepts whatever their size.
+const LARGE_EVENTS_MAX: usize = 16;
+/// Beyond that number, an event is queued if its size times the length of the queue is less.
+const QUEUE_BYTES: usize = 512 * 1024;
 /// Pause before a watch that has ended is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
@@ -63,6 +68,15 @@ struct Subscribers {
 struct Subscriber {
     recursive: bool,
     sender: mpsc::Sender<Arc<IndexedEvent>>,
+}
+
+impl Subscriber {
+    /// Queues an event of this size. Returns false if there is no room.
+    fn offer(&self, event: &Arc<IndexedEvent>, bytes: usize) -> bool {
+        let queued = QUEUE_LENGTH_MAX - self.sender.capacity();
+        (queued < LARGE_EVENTS_MAX || queued * bytes < QUEUE_BYTES)
+            && self.sender.try_send(Arc::clone(event)).is_ok()
+    }
 }
 
 /// Receives the events for one client. The channel closes when the client must read the stored
@@ -118,6 +132,7 @@ impl EventDispatcher {
 
     /// Sends the event of a record to the listeners that it may affect.
     pub(super) fn dispatch(&self, kv: KeyValue) {
+        let bytes = kv.value.len();
         // Skip deletions, which have no value, and records that are not v2 events. The latter are
         // reported when they are read.
         let Ok(event) = Event::decode(kv.value) else {
@@ -142,7 +157,7 @@ impl EventDispatcher {
         let send = |at_path: &mut BTreeMap<u64, Subscriber>, is_above: bool| {
             at_path.retain(|_, listener| {
                 let is_affected = listener.recursive || !is_above;
-                !is_affected || listener.sender.try_send(Arc::clone(&indexed)).is_ok()
+                !is_affected || listener.offer(&indexed, bytes)
             });
         };
         for ancestor in std::iter::once(Path::default()).chain(changed.prefixes()) {

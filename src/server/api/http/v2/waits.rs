@@ -8,7 +8,7 @@ use std::{convert::Infallible, sync::Arc};
 use bytes::Bytes;
 use fated_core::kernel::{ApiError, Credentials, Request, Response as CoreResponse};
 use fated_proto::{etcdserverpb::RangeRequest, fated::v2::event::Action};
-use fated_v2::{EventMatch, Path, WaitExchange, WaitResult, layout};
+use fated_v2::{EventMatch, Path, WaitExchange, WaitResult, index_of, layout};
 use http::Response;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -22,10 +22,10 @@ use super::{
 };
 use crate::api::{Handle, memory::MemoryCharge};
 
-/// A client that waits for a change.
+/// A client that waits for a change. As for a watch, only its first read is authorized. The later
+/// ones are those of the member, because the token of a request with a password expires.
 struct LongPoll {
     handle: Handle,
-    credentials: Credentials,
     path: Path,
     recursive: bool,
     stream: bool,
@@ -52,7 +52,6 @@ pub(super) async fn respond(
     let (lines, receiver) = mpsc::channel(1);
     let long_poll = LongPoll {
         handle: handle.clone(),
-        credentials,
         path,
         recursive,
         stream,
@@ -80,11 +79,10 @@ impl LongPoll {
     ) {
         let first_new = waited.index.saturating_add(1);
         loop {
-            // The event would keep its page of the history in memory until the client reads.
-            let stored = waited.event.take().map(|event| json::event(&event, true));
-            let resubscribe = match stored {
-                Some(line) => self.send_event(self.charge.count_until_dropped(line)).await,
-                None => {
+            let lines = self.stored_lines(&mut waiting, &mut waited);
+            let resubscribe = match lines.is_empty() {
+                false => self.send_events(lines).await,
+                true => {
                     self.listen(&mut subscription, &waiting, &mut waited.next)
                         .await
                 }
@@ -95,7 +93,7 @@ impl LongPoll {
             subscription = EventSubscription::new(&self.handle, &self.path, self.recursive);
             waiting = WaitExchange::new(self.path.clone(), self.recursive, waited.next)
                 .with_first_new(first_new);
-            match run(&self.handle, &self.credentials, &mut waiting).await {
+            match run(&self.handle, &Credentials::MEMBER, &mut waiting).await {
                 Ok(found) => waited = found,
                 // The response ends. The client repeats the request and then receives the error.
                 Err(_) => return,
@@ -103,10 +101,32 @@ impl LongPoll {
         }
     }
 
-    /// Sends an event. Returns true if the client expects more events.
-    async fn send_event(&self, json: Bytes) -> bool {
-        let line = Frame::data(json);
-        self.lines.send(Ok(line)).await.is_ok() && self.stream
+    /// Converts the events that a search has found, and advances `waited` beyond them. They would
+    /// keep their page of the history in memory until the client reads.
+    fn stored_lines(&self, waiting: &mut WaitExchange, waited: &mut WaitResult) -> Vec<Bytes> {
+        let mut further = waiting.take_further_events();
+        further.retain(|_| self.stream);
+        if let Some(last) = further.last() {
+            waited.next = index_of(last) + 1;
+        }
+        let line = |event| self.charge.count_until_dropped(json::event(&event, true));
+        waited
+            .event
+            .take()
+            .into_iter()
+            .chain(further)
+            .map(line)
+            .collect()
+    }
+
+    /// Sends events. Returns true if the client expects more.
+    async fn send_events(&self, lines: impl IntoIterator<Item = Bytes>) -> bool {
+        for line in lines {
+            if self.lines.send(Ok(Frame::data(line))).await.is_err() {
+                return false;
+            }
+        }
+        self.stream
     }
 
     /// Sends matching events from index `next` on. Returns true if the listener was dropped and the
@@ -140,7 +160,7 @@ impl LongPoll {
                 EventMatch::Matches => true,
                 EventMatch::IfThere => self.existed_at(indexed.revision - 1).await,
             };
-            if matches && !self.send_event(indexed.json()).await {
+            if matches && !self.send_events([indexed.json()]).await {
                 return false;
             }
         }
@@ -158,7 +178,7 @@ impl LongPoll {
         };
         let response = self
             .handle
-            .call(self.credentials.clone(), Request::Range(request))
+            .call(Credentials::MEMBER, Request::Range(request))
             .await;
         match response.map(CoreResponse::joined) {
             Ok(CoreResponse::Range(range)) => range.count > 0,
@@ -219,7 +239,6 @@ mod tests {
         let waiting = WaitExchange::new(path.clone(), false, 0);
         let long_poll = LongPoll {
             handle: handle.clone(),
-            credentials: Credentials::default(),
             path,
             recursive: false,
             stream: true,
@@ -242,6 +261,12 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_listener_has_room_for_a_transaction_of_small_events() {
+        let records = (1..=64).map(|index| expiry("/a/b/c", index, index.cast_signed()));
+        assert_eq!(streamed_lines(records.collect()).await, 64);
+    }
+
+    #[tokio::test]
     async fn an_event_with_a_wrong_index_hides_no_later_ones() {
         let misplaced = KeyValue {
             key: layout::event(1),
@@ -261,7 +286,6 @@ mod tests {
         let (lines, mut receiver) = mpsc::channel(1);
         let long_poll = LongPoll {
             handle: handle.clone(),
-            credentials: Credentials::default(),
             path: Path::default(),
             recursive: true,
             stream: false,

@@ -128,9 +128,10 @@ async fn execute_batch(handle: &Handle, mut pending: Vec<PendingWrite>) -> Vec<P
         Ok(results) => results,
         // One of the writes may be too large or depend on a damaged node. None was applied, so
         // execute each in its own transaction.
-        Err(ExchangeError::Store(ApiError::RequestTooLarge) | ExchangeError::Damaged(_))
-            if pending.len() > 1 =>
-        {
+        Err(
+            ExchangeError::Store(ApiError::RequestTooLarge | ApiError::ResponseTooLarge)
+            | ExchangeError::Damaged(_),
+        ) if pending.len() > 1 => {
             for entry in pending {
                 Box::pin(execute_batch(handle, vec![entry])).await;
             }
