@@ -16,7 +16,7 @@ use fated::pb::etcdserverpb::{
     request_op,
 };
 
-use crate::support::{Client, Cluster, Server, TIMEOUT, wait_for};
+use crate::support::{Client, Cluster, Server, TIMEOUT, Tool, wait_for};
 
 /// Sends a request and returns the complete response, including the headers.
 fn http_request(server: &Server, method: &str, path: &str, headers: &str, form: &str) -> String {
@@ -415,6 +415,51 @@ fn v2_requests_use_permissions_of_v3_users() {
     is_logged(&["Authenticate", "ann", "authentication failed"]);
     assert!(!calls.contains("secret"), "{calls}");
     assert!(!calls.contains("Watch/Watch"), "no client watches: {calls}");
+}
+
+/// Goal: a wait still reads the tree after the token of its request has ended. Method: the deletion
+/// of a directory must not match a node that never existed.
+#[test]
+fn a_wait_outlasts_the_token_of_its_request() {
+    let server = Server::single(&["--enable-v2", "--bcrypt-cost=4", "--auth-token-ttl=1"]);
+    put(&server, "/dir/other", "value=1");
+    enable_users(&server.client());
+    let ann = "authorization: Basic YW5uOnNlY3JldA==\r\n";
+    let send = |method, path| http_request(&server, method, path, ann, "");
+    let reported = thread::scope(|scope| {
+        let wait = scope.spawn(|| send("GET", "/v2/keys/dir/absent?wait=true"));
+        thread::sleep(Duration::from_secs(4));
+        assert_contains(&send("DELETE", "/v2/keys/dir?recursive=true"), &["200 OK"]);
+        assert_contains(
+            &send("PUT", "/v2/keys/dir/absent?value=2"),
+            &["201 Created"],
+        );
+        wait.join().unwrap()
+    });
+    assert_contains(&reported, &[r#""action":"set""#]);
+}
+
+/// Goal: a revert of all keys keeps the index, but restores one that was deleted.
+#[test]
+fn a_revert_never_lowers_the_index() {
+    let server = Server::single(&["--enable-v2"]);
+    let endpoint = format!("--endpoints={}", server.endpoint());
+    let revert = [
+        &endpoint,
+        "revert",
+        "/",
+        "--prefix",
+        "--to-revision=2",
+        "--yes",
+    ];
+    for value in ["value=good", "value=bad"] {
+        put(&server, "/a", value);
+    }
+    assert_eq!(Tool::run(&revert).0, 0);
+    assert_contains(&get(&server, "/a"), &["X-Etcd-Index: 2", "good"]);
+    assert_eq!(Tool::run(&[&endpoint, "del", "/", "--prefix"]).0, 0);
+    assert_eq!(Tool::run(&revert).0, 0);
+    assert_contains(&get(&server, "/a"), &["X-Etcd-Index: 1", "good"]);
 }
 
 /// Goal: with signed tokens, a concurrent change of other roles does not reject a valid password.

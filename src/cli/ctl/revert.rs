@@ -23,8 +23,11 @@ use fated_proto::{
         compare::{CompareResult, CompareTarget, TargetUnion},
         request_op::Request,
     },
+    fated::v2::Head,
     mvccpb::KeyValue,
 };
+use fated_v2 as v2;
+use prost::Message;
 
 use self::earlier::{Pairs, RangeReader};
 use super::{CommandContext, kv::bytes, print::print_line, range};
@@ -106,10 +109,12 @@ impl Revert {
             .backup_url
             .as_deref()
             .map(|url| (url, &self.backup_key));
-        let (earlier, revision) = reader.read_earlier(&self.moment, backup).await?;
-        let changes = self
-            .differences(&reader, earlier, reader.read(0).await?)
-            .await?;
+        let (mut earlier, revision) = reader.read_earlier(&self.moment, backup).await?;
+        let mut current = reader.read(0).await?;
+        if v2::layout::PREFIX.as_bytes().starts_with(&reader.key) {
+            keep_v2_history(&mut earlier, &mut current);
+        }
+        let changes = self.differences(&reader, earlier, current).await?;
         if changes.is_empty() {
             return print_line(&format!("Nothing to revert to revision {revision}"));
         }
@@ -189,6 +194,19 @@ impl Revert {
         }));
         changes.sort_unstable_by(|left, right| left.key.cmp(&right.key));
         Ok(changes)
+    }
+}
+
+/// Excludes the index and the events of the v2 API if the index has grown. Its clients would miss
+/// all changes until it reaches the present value again.
+fn keep_v2_history(earlier: &mut Pairs, current: &mut Pairs) {
+    let (head, events) = (v2::layout::HEAD.as_bytes(), v2::layout::EVENTS.as_bytes());
+    let index = |pairs: &Pairs| Some(Head::decode(&pairs.get(head)?.value[..]).ok()?.index);
+    if index(current) > index(earlier) {
+        eprintln!("Warning: v2 keeps its index, and its clients get no events for reverted nodes");
+        for pairs in [earlier, current] {
+            pairs.retain(|key, _| key != head && !key.starts_with(events));
+        }
     }
 }
 
