@@ -101,16 +101,21 @@ impl WatchSources {
     /// because it omits earlier events. A source must also report progress from `floor` on.
     ///
     /// `new_at` is the current time if no member has authorized the watch yet. It then needs a
-    /// source whose creation is pending, which is merged with the others afterwards.
+    /// source whose creation is pending, which is merged with the others afterwards. Sources at
+    /// an earlier member are excluded, because it may be frozen.
     pub fn find(
         &self,
         topic: &WatchTopic,
         (next, floor, current): (i64, i64, i64),
         new_at: Option<Instant>,
+        endpoints: &Endpoints,
     ) -> Option<StreamId> {
         let known = self.by_topic.get(topic)?;
         let fits = |source: &&StreamId| {
             let source = &self.all[*source];
+            if source.endpoint != endpoints.current() && source.retry_at.is_none() {
+                return false;
+            }
             let is_recent = |now: Instant| now.since(source.authorized_at) < ANONYMOUS_JOIN_PERIOD;
             let is_authorized = new_at.is_none_or(|now| topic.token.is_none() && is_recent(now));
             if (source.serving && !is_authorized) || source.progress_floor > floor.max(current) {
@@ -243,19 +248,24 @@ impl WatchSources {
         }
     }
 
-    /// Merges two sources with equal topics if both have delivered all past events. The one with
-    /// the higher revision is closed. The other one delivers some events again, which the watches
-    /// of the closed one skip.
+    /// Merges two sources with equal topics at one member if both have delivered all past events.
+    /// The one with the higher revision is closed. The other one delivers some events again, which
+    /// the watches of the closed one skip.
     pub fn merge(
         &mut self,
         id: StreamId,
         out: &mut StepOutput<'_>,
     ) -> Option<(StreamId, WatchSource)> {
-        let topic = &self.all.get(&id)?.topic;
+        let WatchSource {
+            topic, endpoint, ..
+        } = self.all.get(&id)?;
         let same = self.by_topic.get(topic)?.iter().copied();
         let fits = |id: &StreamId| {
             let source = &self.all[id];
-            source.serving && source.synced && source.parts.is_empty()
+            source.serving
+                && source.synced
+                && source.parts.is_empty()
+                && source.endpoint == *endpoint
         };
         let mut same: Vec<StreamId> = same.filter(fits).collect();
         same.sort_by_key(|id| (self.all[id].next, self.all[id].progress_floor));

@@ -260,7 +260,10 @@ impl ProxyWatches {
             .expect("the caller checked that the entry exists");
         let revisions = (watch.next, watch.progress_floor, out.header.revision);
         let new_at = (!watch.created_sent).then_some(out.now);
-        let id = match self.sources.find(&watch.topic, revisions, new_at) {
+        let id = match self
+            .sources
+            .find(&watch.topic, revisions, new_at, endpoints)
+        {
             Some(source) => source,
             None => {
                 let credentials = stream.credentials.clone();

@@ -30,6 +30,30 @@ fn equal_watches_share_one_source() {
     assert_eq!(tried.proxy.sources(), 1);
 }
 
+/// Goal: a new watch neither joins a source at the previous member nor is merged into it.
+#[test]
+fn a_new_watch_stays_at_the_current_member() {
+    let mut tried = TestProxy::new(settings());
+    let (endpoint, frozen) = match tried.watch(1, 0)[..] {
+        [
+            ProxyEffect::Watch {
+                endpoint, source, ..
+            },
+        ] => (endpoint, source),
+        ref effects => panic!("{effects:?}"),
+    };
+    tried.watch_event(frozen, created(5));
+    tried.step(vec![ProxyEvent::Unreachable { endpoint }]);
+    let [(healthy, 0)] = opened(&tried.watch(2, 0))[..] else {
+        panic!("the watch opens a source");
+    };
+    tried.watch_event(healthy, created(5));
+    assert_eq!(
+        delivered(tried.watch_event(healthy, events(&[6]))),
+        [(2, vec![6])]
+    );
+}
+
 /// Goal: after a restore with the same cluster id, no watch waits for the former revision.
 #[test]
 fn watches_ahead_of_a_restored_cluster_are_cancelled() {
