@@ -205,6 +205,12 @@ impl ExpirySchedule {
         timing
     }
 
+    /// Cancels the next checkpoint of a lease. A renewal schedules it again.
+    pub(super) fn cancel_checkpoint(&mut self, id: LeaseId, timing: &mut LeaseTimers) {
+        self.checkpoints.remove(&(timing.checkpoint, id));
+        timing.checkpoint = NEVER;
+    }
+
     /// Returns the leases that expire before this time, with their deadlines.
     pub(super) fn due_before(&self, until: Instant) -> Vec<(Instant, LeaseId)> {
         let due = self.expiry.iter().take_while(|(at, _)| *at < until);

@@ -426,6 +426,8 @@ impl Lessor {
         lease.timing = schedule.renew(id, lease.ttl, lease.timing, now);
         let checkpointed = lease.remaining_ms != 0 || schedule.pending_checkpoint(id).is_some();
         if checkpointed {
+            // If commits are slow, a further checkpoint would precede the end of each reset.
+            schedule.cancel_checkpoint(id, &mut lease.timing);
             let grant_index = lease.grant_index;
             return Ok(Renewal::ResetFirst(Reset {
                 lease: Incarnation { id, grant_index },
@@ -436,7 +438,7 @@ impl Lessor {
     }
 
     /// Completes a renewal after its reset was applied, which settles every checkpoint offered
-    /// before. Returns another reset if a checkpoint was offered in the meantime.
+    /// before. Returns another reset if a checkpoint was offered after a concurrent renewal.
     pub fn finish_reset(&mut self, reset: Reset, now: Instant) -> Result<Renewal, ApiError> {
         let schedule = self.schedule.as_mut().ok_or(ApiError::NotLeader)?;
         schedule.resolve_checkpoints(reset.lease.id, reset.round);

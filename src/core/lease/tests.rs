@@ -436,19 +436,22 @@ fn a_pending_checkpoint_also_requires_a_reset() {
     let Ok(Renewal::ResetFirst(one)) = lessor.renew(id(1), at(30_001)) else {
         panic!("a renewal was answered while a checkpoint was in flight");
     };
-    // The client stops renewing, so another checkpoint is proposed after the reset.
-    let second = lessor.due_checkpoints(at(70_000), 10);
-    assert_eq!((first.len(), second.len()), (1, 1));
+    // No checkpoint is offered while the reset is slow, so one reset suffices.
+    assert_eq!(lessor.due_checkpoints(at(65_000), 10), []);
     lessor.checkpoint(&mut view, incarnation(1), first[0].1);
     lessor.checkpoint(&mut view, incarnation(1), 0);
-    let Ok(Renewal::ResetFirst(two)) = lessor.finish_reset(one, at(70_001)) else {
+    let renewed = Ok(Renewal::Renewed { ttl: 80 });
+    assert_eq!(lessor.finish_reset(one, at(65_001)), renewed);
+    // Another checkpoint is proposed before the reset of a concurrent renewal is applied.
+    let second = lessor.due_checkpoints(at(100_000), 10);
+    assert_eq!((first.len(), second.len()), (1, 1));
+    let Ok(Renewal::ResetFirst(two)) = lessor.finish_reset(one, at(100_001)) else {
         panic!("a renewal was answered while the second checkpoint was in flight");
     };
     lessor.checkpoint(&mut view, incarnation(1), second[0].1);
     lessor.checkpoint(&mut view, incarnation(1), 0);
-    let renewed = Ok(Renewal::Renewed { ttl: 80 });
-    assert_eq!(lessor.finish_reset(two, at(70_002)), renewed);
-    assert_eq!(lessor.renew(id(1), at(70_003)), renewed);
+    assert_eq!(lessor.finish_reset(two, at(100_002)), renewed);
+    assert_eq!(lessor.renew(id(1), at(100_003)), renewed);
     lessor.check();
 }
 
