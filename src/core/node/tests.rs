@@ -19,6 +19,7 @@ use crate::{
     kernel::{
         ApiError, CallId, ClusterId, Credentials, DiskOp, DiskOutcome, Fault, IoQueue, LinkId,
         LinkOp, Request, Response, SegmentId, StreamId, StreamItem, StreamRequest, Ticket,
+        effect::LogLine,
     },
     wal::Recovery,
 };

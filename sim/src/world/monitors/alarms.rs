@@ -30,7 +30,7 @@ pub(super) struct AlarmMonitor {
     /// Size of the committed data after the last turn, if nothing else was pending.
     live_bytes: Option<u64>,
     was_raised: bool,
-    /// Time of a rejection for which the alarm is not yet raised.
+    /// Time of a rejection for which the alarm is not yet raised, and no room was freed.
     due_since: Option<u64>,
     full_since: Option<Instant>,
     /// Last time at which the member had lacked room for long enough to notice it.
@@ -116,6 +116,8 @@ impl AlarmMonitor {
         {
             env.counters.hit("space: alarm followed a rejection");
         }
+        let has_room = member.space.1 + self.rejected_bytes < quota;
+        self.due_since.take_if(|_| has_room);
         let margin = (quota / 20).max(self.rejected_bytes.min(quota / 4));
         let now = member.clock.now(env.now());
         self.full_since = match live.is_some_and(|live| live + margin > quota) {

@@ -6,9 +6,10 @@
 //! `ALARM_CLEAR_DELAY`. The required free space covers the largest rejected request and a share of
 //! the quota, so that the alarm is not raised again at once.
 //!
-//! No alarm is raised while compactions by size may free space. The used space alone raises none
-//! during a compaction, or before the member has caught up after its start: the other members may
-//! have freed that space long ago, and the alarm would block their writes.
+//! No alarm is raised while compactions by size may free space. None is raised during a
+//! compaction either, or before the member has caught up after its start: the other members may
+//! have freed that space long ago, and the alarm would block their writes. A rejected request
+//! raises it afterwards if it still does not fit.
 //!
 //! The leader clears the alarm of a member that was removed or is permanently unreachable, based on
 //! the size of its own store.
@@ -151,7 +152,8 @@ impl SpaceMonitor {
         self.is_tolerated = was_cleared && !is_low && !has_grown;
         let is_full = quota > 0 && live >= quota && !status.is_size_outdated;
         self.must_raise |= is_full && !self.is_tolerated;
-        if is_active || quota == 0 || status.can_free_space {
+        let has_room = live.saturating_add(self.rejected_bytes) < quota;
+        if is_active || quota == 0 || status.can_free_space || has_room {
             self.must_raise = false;
         } else if !self.must_raise {
             self.rejected_bytes = 0;
@@ -160,7 +162,9 @@ impl SpaceMonitor {
         self.low_since = low_since;
         let has_lasted = |since: Instant| since.after(ALARM_CLEAR_DELAY) <= status.now;
         let request = match low_since {
-            _ if self.must_raise => Some(self.request(AlarmAction::Activate, self.member)),
+            _ if self.must_raise && !status.is_size_outdated => {
+                Some(self.request(AlarmAction::Activate, self.member))
+            }
             Some(since) if self.auto_clear && has_lasted(since) => self
                 .member_with_clearable_alarm(&status)
                 .map(|id| self.request(AlarmAction::Deactivate, id)),

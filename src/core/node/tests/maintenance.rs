@@ -121,6 +121,25 @@ impl TestCluster {
     }
 }
 
+/// Goal: a member that has missed the deletions raises no alarm for a write, also if it rejects
+/// that write while it repeats the compaction.
+#[test]
+fn an_outdated_store_raises_no_alarm() {
+    let mut world = TestCluster::new(3, small(40_000, false));
+    world.run_until("ready", TestCluster::all_ready);
+    let leader = world.leader().expect("a leader");
+    let (behind, value) = ((leader + 1) % 3, "v".repeat(25_000));
+    world.put(leader, "a", &value).unwrap();
+    world.run_for(SECOND);
+    world.kill(behind);
+    world.empty(leader);
+    world.boot(behind);
+    let result = world.put(behind, "b", &value);
+    assert!(matches!(result, Ok(_) | Err(ApiError::NoSpace)));
+    world.run_for(3 * SECOND);
+    assert!((0..3).all(|at| world.alarms_at(at) == 0));
+}
+
 /// Goal: a full store rejects growing writes at every member, continues to serve everything else,
 /// and accepts writes again automatically once there is space.
 #[test]
