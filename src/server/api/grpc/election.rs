@@ -121,7 +121,7 @@ async fn campaign(
         let (_, oldest) = leader(client, &name).await?;
         leads = oldest.is_some_and(|kv| kv.create_revision == rev);
     }
-    let cleanup = (!leads).then(|| client.delete_on_drop(&key, rev));
+    let cleanup = (!leads).then(|| client.delete_on_drop(&session, &key, rev));
     let before = recipe::first_read(&response.responses, 0);
     let has_other_value = before.is_some_and(|before| before.value != value);
     let header = response.header;

@@ -73,7 +73,7 @@ async fn acquire(client: &RecipeClient, request: LockRequest) -> Result<LockResp
     }
     // No limit counts the value of an existing key during the wait.
     drop(response);
-    let cleanup = client.delete_on_drop(&key, created);
+    let cleanup = client.delete_on_drop(&session, &key, created);
     let wait = async {
         client.wait_for_predecessors(&prefix, created - 1).await?;
         // The lease may have expired while waiting, which has deleted the key.

@@ -216,14 +216,18 @@ impl RecipeClient {
 
     /// Returns a guard that deletes the key with this creation revision unless it is disarmed or
     /// the member is stopping.
-    pub fn delete_on_drop(&self, key: &Bytes, created: i64) -> CleanupGuard {
-        self.cleanup_guard(Some(Request::Txn(delete_txn(key, created))))
+    pub fn delete_on_drop(&self, session: &Session, key: &Bytes, created: i64) -> CleanupGuard {
+        let mut guard = self.cleanup_guard(Some(Request::Txn(delete_txn(key, created))));
+        guard.is_shared = session.cleanup.request.is_none();
+        guard
     }
 
     fn cleanup_guard(&self, request: Option<Request>) -> CleanupGuard {
         CleanupGuard {
             client: self.clone(),
             request,
+            task: None,
+            is_shared: false,
         }
     }
 }
@@ -276,6 +280,10 @@ impl Session {
 pub(super) struct CleanupGuard {
     client: RecipeClient,
     request: Option<Request>,
+    /// Task that waits for the result of the request, while `finish` waits for it.
+    task: Option<JoinHandle<()>>,
+    /// Whether a repeated call may use the key, because the lease is the caller's.
+    is_shared: bool,
 }
 
 impl CleanupGuard {
@@ -293,10 +301,12 @@ impl CleanupGuard {
         }
         // After any error, the client may repeat the call at another member and acquire the lock
         // with the same key. A deletion that is still pending would release that lock.
-        if let Some(task) = self.send_request() {
+        self.task = self.send_request();
+        if let Some(task) = &mut self.task {
             // Fails only if the runtime stops.
             let _ = task.await;
         }
+        self.task = None;
         waited
     }
 
@@ -337,7 +347,8 @@ impl CleanupGuard {
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        if let Some(task) = self.send_request() {
+        let task = self.send_request().or(self.task.take());
+        if let Some(task) = task.filter(|_| self.is_shared) {
             // Without a deadline, only a client that has gone can drop the call.
             let _ = ABANDONED_CLEANUPS.try_with(|tasks| tasks.borrow_mut().push(task));
         }
@@ -546,8 +557,9 @@ mod tests {
         let (sender, mut events) = unbounded_channel();
         let handle = Handle::new(sender, ApiLimits::default());
         let client = RecipeClient::new(handle.clone(), Credentials::default());
+        let session = client.session(7).await.unwrap();
         for error in ApiError::ALL {
-            let cleanup = client.delete_on_drop(&Bytes::from_static(b"m/7"), 5);
+            let cleanup = client.delete_on_drop(&session, &Bytes::from_static(b"m/7"), 5);
             let mut failed = Box::pin(cleanup.finish::<()>(Err(to_status(*error))));
             assert!(failed.as_mut().now_or_never().is_none(), "{error:?}");
             let Some(Event::Call { call, .. }) = events.recv().await else {
@@ -556,6 +568,24 @@ mod tests {
             handle.reply(call, Ok(Response::Txn(TxnResponse::default())));
             assert_eq!(failed.await.unwrap_err().message(), error.text());
         }
+    }
+
+    /// Goal: the same holds if the deadline ends the wait for the deletion.
+    #[tokio::test]
+    async fn a_dropped_call_waits_for_a_cleanup_in_progress() {
+        let (sender, mut events) = unbounded_channel();
+        let handle = Handle::new(sender, ApiLimits::default());
+        let client = RecipeClient::new(handle.clone(), Credentials::default());
+        let session = client.session(7).await.unwrap();
+        let cleanup = client.delete_on_drop(&session, &Bytes::from_static(b"m/7"), 5);
+        let failed = cleanup.finish::<()>(Err(Status::unknown("")));
+        let mut dropped = Box::pin(with_cleanup(async { failed.now_or_never() }));
+        assert!(dropped.as_mut().now_or_never().is_none());
+        let Some(Event::Call { call, .. }) = events.recv().await else {
+            panic!("the key is not deleted");
+        };
+        handle.reply(call, Ok(Response::Txn(TxnResponse::default())));
+        assert!(dropped.await.is_none());
     }
 
     /// Goal: other tasks run before an observer receives a large event.
