@@ -439,7 +439,7 @@ fn a_wait_outlasts_the_token_of_its_request() {
     assert_contains(&reported, &[r#""action":"set""#]);
 }
 
-/// Goal: a revert of all keys keeps the index, but restores one that was deleted.
+/// Goal: a revert of all keys raises the index beyond the history, and restores a deleted one.
 #[test]
 fn a_revert_never_lowers_the_index() {
     let server = Server::single(&["--enable-v2"]);
@@ -455,8 +455,12 @@ fn a_revert_never_lowers_the_index() {
     for value in ["value=good", "value=bad"] {
         put(&server, "/a", value);
     }
-    assert_eq!(Tool::run(&revert).0, 0);
-    assert_contains(&get(&server, "/a"), &["X-Etcd-Index: 2", "good"]);
+    for _ in 0..2 {
+        assert_eq!(Tool::run(&revert).0, 0);
+        assert_contains(&get(&server, "/a"), &["X-Etcd-Index: 1003", "good"]);
+    }
+    let replayed = get(&server, "/a?wait=true&waitIndex=2");
+    assert_contains(&replayed, &[r#""errorCode":401"#]);
     assert_eq!(Tool::run(&[&endpoint, "del", "/", "--prefix"]).0, 0);
     assert_eq!(Tool::run(&revert).0, 0);
     assert_contains(&get(&server, "/a"), &["X-Etcd-Index: 1", "good"]);

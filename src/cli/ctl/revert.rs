@@ -16,7 +16,7 @@ use bytes::Bytes;
 use clap::Args;
 use fated_backup::RestoreTarget;
 use fated_client::Client;
-use fated_core::kernel::ApiError;
+use fated_core::kernel::{ApiError, limits};
 use fated_proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp, TxnRequest,
@@ -112,7 +112,7 @@ impl Revert {
         let (mut earlier, revision) = reader.read_earlier(&self.moment, backup).await?;
         let mut current = reader.read(0).await?;
         if v2::layout::PREFIX.as_bytes().starts_with(&reader.key) {
-            keep_v2_history(&mut earlier, &mut current);
+            advance_v2_index(&mut earlier, &mut current);
         }
         let changes = self.differences(&reader, earlier, current).await?;
         if changes.is_empty() {
@@ -192,22 +192,42 @@ impl Revert {
             current: Some(pair),
             earlier: None,
         }));
-        changes.sort_unstable_by(|left, right| left.key.cmp(&right.key));
+        // The events of v2 must remain until its index is raised.
+        let is_last = |change: &KeyChange| change.earlier.is_none() && is_v2_event(&change.key);
+        changes.sort_by_cached_key(|change| (is_last(change), change.key.clone()));
         Ok(changes)
     }
 }
 
-/// Excludes the index and the events of the v2 API if the index has grown. Its clients would miss
-/// all changes until it reaches the present value again.
-fn keep_v2_history(earlier: &mut Pairs, current: &mut Pairs) {
-    let (head, events) = (v2::layout::HEAD.as_bytes(), v2::layout::EVENTS.as_bytes());
+/// Raises the index of the v2 API beyond its history instead of lowering it, and deletes that
+/// history. Its clients would otherwise miss all changes until the index had its present value
+/// again. A client that waits from an earlier index now gets an error, and reads the nodes again.
+fn advance_v2_index(earlier: &mut Pairs, current: &mut Pairs) {
+    let head = v2::layout::HEAD.as_bytes();
     let index = |pairs: &Pairs| Some(Head::decode(&pairs.get(head)?.value[..]).ok()?.index);
-    if index(current) > index(earlier) {
-        eprintln!("Warning: v2 keeps its index, and its clients get no events for reverted nodes");
-        for pairs in [earlier, current] {
-            pairs.retain(|key, _| key != head && !key.starts_with(events));
-        }
+    let Some(index) = index(current).filter(|now| Some(*now) > index(earlier)) else {
+        return;
+    };
+    let is_history = |key: &Bytes| key == head || is_v2_event(key);
+    let content = |pairs: &Pairs| {
+        let own = pairs
+            .iter()
+            .filter(|(key, _)| key.starts_with(v2::layout::PREFIX.as_bytes()));
+        let own = own.filter(|(key, _)| !is_history(key));
+        Vec::from_iter(own.map(|(key, pair)| (key.clone(), pair.value.clone())))
+    };
+    earlier.retain(|key, _| !is_history(key));
+    if content(earlier) == content(current) {
+        return current.retain(|key, _| !is_history(key));
     }
+    let index = index.saturating_add(limits::V2_EVENTS_MAX + 1);
+    let mut raised = current[head].clone();
+    raised.value = Head { index }.encode_to_vec().into();
+    earlier.insert(raised.key.clone(), raised);
+}
+
+fn is_v2_event(key: &Bytes) -> bool {
+    key.starts_with(v2::layout::EVENTS.as_bytes())
 }
 
 impl KeyChange {
