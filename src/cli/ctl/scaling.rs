@@ -317,6 +317,10 @@ fn complete_log_move(directory: &Path) -> Result<(), Failure> {
                 fs::rename(entry.path(), staging.join(entry.file_name()))?;
             }
         }
+        // The folder is empty if a concurrent run has already moved the log to the target.
+        if fs::remove_dir(&staging).is_ok() {
+            return Ok(());
+        }
         if target.try_exists()? {
             fs::remove_dir_all(&target)?;
         }
@@ -360,8 +364,10 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let name = "0000000000000001.wal.tmp";
         fs::write(home.path().join(name), "").unwrap();
-        complete_log_move(home.path()).unwrap();
-        assert!(home.path().join("log.removed").join(name).exists());
+        for _ in 0..2 {
+            complete_log_move(home.path()).unwrap();
+            assert!(home.path().join("log.removed").join(name).exists());
+        }
     }
 
     #[test]
