@@ -8,5 +8,6 @@ fn main() -> std::process::ExitCode {
     let _ = fated_server::host::signal::ignore_unused();
     fated_server::host::thread_limit::install_panic_hook();
     fated_platform::crash::install(None);
+    fated_platform::allow_huge_pages();
     fated_cli::ctl::main()
 }

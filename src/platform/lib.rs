@@ -44,6 +44,6 @@ pub use signals::{SIGNAL_COPY_TIME, is_hangup_ignored};
 pub use system::{UNCACHED, detach_map, prefetch, release_pages, reserve};
 #[cfg(feature = "process")]
 pub use system::{
-    lock_memory, lower_thread_priority, memory_bytes, platform_signals, process_metrics,
-    set_tcp_timeout, terminate_with_parent, thread_times,
+    allow_huge_pages, lock_memory, lower_thread_priority, memory_bytes, platform_signals,
+    process_metrics, set_tcp_timeout, terminate_with_parent, thread_times,
 };

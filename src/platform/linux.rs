@@ -44,6 +44,15 @@ pub fn lower_thread_priority() {
     let _ = rustix::process::nice(5);
 }
 
+/// Permits transparent huge pages, which mimalloc disables before `main` for the process and for
+/// the commands that it runs.
+#[cfg(feature = "process")]
+pub fn allow_huge_pages() {
+    const OFF: libc::c_ulong = 0;
+    // SAFETY: the call accesses no memory. A failure leaves the setting unchanged.
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, OFF, OFF, OFF, OFF) };
+}
+
 /// Makes the system send SIGTERM to the process of `command` when the thread that spawns it ends.
 #[cfg(feature = "process")]
 pub fn terminate_with_parent(command: &mut std::process::Command) {

@@ -41,6 +41,10 @@ pub fn platform_signals() -> impl Iterator<Item = i32> {
 #[cfg(feature = "process")]
 pub fn lower_thread_priority() {}
 
+/// Does nothing.
+#[cfg(feature = "process")]
+pub fn allow_huge_pages() {}
+
 /// Does nothing: there is no portable signal for the end of a parent process.
 #[cfg(feature = "process")]
 pub fn terminate_with_parent(_command: &mut std::process::Command) {}

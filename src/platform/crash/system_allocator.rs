@@ -1,7 +1,6 @@
 //! The allocator of the tools, which reports a lack of memory to the crash handler.
 //!
-//! The server's allocator does that too, but it reserves 1 GiB of address space and disables huge
-//! pages, also for the commands that a tool runs.
+//! The server's allocator does that too, but it reserves 1 GiB of address space before `main`.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
