@@ -42,20 +42,8 @@ impl AlarmModel {
 
     /// Returns true if an active alarm rejects the entry.
     pub fn rejects(&self, body: &Body) -> bool {
-        let needs_space = match body {
-            Body::Put(_) | Body::LeaseGrant(_) => true,
-            Body::Txn(txn) => needs_space(txn),
-            Body::DeleteRange(_)
-            | Body::Compact(_)
-            | Body::LeaseRevoke(_)
-            | Body::LeaseCheckpoint(_)
-            | Body::Alarm(_)
-            | Body::MemberPublish(_)
-            | Body::ClusterVersion(_)
-            | Body::MembersSettled(_)
-            | Body::Downgrade(_)
-            | Body::Auth(_) => false,
-        };
+        let needs_space = matches!(body, Body::Put(_) | Body::LeaseGrant(_))
+            || matches!(body, Body::Txn(txn) if needs_space(txn));
         needs_space && !self.0.is_empty()
     }
 }
