@@ -439,31 +439,92 @@ fn a_wait_outlasts_the_token_of_its_request() {
     assert_contains(&reported, &[r#""action":"set""#]);
 }
 
-/// Goal: a revert of all keys raises the index beyond the history, and restores a deleted one.
+/// Runs `revert` for a prefix, and returns its exit status and output.
+fn revert(server: &Server, prefix: &str, revision: i64, flags: &[&str]) -> (i32, String) {
+    let endpoint = format!("--endpoints={}", server.endpoint());
+    let revision = format!("--to-revision={revision}");
+    let command = [&endpoint, "revert", prefix, "--prefix", &revision, "--yes"];
+    Tool::run(&[&command, flags].concat())
+}
+
+fn revision(server: &Server) -> i64 {
+    server.client().status().unwrap().header.unwrap().revision
+}
+
+/// Goal: waiting clients get the events of a revert, and it restores a deleted tree.
 #[test]
 fn a_revert_never_lowers_the_index() {
-    let server = Server::single(&["--enable-v2"]);
-    let endpoint = format!("--endpoints={}", server.endpoint());
-    let revert = [
-        &endpoint,
-        "revert",
-        "/",
-        "--prefix",
-        "--to-revision=2",
-        "--yes",
-    ];
-    for value in ["value=good", "value=bad"] {
-        put(&server, "/a", value);
-    }
-    for _ in 0..2 {
-        assert_eq!(Tool::run(&revert).0, 0);
+    for prefix in ["", "/"] {
+        let server = Server::single(&["--enable-v2"]);
+        for value in ["value=good", "value=bad"] {
+            put(&server, "/a", value);
+        }
+        for _ in 0..2 {
+            assert_eq!(revert(&server, prefix, 2, &[]).0, 0);
+            assert_contains(&get(&server, "/a"), &["X-Etcd-Index: 3", "good"]);
+        }
+        let event = get(&server, "/a?wait=true&waitIndex=3");
+        assert_contains(&event, &[r#""key":"/a","value":"good""#]);
+        let endpoint = format!("--endpoints={}", server.endpoint());
+        assert_eq!(Tool::run(&[&endpoint, "del", "/", "--prefix"]).0, 0);
+        assert_eq!(revert(&server, prefix, 2, &[]).0, 0);
         assert_contains(&get(&server, "/a"), &["X-Etcd-Index: 1003", "good"]);
     }
-    let replayed = get(&server, "/a?wait=true&waitIndex=2");
-    assert_contains(&replayed, &[r#""errorCode":401"#]);
-    assert_eq!(Tool::run(&[&endpoint, "del", "/", "--prefix"]).0, 0);
-    assert_eq!(Tool::run(&revert).0, 0);
-    assert_contains(&get(&server, "/a"), &["X-Etcd-Index: 1", "good"]);
+}
+
+/// Goal: files and directories return, also in each other's place and beyond one transaction.
+#[test]
+fn a_revert_restores_the_shape_of_the_tree() {
+    let server = Server::single(&["--enable-v2", "--unsafe-no-fsync"]);
+    let many = (0..150).map(|number| format!("/many/{number}"));
+    for key in many.chain(["/file", "/dir/a/b", "/dir-x"].map(String::from)) {
+        put(&server, &key, "value=1");
+    }
+    let shape = || {
+        let listing = get(&server, "/?recursive=true&sorted=true");
+        let fields = listing
+            .split("\r\n\r\n")
+            .nth(1)
+            .unwrap()
+            .split([',', '{', '}']);
+        Vec::from_iter(fields.filter(|it| !it.contains("Index")).map(String::from))
+    };
+    let (earlier, revision) = (shape(), revision(&server));
+    for key in ["/many", "/file", "/dir"] {
+        let path = format!("/v2/keys{key}?recursive=true");
+        assert_contains(&http_request(&server, "DELETE", &path, "", ""), &["200 OK"]);
+    }
+    for key in ["/file/a/b", "/dir", "/dir-x", "/new/a/b"] {
+        put(&server, key, "value=2");
+    }
+    let (status, text) = revert(&server, "/_v2/", revision, &[]);
+    assert_eq!((status, shape()), (0, earlier), "{text}");
+}
+
+/// Goal: a held lock stays, an ended TTL does not return, and a restored TTL ends.
+#[test]
+fn a_revert_keeps_the_ttls_of_nodes_in_effect() {
+    let server = Server::single(&["--enable-v2"]);
+    put(&server, "/app/lock", "value=a&ttl=2");
+    put(&server, "/app/ended", "dir=true&ttl=1");
+    put(&server, "/app/ended/content", "value=a");
+    put(&server, "/app/later", "value=a&ttl=8");
+    let revision = revision(&server);
+    put(&server, "/app/lock", "refresh=true&ttl=600");
+    put(&server, "/app/later", "value=b");
+    let is_absent = |key| get(&server, key).contains("404 Not Found");
+    thread::sleep(Duration::from_secs(2));
+    wait_for(TIMEOUT, || is_absent("/app/ended").then_some(())).unwrap();
+    let (status, text) = revert(&server, "/_v2/nodes/app/", revision, &[]);
+    assert!(status == 0 && text.contains("its TTL has ended"), "{text}");
+    assert!(is_absent("/app/ended"));
+    // On a slow machine, this TTL may have ended before the revert.
+    if text.contains("Reverted 1 key") {
+        wait_for(TIMEOUT, || is_absent("/app/later").then_some(())).unwrap();
+    }
+    assert!(!is_absent("/app/lock"));
+    assert_eq!(revert(&server, "/", revision, &["--detach-leases"]).0, 0);
+    assert!(!get(&server, "/app/ended").contains("ttl") && !is_absent("/app/ended/content"));
 }
 
 /// Goal: with signed tokens, a concurrent change of other roles does not reject a valid password.

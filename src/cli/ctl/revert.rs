@@ -6,6 +6,7 @@
 //! Invariant: a key is written only if it is still as the preview showed it.
 
 mod earlier;
+mod tree;
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -16,18 +17,15 @@ use bytes::Bytes;
 use clap::Args;
 use fated_backup::RestoreTarget;
 use fated_client::Client;
-use fated_core::kernel::{ApiError, limits};
+use fated_core::kernel::ApiError;
 use fated_proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp, TxnRequest,
         compare::{CompareResult, CompareTarget, TargetUnion},
         request_op::Request,
     },
-    fated::v2::Head,
     mvccpb::KeyValue,
 };
-use fated_v2 as v2;
-use prost::Message;
 
 use self::earlier::{Pairs, RangeReader};
 use super::{CommandContext, kv::bytes, print::print_line, range};
@@ -45,6 +43,8 @@ const TXN_BYTES_MAX: usize = 1 << 20;
 const TXN_OVERHEAD_BYTES: usize = 1024;
 /// Number of bytes of a value in the preview.
 const PREVIEW_BYTES: usize = 40;
+const REPEAT_ADVICE: &str =
+    "some keys may have been reverted; run the command again for the others";
 
 /// Writes keys back as they were at a revision or a time, as new revisions
 #[derive(Args, Clone, Debug)]
@@ -62,7 +62,7 @@ pub struct Revert {
     backup_url: Option<String>,
     #[command(flatten)]
     backup_key: KeyFlag,
-    /// Writes keys whose lease has ended without a lease; by default they are skipped
+    /// Writes keys whose lease or v2 TTL has ended without it; by default they are skipped
     #[arg(long)]
     detach_leases: bool,
     /// Shows the changes and writes nothing
@@ -111,17 +111,19 @@ impl Revert {
             .map(|url| (url, &self.backup_key));
         let (mut earlier, revision) = reader.read_earlier(&self.moment, backup).await?;
         let mut current = reader.read(0).await?;
-        if v2::layout::PREFIX.as_bytes().starts_with(&reader.key) {
-            advance_v2_index(&mut earlier, &mut current);
+        if self.prefix {
+            tree::remove_derived_records(&mut earlier, &mut current);
         }
+        let nodes = tree::take_changes(&mut earlier, &mut current, self.detach_leases);
         let changes = self.differences(&reader, earlier, current).await?;
-        if changes.is_empty() {
+        let total = changes.len() + nodes.len();
+        if total == 0 {
             return print_line(&format!("Nothing to revert to revision {revision}"));
         }
-        for change in &changes {
+        for change in changes.iter().chain(nodes.iter().map(|node| &node.shown)) {
             print_line(&change.preview())?;
         }
-        let summary = format!("{} to revision {revision}", count(changes.len()));
+        let summary = format!("{} to revision {revision}", count(total));
         if self.dry_run {
             return print_line(&format!("Would revert {summary}"));
         }
@@ -134,7 +136,8 @@ impl Revert {
             }
         }
         let skipped = write(context, client, &changes).await?;
-        let reverted = count(changes.len() - skipped);
+        let skipped = skipped + tree::write(context, client, &nodes).await?;
+        let reverted = count(total - skipped);
         print_line(&format!("Reverted {reverted} to revision {revision}"))?;
         match skipped {
             0 => Ok(()),
@@ -192,42 +195,9 @@ impl Revert {
             current: Some(pair),
             earlier: None,
         }));
-        // The events of v2 must remain until its index is raised.
-        let is_last = |change: &KeyChange| change.earlier.is_none() && is_v2_event(&change.key);
-        changes.sort_by_cached_key(|change| (is_last(change), change.key.clone()));
+        changes.sort_unstable_by(|left, right| left.key.cmp(&right.key));
         Ok(changes)
     }
-}
-
-/// Raises the index of the v2 API beyond its history instead of lowering it, and deletes that
-/// history. Its clients would otherwise miss all changes until the index had its present value
-/// again. A client that waits from an earlier index now gets an error, and reads the nodes again.
-fn advance_v2_index(earlier: &mut Pairs, current: &mut Pairs) {
-    let head = v2::layout::HEAD.as_bytes();
-    let index = |pairs: &Pairs| Some(Head::decode(&pairs.get(head)?.value[..]).ok()?.index);
-    let Some(index) = index(current).filter(|now| Some(*now) > index(earlier)) else {
-        return;
-    };
-    let is_history = |key: &Bytes| key == head || is_v2_event(key);
-    let content = |pairs: &Pairs| {
-        let own = pairs
-            .iter()
-            .filter(|(key, _)| key.starts_with(v2::layout::PREFIX.as_bytes()));
-        let own = own.filter(|(key, _)| !is_history(key));
-        Vec::from_iter(own.map(|(key, pair)| (key.clone(), pair.value.clone())))
-    };
-    earlier.retain(|key, _| !is_history(key));
-    if content(earlier) == content(current) {
-        return current.retain(|key, _| !is_history(key));
-    }
-    let index = index.saturating_add(limits::V2_EVENTS_MAX + 1);
-    let mut raised = current[head].clone();
-    raised.value = Head { index }.encode_to_vec().into();
-    earlier.insert(raised.key.clone(), raised);
-}
-
-fn is_v2_event(key: &Bytes) -> bool {
-    key.starts_with(v2::layout::EVENTS.as_bytes())
 }
 
 impl KeyChange {
@@ -305,6 +275,12 @@ fn count(keys: usize) -> String {
     format!("{keys} key{}", if keys == 1 { "" } else { "s" })
 }
 
+/// Returns true if a member or the client has rejected the size of a transaction.
+fn is_too_large(failure: &Failure) -> bool {
+    let texts = ["too many operations", "too large", "larger than max"];
+    texts.iter().any(|text| failure.reason().contains(text))
+}
+
 /// Writes the changes, and returns the number of keys that were skipped. A transaction that is
 /// rejected is split until the keys that cause it stand alone.
 async fn write(
@@ -320,27 +296,15 @@ async fn write(
                 success: batch.iter().map(KeyChange::operation).collect(),
                 failure: Vec::new(),
             };
-            let rejections = [
-                "too many operations",
-                "too large",
-                "larger than max",
-                "lease not found",
-            ];
             let reason = match context.call(client, request).await {
                 Ok(response) if response.succeeded => continue,
                 Ok(_) => "it has changed since the preview".to_owned(),
                 Err(failure)
-                    if rejections
-                        .iter()
-                        .any(|text| failure.reason().contains(text)) =>
+                    if is_too_large(&failure) || failure.reason().contains("lease not found") =>
                 {
                     failure.reason()
                 }
-                Err(failure) => {
-                    return Err(failure.with_advice(
-                        "some keys may have been reverted; run the command again for the others",
-                    ));
-                }
+                Err(failure) => return Err(failure.with_advice(REPEAT_ADVICE)),
             };
             if let [change] = batch {
                 let reason = change.with_size_advice(reason);
