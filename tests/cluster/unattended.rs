@@ -63,6 +63,10 @@ fn users_and_roles_follow_their_file() {
 
     let (code, output) = apply(&accounts("one", "a/"), &[]);
     assert_eq!(code, 0, "{output}");
+    assert!(
+        output.contains(r#"user "bob" is not in the file"#),
+        "{output}"
+    );
     assert!(may_put("ann:one", "a/1") && !may_put("ann:one", "b/1"));
     let status = succeed(&endpoint, &["--user=root:one", "auth", "status"]);
     assert_eq!(apply(&accounts("one", "a/"), &[]).0, 0);

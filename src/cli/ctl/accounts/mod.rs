@@ -71,7 +71,14 @@ impl ApplyAccounts {
             print_line("Authentication Enabled")?;
             editor = self.log_in(context, accounts).await?;
         }
-        editor.apply(accounts, self.prune).await
+        editor.apply(accounts, self.prune).await?;
+        let unlisted = editor.unlisted(accounts).await?;
+        for (kind, names) in ["user", "role"].into_iter().zip(unlisted) {
+            for name in names {
+                eprintln!("Warning: the {kind} {name:?} is not in the file; --prune deletes it");
+            }
+        }
+        Ok(())
     }
 
     /// Logs in as root. Replaces its previous password if the cluster still has that one.
@@ -281,18 +288,24 @@ impl<'a> AccountEditor<'a> {
         print_line(&format!("User {name} deleted"))
     }
 
+    /// Returns the users and the roles of the cluster that the file lacks.
+    async fn unlisted(&self, accounts: &Accounts) -> Result<[Vec<String>; 2], Failure> {
+        let mut users = self.call(AuthUserListRequest {}).await?.users;
+        users.retain(|name| !accounts.users.contains_key(name));
+        let mut roles = self.call(AuthRoleListRequest {}).await?.roles;
+        roles.retain(|role| role != ROOT && !accounts.roles.contains_key(role));
+        Ok([users, roles])
+    }
+
     async fn prune(&self, accounts: &Accounts) -> Result<(), Failure> {
-        for name in self.call(AuthUserListRequest {}).await?.users {
-            if !accounts.users.contains_key(&name) {
-                self.delete_user(&name).await?;
-            }
+        let [users, roles] = self.unlisted(accounts).await?;
+        for name in users {
+            self.delete_user(&name).await?;
         }
-        for role in self.call(AuthRoleListRequest {}).await?.roles {
-            if role != ROOT && !accounts.roles.contains_key(&role) {
-                let line = format!("Role {role} deleted");
-                self.call(AuthRoleDeleteRequest { role }).await?;
-                print_line(&line)?;
-            }
+        for role in roles {
+            let line = format!("Role {role} deleted");
+            self.call(AuthRoleDeleteRequest { role }).await?;
+            print_line(&line)?;
         }
         Ok(())
     }
