@@ -250,6 +250,12 @@ impl HandshakeAcceptor {
     }
 
     async fn start_handshake(&mut self, socket: MovableSocket, from: Option<SocketAddr>) {
+        // A handle keeps the memory of its task, about 6 KB.
+        let finished = self
+            .handshakes
+            .iter()
+            .take_while(|(task, _)| task.is_finished());
+        self.handshakes.drain(..finished.count());
         if self.handshakes.len() >= limits::TLS_HANDSHAKES_MAX {
             self.handshakes.retain(|(task, _)| !task.is_finished());
             if self.handshakes.len() >= limits::TLS_HANDSHAKES_MAX {
