@@ -12,7 +12,8 @@ pub const HEAD: &str = "/_v2/head";
 pub const EVENTS: &str = "/_v2/events/";
 /// Prefix of the keys of expiration records.
 pub const EXPIRATIONS: &str = "/_v2/expirations/";
-const NODES: &str = "/_v2/nodes";
+/// Prefix of the keys of nodes.
+pub const NODES: &str = "/_v2/nodes";
 const DIGITS: usize = 20;
 
 /// Returns the key of a node. The root has none.

@@ -522,3 +522,32 @@ fn events_during_a_wait_follow_the_rules_for_new_ones() {
         assert_eq!(index_of(&event), expected);
     }
 }
+
+#[test]
+fn an_expected_node_guards_each_kind_of_write() {
+    let mut store = TestStore::default();
+    let event = store.write("/a", SET).unwrap().event;
+    let stored = event.node.and_then(|shown| shown.node);
+    let ended = Write {
+        expiration: Some(NOW),
+        ..write("/a", WriteKind::Update)
+    };
+    let deletion = WriteKind::Delete {
+        dir: true,
+        recursive: false,
+    };
+    for (write, expected, code) in [
+        (
+            write("/a", deletion),
+            Some(Default::default()),
+            Some(Code::TestFailed),
+        ),
+        (write("/missing/a", SET), None, Some(Code::KeyNotFound)),
+        (ended, stored.clone(), Some(Code::TestFailed)),
+        (write("/a", WriteKind::Update), stored, None),
+    ] {
+        let exchange = WriteExchange::new(vec![write], NOW).with_expected(vec![expected]);
+        let result = store.run(exchange).unwrap().remove(0);
+        assert_eq!(result.err().map(|error| error.code), code);
+    }
+}

@@ -192,6 +192,23 @@ impl Write {
         lookups
     }
 
+    /// Checks the conditions of `WriteExchange::with_expected`.
+    pub(super) fn check(
+        &self,
+        view: &TreeView,
+        expected: Option<&Node>,
+        now: i64,
+    ) -> Result<(), Rejection> {
+        if let Some((directory, _)) = self.path.split() {
+            view.find(&directory)?;
+        }
+        let has_ended = self.expiration.is_some_and(|at| at <= now);
+        match has_ended || view.node(&self.path) != expected {
+            true => rejection(Code::TestFailed, &self.path),
+            false => Ok(()),
+        }
+    }
+
     /// Computes the change from the current state.
     pub(super) fn apply(&self, view: &TreeView, now: i64) -> Result<TreeChange, Rejection> {
         match &self.kind {

@@ -19,7 +19,7 @@ use fated_core::{
 };
 use fated_proto::{
     etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op},
-    fated::v2::{Event, Head},
+    fated::v2::{Event, Head, Node},
 };
 use prost::Message;
 
@@ -52,6 +52,8 @@ pub struct WriteExchange {
     stage: WriteStage,
     /// Whether the transaction was too large and is reduced to the minimum.
     is_minimal: bool,
+    /// Node that each write must find. Empty if the writes have only their own conditions.
+    expected: Vec<Option<Node>>,
 }
 
 #[derive(Debug)]
@@ -96,6 +98,7 @@ impl WriteExchange {
             names: Vec::new(),
             last_guard: None,
             is_minimal: false,
+            expected: Vec::new(),
             stage: WriteStage::Reading {
                 linearizable: false,
             },
@@ -107,6 +110,13 @@ impl WriteExchange {
     #[must_use]
     pub fn with_history(self, history: u64) -> Self {
         Self { history, ..self }
+    }
+
+    /// Rejects each write unless its directory exists, its expiration time is in the future, and
+    /// its node equals the one at the same position of `expected`.
+    #[must_use]
+    pub fn with_expected(self, expected: Vec<Option<Node>>) -> Self {
+        Self { expected, ..self }
     }
 
     /// Returns true if there is a single write, and it stores no new value.
@@ -146,11 +156,14 @@ impl WriteExchange {
         batch.omits_values = self.is_minimal;
         let mut results = Vec::new();
         self.names.clear();
-        for write in &self.writes {
+        for (position, write) in self.writes.iter().enumerate() {
             if !batch.has_space_for(write) {
                 break;
             }
-            match write.apply(&view, self.now) {
+            let expected = self.expected.get(position);
+            let checked =
+                expected.map_or(Ok(()), |node| write.check(&view, node.as_ref(), self.now));
+            match checked.and_then(|()| write.apply(&view, self.now)) {
                 Ok(change) => {
                     self.names.extend(change.absent.clone().map(Lookup::Node));
                     batch.add(&change);

@@ -472,6 +472,25 @@ fn a_revert_never_lowers_the_index() {
     }
 }
 
+/// Goal: a revert of one directory also restores that directory with its TTL, and the index.
+#[test]
+fn a_revert_restores_the_keys_that_its_nodes_need() {
+    let server = Server::single(&["--enable-v2"]);
+    put(&server, "/app", "dir=true&ttl=600");
+    for key in ["/app/a", "/other"] {
+        put(&server, key, "value=1");
+    }
+    let revision = revision(&server);
+    let endpoint = format!("--endpoints={}", server.endpoint());
+    assert_eq!(Tool::run(&[&endpoint, "del", "/", "--prefix"]).0, 0);
+    assert_eq!(revert(&server, "/_v2/nodes/app/", revision, &[]).0, 0);
+    assert_contains(
+        &get(&server, "/app"),
+        &["X-Etcd-Index: 1006", "ttl", "/app/a"],
+    );
+    assert_contains(&get(&server, "/other"), &["404 Not Found"]);
+}
+
 /// Goal: files and directories return, also in each other's place and beyond one transaction.
 #[test]
 fn a_revert_restores_the_shape_of_the_tree() {

@@ -27,7 +27,10 @@ use fated_proto::{
     mvccpb::KeyValue,
 };
 
-use self::earlier::{Pairs, RangeReader};
+use self::{
+    earlier::{Pairs, RangeReader},
+    tree::TreePlan,
+};
 use super::{CommandContext, kv::bytes, print::print_line, range};
 use crate::{
     failure::Failure,
@@ -94,9 +97,12 @@ impl Revert {
                 "--timeline and --backup-key-file need --backup-url",
             ));
         }
+        let name = bytes(&self.name);
+        let has_only_nodes = tree::selects_only_nodes(&name);
         let (key, end) = match self.prefix {
-            true => range::with_prefix(bytes(&self.name)),
-            false => (bytes(&self.name), Bytes::new()),
+            _ if has_only_nodes => range::with_prefix(fated_v2::layout::PREFIX.into()),
+            true => range::with_prefix(name.clone()),
+            false => (name.clone(), Bytes::new()),
         };
         let client = &context.connect().await?;
         let reader = RangeReader {
@@ -111,17 +117,22 @@ impl Revert {
             .map(|url| (url, &self.backup_key));
         let (mut earlier, revision) = reader.read_earlier(&self.moment, backup).await?;
         let mut current = reader.read(0).await?;
-        if self.prefix {
-            tree::remove_derived_records(&mut earlier, &mut current);
+        if has_only_nodes {
+            let is_selected = |key: &[u8]| key == name || (self.prefix && key.starts_with(&name));
+            tree::narrow(&mut earlier, &mut current, is_selected);
         }
-        let nodes = tree::take_changes(&mut earlier, &mut current, self.detach_leases);
+        // Another key of v2 that is named alone is written as it was, to repair a damaged record.
+        let tree = (self.prefix || has_only_nodes)
+            .then(|| TreePlan::take(&mut earlier, &mut current, self.detach_leases));
+        let tree = tree.unwrap_or_default();
         let changes = self.differences(&reader, earlier, current).await?;
-        let total = changes.len() + nodes.len();
+        let mut total = 0;
+        for line in changes.iter().map(KeyChange::preview).chain(tree.preview()) {
+            print_line(&line)?;
+            total += 1;
+        }
         if total == 0 {
             return print_line(&format!("Nothing to revert to revision {revision}"));
-        }
-        for change in changes.iter().chain(nodes.iter().map(|node| &node.shown)) {
-            print_line(&change.preview())?;
         }
         let summary = format!("{} to revision {revision}", count(total));
         if self.dry_run {
@@ -136,7 +147,7 @@ impl Revert {
             }
         }
         let skipped = write(context, client, &changes).await?;
-        let skipped = skipped + tree::write(context, client, &nodes).await?;
+        let skipped = skipped + tree.write(context, client).await?;
         let reverted = count(total - skipped);
         print_line(&format!("Reverted {reverted} to revision {revision}"))?;
         match skipped {
@@ -200,30 +211,31 @@ impl Revert {
     }
 }
 
+/// Returns the beginning of a value for the preview.
+fn quoted_value(value: &[u8]) -> String {
+    match value.len() {
+        ..=PREVIEW_BYTES => go::quoted(value),
+        size => format!("{}... ({size} bytes)", go::quoted(&value[..PREVIEW_BYTES])),
+    }
+}
+
+fn preview_line(key: &[u8], current: Option<String>, earlier: Option<String>) -> String {
+    let key = go::quoted(key);
+    match (current, earlier) {
+        (Some(current), Some(earlier)) => format!("change {key} from {current} to {earlier}"),
+        (None, Some(earlier)) => format!("create {key} with {earlier}"),
+        (_, None) => format!("delete {key}"),
+    }
+}
+
 impl KeyChange {
     fn preview(&self) -> String {
-        let text = |pair: &KeyValue| {
-            let value = match pair.value.len() {
-                ..=PREVIEW_BYTES => go::quoted(&pair.value),
-                size => format!(
-                    "{}... ({size} bytes)",
-                    go::quoted(&pair.value[..PREVIEW_BYTES])
-                ),
-            };
-            match pair.lease {
-                0 => value,
-                id => format!("{value} with lease {id:x}"),
-            }
+        let text = |pair: &KeyValue| match pair.lease {
+            0 => quoted_value(&pair.value),
+            id => format!("{} with lease {id:x}", quoted_value(&pair.value)),
         };
-        let key = go::quoted(&self.key);
-        match (
-            self.current.as_ref().map(text),
-            self.earlier.as_ref().map(text),
-        ) {
-            (Some(current), Some(earlier)) => format!("change {key} from {current} to {earlier}"),
-            (None, Some(earlier)) => format!("create {key} with {earlier}"),
-            (_, None) => format!("delete {key}"),
-        }
+        let [current, earlier] = [&self.current, &self.earlier].map(|it| it.as_ref().map(text));
+        preview_line(&self.key, current, earlier)
     }
 
     fn bytes(&self) -> usize {
