@@ -524,15 +524,14 @@ fn a_revert_restores_the_shape_of_the_tree() {
 #[test]
 fn a_revert_keeps_the_ttls_of_nodes_in_effect() {
     let server = Server::single(&["--enable-v2"]);
-    put(&server, "/app/lock", "value=a&ttl=2");
-    put(&server, "/app/ended", "dir=true&ttl=1");
+    put(&server, "/app/lock", "value=a&ttl=6");
+    put(&server, "/app/ended", "dir=true&ttl=6");
     put(&server, "/app/ended/content", "value=a");
-    put(&server, "/app/later", "value=a&ttl=8");
+    put(&server, "/app/later", "value=a&ttl=14");
     let revision = revision(&server);
     put(&server, "/app/lock", "refresh=true&ttl=600");
     put(&server, "/app/later", "value=b");
     let is_absent = |key| get(&server, key).contains("404 Not Found");
-    thread::sleep(Duration::from_secs(2));
     wait_for(TIMEOUT, || is_absent("/app/ended").then_some(())).unwrap();
     let (status, text) = revert(&server, "/_v2/nodes/app/", revision, &[]);
     assert!(status == 0 && text.contains("its TTL has ended"), "{text}");
