@@ -173,6 +173,39 @@ fn every_key_of_etcds_file_is_known() {
 }
 
 #[test]
+fn values_that_etcd_reads_differently_cause_a_warning() {
+    let home = tempfile::tempdir().expect("a directory");
+    let path = home.path().join("etcd.yml");
+    for (content, warning, is_expected) in [
+        ("initial-cluster: ''", "a cluster of its own", true),
+        ("initial-cluster:", "a cluster of its own", false),
+        (
+            "initial-cluster: ''\ndiscovery-srv: a",
+            "a cluster of its own",
+            false,
+        ),
+        ("name: a\n<<: {name: b}", "does not replace this key", true),
+        (
+            "advertise-client-urls: http://${IP}:1",
+            "invalid host",
+            true,
+        ),
+        (
+            "advertise-client-urls: http://[::1]:1",
+            "invalid host",
+            false,
+        ),
+    ] {
+        std::fs::write(&path, format!("election-timeout: 1\n{content}")).expect("written");
+        let log = text(&fated(&[&format!("--config-file={}", path.display())], &[]).stderr);
+        assert!(log.contains("--election-timeout[1ms]"), "{log}");
+        assert_eq!(log.contains(warning), is_expected, "{content}: {log}");
+    }
+    let log = text(&fated(&["--election-timeout=1", "--initial-cluster="], &[]).stderr);
+    assert!(log.contains("a cluster of its own"), "{log}");
+}
+
+#[test]
 fn a_long_duration_without_a_unit_causes_a_warning() {
     let home = tempfile::tempdir().expect("a directory");
     let path = home.path().join("etcd.yml");

@@ -10,13 +10,11 @@ use std::{
     time::Duration,
 };
 
-use fated_core::kernel::redact::redact_url;
-
 use super::{
     file,
     files::{SETTINGS_BYTES_MAX, read_bytes},
     flags::{self, Flag, FlagKind, FlagSupport, GROUPS},
-    redaction::{is_secret, redact_flag},
+    redaction::{is_secret, redact_assignment, redact_flag},
     values::{check, is_path, parse_bool, parse_nanos, signed, unsigned},
 };
 
@@ -41,6 +39,10 @@ pub struct Args {
     pub(crate) overridden: Vec<String>,
     /// Line of the first content of the file after its first YAML document.
     pub(crate) ignored_line: Option<usize>,
+    /// Keys of the file for which etcd uses the value of a later `<<`.
+    pub(super) ambiguous_keys: Vec<super::yaml::YamlKey>,
+    /// Flags whose value in the file is an empty text.
+    empty_in_file: Vec<&'static str>,
 }
 
 /// Flags whose variables are not read as flags. Images set `ETCD_VERSION` to their own version, and
@@ -145,9 +147,16 @@ impl Args {
             file: Some(path),
             unknown_keys: content.unknown,
             ignored_line: content.ignored_line,
+            ambiguous_keys: content.ambiguous_keys,
+            empty_in_file: content.empty,
             ..Self::default()
         };
         args.validate()
+    }
+
+    /// Returns true if an argument or the file sets the flag to an empty text.
+    pub(super) fn is_set_empty(&self, name: &str) -> bool {
+        self.text(name).is_empty() && (self.is_set(name) || self.empty_in_file.contains(&name))
     }
 
     /// Returns true if the flag was set by an argument, a variable or the file.
@@ -254,7 +263,11 @@ impl Args {
                     FlagKind::Bool => ("boolean value", "for"),
                     _ => ("value", "for flag"),
                 };
-                let value = redact_flag(flag, &value);
+                // Without its value, a flag takes the next one.
+                let value = match value.starts_with('-') {
+                    true => redact_assignment(&value),
+                    false => redact_flag(flag, &value),
+                };
                 usage(&format!(
                     "invalid {noun} {value:?} {preposition} -{name}: {reason}"
                 ))
@@ -397,7 +410,7 @@ fn open_error_text(path: &str, error: &std::io::Error) -> String {
 fn positional_error(argument: &str, previous_flag: Option<&Flag>) -> EarlyExit {
     EarlyExit::Fatal(match previous_flag.filter(|flag| is_secret(flag)) {
         Some(flag) => unexpected_word_text(flag),
-        None => format!("{:?} is not a valid flag", redact_url(argument)),
+        None => format!("{:?} is not a valid flag", redact_assignment(argument)),
     })
 }
 
@@ -586,6 +599,13 @@ mod tests {
                 Err(EarlyExit::Usage(text)) => assert!(text.starts_with(expected), "{text}"),
                 other => panic!("{arguments:?} gave {other:?}"),
             }
+        }
+        for arguments in [
+            &[" --discovery-password=hunter2"][..],
+            &["--snapshot-count", "--discovery-password=hunter2"],
+        ] {
+            let error = format!("{:?}", parse(arguments).unwrap_err());
+            assert!(error.contains("--discovery-password=***"), "{error}");
         }
         let stray = EarlyExit::Fatal("\"false\" is not a valid flag".to_owned());
         assert_eq!(parse(&["--pre-vote", "false"]), Err(stray));

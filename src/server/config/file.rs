@@ -9,7 +9,7 @@ use super::{
     flags::{self, Flag, FlagKind, FlagSupport},
     redaction::redact_flag,
     values::{check, signed, unsigned},
-    yaml::{self, YamlNode, YamlValue},
+    yaml::{self, YamlKey, YamlNode, YamlValue},
 };
 
 /// Content of a configuration file.
@@ -19,10 +19,14 @@ pub(crate) struct FileContent {
     pub values: BTreeMap<&'static str, String>,
     /// Entries of the values that are YAML lists, by the name of their flag.
     pub lists: BTreeMap<&'static str, Vec<String>>,
+    /// Flags whose value is an empty text.
+    pub empty: Vec<&'static str>,
     /// Unknown keys, in the order of the file.
     pub unknown: Vec<String>,
     /// Line of the first content after the first YAML document.
     pub ignored_line: Option<usize>,
+    /// Keys for which etcd uses the value of a later `<<`.
+    pub ambiguous_keys: Vec<YamlKey>,
 }
 
 /// A section, with its keys and their flags. The flag is empty if the key has no effect.
@@ -69,9 +73,23 @@ const SECTIONS: &[Section] = &[
             ("reuse-address", "socket-reuse-address"),
         ],
     ),
-    // etcd has no keys for revocation lists, but sets these fields of its Go structures.
-    ("clienttlsinfo", &[("crlfile", "client-crl-file")]),
-    ("peertlsinfo", &[("crlfile", "peer-crl-file")]),
+    // etcd does not document these keys, but sets the fields of its Go structures from them.
+    (
+        "clienttlsinfo",
+        &[
+            ("crlfile", "client-crl-file"),
+            ("allowedcn", "client-cert-allowed-cn"),
+            ("allowedhostname", "client-cert-allowed-hostname"),
+        ],
+    ),
+    (
+        "peertlsinfo",
+        &[
+            ("crlfile", "peer-crl-file"),
+            ("allowedcn", "peer-cert-allowed-cn"),
+            ("allowedhostname", "peer-cert-allowed-hostname"),
+        ],
+    ),
     ("discovery-config", &[("token", "discovery-token")]),
     (
         "discovery-config/client",
@@ -113,6 +131,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<FileContent, String> {
     let file = yaml::read(bytes)?;
     let mut content = FileContent {
         ignored_line: file.ignored_line,
+        ambiguous_keys: file.ambiguous_keys,
         ..FileContent::default()
     };
     match file.root {
@@ -195,8 +214,9 @@ impl FileContent {
             let entries = parts.iter().filter_map(scalar_text).collect();
             self.lists.insert(flag.name, entries);
         }
-        // An empty text selects the default, as in etcd.
+        // An empty text selects the default.
         if text.is_empty() {
+            self.empty.push(flag.name);
             return Ok(());
         }
         check(flag, &text).map_err(|reason| {
@@ -388,6 +408,14 @@ mod tests {
         let content = parse("ClientTLSInfo: {CRLFile: a}\nPeerTLSInfo: {CRLFile: b}").unwrap();
         assert_eq!(content.values["client-crl-file"], "a");
         assert_eq!(content.values["peer-crl-file"], "b");
+    }
+
+    #[test]
+    fn allowed_names_are_read_from_the_structures_of_etcd() {
+        let text = "ClientTLSInfo: {AllowedCN: a}\nPeerTLSInfo: {AllowedHostname: b}";
+        let content = parse(text).unwrap();
+        assert_eq!(content.values["client-cert-allowed-cn"], "a");
+        assert_eq!(content.values["peer-cert-allowed-hostname"], "b");
     }
 
     #[test]

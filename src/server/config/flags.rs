@@ -127,7 +127,7 @@ table! {
         Supported, Unsigned, "api-threads", "0", "Number of threads that serve clients; 0 means one on up to two cores, and otherwise one less than the cores, at most 8.";
         Supported, Unsigned32, "max-concurrent-streams", "4294967295", "Maximum number of concurrent streams per client connection.";
         Supported, Duration, "grpc-keepalive-min-time", "5s", "Minimum interval between pings of a client; 0 means 5m.";
-        Supported, Duration, "grpc-keepalive-interval", "2h", "Time after which an idle client is pinged; 0 means never.";
+        Supported, Duration, "grpc-keepalive-interval", "2h", "Time after which an idle client is pinged, at least 1s; 0 means never.";
         Supported, Duration, "grpc-keepalive-timeout", "20s", "Time to wait for the response to a ping before closing the connection.";
         Supported, Signed, "max-learners", "1", "Maximum number of learners in the cluster.";
     }
@@ -287,6 +287,7 @@ table! {
         Alias("distributed-tracing-instance-id"), Text, "experimental-distributed-tracing-instance-id", "", "";
         Alias("distributed-tracing-sampling-rate"), Signed, "experimental-distributed-tracing-sampling-rate", "0", "";
         Unsupported, Text, "discovery", "", "The v2 discovery protocol has been removed.";
+        Removed, Text, "experimental-enable-v2v3", "", "";
         Removed, Text, "discovery-proxy", "", "";
         Removed, Text, "proxy", "off", "";
         Removed, Unsigned, "proxy-failure-wait", "5000", "";

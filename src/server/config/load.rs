@@ -1,10 +1,11 @@
 //! Turns parsed flags into the configuration of a server, and logs the ignored settings.
 
+use fated_core::membership::parse_url;
 use serde_json::json;
 
 use super::{
     REQUEST_BYTES_LIMIT, ServerConfig, advertised, args::Args, auth_token, backup,
-    gates::FeatureGates,
+    gates::FeatureGates, values,
 };
 use crate::{host::log::Log, startup::data_dir};
 
@@ -41,14 +42,8 @@ fn log_arguments(args: &Args, log: &Log) {
                        file; move these settings into the file";
         log.warn(message, &[("ignored", json!(args.overridden))]);
     }
-    for key in &args.unknown_keys {
-        log.warn("unknown configuration key ignored", &[("key", json!(key))]);
-    }
-    if let Some(line) = args.ignored_line {
-        let message = "ignoring the configuration file from this line on; indent all top-level \
-                       keys equally, and put none after ---, ... or a closing brace";
-        log.warn(message, &[("line", json!(line))]);
-    }
+    warn_of_ignored_keys(args, log);
+    warn_of_unset_variables(args, log);
     warn_of_disabled_features(args, log);
     for key in LONG_DURATIONS {
         // The parser of the file appends this unit to a number without one.
@@ -111,6 +106,51 @@ fn log_arguments(args: &Args, log: &Log) {
     if !inert.is_empty() {
         let fields = [("gates", json!(inert))];
         log.warn("these feature gates have no effect", &fields);
+    }
+}
+
+/// Logs a warning for each part of the configuration file that has no effect.
+fn warn_of_ignored_keys(args: &Args, log: &Log) {
+    for key in &args.unknown_keys {
+        log.warn("unknown configuration key ignored", &[("key", json!(key))]);
+    }
+    if let Some(line) = args.ignored_line {
+        let message = "ignoring the configuration file from this line on; indent all top-level \
+                       keys equally, and put none after ---, ... or a closing brace";
+        log.warn(message, &[("line", json!(line))]);
+    }
+    for key in &args.ambiguous_keys {
+        let message = "a merge does not replace this key, unlike in etcd; put a single << before \
+                       the other keys of its section";
+        log.warn(
+            message,
+            &[("key", json!(key.name)), ("line", json!(key.line))],
+        );
+    }
+}
+
+/// Logs a warning for each value that a template leaves if it lacks a variable. etcd rejects them.
+fn warn_of_unset_variables(args: &Args, log: &Log) {
+    const SOURCES: [&str; 4] = [
+        "initial-cluster",
+        "discovery-endpoints",
+        "discovery-srv",
+        "join",
+    ];
+    if SOURCES.iter().all(|name| args.text(name).is_empty())
+        && let Some(name) = SOURCES.iter().find(|name| args.is_set_empty(name))
+    {
+        let message = "the source of the initial members is empty, so a new member founds a \
+                       cluster of its own";
+        log.warn(message, &[("flag", json!(name))]);
+    }
+    let advertised = values::urls(args.text("advertise-client-urls")).unwrap_or_default();
+    for url in advertised.iter().filter(|url| url.is_tcp()) {
+        if parse_url(&url.to_string()).is_err() {
+            let message = "an advertised client URL has an invalid host; clients that use the \
+                           member list may not reach this member";
+            log.warn(message, &[("url", json!(url.to_string()))]);
+        }
     }
 }
 

@@ -31,10 +31,20 @@ pub(crate) fn redact_flag<'v>(flag: &Flag, value: &'v str) -> Cow<'v, str> {
     }
     match flag.kind {
         _ if is_secret(flag) => Cow::Borrowed(REDACTED),
+        _ if flag.name == "join-password-file" => Cow::Borrowed(redact_path(value)),
+        _ if flag.name.ends_with("tracing-address") => redact_url(value),
         FlagKind::File if !is_path(value) => Cow::Borrowed(REDACTED),
         FlagKind::Urls | FlagKind::Origins | FlagKind::List => redact_url(value),
         _ if value.contains("://") => redact_url(value),
         _ => redact(value),
+    }
+}
+
+/// Returns a misplaced argument without the value after its first `=`, which may be a secret.
+pub(super) fn redact_assignment(argument: &str) -> Cow<'_, str> {
+    match redact_url(argument).split_once('=') {
+        Some((name, _)) => Cow::Owned(format!("{name}={REDACTED}")),
+        None => redact_url(argument),
     }
 }
 
@@ -71,6 +81,8 @@ mod tests {
             ("initial-cluster", "a=http://u:p@a:1", "a=http://***@a:1"),
             ("listen-client-urls", "http://u:p,q@a:1", "http://***@a:1"),
             ("discovery-endpoints", "u:p@a:1", "***@a:1"),
+            ("distributed-tracing-address", "u:p@a:1", "***@a:1"),
+            ("join-password-file", "hunter2", "***"),
             ("key-file", "/k.pem", "/k.pem"),
             ("key-file", "-----BEGIN PRIVATE KEY-----\nMC4=", "***"),
         ] {

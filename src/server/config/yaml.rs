@@ -31,6 +31,8 @@ pub(crate) struct YamlFile {
     pub root: Option<YamlNode>,
     /// Line of the first content after that document.
     pub ignored_line: Option<usize>,
+    /// Keys that a later `<<` of their section also supplies. etcd uses the value of that `<<`.
+    pub ambiguous_keys: Vec<YamlKey>,
 }
 
 /// A value with its line.
@@ -165,6 +167,7 @@ struct TreeBuilder {
     bytes: usize,
     aliased_bytes: usize,
     root: Option<YamlNode>,
+    ambiguous_keys: Vec<YamlKey>,
 }
 
 impl TreeBuilder {
@@ -180,9 +183,11 @@ impl TreeBuilder {
                 Event::DocumentEnd | Event::StreamEnd => {
                     let may_continue = matches!(event, Event::DocumentEnd);
                     let ignored_line = may_continue.then(|| find_later_content(&mut parser));
-                    let ignored_line = ignored_line.flatten();
-                    let root = self.root;
-                    return Ok(YamlFile { root, ignored_line });
+                    return Ok(YamlFile {
+                        root: self.root,
+                        ignored_line: ignored_line.flatten(),
+                        ambiguous_keys: self.ambiguous_keys,
+                    });
                 }
                 Event::Scalar(text, style, anchor, _) => {
                     let bytes = text.len() + 1;
@@ -223,7 +228,8 @@ impl TreeBuilder {
                         Children::List(parts) => YamlValue::List(Rc::new(parts)),
                         Children::Section(parts, _) => {
                             reject_duplicate_keys(&parts)?;
-                            YamlValue::Section(Rc::new(apply_merges(parts)?))
+                            let entries = apply_merges(parts, &mut self.ambiguous_keys)?;
+                            YamlValue::Section(Rc::new(entries))
                         }
                     };
                     self.bytes += 1;
@@ -318,34 +324,48 @@ fn reject_duplicate_keys(entries: &[(YamlKey, YamlNode)]) -> Result<(), YamlErro
     Ok(())
 }
 
-/// Adds the entries of merged sections whose keys this section does not have.
-fn apply_merges(parts: Vec<(YamlKey, YamlNode)>) -> Result<Vec<(YamlKey, YamlNode)>, YamlError> {
-    let (merges, mut entries): (Vec<_>, Vec<_>) = parts
-        .into_iter()
-        .partition(|(key, _)| key.name == MERGE_KEY);
-    let mut names: BTreeSet<String> = entries.iter().map(|(key, _)| key.name.clone()).collect();
-    let mut add = |entries: &mut Vec<(YamlKey, YamlNode)>, from: &YamlNode| match &from.value {
-        YamlValue::Section(others) => {
-            for (key, node) in others.iter() {
-                if names.insert(key.name.clone()) {
-                    entries.push((key.clone(), node.clone()));
-                }
-            }
-            Ok(())
+/// Adds the entries of merged sections whose keys this section does not have. Adds each key that
+/// precedes a `<<` with the same key to `ambiguous`, with the line of that `<<`.
+fn apply_merges(
+    parts: Vec<(YamlKey, YamlNode)>,
+    ambiguous: &mut Vec<YamlKey>,
+) -> Result<Vec<(YamlKey, YamlNode)>, YamlError> {
+    let own = parts.iter().filter(|(key, _)| key.name != MERGE_KEY);
+    let mut entries = Vec::from_iter(own.cloned());
+    let mut names = BTreeSet::from_iter(entries.iter().map(|(key, _)| key.name.clone()));
+    let mut earlier = BTreeSet::new();
+    for (YamlKey { line, name }, value) in &parts {
+        if name != MERGE_KEY {
+            earlier.insert(name);
+            continue;
         }
-        YamlValue::Text(_) | YamlValue::Plain(_) | YamlValue::List(_) => {
-            Err((from.line, "only a section can be merged".to_owned()))
+        let merged = merged_entries(value)?;
+        for name in BTreeSet::from_iter(merged.iter().map(|(key, _)| &key.name)) {
+            if !earlier.insert(name) {
+                let (line, name) = (*line, name.clone());
+                ambiguous.push(YamlKey { line, name });
+            }
+        }
+        let is_new = |(key, _): &&(YamlKey, YamlNode)| names.insert(key.name.clone());
+        entries.extend(merged.into_iter().filter(is_new).cloned());
+    }
+    Ok(entries)
+}
+
+/// Returns the entries of the section, or of the list of sections, that is the value of a `<<`.
+fn merged_entries(value: &YamlNode) -> Result<Vec<&(YamlKey, YamlNode)>, YamlError> {
+    let sources = match &value.value {
+        YamlValue::List(sources) => sources.as_slice(),
+        YamlValue::Text(_) | YamlValue::Plain(_) | YamlValue::Section(_) => {
+            std::slice::from_ref(value)
         }
     };
-    for (_, from) in &merges {
-        match &from.value {
-            YamlValue::List(sources) => sources
-                .iter()
-                .try_for_each(|source| add(&mut entries, source))?,
-            YamlValue::Text(_) | YamlValue::Plain(_) | YamlValue::Section(_) => {
-                add(&mut entries, from)?
-            }
-        }
+    let mut entries = Vec::new();
+    for source in sources {
+        let YamlValue::Section(section) = &source.value else {
+            return Err((source.line, "only a section can be merged".to_owned()));
+        };
+        entries.extend(section.iter());
     }
     Ok(entries)
 }
@@ -460,6 +480,21 @@ mod tests {
             .collect();
         let expected = ["name=Plain(\"own\")", "b=Plain(\"2\")", "c=Plain(\"3\")"];
         assert_eq!(names, expected);
+    }
+
+    #[test]
+    fn a_key_before_a_merge_with_the_same_key_is_ambiguous() {
+        for (section, expected) in [
+            ("{<<: [*a, *b], k: 3}", false),
+            ("{k: 3, <<: [*a, *b]}", true),
+            ("{<<: *a, <<: *b}", true),
+        ] {
+            let text = format!("a: &a {{k: 1}}\nb: &b {{k: 2, l: 2}}\nc: {section}");
+            let found = read(text.as_bytes()).unwrap().ambiguous_keys;
+            let (line, name) = (3, "k".to_owned());
+            let expected = Vec::from_iter(expected.then_some(YamlKey { line, name }));
+            assert_eq!(found, expected, "{section}");
+        }
     }
 
     #[test]

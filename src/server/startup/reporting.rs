@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fated_core::kernel::{Fault, WallTime, effect::LogLevel};
+use fated_core::kernel::{Fault, WallTime, effect::LogLevel, redact::redact_url};
 use prometheus::{IntCounter, Registry};
 use serde_json::{Value, json};
 
@@ -148,13 +148,13 @@ fn set_level(log: &Log, level: LogLevel) {
 }
 
 fn trace(handle: &Handle, settings: &trace::TracingConfig, log: &Log) -> Result<(), Fault> {
+    let address = redact_url(&settings.address);
     let tracer = Tracer::start(settings).map_err(|reason| {
-        let address = &settings.address;
         Fault::State(format!("--distributed-tracing-address {address}: {reason}"))
     })?;
     handle.instruments().rpcs().trace(tracer);
     let fields = [
-        ("address", json!(settings.address)),
+        ("address", json!(address)),
         ("service-name", json!(settings.service)),
         ("service-instance-id", json!(settings.instance)),
         ("sampling-rate", json!(settings.samples_per_million)),
