@@ -87,6 +87,7 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         };
         return Err(Fault::State(etcd_data_error(dir, &etcd_path, &hint)));
     }
+    reject_untrimmed_name(dir)?;
     if has_store(dir)? {
         return Err(Fault::State(format!(
             "{} is a folder within a data directory; give its parent as --data-dir",
@@ -128,6 +129,22 @@ pub(crate) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         }
     }
     reject_foreign_data(config, log)
+}
+
+/// Rejects a directory if etcd has data under its name with a line end. etcd keeps the line end of
+/// a variable or a YAML block in the name, and fated removes it.
+fn reject_untrimmed_name(dir: &Path) -> Result<(), Fault> {
+    for end in ["\r", "\n", "\r\n"] {
+        let mut name = dir.as_os_str().to_owned();
+        name.push(end);
+        if matches!(find_etcd_data(Path::new(&name)), Ok(Some(_))) {
+            return Err(Fault::State(format!(
+                "{name:?} holds data of etcd, and its name has a line end; stop etcd and move \
+                 that data to {dir:?}"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Syncs directories and their parents. An operator may have just created or renamed one of them,
@@ -474,5 +491,16 @@ mod tests {
             fs::hard_link(dir.join(name), dir.join(format!("link-{linked}"))).unwrap();
         }
         assert_eq!(linked_files(dir, dir).len(), files.len());
+    }
+
+    #[test]
+    fn data_of_etcd_under_a_name_with_a_line_end_is_found() {
+        let root = tempfile::tempdir().unwrap();
+        let (dir, snap) = (root.path().join("a"), root.path().join("a\r/member/snap"));
+        fs::create_dir_all(&snap).unwrap();
+        reject_untrimmed_name(&dir).unwrap();
+        fs::write(snap.join("0000000000000002-0000000000000009.snap"), "").unwrap();
+        let error = reject_untrimmed_name(&dir).unwrap_err().to_string();
+        assert!(error.contains(r#"a\r" holds data of etcd"#), "{error}");
     }
 }

@@ -118,7 +118,9 @@ fn channels(
             (false, Some(_)) => format!("https://{text}"),
             (false, None) => format!("http://{text}"),
         };
+        // tonic reports the scheme `http` for a unix socket, which the connector cannot reach.
         let endpoint = Endpoint::from_shared(url).ok();
+        let endpoint = endpoint.filter(|_| !text.starts_with("unix://"));
         let is_secure = endpoint
             .as_ref()
             .and_then(|endpoint| match endpoint.uri().scheme_str() {
@@ -282,7 +284,12 @@ impl DiscoveryClient<'_> {
     }
 
     fn members_key(&self) -> String {
-        format!("{PREFIX}/{}/members", self.discovery.token)
+        self.key("members")
+    }
+
+    /// Returns a key below the token. As in etcd, slashes around the token are ignored.
+    fn key(&self, name: &str) -> String {
+        format!("{PREFIX}/{}/{name}", self.discovery.token.trim_matches('/'))
     }
 
     /// Returns the size of the cluster and the registered members, in the order of their
@@ -291,8 +298,7 @@ impl DiscoveryClient<'_> {
         &mut self,
         own_key: &str,
     ) -> Result<(usize, Vec<RegistryEntry>), DiscoveryError> {
-        let size_key = format!("{PREFIX}/{}/_config/size", self.discovery.token);
-        let size = self.range(size_key, false).await?;
+        let size = self.range(self.key("_config/size"), false).await?;
         let size = size
             .first()
             .ok_or(DiscoveryError::Permanent("discovery: size key not found"))?;
