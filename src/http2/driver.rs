@@ -388,9 +388,13 @@ impl KeepAliveTimer {
     }
 
     fn on_data(&mut self) {
-        self.ping = PingState::Unsent;
-        if self.interval.is_some() {
+        let ping = std::mem::replace(&mut self.ping, PingState::Unsent);
+        if let (Some(interval), Some(timer)) = (self.interval, &mut self.timer) {
             self.last_received = Instant::now();
+            // The timer has the deadline of the reply, which may be later than the next ping.
+            if matches!(ping, PingState::Pending) {
+                timer.as_mut().reset(self.last_received + interval);
+            }
         }
     }
 

@@ -403,6 +403,24 @@ fn an_unresponsive_client_is_disconnected() {
     });
 }
 
+#[tokio::test]
+async fn a_long_timeout_does_not_delay_the_ping_after_a_reply() {
+    let mut raw = RawClient::silent(ConnectionConfig {
+        keepalive_interval: Some(Duration::from_millis(100)),
+        ping_timeout: Duration::from_hours(1),
+        ..config()
+    });
+    raw.send(&[PREFACE.to_vec(), settings(&[])].concat()).await;
+    for _ in 0..3 {
+        raw.receive().await;
+    }
+    for _ in 0..2 {
+        let ping = raw.receive().await;
+        assert_eq!((ping.kind, ping.flags), (PING, 0));
+        raw.send(&frame(PING, ACK, 0, &ping.payload)).await;
+    }
+}
+
 /// Goal: a stall of the server does not disconnect a client that has replied to its ping. Method:
 /// polls the connection only after its timer has fired. The reply becomes readable one poll late,
 /// like that on a socket which the runtime has not reported yet.

@@ -299,7 +299,9 @@ impl ClientService {
             let config = http2::ConnectionConfig {
                 streams_max: limits.streams_max,
                 ping_interval_min: limits.keepalive_min_time,
-                keepalive_interval: limits.keepalive_interval,
+                // grpc-go has the same minimum.
+                keepalive_interval: (limits.keepalive_interval)
+                    .map(|interval| interval.max(Duration::from_secs(1))),
                 ping_timeout: limits.keepalive_timeout,
                 deferred: self.deferred.clone(),
             };
