@@ -47,6 +47,8 @@ pub struct Evidence {
     /// Pairs of watch events, by revision and key. A known write does not determine its pair: the
     /// version, and a kept value or lease, follow from earlier assumptions.
     pairs: BTreeMap<i64, BTreeMap<Text, KeyValue>>,
+    /// Last revision at which a put or revocation found each lease whose id has only one grant.
+    lease_uses: BTreeMap<i64, i64>,
     /// Ranges of unclaimed revisions, as first and last revision, in ascending order.
     holes: Vec<(i64, i64)>,
     /// Revision at which the history begins.
@@ -102,6 +104,22 @@ impl Evidence {
                 evidence.last_revision = evidence.last_revision.max(response.header.revision);
                 evidence.record_replies(op.source, until);
                 evidence.record_absent_keys(&op.request, &response.reply, until);
+                for (request, _) in op.source.executed() {
+                    if let Request::Put(PutRequest { lease: id, .. })
+                    | Request::LeaseRevoke(LeaseRequest { id }) = request
+                    {
+                        let last = evidence.lease_uses.entry(*id).or_default();
+                        *last = until.max(*last);
+                    }
+                }
+            }
+        }
+        let mut granted = BTreeSet::from_iter(prepared.history.meta.leases.iter().map(|it| it.0));
+        for op in &prepared.ops {
+            if let Request::LeaseGrant(grant) = &*op.request
+                && !granted.insert(grant.id)
+            {
+                evidence.lease_uses.remove(&grant.id);
             }
         }
         if sources == EvidenceSources::All {
@@ -347,7 +365,8 @@ impl Evidence {
     /// Returns true if the expiry of a lease can have produced an unclaimed revision.
     pub fn allows_end(&self, revision: i64, lease: i64) -> bool {
         let ends = self.ends.as_ref();
-        ends.is_none_or(|ends| ends.get(&revision) == Some(&lease))
+        let is_unused = self.lease_uses.get(&lease) < Some(&revision);
+        ends.map_or(is_unused, |ends| ends.get(&revision) == Some(&lease))
     }
 
     /// Returns true if the events of an operation match the evidence for the revision it produced.

@@ -231,7 +231,7 @@ impl StreamChecker {
     }
 
     fn on_created(&mut self, created: &WatchCreated, log: Option<&ChangeLog<'_>>) {
-        if created.canceled || created.watch_id < 0 {
+        if created.canceled || created.watch_id == -1 {
             return;
         }
         let request = &created.request;

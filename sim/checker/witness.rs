@@ -101,7 +101,7 @@ impl<'h> Witness<'h> {
         for line in lines {
             let key = |watch_id| (line.client, line.stream, watch_id);
             match &line.item {
-                WatchItem::Created(created) if created.canceled || created.watch_id < 0 => (),
+                WatchItem::Created(created) if created.canceled || created.watch_id == -1 => (),
                 WatchItem::Created(created) => {
                     open.insert(key(created.watch_id), WatchSpan::new(created, line.time));
                 }

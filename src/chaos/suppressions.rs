@@ -44,3 +44,31 @@ fn parse(line: &str) -> Result<Suppression, String> {
         [key, reason] => Ok(Suppression { kind, key, reason }),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use fated_checker::mistakes::{Confidence, MistakeFinder, RunFacts};
+
+    use super::*;
+
+    /// Method: the holder of an expired lock writes two keys that have the same pattern.
+    #[test]
+    fn a_suppression_leaves_the_warning_about_a_similar_key() {
+        let rule = parse("expired lock: result/1 # on purpose").unwrap();
+        let mut finder = MistakeFinder::with_facts(RunFacts {
+            suppressions: vec![(rule.kind, rule.key)],
+            ..RunFacts::default()
+        });
+        let history = include_str!(
+            "../../tests/tools/histories/examples/ok.write-under-an-expired-lock.jsonl"
+        );
+        let (start, write) = history.trim_end().rsplit_once('\n').unwrap();
+        let writes = ["result/1", "result/2"].map(|key| write.replace("result", key));
+        for line in start.lines().chain(writes.iter().map(String::as_str)) {
+            finder.push(&serde_json::from_str(line).unwrap());
+        }
+        let warnings = finder.warnings(Confidence::Low);
+        let shown = warnings.iter().filter(|it| it.suppression.is_none());
+        assert_eq!(Vec::from_iter(shown.map(|it| &it.key)), ["result/2"]);
+    }
+}

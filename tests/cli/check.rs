@@ -8,7 +8,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::text;
 
@@ -45,6 +45,30 @@ fn each_example_has_the_result_of_its_name() {
         assert_eq!(code, i32::from(first != "ok"), "{name}");
         assert_eq!(line["result"] == "ok", code == 0, "{name}");
     }
+}
+
+/// Goal: the search does not try each subset of the leases. Method: half of the leases expire
+/// without a watch, and later puts show that the others remain.
+#[test]
+fn many_unobserved_expiries_are_decided() {
+    let key = |id: i64| format!("k{id}");
+    let pair = |id| {
+        let key = key(id);
+        json!({"key": key, "create_revision": 1, "mod_revision": 1, "version": 1, "lease": id})
+    };
+    let leases = Vec::from_iter((1..=40).map(|id| [id, 5]));
+    let kvs = Vec::from_iter((1..=40).map(pair));
+    let mut history = json!({"meta": {"version": 1, "kvs": kvs, "leases": leases}}).to_string();
+    for id in 1..=20 {
+        let time = 10_000_000_000 + 10 * id;
+        let request = json!({"put": {"key": key(id), "lease": id}});
+        let response = json!({"header": {"revision": 21 + id}, "reply": {"put": {}}});
+        let op = json!({"id": id, "client": 1, "call": time, "ret": time + 1,
+            "request": request, "outcome": {"ok": response}});
+        history += &format!("\n{}", json!({"op": op}));
+    }
+    let (code, printed) = check(&examples(), &["-"], history.as_bytes());
+    assert_eq!(code, 0, "{printed}");
 }
 
 #[test]

@@ -14,6 +14,7 @@ pub(super) fn incarnations(
 ) -> BTreeMap<i64, Vec<Incarnation>> {
     let meta = &prepared.history.meta;
     let shown = observed_deletions(prepared);
+    let evidence = LazyCell::new(|| Evidence::gather(prepared, EvidenceSources::All));
     let mut granted = Vec::new();
     let mut expiries = BTreeMap::new();
     let mut before = meta.revision;
@@ -27,10 +28,8 @@ pub(super) fn incarnations(
                 incarnations.entry(grant.id).or_default().push(incarnation);
             }
             Request::LeaseRevoke(revoke) => {
-                let incarnation = incarnations
-                    .get_mut(&revoke.id)
-                    .and_then(|incarnations| incarnations.last_mut());
-                if let Some(incarnation) = incarnation {
+                let lifetimes = incarnations.get_mut(&revoke.id);
+                if let Some(incarnation) = lifetimes.and_then(|it| it.last_mut()) {
                     let changed_revision = entry.revision > before;
                     let log_time = timeline.is_log.then_some(latest_call);
                     incarnation.end =
@@ -43,9 +42,16 @@ pub(super) fn incarnations(
                 }
                 let is_guess = op.is_none() && !timeline.is_log;
                 if is_guess && entry.revision > before && !shown.contains(&entry.revision) {
-                    let others =
-                        has_other_possible_writer(prepared, timeline, times.seen(entry.revision));
-                    mark_ambiguous_ends(&mut incarnations, &attached(timeline, before), others);
+                    // The search only assumed which lease or unknown write produced the revision.
+                    let (at, rivals) = (entry.revision, expiry_events(timeline, before));
+                    let has_writer = has_other_possible_writer(prepared, timeline, times.seen(at));
+                    let mut fitting = rivals.values().filter(|it| evidence.allows(at, it));
+                    let is_ambiguous = has_writer || fitting.nth(1).is_some();
+                    for id in rivals.keys().filter(|_| is_ambiguous) {
+                        if let Some(last) = incarnations.get_mut(id).and_then(|it| it.last_mut()) {
+                            last.is_certain = false;
+                        }
+                    }
                 }
             }
             _ => (),
@@ -64,12 +70,17 @@ pub(super) fn incarnations(
     incarnations
 }
 
-/// Returns the leases that have keys attached at a revision.
-fn attached(timeline: &Timeline, revision: i64) -> BTreeSet<i64> {
+/// Returns the leases that have keys at a revision, each with the events of its expiry.
+fn expiry_events(timeline: &Timeline, revision: i64) -> BTreeMap<i64, Vec<WatchEvent>> {
     let everything = KeyRange::new(&Text::from("\0"), &Text::from("\0"));
     let kvs = timeline.archive.range_at(&everything, revision);
-    let leases = kvs.iter().map(|kv| kv.lease);
-    leases.filter(|lease| *lease != 0).collect()
+    let mut expiries: BTreeMap<i64, Vec<WatchEvent>> = BTreeMap::new();
+    for kv in kvs.into_iter().filter(|kv| kv.lease != 0) {
+        let (kind, prev_kv) = (EventKind::Delete, None);
+        let events = expiries.entry(kv.lease).or_default();
+        events.push(WatchEvent { kind, kv, prev_kv });
+    }
+    expiries
 }
 
 /// Returns the revisions for which a watch delivered a deletion.
@@ -89,26 +100,6 @@ fn has_other_possible_writer(
     let until = seen.unwrap_or(Time::MAX);
     let mut unresolved = timeline.unresolved.iter();
     unresolved.any(|op_index| prepared.ops[*op_index].source.call <= until)
-}
-
-/// Marks leases as uncertain if the search only assumed that the end of one of them produced a
-/// revision. Any lease with attached keys, or a write with unknown outcome, could have produced it.
-fn mark_ambiguous_ends(
-    incarnations: &mut BTreeMap<i64, Vec<Incarnation>>,
-    rivals: &BTreeSet<i64>,
-    has_other_possible_writer: bool,
-) {
-    if rivals.len() < 2 && !has_other_possible_writer {
-        return;
-    }
-    for id in rivals {
-        if let Some(incarnation) = incarnations
-            .get_mut(id)
-            .and_then(|incarnations| incarnations.last_mut())
-        {
-            incarnation.is_certain = false;
-        }
-    }
 }
 
 /// Marks lifetimes as uncertain if a grant and a revocation of the same lease id overlap. The
@@ -264,14 +255,7 @@ fn end(
 /// Returns the leases that have keys at the end of a searched order, except those whose expiry can
 /// have produced a revision that the search assigned to a write with unknown outcome.
 fn surviving_leases(prepared: &PreparedHistory<'_>, timeline: &Timeline) -> BTreeSet<i64> {
-    let (archive, all) = (&timeline.archive, Text::from("\0"));
-    let kvs = archive.range_at(&KeyRange::new(&all, &all), archive.last());
-    let mut expiries: BTreeMap<i64, Vec<WatchEvent>> = BTreeMap::new();
-    for kv in kvs.into_iter().filter(|kv| kv.lease != 0) {
-        let (kind, prev_kv) = (EventKind::Delete, None);
-        let events = expiries.entry(kv.lease).or_default();
-        events.push(WatchEvent { kind, kv, prev_kv });
-    }
+    let mut expiries = expiry_events(timeline, timeline.archive.last());
     let evidence = LazyCell::new(|| Evidence::gather(prepared, EvidenceSources::All));
     let is_assumed = |op: usize| timeline.unresolved.binary_search(&op).is_ok();
     for entry in (timeline.entries.iter()).filter(|it| it.op.is_some_and(is_assumed)) {
@@ -297,10 +281,8 @@ fn bound_open_leases(
     }
     let attached = surviving_leases(prepared, timeline);
     for (id, incarnations) in incarnations {
-        let Some(incarnation) = incarnations.last_mut() else {
-            continue;
-        };
-        if incarnation.end == (Time::MAX, Time::MAX) {
+        let last = incarnations.last_mut();
+        if let Some(incarnation) = last.filter(|it| it.end == (Time::MAX, Time::MAX)) {
             let lower = if attached.contains(id) {
                 unchanged_until
             } else {

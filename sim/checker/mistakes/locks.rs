@@ -177,7 +177,10 @@ impl WriteTable {
         let name = Text::from(lock.name());
         let text = format!("the holder of lock {name:?} wrote {:?} {how}", write.key);
         let warning = kind.at(write.end, Low, &[lock.id, write.id], text);
-        match entry.warnings.iter_mut().find(|(_, old)| old.kind == kind) {
+        // The first keys stay separate, because a suppression may match only some of them.
+        let is_full = entry.warnings.len() >= ACCESSES_MAX;
+        let mut similar = entry.warnings.iter_mut().filter(|it| it.1.kind == kind);
+        match similar.find(|(key, _)| is_full || *key == write.key) {
             Some((_, old)) => old.merge(&warning),
             None => entry.warnings.push((write.key.clone(), warning)),
         }

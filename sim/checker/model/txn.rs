@@ -127,6 +127,10 @@ impl Model {
         let holds = branches.next().expect("a branch was chosen for every txn");
         for op in branch(txn, holds) {
             match op {
+                // Unlike a single range, a txn also compares a negative revision.
+                Request::Range(range) if range.revision < 0 && range.revision < self.compacted => {
+                    self.refusals.push(Refusal::Compacted);
+                }
                 Request::Range(range) => {
                     self.refusals
                         .extend(self.check_revision(range.revision).err());

@@ -101,8 +101,12 @@ impl CheckCommand {
     /// Creates or empties the report. A new one gives group and others no more access than the
     /// histories do, because it contains their values.
     fn create_report(&self, path: &Path) -> io::Result<File> {
-        let histories = self.files.iter().filter_map(|file| file.metadata().ok());
-        let mode = histories.fold(0o666, |mode, history| mode & history.mode());
+        // Standard input has no mode.
+        let mode_of = |file: &PathBuf| file.metadata().map_or(0, |history| history.mode());
+        let mode = self
+            .files
+            .iter()
+            .fold(0o666, |mode, file| mode & mode_of(file));
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true);
         options.mode(mode | 0o600).open(path)
