@@ -20,7 +20,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::tls::users::{enable_users, log_in, with_token};
-use crate::support::{Client, Cluster, Server, TIMEOUT, Tool, ports::free_port, wait_for};
+use crate::support::{
+    Client, Cluster, Server, TIMEOUT, Tool, enable_hangups, ports::free_port, wait_for,
+};
 
 /// Running `fatedctl record`.
 struct RecordProcess {
@@ -227,6 +229,17 @@ fn a_recording_starts_after_the_compaction_of_an_empty_store() {
     let mut proxy = RecordProcess::start(&server.endpoint(), &[]);
     proxy.client().compact(1).unwrap_err();
     assert_eq!(parse(&proxy.finish())[0]["meta"]["compact_revision"], 1);
+}
+
+#[test]
+fn a_hangup_completes_the_recording() {
+    enable_hangups();
+    let server = Server::single(&[]);
+    let mut proxy = RecordProcess::start(&server.endpoint(), &[]);
+    proxy.client().compact(1).unwrap();
+    proxy.tool.signal("HUP");
+    assert!(proxy.tool.wait_exit().success());
+    assert_eq!(parse(&fs::read_to_string(&proxy.file).unwrap()).len(), 2);
 }
 
 /// Goal: clients keep their own permissions, and the file is private, has no credentials and is

@@ -28,7 +28,10 @@ use tokio::sync::{
 
 use self::{relay::RecordingRelay, tasks::RelayTargets};
 use super::upstream::MemberPool;
-use crate::{failure::Failure, signals::listen_for_termination};
+use crate::{
+    failure::Failure,
+    signals::{listen_for_hangup, listen_for_termination},
+};
 
 /// Proxy that forwards every call unchanged and records it.
 pub(crate) struct RecordingProxy {
@@ -40,7 +43,7 @@ pub(crate) struct RecordingProxy {
 }
 
 impl RecordingProxy {
-    /// Creates the proxy and installs the handlers of SIGINT and SIGTERM.
+    /// Creates the proxy and installs the handlers of SIGINT, SIGTERM and SIGHUP.
     pub fn new(mut options: ClientOptions, listener: TcpListener) -> Result<Self, Failure> {
         // A response that the proxy discards would be recorded as a rejection of its request.
         options.response_bytes_max = usize::MAX;
@@ -76,8 +79,12 @@ impl RecordingProxy {
         handle.set_upstream(Arc::clone(&members) as _);
         let (terminate, signals) = unbounded_channel();
         let termination = listen_for_termination()?;
+        let mut hangup = listen_for_hangup()?;
         tokio::spawn(async move {
-            termination.await;
+            tokio::select! {
+                () = termination => {}
+                Some(()) = async { hangup.as_mut()?.recv().await } => {}
+            }
             let _ = terminate.send(Event::Signal(Signal::Terminate));
         });
         let proxy_url = format!("http://{}", listener.local_addr()?);
