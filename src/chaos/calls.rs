@@ -144,7 +144,7 @@ impl CallFaults {
                 self.reset(call, cx);
                 return Some((origin, fault));
             }
-            (Some((CallAction::LoseResponse(delay), _)), Ok(_)) => {
+            (Some((CallAction::LoseResponse(delay), _)), _) => {
                 self.timeouts.insert(call, cx.now.after(delay));
             }
             (Some((CallAction::Delay(delay), _)), Ok(response)) => {

@@ -185,8 +185,9 @@ impl Campaign {
             .flat_map(|store| &mut store.faults)
         {
             if fault.scheduled.drawn.is_some() && failure.is_some() {
-                let key = &mut fault.scheduled.target.key;
-                *key = self.baseline.lock().generalize(key);
+                let target = &mut fault.scheduled.target;
+                let wider = self.baseline.lock().generalize(&target.key);
+                outcome.source.lock().widen(target, wider);
             }
         }
         let mut result = RunResult::new(seed, failure, &outcome);
@@ -207,6 +208,9 @@ impl Campaign {
         faults: Vec<TargetedFault>,
     ) -> Result<RunFiles, String> {
         let (flags, name) = (self.runner.flags.clone(), name.to_owned());
+        // The limit is needed to end the replay of a hang.
+        let default_timeout = self.runner.timeout.filter(|_| outcome.end.is_timed_out);
+        let timeout = flags.timeout.or(default_timeout);
         let write = spawn_blocking(move || {
             let directory = &flags.campaign.output;
             fs::create_dir_all(directory).map_err(|error| write_error(directory, error))?;
@@ -221,7 +225,7 @@ impl Campaign {
                 .last_lines(usize::MAX)
                 .map(|line| format!("{line}\n"));
             let output = write(path("log"), lines.collect())?;
-            let (report, repeat) = (path("html"), flags.replay_line(&schedule));
+            let (report, repeat) = (path("html"), flags.replay_line(&schedule, timeout));
             outcome.write_report(&report, &name.replace('-', " "), &repeat)?;
             let history = outcome.main_store().map(|index| (index, path("jsonl")));
             if let Some((index, to)) = &history {

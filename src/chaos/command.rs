@@ -14,11 +14,12 @@ use std::{
 use fated_platform::SIGNAL_COPY_TIME;
 use rustix::process::{Pid, Signal, getpgrp, kill_process, kill_process_group};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
+    io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader},
     process::Command,
     signal::unix::{self, SignalKind},
+    sync::watch,
     task::JoinSet,
-    time::timeout_at,
+    time::{sleep, timeout_at},
 };
 
 /// Exit code after `--timeout`, as with `timeout`.
@@ -26,9 +27,13 @@ const TIMEOUT_CODE: u8 = 124;
 /// Number of lines of output that are kept. Earlier ones are dropped.
 const LINES_MAX: usize = 20_000;
 /// Length at which a line of output is split.
-const LINE_BYTES_MAX: u64 = 4096;
+const LINE_BYTES_MAX: usize = 4096;
 /// Time for the rest of the output after the end of the command, whose children may keep its pipes.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Output that is still read after `OUTPUT_TIMEOUT`. Equals the largest capacity of a pipe.
+const LATE_BYTES_MAX: usize = 1 << 20;
+/// Time after which a pipe counts as empty, once `OUTPUT_TIMEOUT` has passed.
+const LATE_READ_TIMEOUT: Duration = Duration::from_millis(1);
 
 type OutputLines = Arc<Mutex<VecDeque<(Duration, String)>>>;
 
@@ -148,6 +153,7 @@ pub(crate) async fn run(
         false => pid.map(|pid| kill_process(pid, signal)),
     };
     let (lines, mut readers) = (OutputLines::default(), JoinSet::new());
+    let (running, end) = watch::channel(());
     if let Some((stdout, stderr)) = child.stdout.take().zip(child.stderr.take()) {
         let is_copied = mode == OutputMode::Copy;
         readers.spawn(read_lines(
@@ -155,15 +161,17 @@ pub(crate) async fn run(
             is_copied.then(tokio::io::stdout),
             start,
             lines.clone(),
+            end.clone(),
         ));
         readers.spawn(read_lines(
             stderr,
             is_copied.then(tokio::io::stderr),
             start,
             lines.clone(),
+            end,
         ));
     }
-    let mut deadline = pin!(tokio::time::sleep(timeout.unwrap_or_default()));
+    let mut deadline = pin!(sleep(timeout.unwrap_or_default()));
     let (mut is_stopping, mut is_timed_out) = (false, false);
     let status = loop {
         let signal = tokio::select! {
@@ -182,11 +190,18 @@ pub(crate) async fn run(
         }
     };
     let time = start.elapsed();
-    if mode == OutputMode::Capture {
-        // Remaining processes would disturb the next run.
+    if mode == OutputMode::Capture || (has_group && is_stopping) {
+        // Remaining processes would disturb the next run, or outlast the members.
         send(Signal::KILL);
     }
-    let _ = tokio::time::timeout(OUTPUT_TIMEOUT, readers.join_all()).await;
+    drop(running);
+    // A slow reader of the copy receives all output, unless the run is being stopped.
+    tokio::select! {
+        biased;
+        _ = readers.join_all() => (),
+        () = sleep(OUTPUT_TIMEOUT), if is_stopping => (),
+        _ = signals.next(), if mode == OutputMode::Copy => (),
+    }
     let code = match status.signal() {
         _ if is_timed_out => TIMEOUT_CODE,
         Some(signal) => signal_code(signal),
@@ -202,32 +217,58 @@ pub(crate) async fn run(
     })
 }
 
+/// Keeps the lines of a pipe and copies its bytes. The sender of `end` is dropped when the command
+/// has ended.
 async fn read_lines(
     pipe: impl AsyncRead + Unpin,
     mut copy: Option<impl AsyncWrite + Unpin>,
     start: Instant,
     lines: OutputLines,
+    mut end: watch::Receiver<()>,
 ) {
-    let (mut pipe, mut line) = (BufReader::new(pipe), Vec::new());
-    while let Ok(1..) = (&mut pipe)
-        .take(LINE_BYTES_MAX)
-        .read_until(b'\n', &mut line)
-        .await
-    {
-        let time = start.elapsed();
-        if let Some(copy) = &mut copy {
-            // The reader may have closed the pipe.
-            let _ = copy.write_all(&line).await.and(copy.flush().await);
-        }
+    let keep = |line: &mut Vec<u8>| {
         let mut lines = lines.lock().expect("the lock is not poisoned");
         if lines.len() == LINES_MAX {
             lines.pop_front();
         }
-        lines.push_back((
-            time,
-            String::from_utf8_lossy(line.trim_ascii_end()).into_owned(),
-        ));
+        let text = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();
+        lines.push_back((start.elapsed(), text));
         line.clear();
+    };
+    let mut deadline = pin!(async {
+        let _ = end.changed().await;
+        sleep(OUTPUT_TIMEOUT).await;
+    });
+    let (mut pipe, mut line, mut late_bytes) = (BufReader::new(pipe), Vec::new(), None);
+    while late_bytes < Some(LATE_BYTES_MAX) {
+        let chunk = tokio::select! {
+            biased;
+            () = &mut deadline, if late_bytes.is_none() => {
+                late_bytes = Some(0);
+                continue;
+            }
+            chunk = pipe.fill_buf() => chunk.unwrap_or_default(),
+            () = sleep(LATE_READ_TIMEOUT), if late_bytes.is_some() => break,
+        };
+        if chunk.is_empty() {
+            break;
+        }
+        for &byte in chunk {
+            line.push(byte);
+            if byte == b'\n' || line.len() == LINE_BYTES_MAX {
+                keep(&mut line);
+            }
+        }
+        if let Some(copy) = &mut copy {
+            // The reader may have closed the pipe.
+            let _ = copy.write_all(chunk).await.and(copy.flush().await);
+        }
+        let length = chunk.len();
+        late_bytes = late_bytes.map(|bytes| bytes + length);
+        pipe.consume(length);
+    }
+    if !line.is_empty() {
+        keep(&mut line);
     }
 }
 

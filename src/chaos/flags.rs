@@ -192,7 +192,7 @@ impl ChaosFlags {
     }
 
     /// Returns the shell command that runs the command with the faults of a file.
-    pub fn replay_line(&self, schedule: &Path) -> String {
+    pub fn replay_line(&self, schedule: &Path, timeout: Option<Duration>) -> String {
         let mut words = vec!["--schedule".into(), schedule.into()];
         let mut add = |flag: &str, value: OsString| words.extend([flag.into(), value]);
         for (name, form) in &self.env {
@@ -208,7 +208,7 @@ impl ChaosFlags {
         self.suppressions
             .iter()
             .for_each(|path| add("--suppressions", path.into()));
-        self.timeout
+        timeout
             .iter()
             .for_each(|time| add("--timeout", format!("{}ms", time.as_millis()).into()));
         self.warnings

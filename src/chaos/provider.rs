@@ -8,7 +8,7 @@
 //! restart. Programs with the same `--initial-cluster` are members of one cluster.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ffi::OsString,
     fs::{self, Permissions},
     io::{self, BufRead, Write},
@@ -174,6 +174,8 @@ struct ProvidedStore {
     cluster: Vec<String>,
     /// Each running etcd has a reference.
     users: Arc<()>,
+    /// Files in the data directories that have named this cluster.
+    markers: BTreeSet<PathBuf>,
 }
 
 impl EtcdProvider {
@@ -267,7 +269,10 @@ impl ProvidedStores {
             ));
         }
         let known = self.running.iter().find(|(number, it)| {
-            let is_peer = start.cluster.len() > 1 && it.cluster == start.cluster && !it.is_idle();
+            // A stopped cluster lasts while one of its members has data.
+            let has_data = |marker| fs::read_to_string(marker).is_ok_and(|it| it == name(**number));
+            let is_peer = (start.cluster.len() > 1 && it.cluster == start.cluster)
+                && (!it.is_idle() || it.markers.iter().any(has_data));
             name(**number) == stored || is_peer
         });
         let number = match known {
@@ -277,8 +282,12 @@ impl ProvidedStores {
         let written =
             fs::create_dir_all(&start.data_dir).and_then(|()| fs::write(&marker, name(number)));
         written.map_err(|error| write_error(&marker, error))?;
-        let (provided, member) = (&self.running[&number], start.member % MEMBERS);
-        let mut bound = Vec::new();
+        let provided = self
+            .running
+            .get_mut(&number)
+            .expect("the cluster is running");
+        provided.markers.insert(marker);
+        let (mut bound, member) = (Vec::new(), start.member % MEMBERS);
         for address in &start.addresses {
             let mut listener = TcpListener::bind(address).await;
             if listener.is_err() {
@@ -318,6 +327,7 @@ impl ProvidedStores {
                 store,
                 cluster,
                 users,
+                markers: BTreeSet::new(),
             },
         );
         Ok(number)

@@ -316,17 +316,15 @@ impl CampaignResults {
 
     /// Writes the requested files.
     pub fn write(&self, flags: &CampaignFlags) -> Result<(), String> {
-        if let Some(path) = &flags.json {
-            let text = serde_json::to_string_pretty(self);
-            write_file(
-                path,
-                &text.map_err(|error| write_error(path, error.into()))?,
-            )?;
-        }
-        flags
-            .junit
-            .iter()
-            .try_for_each(|path| write_file(path, &self.junit()))
+        (self.files(flags).iter()).try_for_each(|(path, text)| write_file(path, text))
+    }
+
+    /// Returns the requested files with their contents.
+    fn files<'a>(&self, flags: &'a CampaignFlags) -> Vec<(&'a Path, String)> {
+        let json = || serde_json::to_string_pretty(self).expect("the results can be serialized");
+        let json = flags.json.as_deref().map(|path| (path, json()));
+        let junit = flags.junit.as_deref().map(|path| (path, self.junit()));
+        json.into_iter().chain(junit).collect()
     }
 
     fn junit(&self) -> String {
@@ -370,7 +368,7 @@ impl CampaignResults {
         if errors > 0 {
             let case = [
                 r#"<testcase classname="fated chaos" name="remaining seeds">"#,
-                r#"<error message="a signal or --time has prevented their runs"/>"#,
+                r#"<error message="a signal, an error or --time has prevented their runs"/>"#,
                 "</testcase>",
             ];
             lines.extend(case.map(String::from));
@@ -390,18 +388,26 @@ fn excerpt(end: &CommandEnd) -> impl Iterator<Item = &str> {
     end.last_lines(usize::MAX).skip(start).take(OUTPUT_LINES)
 }
 
-/// Creates the requested files, so that a wrong path is reported before the first run.
+/// Creates the requested files, so that a wrong path is reported before the first run. They have
+/// the results of a campaign without runs, which remain if it ends early.
 pub(crate) fn create_files(flags: &CampaignFlags) -> Result<(), String> {
-    let paths = flags.json.iter().chain(&flags.junit);
-    paths
-        .filter(|path| *path != Path::new("-"))
-        .try_for_each(|path| {
-            // The directory of the failures is the usual place.
-            if path.parent() == Some(&flags.output) {
-                fs::create_dir_all(&flags.output).map_err(|error| write_error(path, error))?;
-            }
-            fs::write(path, "").map_err(|error| write_error(path, error))
-        })
+    let results = CampaignResults::new(Vec::new(), Vec::new(), (0, 0), Duration::ZERO, true);
+    let absolute = |path: &Path| std::path::absolute(path).ok();
+    for (path, text) in results.files(flags) {
+        if path == Path::new("-") {
+            continue;
+        }
+        // The directory of the failures is the usual place.
+        if path.parent().map(absolute) == Some(absolute(&flags.output)) {
+            fs::create_dir_all(&flags.output).map_err(|error| write_error(path, error))?;
+        }
+        // A pipe would receive two documents.
+        match fs::metadata(path).is_ok_and(|file| !file.is_file()) {
+            true => fs::write(path, "").map_err(|error| write_error(path, error))?,
+            false => write_file(path, &text)?,
+        }
+    }
+    Ok(())
 }
 
 fn write_file(path: &Path, text: &str) -> Result<(), String> {

@@ -138,6 +138,14 @@ impl FaultSource {
         Vec::from_iter(parts).join("/")
     }
 
+    /// Replaces the key of a target of this run by a wider pattern, unless that matches further
+    /// moments. The number of the target would then select another one.
+    pub fn widen(&self, target: &mut FaultTarget, wider: String) {
+        if self.count(target.at, &wider) == self.count(target.at, &target.key) {
+            target.key = wider;
+        }
+    }
+
     /// Returns the number of moments whose key matches a pattern.
     pub fn count(&self, at: Moment, pattern: &str) -> u64 {
         let prefix = pattern.split('*').next().unwrap_or_default();
@@ -176,5 +184,18 @@ mod tests {
         let started = calls.map(|(at, key)| second.advance(at, key.as_bytes(), &[]).len());
         assert_eq!(started, [0, 0, 0, 1, 0]);
         assert_eq!(second.generalize("xkqwz/jobs/*"), "*/jobs/*");
+    }
+
+    #[test]
+    fn a_target_is_widened_only_if_it_selects_the_same_moment() {
+        let mut source = FaultSource::default();
+        for key in ["jobs/1", "errors/last"] {
+            source.advance(Moment::Put, key.as_bytes(), &[]);
+        }
+        let mut target = source.target(Moment::Put, b"errors/last");
+        for (wider, expected) in [("*/*", "errors/last"), ("errors/*", "errors/*")] {
+            source.widen(&mut target, wider.to_owned());
+            assert_eq!(target.key, expected);
+        }
     }
 }

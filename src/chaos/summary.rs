@@ -53,6 +53,9 @@ pub(crate) fn print(outcome: &TrialOutcome, runner: &TrialRunner) {
         print_line(&format!("store: no calls; {}", no_call_hint(runner)));
     } else if outcome.faults().is_empty() && !runner.flags.faults.is_empty() {
         print_line(match runner.flags.schedule {
+            Some(_) if outcome.stores.iter().any(|store| store.skipped > 0) => {
+                "no fault occurred: the matching faults were skipped"
+            }
             Some(_) => "no fault occurred: no call matches the schedule",
             None => {
                 "no fault occurred, so this run shows nothing; --seeds aims faults at the calls"

@@ -287,6 +287,20 @@ fn exit_codes_are_those_of_a_shell() {
     chaos.assert_exit(128 + 15, "store: no calls");
 }
 
+/// Method: the output fits into the two pipes, so the command ends long before it is read.
+#[test]
+fn a_slow_reader_receives_all_output_beside_a_report() {
+    let (_permit, files) = (Permit::take(1), TempDir::new().unwrap());
+    let script = r#""$0" chaos --report page -- sh -c 'seq 20000; touch done; sleep 9 & printf .'\
+        | (for _ in $(seq 300); do [ -e done ] || sleep 0.1; done; sleep 3; tail -n 2)"#;
+    let output = std::process::Command::new("/bin/sh")
+        .args(["-c", script, env!("CARGO_BIN_EXE_fated")])
+        .current_dir(&files)
+        .output()
+        .unwrap();
+    assert_eq!(output.stdout, b"20000\n.", "{output:?}");
+}
+
 #[test]
 fn a_run_and_its_command_ignore_a_hangup_under_nohup() {
     let _permit = Permit::take(1);
@@ -422,6 +436,30 @@ fn interrupted_seeds_have_not_passed() {
 }
 
 #[test]
+fn the_files_for_ci_have_an_error_if_the_command_cannot_start() {
+    let files = TempDir::new().unwrap();
+    let directory = files.path().display();
+    let flags = format!("--seeds 1 --json {directory}/json --junit {directory}/xml -- ./missing");
+    ChaosProcess::start(&flags, None).assert_exit(127, "cannot run");
+    let read = |name| fs::read_to_string(files.path().join(name)).unwrap();
+    assert!(read("json").contains(r#""passed": false"#));
+    assert!(read("xml").contains(r#"failures="0" errors="1""#));
+}
+
+#[test]
+fn a_lost_response_also_hides_an_error() {
+    let files = TempDir::new().unwrap();
+    let schedule = files.path().join("schedule");
+    let fault = r#"{"fault": "lost-response", "at": "lease-revoke", "key": "*", "nth": 1}"#;
+    let text = format!(r#"{{"version": 1, "faults": [{fault}]}}"#);
+    fs::write(&schedule, text).unwrap();
+    let flags = format!("--schedule {} -- sh -c", schedule.display());
+    let script = format!("{CTL}; ctl lease revoke 1234");
+    let output = ChaosProcess::start(&flags, Some(&script)).assert_exit(1, "1 lost-response");
+    assert!(!output.contains("lease not found"), "{output}");
+}
+
+#[test]
 fn a_warning_fails_the_run_unless_it_is_suppressed() {
     let files = TempDir::new().unwrap();
     let (schedule, rules) = (files.path().join("schedule"), files.path().join("rules"));
@@ -475,4 +513,23 @@ fn a_provided_etcd_has_the_data_of_its_directory() {
     let output = chaos.assert_exit(0, "[v][]");
     assert!(output.contains("etcd Version"), "{output}");
     assert_eq!(output.matches(CLEAN_VERDICT).count(), 2, "{output}");
+}
+
+#[test]
+fn a_provided_cluster_lasts_while_one_of_its_members_has_data() {
+    let (files, port) = (TempDir::new().unwrap(), free_port());
+    let script = format!(
+        r#"{CTL}; cd {}; export ETCDCTL_ENDPOINTS=http://127.0.0.1:{port}
+        with() {{
+            etcd --name $1 --data-dir $1 --listen-client-urls $ETCDCTL_ENDPOINTS \
+                --initial-cluster a=http://127.0.0.1:1,b=http://127.0.0.1:2 2>log & shift
+            until grep -q 'ready to serve' log; do kill -0 $! || exit 9; sleep 0.05; done
+            echo "[$(ctl "$@")]"; kill -9 $!; wait; rm log; sleep 0.5
+        }}
+        with a put k v
+        echo "$(with b get k --print-value-only)$(rm -r a b; with b get k)""#,
+        files.path().display()
+    );
+    ChaosProcess::start("--provide-etcd --faults none -- sh -c", Some(&script))
+        .assert_exit(0, "[v][]");
 }
