@@ -55,10 +55,9 @@ mod tests {
     #[test]
     fn a_suppression_leaves_the_warning_about_a_similar_key() {
         let rule = parse("expired lock: result/1 # on purpose").unwrap();
-        let mut finder = MistakeFinder::with_facts(RunFacts {
-            suppressions: vec![(rule.kind, rule.key)],
-            ..RunFacts::default()
-        });
+        let mut facts = RunFacts::default();
+        facts.suppressions.push((rule.kind, rule.key));
+        let mut finder = MistakeFinder::with_facts(facts);
         let history = include_str!(
             "../../tests/tools/histories/examples/ok.write-under-an-expired-lock.jsonl"
         );
