@@ -16,7 +16,7 @@ pub(crate) fn implied_by(history: &History) -> Vec<Operation> {
             for part in op.request.parts() {
                 let revision = match part {
                     Request::Compact(compact) => compact.revision,
-                    Request::Range(range) if range.revision > 0 => range.revision.saturating_add(1),
+                    Request::Range(it) if it.revision != 0 => it.revision.max(-1).saturating_add(1),
                     _ => continue,
                 };
                 let request = Request::Compact(CompactRequest {

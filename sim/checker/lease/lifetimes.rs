@@ -15,6 +15,8 @@ pub(super) fn incarnations(
     let meta = &prepared.history.meta;
     let shown = observed_deletions(prepared);
     let evidence = LazyCell::new(|| Evidence::gather(prepared, EvidenceSources::All));
+    // After a doubtful assumption, the timeline may lack leases that can cause later revisions.
+    let mut is_ambiguous = incarnations.values().flatten().any(|it| !it.is_certain);
     let mut granted = Vec::new();
     let mut expiries = BTreeMap::new();
     let mut before = meta.revision;
@@ -42,11 +44,10 @@ pub(super) fn incarnations(
                 }
                 let is_guess = op.is_none() && !timeline.is_log;
                 if is_guess && entry.revision > before && !shown.contains(&entry.revision) {
-                    // The search only assumed which lease or unknown write produced the revision.
                     let (at, rivals) = (entry.revision, expiry_events(timeline, before));
                     let has_writer = has_other_possible_writer(prepared, timeline, times.seen(at));
                     let mut fitting = rivals.values().filter(|it| evidence.allows(at, it));
-                    let is_ambiguous = has_writer || fitting.nth(1).is_some();
+                    is_ambiguous |= has_writer || fitting.nth(1).is_some();
                     for id in rivals.keys().filter(|_| is_ambiguous) {
                         if let Some(last) = incarnations.get_mut(id).and_then(|it| it.last_mut()) {
                             last.is_certain = false;
