@@ -143,7 +143,10 @@ impl Campaign {
         let flags = &self.runner.flags;
         let seed = flags.seed.unwrap_or(1).wrapping_add(index as u64);
         let plan = planner.plan(index, seed);
-        let random = |rate| FaultSource::random(FaultSchedule::new(seed, &flags.faults, rate));
+        let random = |rate| {
+            FaultSource::random(FaultSchedule::new(seed, &flags.faults, rate))
+                .with_baseline(self.baseline.clone())
+        };
         let source = match &plan {
             SeedPlan::Aimed(faults) => FaultSource::aimed(faults),
             SeedPlan::Random(rate) => random(*rate),
@@ -165,7 +168,7 @@ impl Campaign {
     async fn finish_run(
         &self,
         seed: Option<u64>,
-        mut outcome: TrialOutcome,
+        outcome: TrialOutcome,
     ) -> Result<Option<RunResult>, TrialError> {
         if self.signal.get().is_some() {
             return Ok(None);
@@ -179,17 +182,6 @@ impl Campaign {
                     .or(has_no_fault.then_some(NO_FAULT));
                 kind.map(String::from)
             });
-        for fault in outcome
-            .stores
-            .iter_mut()
-            .flat_map(|store| &mut store.faults)
-        {
-            if fault.scheduled.drawn.is_some() && failure.is_some() {
-                let target = &mut fault.scheduled.target;
-                let wider = self.baseline.lock().generalize(&target.key);
-                outcome.source.lock().widen(target, wider);
-            }
-        }
         let mut result = RunResult::new(seed, failure, &outcome);
         if result.failure.is_some() {
             let name = seed.map_or("no-faults".to_owned(), |seed| format!("seed-{seed}"));

@@ -190,8 +190,8 @@ pub(crate) async fn run(
         }
     };
     let time = start.elapsed();
-    if mode == OutputMode::Capture || (has_group && is_stopping) {
-        // Remaining processes would disturb the next run, or outlast the members.
+    if mode == OutputMode::Capture {
+        // Remaining processes would disturb the next run.
         send(Signal::KILL);
     }
     drop(running);

@@ -269,10 +269,11 @@ impl ProvidedStores {
             ));
         }
         let known = self.running.iter().find(|(number, it)| {
-            // A stopped cluster lasts while one of its members has data.
+            // A member returns to a stopped cluster while another one has data.
             let has_data = |marker| fs::read_to_string(marker).is_ok_and(|it| it == name(**number));
             let is_peer = (start.cluster.len() > 1 && it.cluster == start.cluster)
-                && (!it.is_idle() || it.markers.iter().any(has_data));
+                && (!it.is_idle()
+                    || it.markers.contains(&marker) && it.markers.iter().any(has_data));
             name(**number) == stored || is_peer
         });
         let number = match known {

@@ -39,6 +39,8 @@ impl SharedSource {
 #[derive(Default)]
 pub(crate) struct FaultSource {
     random: Option<FaultSchedule>,
+    /// Moments of the run without faults. Targets omit the parts of keys that it lacks.
+    baseline: Option<SharedSource>,
     /// Faults with targets, each with the number of its matches.
     aimed: Vec<(TargetedFault, u64)>,
     /// Number of moments, by kind and escaped key.
@@ -56,6 +58,11 @@ pub(crate) struct LeasedPattern {
 }
 
 impl FaultSource {
+    pub fn with_baseline(mut self, baseline: SharedSource) -> Self {
+        self.baseline = Some(baseline);
+        self
+    }
+
     pub fn random(schedule: FaultSchedule) -> Self {
         let random = Some(schedule);
         Self {
@@ -112,10 +119,10 @@ impl FaultSource {
 
     /// Returns the target that selects the latest moment with this key.
     pub fn target(&self, at: Moment, key: &[u8]) -> FaultTarget {
-        let key = if key.is_empty() {
-            "*".to_owned()
-        } else {
-            key_pattern(key)
+        let key = match &self.baseline {
+            _ if key.is_empty() => "*".to_owned(),
+            Some(baseline) => baseline.lock().generalize(&key_pattern(key)),
+            None => key_pattern(key),
         };
         let nth = self.count(at, &key).max(1);
         FaultTarget { at, key, nth }
@@ -136,14 +143,6 @@ impl FaultSource {
             }
         });
         Vec::from_iter(parts).join("/")
-    }
-
-    /// Replaces the key of a target of this run by a wider pattern, unless that matches further
-    /// moments. The number of the target would then select another one.
-    pub fn widen(&self, target: &mut FaultTarget, wider: String) {
-        if self.count(target.at, &wider) == self.count(target.at, &target.key) {
-            target.key = wider;
-        }
     }
 
     /// Returns the number of moments whose key matches a pattern.
@@ -187,15 +186,14 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_widened_only_if_it_selects_the_same_moment() {
-        let mut source = FaultSource::default();
+    fn a_generalized_target_counts_all_moments_that_it_matches() {
+        let mut baseline = FaultSource::default();
+        baseline.advance(Moment::Put, b"jobs/1", &[]);
+        let mut source = FaultSource::default().with_baseline(SharedSource::new(baseline));
         for key in ["jobs/1", "errors/last"] {
             source.advance(Moment::Put, key.as_bytes(), &[]);
         }
-        let mut target = source.target(Moment::Put, b"errors/last");
-        for (wider, expected) in [("*/*", "errors/last"), ("errors/*", "errors/*")] {
-            source.widen(&mut target, wider.to_owned());
-            assert_eq!(target.key, expected);
-        }
+        let target = source.target(Moment::Put, b"errors/last");
+        assert_eq!((target.key.as_str(), target.nth), ("*/*", 2));
     }
 }

@@ -520,14 +520,15 @@ fn a_provided_cluster_lasts_while_one_of_its_members_has_data() {
     let (files, port) = (TempDir::new().unwrap(), free_port());
     let script = format!(
         r#"{CTL}; cd {}; export ETCDCTL_ENDPOINTS=http://127.0.0.1:{port}
-        with() {{
-            etcd --name $1 --data-dir $1 --listen-client-urls $ETCDCTL_ENDPOINTS \
-                --initial-cluster a=http://127.0.0.1:1,b=http://127.0.0.1:2 2>log & shift
-            until grep -q 'ready to serve' log; do kill -0 $! || exit 9; sleep 0.05; done
-            echo "[$(ctl "$@")]"; kill -9 $!; wait; rm log; sleep 0.5
+        start() {{
+            etcd --name $1 --data-dir $2 --listen-client-urls ${{3-$ETCDCTL_ENDPOINTS}} \
+                --initial-cluster a=http://127.0.0.1:1,b=http://127.0.0.1:2 2>log & pids="$pids $!"
+            until grep -q 'ready to serve' log; do kill -0 $! || exit 9; sleep 0.05; done; rm log
         }}
-        with a put k v
-        echo "$(with b get k --print-value-only)$(rm -r a b; with b get k)""#,
+        stop() {{ kill -9 $pids; wait; pids=; sleep 0.5; }}
+        start b b http://127.0.0.1:0; start a a; ctl put k v; stop; rm -r a
+        start a a; emptied=$(ctl get k --print-value-only); stop
+        start a new; echo "[$emptied][$(ctl get k)]"; stop"#,
         files.path().display()
     );
     ChaosProcess::start("--provide-etcd --faults none -- sh -c", Some(&script))

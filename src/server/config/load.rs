@@ -129,7 +129,7 @@ fn warn_of_ignored_keys(args: &Args, log: &Log) {
     }
 }
 
-/// Logs a warning for each value that a template leaves if it lacks a variable. etcd rejects them.
+/// Logs a warning for each value that a template leaves if it lacks a variable.
 fn warn_of_unset_variables(args: &Args, log: &Log) {
     const SOURCES: [&str; 4] = [
         "initial-cluster",
