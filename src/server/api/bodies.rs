@@ -316,4 +316,18 @@ mod tests {
         assert_eq!(data, "late");
         assert!(slots[0].take().is_some());
     }
+
+    #[tokio::test]
+    async fn a_call_waits_for_no_permit_after_the_core_has_halted() {
+        let (permits, handle) = (ResponsePermits::default(), handle());
+        let slot = || PermitSlot::new(&permits, PermitClass::Data, &handle);
+        let slots = Vec::from_iter((0..=limits::CLIENT_RESPONSES_MAX).map(|_| slot()));
+        for slot in &slots[1..] {
+            slot.fill().await;
+        }
+        let mut waiting = pin!(tokio::task::unconstrained(slots[0].fill()));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        handle.close();
+        assert!(waiting.now_or_never().is_some());
+    }
 }

@@ -547,6 +547,12 @@ impl Handle {
         self.shared.common.ready.send_replace(false);
     }
 
+    /// Returns after [`Handle::close`].
+    pub(super) async fn closed(&self) {
+        let mut ready = self.shared.common.ready.subscribe();
+        while self.shared.table().open && ready.changed().await.is_ok() {}
+    }
+
     fn start_pending_call(
         &self,
         credentials: Credentials,

@@ -133,10 +133,15 @@ impl PermitSlot {
         }
     }
 
-    /// Waits for a permit and stores it.
+    /// Waits for a permit and stores it. After the core has halted, a call needs none, because its
+    /// response is an error. Stalled requests could otherwise delay that until the process exits.
     pub async fn fill(&self) {
         let large_reads = self.handle.large_reads();
-        let permit = self.permits.wait(Some(self.class), large_reads).await;
+        let permit = tokio::select! {
+            biased;
+            permit = self.permits.wait(Some(self.class), large_reads) => permit,
+            () = self.handle.closed() => None,
+        };
         *self.lock() = permit;
     }
 
