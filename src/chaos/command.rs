@@ -6,7 +6,7 @@ use std::{
     io,
     os::unix::process::ExitStatusExt,
     pin::pin,
-    process::Stdio,
+    process::{ExitStatus, Stdio},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
@@ -195,26 +195,35 @@ pub(crate) async fn run(
         send(Signal::KILL);
     }
     drop(running);
-    // A slow reader of the copy receives all output, unless the run is being stopped.
+    // A slow reader of the copy receives all output, until a signal or the timeout.
+    let expired = async {
+        if !is_stopping {
+            deadline.await;
+        }
+        sleep(OUTPUT_TIMEOUT).await;
+    };
     tokio::select! {
         biased;
         _ = readers.join_all() => (),
-        () = sleep(OUTPUT_TIMEOUT), if is_stopping => (),
+        () = expired, if is_stopping || timeout.is_some() => (),
         _ = signals.next(), if mode == OutputMode::Copy => (),
     }
-    let code = match status.signal() {
-        _ if is_timed_out => TIMEOUT_CODE,
-        Some(signal) => signal_code(signal),
-        None => status.code().map_or(1, |code| code as u8),
-    };
     let output = std::mem::take(&mut *lines.lock().expect("the lock is not poisoned"));
     Ok(CommandEnd {
-        code,
+        code: exit_code(status, is_timed_out),
         is_timed_out,
         time,
         duration: time - spawned,
         output,
     })
+}
+
+fn exit_code(status: ExitStatus, is_timed_out: bool) -> u8 {
+    match status.signal() {
+        _ if is_timed_out => TIMEOUT_CODE,
+        Some(signal) => signal_code(signal),
+        None => status.code().map_or(1, |code| code as u8),
+    }
 }
 
 /// Keeps the lines of a pipe and copies its bytes. The sender of `end` is dropped when the command
