@@ -263,10 +263,11 @@ impl Args {
                     FlagKind::Bool => ("boolean value", "for"),
                     _ => ("value", "for flag"),
                 };
+                let value = redact_flag(flag, &value);
                 // Without its value, a flag takes the next one.
                 let value = match value.starts_with('-') {
                     true => redact_assignment(&value),
-                    false => redact_flag(flag, &value),
+                    false => value.clone(),
                 };
                 usage(&format!(
                     "invalid {noun} {value:?} {preposition} -{name}: {reason}"
