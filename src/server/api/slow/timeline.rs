@@ -264,7 +264,10 @@ impl CallAnalysis<'_> {
             false => Duration::ZERO,
         };
         let steps = &self.steps[entry..until];
-        let earlier = steps.partition_point(|it| it.end + CATCH_UP_TIME <= step.start);
+        let earlier = steps.partition_point(|it| {
+            // Catching up takes longer by the time without a processor.
+            it.end + CATCH_UP_TIME + (step.starved - it.starved) <= step.start
+        });
         let starved = step.starved - steps[earlier.saturating_sub(1)].starved;
         let blocked = queued.max(starved);
         self.advance(kind, step.start);

@@ -223,3 +223,17 @@ fn thinning_keeps_the_waits_of_a_long_call() {
     assert!(waits[WaitKind::LogWrite].as_millis().abs_diff(5000) < 20_000 / u128::from(RESOLUTION));
     assert_eq!(waits.cause(), WaitKind::Quorum);
 }
+
+/// Goal: a pause of the member is not attributed to the other members if it also lacks a processor
+/// while it receives their replies.
+#[test]
+fn a_pause_counts_although_the_member_catches_up_slowly() {
+    let starved = Duration::from_millis;
+    let script = appended(true).step((10, 10), |it| it.durable = 6);
+    let script = script.step((2010, 2010), |it| it.starved = starved(2000));
+    let script = script.step((2160, 2160), |it| {
+        (it.committed, it.starved) = (6, starved(2150));
+    });
+    let waits = script.waits(2161, WRITE, true);
+    assert_eq!(waits, "log-write 9, queue 1, processor 2150");
+}
