@@ -92,13 +92,13 @@ impl<'h> Witness<'h> {
                 observe(at, Request::Range(now), Outcome::Ok(response));
             }
         }
-        witness.gather_spans(&prepared.history.watches);
+        witness.gather_spans(prepared);
         witness
     }
 
-    fn gather_spans(&mut self, lines: &'h [WatchRecord]) {
+    fn gather_spans(&mut self, prepared: &PreparedHistory<'h>) {
         let mut open: BTreeMap<(u64, u64, i64), WatchSpan<'h>> = BTreeMap::new();
-        for line in lines {
+        for line in &prepared.history.watches {
             let key = |watch_id| (line.client, line.stream, watch_id);
             match &line.item {
                 WatchItem::Created(created) if created.canceled || created.watch_id == -1 => (),
@@ -128,13 +128,13 @@ impl<'h> Witness<'h> {
             }
         }
         self.spans.extend(open.into_values());
-        self.spans
-            .retain(|span| span.first > 0 && span.last >= span.first);
+        self.spans.retain(|it| it.first > 0 && it.last >= it.first);
+        // A watch may name any revision, but each operation and each lease adds at most one.
+        let meta = &prepared.history.meta;
+        let end = meta.revision + (2 * prepared.ops.len() + meta.leases.len()) as i64;
         for (at, span) in self.spans.iter().enumerate() {
-            // A history from outside may contain any revision, so the number of buckets is limited.
-            let buckets = (span.first / REVISIONS_PER_BUCKET..=span.last / REVISIONS_PER_BUCKET)
-                .take(1 << 20);
-            for bucket in buckets {
+            let (first, last) = (span.first.max(meta.revision), span.last.min(end));
+            for bucket in first / REVISIONS_PER_BUCKET..=last / REVISIONS_PER_BUCKET {
                 self.buckets.entry(bucket).or_default().push(at);
             }
         }

@@ -71,6 +71,28 @@ fn many_unobserved_expiries_are_decided() {
     assert_eq!(code, 0, "{printed}");
 }
 
+/// Goal: the memory for a watch does not depend on the revisions that it names.
+#[test]
+fn a_huge_revision_of_many_watches_needs_little_memory() {
+    let line = |item: Value| json!({"watch": {"client": 1, "stream": 1, "time": 2, "item": item}});
+    let created = |id| json!({"call": 1, "watch_id": id, "revision": 1, "request": {"key": "a"}});
+    let mut lines = Vec::from_iter((0..300).map(|id| line(json!({"created": created(id)}))));
+    lines.push(line(
+        json!({"response": {"watch_id": -1, "revision": 1_i64 << 40}}),
+    ));
+    let mut file = tempfile::NamedTempFile::new().unwrap();
+    lines
+        .iter()
+        .for_each(|line| writeln!(file, "{line}").unwrap());
+    let output = Command::new("/bin/sh")
+        .args(["-c", "ulimit -d 1000000; exec \"$0\" check \"$1\""])
+        .arg(env!("CARGO_BIN_EXE_fatedutl"))
+        .arg(file.path())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
 #[test]
 fn warnings_need_the_order_of_completion_and_keep_the_exit_code() {
     let history = example("ok.write-under-an-expired-lock");
