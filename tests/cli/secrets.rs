@@ -102,6 +102,7 @@ fn flag_errors_do_not_contain_secrets() {
         "--discovery-user=root:SECRET --snapshot-count=x",
         "--discovery-user=root:SECRET --discovery-endpoints=127.0.0.1:1",
         "--discovery-token=SECRET",
+        "--snapshot-count --discovery-password=SECRET",
         "---discovery-password=SECRET",
         "--discovery-passwort=SECRET",
         "--discovery-password:SECRET",

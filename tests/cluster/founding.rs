@@ -36,7 +36,8 @@ fn members_bootstrap_by_the_discovery_service() {
     let address = service.endpoint().trim_start_matches("http://").to_owned();
     let flags = [
         format!("--discovery-endpoints=127.0.0.1:1,{address}"),
-        "--discovery-token=t".to_owned(),
+        // As in etcd, the slash is not part of the keys.
+        "--discovery-token=t/".to_owned(),
         "--discovery-request-timeout=2s".to_owned(),
         // The service has no authentication, so the user has no effect.
         "--discovery-user=name:password".to_owned(),
@@ -75,6 +76,22 @@ fn members_bootstrap_by_the_discovery_service() {
     service.kill();
     members[1].restart();
     assert_one_cluster(&members);
+}
+
+#[test]
+fn discovery_rejects_a_unix_socket() {
+    let home = tempfile::tempdir().unwrap();
+    let flags = [
+        format!(
+            "--discovery-endpoints=unix://{}/socket",
+            home.path().display()
+        ),
+        "--discovery-token=t".to_owned(),
+    ];
+    let mut member = initial_member("a", home.path(), &flags);
+    member.spawn();
+    assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
+    member.wait_log("it must be host:port", TIMEOUT);
 }
 
 /// Goal: a name that is registered twice founds no cluster, and the token stays usable.

@@ -11,10 +11,11 @@ use super::{
 
 /// Returns true if the value is or may contain a secret in any form.
 pub(crate) fn is_secret(flag: &Flag) -> bool {
-    const SECRET_FLAGS: [&str; 8] = [
+    const SECRET_FLAGS: [&str; 9] = [
         "auth-token",
         "backup-key-file",
         "backup-url",
+        "discovery",
         "discovery-password",
         "discovery-token",
         "discovery-user",
@@ -74,6 +75,7 @@ mod tests {
         for (name, value, expected) in [
             ("name", "m1", "m1"),
             ("discovery-password", "p", "***"),
+            ("discovery", "https://a/token", "***"),
             ("discovery-user", "root:p", "***"),
             ("auth-token", "simple", "simple"),
             ("auth-token", "jwt,sign-method=HS256,priv-key=p", "***"),
