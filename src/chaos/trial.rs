@@ -54,6 +54,11 @@ impl TrialRunner {
             .permissions(Permissions::from_mode(0o700))
             .tempdir()
             .map_err(|error| format!("cannot create a directory: {error}; set TMPDIR"))?;
+        // Members read the path of their log as a list.
+        if directory.path().to_string_lossy().contains(',') {
+            let path = directory.path().display();
+            return Err(format!("the directory {path} has a comma; change TMPDIR").into());
+        }
         let factory = StoreFactory {
             flags: self.flags.clone(),
             source: SharedSource::new(source),

@@ -301,6 +301,29 @@ fn a_slow_reader_receives_all_output_beside_a_report() {
     assert_eq!(output.stdout, b"20000\n.", "{output:?}");
 }
 
+/// Method: the reader waits for the summary, which follows the end of the copy.
+#[test]
+fn the_timeout_ends_the_wait_for_a_stalled_reader() {
+    let (_permit, files) = (Permit::take(1), TempDir::new().unwrap());
+    let script = r#""$0" chaos --timeout 3s --report page -- seq 20000 2>log |
+        (for _ in $(seq 600); do grep -qs '^store:' log && exit; sleep 0.1; done; exit 1)"#;
+    let output = std::process::Command::new("/bin/sh")
+        .args(["-c", script, env!("CARGO_BIN_EXE_fated")])
+        .current_dir(&files)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn a_temporary_directory_with_a_comma_is_rejected() {
+    let directory = TempDir::with_prefix("a,b").unwrap();
+    let mut chaos = command(&["chaos", "--", "true"].map(String::from));
+    let output = chaos.env("TMPDIR", directory.path()).output().unwrap();
+    assert_eq!(output.status.code(), Some(125), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("change TMPDIR"));
+}
+
 #[test]
 fn a_run_and_its_command_ignore_a_hangup_under_nohup() {
     let _permit = Permit::take(1);
