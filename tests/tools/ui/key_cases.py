@@ -160,6 +160,24 @@ def copying_and_renaming_overwrite_only_when_confirmed(look):
     assert (members.keys_of("m/"), members.keys_of("moved/")) == ([], ["moved/source", "moved/taken"])
 
 
+def copying_reports_a_source_that_has_changed(look):
+    members = look.members
+    members.put_all({"shown/key": "reviewed", **{f"full/{number}": "" for number in range(121)}})
+    look.show("shown/key", prefix="shown/")
+    look.press("Copy to")
+    members.put("shown/key", "unreviewed")
+    look.refused("Copy", "has changed since it was shown", {"New key": "unshown"})
+    assert not members.pair("unshown")
+    look.press("Cancel")
+    look.press("Close")
+    expect(look.detail).to_contain_text("1 key")
+    look.press("Copy to")
+    members.put("shown/new", "")
+    look.refused("Copy", "has changed since it was shown", {"New prefix": "full/"})
+    look.submit("Copy")
+    assert len(members.keys_of("full/")) == 123
+
+
 def a_canceled_rename_writes_nothing(look):
     look.members.put("canceled/key", "kept")
     look.show("canceled/key")

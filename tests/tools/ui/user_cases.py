@@ -159,6 +159,33 @@ def root_manages_users_and_roles(look):
     assert "carol" not in auth("user/list")["users"] and "billing" not in auth("role/list")["roles"]
 
 
+def a_canceled_login_keeps_no_password(look):
+    look.press("Log in")
+    look.dialog.get_by_label("Password").fill("typed")
+    look.press("Cancel")
+    expect(look.page.locator("#login-password")).to_have_value("")
+
+
+def a_login_that_ends_during_a_change_of_roles_lists_the_rest(look):
+    def auth(path, **body):
+        return look.members.ask("m1", f"auth/{path}", body)
+
+    auth("user/add", name="dave", options={"no_password": True})
+    auth("user/grant", user="dave", role="root")
+    look.enter("root", cluster.ROOT_PASSWORD)
+    look.go("users")
+    # A member with signed tokens responds like this after any change.
+    error = {"code": 3, "message": "etcdserver: revision of auth store is old"}
+    look.page.route("**/v3/auth/user/grant", lambda route: route.fulfill(status=400, json=error))
+    look.press("Roles", look.row("Users", "dave"))
+    look.dialog.get_by_label("app", exact=True).check()
+    look.dialog.get_by_label("root", exact=True).uncheck()
+    look.press("Apply")
+    expect(look.page.locator("#notice")).to_contain_text("Not applied to dave: grant app.")
+    assert "roles" not in auth("user/get", name="dave")
+    auth("user/delete", name="dave")
+
+
 def the_token_is_not_sent_to_the_leader(look):
     look.members.move_leader("m2")
     look.enter("root", cluster.ROOT_PASSWORD)

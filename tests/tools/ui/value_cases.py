@@ -275,3 +275,28 @@ def versions_are_compared_and_reverted(look):
     look.press("Revert", look.row("Versions of the key", "created"))
     look.submit("Revert")
     assert members.get("d/config") == first.encode()
+
+
+def the_version_that_a_compaction_keeps_is_restored(look):
+    members = look.members
+    members.put_all({"kept/edited": "good", "kept/deleted": "good"})
+    members.ask("m1", "kv/compaction", {"revision": members.put("kept/other", ""), "physical": True})
+    members.put("kept/edited", "bad")
+    members.delete("kept/deleted")
+    for key in ("kept/edited", "kept/deleted"):
+        look.show(key)
+        row = look.row("Versions of the key", "created")
+        row.get_by_role("button").first.click()
+        expect(look.detail.locator("pre")).to_have_text("good")
+        look.press("Revert", row)
+        expect(look.dialog.get_by_role("button", name="Cancel")).to_be_focused()
+        look.submit("Revert")
+        assert members.get(key) == b"good"
+
+
+def a_text_with_many_unprintable_bytes_is_shown_in_parts(look):
+    look.members.put("big/utf-16", ("hello world " * 10_000).encode("utf-16-le"))
+    look.show("big/utf-16")
+    look.press("Text", look.detail)
+    look.detail.get_by_role("button", name="Show more").click()
+    assert look.detail.locator("pre").evaluate("element => element.textContent.length") > 200_000

@@ -119,8 +119,9 @@ export function attachLease(key, kv, onChange) {
   });
 }
 
-/** Copies or renames a key, or all keys with a prefix. The new keys keep their leases. */
-export function transfer({ source, isPrefix = false, isRename, onChange }) {
+/** Copies or renames a key, or all keys with a prefix. The new keys keep their leases. A write to
+ * the source after the revision `shownAt` requires a second confirmation. */
+export function transfer({ source, shownAt, isPrefix = false, isRename, onChange }) {
   const action = isRename ? "Rename" : "Copy";
   const rangeOf = isPrefix ? prefixRange : keyRange;
   const name = keyField(source);
@@ -132,11 +133,12 @@ export function transfer({ source, isPrefix = false, isRename, onChange }) {
     shown = undefined;
     conflicts.replaceChildren();
   });
-  const read = async (key, options) => {
-    const page = await readKeys([rangeOf(key)], { limit: TRANSFER_KEYS_MAX, ...options });
+  let isChangeReported = !shownAt;
+  const readSource = async () => {
+    const page = await readKeys([rangeOf(source)], { limit: TRANSFER_KEYS_MAX, values: true });
     if (page.total <= TRANSFER_KEYS_MAX) return page;
     throw new Error(
-      `${keyToText(key)} has ${count(page.total)} keys, but one transaction holds at most ` +
+      `${keyToText(source)} has ${count(page.total)} keys, but one transaction holds at most ` +
         `${TRANSFER_KEYS_MAX}. Select a smaller folder.`,
     );
   };
@@ -145,11 +147,18 @@ export function transfer({ source, isPrefix = false, isRename, onChange }) {
     if (target === source) throw new Error("The new name equals the old one.");
     if (isPrefix && (target.startsWith(source) || source.startsWith(target)))
       throw new Error("One prefix contains the other. Choose a prefix outside of this folder.");
-    const { kvs, revision } = await read(source, { values: true });
+    const { kvs, revision } = await readSource();
     if (!kvs.length) throw new Error(`${keyToText(source)} no longer exists.`);
+    if (!isChangeReported && kvs.some((kv) => BigInt(kv.mod_revision) > BigInt(shownAt))) {
+      isChangeReported = true;
+      throw new Error(
+        `Nothing was written: ${keyToText(source)} has changed since it was shown. Confirm again ` +
+          "to use its current state.",
+      );
+    }
     const moves = kvs.map((kv) => [target + atob(kv.key).slice(source.length), kv]);
-    const present = new Map((await read(target, { revision })).kvs.map((kv) => [atob(kv.key), kv]));
-    const existing = moves.map(([key]) => present.get(key)).filter(Boolean);
+    const present = await Promise.all(moves.map(([key]) => readKey(key, revision, true)));
+    const existing = present.map(([kv]) => kv).filter(Boolean);
     const state = JSON.stringify(existing);
     if (existing.length && !(overwrite.input.checked && shown === state)) {
       [shown, overwrite.input.checked] = [state, false];
@@ -233,14 +242,15 @@ export async function deletePrefix(prefix, onChange) {
   openDialog({ title: "Delete keys", content, action: "Delete", submit, isDangerous: true });
 }
 
-/** Writes the value of an earlier revision as a new version. The key keeps its current lease. */
-export async function revert(key, revision, onChange) {
+/** Writes the value at an earlier revision as a new version. The key keeps its current lease. */
+export async function revert(key, readAt, onChange) {
   let older, current;
   try {
-    [[older], [current]] = await Promise.all([readKey(key, revision), readKey(key)]);
+    [[older], [current]] = await Promise.all([readKey(key, readAt), readKey(key)]);
   } catch (error) {
     return toast(error.message);
   }
+  const revision = older.mod_revision;
   const submit = async () => {
     await commitOrThrow([unchanged(key, current)], [put(key, older.value, current?.lease)]);
     toast(`Reverted to revision ${count(revision)}.`);
@@ -252,5 +262,6 @@ export async function revert(key, revision, onChange) {
     leaseWarning(older, current),
     differences(bytesOf(current?.value), bytesOf(older.value), names),
   ];
-  openDialog({ title: `Revert to revision ${count(revision)}`, content, action: "Revert", submit });
+  const title = `Revert to revision ${count(revision)}`;
+  openDialog({ title, content, action: "Revert", submit, isDangerous: true });
 }

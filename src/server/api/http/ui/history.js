@@ -14,18 +14,21 @@ const BYTES_MAX = 64 << 20;
 const PROGRESS_MS = 250;
 
 /** Lists the versions of a key, newest first. `kv` is the displayed version, if any. The
- * functions `open`, `compare` and `revert` of `actions` receive a revision. */
+ * functions `open`, `compare` and `revert` of `actions` receive the revision of a version, and one
+ * at which it can be read: its own may be compacted. */
 export function history(place, key, kv, now, actions) {
   const past = new Past(key, actions);
   place.replaceChildren(h("h3", {}, "History"), past.list, past.end);
   return past.attempt(async () => {
-    if (!kv) return past.before(String(BigInt(now) + 1n), "The key does not exist");
-    const [latest] = await readKey(key, undefined, true);
-    if (latest?.create_revision === kv.create_revision) return past.backFrom(latest);
+    const [latest, header] = await readKey(key, undefined, true);
+    if (!kv && !latest) return past.before(String(BigInt(now) + 1n), "The key does not exist");
+    if (!kv || latest?.create_revision === kv.create_revision)
+      return past.backFrom(latest, header.revision);
     const gone = await deletion(key, kv, now);
     past.rows.push({ revision: gone, what: "deleted" });
-    const [last] = await readKey(key, String(BigInt(gone) - 1n), true);
-    return past.backFrom(last);
+    const readAt = String(BigInt(gone) - 1n);
+    const [last] = await readKey(key, readAt, true);
+    return past.backFrom(last, readAt);
   });
 }
 
@@ -54,20 +57,20 @@ class Past {
   }
 
   /** Formats a version. Deletions have no link, because they have no value. */
-  cells({ revision, version, what }, at) {
+  cells({ revision, readAt, version, what }, at) {
     if (!version) return [count(revision), "", what, ""];
     const { open, compare, revert } = this.actions;
-    const action = (text, run) => button(text, () => run(revision), { class: "small" });
+    const action = (text, run) => button(text, () => run(revision, readAt), { class: "small" });
     const actions = [
       version !== "1" && action("Changes", compare),
       at > 0 && revert && action("Revert", revert),
     ];
-    const name = button(count(revision), () => open(revision), { class: "key" });
+    const name = button(count(revision), () => open(revision, readAt), { class: "key" });
     return [name, count(version), version === "1" ? "created" : "changed", actions];
   }
 
-  add({ mod_revision: revision, version }) {
-    this.rows.push({ revision, version });
+  add({ mod_revision: revision, version }, readAt = revision) {
+    this.rows.push({ revision, readAt, version });
   }
 
   later(text, step) {
@@ -75,20 +78,21 @@ class Past {
   }
 
   /** Adds a version and all earlier ones, up to the creation of the key. */
-  async backFrom(version) {
-    let found = version;
+  async backFrom(version, revision) {
+    let [found, readAt] = [version, revision];
     for (let step = 0; step < STEPS; step++) {
-      this.add(found);
+      this.add(found, readAt);
       if (found.version === "1") return this.created(found.create_revision);
       try {
-        [found] = await readKey(this.key, String(BigInt(found.mod_revision) - 1n), true);
+        readAt = String(BigInt(found.mod_revision) - 1n);
+        [found] = await readKey(this.key, readAt, true);
       } catch (error) {
         if (!error.isCompacted) throw error;
         this.end.replaceChildren("Earlier versions are gone: history was compacted.");
         return undefined;
       }
     }
-    this.end.replaceChildren(this.later("Older versions", () => this.backFrom(found)));
+    this.end.replaceChildren(this.later("Older versions", () => this.backFrom(found, readAt)));
     return undefined;
   }
 
@@ -106,11 +110,18 @@ class Past {
    * it does not exist. */
   async before(revision, told) {
     const { events, compacted, isWhole } = await replay(this.key, revision);
+    const rows = this.rows.length;
     for (const { type, kv } of events.toReversed()) {
       if (type === "DELETE") this.rows.push({ revision: kv.mod_revision, what: "deleted" });
       else this.add(kv);
     }
-    const parts = [events.length ? `${told}, and it had been there before; ` : `${told}; `];
+    // A compaction keeps the version that was current, but no event for it.
+    if (compacted > 1 && compacted < Number(revision)) {
+      const [kept] = await readKey(this.key, String(compacted), true);
+      if (Number(kept?.mod_revision) < compacted) this.add(kept, String(compacted));
+    }
+    const hasExisted = this.rows.length > rows;
+    const parts = [hasExisted ? `${told}, and it had been there before; ` : `${told}; `];
     if (compacted > 1) parts.push(`what was before revision ${count(compacted)} was compacted.`);
     else parts.push("there is nothing before that.");
     if (!isWhole) parts.push(` There is more than the ${size(BYTES_MAX)} that were read.`);

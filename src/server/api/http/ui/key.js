@@ -48,14 +48,14 @@ export async function keyView(place, { key, revision, onChange, onClose }) {
     };
     showCurrent();
     /** Returns a function that replaces the body with a view of an older version. */
-    const older = (draw) => async (at) => {
+    const older = (draw) => async (at, readAt) => {
       const back = button("Back", () => (showCurrent(), title.focus()));
       const content = h("div");
       const text = h("span", { class: "grow" }, `Revision ${count(at)}`);
       body.replaceChildren(h("p", { class: "note bar" }, text, back), content);
       back.focus();
       try {
-        await draw(content, (await readKey(key, at))[0]);
+        await draw(content, (await readKey(key, readAt))[0]);
       } catch (error) {
         content.replaceChildren(complaint(error));
       }
@@ -67,7 +67,7 @@ export async function keyView(place, { key, revision, onChange, onClose }) {
         const names = [before, version].map((one) => `revision ${count(one.mod_revision)}`);
         content.append(differences(bytesOf(before.value), bytesOf(version.value), names));
       }),
-      revert: mayWrite(key) && !revision ? (at) => revert(key, at, onChange) : undefined,
+      revert: mayWrite(key) && !revision && ((_, readAt) => revert(key, readAt, onChange)),
     });
   } catch (error) {
     body.replaceChildren(failure(error, "keys"));
@@ -89,7 +89,8 @@ function showVersion(body, key, kv, onChange) {
     content.replaceChildren(editor(key, kv, onChange));
     content.querySelector("textarea").focus();
   };
-  const move = (isRename) => () => transfer({ source: key, isRename, onChange });
+  const move = (isRename) => () =>
+    transfer({ source: key, shownAt: kv.mod_revision, isRename, onChange });
   const remove = () => deleteKey(key, kv, onChange);
   const isWritable = onChange && mayWrite(key);
   const tools = h(

@@ -168,8 +168,9 @@ class KeysView {
       this.folder = next;
       this.#onChange(undefined);
     };
+    let shownAt;
     const move = (isRename) => () =>
-      transfer({ source: folder, isPrefix: true, isRename, onChange });
+      transfer({ source: folder, shownAt, isPrefix: true, isRename, onChange });
     const size = h("span", { class: "quiet" });
     const open = () => this.#go({ prefix: keyToText(folder) });
     const up = () => this.#go({ prefix: keyToText(folder.replace(/[^/]*\/?$/, "")) });
@@ -196,7 +197,10 @@ class KeysView {
       h("p", { class: "empty hint" }, hint),
     );
     readKeys(readableRanges(folder), { limit: 0, revision }).then(
-      ({ total }) => (size.textContent = `${count(total)} ${total === 1 ? "key" : "keys"}`),
+      (page) => {
+        shownAt = page.revision;
+        size.textContent = `${count(page.total)} ${page.total === 1 ? "key" : "keys"}`;
+      },
       () => {}, // the left side shows the error
     );
   }

@@ -137,9 +137,10 @@ export class PrefixSizes extends KeyTable {
       const bytesOfOne = row.sampled_bytes / Math.max(1, row.sampled_keys);
       return [name, count(row.keys), count(row.writes), size(bytesOfOne * row.keys)];
     });
+    const note = this.revision && " Sizes always refer to the current revision.";
     const columns = ["Prefix", ">Keys", ">Writes", ">Size, estimated"];
     this.element.replaceChildren(
-      h("p", { class: "bar quiet", role: "status" }, state),
+      h("p", { class: "bar quiet", role: "status" }, state, note),
       table("Prefixes with the most keys", columns, rows, { class: "keys" }),
     );
   }

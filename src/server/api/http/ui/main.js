@@ -86,6 +86,7 @@ place("login").addEventListener("submit", async (event) => {
   }
 });
 place("login-cancel").addEventListener("click", () => place("login").close());
+place("login").addEventListener("close", () => (place("login-password").value = ""));
 
 let idle;
 const attended = () => {
@@ -95,7 +96,8 @@ const attended = () => {
     IDLE_MS,
   );
 };
-for (const event of ["pointerdown", "keydown", "scroll"])
+// `scroll` also fires without input, when a watch adds rows.
+for (const event of ["pointerdown", "keydown", "wheel"])
   addEventListener(event, attended, { passive: true, capture: true });
 attended();
 

@@ -19,9 +19,9 @@ function filled(element, properties, children) {
     if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
     else element.setAttribute(name, value === true ? "" : value);
   }
-  element.append(
-    ...children.flat(3).filter((child) => child !== undefined && child !== null && child !== false),
-  );
+  // A call cannot take the many children of a large value as its arguments.
+  for (const child of children.flat(3))
+    if (child !== undefined && child !== null && child !== false) element.append(child);
   return element;
 }
 

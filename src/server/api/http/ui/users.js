@@ -1,6 +1,6 @@
 // Manages users, roles and their permissions, and enables or disables authentication.
 
-import { call, session, setHasUsers } from "./api.js";
+import { call, logOut, session, setHasUsers } from "./api.js";
 import { openDialog, toast, typedConfirmation } from "./dialog.js";
 import { UNLIMITED, endOf, fromWire, prefixRange, toWire } from "./ranges.js";
 import {
@@ -147,11 +147,21 @@ class UsersView {
     const names = [...new Set([ROOT, ...this.roles.map(({ name }) => name)])];
     const boxes = names.map((role) => ({ role, ...checkbox(shownText(role), current.has(role)) }));
     const apply = async (user) => {
-      for (const { role, input } of boxes) {
-        if (input.checked === current.has(role)) continue;
-        if (input.checked) await auth("user/grant", { user, role });
-        else await auth("user/revoke", { name: user, role });
-        current[input.checked ? "add" : "delete"](role);
+      // A change may end a login with a signed token, so revocations come first.
+      const pending = boxes.filter(({ role, input }) => input.checked !== current.has(role));
+      pending.sort((one, other) => one.input.checked - other.input.checked);
+      try {
+        for (; pending.length; pending.shift()) {
+          const [{ role, input }] = pending;
+          if (input.checked) await auth("user/grant", { user, role });
+          else await auth("user/revoke", { name: user, role });
+          current[input.checked ? "add" : "delete"](role);
+        }
+      } catch (error) {
+        const step = ({ role, input }) => `${input.checked ? "grant" : "revoke"} ${role}`;
+        const steps = pending.map(step).join(", ");
+        if (session.ended) logOut(`${session.ended} Not applied to ${user}: ${steps}.`);
+        throw error;
       }
     };
     const legend = h("legend", {}, "Roles");
