@@ -12,7 +12,9 @@ use std::{
 };
 
 use fated_platform::SIGNAL_COPY_TIME;
-use rustix::process::{Pid, Signal, getpgrp, kill_process, kill_process_group};
+use rustix::process::{
+    Pid, Signal, getpgrp, kill_process, kill_process_group, test_kill_process_group,
+};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader},
     process::Command,
@@ -30,6 +32,10 @@ const LINES_MAX: usize = 20_000;
 const LINE_BYTES_MAX: usize = 4096;
 /// Time for the rest of the output after the end of the command, whose children may keep its pipes.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for the children of a command that a signal has ended. The members still serve them.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a stop checks for these children. Only their parent could wait for them.
+const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Output that is still read after `OUTPUT_TIMEOUT`. Equals the largest capacity of a pipe.
 const LATE_BYTES_MAX: usize = 1 << 20;
 /// Time after which a pipe counts as empty, once `OUTPUT_TIMEOUT` has passed.
@@ -156,20 +162,10 @@ pub(crate) async fn run(
     let (running, end) = watch::channel(());
     if let Some((stdout, stderr)) = child.stdout.take().zip(child.stderr.take()) {
         let is_copied = mode == OutputMode::Copy;
-        readers.spawn(read_lines(
-            stdout,
-            is_copied.then(tokio::io::stdout),
-            start,
-            lines.clone(),
-            end.clone(),
-        ));
-        readers.spawn(read_lines(
-            stderr,
-            is_copied.then(tokio::io::stderr),
-            start,
-            lines.clone(),
-            end,
-        ));
+        let copy = is_copied.then(tokio::io::stdout);
+        readers.spawn(read_lines(stdout, copy, start, lines.clone(), end.clone()));
+        let copy = is_copied.then(tokio::io::stderr);
+        readers.spawn(read_lines(stderr, copy, start, lines.clone(), end));
     }
     let mut deadline = pin!(sleep(timeout.unwrap_or_default()));
     let (mut is_stopping, mut is_timed_out) = (false, false);
@@ -193,6 +189,8 @@ pub(crate) async fn run(
     if mode == OutputMode::Capture {
         // Remaining processes would disturb the next run.
         send(Signal::KILL);
+    } else if let Some(group) = pid.filter(|_| has_group && is_stopping && !is_timed_out) {
+        end_group(group).await;
     }
     drop(running);
     // A slow reader of the copy receives all output, until a signal or the timeout.
@@ -205,7 +203,7 @@ pub(crate) async fn run(
     tokio::select! {
         biased;
         _ = readers.join_all() => (),
-        () = expired, if is_stopping || timeout.is_some() => (),
+        () = expired, if is_stopping || timeout.is_some() => report_truncation(mode),
         _ = signals.next(), if mode == OutputMode::Copy => (),
     }
     let output = std::mem::take(&mut *lines.lock().expect("the lock is not poisoned"));
@@ -216,6 +214,25 @@ pub(crate) async fn run(
         duration: time - spawned,
         output,
     })
+}
+
+/// Gives the children of a stopped command time for their cleanup, and kills those that remain.
+async fn end_group(group: Pid) {
+    let deadline = Instant::now() + CLEANUP_TIMEOUT;
+    while test_kill_process_group(group).is_ok() {
+        if Instant::now() >= deadline {
+            // Fails if the last child has just ended.
+            let _ = kill_process_group(group, Signal::KILL);
+            return;
+        }
+        sleep(CLEANUP_POLL_INTERVAL).await;
+    }
+}
+
+fn report_truncation(mode: OutputMode) {
+    if mode == OutputMode::Copy {
+        crate::print_line("fated chaos: the run has ended before all output was passed on");
+    }
 }
 
 fn exit_code(status: ExitStatus, is_timed_out: bool) -> u8 {

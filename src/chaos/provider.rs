@@ -268,17 +268,24 @@ impl ProvidedStores {
                 "only the data of the last {IDLE_STORES_MAX} stopped servers are kept"
             ));
         }
-        let known = self.running.iter().find(|(number, it)| {
+        let own = self.running.keys().find(|number| name(**number) == stored);
+        let peers = self.running.iter().find(|(number, it)| {
             // A member returns to a stopped cluster while another one has data.
             let has_data = |marker| fs::read_to_string(marker).is_ok_and(|it| it == name(**number));
-            let is_peer = (start.cluster.len() > 1 && it.cluster == start.cluster)
-                && (!it.is_idle()
-                    || it.markers.contains(&marker) && it.markers.iter().any(has_data));
-            name(**number) == stored || is_peer
+            let returns =
+                || own.is_none() && it.markers.contains(&marker) && it.markers.iter().any(has_data);
+            start.cluster.len() > 1 && it.cluster == start.cluster && (!it.is_idle() || returns())
         });
-        let number = match known {
-            Some((number, _)) => *number,
-            None => self.add(start).await?,
+        let number = match (own, peers.map(|(number, _)| number)) {
+            (Some(own), Some(peers)) if own != peers => {
+                let directory = start.data_dir.display();
+                return Err(format!(
+                    "{directory} has the data of another cluster than the running members of \
+                     --initial-cluster; start this member first, or empty the directory"
+                ));
+            }
+            (Some(number), _) | (None, Some(number)) => *number,
+            (None, None) => self.add(start).await?,
         };
         let written =
             fs::create_dir_all(&start.data_dir).and_then(|()| fs::write(&marker, name(number)));

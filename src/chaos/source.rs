@@ -5,7 +5,7 @@
 //! of a run share one source.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -121,11 +121,27 @@ impl FaultSource {
     pub fn target(&self, at: Moment, key: &[u8]) -> FaultTarget {
         let key = match &self.baseline {
             _ if key.is_empty() => "*".to_owned(),
-            Some(baseline) => baseline.lock().generalize(&key_pattern(key)),
+            Some(baseline) => self.without_random_parts(key_pattern(key), &baseline.lock()),
             None => key_pattern(key),
         };
         let nth = self.count(at, &key).max(1);
         FaultTarget { at, key, nth }
+    }
+
+    /// Generalizes a pattern if its key may replace one of the baseline. If this run has used all
+    /// such keys, it is an additional one, such as that of an error path.
+    fn without_random_parts(&self, pattern: String, baseline: &Self) -> String {
+        let wider = baseline.generalize(&pattern);
+        if wider == pattern {
+            return pattern;
+        }
+        let similar = (baseline.counts.keys()).filter(|(_, key)| matches_pattern(&wider, key));
+        let similar =
+            BTreeSet::from_iter(similar.map(|(at, key)| (*at, key_pattern(key.as_bytes()))));
+        match similar.iter().any(|(at, key)| self.count(*at, key) == 0) {
+            true => wider,
+            false => pattern,
+        }
     }
 
     /// Replaces each part of a pattern from another run with `*` unless a key of this run has it.
@@ -186,14 +202,19 @@ mod tests {
     }
 
     #[test]
-    fn a_generalized_target_counts_all_moments_that_it_matches() {
-        let mut baseline = FaultSource::default();
-        baseline.advance(Moment::Put, b"jobs/1", &[]);
-        let mut source = FaultSource::default().with_baseline(SharedSource::new(baseline));
-        for key in ["jobs/1", "errors/last"] {
-            source.advance(Moment::Put, key.as_bytes(), &[]);
+    fn a_target_is_generalized_only_if_its_key_replaces_one_of_the_baseline() {
+        for (known, keys, expected) in [
+            ("jobs/1", ["jobs/1", "errors/last"], ("errors/last", 1)),
+            ("qwert/job", ["xkqwz/job", "ilkvx/job"], ("*/job", 2)),
+        ] {
+            let mut baseline = FaultSource::default();
+            baseline.advance(Moment::Put, known.as_bytes(), &[]);
+            let mut source = FaultSource::default().with_baseline(SharedSource::new(baseline));
+            for key in keys {
+                source.advance(Moment::Put, key.as_bytes(), &[]);
+            }
+            let target = source.target(Moment::Put, keys[1].as_bytes());
+            assert_eq!((target.key.as_str(), target.nth), expected);
         }
-        let target = source.target(Moment::Put, b"errors/last");
-        assert_eq!((target.key.as_str(), target.nth), ("*/*", 2));
     }
 }

@@ -551,9 +551,24 @@ fn a_provided_cluster_lasts_while_one_of_its_members_has_data() {
         stop() {{ kill -9 $pids; wait; pids=; sleep 0.5; }}
         start b b http://127.0.0.1:0; start a a; ctl put k v; stop; rm -r a
         start a a; emptied=$(ctl get k --print-value-only); stop
-        start a new; echo "[$emptied][$(ctl get k)]"; stop"#,
+        start a new; echo "[$emptied][$(ctl get k)]"
+        timeout 30 etcd --name b --data-dir b --listen-client-urls http://127.0.0.1:0 \
+            --initial-cluster a=http://127.0.0.1:1,b=http://127.0.0.1:2; stop"#,
         files.path().display()
     );
-    ChaosProcess::start("--provide-etcd --faults none -- sh -c", Some(&script))
-        .assert_exit(0, "[v][]");
+    let chaos = ChaosProcess::start("--provide-etcd --faults none -- sh -c", Some(&script));
+    let output = chaos.assert_exit(0, "[v][]");
+    assert!(output.contains("data of another cluster"), "{output}");
+}
+
+/// Method: the child's cleanup begins after its parent has ended, and writes a key.
+#[test]
+fn a_child_reaches_the_members_during_its_cleanup() {
+    let script = format!(
+        r#"{CTL}; (trap 'sleep 0.3; ctl put k v' TERM; echo running; sleep 100 & wait) & wait"#
+    );
+    let chaos = ChaosProcess::start("--faults none --timeout 100s -- sh -c", Some(&script));
+    chaos.process.wait_log("running", TIMEOUT);
+    chaos.process.signal("TERM");
+    chaos.assert_exit(128 + 15, CLEAN_VERDICT);
 }

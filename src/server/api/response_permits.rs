@@ -133,8 +133,8 @@ impl PermitSlot {
         }
     }
 
-    /// Waits for a permit and stores it. After the core has halted, a call needs none, because its
-    /// response is an error. Stalled requests could otherwise delay that until the process exits.
+    /// Waits for a permit and stores it. After the core has halted, a call needs none, because it
+    /// can read no keys. Stalled requests could otherwise delay its error until the process exits.
     pub async fn fill(&self) {
         let large_reads = self.handle.large_reads();
         let permit = tokio::select! {
