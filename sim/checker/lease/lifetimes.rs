@@ -17,8 +17,7 @@ pub(super) fn incarnations(
     let evidence = LazyCell::new(|| Evidence::gather(prepared, EvidenceSources::All));
     // After a doubtful assumption, the timeline may lack leases that can cause later revisions.
     let mut is_ambiguous = incarnations.values().flatten().any(|it| !it.is_certain);
-    let mut granted = Vec::new();
-    let mut expiries = BTreeMap::new();
+    let (mut granted, mut expiries) = (Vec::new(), BTreeMap::new());
     let mut before = meta.revision;
     let mut latest_call = 0;
     for entry in &timeline.entries {

@@ -50,7 +50,7 @@ use crate::{
 
 /// Minimum time between two dials. It doubles up to `BACKOFF_MAX` while dials fail.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of incoming links per member. A machine that loses power leaves a dead link
 /// behind each time, and a peer that dials again no longer uses its earlier links.

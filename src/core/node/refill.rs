@@ -107,8 +107,8 @@ struct Inquiry {
     warn_at: Instant,
     /// Latest report of each member. `None` once the bounds are set.
     reports: Option<BTreeMap<MemberId, Position>>,
-    /// First reports that were sufficient for a skip of terms, and their time. They remain valid,
-    /// whereas later ones may lack a leader. Set only while the member waits for the missing ones.
+    /// First reports that were sufficient for a skip of terms, and the end of the wait for the
+    /// missing ones. They remain valid, whereas later ones may lack a leader. Set only meanwhile.
     sufficient: Option<(Instant, BTreeMap<MemberId, Position>)>,
     /// Time of the last report that covers the bound. Set only if the bound can expire.
     covered_at: Option<Instant>,
@@ -278,8 +278,7 @@ impl Refill {
 
     fn maybe_set_bounds(&mut self, raft: &mut Raft, cx: &mut Context<'_, Mail>) {
         let latest = self.inquiry.as_mut().and_then(|inquiry| {
-            let has_waited = |since| cx.now.since(since) >= self.election_timeout;
-            let (_, reports) = (inquiry.sufficient).take_if(|(since, _)| has_waited(*since))?;
+            let (_, reports) = (inquiry.sufficient).take_if(|(until, _)| cx.now >= *until)?;
             inquiry.reports.replace(reports)
         });
         self.evaluate_reports(raft, latest.is_some(), cx);
@@ -348,7 +347,8 @@ impl Refill {
             log(LogLevel::Warn, message, &missing, cx);
         } else if has_lost_term && !candidates.is_empty() {
             if !may_skip {
-                (inquiry.sufficient).get_or_insert_with(|| (cx.now, reports.clone()));
+                let wait = skip::wait_time(self.election_timeout, &candidates, &self.known);
+                (inquiry.sufficient).get_or_insert_with(|| (cx.now.after(wait), reports.clone()));
                 return;
             }
             term = skip::skip_terms(term, &candidates, cx);

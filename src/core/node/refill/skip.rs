@@ -4,14 +4,20 @@
 //! therefore skips `SKIPPED_TERMS`, so that this candidate can only become an outdated leader. The
 //! skip ends the term of the real leader, so the member requests a new election at once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use fated_proto::fated::peer::Position;
 
 use super::{log, reports::last_entry};
 use crate::{
     kernel::{Context, MemberId, Term, effect::LogLevel},
-    node::mail::{Mail, PeersInput},
+    node::{
+        mail::{Mail, PeersInput},
+        peers::BACKOFF_MAX,
+    },
     raft::{Body, ConfState, Message, Raft},
 };
 
@@ -35,6 +41,15 @@ pub(super) fn possible_candidates(
     let voters = confs.flat_map(|conf| conf.voters.into_iter().chain(conf.voters_outgoing));
     let absent = voters.filter(|id| *id != own && !reports.contains_key(id));
     BTreeSet::from_iter(absent).into_iter().collect()
+}
+
+/// Returns the time for which the reports of the candidates are awaited. This member cannot dial
+/// one that it lacked at its start, and must wait for the next dial of that candidate.
+pub(super) fn wait_time(election: Duration, candidates: &[MemberId], known: &[u64]) -> Duration {
+    match candidates.iter().all(|id| known.contains(&id.get())) {
+        true => election,
+        false => election.saturating_add(BACKOFF_MAX),
+    }
 }
 
 /// Logs the skip, and returns a term that none of the candidates has reached.

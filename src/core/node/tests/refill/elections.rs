@@ -177,3 +177,29 @@ fn skipped_terms_outlive_a_restart() {
     world.run_until("ready", TestCluster::all_ready);
     assert_eq!(world.skipped_terms_warnings(), 1);
 }
+
+/// Goal: a running voter is not taken for absent because the emptied member lacks its URL. Method:
+/// the pause between its dials has grown beyond the election timeout.
+#[test]
+fn a_refill_waits_for_the_next_dial_of_an_added_voter() {
+    for tenths in [30, 33, 36] {
+        let config = NodeConfig {
+            heartbeat: Duration::from_millis(10),
+            election: Duration::from_millis(100),
+            ..members::quick()
+        };
+        let mut world = TestCluster::new(3, config);
+        world.run_until("ready", TestCluster::all_ready);
+        world.run_for(6 * SECOND);
+        let leader = world.leader().expect("a leader");
+        world.join(leader, false);
+        world.run_for(8 * SECOND);
+        let wiped = (leader + 1) % 3;
+        world.kill(wiped);
+        world.run_for(tenths * SECOND / 10);
+        world.members[wiped].disk = Disk::default();
+        world.boot(wiped);
+        world.run_until("refilled", |world| world.members[wiped].ready);
+        assert_eq!(world.skipped_terms_warnings(), 0, "after {tenths} tenths");
+    }
+}
