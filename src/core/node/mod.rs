@@ -377,7 +377,8 @@ impl<B: Backend> Node<B> {
             self.held_append = Some(message.clone());
             return false;
         }
-        self.divergence.admits(message, self.consensus.raft(), cx)
+        self.refill.admits(message, cx)
+            && self.divergence.admits(message, self.consensus.raft(), cx)
     }
 
     /// Passes the held append to Raft once the backlog has ended. Raft accepts it, or rejects it if

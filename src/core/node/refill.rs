@@ -34,6 +34,7 @@
 
 mod reports;
 mod skip;
+mod unverified;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,6 +48,7 @@ use self::reports::{
     drop_redundant_learners, is_learner, last_entry, missing_members, missing_witnesses,
     newest_conf, position, possible_voters, promised_entry,
 };
+use self::unverified::UnverifiedFounding;
 use super::{
     NodeConfig,
     mail::{JournalInput, Mail, PeersInput, RefillInput},
@@ -85,6 +87,8 @@ pub struct Refill {
     /// Number of the current requests. It is random for each boot and grows with each loss.
     round: u64,
     inquiry: Option<Inquiry>,
+    /// Set from a founding with members of an earlier version until the first entry or vote.
+    unverified: Option<UnverifiedFounding>,
     /// Highest index that has shown a loss. If no member has that entry any more, the same evidence
     /// must not stop this member again.
     evidence: LogIndex,
@@ -131,6 +135,7 @@ impl Refill {
             torn_write_timeout: config.torn_write_timeout,
             round,
             inquiry: None,
+            unverified: None,
             evidence: LogIndex::ZERO,
             witnesses: BTreeMap::new(),
             peer_applied: LogIndex::ZERO,
@@ -206,6 +211,11 @@ impl Refill {
                 self.on_report(from, Position::default(), raft, cx)
             }
         }
+    }
+
+    /// Returns false for a message that Raft must not receive.
+    pub(super) fn admits(&mut self, message: &Message, cx: &mut Context<'_, Mail>) -> bool {
+        (self.unverified.as_mut()).is_none_or(|founding| founding.admits(message, cx))
     }
 
     /// Checks the commit index of a heartbeat, which never exceeds what this member acknowledged.
@@ -365,6 +375,8 @@ impl Refill {
         }
         let reports = inquiry.reports.take().unwrap_or_default();
         (inquiry.sufficient, inquiry.covered_at) = (None, can_expire.then_some(cx.now));
+        let is_unverified = !can_expire && reports.values().any(|report| report.round == 0);
+        self.unverified = is_unverified.then(|| UnverifiedFounding::new(cx.now));
         // An entry that the reliable reports of all quorums lack is not committed.
         let discarded = (!covers_quorums).then_some(std::mem::take(&mut self.discarded));
         let last = self.bound(raft, &reports, discarded, cx);
@@ -421,6 +433,7 @@ impl Refill {
     /// Starts or ends the requests, and writes a changed amnesia to the log. Called before the
     /// output of raft is taken.
     pub fn flush(&mut self, raft: &Raft, cx: &mut Context<'_, Mail>) {
+        (self.unverified).take_if(|_| UnverifiedFounding::has_ended(raft));
         // A bound that may expire is not stored. After a restart, it would count as a real loss.
         let amnesia = match self.covered_at() {
             Some(_) => raft.amnesia().and(Some(Amnesia::LastWrite)),

@@ -62,6 +62,8 @@ struct TestCluster {
     streams: Vec<(StreamId, StreamItem)>,
     calls: u64,
     cut_off: BTreeSet<usize>,
+    /// Members whose frames are those of a version without refills.
+    earlier_versions: BTreeSet<usize>,
     /// Whether dials at a member that does not run are accepted and closed instead of refused.
     has_proxies: bool,
     /// Dialing and dialed members between which a proxy closes each new connection.
@@ -128,6 +130,7 @@ impl TestCluster {
             streams: Vec::new(),
             calls: 0,
             cut_off: BTreeSet::new(),
+            earlier_versions: BTreeSet::new(),
             has_proxies: false,
             proxy_outages: BTreeSet::new(),
             wall_behind: BTreeMap::new(),
@@ -348,7 +351,12 @@ impl TestCluster {
                 self.schedule(to, LINK_NANOS / 2, event);
             }
             LinkOp::Send { link, bytes } => {
+                let bytes = match self.earlier_versions.contains(&at) {
+                    true => refill::earlier::earlier_frame(bytes),
+                    false => Some(bytes),
+                };
                 if let Some((to, other)) = self.links.get(&(at, link)).copied()
+                    && let Some(bytes) = bytes
                     && !self.cut_off.contains(&at)
                     && !self.cut_off.contains(&to)
                 {

@@ -2,6 +2,7 @@
 
 mod added;
 mod changes;
+pub(super) mod earlier;
 mod elections;
 mod removed;
 mod warnings;

@@ -1,0 +1,55 @@
+//! Tests of members without a log beside members of an earlier version.
+
+use fated_proto::fated::peer::peer_message::Body;
+
+use super::*;
+use crate::node::wire::{self, Frame};
+
+/// Returns the frame that a version without refills sends in place of this one.
+pub(in crate::node::tests) fn earlier_frame(bytes: Bytes) -> Option<Bytes> {
+    let Some(Frame::Peer(mut message)) = wire::decode(bytes.clone()) else {
+        return Some(bytes);
+    };
+    match &mut message.body {
+        Some(Body::Position(_) | Body::PositionRequest(_)) => return None,
+        Some(Body::Pong(pong)) => pong.reports_positions = false,
+        Some(Body::Ping(ping)) => (ping.receiver_applied, ping.history) = (0, 0),
+        _ => {}
+    }
+    Some(wire::encode_peer(&message))
+}
+
+/// Goal: the emptied member does not elect the member that lacks its last write, although no report
+/// shows that it has run before.
+#[test]
+fn an_emptied_member_elects_no_earlier_version_with_entries() {
+    let (mut world, [a, b, c]) = with_a_write_on_two(NodeConfig::default());
+    world.earlier_versions.extend([a, c]);
+    world.members[b].disk = Disk::default();
+    [b, c].into_iter().for_each(|at| world.boot(at));
+    world.assert_stays_without_leader(40);
+    let mut lines = world.logs.iter();
+    assert!(lines.any(|(_, line)| line.message.starts_with("not voting without entries")));
+    world.boot(a);
+    world.assert_heals();
+}
+
+/// Goal: a founder that has received its first entries without a vote takes part in the next
+/// election.
+#[test]
+fn a_late_founder_beside_earlier_versions_votes_after_its_first_entries() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.kill(2);
+    world.run_for(29 * SECOND);
+    world.run_until("a leader", |world| world.leader().is_some());
+    world.earlier_versions.extend([0, 1]);
+    world.boot(2);
+    world.run_until("ready", TestCluster::all_ready);
+    let leader = world.leader().expect("a leader");
+    // The late founder misses a write, so only the other follower can be elected.
+    world.cut_off.insert(2);
+    world.put(leader, "paid", "y").expect("written");
+    world.kill(leader);
+    world.cut_off.clear();
+    world.run_until("a leader", |world| world.leader().is_some());
+}
