@@ -190,7 +190,7 @@ pub(crate) async fn run(
         // Remaining processes would disturb the next run.
         send(Signal::KILL);
     } else if let Some(group) = pid.filter(|_| has_group && is_stopping && !is_timed_out) {
-        end_group(group).await;
+        end_group(group, signals).await;
     }
     drop(running);
     // A slow reader of the copy receives all output, until a signal or the timeout.
@@ -216,17 +216,21 @@ pub(crate) async fn run(
     })
 }
 
-/// Gives the children of a stopped command time for their cleanup, and kills those that remain.
-async fn end_group(group: Pid) {
-    let deadline = Instant::now() + CLEANUP_TIMEOUT;
-    while test_kill_process_group(group).is_ok() {
-        if Instant::now() >= deadline {
-            // Fails if the last child has just ended.
-            let _ = kill_process_group(group, Signal::KILL);
-            return;
+/// Gives the children of a stopped command time for their cleanup, and kills those that remain. A
+/// further signal ends that time.
+async fn end_group(group: Pid, signals: &mut StopSignals) {
+    let ended = async {
+        while test_kill_process_group(group).is_ok() {
+            sleep(CLEANUP_POLL_INTERVAL).await;
         }
-        sleep(CLEANUP_POLL_INTERVAL).await;
+    };
+    tokio::select! {
+        () = ended => return,
+        () = sleep(CLEANUP_TIMEOUT) => (),
+        _ = signals.next() => (),
     }
+    // Fails if the last child has just ended.
+    let _ = kill_process_group(group, Signal::KILL);
 }
 
 fn report_truncation(mode: OutputMode) {

@@ -572,3 +572,19 @@ fn a_child_reaches_the_members_during_its_cleanup() {
     chaos.process.signal("TERM");
     chaos.assert_exit(128 + 15, CLEAN_VERDICT);
 }
+
+/// Method: the child ignores the first signal, and would write its line within the cleanup time.
+#[test]
+fn a_second_signal_ends_the_cleanup_of_the_children() {
+    let script = "(trap '' TERM; echo running; while kill -0 $$; do sleep 0.1; done; \
+                  echo orphaned; sleep 4.5; echo outlived) & wait";
+    let chaos = ChaosProcess::start("--faults none --timeout 100s -- sh -c", Some(script));
+    chaos.process.wait_log("running", TIMEOUT);
+    chaos.process.signal("TERM");
+    chaos.process.wait_log("orphaned", TIMEOUT);
+    // An earlier signal would count as a copy of the first.
+    std::thread::sleep(std::time::Duration::from_millis(500));
+    chaos.process.signal("TERM");
+    let output = chaos.assert_exit(128 + 15, "exit code 143");
+    assert!(!output.lines().any(|line| line == "outlived"), "{output}");
+}
