@@ -155,6 +155,38 @@ fn members_bootstrap_by_dns_records() {
     );
 }
 
+/// Goal: a member with an id and no data finds its peers in DNS. Method: stops a second member, so
+/// that no leader can send the snapshot before the restart.
+#[test]
+fn an_interrupted_refill_continues_with_dns_records() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b", "c"].map(|name| initial_member(name, home.path(), &[]));
+    let ports = members.iter().map(|member| member.plan().peer_port);
+    let resolver = name_server("_etcd-server._tcp.cluster.example", ports.collect());
+    for member in &mut members {
+        member.plan_mut().flags.extend([
+            "--discovery-srv=cluster.example".to_owned(),
+            format!("--discovery-srv-resolver={resolver}"),
+        ]);
+        member.spawn();
+    }
+    assert_one_cluster(&members);
+    let [first, stopped, emptied] = &mut members;
+    assert!(first.client().get("from").unwrap().is_some());
+    stopped.kill();
+    emptied.kill();
+    std::fs::remove_dir_all(&emptied.plan().data_dir).unwrap();
+    emptied.plan_mut().joins = true;
+    emptied.spawn();
+    emptied.wait_log("established TCP streaming connection", TIMEOUT);
+    emptied.terminate(TIMEOUT);
+    emptied.spawn();
+    stopped.start();
+    emptied.wait_ready();
+    assert!(emptied.client().get("from").unwrap().is_some());
+}
+
 /// Goal: initial members may have different names in each other's configuration. Each gets the name
 /// that it publishes. Until then it is shown with the name in the configuration of the responding
 /// member.

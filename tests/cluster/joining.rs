@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::{members::assert_voters, tls::users::enable_users};
-use crate::support::{Cluster, TIMEOUT, wait_for};
+use crate::support::{Cluster, TIMEOUT, ports::free_port, wait_for};
 
 /// Goal: `--join` makes an empty member a voter of a running cluster, also for several members
 /// while the cluster allows only one learner at a time. With the same flag a member restarts
@@ -276,11 +276,8 @@ fn initial_members_join_a_cluster_that_runs_without_them() {
     }
 }
 
-/// Goal: the first member of a grown cluster is refilled after a restart before its first snapshot,
-/// although its flags define other ids for the later members. Method: stops a second member, so
-/// that no leader can send the snapshot.
-#[test]
-fn an_interrupted_refill_continues_in_a_grown_cluster() {
+/// Returns a cluster that has grown from one member to three, and has the key `before`.
+fn grown_cluster() -> Cluster {
     let mut cluster = Cluster::builder(1).start();
     cluster.members[0].client().put("before", "1").unwrap();
     for _ in 0..2 {
@@ -290,26 +287,105 @@ fn an_interrupted_refill_continues_in_a_grown_cluster() {
         cluster.members.push(server);
     }
     cluster.settle();
+    cluster
+}
+
+/// Restarts a member of a grown cluster before its first snapshot, and checks that it is refilled.
+/// Method: stops the third member, so that no leader can send the snapshot.
+fn interrupt_refill(at: usize, flags: &[&str]) {
+    let mut cluster = grown_cluster();
     let all = cluster.members.iter().map(|server| server.plan());
     let all = all.map(|plan| format!("{}={}", plan.name, plan.peer_url()));
     let all = all.collect::<Vec<_>>().join(",");
     cluster.members[2].kill();
-    let first = &mut cluster.members[0];
-    first.kill();
-    fs::remove_dir_all(&first.plan().data_dir).unwrap();
-    let plan = first.plan_mut();
-    plan.initial_cluster = all;
+    let emptied = &mut cluster.members[at];
+    emptied.kill();
+    fs::remove_dir_all(&emptied.plan().data_dir).unwrap();
+    let plan = emptied.plan_mut();
+    (plan.initial_cluster, plan.join) = (all, None);
+    plan.flags.extend(flags.iter().map(|flag| flag.to_string()));
     // Lengthens the inquiry at the start, which must not time out on a busy machine.
     plan.flags.push("--heartbeat-interval=400".to_owned());
     plan.flags.push("--election-timeout=4000".to_owned());
+    emptied.spawn();
+    emptied.wait_log("established TCP streaming connection", TIMEOUT);
+    emptied.terminate(TIMEOUT);
+    emptied.spawn();
+    cluster.members[2].start();
+    cluster.members[at].wait_ready();
+    let value = cluster.members[at].client().get("before").unwrap();
+    assert_eq!(value, Some("1".into()));
+}
+
+/// Goal: the first member is refilled although its flags define other ids for the later members.
+#[test]
+fn an_interrupted_refill_continues_in_a_grown_cluster() {
+    interrupt_refill(0, &[]);
+}
+
+/// Goal: a later member does not need the URL of `--join-fallback`, at which a service of
+/// Kubernetes has no endpoint without a quorum.
+#[test]
+fn an_interrupted_refill_continues_without_the_fallback_url() {
+    let port = free_port();
+    interrupt_refill(1, &[&format!("--join-fallback=http://127.0.0.1:{port}")]);
+}
+
+/// Goal: nor does it need a login there, which its first start did not need either.
+#[test]
+fn an_interrupted_refill_continues_without_a_login() {
+    let guarded = crate::support::Server::single(&["--bcrypt-cost=4"]);
+    enable_users(&guarded.client()).unwrap();
+    interrupt_refill(1, &[&format!("--join-fallback={}", guarded.endpoint())]);
+}
+
+/// Returns a cluster that has grown from one member to three, whose first member has lost its
+/// directory. The others cannot dial that member, so no ping shows that it is outdated.
+fn with_emptied_first_member() -> Cluster {
+    let mut cluster = grown_cluster();
+    let first = &mut cluster.members[0];
+    first.kill();
+    fs::remove_dir_all(&first.plan().data_dir).unwrap();
+    let flag = format!("--listen-peer-urls=http://127.0.0.1:{}", free_port());
+    first.plan_mut().flags.push(flag);
+    cluster
+}
+
+/// Checks that the first member dials the others, unlike a single voter, and is then refilled.
+fn assert_first_member_returns(cluster: &mut Cluster) {
+    let first = &mut cluster.members[0];
     first.spawn();
     first.wait_log("established TCP streaming connection", TIMEOUT);
-    first.terminate(TIMEOUT);
+    first.kill();
+    let flags = &mut first.plan_mut().flags;
+    flags.retain(|flag| !flag.starts_with("--listen-peer-urls"));
+    first.start();
+    assert_eq!(first.client().get("before").unwrap(), Some("1".into()));
+}
+
+/// Goal: the store of an interrupted founding does not make a member with `--join` the only voter.
+/// Method: that start fails at the audit log, which is opened after the store.
+#[test]
+fn a_member_joins_after_an_interrupted_founding() {
+    let mut cluster = with_emptied_first_member();
+    let others = cluster.members[1].endpoint();
+    let first = &mut cluster.members[0];
+    let flags = &mut first.plan_mut().flags;
+    flags.push("--audit-log=/dev/null/audit.log".to_owned());
     first.spawn();
-    cluster.members[2].start();
-    cluster.members[0].wait_ready();
-    let value = cluster.members[0].client().get("before").unwrap();
-    assert_eq!(value, Some("1".into()));
+    assert!(!first.wait_exit(TIMEOUT).success());
+    let plan = first.plan_mut();
+    plan.flags.pop();
+    plan.join = Some(others);
+    assert_first_member_returns(&mut cluster);
+}
+
+#[test]
+fn a_single_initial_member_joins_the_cluster_at_its_fallback_url() {
+    let mut cluster = with_emptied_first_member();
+    let flag = format!("--join-fallback={}", cluster.members[1].endpoint());
+    cluster.members[0].plan_mut().flags.push(flag);
+    assert_first_member_returns(&mut cluster);
 }
 
 /// Goal: an empty member with `--join-fallback` returns to its cluster although the address of

@@ -186,7 +186,7 @@ struct IdentifiedMember {
 }
 
 /// Reads the data and determines the ids. Returns `None` if the files have at most the initial
-/// members of a cluster, and this member belongs to another one or must join with a new id.
+/// members of a cluster, and this member enters a running one or must join with a new id.
 fn identify_member(
     config: &ServerConfig,
     tls: &LoadedTls,
@@ -252,7 +252,8 @@ fn identify_member(
                 (has_members && peers.belongs_elsewhere(cluster.id(), access))
                     || peers.must_join(&node_config, access)
             }),
-            None => has_members && node_config.joining && node_config.cluster != cluster.id(),
+            // Also with the same cluster id, the stored members may lack the voters with the data.
+            None => has_members && node_config.joining,
         };
         if belongs_elsewhere {
             return Ok(None);

@@ -328,7 +328,7 @@ pub(super) fn check_force(
     if ids.is_empty() {
         return Err(Fault::State(format!(
             "--force-new-cluster: this member has no data of its cluster yet; force one that has, \
-             or restore a backup{}",
+             or restore a backup{}. If the cluster runs, remove the flag",
             salvage_advice(&config.data_dir)
         )));
     }

@@ -106,6 +106,11 @@ impl InitialPeers {
         })
     }
 
+    /// Returns true if the flags name no other member.
+    pub fn is_alone(&self) -> bool {
+        self.others.is_empty()
+    }
+
     fn urls(&self) -> Vec<String> {
         Vec::from_iter(self.others.iter().flat_map(|it| it.peer_urls.clone()))
     }
@@ -157,22 +162,30 @@ impl InitialPeers {
     ///
     /// The flags may define ids that the cluster never had, whose reports a refill would wait for.
     pub fn refresh_members(&self, node: &mut NodeConfig, access: PeerAccess<'_>, log: &Log) {
-        if self.cluster == node.cluster || self.others.is_empty() {
+        if self.cluster == node.cluster || self.is_alone() {
             return;
         }
-        let (cluster, member) = (node.cluster, node.member);
-        let mut retry_log = JoinRetryLog::new(log);
+        let (member, mut retry_log) = (node.member, JoinRetryLog::new(log));
         loop {
-            let reasons = match self.inquire(access) {
-                Ok(reports) => match find_contacts(&reports, (cluster, member)) {
-                    Some(running) => return Placement { running, member }.configure(node),
-                    None => "the running members belong to another cluster".to_owned(),
-                },
-                Err(reasons) => reasons,
+            let reasons = match &self.find_cluster(node, access) {
+                Ok(running) => return Placement { running, member }.configure(node),
+                Err(reasons) => format!("no member of its cluster responds ({reasons})"),
             };
-            retry_log.log_reason(&format!("no member of its cluster responds ({reasons})"));
+            retry_log.log_reason(&reasons);
             thread::sleep(RETRY_DELAY);
         }
+    }
+
+    /// Returns the report of an initial member that belongs to the cluster of `node`, or the
+    /// reasons why there is none.
+    pub fn find_cluster(
+        &self,
+        node: &NodeConfig,
+        access: PeerAccess<'_>,
+    ) -> Result<RunningCluster, String> {
+        let reports = self.inquire(access)?;
+        let running = find_contacts(&reports, (node.cluster, node.member)).cloned();
+        running.ok_or_else(|| "the running members belong to another cluster".to_owned())
     }
 
     /// Returns true if this member has the ids of its flags, and has run in another cluster, or as

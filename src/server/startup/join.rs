@@ -173,10 +173,12 @@ async fn find_in_local_lists(
     None
 }
 
-/// Returns all members of the cluster of `member`.
+/// Returns all members of the cluster of `member`. `inquire_peers` is the last source of each
+/// round. It needs no login, and may block.
 pub(crate) fn list_members(
     members: JoinEndpoints<'_>,
     member: MemberId,
+    inquire_peers: impl Fn() -> Option<RunningCluster>,
     log: &Log,
 ) -> Result<RunningCluster, Fault> {
     run(async {
@@ -185,7 +187,9 @@ pub(crate) fn list_members(
             for url in members.urls {
                 match member_list(url, members, true).await {
                     Ok((_, running)) => return Ok(running),
-                    Err(MemberListError::Rejected(reason)) => return Err(Fault::State(reason)),
+                    Err(MemberListError::Rejected(reason)) => {
+                        return inquire_peers().ok_or(Fault::State(reason));
+                    }
                     Err(MemberListError::Unreachable(reason)) => {
                         retry_log.log_reason(&format!("{url}: {reason}"));
                     }
@@ -194,9 +198,25 @@ pub(crate) fn list_members(
             if let Some(slot) = find_in_local_lists(members, |_| Some(member)).await {
                 return Ok(slot.running);
             }
+            if let Some(running) = inquire_peers() {
+                return Ok(running);
+            }
             retry_log.check_timeout()?;
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    })
+}
+
+/// Returns true if a member runs at one of the URLs, even if it rejects the login.
+pub(super) fn responds(members: JoinEndpoints<'_>) -> Result<bool, Fault> {
+    run(async {
+        for url in members.urls {
+            let list = member_list(url, members, false).await;
+            if !matches!(list, Err(MemberListError::Unreachable(_))) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     })
 }
 

@@ -42,7 +42,11 @@ pub(super) fn start_without_data(
         )));
     }
     let path = match (config.join_options.is_fallback, has_join_urls(config)) {
-        (true, _) => InitialPeers::new(config)?.choose_path(access, log),
+        (true, _) => match InitialPeers::new(config)? {
+            // Only the fallback URLs can show that the cluster of a single initial member runs.
+            peers if peers.is_alone() && join::responds(members(config, tls))? => StartPath::Join,
+            peers => peers.choose_path(access, log),
+        },
         (false, true) => StartPath::Join,
         (false, false) => StartPath::Flags,
     };
@@ -295,9 +299,18 @@ fn refresh_peer_addresses(
     log: &Log,
 ) -> Result<(), Fault> {
     let reports = if has_join_urls(config) {
-        vec![join::list_members(members(config, tls), node.member, log)?]
+        // A load balancer at the URL of `--join-fallback` has no backend without a quorum.
+        let peers = (config.join_options.is_fallback).then(|| InitialPeers::new(config));
+        let peers = peers.transpose()?;
+        let inquire = || peers.as_ref()?.find_cluster(node, access).ok();
+        vec![join::list_members(
+            members(config, tls),
+            node.member,
+            inquire,
+            log,
+        )?]
     } else {
-        let initial = parse_initial_cluster(&config.initial_cluster);
+        let initial = parse_initial_cluster(&bootstrap::resolve(config, log)?.initial_cluster);
         let initial = initial.map_err(|error| Fault::State(error.to_string()))?;
         fetch_running_cluster(&initial, access, &node.name)?
     };
@@ -324,7 +337,7 @@ fn fetch_running_cluster(
         Fault::State(format!(
             "cannot fetch cluster info from peer urls: could not retrieve cluster information from \
              the given URLs ({reasons}); start a member of the running cluster, or correct \
-             --initial-cluster"
+             --initial-cluster. With a discovery service, replace its flags by --join"
         ))
     })
 }
