@@ -383,20 +383,36 @@ fn wait_for_copy(
                 needed = 1;
             }
             warned_at = Some(Instant::now());
-            let message = format!(
-                "this member is damaged and waits for another voter to copy from. If none has \
-                 the data, restore a backup, or save the intact records with `fatedutl salvage`. \
-                 To try the present files again, remove {} and restart",
-                marker(&config.data_dir).display()
-            );
             let fields = [
                 ("reasons", json!(reasons.join("; "))),
                 ("needed-voters", json!(needed)),
+                ("damage", json!(reason)),
             ];
-            log.warn(&message, &fields);
+            log.warn(&waiting_text(&config.data_dir, reason), &fields);
         }
         thread::sleep(INQUIRY_TIMEOUT);
     }
+}
+
+/// Returns the warning of a member that waits for a copy. Without its marker, a member whose files
+/// pass the checks of a start would vote although it lacks writes, so only others get that advice.
+fn waiting_text(data_dir: &Path, reason: &str) -> String {
+    let marker = marker(data_dir);
+    let advice = match is_undetectable(reason) || reason.contains(TARGET_SEPARATOR) {
+        true => format!(
+            "Keep {}, because the files may lack acknowledged writes",
+            marker.display()
+        ),
+        false => format!(
+            "To try the present files again, remove {} and restart",
+            marker.display()
+        ),
+    };
+    format!(
+        "this member is damaged and waits for another voter to copy from; start the others. If \
+         none has the data, restore a backup, or save the intact records with `fatedutl salvage`. \
+         {advice}"
+    )
 }
 
 /// Returns the peer URLs of the other members in `--initial-cluster`.
@@ -444,7 +460,10 @@ fn find_sources(
                     urls.extend(voter.peer_urls);
                 }
             }
-            Ok(_) => reasons.push(format!("{url}: has no record of this member")),
+            Ok(_) => reasons.push(format!(
+                "{url}: has no record of this member (if it was removed, move its data directory \
+                 and its log away, and start it with --join)"
+            )),
             Err(reason) => reasons.push(format!("{url}: {reason}")),
         }
         if found.len() == needed {
@@ -523,6 +542,21 @@ mod tests {
         mark(home.path(), LOST_WRITES).unwrap();
         fs::write(marker(home.path()), vec![0; LOST_WRITES.len()]).unwrap();
         assert!(reject_lost_writes(home.path()).is_err());
+    }
+
+    #[test]
+    fn the_removal_of_a_marker_is_advised_only_if_a_start_finds_the_damage_again() {
+        let advises = |reason: &str| waiting_text(Path::new("d"), reason).contains("remove d/");
+        assert!(advises("a wrong checksum"));
+        for reason in [
+            LOST_WRITES,
+            REPLACED,
+            STATE_DIFFERS,
+            UNREADABLE,
+            TARGET_SEPARATOR,
+        ] {
+            assert!(!advises(&format!("{LOG_PREFIX}{reason}")), "{reason}");
+        }
     }
 
     #[test]
