@@ -295,6 +295,8 @@ def settings_take_effect(bench, _):
         assert one["envFrom"] == [{"secretRef": {"name": "cloud"}}], one["name"]
         assert {"name": "backup-key", "mountPath": "/backup-key", "readOnly": True} in one["volumeMounts"]
 
+    assert render(bench, "tls.hosts=null") == render(bench)
+
     # Members reject a file that has a key twice.
     text = render(bench, "config.initial-cluster-token=mine")["ConfigMap", "fated"]["data"]["fated-0.yaml"]
     assert re.findall("initial-cluster-token: (.*)", text) == ["mine"], text
@@ -326,7 +328,7 @@ def page_is_accepted(bench, folder):
         for name, given in yaml.safe_load(block).items():
             values[name] |= given
     (folder / "values.yaml").write_text(yaml.safe_dump(values))
-    settings = re.findall(r"^helm \w+ fated deploy/helm/fated .*--set (\S+)$", page, re.MULTILINE)
+    settings = re.findall(r"^helm \w+ fated deploy/helm/fated .*--set (\S+)(?: &&)?$", page, re.MULTILINE)
     assert settings, "the page has no Helm commands"
     for count in range(1, len(settings) + 1):
         objects = render(bench, *settings[:count], options=(f"-reuse-values={folder / 'values.yaml'}",))

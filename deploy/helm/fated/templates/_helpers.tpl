@@ -40,7 +40,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- define "fated.hosts" -}}
 {{- $name := include "fated.name" . }}
 {{- $hosts := list (printf "*.%s" (include "fated.peers" .)) (include "fated.clients" .) (printf "%s.%s.svc" $name .Release.Namespace) (printf "%s.%s" $name .Release.Namespace) $name }}
-{{- concat $hosts .Values.tls.hosts | uniq | toJson }}
+{{- concat $hosts (.Values.tls.hosts | default list) | uniq | toJson }}
 {{- end }}
 
 {{- define "fated.secret" -}}

@@ -33,7 +33,7 @@ roleRef:
 subjects:
   - kind: ServiceAccount
     name: {{ $name }}
-    namespace: {{ .Release.Namespace }}
+    namespace: {{ quote .Release.Namespace }}
 ---
 # The members wait for the secret that this job creates. The template of a job is immutable, so the
 # name contains its hash.
