@@ -124,6 +124,30 @@ fn disabling_authentication_is_logged_with_its_user() {
     assert!(line.unwrap().contains(r#""user":"root""#), "{text}");
 }
 
+/// Goal: the line of a login names the user of a call whose token has ended.
+#[test]
+fn a_login_is_logged_with_the_fingerprint_of_its_token() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("calls.log");
+    let mut server = Server::single(&[&format!("--audit-log={}", path.display())]);
+    enable_users(&server.client()).unwrap();
+    let [ann, root] = ["ann", "root"].map(|user| log_in(&server.client(), user).unwrap());
+    let request = with_token(AuthDisableRequest {}, &root);
+    let client = server.client();
+    (client.run(AuthClient::new(client.channel()).auth_disable(request))).unwrap();
+    assert!(server.terminate(TIMEOUT).success());
+    server.start();
+    let (client, put) = (server.client(), with_token(PutRequest::default(), &ann));
+    assert!(client.run(client.kv().put(put)).is_err());
+    assert!(server.terminate(TIMEOUT).success());
+    let text = fs::read_to_string(&path).unwrap();
+    let lines = Vec::from_iter(text.lines().map(|it| it.parse::<Value>().unwrap()));
+    let call = lines.iter().find(|line| line["token"].is_string());
+    let token = &call.expect("a call has no user")["token"];
+    let login = lines.iter().find(|line| line["issued_token"] == *token);
+    assert_eq!(login.expect("a login has the token")["name"], "ann");
+}
+
 /// Goal: the deletion of the key of an abandoned Lock has a line with the user of the call.
 #[test]
 fn the_cleanup_of_an_abandoned_lock_is_logged_with_its_user() {

@@ -237,6 +237,26 @@ fn compactions_by_size_keep_a_cluster_writable() {
     assert!(!alarm(&client, AlarmAction::Get, 0).alarms.is_empty());
 }
 
+/// Goal: the attempts of a write that waits for a compaction have one line in the audit log.
+#[test]
+fn a_write_that_waits_for_space_is_audited_once() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("calls.log");
+    let mut member = Server::single(&[
+        QUOTA,
+        "--auto-compaction-mode=size",
+        "--auto-compaction-min-retention=0s",
+        &format!("--audit-log={}", path.display()),
+    ]);
+    let client = member.client();
+    for _ in 0..16 {
+        client.put("key", vec![b'v'; 200 * 1024]).unwrap();
+    }
+    assert!(member.terminate(TIMEOUT).success());
+    let text = std::fs::read_to_string(path).unwrap();
+    assert_eq!(text.matches("KV/Put").count(), 16, "{text}");
+}
+
 /// Goal: young history raises the alarm. Once it is old enough, a member that is full of it accepts
 /// writes without an operator, and keeps the newer part.
 #[test]

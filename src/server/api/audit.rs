@@ -113,6 +113,9 @@ impl Drop for AuditGuard {
     }
 }
 
+/// Error of a login, or the digest of the token that it has issued. A signed token has none.
+pub(super) type LoginOutcome<'a> = Result<Option<TokenDigest>, &'a str>;
+
 /// A running login. It is recorded when it ends, and also when it is dropped without a response:
 /// a client that guesses passwords need not wait for the rejections.
 #[derive(Debug)]
@@ -133,15 +136,15 @@ impl LoginGuard {
         }
     }
 
-    fn record(&mut self, error: Option<&str>) {
+    fn record(&mut self, outcome: LoginOutcome<'_>) {
         if let Some(user) = self.user.take() {
-            self.audit.on_login(&self.credentials, user, error);
+            self.audit.on_login(&self.credentials, user, outcome);
         }
     }
 
     /// Records the login with its outcome.
-    pub fn end(mut self, error: Option<&str>) {
-        self.record(error);
+    pub fn end(mut self, outcome: LoginOutcome<'_>) {
+        self.record(outcome);
     }
 
     /// Ends the login without a record.
@@ -152,7 +155,7 @@ impl LoginGuard {
 
 impl Drop for LoginGuard {
     fn drop(&mut self) {
-        self.record(Some(ABANDONED_CALL_OUTCOME));
+        self.record(Err(ABANDONED_CALL_OUTCOME));
     }
 }
 
@@ -173,7 +176,7 @@ pub struct AuditRecord {
 enum AuditSubject {
     Call(Request),
     Watch(WatchCreateRequest),
-    Login(String),
+    Login(String, Option<TokenDigest>),
 }
 
 impl AuditSubject {
@@ -185,7 +188,7 @@ impl AuditSubject {
             }
             Self::Call(request) => request.payload_bytes(),
             Self::Watch(create) => create.encoded_len(),
-            Self::Login(user) => user.len(),
+            Self::Login(user, _) => user.len(),
         }
     }
 }
@@ -232,13 +235,14 @@ impl AuditLog {
     }
 
     /// Records an attempt to log in with a password.
-    pub(super) fn on_login(&self, credentials: &Credentials, user: String, error: Option<&str>) {
+    fn on_login(&self, credentials: &Credentials, user: String, outcome: LoginOutcome<'_>) {
         let success = Success {
             revision: 0,
             succeeded: None,
         };
-        let outcome = error.map_or(Ok(success), |error| Err(error.to_owned()));
-        self.add(credentials, LOGIN, AuditSubject::Login(user), outcome);
+        let subject = AuditSubject::Login(user, outcome.unwrap_or_default());
+        let outcome = outcome.map(|_| success).map_err(str::to_owned);
+        self.add(credentials, LOGIN, subject, outcome);
     }
 
     /// Starts to record the watches of a stream, unless the stream is internal.
@@ -438,7 +442,7 @@ mod tests {
         let audit = AuditLog::with_counter(lost.clone());
         audit.queue().bytes = BYTES_MAX - 3;
         for expected in [0, 1] {
-            audit.on_login(&client(), "ann".to_owned(), None);
+            audit.on_login(&client(), "ann".to_owned(), Ok(None));
             assert_eq!(lost.get(), expected);
         }
     }
@@ -547,7 +551,7 @@ mod tests {
         });
         audit.on_stream_item(stream, &StreamItem::Watch { response, bytes: 0 });
         audit.on_stream_end(stream);
-        audit.on_login(&client(), "bob".to_owned(), None);
+        audit.on_login(&client(), "bob".to_owned(), Ok(None));
         let reported = lines(&audit);
         assert_eq!(reported[0]["outcome"], "etcdserver: permission denied");
         assert_eq!(reported[0]["key"], "w");
@@ -569,7 +573,7 @@ mod tests {
             let started = audit.begin(&client(), &large).unwrap();
             started.end(&Err(fated_core::kernel::ApiError::NoSpace));
         }
-        audit.on_login(&client(), "u".repeat(BYTES_MAX / 2), Some("no"));
+        audit.on_login(&client(), "u".repeat(BYTES_MAX / 2), Err("no"));
         let collected = audit.collect(Duration::ZERO);
         assert_eq!((collected.records.len(), collected.dropped), (1, 3));
         assert_eq!(audit.queue().bytes, 0);
@@ -602,7 +606,7 @@ mod tests {
     fn dropped_audit_entries_are_counted() {
         let audit = Arc::new(AuditLog::default());
         for _ in 0..CALLS_MAX + 3 {
-            audit.on_login(&client(), String::new(), Some("no"));
+            audit.on_login(&client(), String::new(), Err("no"));
         }
         audit.close();
         let collected = audit.collect(Duration::ZERO);

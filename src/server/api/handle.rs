@@ -23,7 +23,7 @@ use fated_proto::etcdserverpb::WatchRequest;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
-    audit::AuditLog,
+    audit::{AuditGuard, AuditLog},
     backlog::ResponseBacklog,
     drain::ClientDrain,
     http::{recent::MetricHistory, v2},
@@ -303,9 +303,17 @@ impl Handle {
         credentials: Credentials,
         request: Request,
     ) -> impl Future<Output = CallResult> + Send + 'static {
+        let audited = self.audit().and_then(|it| it.begin(&credentials, &request));
+        self.attempt((credentials, request), audited)
+    }
+
+    /// Like [`Handle::call`], for a caller that may repeat the request and audits it only once.
+    pub(super) fn attempt(
+        &self,
+        (credentials, request): (Credentials, Request),
+        audited: Option<AuditGuard>,
+    ) -> impl Future<Output = CallResult> + Send + 'static {
         let timer = self.slow_log().and_then(|log| log.begin(&request));
-        let audit = self.shared.common.audit.get();
-        let audited = audit.and_then(|audit| audit.begin(&credentials, &request));
         let span = trace::request_span(&request);
         let mut pending = self.start_pending_call(credentials, request, timer);
         async move {

@@ -44,7 +44,7 @@ pub(super) async fn retry_until_alarm(
                 let (credentials, request) = (credentials.clone(), request.clone());
                 let result = match is_counted(&request) {
                     true => paced::call_until_admitted(handle, credentials, request).await,
-                    false => handle.call(credentials, request).await,
+                    false => handle.attempt((credentials, request), None).await,
                 };
                 if !matches!(result, Err(ApiError::NoSpace)) {
                     return result;

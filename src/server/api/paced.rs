@@ -33,32 +33,38 @@ const PAUSE_MAX: Duration = Duration::from_millis(320);
 const FEW_RECORDS: u64 = 32;
 
 /// Calls the core, and retries a request that it paces or that waits for space. A proxy leaves
-/// this to its members.
+/// this to its members. The audit log gets one line, with the result for the client.
 pub(super) async fn call(
     handle: &Handle,
     credentials: Credentials,
     request: Request,
 ) -> Result<Response, ApiError> {
+    let audit = handle.audit();
+    let audited = audit.and_then(|audit| audit.begin(&credentials, &request).map(Box::new));
     let may_grow = handle.compacts_by_size() && request.kind().load == Load::Write;
     let retry = may_grow.then(|| Box::new((credentials.clone(), request.clone())));
-    let result = match is_counted(&request) && handle.upstream().is_none() {
+    let mut result = match is_counted(&request) && handle.upstream().is_none() {
         // Boxed, so that the future of every other call stays small.
         true => Box::pin(call_until_admitted(handle, credentials, request)).await,
-        false => handle.call(credentials, request).await,
+        false => handle.attempt((credentials, request), None).await,
     };
     // Ranges are read again instead, and the response to a write cannot be repeated.
     if let Ok(list) = &result
         && let Response::LeaseTimeToLive(_) | Response::LeaseLeases(_) | Response::Auth(_) = list
         && handle.lacks_memory_for(list)
     {
-        return Err(ApiError::TooManyRequests);
+        result = Err(ApiError::TooManyRequests);
     }
-    if !matches!(result, Err(ApiError::NoSpace)) || handle.upstream().is_some() {
-        return result;
+    if matches!(result, Err(ApiError::NoSpace)) && handle.upstream().is_none() {
+        result = Box::pin(no_space::retry_until_alarm(handle, retry)).await;
     }
-    Box::pin(no_space::retry_until_alarm(handle, retry)).await
+    if let Some(audited) = audited {
+        audited.end(&result);
+    }
+    result
 }
 
+/// Repeats a request until the core admits it, without lines in the audit log.
 pub(super) async fn call_until_admitted(
     handle: &Handle,
     credentials: Credentials,
@@ -81,7 +87,8 @@ pub(super) async fn call_until_admitted(
             unsent.wait_for_space().await?;
             deadline = None;
         }
-        let result = handle.call(credentials.clone(), request.clone()).await;
+        let call = (credentials.clone(), request.clone());
+        let result = handle.attempt(call, None).await;
         if !matches!(result, Err(ApiError::TooManyRequests))
             || Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + wait)
         {

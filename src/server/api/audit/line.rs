@@ -27,7 +27,12 @@ impl AuditRecord {
         }
         match &self.subject {
             AuditSubject::Call(request) => put_request(out, request),
-            AuditSubject::Login(name) => put_field(out, "name", name),
+            AuditSubject::Login(name, token) => {
+                put_field(out, "name", name);
+                if let Some(digest) = token {
+                    let _ = write!(out, ",\"issued_token\":\"{digest:?}\"");
+                }
+            }
             AuditSubject::Watch(create) => {
                 put_keys(out, &create.key, &create.range_end);
                 if create.start_revision != 0 {

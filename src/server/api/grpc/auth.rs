@@ -20,7 +20,10 @@ use fated_proto::etcdserverpb::{
 use tonic::{Request as Incoming, Response as Outgoing, Status};
 
 use super::{CoreService, GrpcResult, GrpcServices};
-use crate::api::{audit::LoginGuard, status};
+use crate::api::{
+    audit::{LoginGuard, LoginOutcome},
+    status,
+};
 
 /// Maximum number of attempts to log in while users or roles change concurrently.
 const LOGIN_ATTEMPTS_MAX: usize = 20;
@@ -77,7 +80,7 @@ macro_rules! service {
                 let guard = audit.map(|audit| LoginGuard::new(audit, &credentials, &request.name));
                 let answer = self.log_in(credentials, request).await;
                 if let Some(guard) = guard {
-                    guard.end(answer.as_ref().err().map(Status::message));
+                    guard.end(self.login_outcome(&answer));
                 }
                 answer.map(Outgoing::new)
             }
@@ -120,6 +123,14 @@ impl CoreService {
             Response::Auth(response) => Ok(response),
             _ => Err(status::unexpected_response()),
         }
+    }
+
+    fn login_outcome<'a>(
+        &self,
+        result: &'a Result<AuthenticateResponse, Status>,
+    ) -> LoginOutcome<'a> {
+        let response = result.as_ref().map_err(Status::message)?;
+        Ok(self.handle.logins().simple_digest(&response.token))
     }
 
     /// Passes the user of a token to the audit log, before a call that may end this token.
@@ -269,7 +280,7 @@ impl GrpcServices {
         let response = self.api.log_in(credentials, request).await;
         if let Some(guard) = guard {
             match response.as_ref().err().map(Status::message) {
-                Some(error) if error != ApiError::AuthNotEnabled.text() => guard.end(Some(error)),
+                Some(error) if error != ApiError::AuthNotEnabled.text() => guard.end(Err(error)),
                 Some(_) | None => guard.discard(),
             }
         }

@@ -313,6 +313,11 @@ impl Authenticator {
         }
     }
 
+    /// Returns the digest of a simple token, or `None` if tokens are signed.
+    pub(crate) fn simple_digest(&self, token: &str) -> Option<TokenDigest> {
+        self.signer.is_none().then(|| digest(token))
+    }
+
     fn certificate_identity(&self, client: &RemoteClient) -> Identity {
         match &client.certificate {
             Some(certificate) if self.by_certificate && !certificate.common_name.is_empty() => {
