@@ -9,6 +9,7 @@ use std::{
     fmt::Write as _,
     fs::{File, OpenOptions},
     io::{self, Write},
+    os::unix::fs::FileExt,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering},
@@ -310,7 +311,26 @@ impl LogSink {
     }
 }
 
+/// Ends the incomplete last line that a full disk or a crash has left in a regular file.
+fn end_last_line(path: &str) -> io::Result<()> {
+    let metadata = std::fs::metadata(path)?;
+    if !metadata.is_file() || metadata.len() == 0 {
+        return Ok(());
+    }
+    let mut file = OpenOptions::new().read(true).append(true).open(path)?;
+    let mut last = [0];
+    file.read_exact_at(&mut last, metadata.len() - 1)?;
+    match last {
+        [b'\n'] => Ok(()),
+        _ => file.write_all(b"\n"),
+    }
+}
+
 fn open_output(output: &LogOutput) -> io::Result<Box<dyn Write + Send>> {
+    if let LogOutput::File(path) | LogOutput::Rotated(path, _) = output {
+        // The file may be new or unreadable. The next steps report the errors that matter.
+        let _ = end_last_line(path);
+    }
     Ok(match output {
         LogOutput::Stderr => Box::new(io::stderr()),
         LogOutput::Stdout => Box::new(io::stdout()),
@@ -629,5 +649,17 @@ mod tests {
             "2024-02-29T23:59:59.999999Z"
         );
         assert_eq!(at(4_107_542_400, 1_000), "2100-03-01T00:00:00.000001Z");
+    }
+
+    #[test]
+    fn a_line_does_not_continue_the_incomplete_one_of_an_earlier_run() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("log").display().to_string();
+        for (before, after) in [("", "b\n"), ("a", "a\nb\n"), ("a\n", "a\nb\n")] {
+            std::fs::write(&path, before).unwrap();
+            let output = open_output(&LogOutput::File(path.clone()));
+            output.unwrap().write_all(b"b\n").unwrap();
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), after);
+        }
     }
 }
