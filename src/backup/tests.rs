@@ -164,9 +164,12 @@ fn damage_and_an_emptied_target_are_answered_with_a_snapshot() {
         restored(&cluster.objects, Latest).unwrap().0,
         cluster.current()
     );
+    let is_gap = |event: &&UploadEvent| matches!(event, UploadEvent::Began { gap: Some(_), .. });
+    let gaps = cluster.count(is_gap);
     cluster.objects.clear();
     cluster.work(5);
     cluster.wait(70_000);
+    assert_eq!(cluster.count(is_gap), gaps + 1);
     assert_eq!(
         restored(&cluster.objects, Latest).unwrap().0,
         cluster.current()

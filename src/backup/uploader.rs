@@ -98,6 +98,8 @@ pub struct Uploader<H, S> {
     report_retention: fn(&H, BackupError),
     /// Last file of the timeline, once it is known to belong to the history of this cluster.
     tail: Cell<Option<FileHeader>>,
+    /// End of a timeline that the target has lost, until the uploader continues or begins one.
+    lost_end: Cell<Option<Moment>>,
     /// First snapshot of a new timeline, until the maintenance takes it.
     first_snapshot: Cell<Option<FileHeader>>,
     /// Timeline whose successor has no snapshot yet, until the maintenance takes it.
@@ -171,6 +173,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             pin_limit: None,
             report_retention: |host, error| host.report(UploadEvent::Failed(error)),
             tail: Cell::new(None),
+            lost_end: Cell::new(None),
             first_snapshot: Cell::new(None),
             ended_timeline: Cell::new(None),
             awaited_index: Cell::new(0),
@@ -327,6 +330,9 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         // The timeline of the tail may be on an unmounted volume, so its number stays in use.
         let used = (numbers.last().copied()).max(self.tail.get().map(|tail| tail.timeline));
         let mut next = used.map_or(1, |last| last.saturating_add(1));
+        if let Some(tail) = self.tail.get().filter(|at| !numbers.contains(&at.timeline)) {
+            self.lost_end.set(Some(tail.end));
+        }
         // An uploader may have added segments to a timeline after it was deleted.
         while !(self.store.list(&layout::folder(next, SEGMENTS), "").await?).is_empty() {
             if Timeline::numbers(&self.store).await? != numbers {
@@ -383,6 +389,7 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             // From here on, a backup that is ahead of the journal has another history.
             self.require_quorum().await?;
             let (timeline, end) = (last.timeline, last.end);
+            self.lost_end.set(None);
             self.host.report(UploadEvent::Continued { timeline, end });
             return Ok(last);
         }
@@ -546,10 +553,11 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
         self.ended_timeline.set(None);
         self.first_snapshot.set(Some(header));
         self.is_history_checked.set(true);
+        let lost = (self.lost_end.take()).map(|end| (end, "its files are missing".to_owned()));
         self.host.report(UploadEvent::Began {
             timeline,
             start: header.end,
-            gap: ended.map(|ended| (ended.last.end, ended.reason)),
+            gap: ended.map(|ended| (ended.last.end, ended.reason)).or(lost),
         });
         self.host.report(UploadEvent::Snapshot(header.end));
         self.host.report(UploadEvent::Restorable(header.end));
