@@ -262,10 +262,13 @@ groups:
 
       # Errors and latency of client requests.
       # A call ends as Canceled if the client's deadline comes first. For locks and streams, that is normal.
+      # So are a login while authentication is disabled, and a query for the leader of an election without one.
       - alert: FatedRequestsFail
         expr: >-
           100 * sum by (namespace, job, grpc_service, grpc_method)
-          (rate(grpc_server_handled_total{grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
+          (rate(grpc_server_handled_total{grpc_code=~"ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])
+          or rate(grpc_server_handled_total{grpc_code="FailedPrecondition", grpc_method!="Authenticate"}[5m])
+          or rate(grpc_server_handled_total{grpc_code="Unknown", grpc_method!="Leader"}[5m])
           or rate(grpc_server_handled_total{grpc_code="Canceled", grpc_type="unary", grpc_service=~"etcdserverpb.(KV|Lease)"}[5m]))
           / sum by (namespace, job, grpc_service, grpc_method) (rate(grpc_server_handled_total[5m])) > 5
         for: 5m
@@ -280,7 +283,7 @@ groups:
             disks and space say why.
       - alert: FatedRequestsSlow
         expr: >-
-          histogram_quantile(0.99, sum by (job, instance, type, le)
+          histogram_quantile(0.99, sum by (namespace, job, instance, type, le)
           (rate(etcd_server_request_duration_seconds_bucket{type!="Compaction"}[5m]))) > 0.5
         for: 10m
         labels:
@@ -328,7 +331,7 @@ groups:
       # Latency of disks and network.
       - alert: FatedLogSyncSlow
         expr: >-
-          histogram_quantile(0.99, sum by (job, instance, le)
+          histogram_quantile(0.99, sum by (namespace, job, instance, le)
           (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.25
         for: 10m
         labels:
@@ -341,7 +344,7 @@ groups:
             a second that has been reached.
       - alert: FatedCommitsSlow
         expr: >-
-          histogram_quantile(0.99, sum by (job, instance, le)
+          histogram_quantile(0.99, sum by (namespace, job, instance, le)
           (rate(etcd_disk_backend_commit_duration_seconds_bucket[5m]))) > 0.25
         for: 10m
         labels:
@@ -366,7 +369,7 @@ groups:
             other member.
       - alert: FatedRoundTripsSlow
         expr: >-
-          histogram_quantile(0.99, sum by (job, instance, To, le)
+          histogram_quantile(0.99, sum by (namespace, job, instance, To, le)
           (rate(etcd_network_peer_round_trip_time_seconds_bucket[15m]))) > 0.15
         for: 10m
         labels:
@@ -438,3 +441,14 @@ groups:
             the expiry. Links between members stay open, so they fail only at the next restart. Remedy: replace the
             file, or remove a CA that is no longer used; a restart is not needed. The log lines "a certificate expires
             soon" and "a certificate has expired" name the file.
+      - alert: FatedCertificateFileInvalid
+        expr: fated_certificate_files_invalid == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot load a changed {{ $labels.listener }} TLS file"
+          runbook: >-
+            Cause: a certificate, key, CA or revocation list was deleted or written incompletely, or a key does not
+            match its certificate. The member keeps the earlier content, but its next start can fail. Remedy: correct
+            the file before you restart the member. A warning in its log names the file and the reason.

@@ -87,6 +87,11 @@ impl<T> Reloadable<T> {
         &self.paths[0]
     }
 
+    /// Returns true if the files still have a content that was reported as invalid.
+    pub fn is_invalid(&self) -> bool {
+        self.invalid.as_ref().is_some_and(|it| it.is_reported)
+    }
+
     /// Checks whether the files have changed, and loads the new value.
     pub fn reload(&mut self) -> ReloadOutcome {
         let stamps = stamps(&self.paths);

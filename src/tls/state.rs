@@ -2,7 +2,11 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak, mpsc},
+    sync::{
+        Arc, Mutex, OnceLock, PoisonError, RwLock, Weak,
+        atomic::{AtomicBool, Ordering},
+        mpsc,
+    },
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
@@ -68,6 +72,8 @@ pub struct TlsContext {
     provider: Arc<CryptoProvider>,
     current: RwLock<Arc<ActiveConfig>>,
     files: Mutex<TlsFiles>,
+    /// Result of `TlsFiles::has_invalid` at the last reload, for readers that must not wait.
+    has_invalid_files: AtomicBool,
     /// Thread that reloads the files.
     watcher: OnceLock<StoppableThread<mpsc::Sender<()>>>,
 }
@@ -138,6 +144,13 @@ impl TlsFiles {
         chains.chain(self.trusted.iter().flat_map(|trusted| trusted.value.iter()))
     }
 
+    /// Returns true if a file has changed and cannot be loaded.
+    fn has_invalid(&self) -> bool {
+        (self.server.iter().chain(&self.client)).any(Reloadable::is_invalid)
+            || self.trusted.as_ref().is_some_and(Reloadable::is_invalid)
+            || self.revoked.as_ref().is_some_and(Reloadable::is_invalid)
+    }
+
     /// Checks all files, and loads those that have changed.
     fn reload(&mut self, report: &TlsLog) {
         let outcomes = [
@@ -203,6 +216,7 @@ impl Tls {
             provider,
             current: RwLock::new(Arc::new(current)),
             files: Mutex::new(files),
+            has_invalid_files: AtomicBool::new(false),
             watcher: OnceLock::new(),
         });
         let weak = Arc::downgrade(&context);
@@ -244,6 +258,12 @@ impl Tls {
     pub fn earliest_expiry(&self) -> Option<Duration> {
         self.0.current().earliest_expiry
     }
+
+    /// Returns true if a changed file cannot be loaded. Does not wait for a reload.
+    #[doc(hidden)]
+    pub fn has_invalid_files(&self) -> bool {
+        self.0.has_invalid_files.load(Ordering::Relaxed)
+    }
 }
 
 impl TlsContext {
@@ -271,6 +291,7 @@ impl TlsContext {
             self.report.warn("cannot renew the certificate", &fields);
         }
         files.reload(&self.report);
+        (self.has_invalid_files).store(files.has_invalid(), Ordering::Relaxed);
         self.warn_about_expiry(&mut files);
         // Links between members stay open, so that an overdue renewal does not stop the cluster.
         if self.party == TrafficKind::Clients && self.settings.can_serve() {

@@ -222,7 +222,7 @@ impl Frontend {
         if !mutant!("cancelled-call-keeps-its-room")
             && let Some(waiting) = self.remove_call(call)
         {
-            self.metrics.on_cancelled(&waiting);
+            self.metrics.on_cancelled(&waiting, cx.now);
             cx.send(Mail::Applier(ApplierInput::CallEnded { call }));
         }
     }

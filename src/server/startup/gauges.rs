@@ -1,4 +1,4 @@
-//! Gauges of the available disk space, of lost files and of the expiry of certificates.
+//! Gauges of the available disk space, of lost files and of the state of certificates.
 //!
 //! Invariant: a scrape reads only memory, so a disk that hangs does not delay it.
 
@@ -61,35 +61,50 @@ impl DiskGauges {
     }
 }
 
-/// Registers the gauge of the certificates for clients and for peers.
-pub(super) fn register_expiry(registry: &Registry, clients: Option<Tls>, peers: Option<Tls>) {
+/// Registers the gauges of the certificates for clients and for peers.
+pub(super) fn register_certificates(registry: &Registry, clients: Option<Tls>, peers: Option<Tls>) {
     let options = Opts::new(
         "fated_certificate_expiry_timestamp_seconds",
         "Earliest Unix time at which a loaded certificate or CA expires, or 0 without any.",
     );
-    let gauge = GaugeVec::new(options, &["listener"]).expect(VALID);
+    let expiry = GaugeVec::new(options, &["listener"]).expect(VALID);
+    let options = Opts::new(
+        "fated_certificate_files_invalid",
+        "1 if a changed TLS file cannot be loaded, so that its earlier content is in use, else 0.",
+    );
+    let invalid = GaugeVec::new(options, &["listener"]).expect(VALID);
     let listeners = [("client", clients), ("peer", peers)];
-    register(registry, ExpiryCollector { gauge, listeners });
+    register(
+        registry,
+        CertificateCollector {
+            expiry,
+            invalid,
+            listeners,
+        },
+    );
 }
 
-/// Reads the expiry times from the current TLS configurations whenever the metrics are read.
+/// Reads the state of the current TLS configurations whenever the metrics are read.
 #[derive(Clone)]
-struct ExpiryCollector {
-    gauge: GaugeVec,
+struct CertificateCollector {
+    expiry: GaugeVec,
+    invalid: GaugeVec,
     listeners: [(&'static str, Option<Tls>); 2],
 }
 
-impl Collector for ExpiryCollector {
+impl Collector for CertificateCollector {
     fn desc(&self) -> Vec<&Desc> {
-        self.gauge.desc()
+        [self.expiry.desc(), self.invalid.desc()].concat()
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
         for (label, tls) in &self.listeners {
             let expiry = tls.as_ref().and_then(Tls::earliest_expiry);
             let seconds = expiry.as_ref().map_or(0.0, Duration::as_secs_f64);
-            self.gauge.with_label_values(&[*label]).set(seconds);
+            self.expiry.with_label_values(&[*label]).set(seconds);
+            let is_invalid = tls.as_ref().is_some_and(Tls::has_invalid_files);
+            (self.invalid.with_label_values(&[*label])).set(u8::from(is_invalid).into());
         }
-        self.gauge.collect()
+        [self.expiry.collect(), self.invalid.collect()].concat()
     }
 }

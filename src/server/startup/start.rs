@@ -29,7 +29,7 @@ use super::{
     displacement::{OpenDirectories, on_replaced},
     duplicates,
     fallback::InitialPeers,
-    gauges::{DiskGauges, register_expiry},
+    gauges::{DiskGauges, register_certificates},
     identity::{self, MemberIdentity},
     listen, repair, reporting,
     scrub::{Scrub, ScrubTarget, register_repairs},
@@ -176,7 +176,7 @@ fn serve(
     let mut listeners = Listeners { peers, clients };
     let registry = Registry::new();
     let metrics = Metrics::new(&registry);
-    register_expiry(&registry, secured.clients.clone(), secured.peers.clone());
+    register_certificates(&registry, secured.clients.clone(), secured.peers.clone());
     let lock = boot::lock_data_dir(config)?;
     // Runs outside of the runtime because it blocks on disks and other members.
     let boot = |lock| boot::boot_locked(lock, config, &secured, source, log, &metrics);

@@ -113,6 +113,12 @@ fn gauges_follow_certificates_and_disk_space() {
     let second_ca = fs::read_to_string(issue("second-ca", 40).certificate).unwrap();
     fs::write(member.path("ca.crt"), member.authority.pem() + &second_ca).unwrap();
     wait_for_days(40);
+    let key = fs::read(member.path("server.key")).unwrap();
+    for (content, expected) in [(&key[..20], 1), (&key[..], 0)] {
+        fs::write(member.path("server.key"), content).unwrap();
+        let is_shown = || gauge("fated_certificate_files_invalid{listener=\"client\"}") == expected;
+        wait_for(TIMEOUT, || is_shown().then_some(())).expect("the gauge follows the key");
+    }
 
     // Other tests use the same file system, so the exact value is unknown.
     let stats = rustix::fs::statvfs(member.home.path()).unwrap();

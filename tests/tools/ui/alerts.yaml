@@ -108,6 +108,17 @@ tests:
       - expr: ALERTS{alertname="FatedRequestsFail", alertstate="firing"}
         eval_time: 15m
         exp_samples: [{labels: 'ALERTS{alertname="FatedRequestsFail", alertstate="firing", grpc_method="Put", grpc_service="etcdserverpb.KV", job="a", severity="critical"}', value: 1}]
+  # FatedRequestsFail: logins without authentication and an election without a leader are normal.
+  - interval: 1m
+    input_series:
+      - {series: 'grpc_server_handled_total{job="a", grpc_service="etcdserverpb.Auth", grpc_method="Authenticate", grpc_code="FailedPrecondition"}', values: '0+10x20'}
+      - {series: 'grpc_server_handled_total{job="a", grpc_service="v3electionpb.Election", grpc_method="Leader", grpc_code="Unknown"}', values: '0+10x20'}
+      - {series: 'grpc_server_handled_total{job="a", grpc_service="etcdserverpb.KV", grpc_method="Put", grpc_code="Unknown"}', values: '0+10x20'}
+      - {series: 'grpc_server_handled_total{job="a", grpc_service="etcdserverpb.KV", grpc_method="Txn", grpc_code="FailedPrecondition"}', values: '0+10x20'}
+    promql_expr_test:
+      - expr: count by (grpc_method) (ALERTS{alertname="FatedRequestsFail", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{grpc_method="Put"}', value: 1}, {labels: '{grpc_method="Txn"}', value: 1}]
   # FatedRequestsSlow
   - interval: 1m
     input_series:
@@ -260,6 +271,15 @@ tests:
         eval_time: 5m
         exp_samples: [{labels: 'ALERTS{alertname="FatedDiskNearlyFull", alertstate="firing", directory="log", instance="bad", job="a", severity="critical"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedDiskNearlyFull", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedCertificateFileInvalid: a lasting fault, and a slow replacement.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_certificate_files_invalid{job="a", instance="bad", listener="peer"}', values: '1x10'}
+      - {series: 'fated_certificate_files_invalid{job="a", instance="good", listener="peer"}', values: '0x7 1x3'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedCertificateFileInvalid", alertstate="firing"}
+        eval_time: 10m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedCertificateFileInvalid", alertstate="firing", instance="bad", job="a", listener="peer", severity="warning"}', value: 1}]
   # FatedCertificateExpires: 13 days left until a renewal, expired, 15 days left, and no TLS.
   - interval: 1m
     input_series:

@@ -1,7 +1,7 @@
 //! Counters of the frontend: leader changes, proposals, barriers, and the time from the arrival of
 //! a call to its response. Only `/metrics` reads them.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use super::{barrier::ReadBarrier, member::LocalMember};
 use crate::{
@@ -49,15 +49,7 @@ impl FrontendMetrics {
             return;
         };
         if kind != PROMOTE_LABEL {
-            let labels = (kind, result.is_ok());
-            let position = self.durations.iter().position(|(own, _)| *own == labels);
-            let position = position.unwrap_or_else(|| {
-                let position = self.durations.partition_point(|(own, _)| *own < labels);
-                let histogram = Histogram::new(REQUEST_SCALE);
-                self.durations.insert(position, (labels, histogram));
-                position
-            });
-            self.durations[position].1.took(now.since(since));
+            self.add_duration((kind, result.is_ok()), now.since(since));
         } else if member.is_leader() {
             match result {
                 Ok(_) => self.promotions += 1,
@@ -66,9 +58,23 @@ impl FrontendMetrics {
         }
     }
 
-    /// Counts a cancelled call.
-    pub fn on_cancelled(&mut self, waiting: &PendingCall) {
+    /// Counts a cancelled call. Without its duration, the slowest calls would be missing.
+    pub fn on_cancelled(&mut self, waiting: &PendingCall, now: Instant) {
         self.proposals_failed += u64::from(matches!(waiting.kind, CallWait::Write(_)));
+        if let Some((kind, since)) = waiting.timing.filter(|(kind, _)| *kind != PROMOTE_LABEL) {
+            self.add_duration((kind, false), now.since(since));
+        }
+    }
+
+    fn add_duration(&mut self, labels: (&'static str, bool), duration: Duration) {
+        let position = self.durations.iter().position(|(own, _)| *own == labels);
+        let position = position.unwrap_or_else(|| {
+            let position = self.durations.partition_point(|(own, _)| *own < labels);
+            let histogram = Histogram::new(REQUEST_SCALE);
+            self.durations.insert(position, (labels, histogram));
+            position
+        });
+        self.durations[position].1.took(duration);
     }
 
     /// Adds the metrics of the frontend to a report.
@@ -132,7 +138,8 @@ impl FrontendMetrics {
                 ("success", success.to_string()),
             ];
             let value = MetricValue::Histogram(histogram.clone());
-            let help = "Time from the arrival of a request in the core to its response.";
+            let help =
+                "Time from the arrival of a request in the core to its response or cancellation.";
             report.add("etcd_server_request_duration_seconds", labels, value, help);
         }
         let help = "Learners promoted while this member was the leader.";

@@ -559,3 +559,24 @@ fn members_with_slow_logs_elect_a_leader() {
         assert!(world.raft(new).committed() >= last);
     }
 }
+
+#[test]
+fn the_duration_of_a_cancelled_call_is_recorded() {
+    use crate::kernel::metric::MetricValue;
+
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let leader = world.leader().expect("a leader");
+    world.cut_off.insert(leader);
+    let call = world.send(leader, Request::Put(put("a", "1")));
+    world.run_for(SECOND / 2);
+    world.step(leader, vec![Event::Cancel { call }]);
+    let node = world.members[leader].node.as_ref().expect("running");
+    let counts = (node.metrics().into_iter()).map(|metric| match metric.value {
+        MetricValue::Histogram(it) if metric.name.contains("request_duration") => {
+            it.counts().iter().sum()
+        }
+        _ => 0,
+    });
+    assert_eq!(counts.sum::<u64>(), 1);
+}
