@@ -268,8 +268,9 @@ impl<B: Backend> Node<B> {
                     if !self.admits_message(message, cx) {
                         return;
                     }
-                    self.refill
-                        .check_heartbeat(message, self.consensus.raft_mut());
+                    let raft = self.consensus.raft_mut();
+                    self.refill.check_heartbeat(message, raft);
+                    self.refill.derive_earlier_reports(message, raft, cx);
                 }
                 if matches!(input, ConsensusInput::Compact { .. }) {
                     let bytes = self.applier.backend_used_bytes();
@@ -377,8 +378,7 @@ impl<B: Backend> Node<B> {
             self.held_append = Some(message.clone());
             return false;
         }
-        self.refill.admits(message, cx)
-            && self.divergence.admits(message, self.consensus.raft(), cx)
+        self.divergence.admits(message, self.consensus.raft(), cx)
     }
 
     /// Passes the held append to Raft once the backlog has ended. Raft accepts it, or rejects it if

@@ -19,7 +19,8 @@
 //! An empty directory may also belong to a new cluster. Its member therefore accepts the reports of
 //! a quorum after the founding timeout, unless one of them shows that it has run before, or a
 //! member of another cluster runs in place of an initial one. A member with a torn write does the
-//! same only if the operator has set a timeout for that.
+//! same only if the operator has set a timeout for that. Members of an earlier version send no
+//! reports, so `earlier` derives them.
 //!
 //! The bound of a torn write may be an uncommitted entry that its reporter loses in a crash. So the
 //! member does not store that bound, and starts over if no voter reports the entry any more.
@@ -32,9 +33,9 @@
 //! Invariants: only reports that were made after the loss count. Each change of the amnesia reaches
 //! the log before any record that depends on it.
 
+mod earlier;
 mod reports;
 mod skip;
-mod unverified;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,7 +49,6 @@ use self::reports::{
     drop_redundant_learners, is_learner, last_entry, missing_members, missing_witnesses,
     newest_conf, position, possible_voters, promised_entry,
 };
-use self::unverified::UnverifiedFounding;
 use super::{
     NodeConfig,
     mail::{JournalInput, Mail, PeersInput, RefillInput},
@@ -87,8 +87,8 @@ pub struct Refill {
     /// Number of the current requests. It is random for each boot and grows with each loss.
     round: u64,
     inquiry: Option<Inquiry>,
-    /// Set from a founding with members of an earlier version until the first entry or vote.
-    unverified: Option<UnverifiedFounding>,
+    /// Members that have responded as an earlier version during the founding, and not as a later.
+    earlier_peers: BTreeSet<MemberId>,
     /// Highest index that has shown a loss. If no member has that entry any more, the same evidence
     /// must not stop this member again.
     evidence: LogIndex,
@@ -135,7 +135,7 @@ impl Refill {
             torn_write_timeout: config.torn_write_timeout,
             round,
             inquiry: None,
-            unverified: None,
+            earlier_peers: BTreeSet::new(),
             evidence: LogIndex::ZERO,
             witnesses: BTreeMap::new(),
             peer_applied: LogIndex::ZERO,
@@ -182,6 +182,7 @@ impl Refill {
                 cx.send(Mail::Peers(PeersInput::Refill { to, body }));
             }
             RefillInput::Report { from, position } if position.round == self.round => {
+                self.earlier_peers.remove(&from);
                 self.on_report(from, position, raft, cx);
             }
             RefillInput::Report { .. } => {}
@@ -195,27 +196,8 @@ impl Refill {
                     self.request(Some(from), raft, cx);
                 }
             }
-            // Without a report, an added member has no list of the voters that it must wait for.
-            RefillInput::Unsupported { .. } if self.is_newcomer() => {
-                if let Some(inquiry) = self.inquiry.as_mut().filter(|_| !raft.has_bounds()) {
-                    inquiry.reports = None;
-                    raft.bound_amnesia(Term::ZERO, None, EntryId::ZERO);
-                }
-            }
-            // An older version cannot report. At a founding and after a torn write it counts as a
-            // report without content, so that mixed clusters start.
-            RefillInput::Unsupported { from } => {
-                if let Some(inquiry) = &mut self.inquiry {
-                    inquiry.earlier_versions.insert(from);
-                }
-                self.on_report(from, Position::default(), raft, cx)
-            }
+            RefillInput::Unsupported { from } => self.on_unsupported(from, raft, cx),
         }
-    }
-
-    /// Returns false for a message that Raft must not receive.
-    pub(super) fn admits(&mut self, message: &Message, cx: &mut Context<'_, Mail>) -> bool {
-        (self.unverified.as_mut()).is_none_or(|founding| founding.admits(message, cx))
     }
 
     /// Checks the commit index of a heartbeat, which never exceeds what this member acknowledged.
@@ -332,6 +314,7 @@ impl Refill {
                 (self.founding_timeout).min(Some(self.election_timeout.saturating_mul(2)))
             }
             _ if is_newcomer => self.founding_timeout,
+            Amnesia::Total if reports.values().any(earlier::has_entries) => None,
             Amnesia::Total => self.founding_timeout.filter(|_| !self.has_foreign_peer),
             Amnesia::LastWrite => self.torn_write_timeout,
             Amnesia::UpTo(_) if covers_quorums => None,
@@ -375,8 +358,6 @@ impl Refill {
         }
         let reports = inquiry.reports.take().unwrap_or_default();
         (inquiry.sufficient, inquiry.covered_at) = (None, can_expire.then_some(cx.now));
-        let is_unverified = !can_expire && reports.values().any(|report| report.round == 0);
-        self.unverified = is_unverified.then(|| UnverifiedFounding::new(cx.now));
         // An entry that the reliable reports of all quorums lack is not committed.
         let discarded = (!covers_quorums).then_some(std::mem::take(&mut self.discarded));
         let last = self.bound(raft, &reports, discarded, cx);
@@ -433,7 +414,6 @@ impl Refill {
     /// Starts or ends the requests, and writes a changed amnesia to the log. Called before the
     /// output of raft is taken.
     pub fn flush(&mut self, raft: &Raft, cx: &mut Context<'_, Mail>) {
-        (self.unverified).take_if(|_| UnverifiedFounding::has_ended(raft));
         // A bound that may expire is not stored. After a restart, it would count as a real loss.
         let amnesia = match self.covered_at() {
             Some(_) => raft.amnesia().and(Some(Amnesia::LastWrite)),
@@ -542,11 +522,11 @@ impl Refill {
                      to enter that cluster, move the data directory away and start with \
                      --initial-cluster-state=existing; to replace it, stop that member"
                 }
-                Some(_) => {
+                Some(_) if !reports.values().any(earlier::has_entries) => {
                     "waiting for the other initial members, which may have data; after \
                      --founding-timeout, a majority is enough"
                 }
-                None => {
+                Some(_) | None => {
                     "this member does not vote until these members report, because they may have \
                      the only copy of a write; start them, or if they are lost, stop all members, \
                      and start the one with the latest `last entry` in `fatedutl doctor` with \
