@@ -1,6 +1,6 @@
 //! Tests of `--join`.
 
-use std::fs;
+use std::{fs, io::Write};
 
 use super::{members::assert_voters, tls::users::enable_users};
 use crate::support::{Cluster, TIMEOUT, ports::free_port, wait_for};
@@ -386,6 +386,24 @@ fn a_single_initial_member_joins_the_cluster_at_its_fallback_url() {
     let flag = format!("--join-fallback={}", cluster.members[1].endpoint());
     cluster.members[0].plan_mut().flags.push(flag);
     assert_first_member_returns(&mut cluster);
+}
+
+/// Goal: such a member founds no cluster while its login waits for a quorum.
+#[test]
+fn a_single_initial_member_waits_for_a_cluster_without_a_quorum() {
+    let mut cluster = with_emptied_first_member();
+    cluster.members[2].kill();
+    let mut password = tempfile::NamedTempFile::new().unwrap();
+    password.write_all(b"secret").unwrap();
+    let flags = [
+        format!("--join-fallback={}", cluster.members[1].endpoint()),
+        "--join-user=root".to_owned(),
+        format!("--join-password-file={}", password.path().display()),
+    ];
+    let first = &mut cluster.members[0];
+    first.plan_mut().flags.extend(flags);
+    first.spawn();
+    first.wait_log("waiting to be added to the cluster", TIMEOUT);
 }
 
 /// Goal: an empty member with `--join-fallback` returns to its cluster although the address of

@@ -207,10 +207,16 @@ pub(crate) fn list_members(
     })
 }
 
-/// Returns true if a member runs at one of the URLs, even if it rejects the login.
-pub(super) fn responds(members: JoinEndpoints<'_>) -> Result<bool, Fault> {
+/// Returns true if a member runs at one of the URLs, even if it requires a login. Skips the `own`
+/// URLs, at which this process accepts connections but does not respond yet.
+pub(super) fn responds(members: JoinEndpoints<'_>, own: &[Url]) -> Result<bool, Fault> {
+    // A login would need a quorum.
+    let members = JoinEndpoints {
+        login: None,
+        ..members
+    };
     run(async {
-        for url in members.urls {
+        for url in members.urls.iter().filter(|url| !own.contains(url)) {
             let list = member_list(url, members, false).await;
             if !matches!(list, Err(MemberListError::Unreachable(_))) {
                 return Ok(true);

@@ -42,11 +42,14 @@ pub(super) fn start_without_data(
         )));
     }
     let path = match (config.join_options.is_fallback, has_join_urls(config)) {
-        (true, _) => match InitialPeers::new(config)? {
+        (true, _) => {
+            let (peers, own) = (InitialPeers::new(config)?, &config.advertise_client);
             // Only the fallback URLs can show that the cluster of a single initial member runs.
-            peers if peers.is_alone() && join::responds(members(config, tls))? => StartPath::Join,
-            peers => peers.choose_path(access, log),
-        },
+            match peers.is_alone() && join::responds(members(config, tls), own)? {
+                true => StartPath::Join,
+                false => peers.choose_path(access, log),
+            }
+        }
         (false, true) => StartPath::Join,
         (false, false) => StartPath::Flags,
     };
