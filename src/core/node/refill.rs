@@ -20,7 +20,7 @@
 //! a quorum after the founding timeout, unless one of them shows that it has run before, or a
 //! member of another cluster runs in place of an initial one. A member with a torn write does the
 //! same only if the operator has set a timeout for that. Members of an earlier version send no
-//! reports, so `earlier` derives them.
+//! reports, so `earlier` derives them. Their entries disable each founding timeout except zero.
 //!
 //! The bound of a torn write may be an uncommitted entry that its reporter loses in a crash. So the
 //! member does not store that bound, and starts over if no voter reports the entry any more.
@@ -314,7 +314,8 @@ impl Refill {
                 (self.founding_timeout).min(Some(self.election_timeout.saturating_mul(2)))
             }
             _ if is_newcomer => self.founding_timeout,
-            Amnesia::Total if reports.values().any(earlier::has_entries) => None,
+            Amnesia::Total if reports.values().any(earlier::has_entries) => (self.founding_timeout)
+                .filter(|timeout| timeout.is_zero() && !self.has_foreign_peer),
             Amnesia::Total => self.founding_timeout.filter(|_| !self.has_foreign_peer),
             Amnesia::LastWrite => self.torn_write_timeout,
             Amnesia::UpTo(_) if covers_quorums => None,
@@ -522,11 +523,12 @@ impl Refill {
                      to enter that cluster, move the data directory away and start with \
                      --initial-cluster-state=existing; to replace it, stop that member"
                 }
-                Some(_) if !reports.values().any(earlier::has_entries) => {
+                Some(_) if reports.values().any(earlier::has_entries) => earlier::WAITING_TEXT,
+                Some(_) => {
                     "waiting for the other initial members, which may have data; after \
                      --founding-timeout, a majority is enough"
                 }
-                Some(_) | None => {
+                None => {
                     "this member does not vote until these members report, because they may have \
                      the only copy of a write; start them, or if they are lost, stop all members, \
                      and start the one with the latest `last entry` in `fatedutl doctor` with \

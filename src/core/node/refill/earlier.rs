@@ -3,7 +3,7 @@
 //! A member with an empty directory needs them to found a mixed cluster. It may also have run
 //! before, so it takes the position of such a member from its vote request, which each voter
 //! without a leader repeats. If there is a leader, the others have elected it without this process,
-//! and all of them count as reports without content. So they do after a torn write.
+//! and all of them count as reports without content. After a torn write, a `Pong` is enough.
 //!
 //! Invariant: these reports have the round 0, so they never bound a loss that is known.
 
@@ -16,8 +16,13 @@ use crate::{
     raft::{Amnesia, Body, Message, Raft},
 };
 
-/// Returns true if the report shows entries of a member of an earlier version. These may show that
-/// this member has run before, so no timeout replaces the other reports.
+/// Warning of a member that waits without a timeout, because a report `has_entries`.
+pub(super) const WAITING_TEXT: &str = "waiting for these members, because an earlier version \
+                                       cannot report whether this member has run before; start \
+                                       them, or upgrade the running members";
+
+/// Returns true if the report shows entries of a member of an earlier version. The cluster has then
+/// run, possibly with this member.
 pub(super) fn has_entries(report: &Position) -> bool {
     report.round == 0 && report.last_index > 0
 }

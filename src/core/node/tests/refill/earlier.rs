@@ -29,12 +29,22 @@ fn an_emptied_member_waits_for_all_earlier_versions() {
     [b, c].into_iter().for_each(|at| world.boot(at));
     world.assert_stays_without_leader(35);
     let mut lines = world.logs.iter();
-    assert!(lines.any(|(_, line)| line.message.starts_with("this member does not vote until")));
+    assert!(lines.any(|(_, line)| line.message.starts_with("waiting for these members")));
     world.kill(b);
     world.boot(b);
     world.assert_stays_without_leader(5);
     world.boot(a);
     world.assert_heals();
+}
+
+#[test]
+fn a_founding_timeout_of_zero_waits_for_no_absent_earlier_version() {
+    let (mut world, [_, b, c]) = with_a_write_on_two(NodeConfig::default());
+    world.config.founding_timeout = Duration::ZERO;
+    world.earlier_versions.insert(c);
+    world.members[b].disk = Disk::default();
+    [b, c].into_iter().for_each(|at| world.boot(at));
+    world.run_until("a leader", |world| world.leader().is_some());
 }
 
 #[test]
