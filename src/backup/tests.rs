@@ -164,16 +164,31 @@ fn damage_and_an_emptied_target_are_answered_with_a_snapshot() {
         restored(&cluster.objects, Latest).unwrap().0,
         cluster.current()
     );
-    let is_gap = |event: &&UploadEvent| matches!(event, UploadEvent::Began { gap: Some(_), .. });
-    let gaps = cluster.count(is_gap);
     cluster.objects.clear();
     cluster.work(5);
     cluster.wait(70_000);
-    assert_eq!(cluster.count(is_gap), gaps + 1);
     assert_eq!(
         restored(&cluster.objects, Latest).unwrap().0,
         cluster.current()
     );
+}
+
+/// Goal: the loss is reported although no verification has read a missing file.
+#[test]
+fn a_target_that_returns_empty_after_an_outage_is_a_gap() {
+    let mut cluster = TestCluster::new(1);
+    let is_gap = |event: &&UploadEvent| matches!(event, UploadEvent::Began { gap: Some(_), .. });
+    for (is_emptied, gaps) in [(false, 0), (true, 1)] {
+        cluster.work(10);
+        cluster.objects.set_down(true);
+        cluster.work(5);
+        if is_emptied {
+            cluster.objects.clear();
+        }
+        cluster.objects.set_down(false);
+        cluster.wait(70_000);
+        assert_eq!(cluster.count(is_gap), gaps);
+    }
 }
 
 /// Method: a short retention makes the uploader read its snapshot again.
