@@ -43,7 +43,7 @@ pub(super) fn lacks_files(reason: &str) -> bool {
 }
 
 /// Returns true if a start can judge the files of a marked member, and no file has been moved.
-fn may_keep_files(reason: &str) -> bool {
+pub(super) fn may_keep_files(reason: &str) -> bool {
     !is_undetectable(reason) && !reason.contains(TARGET_SEPARATOR)
 }
 

@@ -42,7 +42,7 @@ use super::{
     identity::{
         self, MarkerText, MemberIdentity, check_log_owner, read_marker, replace_file, write_marker,
     },
-    outage::{has_files_again, lacks_files, may_be_outage, read_files},
+    outage::{has_files_again, lacks_files, may_be_outage, may_keep_files, read_files},
 };
 use crate::{
     config::ServerConfig,
@@ -398,12 +398,12 @@ fn wait_for_copy(
 /// pass the checks of a start would vote although it lacks writes, so only others get that advice.
 fn waiting_text(data_dir: &Path, reason: &str) -> String {
     let marker = marker(data_dir);
-    let advice = match is_undetectable(reason) || reason.contains(TARGET_SEPARATOR) {
-        true => format!(
+    let advice = match may_keep_files(reason) {
+        false => format!(
             "Keep {}, because the files may lack acknowledged writes",
             marker.display()
         ),
-        false => format!(
+        true => format!(
             "To try the present files again, remove {} and restart",
             marker.display()
         ),
