@@ -20,6 +20,7 @@ use crate::{
         self,
         args::{Args, EarlyExit},
         files, logging,
+        redaction::redact_named,
     },
     host::{log::Log, signal, supervisor::Supervisor},
     startup::{custom_loop::CustomLoop, start},
@@ -30,9 +31,19 @@ use crate::{
 const CUSTOM_LOOP_SEGMENT_BYTES: u64 = 256 * 1024;
 
 /// Settings of a [`Server`]: the flags of the `fated` binary, by name.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Config {
     flags: Vec<(String, OsString)>,
+}
+
+impl fmt::Debug for Config {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("Config");
+        for (name, value) in &self.flags {
+            fields.field(name, &redact_named(name, &value.to_string_lossy()));
+        }
+        fields.finish()
+    }
 }
 
 impl Config {
@@ -338,5 +349,16 @@ mod tests {
                 assert_eq!(args.text(flag), expected);
             }
         }
+    }
+
+    #[test]
+    fn debug_output_omits_secrets() {
+        let config = Config::new("data")
+            .set("discovery-password", "hunter2")
+            .set("discovery-pasword", "hunter2")
+            .client_url("http://u:hunter2@a:1");
+        let text = format!("{config:?}");
+        assert!(text.contains(r#"data-dir: "data""#), "{text}");
+        assert!(!text.contains("hunter2"), "{text}");
     }
 }

@@ -41,6 +41,12 @@ pub(crate) fn redact_flag<'v>(flag: &Flag, value: &'v str) -> Cow<'v, str> {
     }
 }
 
+/// Returns the value of the named flag with its secrets replaced. Hides all of it if the name is
+/// unknown, because it may be misspelled.
+pub(crate) fn redact_named<'v>(name: &str, value: &'v str) -> Cow<'v, str> {
+    flags::find(name).map_or(Cow::Borrowed(REDACTED), |flag| redact_flag(flag, value))
+}
+
 /// Returns a misplaced argument without the value after its first `=`, which may be a secret.
 pub(super) fn redact_assignment(argument: &str) -> Cow<'_, str> {
     match redact_url(argument).split_once('=') {
@@ -51,8 +57,7 @@ pub(super) fn redact_assignment(argument: &str) -> Cow<'_, str> {
 
 /// Returns the token of a cluster, hidden unless it is the default.
 pub(crate) fn redact_token(token: &str) -> Cow<'_, str> {
-    let flag = flags::find("initial-cluster-token").expect("the flag is in the table");
-    redact_flag(flag, token)
+    redact_named("initial-cluster-token", token)
 }
 
 /// Returns the path of a file, hidden if the value may be the secret itself.
