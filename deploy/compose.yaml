@@ -33,6 +33,8 @@ x-environment: &environment
   ETCD_PEER_TRUSTED_CA_FILE: /certificates/ca.crt
   ETCD_PEER_CERT_FILE: /certificates/peer.crt
   ETCD_PEER_KEY_FILE: /certificates/peer.key
+  # Only the certificates of members have this name. The same CA signs those of clients.
+  ETCD_PEER_CERT_ALLOWED_HOSTNAME: localhost
   # For `docker compose exec m1 fatedctl`, and for the health check.
   ETCDCTL_ENDPOINTS: https://localhost:2379
   ETCDCTL_CACERT: /certificates/ca.crt
