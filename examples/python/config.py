@@ -7,10 +7,15 @@ from store import changes, coded, equal, get, put, read, txn
 
 
 def publish(key, value):
-    """Publishes a value. Returns False if another client changed it at the same time; then read the
-    new value first."""
+    """Publishes a value in place of any current one. Returns False if another client published
+    one during this call."""
     before, _ = read({"key": coded(key)})
-    revision = before[0]["mod_revision"] if before else 0
+    return replace(key, value, before[0]["mod_revision"] if before else 0)
+
+
+def replace(key: str, value: str, revision: int) -> bool:
+    """Publishes a value in place of the one with this `mod_revision`, or of none for 0. Returns False
+    if the key has another value by now. Use it for a value that depends on the earlier one."""
     # Without this comparison, a delayed retry would restore an old value.
     unchanged = equal(key, "mod_revision", revision)
     done, found, _ = txn([unchanged], [put(key, value)], [get(key)])

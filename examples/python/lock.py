@@ -8,7 +8,9 @@ from store import Lease, changes, delete, equal, get, prefixed, put, txn
 
 
 class Lock:
-    """A position in the queue for a lock. The first in the queue holds the lock."""
+    """A position in the queue for a lock. The first in the queue holds the lock.
+
+    The lease identifies the position, so use a new one for each `Lock`, and end it after `unlock`."""
 
     def __init__(self, name, who, lease):
         self.line, self.key = f"{name}/", f"{name}/{lease.id:016x}"
@@ -20,8 +22,8 @@ class Lock:
         self.token = found[0]["create_revision"]
         self.is_ours = equal(self.key, "create_revision", self.token)
 
-    def wait(self):
-        """Waits for the lock. Returns False if this client's position in the queue was lost."""
+    def read_predecessor(self) -> tuple[bool, list[dict], int]:
+        """Reads the key before this one in the queue. The transaction fails if the position is lost."""
         before = prefixed(
             self.line,
             max_create_revision=self.token - 1,
@@ -29,16 +31,23 @@ class Lock:
             sort_target="CREATE",
             limit=1,
         )
+        return txn([self.is_ours], [{"request_range": before}])
+
+    def wait(self):
+        """Waits for the lock. Returns False if this client's position in the queue was lost."""
         while True:
-            ours, found, revision = txn([self.is_ours], [{"request_range": before}])
+            ours, found, revision = self.read_predecessor()
             if not ours or not found:
                 return ours
             # Each client watches only the one before it, so that a release wakes one client, not all.
             next((kind for kind, _ in changes(found[0]["key"], revision) if kind == "gone"), None)
 
     def write(self, key, value):
-        """Writes only if the lock is still held. The store checks this in the same transaction,
+        """Writes only if the lock is held. The store checks this in the same transaction,
         because the lease may have expired since this process last checked the time."""
+        # A position without a predecessor is the first one for as long as its key exists.
+        if self.read_predecessor()[1]:
+            return False
         while True:
             ours, found, _ = txn([self.is_ours], [get(key)])
             if not ours:

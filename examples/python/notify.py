@@ -27,8 +27,8 @@ class Reporter:
         self.key, self.lease, self.sent = f"tasks/{task}/workers/{who}", lease, 0
 
     def report(self, percent):
-        """Reports the progress. Returns False if the previous report is gone because the lease
-        expired."""
+        """Reports the progress. Returns False if the report was not stored: the lease has expired, or
+        the key still has the report of an earlier worker with this name."""
         # Reports also serve as heartbeats: the key is deleted when the lease expires. The final
         # report has no lease, so it stays.
         lease = 0 if percent == 100 else self.lease.id
@@ -37,7 +37,9 @@ class Reporter:
         is_next = equal(self.key, "version", self.sent)
         done, found, _ = txn([is_next], [put(self.key, str(percent), lease)], [get(self.key)])
         self.sent += 1
-        return done or any(one["version"] == self.sent for one in found)
+        # The report is also stored if a first attempt succeeded and its response was lost.
+        ours = (self.sent, str(percent), lease)
+        return done or any((one["version"], one["value"], one["lease"]) == ours for one in found)
 
 
 def oversee(task):

@@ -12,6 +12,8 @@ ENDPOINTS = os.environ.get("ETCDCTL_ENDPOINTS", "127.0.0.1:2379").split(",")
 PAUSE = 0.1
 # Statuses of a member that is overloaded, stops, or has no leader.
 TRANSIENT = (408, 429, 499, 503, 504)
+# Keeps bytes that are not UTF-8, which any other client may write.
+BINARY = "surrogateescape"
 
 
 def post(path, body, timeout):
@@ -46,7 +48,8 @@ def ask(path, body, accepted=(200,)):
             ask.answered = True
             if response.status in accepted:
                 return answer
-            if response.status not in TRANSIENT:
+            # A full store has the status of an overload, and may need an operator.
+            if response.status not in TRANSIENT or answer.get("message", "").endswith("space exceeded"):
                 raise SystemExit(answer["message"])
         except (OSError, http.client.HTTPException, ValueError) as error:
             if not ask.answered and attempt >= len(ENDPOINTS):
@@ -59,7 +62,7 @@ ask.answered = False
 
 def coded(text):
     """Encodes a key or value in base64, as the gateway requires."""
-    return base64.b64encode(text.encode()).decode()
+    return base64.b64encode(text.encode(errors=BINARY)).decode()
 
 
 def prefixed(prefix, **options):
@@ -70,7 +73,7 @@ def prefixed(prefix, **options):
 
 def pair(found):
     """Decodes a key-value pair. The gateway omits fields that are zero."""
-    texts = {name: base64.b64decode(found.get(name, "")).decode() for name in ("key", "value")}
+    texts = {name: base64.b64decode(found.get(name, "")).decode(errors=BINARY) for name in ("key", "value")}
     numbers = ("create_revision", "mod_revision", "version", "lease")
     return texts | {name: int(found.get(name, 0)) for name in numbers}
 

@@ -2,7 +2,7 @@
 
 import sys
 
-from store import Lease, changes, delete, equal, get, prefixed, put, read, txn
+from store import Lease, changes, coded, delete, equal, get, prefixed, put, read, txn
 
 
 class Queue:
@@ -27,19 +27,22 @@ class Queue:
         txn([equal(receipt, "version", 0)], [put(item, value), put(receipt, "", lease.id)])
 
     def take(self, lease):
-        """Takes the oldest item that no worker has claimed, or waits for one."""
+        """Takes the oldest item that no worker has claimed, or waits for one. The lease identifies the
+        worker, so two workers must not share it."""
         items = f"{self.name}/items/"
         while True:
             everything = prefixed(f"{self.name}/", sort_order="ASCEND", sort_target="CREATE")
-            found, revision = read(everything)
+            found, revision = read(everything | {"keys_only": True})
             there = {one["key"] for one in found}
             free = [one for one in found if one["key"].startswith(items)]
             free = [one for one in free if self.claim_key(one) not in there]
             if not free or self.barrier in there:
                 # Starts at the revision after the read, so that no change is missed.
                 next(changes(f"{self.name}/", revision), None)
-            elif self.try_take(free[0], lease):
-                return free[0]
+                continue
+            for item in read({"key": coded(free[0]["key"])})[0]:
+                if self.try_take(item, lease):
+                    return item
 
     def try_take(self, item, lease):
         """Claims an item if it still exists, no other worker has claimed it, and there is no
@@ -52,8 +55,8 @@ class Queue:
         return done or any(one["lease"] == lease.id for one in found)
 
     def finish(self, item, lease):
-        """Removes a finished item. Returns False if this worker has lost its claim, so that another
-        worker processes the item."""
+        """Removes a finished item. Returns False if this worker has lost its claim. Another worker
+        then processes the item, unless an attempt whose response was lost has removed it."""
         taken = self.claim_key(item)
         is_ours = equal(taken, "lease", lease.id)
         # Two transactions, so that the first one can be repeated.

@@ -6,11 +6,22 @@ use super::{
     retry,
 };
 
-/// Publishes a value. Returns false if another client published one concurrently. Read that value
-/// before the next attempt.
+/// Publishes a value in place of any current one. Returns false if another client published one
+/// during this call.
 pub async fn publish(client: &Client, key: &str, value: &str) -> Result<bool, Error> {
     let before = retry::get(client, key, GetOptions::new()).await?;
     let revision = before.kvs().first().map_or(0, KeyValue::mod_revision);
+    replace(client, key, value, revision).await
+}
+
+/// Publishes a value in place of the one with this modification revision, or of none for 0. Returns
+/// false if the key has another value by now. Use it for a value that depends on the earlier one.
+pub async fn replace(
+    client: &Client,
+    key: &str,
+    value: &str,
+    revision: i64,
+) -> Result<bool, Error> {
     // Without the comparison, a delayed retry could restore an old value.
     let unchanged = Compare::mod_revision(key, CompareOp::Equal, revision);
     let txn = Txn::new()

@@ -13,6 +13,8 @@ pub use tokio::time::{Instant, sleep};
 pub fn may_pass(error: &Error) -> bool {
     // gRPC status codes: cancelled, unknown, deadline exceeded, resource exhausted, unavailable.
     match error {
+        // A full store has the code of an overload, and may need an operator.
+        Error::GRpcStatus(status) if status.message().ends_with("space exceeded") => false,
         Error::GRpcStatus(status) => [1, 2, 4, 8, 14].contains(&(status.code() as i32)),
         Error::TransportError(_) | Error::IoError(_) => true,
         _ => false,

@@ -1,7 +1,7 @@
 //! Follows the keys under a prefix without missing a change when connections fail.
 
 use super::{
-    etcd::{Client, Error, EventType, GetOptions, KeyValue, WatchOptions, sleep},
+    etcd::{Client, Error, EventType, GetOptions, KeyValue, WatchOptions, may_pass, sleep},
     retry::{self, PAUSE},
 };
 
@@ -36,7 +36,8 @@ pub async fn follow<T>(
 }
 
 /// Passes each change after a revision to the callback until it returns `Some`. Returns `None` if
-/// changes were compacted before they were delivered. The caller must then read the current keys.
+/// changes cannot be delivered, because they were compacted or exceed the client's size limit. The
+/// caller must then read the current keys.
 pub async fn changes<T>(
     client: &Client,
     prefix: &str,
@@ -49,9 +50,15 @@ pub async fn changes<T>(
             .with_start_revision(revision + 1);
         let mut watch = client.clone().watch(prefix, Some(options)).await;
         // After a lost connection, the next watch starts after the last delivered change.
-        while let Ok(stream) = &mut watch
-            && let Ok(Some(answer)) = stream.message().await
-        {
+        while let Ok(stream) = &mut watch {
+            let answer = match stream.message().await {
+                Ok(Some(answer)) => answer,
+                Err(error) if !may_pass(&error) => {
+                    sleep(PAUSE).await;
+                    return None;
+                }
+                Ok(None) | Err(_) => break,
+            };
             for event in answer.events() {
                 let Some(pair) = event.kv() else { continue };
                 let done = tell(match event.event_type() {

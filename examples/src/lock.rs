@@ -3,7 +3,7 @@
 use super::{
     etcd::{
         Client, Compare, CompareOp, Error, GetOptions, PutOptions, SortOrder, SortTarget, Txn,
-        TxnOp,
+        TxnOp, TxnResponse,
     },
     follow::{News, changes},
     retry,
@@ -22,6 +22,8 @@ pub struct Lock {
 
 impl Lock {
     /// Joins the queue of the lock with this name.
+    ///
+    /// The lease identifies the place, so use a new one for each call, and end it after `unlock`.
     pub async fn join_queue(
         client: &Client,
         name: &str,
@@ -52,14 +54,7 @@ impl Lock {
     /// queue.
     pub async fn wait(&self) -> Result<bool, Error> {
         loop {
-            let before = GetOptions::new()
-                .with_prefix()
-                .with_max_create_revision(self.token - 1)
-                .with_sort(SortTarget::Create, SortOrder::Descend)
-                .with_limit(1);
-            let get = TxnOp::get(self.line.as_str(), Some(before));
-            let txn = Txn::new().when([self.is_ours()]).and_then([get]);
-            let answer = retry::txn(&self.client, txn).await?;
+            let answer = self.read_predecessor().await?;
             if !answer.succeeded() {
                 return Ok(false);
             }
@@ -74,9 +69,25 @@ impl Lock {
         }
     }
 
-    /// Writes a key if this client still holds the lock. The store checks that atomically, because
-    /// the lease may have expired since the last check of the local clock.
+    /// Reads the key before this one in the queue. The transaction fails if this place is lost.
+    async fn read_predecessor(&self) -> Result<TxnResponse, Error> {
+        let before = GetOptions::new()
+            .with_prefix()
+            .with_max_create_revision(self.token - 1)
+            .with_sort(SortTarget::Create, SortOrder::Descend)
+            .with_limit(1);
+        let get = TxnOp::get(self.line.as_str(), Some(before));
+        let txn = Txn::new().when([self.is_ours()]).and_then([get]);
+        retry::txn(&self.client, txn).await
+    }
+
+    /// Writes a key if this client holds the lock. The store checks that atomically, because the
+    /// lease may have expired since the last check of the local clock.
     pub async fn write(&self, key: &str, value: &str) -> Result<bool, Error> {
+        // A place without a predecessor is the first one for as long as its key exists.
+        if retry::found(&self.read_predecessor().await?).is_some() {
+            return Ok(false);
+        }
         loop {
             let get = TxnOp::get(key, None);
             let txn = Txn::new().when([self.is_ours()]).and_then([get]);

@@ -54,26 +54,26 @@ impl Reporter {
         }
     }
 
-    /// Reports the progress. Returns false if the previous report no longer exists, which means
-    /// that the worker is considered lost.
+    /// Reports the progress. Returns false if the report was not stored: the worker is considered
+    /// lost, or the key still has the report of an earlier worker with this name.
     pub async fn report(&mut self, percent: u32) -> Result<bool, Error> {
         // The report is also the heartbeat: its key is deleted with the lease. The last report must
         // persist.
-        let options = match percent {
-            100 => PutOptions::new(),
-            _ => PutOptions::new().with_lease(self.lease),
-        };
+        let lease = if percent == 100 { 0 } else { self.lease };
+        let (options, value) = (PutOptions::new().with_lease(lease), percent.to_string());
         // Each write increments the version of a key. A delayed retry finds a different version
         // than expected, so the progress never goes back.
         let is_next = Compare::version(self.key.as_str(), CompareOp::Equal, self.sent);
-        let put = TxnOp::put(self.key.as_str(), percent.to_string(), Some(options));
+        let put = TxnOp::put(self.key.as_str(), value.as_str(), Some(options));
         let txn = Txn::new()
             .when([is_next])
             .and_then([put])
             .or_else([TxnOp::get(self.key.as_str(), None)]);
         let answer = retry::txn(&self.client, txn).await?;
         self.sent += 1;
-        let is_there = |pair: KeyValue| pair.version() == self.sent;
+        // Also stored if a first attempt succeeded and its response was lost.
+        let ours = (self.sent, value.as_bytes(), lease);
+        let is_there = |pair: KeyValue| (pair.version(), pair.value(), pair.lease()) == ours;
         Ok(answer.succeeded() || retry::found(&answer).is_some_and(is_there))
     }
 }

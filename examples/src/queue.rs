@@ -47,22 +47,21 @@ impl Queue {
         retry::txn(&self.client, txn).await.map(|_| ())
     }
 
-    /// Claims the oldest free item, or waits for one.
+    /// Claims the oldest free item, or waits for one. The lease identifies the worker, so two
+    /// workers must not share it.
     pub async fn take(&self, lease: i64) -> Result<Item, Error> {
         loop {
             let oldest_first = GetOptions::new()
                 .with_prefix()
+                .with_keys_only()
                 .with_sort(SortTarget::Create, SortOrder::Ascend);
             let all = retry::get(&self.client, &format!("{}/", self.name), oldest_first).await?;
             let has = |key: &str| all.kvs().iter().any(|pair| pair.key() == key.as_bytes());
-            let items = all
-                .kvs()
-                .iter()
-                .filter_map(|pair| Some((self.id(pair)?, pair)));
-            let mut free = items.filter(|(id, _)| !has(&self.taken(id)));
+            let items = all.kvs().iter().filter_map(|pair| self.id(pair));
+            let mut free = items.filter(|id| !has(&self.taken(id)));
             match free.next().filter(|_| !has(&self.barrier())) {
-                Some((id, pair)) => {
-                    if let Some(item) = self.try_take(id, pair, lease).await? {
+                Some(id) => {
+                    if let Some(item) = self.try_take(id, lease).await? {
                         return Ok(item);
                     }
                 }
@@ -79,7 +78,11 @@ impl Queue {
     }
 
     /// Claims an item if it still exists, is free, and no barrier is set.
-    async fn try_take(&self, id: &str, pair: &KeyValue, lease: i64) -> Result<Option<Item>, Error> {
+    async fn try_take(&self, id: &str, lease: i64) -> Result<Option<Item>, Error> {
+        let read = retry::get(&self.client, &self.item(id), GetOptions::new()).await?;
+        let Some(pair) = read.kvs().first() else {
+            return Ok(None);
+        };
         let taken = self.taken(id);
         let absent = |key| Compare::version(key, CompareOp::Equal, 0);
         let same = Compare::mod_revision(pair.key(), CompareOp::Equal, pair.mod_revision());
@@ -99,8 +102,8 @@ impl Queue {
         }))
     }
 
-    /// Removes a finished item. Returns false if the claim was lost, in which case another worker
-    /// processes the item.
+    /// Removes a finished item. Returns false if the claim was lost. Another worker then processes
+    /// the item, unless an attempt whose response was lost has removed it.
     pub async fn finish(&self, item: &Item) -> Result<bool, Error> {
         let taken = self.taken(&item.id);
         let is_ours = || Compare::lease(taken.as_str(), CompareOp::Equal, item.lease);

@@ -81,6 +81,47 @@ overtake(lambda: notify.announce('late', 'old'), lambda: notify.announce('late',
 assert notify.await_task('late') == 'new'
 """
 
+STANDBY = """
+import election, store
+ant, bee = (election.stand('standby', who, store.Lease(60)) for who in ('ant', 'bee'))
+assert not bee.write('standby', 'bee') and ant.write('standby', 'ant')
+ant.unlock()
+assert bee.write('standby', 'bee')
+"""
+REPLACE = """
+import config, store
+assert config.replace('replaced', '10', 0)
+revision = store.read(store.prefixed('replaced'))[0][0]['mod_revision']
+assert config.publish('replaced', '20')
+assert not config.replace('replaced', '11', revision)
+"""
+RESTART = """
+import notify, store
+first, second = (notify.Reporter('restart', 'ant', store.Lease(60)) for _ in range(2))
+assert first.report(30) and not second.report(100)
+"""
+BINARY = """
+import config, store
+config.publish('binary', '10')
+values = config.subscribe('binary')
+assert next(values) == '10'
+store.ask('kv/put', {'key': store.coded('binary.sig'), 'value': '//4='})
+config.publish('binary', '20')
+assert next(values) == '20'
+"""
+FULL = """
+import store, workqueue
+lease = store.Lease(60)
+alarm = {'memberID': store.ask('maintenance/status', {})['header']['member_id'], 'alarm': 'NOSPACE'}
+store.ask('maintenance/alarm', alarm | {'action': 'ACTIVATE'})
+try:
+    workqueue.Queue('full').add('1', 'a', lease)
+except SystemExit as error:
+    assert 'space exceeded' in str(error)
+else:
+    assert False
+"""
+
 
 def run_case(name: str, program: str, endpoints: list[str], recipes: pathlib.Path) -> bool:
     """Runs a program beside the recipes and prints the result. Returns true if it has failed."""
@@ -115,6 +156,12 @@ def run_cases(server: pathlib.Path, recipes: pathlib.Path) -> int:
                 ("a write under a lock arrives late", OVERTAKE + LATE_WRITE, [healthy]),
                 ("a change of a barrier arrives late", OVERTAKE + LATE_BARRIER, [healthy]),
                 ("an announcement arrives late", OVERTAKE + LATE_TASK, [healthy]),
+                ("a standby does not write", STANDBY, [healthy]),
+                ("a value has changed since it was read", REPLACE, [healthy]),
+                ("a worker restarts under its name", RESTART, [healthy]),
+                ("a binary value is beside a subscribed one", BINARY, [healthy]),
+                # The last case, because it leaves an alarm.
+                ("the store is full", FULL, [healthy]),
             ]
             return sum(run_case(*case, recipes) for case in cases)
         finally:

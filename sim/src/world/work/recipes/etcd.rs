@@ -37,6 +37,7 @@ pub enum Error {
 /// Returns true if a retry may succeed.
 pub fn may_pass(error: &Error) -> bool {
     match error {
+        Error::Refused(ApiError::NoSpace) | Error::LeaseIsGone => false,
         Error::Refused(error) => matches!(
             error.code(),
             Code::Canceled
@@ -46,7 +47,6 @@ pub fn may_pass(error: &Error) -> bool {
                 | Code::Unavailable
         ),
         Error::Unanswered => true,
-        Error::LeaseIsGone => false,
     }
 }
 
@@ -229,6 +229,12 @@ impl GetOptions {
         self
     }
 
+    /// Omits the values.
+    pub fn with_keys_only(mut self) -> Self {
+        self.range.keys_only = true;
+        self
+    }
+
     /// Sets the sort order.
     pub fn with_sort(mut self, target: SortTarget, order: SortOrder) -> Self {
         self.range.sort_target = target as i32;
@@ -364,9 +370,8 @@ impl TxnOp {
 
     /// Returns a range operation.
     pub fn get(key: impl Into<Vec<u8>>, options: Option<GetOptions>) -> Self {
-        Self(Request::Range(
-            options.unwrap_or_default().into_request(key.into()),
-        ))
+        let range = options.unwrap_or_default().into_request(key.into());
+        Self(Request::Range(range))
     }
 
     /// Returns a delete operation.
@@ -571,9 +576,9 @@ impl WatchStream {
         if response.compact_revision > 0 {
             with(|runtime| runtime.forgotten = true);
         }
-        let events = response.events.into_iter().filter_map(Event::from_proto);
+        let convert = |event: mvccpb::Event| Some(Event(event.r#type(), KeyValue(event.kv?)));
         Ok(Some(WatchResponse {
-            events: events.collect(),
+            events: response.events.into_iter().filter_map(convert).collect(),
             canceled: response.canceled,
         }))
     }
@@ -603,11 +608,6 @@ impl WatchResponse {
 pub struct Event(EventType, KeyValue);
 
 impl Event {
-    fn from_proto(event: mvccpb::Event) -> Option<Self> {
-        let kind = event.r#type();
-        event.kv.map(|pair| Self(kind, KeyValue(pair)))
-    }
-
     /// Returns the event type.
     pub fn event_type(&self) -> EventType {
         self.0
