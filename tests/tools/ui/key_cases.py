@@ -288,3 +288,23 @@ def a_level_with_many_keys_comes_in_pages(look):
     expect(look.row("Prefixes with the most keys", "many/")).to_contain_text(f"{total:,}")
     look.go(f"keys?prefix=many/&in=values&regex=1&q=^{total - 1}$")
     expect(look.page.get_by_text(f"1 match in {total:,} keys")).to_be_visible(timeout=300_000)
+
+
+def a_write_whose_response_is_lost_is_not_reported_as_failed(look):
+    look.members.put("lost/key", "old")
+    look.show("lost/key")
+    look.press("Edit")
+    look.detail.get_by_label("Value", exact=True).fill("new")
+
+    def lose(route):
+        if "request_put" not in route.request.post_data:
+            return route.continue_()
+        look.members.put("lost/key", "new")
+        return route.abort()
+
+    look.page.route("**/v3/kv/txn", lose)
+    look.press("Save")
+    expect(look.detail).to_contain_text("The change may have been applied.")
+    look.page.unroute("**/v3/kv/txn")
+    look.press("Save")
+    expect(look.page.get_by_text("Saved.")).to_be_visible()

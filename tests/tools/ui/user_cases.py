@@ -74,6 +74,37 @@ def the_server_decides_about_a_write(look):
     expect(look.detail.get_by_label("Value", exact=True)).to_have_value("typed")
 
 
+def a_revoked_range_and_a_shared_lease_do_not_block_the_own_keys(look):
+    members = look.members
+    lease = members.ask("m1", "lease/grant", {"TTL": "900"})["ID"]
+    for key in ("app/shared", "apq/shared"):
+        members.put(key, "old", lease=lease)
+    members.ask("m1", "auth/role/grant", {"name": "app", "perm": {"key": encoded("apq/revoked")}})
+    look.enter("app", cluster.APP_PASSWORD)
+    members.ask("m1", "auth/role/revoke", {"role": "app", "key": encoded("apq/revoked")})
+    with look.page.expect_response("**/v3/auth/role/get"):
+        look.go("keys")
+    look.go("overview")
+    look.show("app/shared")
+    expect(look.page.get_by_role("treeitem", name="app/").first).to_be_visible()
+    look.press("Edit")
+    look.detail.get_by_label("Value", exact=True).fill("new")
+    look.press("Save")
+    expect(look.page.get_by_text("Saved.")).to_be_visible()
+    assert (members.get("app/shared"), members.pair("app/shared")["lease"]) == (b"new", lease)
+    members.ask("m1", "lease/revoke", {"ID": lease})
+
+
+def no_authentication_is_not_claimed_without_a_response(look):
+    look.page.route("**/v3/auth/status", lambda route: route.abort())
+    look.page.reload()
+    expect(look.page.get_by_role("button", name="Log in")).to_be_visible()
+    look.page.route("**/v3/cluster/member/list", lambda route: route.abort())
+    look.page.reload()
+    expect(look.page.locator("header")).to_contain_text("this member is healthy")
+    expect(look.page.get_by_text("no authentication")).to_be_hidden()
+
+
 def root_sees_who_wrote_and_everything_else(look):
     look.members.put("other/key", json.dumps({"by": "root"}))
     look.enter("root", cluster.ROOT_PASSWORD)

@@ -4,6 +4,7 @@
 import { ALL_KEYS, fromWire, merge } from "./ranges.js";
 
 const base = new URL(".", location.href);
+const UNREACHABLE = "The server cannot be reached.";
 let token = "";
 
 /** An error response of the server. */
@@ -14,6 +15,10 @@ export class Refusal extends Error {
   }
   get needsLogin() {
     return this.code === 16 || /user name is empty|invalid auth token/.test(this.message);
+  }
+  /** Whether a change may have been applied: the connection failed, or the server timed out. */
+  get isUndecided() {
+    return this.message === UNREACHABLE || /timed out|deadline exceeded/.test(this.message);
   }
   get isCompacted() {
     return /compacted/.test(this.message);
@@ -85,8 +90,10 @@ function result(text) {
   return message.result;
 }
 
-/** Returns a `Refusal`. Ends the session if the server rejected the token. */
+/** Returns a `Refusal`. Corrects the session if the error shows that it is outdated. */
 function refused(text, code) {
+  if (/user name is empty/.test(text)) setHasUsers(true);
+  if (/permission denied/.test(text)) updateRights();
   if (token && /invalid auth token/.test(text)) logOut("Your login has ended.");
   if (token && /revision of auth store is old/.test(text))
     logOut("Your login has ended, because users or roles have changed.");
@@ -109,7 +116,7 @@ async function post(path, messages, signal, metadata = {}) {
     response = await fetch(address(path), request);
   } catch (error) {
     if (error.name === "AbortError" || error.name === "TimeoutError") throw error;
-    throw new Refusal("The server cannot be reached.");
+    throw new Refusal(UNREACHABLE);
   }
   return response;
 }
@@ -161,6 +168,19 @@ export function logOut(reason = "") {
   token = "";
   Object.assign(session, { user: "", ended: reason, ...anonymousRights(session.hasUsers) });
   listeners.forEach((listener) => listener());
+}
+
+let isUpdating = false;
+
+/** Reads the permissions again. After a revocation, requests for all ranges would keep failing. */
+async function updateRights() {
+  const { user } = session;
+  if (!user || isUpdating) return;
+  isUpdating = true;
+  const rights = await readRights(user).catch(() => undefined);
+  isUpdating = false;
+  // The view is not drawn again, because that would remove the error.
+  if (user === session.user) Object.assign(session, rights);
 }
 
 async function readRights(name) {

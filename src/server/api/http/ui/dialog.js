@@ -22,7 +22,7 @@ export function openDialog({ title, content, action, submit, isDangerous = false
     try {
       if ((await submit()) !== false) dialog.close();
     } catch (error) {
-      if (dialog.open) problem.replaceChildren(complaint(error));
+      if (dialog.open) problem.replaceChildren(...failedChange(error));
       else toast(error.message);
     }
     isBusy = false;
@@ -49,6 +49,12 @@ export function openDialog({ title, content, action, submit, isDangerous = false
   // Without a field, Enter must not confirm a destructive action by accident.
   const first = form.querySelector("input, textarea, select");
   (first ?? (submit && !isDangerous ? confirm : cancel)).focus();
+}
+
+/** Returns the elements that report the error of a change. */
+export function failedChange(error) {
+  const text = "The change may have been applied. Check that before you repeat it.";
+  return [complaint(error), error.isUndecided ? h("p", { class: "warning" }, text) : ""];
 }
 
 export function closeDialogs() {

@@ -2,7 +2,7 @@
 // and compares it with the stored value. Unsaved text stays in memory while other views are open.
 
 import { session } from "./api.js";
-import { toast } from "./dialog.js";
+import { failedChange, toast } from "./dialog.js";
 import { differences } from "./diff.js";
 import { formatJson } from "./formats.js";
 import { base64Of, button, bytesOf, complaint, count, h, hexOf, textOf } from "./show.js";
@@ -110,7 +110,7 @@ export function editor(key, kv, onChange) {
     try {
       await step();
     } catch (error) {
-      result.replaceChildren(complaint(error));
+      result.replaceChildren(...failedChange(error));
     }
     isBusy = input.area.readOnly = false;
   };
@@ -119,12 +119,17 @@ export function editor(key, kv, onChange) {
   const warn = (text, ...content) =>
     result.replaceChildren(h("p", { class: "warning", role: "alert" }, text), ...content);
   const write = async (expected) => {
-    const operation = put(key, base64Of(input.bytes()), expected?.lease);
-    if (await commit([unchanged(key, expected)], [operation])) {
+    const value = base64Of(input.bytes());
+    const operation = put(key, value);
+    // A put that names the lease would need the permission for all of its keys.
+    if (expected?.lease) operation.request_put.ignore_lease = true;
+    const isWritten = await commit([unchanged(key, expected)], [operation]);
+    const [stored] = isWritten ? [] : await readKey(key);
+    // An earlier attempt whose response was lost may have stored the text.
+    if (isWritten || (stored && (stored.value ?? "") === value)) {
       toast("Saved.");
       return close();
     }
-    const [stored] = await readKey(key);
     const change = stored ? `changed at revision ${count(stored.mod_revision)}` : "deleted";
     const overwrite = attempt(() => write(stored));
     warn(

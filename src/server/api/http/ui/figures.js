@@ -9,6 +9,8 @@ const KEPT_MS = 600_000;
  * appear. */
 const WINDOW = 5;
 const TIMEOUT_MS = 4000;
+/** Timeout of a call. It exceeds that of the server, whose error names the cause. */
+const CALL_TIMEOUT_MS = 10_000;
 const AGAIN_MS = 15_000;
 const LIST_MS = 60_000;
 /** Time after a change during which each reading includes the member list. This member may apply
@@ -24,6 +26,7 @@ export const cluster = {
   refusal: undefined,
   reachable: true,
   isBehindProxy: false,
+  hasAuthStatus: false,
   known: 0,
   listedAt: 0,
 };
@@ -64,6 +67,7 @@ async function read() {
     cluster.here = own.id;
     keep(own.id, own, "");
   }
+  if (!own) notify(); // the calls below may wait for their timeout
   if (isListOld()) await learnMembers();
   notify();
   // Other members are read in the background, so that an unreachable one delays nothing.
@@ -89,7 +93,7 @@ function isListOld() {
     known !== cluster.known ||
     cluster.listedAt < settledAt ||
     [...cluster.members.values()].some(isStarting) ||
-    Date.now() - cluster.listedAt > (cluster.refusal ? AGAIN_MS : LIST_MS)
+    Date.now() - cluster.listedAt > (cluster.refusal || !cluster.hasAuthStatus ? AGAIN_MS : LIST_MS)
   );
 }
 
@@ -99,11 +103,16 @@ async function learnMembers() {
   const listing = ++listings;
   // Responses can arrive out of order, for example around a login.
   const isOutdated = () => listing < (newestListing = Math.max(newestListing, listing));
+  const timedCall = (path) => call(path, {}, AbortSignal.timeout(CALL_TIMEOUT_MS));
   try {
-    const { enabled = false } = await call("v3/auth/status");
+    // Unlike the member list, this call needs a quorum.
+    const status = await timedCall("v3/auth/status").catch(() => undefined);
     if (isOutdated()) return;
-    setHasUsers(enabled);
-    const listed = (await call("v3/cluster/member/list")).members ?? [];
+    if (status) {
+      cluster.hasAuthStatus = true;
+      setHasUsers(status.enabled ?? false);
+    }
+    const listed = (await timedCall("v3/cluster/member/list")).members ?? [];
     if (isOutdated()) return;
     cluster.refusal = undefined;
     // A proxy lists itself here, without an ID.

@@ -51,13 +51,14 @@ function show() {
   document.title = `${name === "overview" ? "" : `${name} · `}fated`;
 }
 
+const reason = "Authentication is disabled, so every client may read and change everything.";
+const open = h(
+  "a",
+  { class: "badge changed", href: "#users", title: reason, hidden: true },
+  "no authentication",
+);
+
 function showSession() {
-  const reason = "Authentication is disabled, so every client may read and change everything.";
-  const open = h(
-    "a",
-    { class: "badge changed", href: "#users", title: reason },
-    "no authentication",
-  );
   const enter = () => button("Log in", () => place("login").showModal(), { class: "main" });
   const leave = () => {
     discardDrafts();
@@ -107,6 +108,7 @@ onSession(() => {
   show();
 });
 onFigures(() => {
+  open.hidden = !cluster.hasAuthStatus;
   const [text, isGood] = clusterState();
   place("state").textContent = text;
   place("state").className = isGood ? "up" : "down";
@@ -123,9 +125,10 @@ function clusterState() {
     return ["no leader", false];
   if (alarms().length) return [quantity(alarms().length, "alarm"), false];
   const healthy = read.filter(({ health }) => health?.health === "true").length;
-  const health = healthy ? "healthy" : "not healthy";
-  if (cluster.isBehindProxy) return [`behind a proxy, ${health}`, healthy > 0];
-  if (cluster.refusal) return [`this member is ${health}`, healthy > 0];
+  const isWell = cluster.members.get(cluster.here)?.health?.health === "true";
+  const health = isWell ? "healthy" : "not healthy";
+  if (cluster.isBehindProxy) return [`behind a proxy, ${health}`, isWell];
+  if (cluster.refusal) return [`this member is ${health}`, isWell];
   if (healthy === all.length) return [`${quantity(healthy, "member")}, healthy`, true];
   // The browser may be unable to reach working members, for example because of their certificates.
   const connected = all.filter((member) => !member.latest && isConnected(member)).length;

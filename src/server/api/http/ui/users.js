@@ -199,7 +199,8 @@ class UsersView {
 
   #changePassword({ name }) {
     const password = passwordFields();
-    const content = [h("p", {}, "All logins of ", shownText(name), " end."), password.elements];
+    const limit = " end. A user that was added without a password still cannot log in with one.";
+    const content = [h("p", {}, "All logins of ", shownText(name), limit), password.elements];
     const run = () => auth("user/changepw", { name, password: password.read() });
     this.#change("Change password", content, "Change", run);
   }
