@@ -104,6 +104,28 @@ fn start_with_log(home: &std::path::Path, log: &std::path::Path) -> (Server, Uni
     (server, socket)
 }
 
+/// Goal: a rotation of the logs does not complete the start of a member without a quorum.
+#[test]
+fn a_reload_before_the_member_is_ready_is_not_reported() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("notify");
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let mut server = supervised_server(home.path(), &path.display().to_string(), &[]);
+    let plan = server.plan_mut();
+    let absent = MemberPlan::new("absent", home.path(), &[]).peer_url();
+    plan.initial_cluster = format!("m1={},absent={absent}", plan.peer_url());
+    server.spawn();
+    server.wait_log("starting a server", TIMEOUT);
+    eventually("the member handles the signal", || {
+        server.signal("HUP");
+        server.log().find(0, "reopened the log files")
+    });
+    assert!(server.terminate(TIMEOUT).success());
+    assert!(state(&socket).contains("STOPPING=1"));
+}
+
 #[test]
 fn a_failed_reload_is_not_logged_as_a_success() {
     let _permit = Permit::take(1);

@@ -139,7 +139,9 @@ fn reopen_logs_on_hangup(log: Log, supervisor: Supervisor) -> io::Result<()> {
     let mut hangup = signal(SignalKind::hangup())?;
     tokio::spawn(async move {
         while hangup.recv().await.is_some() {
-            let (log, supervisor) = (log.clone(), supervisor.clone());
+            // The end of a reload would also complete the start of the unit.
+            let supervisor = supervisor.was_ready().then(|| supervisor.clone());
+            let (log, supervisor) = (log.clone(), supervisor.unwrap_or_default());
             let reload = spawn_blocking(move || {
                 let notified = supervisor.reloading();
                 let errors = log.reopen();

@@ -45,6 +45,7 @@ struct NotifySockets {
     states: UnixDatagram,
     /// Non-blocking socket for watchdog notifications.
     pings: UnixDatagram,
+    was_ready: AtomicBool,
     is_stopping: AtomicBool,
 }
 
@@ -82,7 +83,15 @@ impl Supervisor {
 
     /// Reports that the member can serve requests, or that a reload is complete.
     pub fn ready(&self) -> io::Result<()> {
+        if let Some(sockets) = &self.sockets {
+            sockets.was_ready.store(true, Ordering::Relaxed);
+        }
         self.notify("READY=1\nSTATUS=ready to serve client requests")
+    }
+
+    /// Returns true after the first call of `ready`.
+    pub(crate) fn was_ready(&self) -> bool {
+        (self.sockets.as_ref()).is_some_and(|sockets| sockets.was_ready.load(Ordering::Relaxed))
     }
 
     /// Reports the start of a reload. A call of `ready` must follow.
@@ -143,6 +152,7 @@ impl NotifySockets {
             address,
             states,
             pings,
+            was_ready: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
         })
     }
