@@ -117,7 +117,7 @@ async fn trace_calls_and_stop() -> (Collector, Duration) {
     let (collector, address) = Collector::listen().await;
     let mut server = Server::single(&[
         "--enable-distributed-tracing",
-        &format!("--distributed-tracing-address={address}"),
+        &format!("--distributed-tracing-address=dns:///{address}"),
         "--distributed-tracing-service-name=store",
         "--distributed-tracing-instance-id=one",
     ]);

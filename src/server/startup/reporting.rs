@@ -149,6 +149,11 @@ fn set_level(log: &Log, level: LogLevel) {
 
 fn trace(handle: &Handle, settings: &trace::TracingConfig, log: &Log) -> Result<(), Fault> {
     let address = redact_url(&settings.address);
+    if settings.authority().is_none() {
+        let message = "no traces are sent; set --distributed-tracing-address to host:port";
+        log.warn(message, &[("address", json!(address))]);
+        return Ok(());
+    }
     let tracer = Tracer::start(settings).map_err(|reason| {
         Fault::State(format!("--distributed-tracing-address {address}: {reason}"))
     })?;

@@ -70,6 +70,15 @@ pub struct TracingConfig {
     pub samples_per_million: u32,
 }
 
+impl TracingConfig {
+    /// Returns the `host:port` in the address, or `None` if its scheme is not supported.
+    pub(crate) fn authority(&self) -> Option<&str> {
+        let schemes = ["dns:///", "passthrough:///", "http://"];
+        let bare = schemes.iter().find_map(|it| self.address.strip_prefix(it));
+        Some(bare.unwrap_or(&self.address)).filter(|it| !it.contains(":/"))
+    }
+}
+
 /// Creates spans and sends them to the collector.
 #[derive(Debug)]
 pub struct Tracer {
@@ -149,7 +158,10 @@ impl Tracer {
 /// Returns the exporter and a handle that keeps its runtime alive. The exporter has a separate
 /// runtime, so that it does not use that of the client connections.
 fn exporter(settings: &TracingConfig) -> Result<(SpanExporter, oneshot::Sender<()>), String> {
-    let endpoint = format!("http://{}", settings.address);
+    let endpoint = format!(
+        "http://{}",
+        settings.authority().unwrap_or(&settings.address)
+    );
     let (running, ended) = oneshot::channel::<()>();
     let (sender, built) = mpsc::channel();
     let runtime = tokio::runtime::Builder::new_current_thread()
