@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use fated_client::{Client, Login};
 use fated_proto::etcdserverpb::{
     AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MemberListRequest,
-    MemberListResponse, RangeRequest, StatusRequest, StatusResponse,
+    MemberListResponse, RangeRequest, ResponseHeader, StatusRequest, StatusResponse,
 };
 use tonic::{Code, Status};
 
@@ -50,14 +50,14 @@ pub struct Defrag {
     cluster: bool,
 }
 
-/// Returns the endpoints of the flags, or those of all members with `--cluster`.
+/// Returns the endpoints of the flags, or with `--cluster` those of all members and the cluster id.
 async fn endpoints(
     context: &CommandContext,
     login: &Login,
     all_members: bool,
-) -> Result<Vec<String>, Failure> {
+) -> Result<(Vec<String>, Option<u64>), Failure> {
     if !all_members {
-        return Ok(context.global.endpoints.clone());
+        return Ok((context.global.endpoints.clone(), None));
     }
     let client = context.global.connect(login).await?;
     let request = MemberListRequest { linearizable: true };
@@ -67,19 +67,22 @@ async fn endpoints(
         let text = Some(format!("{summary}: {reason}"));
         Failure { text, ..failure }
     })?;
-    Ok(response
-        .members
-        .into_iter()
-        .flat_map(|member| member.client_ur_ls)
-        .collect())
+    let members = response.members.into_iter();
+    let urls = members.flat_map(|member| member.client_ur_ls).collect();
+    Ok((urls, cluster_id(response.header)))
+}
+
+/// Returns the cluster id of a response. A proxy may omit it.
+fn cluster_id(header: Option<ResponseHeader>) -> Option<u64> {
+    header.map(|header| header.cluster_id).filter(|id| *id != 0)
 }
 
 impl Endpoint {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
-        let endpoints = endpoints(context, &login, self.cluster).await?;
+        let (endpoints, cluster) = endpoints(context, &login, self.cluster).await?;
         match self.command {
-            EndpointCommand::Health => health(context, &login, endpoints).await,
+            EndpointCommand::Health => health(context, &login, endpoints, cluster).await,
             EndpointCommand::Status => status(context, &login, endpoints).await,
             EndpointCommand::HashKv { rev } => hashes(context, &login, endpoints, rev).await,
         }
@@ -90,10 +93,11 @@ async fn health(
     context: &CommandContext,
     login: &Login,
     endpoints: Vec<String>,
+    cluster: Option<u64>,
 ) -> Result<(), Failure> {
     let attempt = endpoints.into_iter().map(|endpoint| {
         let (context, login) = (context.clone(), login.clone());
-        tokio::spawn(async move { read_endpoint_health(&context, &login, endpoint).await })
+        tokio::spawn(async move { read_endpoint_health(&context, &login, endpoint, cluster).await })
     });
     let (mut list, mut causes) = (Vec::new(), Vec::new());
     for attempt in attempt.collect::<Vec<_>>() {
@@ -110,11 +114,13 @@ async fn health(
     }
 }
 
-/// Returns the health of one endpoint, and the cause if it cannot be reached.
+/// Returns the health of one endpoint, and the cause if it cannot be reached. An endpoint of
+/// another cluster than `cluster` is not healthy.
 async fn read_endpoint_health(
     context: &CommandContext,
     login: &Login,
     endpoint: String,
+    cluster: Option<u64>,
 ) -> (Health, Option<String>) {
     let mut start = Instant::now();
     let attempt = async {
@@ -128,12 +134,17 @@ async fn read_endpoint_health(
         let call = client.call(request);
         let allowed = async {
             match call.await {
-                Err(status) if status.code() == Code::PermissionDenied => Ok(()),
-                response => response.map(drop),
+                Err(status) if status.code() == Code::PermissionDenied => Ok(None),
+                response => response.map(|response| cluster_id(response.header)),
             }
         };
-        with_command_timeout(&context.global, &client, allowed).await?;
-        Ok::<_, Failure>(client)
+        let found = with_command_timeout(&context.global, &client, allowed).await?;
+        match cluster.zip(found).filter(|(listed, found)| listed != found) {
+            Some((listed, found)) => Err(Failure::error(format!(
+                "cluster ID mismatch: the endpoint serves cluster {found:x}, not {listed:x}"
+            ))),
+            None => Ok(client),
+        }
     };
     let attempt = attempt.await;
     let took = go::duration(start.elapsed());
@@ -283,7 +294,7 @@ impl Defrag {
     pub(super) async fn run(self, context: &CommandContext) -> Result<(), Failure> {
         let login = context.global.login()?;
         let mut result = Ok(());
-        for endpoint in endpoints(context, &login, self.cluster).await? {
+        for endpoint in endpoints(context, &login, self.cluster).await?.0 {
             let start = Instant::now();
             let attempt = match context.global.connect_endpoint(&endpoint, &login).await {
                 Ok(client) => context.call(&client, DefragmentRequest {}).await,

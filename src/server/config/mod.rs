@@ -118,6 +118,11 @@ impl ServerConfig {
         Vec::from_iter(self.advertise_peer.iter().map(ToString::to_string))
     }
 
+    /// Returns true if `--initial-cluster-token` has its default value.
+    pub(crate) fn has_default_token(&self) -> bool {
+        flags::find("initial-cluster-token").is_some_and(|flag| flag.default == self.token)
+    }
+
     /// Validates the flags. Uses only the arguments, so that each rule can be tested.
     pub fn from_args(args: &Args) -> Result<Self, String> {
         let listen_peer = urls(args, "listen-peer-urls")?;

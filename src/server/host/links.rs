@@ -34,6 +34,7 @@ use tokio::{
     sync::{
         Semaphore,
         mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+        watch,
     },
     task::AbortHandle,
 };
@@ -112,6 +113,8 @@ struct LinkRegistry {
     log: Log,
     metrics: Metrics,
     rejections: RepeatLimiter,
+    /// Latest handshake that was received from a member of another cluster.
+    foreign_dial: watch::Sender<Option<Handshake>>,
     table: Mutex<BTreeMap<LinkId, Link>>,
     /// Time at which the last outgoing link to each peer was lost.
     lost_at: Mutex<BTreeMap<MemberId, Instant>>,
@@ -176,6 +179,7 @@ impl Links {
             log,
             metrics,
             rejections: RepeatLimiter::default(),
+            foreign_dial: watch::Sender::default(),
             table: Mutex::default(),
             lost_at: Mutex::default(),
             next_accepted: AtomicU64::new(ACCEPTED_FIRST.get()),
@@ -192,6 +196,11 @@ impl Links {
     /// Passes connections that begin with an HTTP request to `server`.
     pub(crate) fn set_http_server(&self, server: PeerHttpServer) {
         let _ = self.registry.http_server.set(server);
+    }
+
+    /// Returns a receiver of the latest handshake from a member of another cluster.
+    pub(crate) fn foreign_dials(&self) -> watch::Receiver<Option<Handshake>> {
+        self.registry.foreign_dial.subscribe()
     }
 
     /// Closes the listeners, and the links once their queued frames are sent. The other members
@@ -422,6 +431,11 @@ async fn accept_handshake(
             let _ = wire::write_frame(&mut socket.writer, &members).await;
         }
         return Ok(None);
+    }
+    if let (DecodedHandshake::Handshake(dial), HandshakeVerdict::Cluster) =
+        (received, answer.verdict)
+    {
+        registry.foreign_dial.send_replace(Some(dial));
     }
     if wire::write_handshake(&mut socket.writer, &answer)
         .await

@@ -277,7 +277,8 @@ fn identify_member(
     }))
 }
 
-/// Logs a warning if a member with data is forced, or is alone although its flags name others.
+/// Logs a warning if a member with data is forced, has stored peer URLs with another scheme, or is
+/// alone although its flags name others.
 fn warn_of_cluster_flags(
     config: &ServerConfig,
     cluster: &Cluster,
@@ -286,6 +287,16 @@ fn warn_of_cluster_flags(
 ) -> Result<(), Fault> {
     if config.node.force_new_cluster {
         log.warn("forcing restart member", &ids(node));
+    }
+    let stored = cluster.get(node.member).map_or(&[][..], |it| &it.peer_urls);
+    let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
+    let configured = || config.advertise_peer.iter().chain(&config.listen_peer);
+    let is_configured = |url| configured().any(|it| it.is_secure() == is_secure(url));
+    if !stored.is_empty() && !stored.iter().any(is_configured) {
+        let message = "the cluster stores peer URLs for this member with another scheme than \
+                       --initial-advertise-peer-urls, and the others dial those; run `fatedctl \
+                       member update` before you change the next member";
+        log.warn(message, &[("stored-peer-urls", json!(stored))]);
     }
     if !cluster.members().map(|it| it.id).eq([node.member]) {
         return Ok(());

@@ -66,6 +66,11 @@ pub(super) struct RestartFailure {
 }
 
 impl RestartFailure {
+    /// Sets the fault that replaces the result of the next orderly stop.
+    pub fn set(&self, fault: Fault) {
+        let _ = self.fault.set(fault);
+    }
+
     /// Returns the reason for the end of a member that has halted with `fault`.
     pub fn explain(&self, fault: Fault, has_served: bool) -> Fault {
         // A recorded removal would keep the next start from joining.
@@ -109,6 +114,11 @@ impl InitialPeers {
     /// Returns true if the flags name no other member.
     pub fn is_alone(&self) -> bool {
         self.others.is_empty()
+    }
+
+    /// Returns true if the flags define this cluster id.
+    pub fn defines(&self, cluster: ClusterId) -> bool {
+        self.cluster == cluster
     }
 
     fn urls(&self) -> Vec<String> {
@@ -276,7 +286,7 @@ impl InitialPeers {
         let error = restart::exec();
         // A stop that has already begun cancels the restart.
         if error.kind() != io::ErrorKind::Interrupted {
-            let _ = failure.fault.set(Fault::State(format!(
+            failure.set(Fault::State(format!(
                 "this member has run in the cluster at the initial URLs, and cannot restart \
                  ({error}); start it again to return to that cluster"
             )));

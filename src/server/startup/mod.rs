@@ -6,6 +6,7 @@ mod audit;
 mod backup;
 pub mod boot;
 mod bootstrap;
+mod claimed;
 mod cluster_info;
 mod discovery;
 mod displacement;

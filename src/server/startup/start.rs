@@ -24,6 +24,7 @@ use super::{
     api_layer::{self, ApiLayer},
     backup::MemberBackup,
     boot::{self, NodeResources},
+    claimed,
     custom_loop::MemberParts,
     data_dir,
     displacement::{OpenDirectories, on_replaced},
@@ -213,9 +214,8 @@ async fn run_member(
         wal,
         ..
     } = booted;
-    let (queue, signals) = (events(), events());
+    let (queue, signals, is_embedded) = (events(), events(), lifecycle.embedder.is_some());
     let (supervisor, custom_loop) = (lifecycle.supervisor.clone(), lifecycle.custom_loop.take());
-    let is_embedded = lifecycle.embedder.is_some();
     (lifecycle.on_started(&signals.0, log)).map_err(signal_handler_error)?;
     register_repairs(&registry, &config.data_dir, booted.repairs.clone());
     let handle = create_handle(config, queue.0.clone(), (&registry, &metrics));
@@ -245,6 +245,7 @@ async fn run_member(
         log.clone(),
         metrics.clone(),
     );
+    claimed::watch((config, &node), &links, (&handle, &signals.0), &restart);
     serve_peer_pages(&links, handle.clone(), takeover::page(&config.data_dir));
     let responder = ApiResponder::new(&handle, lifecycle, config, log);
     let stop = watch::Sender::new(false);

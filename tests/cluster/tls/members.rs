@@ -11,7 +11,7 @@ use super::{
     client_tls_flags,
     visitor::TlsClient,
 };
-use crate::support::{Server, TIMEOUT, permit::Permit, server::MemberPlan, wait_for};
+use crate::support::{Server, TIMEOUT, permit::Permit, server::MemberPlan, tool::Tool, wait_for};
 
 fn tcp_peer_url(plan: &MemberPlan) -> String {
     format!("https://127.0.0.1:{}", plan.peer_port)
@@ -121,6 +121,69 @@ fn members_verify_each_other() {
     members[2].spawn_with_long_inquiries();
     assert_eq!(members[2].wait_exit(TIMEOUT).code(), Some(1));
     members[2].wait_log("has already been bootstrapped", TIMEOUT);
+}
+
+/// Goal: an emptied member whose flags name only itself, as after `kubeadm upgrade`, does not keep
+/// serving an empty store. With another token, it is a new cluster.
+#[test]
+fn an_emptied_member_with_flags_for_one_stops_when_its_cluster_dials() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let authority = Authority::new("the CA of the members");
+    let ca = home.path().join("peers.crt");
+    fs::write(&ca, authority.pem()).unwrap();
+    let own = authority.issue(home.path(), "peer", &CertificateOptions::default());
+    let mut flags = peer_tls_flags(&own);
+    flags.push("--peer-client-cert-auth".to_owned());
+    flags.push(format!("--peer-trusted-ca-file={}", ca.display()));
+    let mut members = start_three(&home, tcp_peer_url, |_| flags.clone());
+    members[0].client().put("kept", "1").unwrap();
+    let (first, member) = (members[0].endpoint(), &mut members[2]);
+    let all = member.plan().initial_cluster.clone();
+    let start_empty = |member: &mut Server, initial: &str, flag: &str| {
+        member.kill();
+        fs::remove_dir_all(&member.plan().data_dir).unwrap();
+        initial.clone_into(&mut member.plan_mut().initial_cluster);
+        member.plan_mut().flags.push(flag.to_owned());
+        member.spawn();
+    };
+    let alone = format!("m2={}", tcp_peer_url(member.plan()));
+
+    start_empty(member, &alone, "--initial-cluster-token=other");
+    member.wait_log("cluster ID mismatch: this member belongs", TIMEOUT);
+    member.wait_ready();
+    member.client().put("other", "1").unwrap();
+    let (status, text) = Tool::run(&["--endpoints", &first, "endpoint", "health", "--cluster"]);
+    assert!(
+        status == 1 && text.contains("cluster ID mismatch"),
+        "{text}"
+    );
+
+    start_empty(member, &alone, "--initial-cluster-token=etcd-cluster");
+    assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
+    member.wait_log("it has founded a new cluster", TIMEOUT);
+    member.spawn();
+    assert_eq!(member.wait_exit(TIMEOUT).code(), Some(1));
+    member.wait_log("an earlier run found that", TIMEOUT);
+
+    start_empty(member, &all, "--initial-cluster-state=existing");
+    member.wait_ready();
+    assert_eq!(member.client().get("kept").unwrap().unwrap(), "1");
+}
+
+/// Goal: a restart with TLS that `member update` has not preceded causes a warning.
+#[test]
+fn a_peer_url_with_another_scheme_causes_a_warning() {
+    let mut member = Server::single(&[]);
+    let url = tcp_peer_url(member.plan());
+    member.plan_mut().initial_cluster = format!("{}={url}", member.plan().name);
+    member.plan_mut().flags = vec![
+        "--peer-auto-tls".to_owned(),
+        format!("--listen-peer-urls={url}"),
+        format!("--initial-advertise-peer-urls={url}"),
+    ];
+    member.restart();
+    member.wait_log("with another scheme", TIMEOUT);
 }
 
 /// Goal: `--auto-tls` and `--peer-auto-tls` enable TLS without certificate files, and the generated
