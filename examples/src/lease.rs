@@ -86,8 +86,13 @@ impl Lease {
 
     /// Revokes the lease and deletes its keys immediately.
     pub async fn end(mut self) {
-        // If that fails, the lease expires.
-        let _ = self.client.lease_revoke(self.id).await;
+        // If all attempts fail, the lease expires.
+        while let Err(error) = self.client.lease_revoke(self.id).await
+            && may_pass(&error)
+            && self.is_alive()
+        {
+            sleep(PAUSE).await;
+        }
     }
 }
 

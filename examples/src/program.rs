@@ -1,8 +1,13 @@
 //! Common startup of the example programs.
 
-use std::{process::ExitCode, time::Duration};
+use std::{
+    convert::Infallible,
+    process::{ExitCode, exit},
+    time::Duration,
+};
 
 use etcd_client::{Client, ConnectOptions, Error};
+use tokio::task::JoinHandle;
 
 use crate::etcd::may_pass;
 
@@ -26,6 +31,17 @@ where
     }
 }
 
+/// Runs a task that ends only with an error. That error ends the program.
+pub fn spawn(
+    task: impl Future<Output = Result<Infallible, Error>> + Send + 'static,
+) -> JoinHandle<()> {
+    tokio::spawn(async {
+        let Err(error) = task.await;
+        eprintln!("{error}");
+        exit(1)
+    })
+}
+
 /// Returns a client for the endpoints in `ETCDCTL_ENDPOINTS`, the variable of etcdctl.
 async fn connect() -> Result<Client, Error> {
     let endpoints = std::env::var("ETCDCTL_ENDPOINTS");
@@ -37,11 +53,18 @@ async fn connect() -> Result<Client, Error> {
         .with_keep_alive(Duration::from_secs(10), Duration::from_secs(3))
         // A server without a leader then cancels its watches instead of sending nothing.
         .with_require_leader(true);
-    let mut client = Client::connect(endpoints, Some(options)).await?;
     // The client connects only on the first request, and the recipes retry until a server responds.
-    // This request reports unreachable servers immediately.
-    match client.get("anything", None).await {
-        Err(error) if may_pass(&error) => Err(error),
-        Ok(_) | Err(_) => Ok(client),
+    // These requests report immediately that none is reachable.
+    let mut failure = None;
+    for endpoint in &endpoints {
+        let mut probe = Client::connect([endpoint], Some(options.clone())).await?;
+        failure = probe.get("anything", None).await.err().filter(may_pass);
+        if failure.is_none() {
+            break;
+        }
+    }
+    match failure {
+        Some(error) => Err(error),
+        None => Client::connect(endpoints, Some(options)).await,
     }
 }

@@ -23,7 +23,7 @@ async fn balance(client: Client, arguments: Vec<String>) -> Result<(), Error> {
     for address in addresses {
         let (client, service, address) = (client.clone(), service.clone(), address.clone());
         let instance = async move { announce(&client, &service, &address, 2).await };
-        instances.push(tokio::spawn(instance));
+        instances.push(program::spawn(instance));
     }
     let mut table = Table::default();
     follow(&client, &prefix(service), |news| {

@@ -21,7 +21,7 @@ async fn discover(client: Client, arguments: Vec<String>) -> Result<(), Error> {
     for address in addresses {
         let (client, service, address) = (client.clone(), service.clone(), address.clone());
         let instance = async move { announce(&client, &service, &address, 2).await };
-        instances.push(tokio::spawn(instance));
+        instances.push(program::spawn(instance));
     }
     show(&client, service, addresses.len()).await?;
     if let (Some(last), Some(address)) = (instances.pop(), addresses.last()) {
