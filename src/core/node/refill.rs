@@ -536,7 +536,10 @@ impl Refill {
                 }
             };
             let missing = missing_members(raft, reports, &self.witnesses);
-            log(LogLevel::Warn, message, &missing, cx);
+            // Beside earlier versions, all may have replied. A force would then be wrong.
+            if self.founding_timeout.is_some() || !missing.is_empty() {
+                log(LogLevel::Warn, message, &missing, cx);
+            }
         }
     }
 
