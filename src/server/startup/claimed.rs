@@ -9,10 +9,10 @@
 use std::time::Duration;
 
 use fated_core::{
-    kernel::{Credentials, Event, Fault, Request, Response, Signal},
+    kernel::{Credentials, Event, Fault, MemberId, Request, Response, Signal},
     node::{Node, OUTDATED_PREFIX},
 };
-use fated_proto::etcdserverpb::MemberListRequest;
+use fated_proto::etcdserverpb::{MemberListRequest, StatusRequest};
 use tokio::{sync::mpsc::UnboundedSender, time::timeout};
 
 use super::{
@@ -39,6 +39,19 @@ fn accepts_claims(config: &ServerConfig) -> bool {
         && !config.node.force_new_cluster
 }
 
+/// Returns true if the new cluster has grown, or has keys and was dialed under its own member id.
+/// A second member sends such a dial if it was started as an initial one instead of being added.
+async fn is_in_use(handle: &Handle, dialed: MemberId) -> bool {
+    let call = |request| handle.call(Credentials::MEMBER, request);
+    let members = call(Request::MemberList(MemberListRequest::default())).await;
+    let Ok(Response::Status(status)) = call(Request::Status(StatusRequest::default())).await else {
+        return true;
+    };
+    let header = status.header.unwrap_or_default();
+    !matches!(members, Ok(Response::MemberList(list)) if list.members.len() <= 1)
+        || (header.member_id == dialed.get() && header.revision > 1)
+}
+
 /// Starts a task that waits for such a dial, if this member founds a cluster alone.
 pub(super) fn watch(
     (config, node): (&ServerConfig, &Node<Store>),
@@ -56,17 +69,15 @@ pub(super) fn watch(
     let (signals, failure) = (signals.clone(), failure.clone());
     tokio::spawn(timeout(CLAIM_PERIOD, async move {
         let dial = (*dials.wait_for(Option::is_some).await.ok()?)?;
-        let request = Request::MemberList(MemberListRequest::default());
-        let members = handle.call(Credentials::MEMBER, request).await;
-        if matches!(members, Ok(Response::MemberList(list)) if list.members.len() > 1) {
+        if is_in_use(&handle, dial.receiver).await {
             return None;
         }
         failure.set(Fault::State(format!(
             "{OUTDATED_PREFIX}: it has founded a new cluster in an empty directory, but cluster \
-             {:x} has member {:x} at its peer URL. To return to that cluster, move the directory \
-             away, and start with --join, or with all members in --initial-cluster and \
-             --initial-cluster-state=existing. To keep the new cluster, start once with \
-             --force-new-cluster",
+             {:x} has member {:x} at its peer URL. If this directory has the keys that you need, \
+             stop the members of that cluster, and start once with --force-new-cluster. If that \
+             cluster has them, move the directory away, and start with all members in \
+             --initial-cluster and --initial-cluster-state=existing",
             dial.cluster.get(),
             dial.receiver.get()
         )));

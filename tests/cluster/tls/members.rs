@@ -1,6 +1,6 @@
 //! TLS between members.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use tempfile::TempDir;
 
@@ -48,6 +48,18 @@ fn peer_tls_flags(own: &CertificateFiles) -> Vec<String> {
         format!("--peer-cert-file={}", own.certificate.display()),
         format!("--peer-key-file={}", own.key.display()),
     ]
+}
+
+/// Creates a CA and one certificate for all members. Returns the flags that use and require it.
+fn verified_peer_flags(home: &TempDir) -> Vec<String> {
+    let authority = Authority::new("the CA of the members");
+    let ca = home.path().join("peers.crt");
+    fs::write(&ca, authority.pem()).unwrap();
+    let own = authority.issue(home.path(), "peer", &CertificateOptions::default());
+    let mut flags = peer_tls_flags(&own);
+    flags.push("--peer-client-cert-auth".to_owned());
+    flags.push(format!("--peer-trusted-ca-file={}", ca.display()));
+    flags
 }
 
 /// Goal: members that verify each other's certificates form a cluster, also after restarts. Clients
@@ -129,13 +141,7 @@ fn members_verify_each_other() {
 fn an_emptied_member_with_flags_for_one_stops_when_its_cluster_dials() {
     let _permit = Permit::take(1);
     let home = tempfile::tempdir().unwrap();
-    let authority = Authority::new("the CA of the members");
-    let ca = home.path().join("peers.crt");
-    fs::write(&ca, authority.pem()).unwrap();
-    let own = authority.issue(home.path(), "peer", &CertificateOptions::default());
-    let mut flags = peer_tls_flags(&own);
-    flags.push("--peer-client-cert-auth".to_owned());
-    flags.push(format!("--peer-trusted-ca-file={}", ca.display()));
+    let flags = verified_peer_flags(&home);
     let mut members = start_three(&home, tcp_peer_url, |_| flags.clone());
     members[0].client().put("kept", "1").unwrap();
     let (first, member) = (members[0].endpoint(), &mut members[2]);
@@ -169,6 +175,32 @@ fn an_emptied_member_with_flags_for_one_stops_when_its_cluster_dials() {
     start_empty(member, &all, "--initial-cluster-state=existing");
     member.wait_ready();
     assert_eq!(member.client().get("kept").unwrap().unwrap(), "1");
+}
+
+/// Goal: a second member that is started as an initial one does not stop a founder with keys.
+#[test]
+fn a_founder_with_keys_continues_beside_a_wrong_initial_member() {
+    let _permit = Permit::take(1);
+    let home = tempfile::tempdir().unwrap();
+    let plans = MemberPlan::cluster(2, home.path(), &verified_peer_flags(&home));
+    let mut initial = Vec::new();
+    let mut members = Vec::from_iter(plans.into_iter().map(|mut plan| {
+        let url = tcp_peer_url(&plan);
+        initial.push(format!("{}={url}", plan.name));
+        plan.initial_cluster = initial.join(",");
+        plan.flags.extend([
+            format!("--listen-peer-urls={url}"),
+            format!("--initial-advertise-peer-urls={url}"),
+            "--initial-cluster-token=etcd-cluster".to_owned(),
+        ]);
+        Server::new(plan)
+    }));
+    members[0].start();
+    members[0].client().put("only", "copy").unwrap();
+    members[1].spawn();
+    members[0].wait_log("cluster ID mismatch: this member belongs", TIMEOUT);
+    let has_stopped = || (!members[0].is_running()).then_some(());
+    assert_eq!(wait_for(Duration::from_secs(2), has_stopped), None);
 }
 
 /// Goal: a restart with TLS that `member update` has not preceded causes a warning.
