@@ -270,6 +270,27 @@ fn the_most_complete_member_of_a_majority_is_elected() {
     cluster.assert_same_hash();
 }
 
+/// Goal: a cluster that all members have founded in empty directories, as after a late mount, does
+/// not replace the data that were taken over.
+#[test]
+fn a_cluster_that_was_taken_over_has_its_own_history() {
+    let (mut cluster, _) = with_a_lagging_member();
+    cluster.start_all();
+    cluster.settle();
+    cluster.kill_all();
+    let real = cluster.members[0].plan().data_dir.clone();
+    for member in &mut cluster.members {
+        member.plan_mut().data_dir.set_extension("empty");
+    }
+    cluster.start_all();
+    cluster.settle();
+    let member = &mut cluster.members[0];
+    member.kill();
+    member.plan_mut().data_dir = real;
+    member.spawn();
+    member.wait_log("ignoring a member with another history", WAIT_TIMEOUT);
+}
+
 /// Goal: a member that lags cannot be forced beside one that waits or serves, and the attempt
 /// leaves nothing that would keep it from joining.
 #[test]

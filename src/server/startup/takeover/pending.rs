@@ -11,7 +11,7 @@ use std::{
 
 use fated_core::{
     auth::AuthStore,
-    backend::{Backend, View, WriteBatch},
+    backend::{Backend, Bucket, View, WriteBatch},
     kernel::{ClusterId, EntryId, Fault, LogIndex, MemberId, Term},
     membership::{Cluster, Member, parse_initial_cluster},
     raft::{HardState, SnapshotMeta},
@@ -486,12 +486,16 @@ fn seal(store: &Lmdb, term: Term, last_index: u64) -> Result<(SnapshotMeta, Form
         true => Format::Users,
         false => Format::First,
     };
-    store.commit(&WriteBatch {
+    let mut batch = WriteBatch {
         consistent: id,
         // The members report stores from different takeovers as different.
         state_hash: random_seed(),
         ..WriteBatch::default()
-    })?;
+    };
+    // No publication creates this id, because the members of etcd already have client URLs.
+    let history = random_seed().to_be_bytes().to_vec();
+    batch.put(Bucket::Meta, Bucket::HISTORY_KEY.into(), history.into());
+    store.commit(&batch)?;
     store.repeat_commit()?;
     Ok((SnapshotMeta { id, conf_state }, format))
 }
