@@ -154,10 +154,15 @@ fn has_other_history(
     end: &Moment,
     miss: Option<JournalMiss>,
 ) -> Result<bool, BackupError> {
-    Ok(miss == Some(JournalMiss::Different)
-        || (end.revision > change::compact_revision(state)?.max(1)
-            && change::last_record(state, end.revision)?
-                .is_none_or(|(_, stored)| change::record_checksum(&stored) != end.record)))
+    let compacted = change::compact_revision(state)?.max(1);
+    if miss == Some(JournalMiss::Different) || end.revision < compacted {
+        return Ok(miss == Some(JournalMiss::Different));
+    }
+    Ok(match change::last_record(state, end.revision)? {
+        Some((_, stored)) => change::record_checksum(&stored) != end.record,
+        // Revision 1 has no record, and etcd's compaction may remove a deletion at its revision.
+        None => end.revision > compacted,
+    })
 }
 
 impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {

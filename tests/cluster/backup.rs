@@ -634,3 +634,43 @@ fn a_signal_removes_the_temporary_store() {
         assert_eq!(folders().len(), remaining, "{signal}");
     }
 }
+
+/// Goal: another history is detected although it is compacted up to the last revision of the
+/// backup, and a bump that stays below that revision causes a warning.
+#[test]
+fn a_history_compacted_at_the_end_of_the_backup_is_compared() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}/backup", home.path().display());
+    let mut member = Server::single(&[&format!("--backup-url={url}")]);
+    await_revision(&[&url], 1);
+    let end = (0..3)
+        .map(|_| put(&member.client(), "key", "lost"))
+        .max()
+        .unwrap();
+    await_revision(&[&url], end);
+    member.kill();
+    let trial = Server::prepare_single(&[]);
+    let flags = ["--to-revision=2", "--bump-revision=1", "--mark-compacted"];
+    let output = restore(Path::new(&url), trial.plan(), &flags);
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && text.contains("a larger --bump-revision"),
+        "{text}"
+    );
+
+    fs::remove_dir_all(&member.plan().data_dir).unwrap();
+    let flags = std::mem::take(&mut member.plan_mut().flags);
+    member.start();
+    for _ in 0..5 {
+        put(&member.client(), "key", "new");
+    }
+    let endpoint = member.endpoint();
+    assert_eq!(
+        Tool::run(&["--endpoints", &endpoint, "compaction", &end.to_string()]).0,
+        0
+    );
+    member.terminate(TIMEOUT);
+    member.plan_mut().flags = flags;
+    member.start();
+    member.wait_log("another history than the backup", TIMEOUT);
+}

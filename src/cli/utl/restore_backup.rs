@@ -105,7 +105,26 @@ impl BackupRestore {
                  the nearest ones; keys and history are exact"
             );
         }
+        if bump > 0 {
+            self.warn_of_reused_revisions(restored.moment.revision.saturating_add(bump));
+        }
         Ok(restored)
+    }
+
+    /// Prints a warning if the backup reaches the revision `raised`, as after an earlier restore
+    /// with the same bump.
+    fn warn_of_reused_revisions(&self, raised: i64) {
+        // The restore has succeeded, and does not depend on this listing.
+        let Ok((catalog, _)) = block_on(Catalog::load_readable(&self.store, None)) else {
+            return;
+        };
+        let highest = catalog.ranges().map(|range| range.end().revision).max();
+        if let Some(highest) = highest.filter(|highest| *highest >= raised) {
+            eprintln!(
+                "Warning: the restored revision is {raised}, but the backup reaches {highest}, so \
+                 running watches would miss changes; restore again with a larger --bump-revision"
+            );
+        }
     }
 
     /// Records that the member is restored, so that its next restore chooses a new state.
