@@ -485,11 +485,16 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             return Ok(tail);
         }
         let pinned = self.pin().await?;
+        let compacted = change::compact_revision(&pinned.state)?;
         let ended = if has_other_history(&pinned.state, &tail.end, miss)? {
-            TimelineEnd::different(tail)
+            // etcd 3.4 removes the deletions of the compact revision, so its last record varies.
+            match self.settings.is_external && compacted == tail.end.revision {
+                true => TimelineEnd::gap(tail, "its last revision has been compacted"),
+                false => TimelineEnd::different(tail),
+            }
         } else if is_ahead {
             TimelineEnd::gap(tail, "its times are more than a minute ahead of the clock")
-        } else if change::compact_revision(&pinned.state)? > tail.end.revision {
+        } else if compacted > tail.end.revision {
             TimelineEnd::gap(tail, "the changes after it have been compacted")
         } else {
             self.is_history_checked.set(true);

@@ -674,3 +674,26 @@ fn a_history_compacted_at_the_end_of_the_backup_is_compared() {
     member.start();
     member.wait_log("another history than the backup", TIMEOUT);
 }
+
+/// Goal: a member that is restored after its cluster has begun to upload gets no advice to use
+/// another bump, which would separate it from that cluster.
+#[test]
+fn the_timeline_of_the_restored_cluster_causes_no_warning() {
+    let home = tempfile::tempdir().unwrap();
+    let url = format!("file://{}/backup", home.path().display());
+    let mut member = Server::single(&[&format!("--backup-url={url}")]);
+    await_revision(&[&url], put(&member.client(), "key", "v"));
+    let flags = ["--to-revision=2", "--bump-revision=100", "--mark-compacted"];
+    for _ in 0..2 {
+        member.kill();
+        fs::remove_dir_all(&member.plan().data_dir).unwrap();
+        let output = restore(Path::new(&url), member.plan(), &flags);
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success() && !text.contains("Warning"),
+            "{text}"
+        );
+        member.start();
+        await_revision(&[&url], 102);
+    }
+}

@@ -218,7 +218,7 @@ impl Restore {
         identity: &RestoredIdentity,
     ) -> Result<(i64, ClusterId), String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
-        let (store, backup) = match backup {
+        let (store, imported) = match backup {
             Some(backup) => {
                 let store = Lmdb::open(&target.staging_dir()).map_err(|error| text(&error))?;
                 let restored = backup.fill(&store, self.bump())?;
@@ -226,8 +226,11 @@ impl Restore {
             }
             None => self.import(filename, &target.staging_dir())?,
         };
-        let cluster = restored_cluster_id(identity.initial_cluster, &backup);
+        let cluster = restored_cluster_id(identity.initial_cluster, &imported);
         let mut machine = StateMachine::load(store, 1).map_err(|error| text(&error))?;
+        if let Some(backup) = backup.filter(|_| self.bump() > 0) {
+            backup.warn_of_reused_revisions(machine.store().revision(), Some(cluster));
+        }
         machine
             .bootstrap(cluster, identity.member, &identity.members)
             .map_err(|error| text(&error))?;

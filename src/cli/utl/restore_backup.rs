@@ -105,24 +105,25 @@ impl BackupRestore {
                  the nearest ones; keys and history are exact"
             );
         }
-        if bump > 0 {
-            self.warn_of_reused_revisions(restored.moment.revision.saturating_add(bump));
-        }
         Ok(restored)
     }
 
     /// Prints a warning if the backup reaches the revision `raised`, as after an earlier restore
-    /// with the same bump.
-    fn warn_of_reused_revisions(&self, raised: i64) {
+    /// with the same bump. Other members of the cluster `own` may already upload.
+    pub fn warn_of_reused_revisions(&self, raised: i64, own: Option<ClusterId>) {
         // The restore has succeeded, and does not depend on this listing.
         let Ok((catalog, _)) = block_on(Catalog::load_readable(&self.store, None)) else {
             return;
         };
-        let highest = catalog.ranges().map(|range| range.end().revision).max();
+        let others = catalog
+            .ranges()
+            .filter(|range| Some(range.cluster()) != own);
+        let highest = others.map(|range| range.end().revision).max();
         if let Some(highest) = highest.filter(|highest| *highest >= raised) {
             eprintln!(
                 "Warning: the restored revision is {raised}, but the backup reaches {highest}, so \
-                 running watches would miss changes; restore again with a larger --bump-revision"
+                 running watches would miss changes; restore all members again with a larger \
+                 --bump-revision"
             );
         }
     }
@@ -150,6 +151,10 @@ impl BackupRestore {
         batch.put(Bucket::Cluster, CLUSTER_ID.into(), id.to_vec().into());
         store.commit(&batch).map_err(|error| failed(&error))?;
         let state = store.snapshot().map_err(|error| failed(&error))?;
-        export::save(&state, file, restored.moment.revision + bump)
+        let revision = restored.moment.revision + bump;
+        if bump > 0 {
+            self.warn_of_reused_revisions(revision, None);
+        }
+        export::save(&state, file, revision)
     }
 }
