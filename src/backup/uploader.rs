@@ -154,9 +154,12 @@ fn has_other_history(
     end: &Moment,
     miss: Option<JournalMiss>,
 ) -> Result<bool, BackupError> {
+    if miss == Some(JournalMiss::Different) {
+        return Ok(true);
+    }
     let compacted = change::compact_revision(state)?.max(1);
-    if miss == Some(JournalMiss::Different) || end.revision < compacted {
-        return Ok(miss == Some(JournalMiss::Different));
+    if end.revision < compacted {
+        return Ok(false);
     }
     Ok(match change::last_record(state, end.revision)? {
         Some((_, stored)) => change::record_checksum(&stored) != end.record,

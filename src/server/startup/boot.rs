@@ -35,7 +35,7 @@ use super::{
     storage::{self, Store, UploadPins},
 };
 use crate::{
-    config::{ServerConfig, security::LoadedTls},
+    config::{ServerConfig, security::LoadedTls, urls::Url},
     host::{
         io_queues::IoWorkers,
         lock::DirLock,
@@ -289,7 +289,7 @@ fn warn_of_cluster_flags(
         log.warn("forcing restart member", &ids(node));
     }
     let stored = cluster.get(node.member).map_or(&[][..], |it| &it.peer_urls);
-    let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
+    let is_secure = |url: &String| Url::parse(url).is_ok_and(|url| url.is_secure());
     let configured = || config.advertise_peer.iter().chain(&config.listen_peer);
     let is_configured = |url| configured().any(|it| it.is_secure() == is_secure(url));
     if !stored.is_empty() && !stored.iter().any(is_configured) {

@@ -41,6 +41,7 @@ fn accepts_claims(config: &ServerConfig) -> bool {
 
 /// Returns true if the new cluster has grown, or has keys and was dialed under its own member id.
 /// A second member sends such a dial if it was started as an initial one instead of being added.
+/// Also returns true if a call fails, so that the next dial decides.
 async fn is_in_use(handle: &Handle, dialed: MemberId) -> bool {
     let call = |request| handle.call(Credentials::MEMBER, request);
     let members = call(Request::MemberList(MemberListRequest::default())).await;
@@ -52,7 +53,7 @@ async fn is_in_use(handle: &Handle, dialed: MemberId) -> bool {
         || (header.member_id == dialed.get() && header.revision > 1)
 }
 
-/// Starts a task that waits for such a dial, if this member founds a cluster alone.
+/// Starts a task that waits for a dial of another cluster, if this member founds a cluster alone.
 pub(super) fn watch(
     (config, node): (&ServerConfig, &Node<Store>),
     links: &Links,
@@ -68,10 +69,13 @@ pub(super) fn watch(
     let (mut dials, handle) = (links.foreign_dials(), handle.clone());
     let (signals, failure) = (signals.clone(), failure.clone());
     tokio::spawn(timeout(CLAIM_PERIOD, async move {
-        let dial = (*dials.wait_for(Option::is_some).await.ok()?)?;
-        if is_in_use(&handle, dial.receiver).await {
-            return None;
-        }
+        let dial = loop {
+            dials.changed().await.ok()?;
+            let dial = (*dials.borrow_and_update())?;
+            if !is_in_use(&handle, dial.receiver).await {
+                break dial;
+            }
+        };
         failure.set(Fault::State(format!(
             "{OUTDATED_PREFIX}: it has founded a new cluster in an empty directory, but cluster \
              {:x} has member {:x} at its peer URL. If this directory has the keys that you need, \
