@@ -157,6 +157,17 @@ groups:
             Cause: the cluster was founded again or forced while a member was away. That member may have the only copy
             of the earlier data. Remedy: copy its data directory before you follow the remedy of any other alert. Then
             choose one history, as "Two histories" in docs/operating.md describes.
+      - alert: FatedStoresDiffer
+        expr: fated_store_peer_differs == 1
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} stores other records than the member {{ $labels.From }}"
+          runbook: >-
+            Cause: the memory or a bug has changed a record of one member, and no majority has decided which one.
+            Remedy: start all voters with their data. If the alert stays, save a snapshot of each member, and see
+            "the stored records of another member differ" in docs/troubleshooting.md.
       # The ranges cover an outage before the new start. The id is 0 while a member is empty.
       # It stays 0 in a cluster from etcd or an earlier release, so the second case compares revisions.
       - alert: FatedHistoryReplaced

@@ -228,3 +228,27 @@ pub struct Removed {
     #[prost(uint64, tag = "1")]
     pub member: u64,
 }
+/// Follows a Ping, a Removed or the member list for an inquiry, in the same frame. None of these
+/// uses its field numbers, so earlier versions skip it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Trailer {
+    /// Id of the sender's history. 0 if its state has none. Not set after a Ping.
+    #[prost(uint64, tag = "100")]
+    pub history: u64,
+    /// The sender's latest samples, oldest first. Set only after a Ping.
+    #[prost(message, repeated, tag = "101")]
+    pub stores: ::prost::alloc::vec::Vec<StoreSample>,
+}
+/// Content of the committed store after one entry, while no compaction runs. A version that stores
+/// other bytes for the same entries must use another field of the Trailer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoreSample {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// Running hash after that entry. Only samples with the same one are compared.
+    #[prost(uint64, tag = "2")]
+    pub state_hash: u64,
+    /// Digest of the records of keys, leases, users and roles.
+    #[prost(uint64, tag = "3")]
+    pub digest: u64,
+}

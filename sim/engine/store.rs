@@ -131,9 +131,8 @@ impl Store {
     /// Returns an independent store with the state after a crash.
     pub fn after_crash(&self) -> Self {
         Self {
-            memory: self.memory.after_crash(),
             mirror: self.mirror.as_ref().map(LmdbBackend::after_crash),
-            ..Self::default()
+            ..self.copy()
         }
     }
 
@@ -191,8 +190,7 @@ impl Backend for Store {
         on_both!(self, "a commit", commit(batch))
     }
 
-    /// Defragments both stores. The memory backend determines the number of parts. With the last
-    /// part, LMDB runs to its end.
+    /// Defragments both stores. With the last part of the memory backend, LMDB runs to its end.
     fn defragment_part(&self, bytes_max: usize) -> Result<Option<BackendSize>, DiskError> {
         let answer = self.memory.defragment_part(bytes_max)?;
         if let Some(mirror) = &self.mirror {
@@ -224,11 +222,8 @@ impl Backend for Store {
     fn sealed(&self) -> Result<Option<(SnapshotId, EntryId)>, DiskError> {
         let sealed = self.memory.sealed()?;
         if let Some(mirror) = &self.mirror {
-            assert_eq!(
-                mirror.lmdb.sealed()?,
-                sealed,
-                "memory and LMDB differ in the sealed snapshot"
-            );
+            let other = mirror.lmdb.sealed()?;
+            assert_eq!(other, sealed, "LMDB has another sealed snapshot");
         }
         Ok(sealed)
     }
@@ -343,6 +338,10 @@ impl ReadSnapshot for Snapshot {
     fn state_hash(&self) -> Result<u64, DiskError> {
         let memory = self.memory.state_hash()?;
         self.compare_read("state hash", memory, LmdbSnapshot::state_hash)
+    }
+
+    fn digest(&self, bucket: Bucket) -> Option<u64> {
+        self.memory.digest(bucket)
     }
 
     fn extent(&self) -> Result<Extent, DiskError> {

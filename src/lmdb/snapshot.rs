@@ -299,6 +299,10 @@ impl ReadSnapshot for LmdbSnapshot {
         let bytes = size.used_bytes;
         Ok(Extent { records, bytes })
     }
+
+    fn digest(&self, bucket: Bucket) -> Option<u64> {
+        Some(self.state.table(bucket)?.sum)
+    }
 }
 
 #[inline]

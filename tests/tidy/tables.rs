@@ -55,6 +55,7 @@ pub const CATCH_ALL_EXCUSED: &[(&str, &str)] = &[
 /// Methods of ports that may have a default, with the reason.
 pub const DEFAULTS_EXCUSED: &[(&str, &str)] = &[
     ("find_all", "it only repeats `find`, and implementations in other programs must compile"),
+    ("digest", "a backend without it skips a comparison, and those in other programs must compile"),
 ];
 
 /// Markers of unfinished work. Assembled with `concat!`, so that this file does not match.

@@ -281,6 +281,10 @@ impl ReadSnapshot for Contents {
     fn extent(&self) -> Result<Extent, DiskError> {
         Ok(self.sum())
     }
+
+    fn digest(&self, bucket: Bucket) -> Option<u64> {
+        Some(self.tables.get(&bucket).map_or(0, |table| table.digest()))
+    }
 }
 
 fn missing(id: SnapshotId) -> DiskError {

@@ -97,6 +97,12 @@ pub trait ReadSnapshot: Send + 'static {
 
     /// Returns the size of this state without iterating over it.
     fn extent(&self) -> Result<Extent, DiskError>;
+
+    /// Returns a number that depends on all records of a bucket, without reading them. Members
+    /// compare it, so all backends of a cluster must compute it in the same way, or return `None`.
+    fn digest(&self, _bucket: Bucket) -> Option<u64> {
+        None
+    }
 }
 
 /// Receives a copy of every write of the state machine, in order. It returns nothing, so it cannot

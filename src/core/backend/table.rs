@@ -8,6 +8,8 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 
+use crate::kernel::Digest;
+
 /// Maximum number of pairs in a leaf. Small enough to copy a leaf quickly, large enough to keep the
 /// number of leaves low.
 const LEAF_PAIRS_MAX: usize = 64;
@@ -20,6 +22,15 @@ pub(super) struct CowTable {
     leaves: BTreeMap<Bytes, Arc<Vec<Pair>>>,
     records: u64,
     bytes: u64,
+    /// Combination of the checksums of all pairs.
+    digest: u64,
+}
+
+fn checksum(key: &[u8], value: &[u8]) -> u64 {
+    let mut digest = Digest::EMPTY;
+    digest.bytes(key);
+    digest.number(crc32fast::hash(value).into());
+    digest.value()
 }
 
 impl Default for CowTable {
@@ -28,6 +39,7 @@ impl Default for CowTable {
             leaves: BTreeMap::from([(Bytes::new(), Arc::default())]),
             records: 0,
             bytes: 0,
+            digest: 0,
         }
     }
 }
@@ -45,11 +57,13 @@ impl CowTable {
     /// Sets a key.
     pub fn insert(&mut self, key: Bytes, value: Bytes) {
         self.bytes += (key.len() + value.len()) as u64;
+        self.digest ^= checksum(&key, &value);
         let (bound, leaf) = self.leaf_mut(&key);
         match leaf.binary_search_by(|(present, _)| present.cmp(&key)) {
             Ok(at) => {
                 let before = std::mem::replace(&mut leaf[at].1, value);
                 self.bytes -= (key.len() + before.len()) as u64;
+                self.digest ^= checksum(&key, &before);
                 return;
             }
             Err(at) => leaf.insert(at, (key, value)),
@@ -71,6 +85,7 @@ impl CowTable {
         let drained = leaf.is_empty() && !bound.is_empty();
         self.records -= 1;
         self.bytes -= (key.len() + value.len()) as u64;
+        self.digest ^= checksum(&key, &value);
         if drained {
             self.leaves.remove(&bound);
         }
@@ -105,6 +120,11 @@ impl CowTable {
     /// Returns the size of all keys and values in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Returns a number that depends on all pairs, but not on the order of the writes.
+    pub fn digest(&self) -> u64 {
+        self.digest
     }
 
     fn leaf(&self, key: &[u8]) -> (&Bytes, &Vec<Pair>) {

@@ -19,6 +19,7 @@ mod page_counts;
 mod point_reads;
 mod ranges;
 mod reads;
+mod samples;
 mod snapshots;
 mod step_budget;
 mod transactions;
@@ -96,6 +97,7 @@ pub struct Applier<B: Backend> {
     /// Revision of the latest compaction whose last removals are in the open batch.
     compaction_done: Option<i64>,
     hashes: HashQueue,
+    checkpoints: samples::Checkpoints,
     ranges: RangeScheduler,
     reads: ReadsInFlight,
     pacer: ReadPacer,
@@ -202,6 +204,7 @@ impl<B: Backend> Applier<B> {
             compaction_at,
             compaction_done: None,
             hashes: HashQueue::default(),
+            checkpoints: samples::Checkpoints::default(),
             reads: ReadsInFlight::default(),
             pacer: ReadPacer::default(),
             ranges: RangeScheduler::new(config.range_first, config.range_part),
@@ -543,6 +546,7 @@ impl<B: Backend> Applier<B> {
         assert_eq!(commit.ticket, ticket, "commits complete in order");
         self.machine.committed()?;
         self.committed_revision = commit.revision;
+        self.sample_checkpoint();
         self.removals
             .on_committed(cx.now.since(commit.started_at), cx.now);
         self.defragmentation.waste.on_written(commit.bytes);

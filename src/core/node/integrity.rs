@@ -70,6 +70,11 @@ impl Integrity {
             .eq(conf.voters.union(&conf.voters_outgoing))
     }
 
+    /// Returns the members whose reports count.
+    pub(super) fn voters(&self) -> &BTreeSet<MemberId> {
+        &self.voters
+    }
+
     /// Returns the last applied index and its hash.
     pub(super) fn newest(&self) -> (LogIndex, Option<u64>) {
         (self.last, self.hashes.back().copied())

@@ -314,9 +314,7 @@ impl<B: Backend> Node<B> {
                 self.consensus.on_snapshots_input(&input);
                 self.snapshots.on_input(input, cx);
             }
-            Mail::Integrity(mail::IntegrityInput::Report { .. })
-                if self.divergence.persists(self.consensus.raft()) => {}
-            Mail::Integrity(input) => self.integrity.on_input(input, cx),
+            Mail::Integrity(input) => self.deliver_to_integrity(input, cx),
             Mail::Maintenance(input) => {
                 self.maintenance.is_serving = self.frontend.is_published();
                 self.maintenance.on_input(input, &self.applier, cx);
@@ -333,6 +331,18 @@ impl<B: Backend> Node<B> {
                 self.tokens.on_input(input, auth, is_serving, cx);
             }
         }
+    }
+
+    fn deliver_to_integrity(&mut self, input: mail::IntegrityInput, cx: &mut Context<'_, Mail>) {
+        let is_report = matches!(input, mail::IntegrityInput::Report { .. });
+        if is_report && self.divergence.persists(self.consensus.raft()) {
+            return;
+        }
+        if matches!(input, mail::IntegrityInput::Tick) {
+            let (samples, voters) = (self.applier.store_samples(), self.integrity.voters());
+            self.peers.compare_stores(samples, voters, cx);
+        }
+        self.integrity.on_input(input, cx);
     }
 
     /// Delivers the inputs of each call directly, which saves copies of its request and response.

@@ -14,7 +14,9 @@ mod departure;
 mod histories;
 mod liveness;
 mod loss_log;
+mod removals;
 mod replies;
+mod stores;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,14 +26,12 @@ use std::{
 use bytes::Bytes;
 
 pub use self::{clocks::ClockDrift, histories::OUTDATED_PREFIX};
-use fated_proto::fated::peer::{
-    PeerCall, PeerMessage, Removed, StateHash, peer_call, peer_message::Body,
-};
+use fated_proto::fated::peer::{PeerCall, PeerMessage, StateHash, peer_call, peer_message::Body};
 use prost::Message as _;
 
 use self::{
     counters::ConnectionCounters, delivery::deliver, departure::DepartureProbe, liveness::Liveness,
-    loss_log::LossLog, replies::reply_to_wire,
+    loss_log::LossLog, removals::REMOVAL_NOTICE_INTERVAL, replies::reply_to_wire,
 };
 use super::{
     mail::{ConsensusInput, FrontendInput, Mail, PeerRequest, PeersInput},
@@ -58,9 +58,6 @@ const INCOMING_MAX: usize = 2;
 
 /// Default election timeout.
 const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Interval at which a removed member is notified again.
-const REMOVAL_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The network actor.
 #[derive(Debug)]
@@ -97,6 +94,9 @@ pub struct Peers {
     /// Detected clock differences that are not logged yet.
     drifts: Vec<ClockDrift>,
     histories: histories::Histories,
+    stores: stores::StoreComparison,
+    /// Whether this member has received the notice of its removal.
+    is_removed: bool,
 }
 
 #[derive(Debug)]
@@ -161,6 +161,8 @@ impl Peers {
             has_amnesia: false,
             drifts: Vec::new(),
             histories: histories::Histories::default(),
+            stores: stores::StoreComparison::default(),
+            is_removed: false,
         }
     }
 
@@ -357,7 +359,7 @@ impl Peers {
             cx.send(Mail::Frontend(FrontendInput::LinkChanged { peer }));
             self.on_peer_dial(peer, cx);
             if self.removed.contains(&peer) {
-                send_removal_notice(link, peer, cx);
+                self.send_removal_notice(link, peer, cx);
                 self.removal_notice_at
                     .get_or_insert(cx.now.after(REMOVAL_NOTICE_INTERVAL));
             }
@@ -455,8 +457,7 @@ impl Peers {
         self.superseded.remove(&link);
         // The remote end of a link is authenticated, so this is the removed member itself.
         if self.removed.contains(&from) {
-            send_removal_notice(link, from, cx);
-            return;
+            return self.send_removal_notice(link, from, cx);
         }
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.liveness.on_peer_message();
@@ -466,8 +467,10 @@ impl Peers {
             return self.on_partial_frame(from, cx);
         }
         let is_foreign = self.histories.foreign.contains(&from);
+        let trailer = wire::trailer_decoder(&bytes);
         match wire::decode(bytes) {
             Some(Frame::Raft(_)) if is_foreign => {}
+            Some(Frame::Raft(message)) if self.is_removed && removals::is_election(&message) => {}
             Some(Frame::Raft(message))
                 if is_vote_request(&message) && !self.introduced.contains(&from) => {}
             // Only messages from the remote end of the link to this member are accepted.
@@ -477,15 +480,21 @@ impl Peers {
             Some(Frame::Raft(_)) => self.count_invalid_frame(from),
             Some(Frame::Peer(message)) => match message.body {
                 Some(body @ (Body::Ping(_) | Body::Pong(_))) => {
+                    if matches!(body, Body::Ping(_)) && self.peers.contains_key(&from) {
+                        self.stores.on_ping(from, &trailer().stores);
+                    }
                     self.on_ping_or_pong(from, &body, cx);
                 }
                 Some(_) if is_foreign => {}
+                Some(Body::Removed(notice)) if notice.member == self.member.get() => {
+                    self.on_removal_notice(from, &trailer(), cx);
+                }
                 Some(body) => {
                     if let Body::StateHash(hash) = &body {
                         let applied = self.applied.entry(from).or_default();
                         *applied = hash.index.max(*applied);
                     }
-                    deliver(self.member, from, body, cx);
+                    deliver(from, body, cx);
                 }
                 None => {}
             },
@@ -513,12 +522,8 @@ impl Peers {
     }
 
     fn send_body(&mut self, to: MemberId, body: Body, cx: &mut Context<'_, Mail>) {
-        let is_probe = matches!(body, Body::Ping(_) | Body::Pong(_));
         let bytes = wire::encode_peer(&PeerMessage { body: Some(body) });
-        match is_probe {
-            true => self.send_frame(to, bytes, cx),
-            false => self.send(to, bytes, cx),
-        };
+        self.send(to, bytes, cx);
     }
 
     /// Sends a message if possible. Returns true if a link has taken it.
@@ -555,19 +560,6 @@ impl Peers {
             return true;
         }
         false
-    }
-
-    /// Notifies removed members that are still connected. This repeats because links may lose
-    /// messages, and a removed member could otherwise wait forever.
-    fn notify_removed_members(&mut self, cx: &mut Context<'_, Mail>) {
-        let removed = &self.removed;
-        let connected = self.incoming.iter();
-        let connected = connected.filter(|(_, peer)| removed.contains(peer));
-        self.removal_notice_at = None;
-        for (link, peer) in connected {
-            send_removal_notice(*link, *peer, cx);
-            self.removal_notice_at = Some(cx.now.after(REMOVAL_NOTICE_INTERVAL));
-        }
     }
 
     /// Returns the member at the remote end of an open link.
@@ -671,13 +663,6 @@ impl Peer {
 fn is_vote_request(message: &raft::Message) -> bool {
     use raft::Body::{PreVote, Vote};
     matches!(message.body, PreVote { .. } | Vote { .. })
-}
-
-/// Notifies a member of its removal, on its incoming link.
-fn send_removal_notice(link: LinkId, peer: MemberId, cx: &mut Context<'_, Mail>) {
-    let body = Body::Removed(Removed { member: peer.get() });
-    let bytes = wire::encode_peer(&PeerMessage { body: Some(body) });
-    cx.emit(Effect::Link(LinkOp::Send { link, bytes }));
 }
 
 #[track_caller]

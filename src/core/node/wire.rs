@@ -3,7 +3,7 @@
 //! ```text
 //! frame   := tag(1) body
 //! tag 1   := raft message:  kind(1) from(8) to(8) term(8) fields by kind, little-endian
-//! tag 2   := protobuf PeerMessage
+//! tag 2   := protobuf PeerMessage, and for some bodies a Trailer
 //! entry   := term(8) index(8) kind(1) length(4) data
 //! ```
 //!
@@ -11,7 +11,7 @@
 //! entries once into the frame, and the decoded entries are slices of the frame.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use fated_proto::fated::peer::{PeerMessage, peer_call, peer_message};
+use fated_proto::fated::peer::{PeerMessage, Trailer, peer_call, peer_message};
 use prost::Message as _;
 
 use crate::{
@@ -53,6 +53,21 @@ pub fn encode_peer(message: &PeerMessage) -> Bytes {
         .encode(&mut out)
         .expect("a growing buffer has space");
     out.freeze()
+}
+
+/// Encodes a peer message that is followed by a trailer.
+pub(crate) fn encode_with_trailer(body: peer_message::Body, trailer: &Trailer) -> Bytes {
+    let message = encode_peer(&PeerMessage { body: Some(body) });
+    [&message[..], &trailer.encode_to_vec()].concat().into()
+}
+
+/// Returns a function that decodes the trailer of a peer message. That of an earlier version is
+/// empty.
+pub(crate) fn trailer_decoder(frame: &Bytes) -> impl Fn() -> Trailer + use<> {
+    let fields = frame
+        .strip_prefix(&[TAG_PEER])
+        .map(|it| frame.slice_ref(it));
+    move || Trailer::decode(fields.clone().unwrap_or_default()).unwrap_or_default()
 }
 
 /// Decodes a frame. Returns `None` if it is damaged or has an unknown format.

@@ -442,6 +442,16 @@ tests:
         eval_time: 5m
         exp_samples: [{labels: 'ALERTS{alertname="FatedTwoHistories", alertstate="firing", From="2", job="a", instance="1", severity="critical"}', value: 1}]
       - {expr: 'ALERTS{alertname="FatedTwoHistories", alertstate="firing"}', eval_time: 0m, exp_samples: []}
+  # FatedStoresDiffer: one difference stays, and one ends with a repair.
+  - interval: 1m
+    input_series:
+      - {series: 'fated_store_peer_differs{job="a", instance="1", From="2"}', values: '1x20'}
+      - {series: 'fated_store_peer_differs{job="a", instance="1", From="3"}', values: '1x5 0x15'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="FatedStoresDiffer", alertstate="firing"}
+        eval_time: 15m
+        exp_samples: [{labels: 'ALERTS{alertname="FatedStoresDiffer", alertstate="firing", From="2", job="a", instance="1", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertname="FatedStoresDiffer", alertstate="firing"}', eval_time: 4m, exp_samples: []}
   # FatedHistoryReplaced: a higher id, a lower one at another address after an outage, a refill, and two
   # clusters with the same job.
   - interval: 1m

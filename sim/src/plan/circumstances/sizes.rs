@@ -46,6 +46,7 @@ const INTERNAL_SIZES: &[(&str, u64, u64)] = &[
     ("PROXY_WRITES_MAX", 1, 4),
     ("STREAM_WINDOW_BYTES", 512, 8 << 10),
     ("apply slice_keys", 1, 6),
+    ("apply checkpoint_entries", 8, 64),
     ("slice visits", 1, 4),
     ("range chunk_bytes", 64, 4 << 10),
     ("watch previous_bytes", 16, 4 << 10),

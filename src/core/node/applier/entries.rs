@@ -249,6 +249,7 @@ impl<B: Backend> Applier<B> {
             self.unapplied_bytes -= entry.data.len();
             self.open_entry_bytes += entry.data.len();
             entries.pop_front();
+            self.commit_checkpoint(cx);
         }
         if !entries.is_empty() {
             self.hold(ApplierInput::Apply(entries.into()), cx.now);
@@ -362,7 +363,10 @@ impl<B: Backend> Applier<B> {
                     cx.send(Mail::Watches(WatchesInput::Compacted));
                 }
                 Notice::Leases => self.has_lease_changes = true,
-                Notice::Members => self.send_member_set(cx),
+                Notice::Members => {
+                    self.checkpoints.has_member_change = true;
+                    self.send_member_set(cx);
+                }
                 Notice::RemovalsAcknowledged { up_to } => {
                     self.send_member_set(cx);
                     cx.send(Mail::Frontend(FrontendInput::RemovalsAcknowledged {

@@ -12,12 +12,9 @@ use crate::{
         Context, DiskOp, Effect, Fault, SnapshotId,
         effect::{Caller, LogLevel, LogLine},
     },
-    node::{
-        log_bytes::LogBytes,
-        mail::{
-            ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, Mail, SnapshotsInput,
-            TokensInput, WatchesInput,
-        },
+    node::mail::{
+        ConsensusInput, FrontendInput, IntegrityInput, LeasesInput, Mail, SnapshotsInput,
+        TokensInput, WatchesInput,
     },
     raft::{Entry, SnapshotMeta},
 };
@@ -73,7 +70,7 @@ impl<B: Backend> Applier<B> {
         self.metrics.on_installed(&self.machine);
         let index = applied.index;
         self.snapshot_at = index;
-        self.log_bytes = LogBytes::default();
+        (self.log_bytes, self.checkpoints) = Default::default();
         let is_running = self.machine.store().compaction_running();
         self.compaction_at = is_running.then_some(cx.now);
         // etcd's texts, in its order.

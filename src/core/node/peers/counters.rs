@@ -84,6 +84,7 @@ impl Peers {
             let help = "Highest log index that another member has reported as applied.";
             report.add(PEER_APPLIED_METRIC, to("From"), applied, help);
         }
+        self.stores.metrics(report);
         // A member that the other history has added is no peer. Only its link shows that it runs.
         let is_connected = |id: &&MemberId| self.incoming.values().any(|peer| peer == *id);
         let unlisted = self.histories.foreign.difference(&self.removed);

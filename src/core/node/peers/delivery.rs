@@ -14,11 +14,8 @@ use crate::{
 };
 
 /// Sends a message of the peer `from` to the actor that handles it.
-pub(super) fn deliver(member: MemberId, from: MemberId, body: Body, cx: &mut Context<'_, Mail>) {
+pub(super) fn deliver(from: MemberId, body: Body, cx: &mut Context<'_, Mail>) {
     let mail = match body {
-        Body::Removed(removed) if removed.member == member.get() => {
-            Mail::Frontend(FrontendInput::Removed { told: true })
-        }
         Body::Removed(_) | Body::Ping(_) | Body::Pong(_) => return,
         Body::SnapshotChunk(chunk) => Mail::Snapshots(SnapshotsInput::Chunk { from, chunk }),
         Body::SnapshotAck(ack) => Mail::Snapshots(SnapshotsInput::Ack { from, ack }),

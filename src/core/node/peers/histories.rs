@@ -44,7 +44,7 @@ pub(super) struct Histories {
     /// Value of `Ping::history`.
     pub own: u64,
     /// Id of the history in the state, also while `own` is `NOT_PUBLISHED`.
-    id: Option<u64>,
+    pub id: Option<u64>,
     /// Value of `Ping::history` in the last ping of each member.
     reported: BTreeMap<MemberId, u64>,
     /// Members whose publication is in the state of this member.
@@ -70,7 +70,7 @@ impl Histories {
     }
 
     /// Returns true if both the state and a value of `Ping::history` have an id, and they differ.
-    fn is_other_id(&self, history: u64) -> bool {
+    pub fn is_other_id(&self, history: u64) -> bool {
         history > WITHOUT_ID && self.id.is_some_and(|id| id != history)
     }
 }
@@ -174,7 +174,7 @@ impl Peers {
         true
     }
 
-    fn mark_foreign(&mut self, from: MemberId, cx: &mut Context<'_, Mail>) {
+    pub(super) fn mark_foreign(&mut self, from: MemberId, cx: &mut Context<'_, Mail>) {
         if self.histories.foreign.insert(from) {
             let message = "ignoring a member with another history, because members with empty \
                            directories have founded this cluster again, or after \

@@ -20,9 +20,9 @@
 
 use std::time::Duration;
 
-use fated_proto::fated::peer::{Ping, Pong, peer_message::Body};
+use fated_proto::fated::peer::{PeerMessage, Ping, Pong, Trailer, peer_message::Body};
 
-use super::{LinkState, Peer, Peers};
+use super::{LinkState, Peer, Peers, wire};
 use crate::{
     bound,
     kernel::{Context, Instant, LogIndex, MemberId, Term},
@@ -256,7 +256,12 @@ impl Peers {
             history: self.histories.own,
             has_seen_receiver: self.histories.published.contains(&id),
         };
-        self.send_body(id, Body::Ping(ping), cx);
+        let trailer = Trailer {
+            stores: self.stores.own.clone(),
+            ..Trailer::default()
+        };
+        let bytes = wire::encode_with_trailer(Body::Ping(ping), &trailer);
+        self.send_frame(id, bytes, cx);
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.liveness.last_ping = Some((number, cx.now));
             peer.liveness.bytes_since_ping = 0;
@@ -324,7 +329,8 @@ impl Peers {
                 wall_nanos: cx.wall.as_nanos(),
                 reports_positions: true,
             };
-            self.send_body(from, Body::Pong(pong), cx);
+            let body = Some(Body::Pong(pong));
+            self.send_frame(from, wire::encode_peer(&PeerMessage { body }), cx);
         } else if let Body::Pong(Pong {
             number,
             wall_nanos,
