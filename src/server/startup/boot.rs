@@ -156,6 +156,8 @@ pub(super) fn boot_locked(
     node = node.with_discarded_entry(|| last_discarded_entry(&aside, &config.wal_dir, log));
     dirs.check_at_start()?;
     store.remove_older()?;
+    // The boot may have installed a snapshot.
+    store.remove_replaced()?;
     repair::unmark(&config.data_dir)?;
     log_location::record(config, log);
     // Each record has been read once, and most of them will not be needed soon.

@@ -4,7 +4,7 @@
 //! founds a cluster under another id, and would serve an empty store to its API server. The dials
 //! of its former peers are the only sign of that.
 //!
-//! Invariant: a dial stops no member that has started with data or has added another member.
+//! Invariant: a dial stops no member that has started with data or has another member.
 
 use std::time::Duration;
 

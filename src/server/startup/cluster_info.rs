@@ -23,7 +23,7 @@ use fated_core::{
     node::NodeConfig,
 };
 use fated_net::Dialer;
-use fated_proto::etcdserverpb::MemberListResponse;
+use fated_proto::{etcdserverpb::MemberListResponse, fated::peer::Trailer};
 use fated_tls::Tls;
 use prost::Message;
 
@@ -121,6 +121,14 @@ pub(super) fn inquire_all(
 /// The report of a member with its id, or the reason why there is none.
 pub(super) type InquiryResult = Result<(RunningCluster, MemberId), String>;
 
+/// A reply to an inquiry.
+pub(super) struct InquiryReply {
+    pub running: RunningCluster,
+    pub sender: MemberId,
+    /// Id of the sender's history. Earlier versions report none.
+    pub history: Option<u64>,
+}
+
 /// Sends a request to one URL.
 pub(super) fn inquire(url: &str, access: PeerAccess<'_>, timeout: Duration) -> InquiryResult {
     inquire_with_timeouts(url, access, timeout, timeout)
@@ -133,6 +141,16 @@ pub(super) fn inquire_with_timeouts(
     timeout: Duration,
     reply_timeout: Duration,
 ) -> InquiryResult {
+    fetch_reply(url, access, timeout, reply_timeout).map(|reply| (reply.running, reply.sender))
+}
+
+/// Runs [`inquire_with_timeouts`], and returns the whole reply.
+pub(super) fn fetch_reply(
+    url: &str,
+    access: PeerAccess<'_>,
+    timeout: Duration,
+    reply_timeout: Duration,
+) -> Result<InquiryReply, String> {
     let address = PeerAddress::parse(url);
     let address = address.ok_or("only http(s)://host:port and unix(s)://path are supported")?;
     let (tls, timeout) = match address.is_secure {
@@ -171,14 +189,14 @@ fn exchange_with_optional_tls<S: Read + Write>(
     stream: S,
     host: &str,
     tls: Option<&Tls>,
-) -> Result<InquiryResult, std::io::Error> {
+) -> std::io::Result<Result<InquiryReply, String>> {
     match tls {
         Some(tls) => exchange(tls.connect_blocking(stream, host)?),
         None => exchange(stream),
     }
 }
 
-fn exchange<S: Read + Write>(mut stream: S) -> Result<InquiryResult, std::io::Error> {
+fn exchange<S: Read + Write>(mut stream: S) -> std::io::Result<Result<InquiryReply, String>> {
     stream.write_all(&Handshake::INQUIRY.encode())?;
     let mut handshake = [0; HANDSHAKE_BYTES];
     stream.read_exact(&mut handshake)?;
@@ -222,7 +240,12 @@ fn exchange<S: Read + Write>(mut stream: S) -> Result<InquiryResult, std::io::Er
             return Err("the member is still joining and has no member list".to_owned());
         }
         let cluster = response.cluster;
-        Ok((RunningCluster { cluster, members }, response.sender))
+        let trailer = Trailer::decode(payload.as_slice()).unwrap_or_default();
+        Ok(InquiryReply {
+            running: RunningCluster { cluster, members },
+            sender: response.sender,
+            history: Some(trailer.history).filter(|id| *id != 0),
+        })
     }))
 }
 

@@ -5,7 +5,8 @@
 //! moves store and log aside, and boots without data. The leader then refills it.
 //!
 //! Invariants:
-//! - No file is moved before another voter with data has responded.
+//! - No file is moved before another voter with data has responded. A voter with another history
+//!   than an intact store does not count.
 //! - An outage of shared storage or a late mount marks several members at once, and their files may
 //!   have the only copies of a write. So a log that unreadable or absent files have made unreliable
 //!   is moved only after a member of each quorum has responded. Until then, the member keeps its
@@ -25,18 +26,19 @@ use std::{
 };
 
 use fated_core::{
+    backend::{Backend, Bucket, ReadSnapshot},
     kernel::{DiskError, Fault, MemberId},
-    membership::parse_initial_cluster,
+    membership::{Member, parse_initial_cluster},
     node::STATE_DIFFERS,
     wal::{Recovery, Remains, read_log},
 };
-use fated_lmdb::{disk_error, inspect_applied, is_present, sync_path};
+use fated_lmdb::{ReadOnlyStore, disk_error, inspect_applied, is_present, sync_path};
 use fated_platform::restart;
 use serde_json::json;
 
 use super::{
     aside::{aside_dirs, aside_name, move_aside, remove_excess, whole_stores},
-    cluster_info::{self, InquiryResult, PeerAccess},
+    cluster_info::{self, InquiryReply, InquiryResult, PeerAccess},
     data_dir::{has_segments, has_store},
     displacement::OpenDirectories,
     identity::{
@@ -357,7 +359,13 @@ fn wait_for_copy(
             && read_log(&mut wal.files()).is_ok_and(|log| log.remains().last.is_some())
     };
     let may_pass = |fault: &Fault| !fault.is_damage() || may_be_outage(&fault.to_string());
-    let inquire = |url: &str| cluster_info::inquire(url, access, INQUIRY_TIMEOUT);
+    // A store that is damaged itself is not opened.
+    let is_readable = reason.starts_with(LOG_PREFIX) || reason.contains(REPLACED);
+    let history = is_readable.then(|| stored_history(config)).flatten();
+    let inquire = |url: &str| {
+        let reply = cluster_info::fetch_reply(url, access, INQUIRY_TIMEOUT, INQUIRY_TIMEOUT)?;
+        check_source(config, (MemberId::new(identity.member), history), reply)
+    };
     let configured = configured_urls(config);
     let (started_at, mut warned_at) = (Instant::now(), None::<Instant>);
     loop {
@@ -392,6 +400,39 @@ fn wait_for_copy(
         }
         thread::sleep(INQUIRY_TIMEOUT);
     }
+}
+
+/// Returns the id of the history in the store, if that is readable.
+fn stored_history(config: &ServerConfig) -> Option<u64> {
+    let store = ReadOnlyStore::open(&config.data_dir.join("member")).ok()?;
+    let state = store.files().snapshot().ok()?;
+    let id = state.find(Bucket::Meta, Bucket::HISTORY_KEY).ok()??;
+    id.first_chunk().copied().map(u64::from_be_bytes)
+}
+
+/// Rejects a reply whose sender must not refill this member, although it has the same cluster id.
+fn check_source(
+    config: &ServerConfig,
+    (own, history): (MemberId, Option<u64>),
+    reply: InquiryReply,
+) -> InquiryResult {
+    if history.zip(reply.history).is_some_and(|(a, b)| a != b) {
+        let text = "has another history than the store of this member, which may be the only copy \
+                    of earlier data (mount the log that belongs to this store; to discard the \
+                    store, move the data directory and the log away)";
+        return Err(text.to_owned());
+    }
+    let (name, urls) = (&config.node.name, config.peer_urls());
+    let members = || reply.running.members.iter();
+    let has_flags =
+        |it: &Member| it.name == *name && it.peer_urls.iter().any(|it| urls.contains(it));
+    if members().any(|it| it.id == own && it.name != *name) && members().any(has_flags) {
+        return Err(format!(
+            "lists the name and the peer URL of this process for member {name}, but the directory \
+             belongs to another one (move this copy away so that the leader refills {name})"
+        ));
+    }
+    Ok((reply.running, reply.sender))
 }
 
 /// Returns the warning of a member that waits for a copy. Without its marker, a member whose files
@@ -495,7 +536,7 @@ fn record_target(data_dir: &Path, reason: &str, now: Duration) -> Result<String,
 
 #[cfg(test)]
 mod tests {
-    use fated_core::{kernel::ClusterId, membership::Member};
+    use fated_core::kernel::ClusterId;
 
     use super::*;
     use crate::startup::{

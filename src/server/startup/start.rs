@@ -4,11 +4,11 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use fated_core::{
     kernel::{ApiError, CallId, Credentials, Fault, Request, Response, StreamId, StreamItem},
-    node::NodeConfig,
+    node::{HISTORY_METRIC, NodeConfig},
 };
 use fated_net::ListenOptions;
 use fated_platform as platform;
-use fated_proto::etcdserverpb::MemberListRequest;
+use fated_proto::{etcdserverpb::MemberListRequest, fated::peer::Trailer};
 use fated_tls::{BoundSocket, Tls};
 use futures_util::future::try_join;
 use prometheus::Registry;
@@ -392,16 +392,22 @@ fn instruments(config: &ServerConfig, registry: Registry, metrics: &Metrics) -> 
     instruments
 }
 
-/// Returns the function that provides joining members with the list of members.
+/// Returns the function that replies to inquiries with the members and the id of the history.
 fn directory(handle: Handle) -> MemberListSource {
     Arc::new(move || {
         let request = MemberListRequest::default();
         let response = handle.call(Credentials::MEMBER, Request::MemberList(request));
+        let handle = handle.clone();
         Box::pin(async move {
-            match response.await {
-                Ok(Response::MemberList(list)) => Some(list.encode_to_vec().into()),
-                Ok(_) | Err(_) => None,
-            }
+            let Ok(Response::MemberList(list)) = response.await else {
+                return None;
+            };
+            let trailer = Trailer {
+                history: handle.gauge(HISTORY_METRIC).await?,
+                ..Trailer::default()
+            };
+            let parts = [list.encode_to_vec(), trailer.encode_to_vec()];
+            Some(parts.concat().into())
         })
     })
 }
