@@ -28,7 +28,7 @@ fn assert_fails((is_ok, text): (bool, String), reason: &str) {
 }
 
 /// Waits until the backup ends with a revision, and returns the list.
-fn await_revision(location: &[&str], revision: i64) -> String {
+pub fn await_revision(location: &[&str], revision: i64) -> String {
     eventually("the backup has the revision", || {
         let (_, list) = utl(&[&["backup", "list"], location].concat());
         let is_current = list
@@ -676,24 +676,23 @@ fn a_history_compacted_at_the_end_of_the_backup_is_compared() {
 }
 
 /// Goal: a member that is restored after its cluster has begun to upload gets no advice to use
-/// another bump, which would separate it from that cluster.
+/// another bump, which would separate it from that cluster. Later advice has a condition.
 #[test]
-fn the_timeline_of_the_restored_cluster_causes_no_warning() {
+fn the_timeline_of_the_restored_cluster_causes_a_warning_only_after_writes() {
     let home = tempfile::tempdir().unwrap();
     let url = format!("file://{}/backup", home.path().display());
     let mut member = Server::single(&[&format!("--backup-url={url}")]);
     await_revision(&[&url], put(&member.client(), "key", "v"));
     let flags = ["--to-revision=2", "--bump-revision=100", "--mark-compacted"];
-    for _ in 0..2 {
+    for round in 0..3 {
         member.kill();
         fs::remove_dir_all(&member.plan().data_dir).unwrap();
         let output = restore(Path::new(&url), member.plan(), &flags);
         let text = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            output.status.success() && !text.contains("Warning"),
-            "{text}"
-        );
+        assert_eq!(text.contains("Warning"), round == 2, "{text}");
+        assert_eq!(text.contains("unless other members"), round == 2, "{text}");
         member.start();
-        await_revision(&[&url], 102);
+        let write = || put(&member.client(), "key", "w");
+        await_revision(&[&url], if round == 0 { 102 } else { write() });
     }
 }

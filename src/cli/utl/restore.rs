@@ -29,7 +29,10 @@ use fated_server::{
     host::wal::WalDir,
     startup::{
         boot::derive_ids,
-        data_dir::{default_data_dir, etcd_default_data_dir, has_incomplete_restore, has_member},
+        data_dir::{
+            default_data_dir, etcd_default_data_dir, has_incomplete_restore, has_member,
+            record_log_location,
+        },
         takeover::member_dir,
     },
 };
@@ -177,6 +180,8 @@ impl Restore {
         if result.is_err() {
             // A directory of etcd is converted in a temporary store.
             target.discard(filename.is_dir());
+        } else if let Err(error) = record_log_location(&data_dir, &target.wal_dir) {
+            eprintln!("Warning: the restore is complete, but the disk then failed: {error}");
         }
         let (revision, cluster) = result?;
         backup?.inspect(BackupRestore::complete);

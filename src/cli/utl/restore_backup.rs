@@ -115,15 +115,23 @@ impl BackupRestore {
         let Ok((catalog, _)) = block_on(Catalog::load_readable(&self.store, None)) else {
             return;
         };
-        let others = catalog
-            .ranges()
-            .filter(|range| Some(range.cluster()) != own);
-        let highest = others.map(|range| range.end().revision).max();
-        if let Some(highest) = highest.filter(|highest| *highest >= raised) {
+        let highest = |is_own: bool| {
+            let ranges = catalog.ranges();
+            let ranges = ranges.filter(|range| (Some(range.cluster()) == own) == is_own);
+            ranges.map(|range| range.end().revision).max()
+        };
+        let (highest, exception) = match highest(false).filter(|it| *it >= raised) {
+            Some(highest) => (Some(highest), ""),
+            None => (
+                highest(true).filter(|it| *it > raised),
+                "unless other members of this cluster still have these revisions, ",
+            ),
+        };
+        if let Some(highest) = highest {
             eprintln!(
                 "Warning: the restored revision is {raised}, but the backup reaches {highest}, so \
-                 running watches would miss changes; restore all members again with a larger \
-                 --bump-revision"
+                 running watches would miss changes; {exception}restore all members again with a \
+                 larger --bump-revision"
             );
         }
     }

@@ -23,7 +23,7 @@ pub use super::{
     aside::salvage_advice,
     duplicates::recorded_exclusion,
     identity::check_log_owner,
-    log_location::outdated_log,
+    log_location::{outdated_log, record_log_location},
     repair::{explain_missing_log, lost_writes, reject_lost_writes},
 };
 use crate::{

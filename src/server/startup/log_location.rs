@@ -1,8 +1,8 @@
 //! Rejects a changed `--wal-dir` that holds an older copy of the log. The member would lose the
 //! writes that its store has not committed, or count as damaged.
 //!
-//! The file `member/log-location` has the paths of data directory and log at the last start. It is
-//! written once the log is elsewhere than in `member/wal`.
+//! The file `member/log-location` has the paths of data directory and log at the last start or
+//! restore. It is written once the log is elsewhere than in `member/wal`.
 //!
 //! Invariant: only the two logs cause a rejection, so an outdated or unreadable file does not.
 
@@ -13,10 +13,10 @@ use std::{
 };
 
 use fated_core::{
-    kernel::{DiskError, DiskErrorKind, Fault},
+    kernel::{DiskError, DiskErrorKind, EntryId, Fault, Term},
     wal::{LogFault, Recovery, segment_name},
 };
-use fated_lmdb::{disk_error, if_present, read_with_retry};
+use fated_lmdb::{disk_error, if_present, inspect_applied, read_with_retry};
 use serde_json::json;
 
 use super::identity::replace_file;
@@ -35,18 +35,19 @@ pub(super) fn check(config: &ServerConfig, log: &Log) -> Result<(), Fault> {
         log.warn(message, &[("error", json!(error.to_string()))]);
         wal_dir.clone()
     });
-    reject_older_copy(&earlier_dir, &wal_dir)
+    reject_other_log(&config.data_dir, &earlier_dir, &wal_dir)
 }
 
 /// Returns the reason why a start would reject the log in `wal_dir` for that of the last start.
 pub fn outdated_log(data_dir: &Path, wal_dir: &Path) -> Option<String> {
     let earlier_dir = recorded(data_dir).ok()?;
-    let fault = reject_older_copy(&earlier_dir, &canonical(wal_dir)).err()?;
+    let fault = reject_other_log(data_dir, &earlier_dir, &canonical(wal_dir)).err()?;
     Some(fault.to_string())
 }
 
-/// Rejects the log in `wal_dir` if the one in `earlier_dir` may be newer. Takes canonical paths.
-fn reject_older_copy(earlier_dir: &Path, wal_dir: &Path) -> Result<(), Fault> {
+/// Rejects the log in `wal_dir` if the one in `earlier_dir` may be newer, or is that of a later
+/// restore. Takes canonical paths of the logs.
+fn reject_other_log(data_dir: &Path, earlier_dir: &Path, wal_dir: &Path) -> Result<(), Fault> {
     if earlier_dir == wal_dir {
         return Ok(());
     }
@@ -81,6 +82,19 @@ fn reject_older_copy(earlier_dir: &Path, wal_dir: &Path) -> Result<(), Fault> {
             wal_dir.display()
         )));
     }
+    // Two restores of one file have the same ids, so the entries would apply to this store too.
+    let is_unused = |log: &Recovery| log.progress() == (Term::ZERO, EntryId::ZERO);
+    let applied = || inspect_applied(&data_dir.join("member"));
+    if is_unused(&earlier) && !is_unused(&current) && applied() == Some(EntryId::ZERO) {
+        return Err(Fault::State(format!(
+            "{} has never served, and its log is in {}, but {} has the log of an earlier run, \
+             whose writes would undo the restore; correct --wal-dir. To repeat these writes on \
+             purpose, rename the unused directory",
+            data_dir.display(),
+            earlier_dir.display(),
+            wal_dir.display()
+        )));
+    }
     Ok(())
 }
 
@@ -94,15 +108,20 @@ fn is_older(copy: &Recovery, log: &Recovery) -> bool {
 /// Records the directory of the log. A failure is only logged, because the log may have been moved
 /// away from a full disk.
 pub(super) fn record(config: &ServerConfig, log: &Log) {
-    let (data_dir, wal_dir) = (canonical(&config.data_dir), canonical(&config.wal_dir));
-    if recorded(&data_dir).is_ok_and(|dir| dir == wal_dir) {
-        return;
-    }
-    let text = format!("{}\n{}", data_dir.display(), wal_dir.display());
-    if let Err(error) = replace_file(&data_dir.join(LOCATION_FILE), &text) {
+    if let Err(error) = record_log_location(&config.data_dir, &config.wal_dir) {
         let message = "cannot record the directory of the log";
         log.warn(message, &[("error", json!(error.to_string()))]);
     }
+}
+
+/// Records the directory of the log in a data directory, unless it is the recorded one.
+pub fn record_log_location(data_dir: &Path, wal_dir: &Path) -> Result<(), DiskError> {
+    let (data_dir, wal_dir) = (canonical(data_dir), canonical(wal_dir));
+    if recorded(&data_dir).is_ok_and(|dir| dir == wal_dir) {
+        return Ok(());
+    }
+    let text = format!("{}\n{}", data_dir.display(), wal_dir.display());
+    replace_file(&data_dir.join(LOCATION_FILE), &text)
 }
 
 /// Returns the directory of the log at the last start. A copy of a data directory ignores the file,
