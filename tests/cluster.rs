@@ -10,6 +10,7 @@ mod chaos;
 mod chaos_command;
 mod configured;
 mod cut_off;
+mod divergence;
 mod failover;
 #[cfg(any(debug_assertions, feature = "failpoints"))]
 mod failpoints;

@@ -497,6 +497,12 @@ impl<H: BackupHost, S: ObjectStore> Uploader<H, S> {
             }
         } else if is_ahead {
             TimelineEnd::gap(tail, "its times are more than a minute ahead of the clock")
+        } else if miss.is_some()
+            && tail.end.revision == 1
+            && change::last_record(&pinned.state, 2)?.is_some()
+        {
+            // An empty start has the same end, but other users and leases.
+            TimelineEnd::gap(tail, "it has no revision that identifies its history")
         } else if compacted > tail.end.revision {
             TimelineEnd::gap(tail, "the changes after it have been compacted")
         } else {

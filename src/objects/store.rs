@@ -244,9 +244,22 @@ impl StoreAccess {
         let store = self.client.for_upload(content.len());
         match store.put_opts(&path, content.into(), mode).await {
             Ok(_) => Ok(true),
-            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
+            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {
+                self.sync_name(&name).await.map(|()| false)
+            }
             Err(error) => Err(self.error("write to", &error)),
         }
+    }
+
+    /// Syncs the name of a file in a directory. An attempt whose sync has failed leaves the file.
+    async fn sync_name(&self, name: &str) -> Result<(), BackupError> {
+        let Some(mut folder) = self.url.directory().map(|it| it.join(name)) else {
+            return Ok(());
+        };
+        folder.pop();
+        let sync = tokio::task::spawn_blocking(move || File::open(folder)?.sync_all());
+        let synced = sync.await.map_err(io::Error::other).flatten();
+        synced.map_err(|error| BackupError::Storage(format!("cannot sync {}: {error}", self.url)))
     }
 
     async fn get(self: Arc<Self>, name: String) -> Result<Option<Bytes>, BackupError> {

@@ -110,4 +110,9 @@ fn a_snapshot_with_a_higher_revision_is_kept() {
     let export = format!("snapshot export b.db --data-dir {data_dir}");
     run(dir, FATEDUTL, &export).assert_success("with revision 2");
     assert_eq!(names(dir), ["a.db", "a.db.kept-1", "b.db", "b.db.kept-1"]);
+
+    // A file whose revision is unknown may be better too.
+    fs::write(dir.join("c.db"), "unreadable").unwrap();
+    let export = format!("snapshot export c.db --data-dir {data_dir}");
+    run(dir, FATEDUTL, &export).assert_success("remains as c.db.kept-1");
 }

@@ -6,9 +6,9 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 
 use crate::support::{Cluster, Server, TIMEOUT, ports::free_port, wait_for};
 
-const MOVED: &str = "moved the damaged files aside";
+pub const MOVED: &str = "moved the damaged files aside";
 
-fn member_files(member: &Server, prefix: &str) -> Vec<PathBuf> {
+pub fn member_files(member: &Server, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(member.plan().data_dir.join("member")).unwrap();
     let named = entries.flatten().filter(|entry| {
         let name = entry.file_name();
@@ -18,7 +18,7 @@ fn member_files(member: &Server, prefix: &str) -> Vec<PathBuf> {
 }
 
 /// Waits until the member has recorded its identity, stops it, and damages the start of its log.
-fn stop_and_damage(member: &mut Server) {
+pub fn stop_and_damage(member: &mut Server) {
     let recorded = || member_files(member, "identity.json").pop();
     wait_for(TIMEOUT, recorded).expect("the member records its identity");
     member.kill();
@@ -31,19 +31,19 @@ fn stop_and_damage(member: &mut Server) {
 }
 
 /// Waits until the store of a member has all entries that it has applied.
-fn wait_until_stored(member: &Server) {
+pub fn wait_until_stored(member: &Server) {
     let dir = member.plan().data_dir.join("member");
     let applied = member.client().status().unwrap().raft_applied_index;
     let stored = || fated_lmdb::inspect_applied(&dir).filter(|id| id.index.get() >= applied);
     wait_for(TIMEOUT, stored).expect("the batch is committed");
 }
 
-fn id(member: &Server) -> u64 {
+pub fn id(member: &Server) -> u64 {
     member.client().status().unwrap().header.unwrap().member_id
 }
 
 /// Waits until a member has the key and may vote.
-fn assert_refilled(member: &Server) {
+pub fn assert_refilled(member: &Server) {
     member.wait_ready();
     assert_eq!(member.client().get("key").unwrap(), Some("value".into()));
     let is_done = || (member.metric("fated_member_refilling") == 0).then_some(());

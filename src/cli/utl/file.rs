@@ -13,6 +13,7 @@ use fated_core::{
     bolt::{Damage, Reader, Source},
     wal::parse_segment_name,
 };
+use fated_lmdb::if_present;
 use indicatif::ProgressBar;
 
 use super::{export::directory_of, status};
@@ -177,18 +178,26 @@ fn has_path(file: &File, path: &Path) -> bool {
     (file.metadata().map(id)).is_ok_and(|own| path.metadata().map(id).ok() == Some(own))
 }
 
-/// Renames the snapshot at `path` to `PATH.kept-N` if its replacement has a lower revision, because
-/// it may be the last good copy. `revision` returns `None` if the replacement may lack records.
+/// Renames the snapshot at `path` to `PATH.kept-N` if it is unreadable or its replacement has a
+/// lower revision, because it may be the last good copy. `revision` returns `None` if the
+/// replacement may lack records.
 pub(crate) fn keep_better_snapshot(
     path: &Path,
     revision: impl FnOnce() -> Option<i64>,
 ) -> io::Result<()> {
-    let Some(before) = status::revision(path) else {
-        return Ok(());
+    let reason = match status::revision(path) {
+        Some(before) if revision().is_some_and(|now| now >= before) => return Ok(()),
+        Some(before) => format!(
+            "the new snapshot has a lower revision or lacks records; the previous one, with \
+             revision {before},"
+        ),
+        None => match if_present(path, path.metadata()).map_err(io::Error::other)? {
+            Some(file) if file.is_file() && file.len() > 0 => {
+                "the previous file has no readable revision, and".to_owned()
+            }
+            Some(_) | None => return Ok(()),
+        },
     };
-    if revision().is_some_and(|now| now >= before) {
-        return Ok(());
-    }
     for number in 1_u64.. {
         let mut kept = path.as_os_str().to_owned();
         kept.push(format!(".kept-{number}"));
@@ -196,8 +205,7 @@ pub(crate) fn keep_better_snapshot(
         if !kept.try_exists()? {
             fs::rename(path, &kept)?;
             eprintln!(
-                "Warning: the new snapshot has a lower revision or lacks records; the previous \
-                 one, with revision {before}, remains as {} until you delete it",
+                "Warning: {reason} remains as {} until you delete it",
                 kept.display()
             );
             break;
