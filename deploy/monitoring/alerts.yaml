@@ -166,8 +166,8 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} stores other records than the member {{ $labels.From }}"
           runbook: >-
             Cause: the memory or a bug has changed a record of one member, and no majority has decided which one.
-            Remedy: start all voters with their data. If the alert stays, save a snapshot of each member, and see
-            "the stored records of another member differ" in docs/troubleshooting.md.
+            Remedy: save a snapshot of each running member before you start a stopped one, which may copy a wrong
+            leader. Then see "the stored records of another member differ" in docs/troubleshooting.md.
       # The ranges cover an outage before the new start. The id is 0 while a member is empty.
       # It stays 0 in a cluster from etcd or an earlier release, so the second case compares revisions.
       - alert: FatedHistoryReplaced

@@ -72,7 +72,10 @@ impl<B: Backend> Applier<B> {
     /// Returns the sample of the committed state, if that ends with the entry at `index`.
     fn sample_at(&self, index: LogIndex) -> Option<StoreSample> {
         let state = self.machine.view().base();
-        (state.consistent().ok()?.index == index).then_some(())?;
+        // Before the first entry, a restored store has the same stored hash as an empty one.
+        if index.is_zero() || state.consistent().ok()?.index != index {
+            return None;
+        }
         let mut digest = Digest::EMPTY;
         for bucket in COMPARED_BUCKETS {
             digest.number(state.digest(bucket)?);

@@ -4,9 +4,10 @@
 //! with its own checksums. Neither detects a record that was changed in memory before it got its
 //! checksum. Each ping therefore carries the latest samples of the sender's store.
 //!
-//! A member halts for a repair if a majority of the voters has one other digest after the same
-//! entry. Any other difference is only reported: the running hashes are still equal, so all members
-//! have applied the same changes.
+//! A member halts for a repair if a connected majority of the voters has one other digest after the
+//! same entry. It waits until the leader has that digest too, or is this member, because the repair
+//! copies the leader. Any other difference is only reported: the running hashes are still equal, so
+//! all members have applied the same changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,11 +60,15 @@ impl StoreComparison {
         self.peers.entry(from).or_default().samples = samples;
     }
 
-    /// Returns true if a majority of the voters has one digest that differs from `own`.
-    fn is_outvoted(&self, own: &StoreSample, voters: &BTreeSet<MemberId>) -> bool {
-        let digests = || (voters.iter()).filter_map(|id| self.peers.get(id)?.digest_at(own));
-        let has_majority = |digest| digests().filter(|it| *it == digest).count() > voters.len() / 2;
-        digests().any(|digest| digest != own.digest && has_majority(digest))
+    /// Returns the digest of a peer after the entry of `own`.
+    fn digest_of(&self, peer: MemberId, own: &StoreSample) -> Option<u64> {
+        self.peers.get(&peer)?.digest_at(own)
+    }
+
+    /// Returns the digest that other voters have after the entry of `own`, if they are a majority.
+    fn majority(&self, own: &StoreSample, voters: &BTreeSet<MemberId>) -> Option<u64> {
+        let digests = || voters.iter().filter_map(|id| self.digest_of(*id, own));
+        digests().find(|digest| digests().filter(|it| it == digest).count() > voters.len() / 2)
     }
 
     /// Adds the result of the latest comparison with each peer to a report.
@@ -85,7 +90,7 @@ impl Peers {
     pub(crate) fn compare_stores(
         &mut self,
         samples: impl Iterator<Item = StoreSample>,
-        voters: &BTreeSet<MemberId>,
+        (voters, leader): (&BTreeSet<MemberId>, Option<MemberId>),
         cx: &mut Context<'_, Mail>,
     ) {
         let stores = &mut self.stores;
@@ -93,7 +98,15 @@ impl Peers {
         stores.own.extend(samples);
         assert!(stores.own.len() <= SAMPLES_MAX, "too many samples");
         stores.peers.retain(|id, _| self.peers.contains_key(id));
-        if let Some(own) = (stores.own.iter()).find(|own| stores.is_outvoted(own, voters)) {
+        for (id, peer) in &mut stores.peers {
+            peer.samples.retain(|_| self.peers[id].is_up());
+        }
+        let is_outvoted = |own: &&StoreSample| {
+            let other = stores.majority(own, voters).filter(|it| *it != own.digest);
+            let can_repair = |id| id == self.member || stores.digest_of(id, own) == other;
+            other.is_some() && leader.is_some_and(can_repair)
+        };
+        if let Some(own) = stores.own.iter().find(is_outvoted) {
             let detail = format!("the stored content at index {} {STATE_DIFFERS}", own.index);
             let error = DiskError::new(DiskErrorKind::Corrupt, detail);
             return cx.emit(Effect::Halt(error.into()));
@@ -118,7 +131,10 @@ impl Peers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::{Instant, Outbox};
+    use crate::{
+        kernel::{Instant, LinkId, Outbox},
+        node::peers::LinkState,
+    };
 
     fn sample(index: u64, digest: u64) -> StoreSample {
         let state_hash = index + 100;
@@ -136,16 +152,18 @@ mod tests {
         let members = ids().map(|id| (id, Vec::new())).collect();
         Outbox::of(Instant::ZERO, |cx| peers.on_members(members, cx));
         for (id, report) in ids().zip(reports) {
+            peers.peers.get_mut(&id).unwrap().state = LinkState::Up(LinkId::new(id.get()));
             peers.stores.on_ping(id, &[*report]);
         }
         peers
     }
 
-    /// Returns whether the member halts, and its number of warnings.
+    /// Returns whether the member halts, and its number of warnings. The first voter leads.
     fn compare(peers: &mut Peers, own: &[StoreSample], voters: &[u64]) -> (bool, usize) {
+        let leader = Some(MemberId::new(voters[0]));
         let voters = voters.iter().copied().map(MemberId::new).collect();
         let outbox = Outbox::of(Instant::ZERO, |cx| {
-            peers.compare_stores(own.iter().copied(), &voters, cx);
+            peers.compare_stores(own.iter().copied(), (&voters, leader), cx);
         });
         let halts = outbox
             .effects
@@ -169,6 +187,8 @@ mod tests {
             (&[other, sample(6, 2)], &[1, 2, 3], (false, 1)),
             (&[other_history, other_history], &[1, 2, 3], (false, 0)),
             (&[other, other, own], &[1, 2, 3, 4], (false, 2)),
+            (&[other, other, other, own], &[2, 1, 3, 4, 5], (true, 0)),
+            (&[other, other, other, own], &[5, 1, 2, 3, 4], (false, 3)),
             // Member 3 is a learner in the first case, and this member in the second.
             (&[other, other], &[1, 2], (false, 2)),
             (&[other], &[2], (true, 0)),
@@ -176,6 +196,14 @@ mod tests {
             let result = compare(&mut with_reports(reports), &[own], voters);
             assert_eq!(result, expected, "{reports:?} of {voters:?}");
         }
+    }
+
+    #[test]
+    fn a_disconnected_voter_does_not_count() {
+        let mut peers = with_reports(&[sample(5, 2); 2]);
+        let dial_at = Instant::ZERO;
+        peers.peers.get_mut(&MemberId::new(3)).unwrap().state = LinkState::Down { dial_at };
+        assert_eq!(compare(&mut peers, &[sample(5, 1)], &[1, 2, 3]), (false, 1));
     }
 
     /// Goal: a record that was overwritten and compacted since a checkpoint no longer counts.
