@@ -111,8 +111,12 @@ fn a_snapshot_with_a_higher_revision_is_kept() {
     run(dir, FATEDUTL, &export).assert_success("with revision 2");
     assert_eq!(names(dir), ["a.db", "a.db.kept-1", "b.db", "b.db.kept-1"]);
 
-    // A file whose revision is unknown may be better too.
-    fs::write(dir.join("c.db"), "unreadable").unwrap();
-    let export = format!("snapshot export c.db --data-dir {data_dir}");
-    run(dir, FATEDUTL, &export).assert_success("remains as c.db.kept-1");
+    // A link to itself cannot be opened, also by root. A job may have encrypted the other file.
+    std::os::unix::fs::symlink("c.db", dir.join("c.db")).unwrap();
+    fs::write(dir.join("d.db"), "encrypted").unwrap();
+    for file in ["c.db", "d.db"] {
+        let export = format!("snapshot export {file} --data-dir {data_dir}");
+        run(dir, FATEDUTL, &export).assert_success("");
+    }
+    assert_eq!(names(dir)[4..], ["c.db", "c.db.kept-1", "d.db"]);
 }

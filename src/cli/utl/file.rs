@@ -178,24 +178,23 @@ fn has_path(file: &File, path: &Path) -> bool {
     (file.metadata().map(id)).is_ok_and(|own| path.metadata().map(id).ok() == Some(own))
 }
 
-/// Renames the snapshot at `path` to `PATH.kept-N` if it is unreadable or its replacement has a
+/// Renames the snapshot at `path` to `PATH.kept-N` if it cannot be opened or its replacement has a
 /// lower revision, because it may be the last good copy. `revision` returns `None` if the
 /// replacement may lack records.
 pub(crate) fn keep_better_snapshot(
     path: &Path,
     revision: impl FnOnce() -> Option<i64>,
 ) -> io::Result<()> {
-    let reason = match status::revision(path) {
+    // An error of the disk may pass.
+    let reason = match status::revision(path).or_else(|| status::revision(path)) {
         Some(before) if revision().is_some_and(|now| now >= before) => return Ok(()),
         Some(before) => format!(
             "the new snapshot has a lower revision or lacks records; the previous one, with \
              revision {before},"
         ),
-        None => match if_present(path, path.metadata()).map_err(io::Error::other)? {
-            Some(file) if file.is_file() && file.len() > 0 => {
-                "the previous file has no readable revision, and".to_owned()
-            }
-            Some(_) | None => return Ok(()),
+        None => match if_present(path, File::open(path)) {
+            Ok(_) => return Ok(()),
+            Err(error) => format!("the previous file cannot be opened ({error}), and"),
         },
     };
     for number in 1_u64.. {
