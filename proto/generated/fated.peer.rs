@@ -238,6 +238,9 @@ pub struct Trailer {
     /// The sender's latest samples, oldest first. Set only after a Ping.
     #[prost(message, repeated, tag = "101")]
     pub stores: ::prost::alloc::vec::Vec<StoreSample>,
+    /// Whether the sender ignores a leader that lacks its committed entries. Set only after a Ping.
+    #[prost(bool, tag = "102")]
+    pub ignores_leader: bool,
 }
 /// Content of the committed store after one entry, while no compaction runs. A version that stores
 /// other bytes for the same entries must use another field of the Trailer.

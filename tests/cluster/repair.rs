@@ -448,6 +448,7 @@ fn a_survivor_and_a_second_history_ignore_each_other() {
     assert_eq!(keys(&cluster.members[0], true), [0, 1]);
     assert_eq!(cluster.members[1].metric("fated_network_peer_foreign"), 1);
     assert_eq!(member_files(&cluster.members[0], "damaged-").len(), 0);
+    assert_eq!(cluster.members[1].metric("etcd_network_active_peers"), 1);
 
     // With the default timeout, the emptied members wait for a survivor that responds late.
     cluster.members[0].pause();

@@ -334,13 +334,15 @@ impl<B: Backend> Node<B> {
     }
 
     fn deliver_to_integrity(&mut self, input: mail::IntegrityInput, cx: &mut Context<'_, Mail>) {
-        let is_report = matches!(input, mail::IntegrityInput::Report { .. });
-        if is_report && self.divergence.persists(self.consensus.raft()) {
+        let raft = self.consensus.raft();
+        self.peers.ignores_leader = self.divergence.persists(raft);
+        if self.peers.ignores_leader && matches!(input, mail::IntegrityInput::Report { .. }) {
             return;
         }
         if matches!(input, mail::IntegrityInput::Tick) {
             let (samples, voters) = (self.applier.store_samples(), self.integrity.voters());
-            self.peers.compare_stores(samples, voters, cx);
+            self.peers
+                .compare_stores(samples, (voters, raft.leader()), cx);
         }
         self.integrity.on_input(input, cx);
     }

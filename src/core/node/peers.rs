@@ -97,6 +97,8 @@ pub struct Peers {
     stores: stores::StoreComparison,
     /// Whether this member has received the notice of its removal.
     is_removed: bool,
+    /// Whether this member ignores a leader that lacks its committed entries.
+    pub(super) ignores_leader: bool,
 }
 
 #[derive(Debug)]
@@ -163,6 +165,7 @@ impl Peers {
             histories: histories::Histories::default(),
             stores: stores::StoreComparison::default(),
             is_removed: false,
+            ignores_leader: false,
         }
     }
 
@@ -241,7 +244,7 @@ impl Peers {
                 self.notify_removed_members(cx);
             }
             PeersInput::Reconfigure(mut update) => {
-                let peers = self.peers.iter();
+                let peers = (self.peers.iter()).filter(|(id, _)| !self.is_separated(**id));
                 let connected = peers.filter_map(|(id, peer)| Some((*id, peer.up_since?)));
                 update.connected = connected.collect();
                 cx.send(Mail::Consensus(ConsensusInput::Reconfigure(update)));
@@ -480,8 +483,8 @@ impl Peers {
             Some(Frame::Raft(_)) => self.count_invalid_frame(from),
             Some(Frame::Peer(message)) => match message.body {
                 Some(body @ (Body::Ping(_) | Body::Pong(_))) => {
-                    if matches!(body, Body::Ping(_)) && self.peers.contains_key(&from) {
-                        self.stores.on_ping(from, &trailer().stores);
+                    if matches!(body, Body::Ping(_)) {
+                        self.on_ping_trailer(from, &trailer());
                     }
                     self.on_ping_or_pong(from, &body, cx);
                 }

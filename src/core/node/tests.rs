@@ -552,6 +552,7 @@ mod members;
 mod newcomers;
 mod reads;
 mod refill;
+mod rollbacks;
 mod stalls;
 mod users;
 mod watches;

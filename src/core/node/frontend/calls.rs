@@ -350,7 +350,10 @@ impl Frontend {
         }
         match self.proposer.renumber(&proposal, cx) {
             Some(receipt) => self.pending.reassign(call, receipt.request, receipt.bytes),
-            None => self.reply(call, Err(SKIPPED), cx),
+            None => {
+                self.proposer.replace_session(&proposal, index);
+                self.reply(call, Err(SKIPPED), cx);
+            }
         }
     }
 

@@ -177,6 +177,16 @@ impl Proposer {
         Some(self.propose(proposal, cx))
     }
 
+    /// Starts a new session at `index` if only a later one explains the skip there. After a rollback
+    /// of a majority, the log can get entries of another run of this member.
+    pub fn replace_session(&mut self, skipped: &Proposal, index: LogIndex) {
+        let is_newest = skipped.request >= self.first_after_snapshot.max(self.last_applied);
+        let decoded = envelope::decode_command(&skipped.data);
+        if is_newest && decoded.is_ok_and(|(_, session)| session == self.session) {
+            self.session = Some(index);
+        }
+    }
+
     /// Queues a proposal that raft rejected without appending it.
     pub fn on_rejected(&mut self, proposal: Proposal, now: Instant) {
         self.resends.on_rejected(proposal.request);

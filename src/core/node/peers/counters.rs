@@ -58,7 +58,7 @@ impl Peers {
                 MetricValue::Gauge(1),
                 known,
             );
-            let up = MetricValue::Gauge(u64::from(peer.is_up()));
+            let up = MetricValue::Gauge(u64::from(peer.is_up() && !self.is_separated(*id)));
             let help = "1 for each other member that is connected and responsive.";
             report.add("etcd_network_active_peers", pair(), up, help);
             let lost = MetricValue::Counter(counters.lost);

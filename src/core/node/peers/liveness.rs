@@ -66,6 +66,8 @@ pub(super) fn check_interval(election: Duration) -> Duration {
 /// Liveness of the peer behind an open outgoing link.
 #[derive(Default, Debug)]
 pub(super) struct Liveness {
+    /// Whether the last `Ping` of the peer has reported that it ignores the leader.
+    ignores_leader: bool,
     /// Whether the peer has sent anything since the last check.
     recently_active: bool,
     /// Number of consecutive checks without a message.
@@ -258,6 +260,7 @@ impl Peers {
         };
         let trailer = Trailer {
             stores: self.stores.own.clone(),
+            ignores_leader: self.ignores_leader,
             ..Trailer::default()
         };
         let bytes = wire::encode_with_trailer(Body::Ping(ping), &trailer);
@@ -301,6 +304,20 @@ impl Peers {
             }
         }
         self.dial_now(id, cx);
+    }
+
+    /// Records the trailer of a `Ping`.
+    pub(super) fn on_ping_trailer(&mut self, from: MemberId, trailer: &Trailer) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.liveness.ignores_leader = trailer.ignores_leader;
+            self.stores.on_ping(from, &trailer.stores);
+        }
+    }
+
+    /// Returns true if a peer takes no part in a quorum with this member, although it responds.
+    pub(super) fn is_separated(&self, id: MemberId) -> bool {
+        self.histories.foreign.contains(&id)
+            || (self.peers.get(&id)).is_some_and(|peer| peer.liveness.ignores_leader)
     }
 
     /// Handles a `Ping` or a `Pong`.
