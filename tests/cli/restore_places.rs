@@ -123,7 +123,8 @@ fn a_restore_accepts_mounted_volumes() {
     fs::create_dir(dir.join("f")).unwrap();
     std::os::unix::fs::symlink(volume.path(), dir.join("f/member")).unwrap();
     restore(dir, "--data-dir f --wal-dir f/wal").assert_success("restored");
-    assert_eq!(names(volume.path()), ["store-0000000000000001"]);
+    let expected = ["log-location", "store-0000000000000001"];
+    assert_eq!(names(volume.path()), expected);
     restore(dir, "--data-dir d --wal-dir d/member/wal").assert_success("restored");
     assert_no_start(plan_in(dir, "d/member", &[]), "give its parent");
     let swapped = ["--wal-dir=c".to_owned()];

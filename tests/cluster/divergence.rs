@@ -61,6 +61,7 @@ fn a_member_with_another_record_is_repaired() {
         let member = &mut cluster.members[index];
         stop_and_change(member, bucket, from, to);
         member.spawn();
+        // The first case is compared only after the publication of the member.
         let is_moved = || {
             let _ = (index == 0).then(|| writer.put("other", "value"));
             member_files(member, "damaged-").pop()

@@ -229,6 +229,7 @@ impl<B: Backend> StateMachine<B> {
     ) -> Result<(), ApplyError> {
         let id = MemberId::new(request.id);
         let urls = request.client_urls.clone();
+        self.has_restart = (self.cluster.get(id)).is_some_and(|it| !it.client_urls.is_empty());
         let is_first = (self.cluster.members()).all(|member| member.client_urls.is_empty());
         self.cluster
             .publish(&mut self.view, id, request.name.clone(), urls)?;

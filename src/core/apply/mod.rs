@@ -84,6 +84,8 @@ pub struct StateMachine<B: Backend> {
     pub(crate) auth: AuthStore,
     duplicates: DuplicateFilter,
     history_id: Option<u64>,
+    /// Set by the publication of a member that has run before, and cleared by the applier.
+    pub(crate) has_restart: bool,
     applied: EntryId,
     hash: Digest,
     unfinished: Option<UnfinishedEntry>,
@@ -143,6 +145,7 @@ impl<B: Backend> StateMachine<B> {
             auth: AuthStore::load(&view)?,
             duplicates: DuplicateFilter::load(&view)?,
             history_id: history.and_then(|id| id.first_chunk().copied().map(u64::from_be_bytes)),
+            has_restart: false,
             applied: base,
             hash,
             unfinished: None,

@@ -363,10 +363,7 @@ impl<B: Backend> Applier<B> {
                     cx.send(Mail::Watches(WatchesInput::Compacted));
                 }
                 Notice::Leases => self.has_lease_changes = true,
-                Notice::Members => {
-                    self.checkpoints.has_member_change = true;
-                    self.send_member_set(cx);
-                }
+                Notice::Members => self.send_member_set(cx),
                 Notice::RemovalsAcknowledged { up_to } => {
                     self.send_member_set(cx);
                     cx.send(Mail::Frontend(FrontendInput::RemovalsAcknowledged {

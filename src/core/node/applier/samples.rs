@@ -2,7 +2,7 @@
 //!
 //! Members commit after different entries, and only samples of the same entry are comparable. They
 //! have a common one when writes pause. Under load, each also commits after the same entries: every
-//! `CHECKPOINT_ENTRIES`, and after each start or change of a member.
+//! `CHECKPOINT_ENTRIES`, and after each restart of a member.
 //!
 //! Invariant: no compaction runs in a sampled state, because its progress differs between members.
 
@@ -31,22 +31,23 @@ const COMPARED_BUCKETS: [Bucket; 5] = [
 /// The entries after which all members commit.
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
-    /// Whether the entry that is being applied has changed the members.
-    pub has_member_change: bool,
     /// Entry of the checkpoint that is being committed.
     committing: Option<LogIndex>,
     latest: Option<StoreSample>,
 }
 
 impl<B: Backend> Applier<B> {
-    /// Commits the open batch if the entry that was just applied is a checkpoint.
+    /// Commits the open batch if the last applied entry is a checkpoint of several members.
     pub(super) fn commit_checkpoint(&mut self, cx: &mut Context<'_, Mail>) {
         let index = self.machine.applied_index();
         let distance = bound!("apply checkpoint_entries", CHECKPOINT_ENTRIES);
-        let is_due = std::mem::take(&mut self.checkpoints.has_member_change)
-            || index.get().is_multiple_of(distance);
-        let can_commit = self.commits.len() < COMMITS_INFLIGHT_MAX;
-        if is_due && can_commit && !self.machine.store().compaction_running() {
+        let is_due =
+            std::mem::take(&mut self.machine.has_restart) || index.get().is_multiple_of(distance);
+        if is_due
+            && self.machine.members().nth(1).is_some()
+            && self.commits.len() < COMMITS_INFLIGHT_MAX
+            && !self.machine.store().compaction_running()
+        {
             self.cut(cx);
             self.checkpoints.committing = Some(index);
         }

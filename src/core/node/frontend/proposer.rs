@@ -177,8 +177,8 @@ impl Proposer {
         Some(self.propose(proposal, cx))
     }
 
-    /// Starts a new session at `index` if only a later one explains the skip there. After a rollback
-    /// of a majority, the log can get entries of another run of this member.
+    /// Starts a new session at `index` if only a later one explains the skip there. After a
+    /// rollback of a majority, the log can get entries of another run of this member.
     pub fn replace_session(&mut self, skipped: &Proposal, index: LogIndex) {
         let is_newest = skipped.request >= self.first_after_snapshot.max(self.last_applied);
         let decoded = envelope::decode_command(&skipped.data);
