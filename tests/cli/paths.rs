@@ -111,12 +111,15 @@ fn a_snapshot_with_a_higher_revision_is_kept() {
     run(dir, FATEDUTL, &export).assert_success("with revision 2");
     assert_eq!(names(dir), ["a.db", "a.db.kept-1", "b.db", "b.db.kept-1"]);
 
-    // A link to itself cannot be opened, also by root. A job may have encrypted the other file.
+    // A link to itself cannot be opened, also by root. A job may have encrypted a file.
     std::os::unix::fs::symlink("c.db", dir.join("c.db")).unwrap();
     fs::write(dir.join("d.db"), "encrypted").unwrap();
-    for file in ["c.db", "d.db"] {
+    let earlier_format = [&fated_core::backend::stream::MAGIC[..], &[0; 4096]].concat();
+    fs::write(dir.join("e.db"), earlier_format).unwrap();
+    for file in ["c.db", "d.db", "e.db"] {
         let export = format!("snapshot export {file} --data-dir {data_dir}");
         run(dir, FATEDUTL, &export).assert_success("");
     }
-    assert_eq!(names(dir)[4..], ["c.db", "c.db.kept-1", "d.db"]);
+    let expected = ["c.db", "c.db.kept-1", "d.db", "e.db", "e.db.kept-1"];
+    assert_eq!(names(dir)[4..], expected);
 }

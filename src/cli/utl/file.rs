@@ -178,7 +178,7 @@ fn has_path(file: &File, path: &Path) -> bool {
     (file.metadata().map(id)).is_ok_and(|own| path.metadata().map(id).ok() == Some(own))
 }
 
-/// Renames the snapshot at `path` to `PATH.kept-N` if it cannot be opened or its replacement has a
+/// Renames the snapshot at `path` to `PATH.kept-N` if it is unreadable or its replacement has a
 /// lower revision, because it may be the last good copy. `revision` returns `None` if the
 /// replacement may lack records.
 pub(crate) fn keep_better_snapshot(
@@ -193,6 +193,10 @@ pub(crate) fn keep_better_snapshot(
              revision {before},"
         ),
         None => match if_present(path, File::open(path)) {
+            Ok(Some(_)) if open_unchecked(path).is_ok() => {
+                "the previous one is damaged or has an earlier format, and".to_owned()
+            }
+            // A job may have compressed or encrypted the file.
             Ok(_) => return Ok(()),
             Err(error) => format!("the previous file cannot be opened ({error}), and"),
         },
