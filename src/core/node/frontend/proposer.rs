@@ -168,7 +168,7 @@ impl Proposer {
         }
         let (mut command, session) = envelope::decode_command(&skipped.data).ok()?;
         command.request_id = self.next_request.get();
-        let session = session.filter(|_| self.resends_allowed);
+        let session = session.and(self.session).filter(|_| self.resends_allowed);
         let data = envelope::encode(&command, session);
         let proposal = Proposal::new(self.next_request, data, skipped.kind);
         if session.is_some() {

@@ -59,7 +59,7 @@ impl Peers {
                 known,
             );
             let up = MetricValue::Gauge(u64::from(peer.is_up() && !self.is_separated(*id)));
-            let help = "1 for each other member that is connected and responsive.";
+            let help = "1 for each other member that is connected, responds and has this history.";
             report.add("etcd_network_active_peers", pair(), up, help);
             let lost = MetricValue::Counter(counters.lost);
             let help = "Links to other members that ended.";
