@@ -258,8 +258,14 @@ impl StoreAccess {
         };
         folder.pop();
         let sync = tokio::task::spawn_blocking(move || File::open(folder)?.sync_all());
-        let synced = sync.await.map_err(io::Error::other).flatten();
-        synced.map_err(|error| BackupError::Storage(format!("cannot sync {}: {error}", self.url)))
+        match sync.await.map_err(io::Error::other).flatten() {
+            // Some shared folders and network file systems cannot sync directories.
+            Err(error) if error.kind() != io::ErrorKind::InvalidInput => {
+                let text = format!("cannot sync {}: {error}", self.url);
+                Err(BackupError::Storage(text))
+            }
+            Ok(()) | Err(_) => Ok(()),
+        }
     }
 
     async fn get(self: Arc<Self>, name: String) -> Result<Option<Bytes>, BackupError> {
