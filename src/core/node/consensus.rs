@@ -47,6 +47,10 @@ use crate::{
     raft::{self, EntryKind, ProposeError, Raft, Role, RoleChange},
 };
 
+/// Number of snapshots that are requested before the first commit until that causes a warning. A
+/// leader with a filled majority commits within a few heartbeats.
+const EARLY_SNAPSHOTS_MAX: u64 = 50;
+
 /// The actor around the raft core.
 #[derive(Debug)]
 pub struct Consensus {
@@ -55,6 +59,8 @@ pub struct Consensus {
     election: Duration,
     next_tick: Instant,
     late_heartbeats: u64,
+    /// Number of snapshots that were not sent, because no entry was applied.
+    early_snapshots: u64,
     /// `MoveLeader` calls that wait for the next leader, in the order of their deadlines.
     transfers: VecDeque<LeaderTransfer>,
     /// Snapshot accepted by raft and not yet recorded in the log.
@@ -87,6 +93,7 @@ impl Consensus {
             election: config.election,
             next_tick: Instant::ZERO,
             late_heartbeats: 0,
+            early_snapshots: 0,
             transfers: VecDeque::new(),
             restored_snapshot: None,
             reported_role: None,
@@ -443,11 +450,31 @@ impl Consensus {
             cx.send(Mail::Frontend(FrontendInput::ReadState { id, index }));
         }
         for peer in output.snapshot_wanted {
-            self.retention.on_snapshot(peer, self.raft.applied());
-            let term = self.raft.term();
-            cx.send(Mail::Snapshots(SnapshotsInput::Wanted { peer, term }));
+            self.start_snapshot(peer, cx);
         }
         true
+    }
+
+    /// Starts a transfer, unless no entry is applied: its receiver would reject such a snapshot.
+    /// Raft then requests it again after the next heartbeat.
+    fn start_snapshot(&mut self, peer: MemberId, cx: &mut Context<'_, Mail>) {
+        let (applied, term) = (self.raft.applied(), self.raft.term());
+        if !applied.is_zero() {
+            self.retention.on_snapshot(peer, applied);
+            return cx.send(Mail::Snapshots(SnapshotsInput::Wanted { peer, term }));
+        }
+        self.raft.report_snapshot(peer, applied, false);
+        self.early_snapshots += 1;
+        if self.early_snapshots == EARLY_SNAPSHOTS_MAX {
+            let message = "cannot fill an empty member before a majority has the data; after a \
+                           restore, stop the empty members and restore them too";
+            cx.emit(Effect::Log(LogLine {
+                level: LogLevel::Warn,
+                caller: Caller::here(),
+                message: message.to_owned(),
+                fields: vec![("remote-peer-id", format!("{:x}", peer.get()))],
+            }));
+        }
     }
 
     /// Proposes a `MembersSettled` entry after a member removal.

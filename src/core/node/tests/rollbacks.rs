@@ -78,3 +78,26 @@ fn no_store_is_sampled_before_its_first_entry() {
     world.run_for(SECOND);
     assert!(samples(&world) > 0);
 }
+
+/// Goal: the only restored member sends no snapshots that its empty peers reject, and names the
+/// cause. One further member with data lets it fill the third.
+#[test]
+fn a_leader_without_a_commit_sends_no_snapshot() {
+    let mut world = TestCluster::new(3, NodeConfig::default());
+    let restart = |world: &mut TestCluster, at: usize, is_empty: bool| {
+        world.kill(at);
+        let joined = is_empty.then(|| world.config.initial_members.clone());
+        world.members[at] = Member::new(id_of(at), joined);
+        world.boot(at);
+    };
+    let count = |world: &TestCluster, text: &str| {
+        let lines = world.logs.iter();
+        lines.filter(|(_, it)| it.message.contains(text)).count()
+    };
+    (1..3).for_each(|at| restart(&mut world, at, true));
+    world.run_for(20 * SECOND);
+    assert_eq!(count(&world, "sending database snapshot"), 0);
+    assert_eq!(count(&world, "cannot fill an empty member"), 1);
+    restart(&mut world, 1, false);
+    world.run_until("ready", TestCluster::all_ready);
+}
