@@ -246,11 +246,11 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Checks that LMDB returns the same value as the memory backend.
-    fn compare_read<T: PartialEq + std::fmt::Debug>(
-        &self,
+    fn compare_read<'s, T: PartialEq + std::fmt::Debug>(
+        &'s self,
         what: &str,
         memory: T,
-        read: impl FnOnce(&LmdbSnapshot) -> Result<T, DiskError>,
+        read: impl FnOnce(&'s LmdbSnapshot) -> Result<T, DiskError>,
     ) -> Result<T, DiskError> {
         if let Some(lmdb) = &self.lmdb {
             assert_eq!(read(lmdb)?, memory, "LMDB reads another {what} than memory");
@@ -269,23 +269,13 @@ impl ReadSnapshot for Snapshot {
     fn find(&self, bucket: Bucket, key: &[u8]) -> Result<Option<&[u8]>, DiskError> {
         self.damage.check(bucket, key)?;
         let memory = self.memory.find(bucket, key)?;
-        let Some(lmdb) = &self.lmdb else {
-            return Ok(memory);
-        };
-        let found = lmdb.find(bucket, key)?;
-        assert_eq!(found, memory, "memory and LMDB return different values");
-        Ok(found)
+        self.compare_read("value", memory, |lmdb| lmdb.find(bucket, key))
     }
 
     fn find_all(&self, bucket: Bucket, keys: &[&[u8]]) -> Result<Vec<Option<&[u8]>>, DiskError> {
         (keys.iter()).try_for_each(|key| self.damage.check(bucket, key))?;
         let memory = self.memory.find_all(bucket, keys)?;
-        let Some(lmdb) = &self.lmdb else {
-            return Ok(memory);
-        };
-        let found = lmdb.find_all(bucket, keys)?;
-        assert_eq!(found, memory, "memory and LMDB return different values");
-        Ok(found)
+        self.compare_read("value", memory, |lmdb| lmdb.find_all(bucket, keys))
     }
 
     fn range<'s>(

@@ -215,11 +215,11 @@ impl World {
         (restored, old.collect())
     }
 
-    /// Ends the checked history, and changes the state hashes that `victim` receives, or with
-    /// `is_total` all of them. Returns the run of the victim.
-    pub fn diverge(&mut self, victim: usize, is_total: bool) -> u64 {
+    /// Ends the checked history, and changes `bits` of the hashes and digests that `victim`
+    /// receives, or with `is_total` all hashes. Returns the run of the victim.
+    pub fn diverge(&mut self, victim: usize, is_total: bool, bits: (u64, u64)) -> u64 {
         self.end_history();
-        self.network.divergence = Some((!is_total).then_some(victim));
+        self.network.divergence = Some(((!is_total).then_some(victim), bits));
         self.hosts[victim].expects_halt = !is_total;
         self.hosts.observer_mut(victim).expects_corruption = is_total;
         self.hosts[victim].boot

@@ -118,11 +118,9 @@ const DISTURBING: &[(&str, u64, Extension)] = &[
     ("repairs", 2, repairs::add_repairs),
     ("swaps", 1, repairs::add_swapped_quorums),
     ("spells", 5, quiet::add_quiet_spells),
-    ("inquiries", 2, |plan, _| {
-        plan.circumstances.inquiries = true
-    }),
-    ("divergence", 3, |plan, entropy| {
-        plan.circumstances.divergence = Some(entropy.one_in(2))
+    ("inquiries", 2, |it, _| it.circumstances.inquiries = true),
+    ("divergence", 2, |plan, entropy| {
+        plan.circumstances.divergence = Some(entropy.one_in(3))
     }),
     ("invalid", 3, |it, _| it.circumstances.invalid_copies = true),
     ("hasleader", 2, |it, _| it.circumstances.leader_calls = true),

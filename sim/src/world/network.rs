@@ -55,8 +55,8 @@ pub struct Partition {
 /// State of the network.
 #[derive(Debug)]
 pub struct Network {
-    /// Member that receives wrong state hashes, or `Some(None)` if all do.
-    pub divergence: Option<Option<usize>>,
+    /// Member that receives wrong hashes or digests, or `None` for all, and the changed bits.
+    pub divergence: Option<(Option<usize>, (u64, u64))>,
     /// Current network settings.
     quality: NetworkPlan,
     entropy: Entropy,
@@ -568,8 +568,8 @@ impl Network {
         self.last_received.insert((to, from), env.now());
         self.record_delivered_ack(env, from, to, &bytes);
         let bytes = match self.divergence {
-            Some(None) => malformed::with_other_hash(bytes, 1 + from as u64),
-            Some(victim) if victim == Some(to) => malformed::with_other_hash(bytes, 1),
+            Some((None, _)) => malformed::with_other_hash(bytes, (1 + from as u64, 0)),
+            Some((victim, bits)) if victim == Some(to) => malformed::with_other_hash(bytes, bits),
             _ => bytes,
         };
         if let Some(bytes) = malformed::invalid_copy(env, &bytes) {

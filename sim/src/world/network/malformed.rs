@@ -10,7 +10,8 @@ use fated_core::{
     node::wire::{Frame, decode, encode_peer, encode_raft},
     raft::Body as RaftBody,
 };
-use fated_proto::fated::peer::peer_message::Body;
+use fated_proto::fated::peer::{Trailer, peer_message::Body};
+use prost::Message as _;
 
 use super::{LinkEnd, Network};
 use crate::{
@@ -178,15 +179,17 @@ fn receive(bytes: &[u8]) -> Result<(), String> {
     header.check(&payload[..payload.len().min(header.length())])
 }
 
-/// Changes these bits of the state hash in a frame, if it has one.
-pub(super) fn with_other_hash(frame: Bytes, bits: u64) -> Bytes {
+/// Changes these bits of the state hash and of the digests of the store in a frame.
+pub(super) fn with_other_hash(frame: Bytes, (hash, digest): (u64, u64)) -> Bytes {
     let Some(Frame::Peer(mut message)) = decode(frame.clone()) else {
         return frame;
     };
     if let Some(Body::StateHash(report)) = &mut message.body {
-        report.hash ^= bits;
+        report.hash ^= hash;
     }
-    encode_peer(&message)
+    let mut trailer = Trailer::decode(&frame[1..]).unwrap_or_default();
+    trailer.stores.iter_mut().for_each(|it| it.digest ^= digest);
+    Bytes::from([encode_peer(&message).to_vec(), trailer.encode_to_vec()].concat())
 }
 
 /// Sometimes returns a copy of a raft message that breaks one rule. Half of them have the highest

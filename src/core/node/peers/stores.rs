@@ -20,6 +20,7 @@ use crate::{
         effect::LogLevel,
         metric::{MetricReport, MetricValue},
     },
+    mutant,
     node::{integrity::STATE_DIFFERS, mail::Mail},
 };
 
@@ -104,7 +105,7 @@ impl Peers {
         let is_outvoted = |own: &&StoreSample| {
             let other = stores.majority(own, voters).filter(|it| *it != own.digest);
             let can_repair = |id| id == self.member || stores.digest_of(id, own) == other;
-            other.is_some() && leader.is_some_and(can_repair)
+            other.is_some() && leader.is_some_and(can_repair) && !mutant!("outvoted-member-serves")
         };
         if let Some(own) = stores.own.iter().find(is_outvoted) {
             let detail = format!("the stored content at index {} {STATE_DIFFERS}", own.index);
