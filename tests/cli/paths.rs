@@ -116,10 +116,12 @@ fn a_snapshot_with_a_higher_revision_is_kept() {
     fs::write(dir.join("d.db"), "encrypted").unwrap();
     let earlier_format = [&fated_core::backend::stream::MAGIC[..], &[0; 4096]].concat();
     fs::write(dir.join("e.db"), earlier_format).unwrap();
-    for file in ["c.db", "d.db", "e.db"] {
+    let whole = fs::read(dir.join("a.db.kept-1")).unwrap();
+    fs::write(dir.join("f.db"), &whole[..whole.len() - 8192]).unwrap();
+    for file in ["c.db", "d.db", "e.db", "f.db"] {
         let export = format!("snapshot export {file} --data-dir {data_dir}");
         run(dir, FATEDUTL, &export).assert_success("");
     }
-    let expected = ["c.db", "c.db.kept-1", "d.db", "e.db", "e.db.kept-1"];
-    assert_eq!(names(dir)[4..], expected);
+    let expected = "c.db c.db.kept-1 d.db e.db e.db.kept-1 f.db f.db.kept-1";
+    assert_eq!(names(dir)[4..].join(" "), expected);
 }

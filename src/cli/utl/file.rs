@@ -10,7 +10,7 @@ use std::{
 use aws_lc_rs::digest::{self, Digest, SHA256};
 use fated_core::{
     backend::stream::MAGIC,
-    bolt::{Damage, Reader, Source},
+    bolt::{Damage, ReadError, Reader, Source},
     wal::parse_segment_name,
 };
 use fated_lmdb::if_present;
@@ -193,7 +193,7 @@ pub(crate) fn keep_better_snapshot(
              revision {before},"
         ),
         None => match if_present(path, File::open(path)) {
-            Ok(Some(_)) if open_unchecked(path).is_ok() => {
+            Ok(Some(file)) if may_be_snapshot(&file) => {
                 "the previous one is damaged or has an earlier format, and".to_owned()
             }
             // A job may have compressed or encrypted the file.
@@ -215,6 +215,22 @@ pub(crate) fn keep_better_snapshot(
         }
     }
     sync_name(path)
+}
+
+/// Returns false if a file is readable and starts like neither format of snapshots.
+fn may_be_snapshot(file: &File) -> bool {
+    let (Ok(metadata), Ok(file)) = (file.metadata(), file.try_clone()) else {
+        return true;
+    };
+    let is_stream = is_stream(&file);
+    let bar = ProgressBar::hidden();
+    let reader = Reader::open(FileSource { file, bar }, metadata.len());
+    metadata.is_file() && (is_stream || !matches!(reader, Err(ReadError::NoDatabase)))
+}
+
+fn is_stream(file: &File) -> bool {
+    let mut magic = [0; MAGIC.len()];
+    file.read_exact_at(&mut magic, 0).is_ok() && magic == MAGIC
 }
 
 /// Makes the name of a snapshot durable, unless the file system cannot sync directories. Some
@@ -246,9 +262,7 @@ pub fn open_unchecked(path: &Path) -> Result<SnapshotFile, String> {
         DIGEST_BYTES => length - DIGEST_BYTES,
         _ => length,
     };
-    let mut magic = [0; MAGIC.len()];
-    let is_stream = file.read_exact_at(&mut magic, 0).is_ok() && magic == MAGIC;
-    if is_stream {
+    if is_stream(&file) {
         return Ok(SnapshotFile::Stream(file, bytes));
     }
     // The file is read twice: to find damage, and for its records.
