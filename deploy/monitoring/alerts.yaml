@@ -59,8 +59,9 @@ groups:
           runbook: >-
             Cause: that member is down, a firewall closes the port for members (2380), or a certificate between
             members has ended. Remedy: "rejected connection on peer endpoint" in the log of either side names the
-            reason; without that line, look at the network between the two. If either side logs "ignoring", that
-            member has another history: copy its data directory, and see "Two histories" in docs/operating.md.
+            reason; without that line, look at the network between the two. If either side logs "ignoring a member" or
+            "ignoring a leader", that member has another history: copy its data directory, and see "Two histories" in
+            docs/operating.md.
       # Each start resets the pending time of the alerts about missing members.
       - alert: FatedMemberRestartsOften
         expr: >-
@@ -166,7 +167,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} stores other records than the member {{ $labels.From }}"
           runbook: >-
-            Cause: the memory or a bug has changed a record of one member, and no majority with the leader has decided.
+            Cause: the memory or a bug has changed a record of one member. No majority that includes the leader has
+            equal records.
             Remedy: save a snapshot of each running member before you start a stopped one, which may copy a wrong
             leader. Then see "the stored records of another member differ" in docs/troubleshooting.md.
       # The ranges cover an outage before the new start. The id is 0 while a member is empty.
