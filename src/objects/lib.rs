@@ -8,12 +8,14 @@
 #![forbid(unsafe_code)]
 
 mod age;
+mod directories;
 mod keys;
 mod providers;
 mod responses;
 mod store;
 mod url;
 
+pub use directories::{create_durable, sync_name};
 pub use keys::BackupKeys;
-pub use store::{BackupStore, create_durable};
+pub use store::BackupStore;
 pub use url::BackupUrl;

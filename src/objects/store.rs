@@ -5,11 +5,8 @@
 
 use std::{
     collections::BTreeSet,
-    fmt,
-    fs::{self, DirBuilder, File},
-    io,
+    fmt, fs, io,
     mem::ManuallyDrop,
-    os::unix::fs::DirBuilderExt,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -27,7 +24,11 @@ use tokio::{
     sync::{Semaphore, oneshot},
 };
 
-use crate::{BackupKeys, BackupUrl, age, providers::ProviderClient};
+use crate::{
+    BackupKeys, BackupUrl, age,
+    directories::{create_durable, sync_deletions, sync_name},
+    providers::ProviderClient,
+};
 
 /// Time after which an operation counts as failed. It suffices for the largest file at 0.2 MB/s.
 /// Most requests to a provider fail sooner if it is silent, but a network file system has no limit.
@@ -253,19 +254,12 @@ impl StoreAccess {
 
     /// Syncs the name of a file in a directory. An attempt whose sync has failed leaves the file.
     async fn sync_name(&self, name: &str) -> Result<(), BackupError> {
-        let Some(mut folder) = self.url.directory().map(|it| it.join(name)) else {
+        let Some(path) = self.url.directory().map(|it| it.join(name)) else {
             return Ok(());
         };
-        folder.pop();
-        let sync = tokio::task::spawn_blocking(move || File::open(folder)?.sync_all());
-        match sync.await.map_err(io::Error::other).flatten() {
-            // Some shared folders and network file systems cannot sync directories.
-            Err(error) if error.kind() != io::ErrorKind::InvalidInput => {
-                let text = format!("cannot sync {}: {error}", self.url);
-                Err(BackupError::Storage(text))
-            }
-            Ok(()) | Err(_) => Ok(()),
-        }
+        let sync = tokio::task::spawn_blocking(move || sync_name(&path));
+        let synced = sync.await.map_err(io::Error::other).flatten();
+        synced.map_err(|error| BackupError::Storage(format!("cannot sync {}: {error}", self.url)))
     }
 
     async fn get(self: Arc<Self>, name: String) -> Result<Option<Bytes>, BackupError> {
@@ -423,36 +417,6 @@ fn list_directory(path: &std::path::Path, after: &str) -> io::Result<Vec<String>
     })
 }
 
-/// Makes deletions durable, which `object_store` does not. After a loss of power, a file could
-/// otherwise return without the files that it refers to. Emptied folders no longer exist.
-fn sync_deletions(directory: &std::path::Path, names: &[String]) -> io::Result<()> {
-    let mut folders = BTreeSet::new();
-    for path in names.iter().map(|name| directory.join(name)) {
-        let folder = path.ancestors().skip(1).find(|folder| folder.is_dir());
-        folders.extend(folder.map(std::path::Path::to_owned));
-    }
-    for folder in folders {
-        File::open(folder)?.sync_all()?;
-    }
-    Ok(())
-}
-
-/// Creates a directory and its parents durably, with `mode` less the umask.
-pub fn create_durable(path: &std::path::Path, mode: u32) -> io::Result<()> {
-    let may_be_missing = |path: &&std::path::Path| !path.try_exists().unwrap_or(false);
-    let missing = path.ancestors().take_while(may_be_missing);
-    let missing: Vec<_> = missing.filter(|path| path.file_name().is_some()).collect();
-    DirBuilder::new().recursive(true).mode(mode).create(path)?;
-    // A new directory is durable after its parent directory has been synced.
-    for parent in missing.into_iter().filter_map(|path| path.parent()) {
-        match parent.as_os_str().is_empty() {
-            true => File::open(".")?.sync_all()?,
-            false => File::open(parent)?.sync_all()?,
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use std::{future, sync::mpsc::channel};
@@ -558,7 +522,7 @@ mod tests {
     async fn an_oversized_file_is_damaged() {
         let home = tempfile::tempdir().unwrap();
         let url: BackupUrl = format!("file://{}", home.path().display()).parse().unwrap();
-        let file = File::create(home.path().join("a")).unwrap();
+        let file = fs::File::create(home.path().join("a")).unwrap();
         file.set_len(FILE_BYTES_MAX + 1).unwrap();
         let store = BackupStore::open(&url, None).unwrap();
         let read = store.get("a").await;

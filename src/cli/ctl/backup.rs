@@ -12,8 +12,8 @@ use std::{ffi::OsString, fs, io, os::unix::fs::symlink, path::Path, time::Durati
 use chrono::{NaiveDateTime, Utc};
 use clap::{Args, value_parser};
 use fated_backup::UploadSettings;
-use fated_objects::BackupUrl;
-use fated_server::{config::files::reject_url, host::wal::create_durable};
+use fated_objects::{BackupUrl, create_durable, sync_name};
+use fated_server::config::files::reject_url;
 use tokio::sync::watch;
 
 use super::{
@@ -26,7 +26,7 @@ use crate::{
     failure::Failure,
     flags::duration,
     signals::termination_signal,
-    utl::{backup::KeyFlag, file::sync_name, status},
+    utl::{backup::KeyFlag, status},
 };
 
 /// Name of a snapshot, with the time in UTC. Names sort by age.

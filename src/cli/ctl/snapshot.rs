@@ -10,6 +10,7 @@ use std::{
 use aws_lc_rs::digest::{self, SHA256};
 use clap::Subcommand;
 use fated_client::{Client, Login, normalize_status};
+use fated_objects::sync_name;
 use fated_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse, StatusRequest};
 use futures_util::future::join_all;
 use tonic::{Status, Streaming};
@@ -19,7 +20,7 @@ use crate::{
     failure::Failure,
     go, progress,
     utl::{
-        file::{PartialFile, compare_digests, keep_better_snapshot, partial_path, sync_name},
+        file::{PartialFile, compare_digests, keep_better_snapshot, partial_path},
         status,
     },
 };

@@ -15,10 +15,11 @@ use fated_core::{
     backend::{Backend, ReadSnapshot, stream::read_chunk},
     kernel::{DiskErrorKind, Fault},
 };
+use fated_objects::sync_name;
 use fated_server::host::wal::segments;
 
 use super::{
-    file::{PartialFile, keep_better_snapshot, partial_path, sync_name},
+    file::{PartialFile, keep_better_snapshot, partial_path},
     offline::{MemberDirs, OfflineMember, lock_member},
 };
 use crate::progress;

@@ -14,6 +14,7 @@ use fated_core::{
     wal::parse_segment_name,
 };
 use fated_lmdb::if_present;
+use fated_objects::sync_name;
 use indicatif::ProgressBar;
 
 use super::{export::directory_of, status};
@@ -233,15 +234,6 @@ fn is_stream(file: &File) -> bool {
     file.read_exact_at(&mut magic, 0).is_ok() && magic == MAGIC
 }
 
-/// Makes the name of a snapshot durable, unless the file system cannot sync directories. Some
-/// shared folders and network file systems return `EINVAL` then.
-pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
-    match File::open(directory_of(path))?.sync_all() {
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
-        synced => synced,
-    }
-}
-
 /// Rejects a damaged file with etcd's error text.
 pub fn reject_damage(damage: &Damage) -> Result<(), String> {
     match damage.count {
@@ -324,18 +316,4 @@ fn digests(file: &mut File, bytes: u64) -> io::Result<([u8; DIGEST_BYTES as usiz
     let mut expected = [0; DIGEST_BYTES as usize];
     file.read_exact_at(&mut expected, bytes)?;
     Ok((expected, digest.finish()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Method: the directories of procfs have no sync.
-    #[test]
-    fn a_directory_without_syncs_is_accepted() {
-        if Path::new("/proc").try_exists().unwrap() {
-            sync_name(Path::new("/proc/snapshot.db")).unwrap();
-        }
-        assert!(sync_name(Path::new("/proc/missing/snapshot.db")).is_err());
-    }
 }
