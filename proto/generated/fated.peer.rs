@@ -242,6 +242,14 @@ pub struct Trailer {
     #[prost(bool, tag = "102")]
     pub ignores_leader: bool,
 }
+/// Follows the Trailer of a Ping. Unlike that, its Rust type can get further fields.
+#[non_exhaustive]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SenderState {
+    /// Whether the sender waits for a refill or receives a snapshot.
+    #[prost(bool, tag = "103")]
+    pub is_catching_up: bool,
+}
 /// Content of the committed store after one entry, while no compaction runs. A version that stores
 /// other bytes for the same entries must use another field of the Trailer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

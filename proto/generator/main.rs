@@ -58,6 +58,7 @@ fn generate() -> Result<GeneratedFiles, Box<dyn Error>> {
         .bytes(".")
         .client_mod_attribute(".", ONLY_WITH_GRPC)
         .server_mod_attribute(".", ONLY_WITH_GRPC)
+        .type_attribute(".fated.peer.SenderState", "#[non_exhaustive]")
         .emit_rerun_if_changed(false)
         .out_dir(out.path())
         .compile_fds(descriptors)?;

@@ -303,7 +303,7 @@ impl<B: Backend> Node<B> {
                 if let Some(peer) = self.peers.partial_sender(&input) {
                     self.consensus.raft_mut().report_partial_frame(peer);
                 }
-                self.peers.has_amnesia = self.consensus.raft().amnesia().is_some();
+                (self.peers).set_progress(self.consensus.raft(), self.snapshots.is_receiving(), cx);
                 self.peers.on_input(input, cx);
             }
             Mail::Snapshots(mut input) => {

@@ -90,7 +90,9 @@ pub struct Peers {
     introduced: BTreeSet<MemberId>,
     /// Whether this member has amnesia. Vote requests from before it must not be sent, because the
     /// member may have voted for another one in their term.
-    pub(super) has_amnesia: bool,
+    has_amnesia: bool,
+    /// Whether this member has amnesia or receives a snapshot.
+    is_catching_up: bool,
     /// Detected clock differences that are not logged yet.
     drifts: Vec<ClockDrift>,
     histories: histories::Histories,
@@ -121,6 +123,8 @@ struct Peer {
     vote_request: Option<(Instant, Bytes)>,
     /// Feature level of the peer. `None` until it has reported one.
     level: Option<u32>,
+    /// Whether the last `Ping` of the peer has reported that it catches up.
+    is_catching_up: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -161,6 +165,7 @@ impl Peers {
             applied: BTreeMap::new(),
             introduced: BTreeSet::new(),
             has_amnesia: false,
+            is_catching_up: false,
             drifts: Vec::new(),
             histories: histories::Histories::default(),
             stores: stores::StoreComparison::default(),
@@ -244,9 +249,7 @@ impl Peers {
                 self.notify_removed_members(cx);
             }
             PeersInput::Reconfigure(mut update) => {
-                let peers = (self.peers.iter()).filter(|(id, _)| !self.is_separated(**id));
-                let connected = peers.filter_map(|(id, peer)| Some((*id, peer.up_since?)));
-                update.connected = connected.collect();
+                update.connected = self.connected(&update.change, cx.now);
                 cx.send(Mail::Consensus(ConsensusInput::Reconfigure(update)));
             }
         }
@@ -295,6 +298,7 @@ impl Peers {
                 counters: ConnectionCounters::default(),
                 vote_request: None,
                 level: None,
+                is_catching_up: false,
             });
             let linked = matches!(peer.state, LinkState::Up(_));
             if peer.urls == urls || (linked && mutant!("moved-member-dialled-at-its-old-place")) {
@@ -470,7 +474,7 @@ impl Peers {
             return self.on_partial_frame(from, cx);
         }
         let is_foreign = self.histories.foreign.contains(&from);
-        let trailer = wire::trailer_decoder(&bytes);
+        let (trailer, state) = (wire::trailer_decoder(&bytes), wire::trailer_decoder(&bytes));
         match wire::decode(bytes) {
             Some(Frame::Raft(_)) if is_foreign => {}
             Some(Frame::Raft(message)) if self.is_removed && removals::is_election(&message) => {}
@@ -484,7 +488,7 @@ impl Peers {
             Some(Frame::Peer(message)) => match message.body {
                 Some(body @ (Body::Ping(_) | Body::Pong(_))) => {
                     if matches!(body, Body::Ping(_)) {
-                        self.on_ping_trailer(from, &trailer());
+                        self.on_ping_trailers(from, &trailer(), &state());
                     }
                     self.on_ping_or_pong(from, &body, cx);
                 }

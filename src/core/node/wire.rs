@@ -61,13 +61,15 @@ pub(crate) fn encode_with_trailer(body: peer_message::Body, trailer: &Trailer) -
     [&message[..], &trailer.encode_to_vec()].concat().into()
 }
 
-/// Returns a function that decodes the trailer of a peer message. That of an earlier version is
+/// Returns a function that decodes a trailer of a peer message. That of an earlier version is
 /// empty.
-pub(crate) fn trailer_decoder(frame: &Bytes) -> impl Fn() -> Trailer + use<> {
+pub(crate) fn trailer_decoder<T: prost::Message + Default>(
+    frame: &Bytes,
+) -> impl Fn() -> T + use<T> {
     let fields = frame
         .strip_prefix(&[TAG_PEER])
         .map(|it| frame.slice_ref(it));
-    move || Trailer::decode(fields.clone().unwrap_or_default()).unwrap_or_default()
+    move || T::decode(fields.clone().unwrap_or_default()).unwrap_or_default()
 }
 
 /// Decodes a frame. Returns `None` if it is damaged or has an unknown format.

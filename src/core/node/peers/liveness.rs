@@ -18,9 +18,10 @@
 //! Invariant: silence is measured in checks, not in time. After a pause of this member, only one
 //! check has passed, and messages that arrived meanwhile count before the next one.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use fated_proto::fated::peer::{PeerMessage, Ping, Pong, Trailer, peer_message::Body};
+use fated_proto::fated::peer::{PeerMessage, Ping, Pong, SenderState, Trailer, peer_message::Body};
+use prost::Message as _;
 
 use super::{LinkState, Peer, Peers, wire};
 use crate::{
@@ -30,7 +31,9 @@ use crate::{
     node::{
         NodeConfig,
         mail::{ConsensusInput, Mail, PeersInput, RefillInput},
+        reconfigure::MembershipChange,
     },
+    raft::Raft,
 };
 
 /// Number of liveness checks per election timeout.
@@ -264,7 +267,13 @@ impl Peers {
             ..Trailer::default()
         };
         let bytes = wire::encode_with_trailer(Body::Ping(ping), &trailer);
-        self.send_frame(id, bytes, cx);
+        let mut state = SenderState::default();
+        state.is_catching_up = self.is_catching_up;
+        self.send_frame(
+            id,
+            [bytes, state.encode_to_vec().into()].concat().into(),
+            cx,
+        );
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.liveness.last_ping = Some((number, cx.now));
             peer.liveness.bytes_since_ping = 0;
@@ -306,9 +315,49 @@ impl Peers {
         self.dial_now(id, cx);
     }
 
-    /// Records the trailer of a `Ping`.
-    pub(super) fn on_ping_trailer(&mut self, from: MemberId, trailer: &Trailer) {
+    /// Records whether this member lacks data. A change is reported to the peers at once.
+    pub(in crate::node) fn set_progress(
+        &mut self,
+        raft: &Raft,
+        receives_snapshot: bool,
+        cx: &mut Context<'_, Mail>,
+    ) {
+        self.has_amnesia = raft.amnesia().is_some();
+        if self.is_catching_up != (self.has_amnesia || receives_snapshot) {
+            self.is_catching_up = !self.is_catching_up;
+            let linked = self.peers.iter().filter(|(_, peer)| peer.is_up());
+            for id in linked.map(|(id, _)| *id).collect::<Vec<_>>() {
+                self.send_ping(id, cx);
+            }
+        }
+    }
+
+    /// Returns the value of `Reconfigure::connected` for a change. A member that catches up counts
+    /// only for its own removal, because the quorum may depend on it.
+    pub(super) fn connected(
+        &self,
+        change: &MembershipChange,
+        now: Instant,
+    ) -> BTreeMap<MemberId, Instant> {
+        let is_subject =
+            |id: MemberId| matches!(change, MembershipChange::Remove(it) if it.id == id.get());
+        let peers = (self.peers.iter()).filter(|(id, peer)| {
+            !self.is_separated(**id) && (!peer.is_catching_up || is_subject(**id))
+        });
+        let own = (self.is_catching_up && !is_subject(self.member)).then_some((self.member, now));
+        let peers = peers.filter_map(|(id, peer)| Some((*id, peer.up_since?)));
+        peers.chain(own).collect()
+    }
+
+    /// Records the trailers of a `Ping`.
+    pub(super) fn on_ping_trailers(
+        &mut self,
+        from: MemberId,
+        trailer: &Trailer,
+        state: &SenderState,
+    ) {
         if let Some(peer) = self.peers.get_mut(&from) {
+            peer.is_catching_up = state.is_catching_up;
             peer.liveness.ignores_leader = trailer.ignores_leader;
             self.stores.on_ping(from, &trailer.stores);
         }

@@ -1,6 +1,7 @@
 //! Tests of members that have lost votes or acknowledged entries.
 
 mod added;
+mod catching_up;
 mod changes;
 pub(super) mod earlier;
 mod elections;
