@@ -1,12 +1,17 @@
-//! Makes changes of local directories durable.
+//! Makes changes of local directories durable, and removes the remains of interrupted uploads.
 
 use std::{
     collections::BTreeSet,
-    fs::{DirBuilder, File},
+    fs::{self, DirBuilder, DirEntry, File},
     io,
     os::unix::fs::DirBuilderExt,
     path::Path,
+    time::Duration,
 };
+
+/// Age from which a temporary file belongs to no upload. Exceeds the time limit of an operation by
+/// more than the clock of a file server differs.
+const ABANDONED_AGE: Duration = Duration::from_secs(3600);
 
 /// Makes the name of a file durable, unless the file system cannot sync directories. Some shared
 /// folders and network file systems return `EINVAL` then.
@@ -20,6 +25,28 @@ fn sync_directory(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
         synced => synced,
     }
+}
+
+/// Removes the temporary files that killed uploads have left beside these files. They contain
+/// stored values, and no listing shows them. Failures are ignored, so that they stop no retention.
+pub(crate) fn remove_abandoned(directory: &Path, names: &[String]) {
+    let folders = names.iter().filter_map(|name| Path::new(name).parent());
+    for folder in folders.collect::<BTreeSet<_>>() {
+        let entries = fs::read_dir(directory.join(folder)).into_iter().flatten();
+        for entry in entries.flatten().filter(is_abandoned) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+/// Returns true for an old file with the name of a backup file, followed by `#` and a number.
+fn is_abandoned(entry: &DirEntry) -> bool {
+    let is_numeric = |text: &str| text.split('-').all(|it| it.parse::<u64>().is_ok());
+    let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+    let name = entry.file_name();
+    let parts = name.to_str().and_then(|name| name.split_once('#'));
+    parts.is_some_and(|(file, number)| is_numeric(file) && is_numeric(number))
+        && age().is_some_and(|age| age > ABANDONED_AGE)
 }
 
 /// Makes deletions durable, which `object_store` does not. After a loss of power, a file could

@@ -26,7 +26,7 @@ use tokio::{
 
 use crate::{
     BackupKeys, BackupUrl, age,
-    directories::{create_durable, sync_deletions, sync_name},
+    directories::{create_durable, remove_abandoned, sync_deletions, sync_name},
     providers::ProviderClient,
 };
 
@@ -324,6 +324,10 @@ impl StoreAccess {
     async fn delete(self: Arc<Self>, names: Vec<String>) -> Result<(), BackupError> {
         let paths: Result<Vec<Path>, _> = names.iter().map(|name| self.path(name)).collect();
         let paths = stream::iter(paths?.into_iter().map(Ok)).boxed();
+        if let Some(directory) = self.url.directory() {
+            let names = names.clone();
+            let _ = tokio::task::spawn_blocking(move || remove_abandoned(&directory, &names)).await;
+        }
         let mut results = self.client.store.delete_stream(paths);
         while let Some(result) = results.next().await {
             match result {
@@ -456,6 +460,24 @@ mod tests {
         }
         assert_eq!(store.delete(&["a/b/1".to_owned()]).await, Ok(()));
         assert!(!home.path().join("a").exists());
+    }
+
+    #[tokio::test]
+    async fn a_deletion_removes_the_old_files_of_killed_uploads() {
+        let home = tempfile::tempdir().unwrap();
+        let url: BackupUrl = format!("file://{}", home.path().display()).parse().unwrap();
+        let store = BackupStore::open(&url, None).unwrap();
+        assert_eq!(store.create("parts/01-7", Bytes::new()).await, Ok(true));
+        let files = [("02-7#1", 2), ("03-7#1", 0), ("04-7", 2), ("notes#1", 2)];
+        let path = |name| home.path().join("parts").join(name);
+        for (name, hours) in files {
+            let modified = std::time::SystemTime::now() - Duration::from_hours(hours);
+            let file = fs::File::create(path(name)).unwrap();
+            file.set_modified(modified).unwrap();
+        }
+        assert_eq!(store.delete(&["parts/01-7".to_owned()]).await, Ok(()));
+        let remaining = files.map(|(name, _)| path(name).exists());
+        assert_eq!(remaining, [false, true, true, true]);
     }
 
     /// Method: the first attempt of each read fails with a status, and the second succeeds.
