@@ -25,7 +25,7 @@ mod system_allocator;
 mod tests;
 
 #[cfg(feature = "process")]
-pub use handler::install;
+pub use handler::{abort_if_stderr_is_blocked, install};
 pub use system_allocator::SystemAllocator;
 
 static IS_INSTALLED: AtomicBool = AtomicBool::new(false);

@@ -6,7 +6,7 @@ use std::{
     mem,
     os::unix::ffi::OsStrExt,
     path::Path,
-    ptr,
+    process, ptr,
     sync::{
         OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -98,7 +98,26 @@ pub fn install(marker: Option<&Path>) {
 extern "C" fn on_allocator_error(code: c_int, _argument: *mut c_void) {
     if code == libc::ENOMEM {
         IS_IN_STORE.set(None);
+        abort_if_stderr_is_blocked();
     }
+}
+
+/// Aborts the process if standard error stays full for a second. The standard library reports a
+/// panic or a lack of memory there, and would wait without a limit.
+pub fn abort_if_stderr_is_blocked() {
+    if is_stderr_blocked() {
+        process::abort();
+    }
+}
+
+fn is_stderr_blocked() -> bool {
+    let mut stderr = libc::pollfd {
+        fd: libc::STDERR_FILENO,
+        events: libc::POLLOUT,
+        revents: 0,
+    };
+    // SAFETY: the pointer is that of one entry.
+    unsafe { libc::poll(&mut stderr, 1, STDERR_TIMEOUT_MILLIS) == 0 }
 }
 
 fn texts(signal: &str, is_server: bool) -> (String, String) {
@@ -151,14 +170,8 @@ impl CrashPlan {
     /// would pass its lower priority on to the next run.
     fn report(&self, position: usize) {
         let (reason, line) = &self.texts[position];
-        let mut stderr = libc::pollfd {
-            fd: libc::STDERR_FILENO,
-            events: libc::POLLOUT,
-            revents: 0,
-        };
-        // SAFETY: the pointer is that of one entry.
-        if unsafe { libc::poll(&mut stderr, 1, STDERR_TIMEOUT_MILLIS) } != 0 {
-            write(stderr.fd, line);
+        if !is_stderr_blocked() {
+            write(libc::STDERR_FILENO, line);
         }
         let Some(marker) = &self.marker else { exit() };
         let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_APPEND | libc::O_CLOEXEC;

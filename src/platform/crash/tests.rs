@@ -163,6 +163,20 @@ fn a_full_standard_error_does_not_block_the_report() {
     assert!(dir.path().join("DAMAGED").exists());
 }
 
+#[test]
+fn a_full_standard_error_does_not_block_the_abort_for_a_lack_of_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = run_child(dir.path(), |dir| {
+        install(Some(&dir.join("DAMAGED")));
+        let _unread = fill_stderr();
+        let _access = StoreAccess::begin();
+        // SAFETY: the call has no preconditions.
+        unsafe { libmimalloc_sys::mi_malloc(isize::MAX as usize / 8) };
+    });
+    assert_eq!(output.status.signal(), Some(libc::SIGABRT));
+    assert!(!dir.path().join("DAMAGED").exists());
+}
+
 /// Method: the report of the first crash waits a second for standard error.
 #[test]
 fn a_main_thread_that_crashes_during_a_report_restarts_the_process() {

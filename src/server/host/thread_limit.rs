@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use fated_platform::crash::abort_if_stderr_is_blocked;
 use tokio::task::spawn_blocking;
 
 /// Beginnings of the panic messages of tokio and OpenTelemetry. The cause follows.
@@ -27,9 +28,11 @@ pub(crate) fn spawn_error(cause: impl Display) -> io::Error {
 }
 
 /// Makes the process exit with status 1 if a dependency panics because of a refused thread.
+/// Any panic aborts the process without a message if standard error is blocked.
 pub fn install_panic_hook() {
     let previous = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
+        abort_if_stderr_is_blocked();
         let payload = info.payload().downcast_ref::<String>();
         let mut prefixes = PANIC_PREFIXES.into_iter();
         if let Some(cause) = prefixes.find_map(|prefix| payload?.strip_prefix(prefix)) {
