@@ -368,6 +368,17 @@ fn a_learner_leaves_the_expiry_to_the_voters() {
     assert_eq!(learner.log().find(0, "cannot remove expired keys"), None);
 }
 
+#[test]
+fn the_statistics_of_the_leader_omit_removed_members() {
+    let mut cluster = Cluster::builder(1).flag("--enable-v2").start();
+    let id = format!("\"{:x}\"", cluster.add_member(true));
+    cluster.settle();
+    let stats = |leader: &Server| http_request(leader, "GET", "/v2/stats/leader", "", "");
+    assert_contains(&stats(&cluster.members[0]), &[&id]);
+    cluster.remove_member(1);
+    assert_contains(&stats(&cluster.members[0]), &[r#""followers":{}"#]);
+}
+
 /// Goal: a v2 request has the permissions of its v3 user, and is rejected without one. The audit
 /// log contains the users and failed logins.
 #[test]

@@ -147,10 +147,14 @@ pub(super) async fn leader_stats(handle: &Handle, method: &Method) -> Page {
         let Some(peer) = peer_label(metric) else {
             continue;
         };
-        let follower = followers.entry(peer).or_default();
+        // Other metrics with this label remain after the removal of a member.
         match &metric.value {
-            MetricValue::Histogram(trips) if metric.name == ROUND_TRIPS => follower.0 = Some(trips),
-            MetricValue::Counter(failures) if metric.name == FAILURES => follower.1 = *failures,
+            MetricValue::Histogram(trips) if metric.name == ROUND_TRIPS => {
+                followers.entry(peer).or_default().0 = Some(trips);
+            }
+            MetricValue::Counter(failures) if metric.name == FAILURES => {
+                followers.entry(peer).or_default().1 = *failures;
+            }
             MetricValue::Counter(_) | MetricValue::Gauge(_) | MetricValue::Histogram(_) => {}
         }
     }
