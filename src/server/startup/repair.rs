@@ -451,7 +451,8 @@ fn waiting_text(data_dir: &Path, reason: &str) -> String {
     };
     format!(
         "this member is damaged and waits for another voter to copy from; start the others. If \
-         none has the data, restore a backup, or save the intact records with `fatedutl salvage`. \
+         they have all moved or were replaced, list the current ones in --initial-cluster. If none \
+         has the data, restore a backup, or save the intact records with `fatedutl salvage`. \
          {advice}"
     )
 }
