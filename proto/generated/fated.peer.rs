@@ -246,7 +246,7 @@ pub struct Trailer {
 #[non_exhaustive]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SenderState {
-    /// Whether the sender waits for a refill or receives a snapshot.
+    /// Whether the sender is starting, waits for a refill or receives a snapshot.
     #[prost(bool, tag = "103")]
     pub is_catching_up: bool,
 }

@@ -189,8 +189,8 @@ fn with_promotion_advice(failure: Failure) -> Failure {
     match failure.text.as_deref() == Some(ApiError::LearnerNotReady.text()) {
         true => failure.with_advice(
             "the learner is catching up, or the leader cannot connect to it or to too many voters; \
-             if a retry fails, check that they run and that the leader reaches the peer URLs in \
-             `member list`",
+             if a retry fails, check that they are ready and that the leader reaches the peer URLs \
+             in `member list`",
         ),
         false => failure,
     }

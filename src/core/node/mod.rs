@@ -212,6 +212,7 @@ impl<B: Backend> Node<B> {
                 }
             }
         }
+        self.peers.set_catching_up(self.is_catching_up(), &mut cx);
         let cluster = self.applier.machine().cluster();
         (self.peers).halt_if_outdated(cluster, self.frontend.is_published(), &mut cx);
         self.check_advisories(&mut cx);
@@ -221,6 +222,15 @@ impl<B: Backend> Node<B> {
         }
         self.entropy = entropy;
         self.outbox = outbox;
+    }
+
+    /// Returns true if a quorum that needs this member would have to wait for a transfer.
+    fn is_catching_up(&self) -> bool {
+        let raft = self.consensus.raft();
+        !self.frontend.is_published()
+            || raft.amnesia().is_some()
+            // The transfer of a former leader remains for a while after the log has replaced it.
+            || self.snapshots.incoming_index() > Some(self.applier.machine().applied_index())
     }
 
     fn start(&mut self, cx: &mut Context<'_, Mail>) {
@@ -303,7 +313,7 @@ impl<B: Backend> Node<B> {
                 if let Some(peer) = self.peers.partial_sender(&input) {
                     self.consensus.raft_mut().report_partial_frame(peer);
                 }
-                (self.peers).set_progress(self.consensus.raft(), self.snapshots.is_receiving(), cx);
+                self.peers.has_amnesia = self.consensus.raft().amnesia().is_some();
                 self.peers.on_input(input, cx);
             }
             Mail::Snapshots(mut input) => {

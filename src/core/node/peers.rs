@@ -90,8 +90,8 @@ pub struct Peers {
     introduced: BTreeSet<MemberId>,
     /// Whether this member has amnesia. Vote requests from before it must not be sent, because the
     /// member may have voted for another one in their term.
-    has_amnesia: bool,
-    /// Whether this member has amnesia or receives a snapshot.
+    pub(super) has_amnesia: bool,
+    /// Whether this member lacks data that it needs to take part in a quorum.
     is_catching_up: bool,
     /// Detected clock differences that are not logged yet.
     drifts: Vec<ClockDrift>,
@@ -249,7 +249,7 @@ impl Peers {
                 self.notify_removed_members(cx);
             }
             PeersInput::Reconfigure(mut update) => {
-                update.connected = self.connected(&update.change, cx.now);
+                update.connected = self.connected(&update.change);
                 cx.send(Mail::Consensus(ConsensusInput::Reconfigure(update)));
             }
         }

@@ -86,8 +86,7 @@ pub struct Reconfigure {
     pub call: CallId,
     /// Requested change.
     pub change: MembershipChange,
-    /// Members to which this one is connected, with the time of each connection. Omits those that
-    /// catch up. While this member catches up, it is listed itself with the current time.
+    /// Connected members that can take part in a quorum, with the time of each connection.
     pub connected: BTreeMap<MemberId, Instant>,
     /// On a leader, the last durable log index of each member.
     pub matched: Option<BTreeMap<MemberId, LogIndex>>,
@@ -242,8 +241,11 @@ impl ReconfigureRules {
         cluster.validate_promote(id)?;
         // A learner that has stopped keeps its index, and its promotion may raise the quorum.
         let voters = self.voters(cluster);
-        let is_up = |id: &&MemberId| **id == self.member || connected.contains_key(id);
-        let up = voters.iter().chain([&id]).filter(is_up).count();
+        let up = 1 + voters
+            .iter()
+            .chain([&id])
+            .filter(|id| connected.contains_key(id))
+            .count();
         if self.strict && up < voters.len().div_ceil(2) + 1 {
             return Err(ApiError::LearnerNotReady);
         }
@@ -258,8 +260,8 @@ impl ReconfigureRules {
         voters.map(|member| member.id).collect()
     }
 
-    /// Returns the number of healthy members: those connected for at least `health_interval`, and
-    /// this one unless it catches up.
+    /// Returns the number of healthy members: this one, and those connected for at least
+    /// `health_interval`.
     fn healthy_count(
         &self,
         members: &[MemberId],
@@ -269,7 +271,8 @@ impl ReconfigureRules {
         let is_stable = |since: &Instant| {
             since.after(self.health_interval) < now && !mutant!("healthy-members-not-counted")
         };
-        let is_healthy = |id: &&MemberId| connected.get(id).map_or(**id == self.member, is_stable);
+        let is_healthy =
+            |id: &&MemberId| **id == self.member || connected.get(id).is_some_and(is_stable);
         members.iter().filter(is_healthy).count()
     }
 }

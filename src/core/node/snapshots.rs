@@ -496,11 +496,6 @@ impl Snapshots {
         }
     }
 
-    /// Returns true if a snapshot of the leader is arriving or not installed yet.
-    pub(super) fn is_receiving(&self) -> bool {
-        self.incoming.is_some()
-    }
-
     /// Returns true if no transfer and no disk operation is open.
     pub(super) fn is_idle(&self) -> bool {
         self.jobs.is_empty()

@@ -33,7 +33,6 @@ use crate::{
         mail::{ConsensusInput, Mail, PeersInput, RefillInput},
         reconfigure::MembershipChange,
     },
-    raft::Raft,
 };
 
 /// Number of liveness checks per election timeout.
@@ -316,15 +315,13 @@ impl Peers {
     }
 
     /// Records whether this member lacks data. A change is reported to the peers at once.
-    pub(in crate::node) fn set_progress(
+    pub(in crate::node) fn set_catching_up(
         &mut self,
-        raft: &Raft,
-        receives_snapshot: bool,
+        lacks_data: bool,
         cx: &mut Context<'_, Mail>,
     ) {
-        self.has_amnesia = raft.amnesia().is_some();
-        if self.is_catching_up != (self.has_amnesia || receives_snapshot) {
-            self.is_catching_up = !self.is_catching_up;
+        if self.is_catching_up != lacks_data {
+            self.is_catching_up = lacks_data;
             let linked = self.peers.iter().filter(|(_, peer)| peer.is_up());
             for id in linked.map(|(id, _)| *id).collect::<Vec<_>>() {
                 self.send_ping(id, cx);
@@ -334,19 +331,14 @@ impl Peers {
 
     /// Returns the value of `Reconfigure::connected` for a change. A member that catches up counts
     /// only for its own removal, because the quorum may depend on it.
-    pub(super) fn connected(
-        &self,
-        change: &MembershipChange,
-        now: Instant,
-    ) -> BTreeMap<MemberId, Instant> {
+    pub(super) fn connected(&self, change: &MembershipChange) -> BTreeMap<MemberId, Instant> {
         let is_subject =
             |id: MemberId| matches!(change, MembershipChange::Remove(it) if it.id == id.get());
         let peers = (self.peers.iter()).filter(|(id, peer)| {
             !self.is_separated(**id) && (!peer.is_catching_up || is_subject(**id))
         });
-        let own = (self.is_catching_up && !is_subject(self.member)).then_some((self.member, now));
         let peers = peers.filter_map(|(id, peer)| Some((*id, peer.up_since?)));
-        peers.chain(own).collect()
+        peers.collect()
     }
 
     /// Records the trailers of a `Ping`.

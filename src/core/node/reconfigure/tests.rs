@@ -150,14 +150,6 @@ fn a_member_is_healthy_after_more_than_the_interval() {
 }
 
 #[test]
-fn this_member_is_healthy_unless_it_catches_up() {
-    let mut fixture = ChangeFixture::new("vvv").without(1);
-    assert_eq!(fixture.remove(2), None);
-    fixture.connected.insert(MemberId::new(1), NOW);
-    assert_eq!(fixture.remove(2), Some(ApiError::Unhealthy));
-}
-
-#[test]
 fn a_removal_must_leave_a_started_and_healthy_quorum() {
     let new = ChangeFixture::new;
     assert_eq!(new("vvu").remove(2), Some(ApiError::MemberNotEnoughStarted));

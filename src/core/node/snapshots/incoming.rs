@@ -8,7 +8,7 @@ use fated_proto::fated::peer::{SnapshotAck, SnapshotChunk};
 use super::{SnapshotJob, Snapshots, log_transfer, transfer_timeout, wire::meta_from_wire};
 use crate::{
     backend::stream::StreamTail,
-    kernel::{Context, DiskOp, Instant, MemberId, SnapshotId, Term, limits},
+    kernel::{Context, DiskOp, Instant, LogIndex, MemberId, SnapshotId, Term, limits},
     node::mail::{ConsensusInput, Mail, PeersInput},
     raft::SnapshotMeta,
 };
@@ -33,6 +33,11 @@ pub(super) struct IncomingTransfer {
 }
 
 impl Snapshots {
+    /// Returns the last index of the snapshot that is arriving or not installed yet.
+    pub(in crate::node) fn incoming_index(&self) -> Option<LogIndex> {
+        self.incoming.as_ref().map(|it| it.meta.id.index)
+    }
+
     pub(super) fn on_chunk(
         &mut self,
         from: MemberId,
