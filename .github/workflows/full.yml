@@ -34,8 +34,6 @@ jobs:
       - uses: stCarolas/setup-maven@v5
         with:
           maven-version: 3.10.3
-      # The suites `backup`, `release` and `switch` install programs from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
       - run: xargs .ci/full <<<"$SUITES"
         shell: bash
         env:

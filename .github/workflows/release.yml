@@ -13,6 +13,9 @@ defaults:
     shell: bash
 
 jobs:
+  checks:
+    uses: ./.github/workflows/checks.yml
+
   linux:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
@@ -25,9 +28,7 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version-file: .python-version
+      - uses: ./.github/actions/python
       - name: Install system packages
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -58,14 +59,17 @@ jobs:
         with:
           python-version-file: .python-version
       - run: deploy/release "${GITHUB_REF_NAME#v}" --arch ${{ matrix.arch }} --out target/files
+      - run: grep '  fated-' target/files/SHA256SUMS >target/files/SHA256SUMS.${{ matrix.arch }}
       - uses: actions/upload-artifact@v4
         with:
           name: macos-${{ matrix.arch }}
-          path: target/files/fated-*
+          path: |
+            target/files/fated-*
+            target/files/SHA256SUMS.*
           if-no-files-found: error
 
   publish:
-    needs: [linux, macos]
+    needs: [checks, linux, macos]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -74,12 +78,17 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: actions/download-artifact@v5
         with:
           path: target/files
           merge-multiple: true
       - name: Add the Homebrew formula and the checksums of all files
         run: |
+          cat target/files/SHA256SUMS.* >>target/files/SHA256SUMS
+          rm target/files/SHA256SUMS.*
           url=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME
           deploy/release "${GITHUB_REF_NAME#v}" --formula "$url" --out target/files
       - name: Create the release

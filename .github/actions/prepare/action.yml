@@ -10,9 +10,8 @@ runs:
     - uses: actions/setup-node@v5
       with:
         node-version: 26
-    - uses: actions/setup-python@v6
-      with:
-        python-version-file: .python-version
+    # The suites `backup`, `release` and `switch` also use its micromamba.
+    - uses: ./.github/actions/python
     - name: Download the server of each release
       shell: bash
       env:
@@ -22,7 +21,9 @@ runs:
         rustup component add clippy rustfmt
         tests/packages gh:gh xz:xz-utils
         releases=$RUNNER_TEMP/releases
-        for tag in $(gh release list --exclude-drafts | cut -f 3); do
+        tags=$(gh release list --exclude-drafts | cut -f 3)
+        [ -n "$tags" ] || releases=none
+        for tag in $tags; do
           folder=$releases/$(git rev-parse --short "$tag^{commit}")
           mkdir -p "$folder"
           gh release download "$tag" --pattern 'fated-*-linux-x86_64.tar.gz' --output - |

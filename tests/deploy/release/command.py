@@ -106,6 +106,11 @@ def check_macs_and_formula(checkout, build, scratch):
     for arch in ("aarch64", "x86_64"):
         (out / f"fated-{version}-linux-{arch}.tar.gz").write_text(arch)
     checkout.rejects("invalid URL", version, "--out", out, "--formula", 'https://example.org/"')
+    archive = out / f"{stems[0]}.tar.gz"
+    content = archive.read_bytes()
+    archive.write_bytes(content[:-1])
+    checkout.rejects("differs from its line in SHA256SUMS", version, "--out", out, "--formula", url)
+    archive.write_bytes(content)
     checkout.make(version, "--out", out, "--formula", url)
     check_checksums(out)
     run("ruby", "-c", out / "fated.rb")
@@ -134,3 +139,7 @@ def check_workflow():
             common.install_once(TARGET / "release-tests/actionlint", install) / "prefix/bin/actionlint"
         )
     run(actionlint, *(ROOT / ".github/workflows").glob("*.yml"))
+    # The Python of the runners is too old, and setup-python has no builds for Debian.
+    for job in re.split(r"^  \w+:$", (ROOT / ".github/workflows/release.yml").read_text(), flags=re.MULTILINE):
+        action = "./.github/actions/python" if "container:" in job else "actions/setup-python"
+        assert "deploy/release " not in job or action in job, job
