@@ -187,12 +187,18 @@ fn keep_before_setback(
     // After a single failed read, an intact snapshot would count as damaged and be deleted.
     let mut revision = |path: &Path| read_revision(path).or_else(|| read_revision(path));
     let names = file_names(directory)?.into_iter().rev();
-    let mut older = names.filter(|other| is_snapshot_name(other) && other.as_str() < name);
+    let is_older = |other: &String| is_snapshot_name(other) && other.as_str() < name;
     // A snapshot that is damaged, or belongs to another user, must not hide the fall.
-    let with_revision = |other: String| Some((revision(&directory.join(&other))?, other));
-    let Some((before, previous)) = older.find_map(with_revision) else {
+    let mut with_revision = |other: String| Some((revision(&directory.join(&other))?, other));
+    let Some(last_named) = names.filter(is_older).find_map(&mut with_revision) else {
         return Ok(());
     };
+    // The last snapshot has an earlier name if the clock of its job was behind.
+    let linked = fs::read_link(directory.join(LATEST_NAME)).ok();
+    let linked = linked.and_then(|target| target.into_os_string().into_string().ok());
+    let linked = linked.filter(|other| is_older(other) && *other != last_named.1);
+    let linked = linked.and_then(with_revision);
+    let (before, previous) = linked.into_iter().fold(last_named, Ord::max);
     let now = revision(part);
     if now.is_none_or(|now| now < before) {
         let kept = format!("kept-{previous}");
@@ -250,6 +256,21 @@ fn link_latest(directory: &Path, name: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_snapshot_is_kept_although_its_clock_was_behind() {
+        let home = tempfile::tempdir().unwrap();
+        let (dir, name) = (home.path(), |day| {
+            format!("snapshot-2020010{day}T000000Z.db")
+        });
+        for (file, revision) in [(name(2), "2"), (name(1), "7"), ("part".to_owned(), "5")] {
+            fs::write(dir.join(file), revision).unwrap();
+        }
+        link_latest(dir, &name(1)).unwrap();
+        let revision = |path: &Path| fs::read_to_string(path).ok()?.parse().ok();
+        keep_before_setback(dir, &name(3), &dir.join("part"), revision).unwrap();
+        assert!(dir.join(format!("kept-{}", name(1))).exists());
+    }
 
     #[test]
     fn a_failed_read_does_not_hide_a_fall_of_the_revision() {
