@@ -72,7 +72,11 @@ function disarm(id, alarm) {
 function continuousBackupState() {
   const figures = [...cluster.members.values()].map(({ latest }) => latest);
   const highest = (name) => Math.max(0, ...figures.map((one) => total(one, name)));
-  const time = highest("fated_backup_restorable_timestamp_seconds");
+  // A former leader keeps its last time, which is in the future if its clock was wrong.
+  const timeOf = (one) => total(one, "fated_backup_restorable_timestamp_seconds");
+  const timeMax = Date.now() / 1000 + BACKUP_AGE_SECONDS_MAX;
+  const isPlausible = (one) => total(one, "etcd_server_is_leader") || timeOf(one) <= timeMax;
+  const time = Math.max(0, ...figures.filter(isPlausible).map(timeOf));
   if (!highest("fated_backup_interval_seconds"))
     return { className: "quiet", textContent: "No continuous backup: --backup-url is not set." };
   if (!time)
