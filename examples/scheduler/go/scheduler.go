@@ -12,7 +12,8 @@ import (
 	"context"
 	"errors"
 	"log"
-	"path"
+	"net/url"
+	"strings"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -73,7 +74,9 @@ func (w *Worker) runSession(ctx context.Context) error {
 
 	for queue := jobs.Kvs; len(queue) > 0; queue = queue[1:] {
 		job := queue[0]
-		err := w.runJob(ctx, session, path.Base(string(job.Key)), string(job.Value))
+		// Without escapes, the keys of the job "a/b" would count as those of the job "a".
+		name := url.PathEscape(strings.TrimPrefix(string(job.Key), w.Prefix+"jobs/"))
+		err := w.runJob(ctx, session, name, string(job.Value))
 		if errors.Is(err, concurrency.ErrLocked) {
 			queue = append(queue, job)
 			time.Sleep(pollInterval)
