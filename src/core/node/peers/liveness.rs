@@ -330,12 +330,16 @@ impl Peers {
     }
 
     /// Returns the value of `Reconfigure::connected` for a change. A member that catches up counts
-    /// only for its own removal, because the quorum may depend on it.
+    /// for its own removal, because the quorum may depend on it, and for its own promotion, which
+    /// checks its log.
     pub(super) fn connected(&self, change: &MembershipChange) -> BTreeMap<MemberId, Instant> {
-        let is_subject =
-            |id: MemberId| matches!(change, MembershipChange::Remove(it) if it.id == id.get());
+        let subject = match change {
+            MembershipChange::Remove(request) => Some(request.id),
+            MembershipChange::Promote(request) => Some(request.id),
+            MembershipChange::Add(_) | MembershipChange::Update(_) => None,
+        };
         let peers = (self.peers.iter()).filter(|(id, peer)| {
-            !self.is_separated(**id) && (!peer.is_catching_up || is_subject(**id))
+            !self.is_separated(**id) && (!peer.is_catching_up || subject == Some(id.get()))
         });
         let peers = peers.filter_map(|(id, peer)| Some((*id, peer.up_since?)));
         peers.collect()

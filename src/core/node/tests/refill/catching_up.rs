@@ -94,6 +94,16 @@ fn a_member_that_catches_up_can_be_removed_only_while_the_others_run() {
     assert_eq!(removal, Err(ApiError::Unhealthy));
 }
 
+/// Goal: a promotion does not depend on a `Ping` that is still in transit.
+#[test]
+fn a_learner_can_be_promoted_as_soon_as_it_is_ready() {
+    let mut world = TestCluster::new(1, quick());
+    world.run_until("ready", TestCluster::all_ready);
+    let learner = world.join(0, true);
+    world.run_until("ready", TestCluster::all_ready);
+    world.call(0, promote(world.members[learner].id)).unwrap();
+}
+
 /// Method: a follower receives the first chunk of a snapshot, and then the entries up to its index.
 #[test]
 fn an_abandoned_transfer_blocks_no_change() {
