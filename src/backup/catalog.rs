@@ -665,8 +665,7 @@ impl Catalog {
             Some(rival) => Err(BackupError::Unrestorable {
                 reason: format!(
                     "timeline {} ends with {} and the older timeline {} with {}, so two clusters \
-                     have written to this backup at the same time, or a clock was wrong; choose \
-                     one with --timeline",
+                     uploaded at the same time, or a clock was wrong; choose one with --timeline",
                     latest.timeline(),
                     latest.end(),
                     rival.timeline(),
