@@ -3,7 +3,7 @@
 use std::{fs, io::Write};
 
 use super::{members::assert_voters, tls::users::enable_users};
-use crate::support::{Cluster, TIMEOUT, ports::free_port, wait_for};
+use crate::support::{Cluster, TIMEOUT, permit::Permit, ports::free_port, wait_for};
 
 /// Goal: `--join` makes an empty member a voter of a running cluster, also for several members
 /// while the cluster allows only one learner at a time. With the same flag a member restarts
@@ -509,9 +509,11 @@ fn a_joining_member_serves_no_empty_store() {
     cluster.members.push(joining);
 }
 
-/// Goal: a member joins although the member list exceeds the default limit of a gRPC client.
+/// Goal: a member joins although the member list exceeds the default limit of a gRPC client. No
+/// member logs the whole URL, which would stall its event loop.
 #[test]
 fn a_member_joins_a_cluster_with_long_peer_urls() {
+    let _permit = Permit::take_all();
     let flags = Cluster::builder(1).flag("--max-request-bytes=8000000");
     let mut cluster = flags.flag("--max-learners=2").start();
     let url = format!("unix:///{}", "a".repeat(5_000_000));
@@ -521,4 +523,8 @@ fn a_member_joins_a_cluster_with_long_peer_urls() {
     let mut second = cluster.joining_member();
     second.start();
     second.wait_log("this member was promoted to a voter", TIMEOUT);
+    for member in [&cluster.members[0], &second] {
+        let bytes = member.log().whole().len();
+        assert!(bytes < url.len(), "the log has {bytes} bytes");
+    }
 }

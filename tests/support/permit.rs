@@ -42,6 +42,13 @@ impl Permit {
         OWN_PERMITS.set(Arc::downgrade(&taken));
         Self(taken)
     }
+
+    /// Waits until no other test has servers, which is usually at the end of the run. For short
+    /// tests that measure waits, or whose single step takes a second of a processor: beside eleven
+    /// other tests on a slow machine, such a step can outlast `TIMEOUT`.
+    pub fn take_all() -> Self {
+        Self::take(PERMITS)
+    }
 }
 
 impl Drop for TakenPermits {

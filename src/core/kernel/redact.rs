@@ -27,6 +27,22 @@ pub fn redact(text: &str) -> Cow<'_, str> {
     redact_parameters(&text).map_or(text, Cow::Owned)
 }
 
+/// Like [`redact`], but keeps at most `bytes_max` bytes of the text. A text that is cut ends with
+/// its full length. The time does not depend on the part that is cut off.
+pub fn redact_and_cut(text: &str, bytes_max: usize) -> Cow<'_, str> {
+    if text.len() <= bytes_max {
+        return redact(text);
+    }
+    let mut start = &text[..text.floor_char_boundary(bytes_max)];
+    // A cut URL may lack the `@` that marks its password.
+    if let Some(at) = start.rfind(SCHEME_SEPARATOR)
+        && !start[at..].contains(char::is_whitespace)
+    {
+        start = &start[..at + SCHEME_SEPARATOR.len()];
+    }
+    Cow::Owned(format!("{}... ({} bytes)", redact(start), text.len()))
+}
+
 /// Replaces the user information of a text that is a single URL or address, with or without a
 /// scheme. Unlike [`redact`], it also hides passwords with characters that make the URL invalid.
 pub fn redact_url(url: &str) -> Cow<'_, str> {
@@ -122,7 +138,7 @@ fn redact_keys(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{redact, redact_url, without_user_info};
+    use super::{redact, redact_and_cut, redact_url, without_user_info};
 
     #[test]
     fn passwords_in_urls_are_hidden() {
@@ -154,6 +170,28 @@ mod tests {
     fn a_text_with_many_separators_is_unchanged() {
         let text = format!("@{}", "://".repeat(500_000));
         assert!(redact(&text) == text);
+    }
+
+    #[test]
+    fn a_cut_text_ends_with_its_length() {
+        assert_eq!(redact_and_cut("http://u@a:1", 12), "http://***@a:1");
+        assert_eq!(
+            redact_and_cut("http://a:1 é", 12),
+            "http://a:1 ... (13 bytes)"
+        );
+        assert_eq!(
+            redact_and_cut("a http://a:1", 11),
+            "a http://... (12 bytes)"
+        );
+    }
+
+    #[test]
+    fn no_cut_reveals_a_secret() {
+        let text = "http://u:#@a:1,https://u:#@#@b?token=# -----BEGIN PRIVATE KEY----- #";
+        for bytes_max in 0..=text.len() {
+            let cut = redact_and_cut(text, bytes_max);
+            assert!(!cut.contains('#'), "{cut}");
+        }
     }
 
     #[test]

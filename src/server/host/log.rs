@@ -22,7 +22,7 @@ use std::{
 use fated_core::kernel::{
     WallTime,
     effect::{Caller, LogLevel, LogLine},
-    redact::redact,
+    redact::redact_and_cut,
 };
 use prometheus::IntCounter;
 use serde_json::Value;
@@ -38,9 +38,11 @@ pub use super::rotate::Rotation;
 
 /// Lines queued for the writer thread. Further lines are dropped and counted.
 const LINES_QUEUED_MAX: usize = 8192;
-/// Memory of the queued lines from which further ones are dropped and counted. One line can have
-/// the size of a request, for example with a peer URL.
+/// Memory of the queued lines from which further ones are dropped and counted.
 const BYTES_QUEUED_MAX: usize = 16 * 1024 * 1024;
+/// Length after which a message or a field is cut. A field can have the size of a request, for
+/// example with a peer URL, and the event loop formats its own lines.
+const TEXT_BYTES_MAX: usize = 64 * 1024;
 /// Queued writes of [`RecordWriter`]. Further writes block the caller.
 const RECORDS_QUEUED_MAX: usize = 16;
 
@@ -446,7 +448,7 @@ fn render(
 ) {
     let name = level_name(level);
     let time = timestamp(wall);
-    let message = redact(message);
+    let message = redact_and_cut(message, TEXT_BYTES_MAX);
     match format {
         LogFormat::Json => {
             let message = Value::from(&*message);
@@ -472,10 +474,10 @@ fn render(
     }
 }
 
-/// Redacts the strings of a field. Copies the value only if it contains a secret or is an array.
+/// Redacts and cuts the strings of a field. Copies the value only if it changes or is an array.
 fn redact_value(value: &Value) -> Cow<'_, Value> {
     match value {
-        Value::String(text) => match redact(text) {
+        Value::String(text) => match redact_and_cut(text, TEXT_BYTES_MAX) {
             Cow::Borrowed(_) => Cow::Borrowed(value),
             Cow::Owned(text) => Cow::Owned(Value::String(text)),
         },
@@ -601,6 +603,17 @@ mod tests {
         assert_eq!(text.lines().count(), 1);
         assert!(text.contains("\terror\thost/log.rs:"), "{text}");
         assert!(text.ends_with("\ttwo\\nlines\t{\"k\": \"v\"}\n"));
+    }
+
+    #[test]
+    fn long_messages_and_fields_are_cut() {
+        let long = "a".repeat(1_000_000);
+        let text = logged(LogLevel::Info, LogFormat::Json, |log| {
+            log.info(&long, &[("k", Value::from(&*long))]);
+        });
+        let line: Value = serde_json::from_str(&text).unwrap();
+        let cut = format!("{}... (1000000 bytes)", &long[..TEXT_BYTES_MAX]);
+        assert!(line["msg"] == cut && line["k"] == cut);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::{
 
 use fated_core::{
     host::wire::{absent_reason, unanswered_reason},
-    kernel::MemberId,
+    kernel::{MemberId, redact::redact_and_cut},
 };
 use fated_tls::Tls;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -26,6 +26,9 @@ use crate::host::{
 /// Time that a dial has in addition to the election timeout, as in etcd. With TLS, it needs three
 /// round trips.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
+/// Length after which the URL and the error in the reason of a failure are cut. The core keeps,
+/// compares and searches the reason, and a URL can have the size of a request.
+const TEXT_BYTES_MAX: usize = 4096;
 
 /// Evidence of a failed dial that no member runs at a URL, from the weakest to the strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -95,7 +98,8 @@ pub(super) async fn dial(
             Ok(socket) => return Ok(socket),
             Err(error) => {
                 evidence.push(error.evidence);
-                reason = format!("{url}: {}", error.reason);
+                let texts = [url, &error.reason].map(|text| redact_and_cut(text, TEXT_BYTES_MAX));
+                reason = texts.join(": ");
             }
         }
     }
@@ -186,6 +190,15 @@ mod tests {
 
     use super::*;
 
+    fn identity(timeout: Duration) -> LinkIdentity {
+        LinkIdentity {
+            cluster: ClusterId::new(1),
+            member: MemberId::new(1),
+            timeout,
+            source: None,
+        }
+    }
+
     /// Returns the URL of a listener that reads this part of one handshake, replies and closes.
     async fn closing_url(read_bytes: usize, reply: &'static [u8]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -199,12 +212,7 @@ mod tests {
     }
 
     async fn evidence(urls: &[String]) -> AbsenceEvidence {
-        let identity = LinkIdentity {
-            cluster: ClusterId::new(1),
-            member: MemberId::new(1),
-            timeout: Duration::from_secs(60),
-            source: None,
-        };
+        let identity = identity(Duration::from_secs(60));
         let dialed = dial(&identity, None, MemberId::new(2), urls, false).await;
         let reason = dialed.err().expect("no member runs there");
         match absence_cause(&reason) {
@@ -255,12 +263,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_dial_continues_after_the_address_of_another_member() {
-        let identity = LinkIdentity {
-            cluster: ClusterId::new(1),
-            member: MemberId::new(1),
-            timeout: Duration::from_secs(60),
-            source: None,
-        };
+        let identity = identity(Duration::from_secs(60));
         // The given addresses replace those of the URL.
         let (peer, url) = (MemberId::new(2), "http://localhost:1");
         let addresses = vec![member_address(3).await, member_address(2).await];
@@ -275,12 +278,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_probe_ends_at_an_address_that_closes() {
-        let identity = LinkIdentity {
-            cluster: ClusterId::new(1),
-            member: MemberId::new(1),
-            timeout: Duration::from_secs(60),
-            source: None,
-        };
+        let identity = identity(Duration::from_secs(60));
         let unanswered = Some(AbsenceEvidence::Unanswered);
         for (second, is_probe, evidence) in [
             (2, false, None),
@@ -298,12 +296,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_handshake_may_outlast_the_election_timeout() {
-        let identity = LinkIdentity {
-            cluster: ClusterId::new(1),
-            member: MemberId::new(1),
-            timeout: Duration::from_millis(200),
-            source: None,
-        };
+        let identity = identity(Duration::from_millis(200));
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let urls = [format!("http://{}", silent.local_addr().unwrap())];
         let start = std::time::Instant::now();
@@ -311,6 +304,16 @@ mod tests {
         let reason = dialed.err().expect("no member runs there");
         assert!(reason.contains("no handshake arrived"), "{reason}");
         assert!(start.elapsed() >= HANDSHAKE_TIME);
+    }
+
+    #[tokio::test]
+    async fn the_reason_for_a_long_url_is_short() {
+        let identity = identity(Duration::from_secs(60));
+        let urls = [format!("unix:///{}", "a".repeat(100_000))];
+        let dialed = dial(&identity, None, MemberId::new(2), &urls, false).await;
+        let reason = dialed.err().expect("the path is too long");
+        assert!(reason.starts_with("unix://... (100008 bytes): "));
+        assert!(reason.len() < 2 * TEXT_BYTES_MAX);
     }
 
     #[tokio::test]
