@@ -205,6 +205,8 @@ fn the_timeline_of_an_empty_start_is_not_continued() {
     let home = tempfile::tempdir().unwrap();
     let url = format!("file://{}/backup", home.path().display());
     let mut member = Server::single(&[&format!("--backup-url={url}")]);
+    // A later first snapshot would not have revision 2.
+    await_revision(&[&url], 1);
     ctl(&member, &["role", "add", "app"]);
     member.client().put("key", "first").unwrap();
     member.client().put("key", "second").unwrap();

@@ -13,12 +13,13 @@ use fated_client::{ClientOptions, Dialer};
 use tokio::task::JoinSet;
 
 use super::proxied::ProxyProcess;
-use crate::support::{Client, Cluster, Server, TIMEOUT, launcher, wait_for};
+use crate::support::{Client, Cluster, Server, TIMEOUT, launcher, permit::Permit, wait_for};
 
 /// Goal: the proxy does not hold a large event once for each watch. Method: the member interleaves
 /// the responses, so the memory is highest when the first one is complete.
 #[test]
 fn a_proxy_limits_its_incomplete_watch_responses() {
+    let _permit = Permit::take_all();
     let cluster = Cluster::builder(1).start();
     let proxy = ProxyProcess::start("grpc-proxy", &cluster, &[]);
     let client = proxy.client();

@@ -84,7 +84,7 @@ fn id(member: &Server) -> String {
 
 #[test]
 fn waits_for_disks_and_members_are_named() {
-    let (_permit, home) = (Permit::take(3), tempfile::tempdir().unwrap());
+    let (_permit, home) = (Permit::take_all(), tempfile::tempdir().unwrap());
     let flags = [SLOW_ELECTIONS.to_owned()];
     let mut members = FailpointMember::cluster(3, home.path(), &flags);
     let leader = eventually("a leader", || members.iter().position(|it| it.is_leader()));

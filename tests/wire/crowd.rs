@@ -19,7 +19,7 @@ use super::{
     server::Server,
     unread::{call, frame, range},
 };
-use crate::support::TIMEOUT;
+use crate::support::{TIMEOUT, permit::Permit};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const MIB: u64 = 1024 * 1024;
@@ -46,6 +46,7 @@ async fn assert_puts_succeed(server: &Server, during: &str) {
 #[tokio::test]
 async fn ten_thousand_silent_connections() {
     const EACH_BYTES_MAX: u64 = 16 * 1024;
+    let _permit = Permit::take_all();
     // Other tests in this process have open files too.
     let count = 10_000.min(files_max() / 2);
     let mut server = Server::start_own().await;
