@@ -108,19 +108,10 @@ fn an_observer_resumes_after_a_compaction() {
     let observer = Tool::start(&["--endpoints", &server.endpoint(), "elect", "--listen", "e"]);
     let watches = || server.metric("etcd_debugging_mvcc_watcher_total");
     eventually("the watch", || (watches() == 1).then_some(()));
-    let await_two = |metric: &str| {
-        let expected = server.metric(metric) + 2;
-        eventually(metric, || (server.metric(metric) >= expected).then_some(()));
-    };
-    // The member ignores progress requests until the first write.
-    await_two("grpc_server_msg_received_total");
     for value in ["1", "2"] {
         server.client().put("other", value).unwrap();
     }
     server.client().compact(3).unwrap();
-    // The second notification follows the writes, and the mirror then has time to receive it.
-    await_two("grpc_server_msg_sent_total");
-    await_two("grpc_server_msg_received_total");
     server.kill();
     server.start();
     server.client().put("e/1", "first candidate").unwrap();
