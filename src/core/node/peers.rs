@@ -249,7 +249,7 @@ impl Peers {
                 self.notify_removed_members(cx);
             }
             PeersInput::Reconfigure(mut update) => {
-                update.connected = self.connected(&update.change);
+                self.add_connections(&mut update);
                 cx.send(Mail::Consensus(ConsensusInput::Reconfigure(update)));
             }
         }

@@ -11,7 +11,10 @@
 //! Invariant: a change is appended only to the voters and learners against which it was validated.
 //! The leader validates its own changes again after a wait, and drops outdated forwarded ones.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use fated_proto::{
     etcdserverpb::{
@@ -86,8 +89,10 @@ pub struct Reconfigure {
     pub call: CallId,
     /// Requested change.
     pub change: MembershipChange,
-    /// Connected members that can take part in a quorum, with the time of each connection.
+    /// Connected members that have this history, with the time of each connection.
     pub connected: BTreeMap<MemberId, Instant>,
+    /// Members that have reported that they lack data.
+    pub(crate) catching_up: BTreeSet<MemberId>,
     /// On a leader, the last durable log index of each member.
     pub matched: Option<BTreeMap<MemberId, LogIndex>>,
 }
@@ -99,8 +104,27 @@ impl Reconfigure {
             call,
             change,
             connected: BTreeMap::new(),
+            catching_up: BTreeSet::new(),
             matched: None,
         }
+    }
+
+    /// Returns the connected members that can take part in a quorum with `own`.
+    fn available(&self, own: MemberId) -> BTreeMap<MemberId, Instant> {
+        let matched = |id| self.matched.as_ref().and_then(|matched| matched.get(&id));
+        let is_exempt = |id: MemberId| match &self.change {
+            // The quorum may depend on the member that is removed.
+            MembershipChange::Remove(request) => request.id == id.get(),
+            // The end of the catch-up may be in transit. `READY_PERCENT` does not show it, because
+            // a tenth of a long log is days of writes.
+            MembershipChange::Promote(request) => {
+                request.id == id.get() && matched(id) >= matched(own)
+            }
+            MembershipChange::Add(_) | MembershipChange::Update(_) => false,
+        };
+        let mut available = self.connected.clone();
+        available.retain(|id, _| !self.catching_up.contains(id) || is_exempt(*id));
+        available
     }
 }
 
@@ -136,11 +160,9 @@ impl ReconfigureRules {
         now: Instant,
         wall: WallTime,
     ) -> Result<ConfChangeCommand, ApiError> {
+        let connected = validation.available(self.member);
         let Reconfigure {
-            change,
-            connected,
-            matched,
-            ..
+            change, matched, ..
         } = validation;
         let command = match change {
             MembershipChange::Add(request) => self.add(&request, cluster, &connected, now, wall),

@@ -18,7 +18,7 @@
 //! Invariant: silence is measured in checks, not in time. After a pause of this member, only one
 //! check has passed, and messages that arrived meanwhile count before the next one.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use fated_proto::fated::peer::{PeerMessage, Ping, Pong, SenderState, Trailer, peer_message::Body};
 use prost::Message as _;
@@ -31,7 +31,7 @@ use crate::{
     node::{
         NodeConfig,
         mail::{ConsensusInput, Mail, PeersInput, RefillInput},
-        reconfigure::MembershipChange,
+        reconfigure::Reconfigure,
     },
 };
 
@@ -329,20 +329,13 @@ impl Peers {
         }
     }
 
-    /// Returns the value of `Reconfigure::connected` for a change. A member that catches up counts
-    /// for its own removal, because the quorum may depend on it, and for its own promotion, which
-    /// checks its log.
-    pub(super) fn connected(&self, change: &MembershipChange) -> BTreeMap<MemberId, Instant> {
-        let subject = match change {
-            MembershipChange::Remove(request) => Some(request.id),
-            MembershipChange::Promote(request) => Some(request.id),
-            MembershipChange::Add(_) | MembershipChange::Update(_) => None,
-        };
-        let peers = (self.peers.iter()).filter(|(id, peer)| {
-            !self.is_separated(**id) && (!peer.is_catching_up || subject == Some(id.get()))
-        });
-        let peers = peers.filter_map(|(id, peer)| Some((*id, peer.up_since?)));
-        peers.collect()
+    /// Adds the connected members to a change, and those that report to catch up.
+    pub(super) fn add_connections(&self, change: &mut Reconfigure) {
+        let peers = (self.peers.iter()).filter(|(id, _)| !self.is_separated(**id));
+        let connected = peers.filter_map(|(id, peer)| Some((*id, peer.up_since?)));
+        change.connected = connected.collect();
+        let catching_up = self.peers.iter().filter(|(_, peer)| peer.is_catching_up);
+        change.catching_up = catching_up.map(|(id, _)| *id).collect();
     }
 
     /// Records the trailers of a `Ping`.

@@ -135,3 +135,26 @@ fn an_abandoned_transfer_blocks_no_change() {
     assert!(receives_snapshot(&world, follower));
     world.call(leader, add(3, true)).unwrap();
 }
+
+/// Method: the learner has more than 90 % of the log when it restarts, and cannot store the rest.
+#[test]
+fn a_learner_that_catches_up_with_a_long_log_is_not_promoted() {
+    let mut world = TestCluster::new(1, quick());
+    world.run_until("ready", TestCluster::all_ready);
+    let learner = world.join(0, true);
+    for _ in 0..200 {
+        world.put(0, "key", "value").unwrap();
+    }
+    world.run_for(SECOND);
+    world.kill(learner);
+    world.put(0, "key", "value").unwrap();
+    world.boot(learner);
+    let until = world.now + 4 * SECOND;
+    world.stalled_until.insert((learner, IoQueue::Wal), until);
+    world.run_for(2 * SECOND);
+    let promotion = promote(world.members[learner].id);
+    let early = world.call(0, promotion.clone());
+    assert_eq!(early, Err(ApiError::LearnerNotReady));
+    world.run_for(3 * SECOND);
+    world.call(0, promotion).unwrap();
+}
