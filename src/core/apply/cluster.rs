@@ -66,6 +66,15 @@ pub(super) fn fold(hash: &mut Digest, cluster: &Cluster) {
     }
 }
 
+/// Returns the size of the names and URLs that [`fold`] hashes.
+pub(crate) fn folded_bytes(cluster: &Cluster) -> usize {
+    let texts = cluster.members().flat_map(|member| {
+        let urls = member.peer_urls.iter().chain(&member.client_urls);
+        urls.chain([&member.name])
+    });
+    texts.map(String::len).sum()
+}
+
 impl<B: Backend> StateMachine<B> {
     /// Writes the members of a new cluster. Accepts matching members left by an interrupted start.
     ///

@@ -11,11 +11,14 @@ use crate::{
     kernel::{
         Context, Effect, Instant, MemberId,
         effect::{Caller, LogLevel, LogLine},
+        redact::redact_and_cut,
     },
 };
 
 /// Time between two reports of a member that waits for a quorum.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Length after which the URLs of a member are cut, so that the log has room for the other members.
+const URLS_BYTES_MAX: usize = 4096;
 
 /// Timer of the reports, and the names of members.
 #[derive(Debug)]
@@ -98,6 +101,7 @@ impl<B: Backend> Node<B> {
                 false => error,
             };
             let (name, urls) = (self.member_name(*id), urls.join(","));
+            let urls = redact_and_cut(&urls, URLS_BYTES_MAX);
             format!("{name} ({:x}) at {urls}: {error}", id.get())
         };
         let missing: Vec<String> = missing.iter().map(describe).collect();

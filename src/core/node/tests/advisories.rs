@@ -41,6 +41,23 @@ fn a_member_without_quorum_logs_lost_members() {
     }
 }
 
+#[test]
+fn the_long_urls_of_a_lost_member_are_cut() {
+    let mut world = TestCluster::new(2, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let long = format!("unix://{}", "a".repeat(100_000));
+    let update = rpc::MemberUpdateRequest {
+        id: world.members[1].id.get(),
+        peer_ur_ls: vec!["http://127.0.0.1:1".to_owned(), long],
+    };
+    world.call(0, Request::MemberUpdate(update)).unwrap();
+    world.kill(1);
+    world.run_for(15 * SECOND);
+    let lines = world.take_lines(0, "waiting for a quorum");
+    let expected = "m1 (2) at http://127.0.0.1:1,unix://... (100026 bytes): refused";
+    assert_eq!(field(&lines[0], "missing-members"), expected);
+}
+
 /// Goal: a learner logs the remedy too, because it may have the only copy of the data.
 #[test]
 fn a_learner_without_voters_logs_the_remedy() {

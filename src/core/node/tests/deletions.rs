@@ -275,6 +275,23 @@ fn a_pause_between_entries_delays_an_expiry_for_a_limited_time() {
     assert!(world.is_paused());
 }
 
+/// Goal: the hashes of a large member list count for the work of a step.
+#[test]
+fn lease_grants_pause_beside_long_peer_urls() {
+    let mut world = TestCluster::new(1, NodeConfig::default());
+    world.run_until("ready", TestCluster::all_ready);
+    let update = rpc::MemberUpdateRequest {
+        id: world.members[0].id.get(),
+        peer_ur_ls: vec![format!("unix://{}", "a".repeat(1 << 20))],
+    };
+    world.call(0, Request::MemberUpdate(update)).unwrap();
+    for id in 1..=12 {
+        let grant = rpc::LeaseGrantRequest { id, ttl: 60 };
+        world.send(0, Request::LeaseGrant(grant));
+    }
+    world.run_until("a pause", TestCluster::is_paused);
+}
+
 /// Goal: queued reads do not wait for the end of a pause that further writes can extend forever.
 #[test]
 fn queued_reads_are_served_between_entries() {
