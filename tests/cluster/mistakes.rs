@@ -15,7 +15,7 @@ use super::{
     members::assert_voters,
     restoring::{restore, save},
 };
-use crate::support::{Cluster, Server, TIMEOUT, ports::free_port, wait_for};
+use crate::support::{Cluster, Server, TIMEOUT, Tool, ports::free_port, wait_for};
 
 const FORCE: &str = "--force-new-cluster";
 
@@ -396,6 +396,19 @@ fn a_copy_of_a_running_member_does_not_start() {
     second.spawn_with_long_inquiries();
     assert!(!second.wait_exit(TIMEOUT).success());
     second.wait_log("keep this directory until you have checked", TIMEOUT);
+}
+
+/// Goal: the search for a copy at the stored peer URLs does not delay a start for minutes. Method:
+/// the URLs lead to a listener that never replies.
+#[test]
+fn a_member_with_many_silent_peer_urls_starts() {
+    let mut member = Server::single(&[]);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let urls = vec![format!("http://{}", silent.local_addr().unwrap()); 1000].join(",");
+    let update = ["member", "update", "m0", "--peer-urls", &urls];
+    let (code, text) = Tool::run(&[&["--endpoints", &member.endpoint()], &update[..]].concat());
+    assert_eq!(code, 0, "{text}");
+    member.restart();
 }
 
 /// Goal: a copy does not take the id of a member that starts later.

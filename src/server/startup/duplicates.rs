@@ -119,8 +119,8 @@ fn read_forces(data_dir: &Path) -> Result<Vec<String>, DiskError> {
 /// Rejects a member without data whose id belongs to a process that still runs. Both could vote.
 pub(super) fn reject_duplicate(node: &NodeConfig, access: PeerAccess<'_>) -> Result<(), Fault> {
     let own = node.initial_members.iter().find(|it| it.id == node.member);
-    let mut urls = own.into_iter().flat_map(|own| &own.peer_urls);
-    match urls.find(|url| runs_at(url, node, access)) {
+    let urls = own.into_iter().flat_map(|own| &own.peer_urls);
+    match find_process(urls, node, access) {
         Some(url) => Err(Fault::State(format!(
             "member {:x} has already been bootstrapped, and runs at {url}; give this process its \
              own --name and --initial-advertise-peer-urls",
@@ -130,11 +130,19 @@ pub(super) fn reject_duplicate(node: &NodeConfig, access: PeerAccess<'_>) -> Res
     }
 }
 
-/// Returns true if a process with the ids of `node` responds at `url`. An outdated address of a
-/// name can lead to any other member.
-fn runs_at(url: &str, node: &NodeConfig, access: PeerAccess<'_>) -> bool {
-    cluster_info::inquire(url, access, INITIAL_TIMEOUT)
-        .is_ok_and(|(running, id)| (running.cluster, id) == (node.cluster, node.member))
+/// Returns the first URL at which a process with the ids of `node` responds. An outdated address of
+/// a name can lead to any other member.
+fn find_process<'a>(
+    urls: impl Iterator<Item = &'a String>,
+    node: &NodeConfig,
+    access: PeerAccess<'_>,
+) -> Option<&'a String> {
+    /// Each silent URL delays the start, and one member update can store thousands.
+    const URLS_MAX: usize = 16;
+    urls.take(URLS_MAX).find(|url| {
+        cluster_info::inquire(url, access, INITIAL_TIMEOUT)
+            .is_ok_and(|(running, id)| (running.cluster, id) == (node.cluster, node.member))
+    })
 }
 
 /// Returns the members of the store after the changes that only the log has. A removal counts only
@@ -211,9 +219,8 @@ pub(super) fn reject_copy(
         )));
     }
     let stored = cluster.get(node.member).map(|own| &own.peer_urls);
-    let mut former = stored.into_iter().flatten();
-    let runs_there = |url: &&String| !advertised.contains(url) && runs_at(url, node, access);
-    former.find(runs_there).map_or(Ok(()), |url| {
+    let former = (stored.into_iter().flatten()).filter(|url| !advertised.contains(url));
+    find_process(former, node, access).map_or(Ok(()), |url| {
         Err(Fault::State(format!(
             "{} holds the data of member {:x}, but another process runs with that id at {url}; \
              keep this directory until you have checked the keys of that process. If it has \
