@@ -51,8 +51,6 @@ pub struct BackupStore {
     shared: Arc<StoreAccess>,
     runtime: Handle,
     permits: Arc<Semaphore>,
-    /// Equals `OPERATION_TIME_MAX`, except in tests.
-    time_max: Duration,
     /// The thread, which ends when the sender is dropped.
     thread: Option<(oneshot::Sender<()>, thread::JoinHandle<()>)>,
 }
@@ -114,13 +112,13 @@ impl BackupStore {
             }),
             runtime: handle,
             permits: Arc::new(Semaphore::new(OPERATIONS_MAX)),
-            time_max: OPERATION_TIME_MAX,
             thread: Some((stop, thread)),
         })
     }
 
     async fn run<T: Send + 'static>(
         &self,
+        time_max: Duration,
         operation: impl Future<Output = Result<T, BackupError>> + Send + 'static,
     ) -> Result<T, BackupError> {
         let (permits, access) = (Arc::clone(&self.permits), Arc::clone(&self.shared));
@@ -128,7 +126,7 @@ impl BackupStore {
             access.check_directory().await?;
             operation.await
         };
-        let (is_directory, time_max) = (self.shared.url.directory().is_some(), self.time_max);
+        let is_directory = self.shared.url.directory().is_some();
         let admitted = async move {
             let permit = permits.acquire_owned().await;
             if !is_directory {
@@ -151,6 +149,7 @@ impl BackupStore {
     /// Runs a read, and repeats it while the provider throttles it.
     async fn run_read<T, F>(
         &self,
+        time_max: Duration,
         read: impl Fn(Arc<StoreAccess>) -> F + Send + Sync + 'static,
     ) -> Result<T, BackupError>
     where
@@ -169,7 +168,7 @@ impl BackupStore {
             }
             read(access).await
         };
-        self.run(attempts).await
+        self.run(time_max, attempts).await
     }
 }
 
@@ -312,7 +311,7 @@ impl StoreAccess {
             "" => store.list(Some(&prefix)),
             _ => store.list_with_offset(Some(&prefix), &self.path(&format!("{folder}/{after}"))?),
         };
-        let paths = sorted_paths(files.map_ok(|file| file.location)).await;
+        let paths = sorted_paths(files.map_ok(|file| file.location), OPERATION_TIME_MAX).await;
         let (prefix, mut names) = (format!("{prefix}/"), Vec::new());
         for path in paths.map_err(|error| self.error("list", &error))? {
             let name = path.as_ref().strip_prefix(&prefix);
@@ -347,24 +346,31 @@ impl StoreAccess {
 impl ObjectStore for BackupStore {
     async fn create(&self, name: &str, content: Bytes) -> Result<bool, BackupError> {
         let access = Arc::clone(&self.shared);
-        self.run(access.create(name.to_owned(), content)).await
+        self.run(OPERATION_TIME_MAX, access.create(name.to_owned(), content))
+            .await
     }
 
     async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
         let name = name.to_owned();
-        self.run_read(move |access| access.get(name.clone())).await
+        self.run_read(OPERATION_TIME_MAX, move |access| access.get(name.clone()))
+            .await
     }
 
     async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
         let (folder, after) = (folder.to_owned(), after.to_owned());
-        self.run_read(move |access| access.list(folder.clone(), after.clone()))
-            .await
+        // A timeline of a year has thousands of pages, so only the time between two is limited.
+        let time_max = (self.shared.url.directory()).map_or(Duration::MAX, |_| OPERATION_TIME_MAX);
+        self.run_read(time_max, move |access| {
+            access.list(folder.clone(), after.clone())
+        })
+        .await
     }
 
     async fn delete(&self, names: &[String]) -> Result<(), BackupError> {
         for part in names.chunks(DELETIONS_MAX) {
             let access = Arc::clone(&self.shared);
-            self.run(access.delete(part.to_vec())).await?;
+            self.run(OPERATION_TIME_MAX, access.delete(part.to_vec()))
+                .await?;
         }
         Ok(())
     }
@@ -378,19 +384,25 @@ fn is_throttled(error: &BackupError) -> bool {
 
 /// Collects a listing, which may have any order and overlapping pages. Fails once most of its paths
 /// are repetitions, because the listing of a server that ignores the continuation token has no end.
+/// Also fails if no path arrives for `silence_max`, as with endless empty pages.
 async fn sorted_paths(
     mut listing: impl Stream<Item = Result<Path, Error>> + Unpin,
+    silence_max: Duration,
 ) -> Result<BTreeSet<Path>, Error> {
+    let failure = |reason: &str| Error::Generic {
+        store: "listing",
+        source: reason.into(),
+    };
     let (mut paths, mut repetitions) = (BTreeSet::new(), 0);
-    while let Some(path) = listing.next().await {
+    while let Some(path) = (tokio::time::timeout(silence_max, listing.next()).await)
+        .map_err(|_| failure("the server has sent no further name in time"))?
+    {
         repetitions += usize::from(!paths.insert(path?));
         if repetitions > paths.len() {
-            return Err(Error::Generic {
-                store: "listing",
-                source: "the server repeats a page; check that it supports ListObjectsV2 or its \
-                         equivalent, and that no proxy drops the query of a request"
-                    .into(),
-            });
+            return Err(failure(
+                "the server repeats a page; check that it supports ListObjectsV2 or its \
+                 equivalent, and that no proxy drops the query of a request",
+            ));
         }
     }
     Ok(paths)
@@ -487,7 +499,7 @@ mod tests {
         let store = BackupStore::open(&url, None).unwrap();
         let fail_once = |status: &'static str| {
             let has_failed = AtomicBool::new(false);
-            store.run_read(move |_| {
+            store.run_read(OPERATION_TIME_MAX, move |_| {
                 future::ready(match has_failed.swap(true, Ordering::Relaxed) {
                     true => Ok(()),
                     false => Err(BackupError::Storage(status.to_owned())),
@@ -495,18 +507,21 @@ mod tests {
             })
         };
         assert!(fail_once("503 Service Unavailable").await.is_err());
-        store.run_read(|_| future::ready(Ok(()))).await.unwrap();
+        store
+            .run_read(OPERATION_TIME_MAX, |_| future::ready(Ok(())))
+            .await
+            .unwrap();
         assert!(fail_once("403 Forbidden").await.is_err());
         assert_eq!(fail_once("503 Service Unavailable").await, Ok(()));
     }
 
-    /// Goal: an operation without end, such as a listing of empty pages, does not keep its permit.
+    /// Goal: an operation without end does not keep its permit.
     #[tokio::test]
     async fn a_timeout_cancels_the_requests_to_a_provider() {
         let url: BackupUrl = "s3://bucket?endpoint=http://127.0.0.1:1".parse().unwrap();
-        let mut store = BackupStore::open(&url, None).unwrap();
-        store.time_max = Duration::from_millis(10);
-        assert!(store.run::<()>(future::pending()).await.is_err());
+        let store = BackupStore::open(&url, None).unwrap();
+        let endless = store.run::<()>(Duration::from_millis(10), future::pending());
+        assert!(endless.await.is_err());
         assert_eq!(store.permits.available_permits(), OPERATIONS_MAX);
     }
 
@@ -515,9 +530,24 @@ mod tests {
         let page = ["b", "a", "b"].map(Path::from);
         let once = stream::iter(page.clone().into_iter().map(Ok));
         let expected = BTreeSet::from(["a", "b"].map(Path::from));
-        assert_eq!(sorted_paths(once).await.unwrap(), expected);
+        assert_eq!(
+            sorted_paths(once, OPERATION_TIME_MAX).await.unwrap(),
+            expected
+        );
         let repeated = stream::iter(page.into_iter().cycle().take(100).map(Ok));
-        assert!(sorted_paths(repeated).await.is_err());
+        assert!(sorted_paths(repeated, OPERATION_TIME_MAX).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_listing_may_take_any_time_while_names_arrive() {
+        let (limit, start) = (Duration::from_millis(50), tokio::time::Instant::now());
+        let slow = stream::iter(0..10).then(|number| async move {
+            tokio::time::sleep_until(start + limit / 5 * number).await;
+            Ok(Path::from(number.to_string()))
+        });
+        let paths = sorted_paths(slow.boxed(), limit).await;
+        assert_eq!(paths.unwrap().len(), 10);
+        assert!(sorted_paths(stream::pending(), limit).await.is_err());
     }
 
     /// Method: the attributes of a symbolic link to itself are unreadable, also for root.
