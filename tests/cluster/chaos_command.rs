@@ -49,7 +49,8 @@ impl ChaosProcess {
 
     /// Checks the exit code, a part of the output and the cleanup. Returns the output.
     fn assert_exit(mut self, code: i32, needle: &str) -> String {
-        let status = self.process.wait_exit(TIMEOUT);
+        // A search for a failure starts up to seven clusters, most of them one after another.
+        let status = self.process.wait_exit(5 * TIMEOUT);
         let output = self.process.log().whole();
         assert_eq!(status.code(), Some(code), "{output}");
         assert!(output.contains(needle), "no {needle:?}:\n{output}");
@@ -392,7 +393,7 @@ fn seeds_find_shrink_and_repeat_a_failure() {
     let files = TempDir::new().unwrap();
     let directory = files.path().display();
     let script = format!(
-        r#"{CTL}; n=1; until ctl put queue/$n job; do n=$((n + 1)); done; printf '<\033>\n'
+        r#"{CTL}; for n in 1 2 3 4 5; do ctl put queue/$n job && break; done; printf '<\033>\n'
         [ "$(ctl get --prefix --keys-only queue/ | grep -c .)" = 1 ]"#
     );
     let flags = format!(

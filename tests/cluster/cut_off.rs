@@ -114,7 +114,8 @@ fn commands_leave_a_member_without_a_quorum() {
     copy.start();
     let endpoints = cluster.endpoints().join(",");
     let client = cluster.members[1].client();
-    let lease = format!("{:x}", client.grant(21, 0).unwrap().id);
+    // The second renewal follows the change of the members, and has 40 s even on a slow machine.
+    let lease = format!("{:x}", client.grant(60, 0).unwrap().id);
     client.put("before", "1").unwrap();
     let renewal = Tool::start(&["--endpoints", &endpoints, "lease", "keep-alive", &lease]);
     let _mirror = Tool::start(&["--endpoints", &endpoints, "make-mirror", &copy.endpoint()]);

@@ -5,9 +5,9 @@ use std::{
     sync::{Arc, Condvar, Mutex, PoisonError, Weak},
 };
 
-/// Number of permits. A test with servers holds one. They limit the load if `--test-threads`
-/// exceeds the number in `.cargo/config.toml`.
-const PERMITS: usize = 12;
+/// Number of permits. A test with servers holds one. With more, a slow machine with two processors
+/// misses timeouts. The further threads of `.cargo/config.toml` run tests without servers, or wait.
+const PERMITS: usize = 8;
 
 static FREE_PERMITS: Mutex<usize> = Mutex::new(PERMITS);
 static PERMIT_RELEASED: Condvar = Condvar::new();
@@ -44,7 +44,7 @@ impl Permit {
     }
 
     /// Waits until no other test has servers, which is usually at the end of the run. For short
-    /// tests that measure waits, or whose single step takes a second of a processor: beside eleven
+    /// tests that measure waits, or whose single step takes a second of a processor: beside seven
     /// other tests on a slow machine, such a step can outlast `TIMEOUT`.
     pub fn take_all() -> Self {
         Self::take(PERMITS)
