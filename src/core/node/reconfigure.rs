@@ -89,7 +89,8 @@ pub struct Reconfigure {
     pub call: CallId,
     /// Requested change.
     pub change: MembershipChange,
-    /// Connected members that have this history, with the time of each connection.
+    /// Connected members that have this history, with the time of each connection. A leader omits
+    /// the learners whose log it has to probe or replace.
     pub connected: BTreeMap<MemberId, Instant>,
     /// Members that have reported that they lack data.
     pub(crate) catching_up: BTreeSet<MemberId>,

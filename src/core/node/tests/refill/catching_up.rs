@@ -94,7 +94,7 @@ fn a_member_that_catches_up_can_be_removed_only_while_the_others_run() {
     assert_eq!(removal, Err(ApiError::Unhealthy));
 }
 
-/// Goal: a promotion does not depend on a `Ping` that is still in transit.
+/// Goal: in an idle cluster, a promotion does not depend on a `Ping` that is still in transit.
 #[test]
 fn a_learner_can_be_promoted_as_soon_as_it_is_ready() {
     let mut world = TestCluster::new(1, quick());
@@ -156,5 +156,30 @@ fn a_learner_that_catches_up_with_a_long_log_is_not_promoted() {
     let early = world.call(0, promotion.clone());
     assert_eq!(early, Err(ApiError::LearnerNotReady));
     world.run_for(3 * SECOND);
+    world.call(0, promotion).unwrap();
+}
+
+/// Method: the dials of the learner fail, so the leader is connected to it before it learns that
+/// the acknowledged log is lost.
+#[test]
+fn a_learner_that_has_lost_its_disk_is_not_promoted() {
+    let mut world = TestCluster::new(1, quick());
+    world.run_until("ready", TestCluster::all_ready);
+    let learner = world.join(0, true);
+    world.run_for(SECOND);
+    world.kill(learner);
+    world.run_for(SECOND / 10);
+    world.members[learner].disk = Disk::default();
+    world.proxy_outages.insert((learner, 0));
+    world.boot(learner);
+    world.run_until("the link", |world| {
+        let leader = world.members[0].node.as_ref().unwrap();
+        leader.peers.unreachable().next().is_none()
+    });
+    let promotion = promote(world.members[learner].id);
+    let early = world.call(0, promotion.clone());
+    assert_eq!(early, Err(ApiError::LearnerNotReady));
+    world.proxy_outages.clear();
+    world.run_for(5 * SECOND);
     world.call(0, promotion).unwrap();
 }
