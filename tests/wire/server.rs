@@ -16,12 +16,12 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::support::{self, TIMEOUT, launcher};
+use crate::support::{self, TIMEOUT, launcher, permit::Permit};
 
 /// A server: fated, or the one that the environment selects.
 pub struct Server {
-    /// The process and its directory. `None` for an external server.
-    own: Option<(support::Server, tempfile::TempDir)>,
+    /// The process and its resources. `None` for an external server.
+    own: Option<(support::Server, (tempfile::TempDir, Permit))>,
     pub endpoint: String,
     pub peer_port: u16,
 }
@@ -71,6 +71,7 @@ impl Server {
 
     /// Starts a member without waiting until it is ready.
     pub fn spawn(plan: &MemberPlan) -> Self {
+        let permit = Permit::take(1);
         let directory = tempfile::tempdir().expect("a directory");
         let mut base = plan.base.clone();
         base.data_dir = directory.path().join("data");
@@ -86,7 +87,7 @@ impl Server {
         Self {
             endpoint: member.endpoint(),
             peer_port: member.plan().peer_port,
-            own: Some((member, directory)),
+            own: Some((member, (directory, permit))),
         }
     }
 
