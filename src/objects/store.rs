@@ -32,6 +32,7 @@ use crate::{
 
 /// Time after which an operation counts as failed. It suffices for the largest file at 0.2 MB/s.
 /// Most requests to a provider fail sooner if it is silent, but a network file system has no limit.
+/// For the listing of a provider, it begins anew with each name.
 pub(crate) const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
 /// Number of unfinished operations, including abandoned ones. Each holds a file in memory.
 const OPERATIONS_MAX: usize = 24;
