@@ -39,7 +39,8 @@ def connect(network, interfaces):
     run("ip", "netns", "add", network)
     run(*enter(network, "ip", "link", "set", "lo", "up"))
     for number, (bridge, address, gateway) in enumerate(interfaces):
-        port = f"v{abs(hash((network, number))) % 10**9}"
+        # The kernel may still be deleting the interfaces of an earlier namespace with this name.
+        port = f"v{os.urandom(6).hex()}"
         run("ip", "link", "add", port, "type", "veth", "peer", "name", f"eth{number}", "netns", network)
         run("ip", "link", "set", port, "master", bridge, "up")
         run(*enter(network, "ip", "address", "add", *usable_at_once(address), "dev", f"eth{number}"))
