@@ -13,6 +13,7 @@ mod keys;
 mod providers;
 mod responses;
 mod store;
+mod throttling;
 mod url;
 
 pub use directories::{create_durable, sync_name};

@@ -17,23 +17,27 @@ use object_store::{
     },
 };
 
+use crate::throttling::RetryingClient;
+
 /// Texts of which a listing contains one in its root element. Some servers for S3's API name that
 /// element after the operation.
 const LISTING_ROOTS: [&str; 3] = ["ListBucketResult", "<ListObjects", "EnumerationResults"];
 
-/// Creates clients that validate the responses to listings and batches.
+/// Creates clients that repeat throttled reads, and validate the responses to listings and batches.
 #[derive(Debug)]
 pub(crate) struct ValidatingConnector;
 
 impl HttpConnector for ValidatingConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = ReqwestConnector::default().connect(options)?;
-        Ok(HttpClient::new(ResponseValidator(client)))
+        Ok(HttpClient::new(ResponseValidator(RetryingClient::new(
+            client,
+        ))))
     }
 }
 
 #[derive(Debug)]
-struct ResponseValidator(HttpClient);
+struct ResponseValidator(RetryingClient);
 
 impl ResponseValidator {
     async fn execute(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {

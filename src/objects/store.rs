@@ -7,10 +7,7 @@ use std::{
     collections::BTreeSet,
     fmt, fs, io,
     mem::ManuallyDrop,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant},
 };
@@ -36,9 +33,6 @@ use crate::{
 pub(crate) const OPERATION_TIME_MAX: Duration = Duration::from_secs(600);
 /// Number of unfinished operations, including abandoned ones. Each holds a file in memory.
 const OPERATIONS_MAX: usize = 24;
-/// Pauses between the attempts of a read that a provider throttles. The library repeats a request
-/// only for about a second, which suits a wrong endpoint but would abort a long restore.
-const THROTTLE_PAUSES_SECONDS: [u64; 7] = [1, 2, 4, 8, 15, 15, 15];
 /// Number of files that one operation deletes, so that it stays far below its time limit.
 const DELETIONS_MAX: usize = 1000;
 /// Time for which a drop waits for abandoned operations on a directory, which cannot be cancelled.
@@ -61,8 +55,6 @@ struct StoreAccess {
     keys: Option<BackupKeys>,
     client: ProviderClient,
     directory: Mutex<DirectoryState>,
-    /// Whether a read has succeeded. A proxy may also reply with status 503 for a wrong endpoint.
-    has_read: AtomicBool,
 }
 
 /// Result of the last check of a directory.
@@ -109,7 +101,6 @@ impl BackupStore {
                 keys,
                 client,
                 directory,
-                has_read: AtomicBool::new(false),
             }),
             runtime: handle,
             permits: Arc::new(Semaphore::new(OPERATIONS_MAX)),
@@ -145,31 +136,6 @@ impl BackupStore {
                 self.shared.url
             ))),
         }
-    }
-
-    /// Runs a read, and repeats it while the provider throttles it.
-    async fn run_read<T, F>(
-        &self,
-        time_max: Duration,
-        read: impl Fn(Arc<StoreAccess>) -> F + Send + Sync + 'static,
-    ) -> Result<T, BackupError>
-    where
-        T: Send + 'static,
-        F: Future<Output = Result<T, BackupError>> + Send + 'static,
-    {
-        let access = Arc::clone(&self.shared);
-        let attempts = async move {
-            for seconds in THROTTLE_PAUSES_SECONDS {
-                let result = read(Arc::clone(&access)).await;
-                let has_read = access.has_read.fetch_or(result.is_ok(), Ordering::Relaxed);
-                if !has_read || !result.as_ref().is_err_and(is_throttled) {
-                    return result;
-                }
-                tokio::time::sleep(Duration::from_secs(seconds)).await;
-            }
-            read(access).await
-        };
-        self.run(time_max, attempts).await
     }
 }
 
@@ -352,19 +318,15 @@ impl ObjectStore for BackupStore {
     }
 
     async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
-        let name = name.to_owned();
-        self.run_read(OPERATION_TIME_MAX, move |access| access.get(name.clone()))
-            .await
+        let read = Arc::clone(&self.shared).get(name.to_owned());
+        self.run(OPERATION_TIME_MAX, read).await
     }
 
     async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
-        let (folder, after) = (folder.to_owned(), after.to_owned());
+        let list = Arc::clone(&self.shared).list(folder.to_owned(), after.to_owned());
         // A timeline of a year has thousands of pages, so only the time between two is limited.
         let time_max = (self.shared.url.directory()).map_or(Duration::MAX, |_| OPERATION_TIME_MAX);
-        self.run_read(time_max, move |access| {
-            access.list(folder.clone(), after.clone())
-        })
-        .await
+        self.run(time_max, list).await
     }
 
     async fn delete(&self, names: &[String]) -> Result<(), BackupError> {
@@ -375,12 +337,6 @@ impl ObjectStore for BackupStore {
         }
         Ok(())
     }
-}
-
-/// Returns true if the provider is busy. The library exposes the status only in its text.
-fn is_throttled(error: &BackupError) -> bool {
-    let statuses = ["429 Too Many Requests", "503 Service Unavailable"];
-    matches!(error, BackupError::Storage(text) if statuses.iter().any(|it| text.contains(*it)))
 }
 
 /// Collects a listing, which may have any order and overlapping pages. Fails once most of its paths
@@ -491,29 +447,6 @@ mod tests {
         assert_eq!(store.delete(&["parts/01-7".to_owned()]).await, Ok(()));
         let remaining = files.map(|(name, _)| path(name).exists());
         assert_eq!(remaining, [false, true, true, true]);
-    }
-
-    /// Method: the first attempt of each read fails with a status, and the second succeeds.
-    #[tokio::test]
-    async fn a_throttled_read_is_repeated_once_the_target_has_responded() {
-        let url: BackupUrl = "file:///var/backups".parse().unwrap();
-        let store = BackupStore::open(&url, None).unwrap();
-        let fail_once = |status: &'static str| {
-            let has_failed = AtomicBool::new(false);
-            store.run_read(OPERATION_TIME_MAX, move |_| {
-                future::ready(match has_failed.swap(true, Ordering::Relaxed) {
-                    true => Ok(()),
-                    false => Err(BackupError::Storage(status.to_owned())),
-                })
-            })
-        };
-        assert!(fail_once("503 Service Unavailable").await.is_err());
-        store
-            .run_read(OPERATION_TIME_MAX, |_| future::ready(Ok(())))
-            .await
-            .unwrap();
-        assert!(fail_once("403 Forbidden").await.is_err());
-        assert_eq!(fail_once("503 Service Unavailable").await, Ok(()));
     }
 
     /// Goal: an operation without end does not keep its permit.

@@ -95,12 +95,14 @@ class GoogleMock(http.server.ThreadingHTTPServer):
     """The part of the XML API of Google Cloud Storage that a backup uses. Pages have two names.
 
     Each status in `failures` answers one write, and errors repeat the credential of their request.
+    Each status in `page_failures` answers one request for a later page, except for 200.
     """
 
     def __init__(self, _directory=None):
         super().__init__(("127.0.0.1", 0), GoogleHandler)
         self.files, self.failures, self.requests, self.lock = {}, [], 0, threading.Lock()
         self.credentials = {"GOOGLE_BEARER_TOKEN": SECRET}
+        self.page_failures: list[int] = []
 
     def __enter__(self):
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -153,6 +155,9 @@ class GoogleHandler(http.server.BaseHTTPRequestHandler):
                 return 412, b""
             files[name] = body
             return 200, b""
+        failures = self.server.page_failures
+        if "continuation-token" in url.query and failures and (status := failures.pop()) != 200:
+            return status, b""
         if not name:
             return 200, self.page(dict(urllib.parse.parse_qsl(url.query))).encode()
         if name not in files:
