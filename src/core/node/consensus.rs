@@ -248,12 +248,10 @@ impl Consensus {
                 if self.raft.role() == Role::Leader {
                     let progress = self.raft.progress().map(|(id, view)| (id, view.matched));
                     pending.matched = Some(progress.collect());
-                    // A learner may have lost its disk since its last acknowledgment.
-                    for (id, view) in self.raft.progress() {
-                        if view.learner && view.state != raft::ProgressState::Replicate {
-                            pending.connected.remove(&id);
-                        }
-                    }
+                    let probed = self.raft.progress().filter(|(_, view)| {
+                        view.learner && view.state != raft::ProgressState::Replicate
+                    });
+                    pending.probed_learners = probed.map(|(id, _)| id).collect();
                 }
                 cx.send(Mail::Applier(ApplierInput::Reconfigure(pending)));
             }

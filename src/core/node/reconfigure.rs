@@ -89,11 +89,12 @@ pub struct Reconfigure {
     pub call: CallId,
     /// Requested change.
     pub change: MembershipChange,
-    /// Connected members that have this history, with the time of each connection. A leader omits
-    /// the learners whose log it has to probe or replace.
+    /// Connected members that have this history, with the time of each connection.
     pub connected: BTreeMap<MemberId, Instant>,
     /// Members that have reported that they lack data.
     pub(crate) catching_up: BTreeSet<MemberId>,
+    /// On a leader, the learners whose log it has to probe or replace.
+    pub(crate) probed_learners: BTreeSet<MemberId>,
     /// On a leader, the last durable log index of each member.
     pub matched: Option<BTreeMap<MemberId, LogIndex>>,
 }
@@ -106,6 +107,7 @@ impl Reconfigure {
             change,
             connected: BTreeMap::new(),
             catching_up: BTreeSet::new(),
+            probed_learners: BTreeSet::new(),
             matched: None,
         }
     }
@@ -125,6 +127,8 @@ impl Reconfigure {
         };
         let mut available = self.connected.clone();
         available.retain(|id, _| !self.catching_up.contains(id) || is_exempt(*id));
+        // A learner may have lost its disk since its last acknowledgment.
+        available.retain(|id, _| !self.probed_learners.contains(id));
         available
     }
 }
