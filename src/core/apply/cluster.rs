@@ -43,14 +43,17 @@ fn is_allowed_in_joint(kind: Kind) -> bool {
     }
 }
 
-/// Folds the member set into a state hash.
-pub(super) fn fold(hash: &mut Digest, cluster: &Cluster) {
+/// Folds the member set into a state hash. Returns the size of its names and URLs.
+pub(super) fn fold(hash: &mut Digest, cluster: &Cluster) -> usize {
+    let mut bytes = 0;
     for member in cluster.members() {
         hash.number(member.id.get());
         hash.bytes(member.name.as_bytes());
+        bytes += member.name.len();
         hash.number(u64::from(member.learner));
         for url in member.peer_urls.iter().chain(&member.client_urls) {
             hash.bytes(url.as_bytes());
+            bytes += url.len();
         }
     }
     cluster.removed().for_each(|id| hash.number(id.get()));
@@ -64,15 +67,7 @@ pub(super) fn fold(hash: &mut Digest, cluster: &Cluster) {
     if let Some(target) = cluster.downgrade() {
         hash.bytes(target.to_string().as_bytes());
     }
-}
-
-/// Returns the size of the names and URLs that [`fold`] hashes.
-pub(crate) fn folded_bytes(cluster: &Cluster) -> usize {
-    let texts = cluster.members().flat_map(|member| {
-        let urls = member.peer_urls.iter().chain(&member.client_urls);
-        urls.chain([&member.name])
-    });
-    texts.map(String::len).sum()
+    bytes
 }
 
 impl<B: Backend> StateMachine<B> {

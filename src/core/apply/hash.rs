@@ -43,7 +43,7 @@ impl<B: Backend> StateMachine<B> {
         let hash = &mut self.hash;
         if !applied.notices.is_empty() {
             hash.number(self.store.compact_revision().cast_unsigned());
-            cluster::fold(hash, &self.cluster);
+            self.hashed_bytes = cluster::fold(hash, &self.cluster);
             hash.number(self.alarms.fingerprint());
         }
         if let Some(written) = self.auth.take_written() {

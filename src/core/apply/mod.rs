@@ -86,6 +86,8 @@ pub struct StateMachine<B: Backend> {
     history_id: Option<u64>,
     /// Set by the publication of a member that has run before, and cleared by the applier.
     pub(crate) has_restart: bool,
+    /// Size of the member list that an entry has added to the state hash. Cleared by the applier.
+    pub(crate) hashed_bytes: usize,
     applied: EntryId,
     hash: Digest,
     unfinished: Option<UnfinishedEntry>,
@@ -146,6 +148,7 @@ impl<B: Backend> StateMachine<B> {
             duplicates: DuplicateFilter::load(&view)?,
             history_id: history.and_then(|id| id.first_chunk().copied().map(u64::from_be_bytes)),
             has_restart: false,
+            hashed_bytes: 0,
             applied: base,
             hash,
             unfinished: None,

@@ -14,7 +14,7 @@ use fated_proto::mvccpb::{Event, event::EventType};
 
 use super::Applier;
 use crate::{
-    apply::{AppliedEntry, Notice, Origin, cluster::folded_bytes, envelope, read_limits::Callers},
+    apply::{AppliedEntry, Notice, Origin, envelope, read_limits::Callers},
     backend::Backend,
     bound,
     kernel::{CallId, Context, Fault, Instant, LogIndex, Response},
@@ -314,11 +314,7 @@ impl<B: Backend> Applier<B> {
         let (_, written) = machine.view().open_size();
         let copied = written.saturating_sub(written_before + entry.data.len());
         (self.metrics).on_applied(&applied, leases, machine.lessor().len());
-        // The state hash of an entry with a notice, such as a lease grant, covers all members.
-        let hashed = match applied.notices.is_empty() {
-            true => 0,
-            false => folded_bytes(machine.cluster()),
-        };
+        let hashed = mem::take(&mut machine.hashed_bytes);
         let stored_keys = (machine.txn_keys()).max((read + copied + hashed) / bytes_per_key());
         self.slices.count(&applied, stored_keys, cx.now);
         machine.drop_divided_events(&mut applied.revisions);
