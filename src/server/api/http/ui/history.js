@@ -116,13 +116,13 @@ class Past {
       else this.add(kv);
     }
     // A compaction keeps the version that was current, but no event for it.
-    if (compacted > 1 && compacted < Number(revision)) {
+    if (compacted > 1 && compacted < BigInt(revision)) {
       const [kept] = await readKey(this.key, String(compacted), true);
-      if (Number(kept?.mod_revision) < compacted) this.add(kept, String(compacted));
+      if (kept && BigInt(kept.mod_revision) < compacted) this.add(kept, String(compacted));
     }
     const hasExisted = this.rows.length > rows;
     const parts = [hasExisted ? `${told}, and it had been there before; ` : `${told}; `];
-    if (compacted > 1) parts.push(`what was before revision ${count(compacted)} was compacted.`);
+    if (compacted > 1) parts.push(`what was before revision ${count(String(compacted))} was compacted.`);
     else parts.push("there is nothing before that.");
     if (!isWhole) parts.push(` There is more than the ${size(BYTES_MAX)} that were read.`);
     this.end.replaceChildren(...parts);
@@ -154,7 +154,7 @@ async function deletion(key, { mod_revision: seen, create_revision: created }, n
 
 /** Returns the events of a key before a revision, back to the compacted revision. */
 async function replay(key, until) {
-  const past = { events: [], compacted: 0, isWhole: true };
+  const past = { events: [], compacted: 0n, isWhole: true };
   let [start, bytes, timer] = ["1", 0, undefined];
   const take = (message, send) => {
     if (message.compact_revision) {
@@ -185,6 +185,6 @@ async function replay(key, until) {
       clearInterval(timer);
     }
   }
-  past.compacted = Number(start);
+  past.compacted = BigInt(start);
   return past;
 }
