@@ -59,6 +59,19 @@ fn put(member: &Server, key: &'static str) -> i64 {
     response.header.unwrap().revision
 }
 
+/// Goal: the reports show a store that fills the quota only after its conversion.
+#[test]
+fn a_dry_run_compares_the_converted_store_with_the_quota() {
+    let mut member = Server::single(&[]);
+    put(&member, "key");
+    member.kill();
+    convert(&mut member, "etcd");
+    let dir = &member.plan().data_dir;
+    utl("dry-run --quota-backend-bytes=4096", dir).assert_failure("fills the quota");
+    utl("dry-run", dir).assert_success("quota        about ");
+    utl("doctor", dir).assert_success("used after the switch");
+}
+
 /// Goal: a single member keeps its state through crashes at each step, etcd's files stay as they
 /// are, and their later use is noticed.
 #[test]
@@ -72,6 +85,7 @@ fn a_single_member_is_taken_over() {
     let files = etcd_files(&dir);
     assert_no_start(member.plan().clone(), "--from-etcd");
     utl("dry-run --max-wals=9", &dir).assert_success("no effect    --max-wals");
+    utl("dry-run --debug --log-output stdout", &dir).assert_success("former flag  --debug");
     utl("dry-run --frobnicate", &dir).assert_failure("unsupported setting");
     let doctor = utl("doctor", &dir);
     doctor.assert_success("leases       1");

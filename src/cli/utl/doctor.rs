@@ -224,6 +224,9 @@ fn examine_etcd(paths: &EtcdPaths) -> Result<(), String> {
     let machine = StateMachine::load(converted.store.clone(), 1);
     let machine = machine.map_err(|fault| fault.to_string())?;
     store(&mut findings, &machine, etcd.member);
+    let size = converted.store.size().map_err(|error| error.to_string())?;
+    let used = size_text(size.used_bytes);
+    findings.add_fact("quota", format_args!("{used} used after the switch"));
     (findings.advice).extend(etcd.has_v2_keys().then(|| V2_WARNING.to_owned()));
     findings.print("start fated with --from-etcd to take over this member");
     Ok(())

@@ -9,7 +9,7 @@ use std::{
 };
 
 use clap::Args;
-use fated_core::kernel::limits::SEGMENT_BYTES;
+use fated_core::{backend::Backend, kernel::limits::SEGMENT_BYTES};
 use fated_server::{
     config::{
         ServerConfig,
@@ -47,6 +47,10 @@ struct ConversionCost {
     /// Size of the records, or an upper bound of it.
     bytes: u64,
     time: Duration,
+    /// Size of the converted store, as the quota counts it.
+    used_bytes: u64,
+    /// Whether all records were converted. Otherwise the sizes include the free pages of etcd.
+    is_exact: bool,
 }
 
 impl DryRun {
@@ -82,6 +86,9 @@ impl DryRun {
         fact("pause", pause);
         // Pages of the store are about half empty in the worst case.
         check_space(&data_dir, cost.bytes * 2 + SEGMENTS * SEGMENT_BYTES)?;
+        if let Some(warning) = check_quota(&cost, config.node.quota_bytes)? {
+            println!("- {warning}");
+        }
         if let Some(reason) = v2_conflict(&config, &directory) {
             return Err(reason);
         }
@@ -165,7 +172,36 @@ fn measure(
     };
     let factor = bytes.max(1) as f64 / sampled.max(1) as f64;
     let time = reading + (started.elapsed() - reading).mul_f64(factor);
-    Ok((directory, ConversionCost { bytes, time }))
+    let size = store.size().map_err(|error| error.to_string())?;
+    let cost = ConversionCost {
+        bytes,
+        time,
+        used_bytes: (size.used_bytes as f64 * factor) as u64,
+        is_exact: is_all,
+    };
+    Ok((directory, cost))
+}
+
+/// Prints the share of the quota that the converted store needs, which can be larger than in etcd.
+/// Returns an error if it leaves no space for writes, and a warning if that is possible.
+fn check_quota(cost: &ConversionCost, quota_bytes: i64) -> Result<Option<String>, String> {
+    let Ok(quota @ 1..) = u64::try_from(quota_bytes) else {
+        return Ok(None);
+    };
+    let precision = if cost.is_exact { "about" } else { "up to" };
+    let (used, limit) = (size_text(cost.used_bytes), size_text(quota));
+    fact("quota", format!("{precision} {used} of {limit} used"));
+    let remedy = "raise --quota-backend-bytes for fated, or compact and defragment etcd";
+    match (cost.used_bytes >= quota, cost.is_exact) {
+        (false, _) => Ok(None),
+        (true, true) => Err(format!(
+            "the converted store fills the quota, so fated would reject writes; {remedy}"
+        )),
+        (true, false) => Ok(Some(format!(
+            "The converted store may fill the quota; {remedy}. `fatedutl doctor` shows the exact \
+             size once etcd is stopped."
+        ))),
+    }
 }
 
 /// Prints the needed and the available space. Returns an error if it does not suffice.
@@ -188,5 +224,23 @@ fn check_space(data_dir: &Path, needed: u64) -> Result<(), String> {
              defragment etcd",
             data_dir.display()
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_estimate_beyond_the_quota_only_causes_a_warning() {
+        let cost = ConversionCost {
+            bytes: 50,
+            time: Duration::ZERO,
+            used_bytes: 100,
+            is_exact: false,
+        };
+        assert!(matches!(check_quota(&cost, 100), Ok(Some(_))));
+        assert_eq!(check_quota(&cost, 101), Ok(None));
+        assert_eq!(check_quota(&cost, -1), Ok(None));
     }
 }

@@ -121,7 +121,10 @@ impl EtcdLogFlags {
                 format!("etcd's log in {log} records a later snapshot from another member")
             }
             Ok((writes @ 1.., _)) => {
-                format!("etcd's log in {log} has later writes ({writes}), as after a crash")
+                format!(
+                    "etcd's log in {log} has later writes ({writes}), as after a crash, or with \
+                     etcd 3.4 after requests that changed no key"
+                )
             }
             Ok((_, tail)) if tail.last().index.max(tail.snapshot_index()) < applied => {
                 format!("the log in {log} is older than the file, or is not its log")

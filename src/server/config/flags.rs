@@ -289,6 +289,9 @@ table! {
         Unsupported, Text, "discovery", "", "The v2 discovery protocol has been removed.";
         Removed, Text, "experimental-enable-v2v3", "", "";
         Removed, Text, "discovery-proxy", "", "";
+        Removed, Bool, "debug", "", "";
+        Removed, Text, "log-output", "", "";
+        Removed, Text, "log-package-levels", "", "";
         Removed, Text, "proxy", "off", "";
         Removed, Unsigned, "proxy-failure-wait", "5000", "";
         Removed, Unsigned, "proxy-refresh-interval", "30000", "";

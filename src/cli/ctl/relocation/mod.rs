@@ -165,9 +165,14 @@ impl Move {
                 // Rejects etcd 3.4 before the snapshot is saved and restored.
                 auth_state(&from).await?;
                 let version = snapshot::save(&from, &self.snapshot).await?;
+                // etcd 3.5 reports no version.
+                let version = match version.is_empty() {
+                    true => version,
+                    false => format!(" ({version})"),
+                };
                 let file = self.snapshot.display();
                 print_line(&format!(
-                    "saved the old cluster ({version}) in {file}. Restore all new members \
+                    "saved the old cluster{version} in {file}. Restore all new members \
                      from it, and start them:\n  fatedutl snapshot restore {file} --data-dir DIR \
                      (or etcdutl, for etcd; with --name, --initial-cluster and \
                      --initial-advertise-peer-urls for several)\nwaiting for {}",

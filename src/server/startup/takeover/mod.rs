@@ -162,8 +162,8 @@ fn sync_log(wal_dir: &Path) -> Result<(), DiskError> {
 /// Returns the reason if etcd serves keys over its v2 API, which a takeover would lose.
 pub fn v2_conflict(config: &ServerConfig, directory: &EtcdDirectory) -> Option<String> {
     (config.api.v2 && directory.has_v2_keys()).then(|| {
-        "etcd has keys of the v2 API, which are not converted; move their clients to the v3 API, \
-         and remove --enable-v2 for the takeover"
+        "etcd has keys of the v2 API, which are not converted, or has recently had some; move \
+         their clients to the v3 API, and remove --enable-v2 for the takeover"
             .to_owned()
     })
 }
