@@ -221,6 +221,13 @@ impl MemoryCharge {
         ClientShare::current_account().map_or_else(Self::default, |account| account.charge())
     }
 
+    /// Returns a further charge for the same connection.
+    pub fn sibling(&self, bytes: usize) -> Self {
+        let charge = (self.account.as_ref()).map_or_else(Self::default, MemoryAccount::charge);
+        charge.set(bytes);
+        charge
+    }
+
     pub fn set(&self, bytes: usize) {
         let old = self.bytes();
         if let Some(account) = self.account.as_ref().filter(|_| old != bytes) {
@@ -251,8 +258,13 @@ impl MemoryCharge {
 
     /// Counts a response for the connection of this charge until its last slice is dropped.
     pub fn count_until_dropped(&self, response: Bytes) -> Bytes {
-        let charge = (self.account.as_ref()).map_or_else(Self::default, MemoryAccount::charge);
-        charge.raise_to_response(response.len());
+        self.count_share_until_dropped(response, 1)
+    }
+
+    /// Like `count_until_dropped`, for the part of a response that this many streams share.
+    pub fn count_share_until_dropped(&self, response: Bytes, streams: usize) -> Bytes {
+        let charge = self.sibling(0);
+        charge.raise_to_response(response.len() / streams);
         Bytes::from_owner(ChargedResponse {
             response,
             _charge: charge,

@@ -30,7 +30,7 @@ struct LongPoll {
     recursive: bool,
     stream: bool,
     lines: mpsc::Sender<Result<Frame<Bytes>, Infallible>>,
-    /// Counts the lines of stored events, which no other client shares.
+    /// Identifies the connection for which events and lines count.
     charge: MemoryCharge,
     _permit: OwnedSemaphorePermit,
 }
@@ -44,7 +44,8 @@ pub(super) async fn respond(
 ) -> Result<Response<Body>, ExchangeError> {
     let permit = Arc::clone(&handle.v2().waits).try_acquire_owned();
     let permit = permit.map_err(|_| ExchangeError::Store(ApiError::TooManyRequests))?;
-    let subscription = EventSubscription::new(handle, &path, recursive);
+    let charge = MemoryCharge::current();
+    let subscription = EventSubscription::new(handle, &path, recursive, &charge);
     let mut waiting = WaitExchange::new(path.clone(), recursive, since);
     let waited = run(handle, &credentials, &mut waiting).await?;
     let mut response = json_page(StatusCode::OK, Bytes::new());
@@ -56,7 +57,7 @@ pub(super) async fn respond(
         recursive,
         stream,
         lines,
-        charge: MemoryCharge::current(),
+        charge,
         _permit: permit,
     };
     tokio::spawn(async move {
@@ -90,7 +91,8 @@ impl LongPoll {
             if !resubscribe {
                 return;
             }
-            subscription = EventSubscription::new(&self.handle, &self.path, self.recursive);
+            subscription =
+                EventSubscription::new(&self.handle, &self.path, self.recursive, &self.charge);
             waiting = WaitExchange::new(self.path.clone(), self.recursive, waited.next)
                 .with_first_new(first_new);
             match run(&self.handle, &Credentials::MEMBER, &mut waiting).await {
@@ -140,7 +142,7 @@ impl LongPoll {
         // Revision in which the node has expired. A directory above it can expire in the same
         // transaction, and the previous revision then still has the node.
         let mut expired_at = None;
-        while let Some(indexed) = subscription.events.recv().await {
+        while let Some((indexed, _charge)) = subscription.events.recv().await {
             let event_match = match expired_at == Some(indexed.revision) {
                 true => EventMatch::Passes,
                 false => waiting.match_event(&indexed.event),
@@ -160,7 +162,9 @@ impl LongPoll {
                 EventMatch::Matches => true,
                 EventMatch::IfThere => self.existed_at(indexed.revision - 1).await,
             };
-            if matches && !self.send_events([indexed.json()]).await {
+            let line =
+                || (self.charge).count_share_until_dropped(indexed.json(), indexed.recipients);
+            if matches && !self.send_events([line()]).await {
                 return false;
             }
         }
@@ -231,7 +235,8 @@ mod tests {
         handle.close();
         let (lines, receiver) = mpsc::channel(records.len());
         let path = Path::clean(b"/a/b/c");
-        let mut subscription = EventSubscription::new(&handle, &path, false);
+        let charge = MemoryCharge::current();
+        let mut subscription = EventSubscription::new(&handle, &path, false, &charge);
         for record in records {
             handle.v2().dispatcher.dispatch(record);
         }
@@ -243,7 +248,7 @@ mod tests {
             recursive: false,
             stream: true,
             lines,
-            charge: MemoryCharge::current(),
+            charge,
             _permit: Arc::clone(&handle.v2().waits).try_acquire_owned().unwrap(),
         };
         assert!(long_poll.listen(&mut subscription, &waiting, &mut 1).await);
@@ -278,6 +283,37 @@ mod tests {
         }
     }
 
+    /// Method: two listeners of one connection receive an event, and one of them sends its line.
+    #[tokio::test]
+    async fn each_listener_counts_its_part_of_a_new_event() {
+        let (events, _queue) = mpsc::unbounded_channel();
+        let handle = Handle::new(events, ApiLimits::default());
+        let memory = ClientMemory::new(ApiMetrics::default().memory_gauges());
+        let (lines, mut receiver) = mpsc::channel(1);
+        let long_poll = LongPoll {
+            handle: handle.clone(),
+            path: Path::default(),
+            recursive: true,
+            stream: false,
+            lines,
+            charge: memory.open_account().charge(),
+            _permit: Arc::clone(&handle.v2().waits).try_acquire_owned().unwrap(),
+        };
+        let [mut first, second] = [(); 2]
+            .map(|()| EventSubscription::new(&handle, &Path::default(), true, &long_poll.charge));
+        // The event has the path twice.
+        let path = format!("/{}", "a".repeat(1 << 20)).leak();
+        handle.v2().dispatcher.dispatch(expiry(path, 1, 5));
+        assert_eq!(memory.bytes(), 2 << 20);
+        drop(second);
+        assert_eq!(memory.bytes(), 1 << 20);
+        let waiting = WaitExchange::new(Path::default(), true, 0);
+        assert!(!long_poll.listen(&mut first, &waiting, &mut 1).await);
+        assert_eq!(memory.bytes(), 1 << 20);
+        drop(receiver.recv().await);
+        assert_eq!(memory.bytes(), 0);
+    }
+
     #[tokio::test]
     async fn a_stored_event_counts_until_it_is_sent() {
         let (events, _queue) = mpsc::unbounded_channel();
@@ -306,7 +342,8 @@ mod tests {
             event,
             next: 2,
         };
-        let subscription = EventSubscription::new(&handle, &Path::default(), true);
+        let subscription =
+            EventSubscription::new(&handle, &Path::default(), true, &long_poll.charge);
         let waiting = WaitExchange::new(Path::default(), true, 1);
         long_poll.wait(subscription, waiting, waited).await;
         assert_eq!(memory.bytes(), 1 << 20);
