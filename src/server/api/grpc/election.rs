@@ -107,6 +107,7 @@ async fn campaign(
     let lease = session.lease;
     let prefix = recipe::prefix(&name);
     let key = recipe::lease_key(&prefix, lease);
+    let _charge = recipe::charge(prefix.len() + key.len());
     let response = client
         .txn(TxnRequest {
             compare: vec![recipe::created_at(&key, 0)],

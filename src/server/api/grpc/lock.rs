@@ -47,6 +47,7 @@ async fn acquire(client: &RecipeClient, request: LockRequest) -> Result<LockResp
     let lease = session.lease;
     let prefix = recipe::prefix(&request.name);
     let key = recipe::lease_key(&prefix, lease);
+    let _charge = recipe::charge(prefix.len() + key.len());
     // The transaction only counts the waiters, because its cost would otherwise grow with them.
     let count = || recipe::read(recipe::count(&prefix));
     let put = recipe::put(&key, &bytes::Bytes::new(), lease);

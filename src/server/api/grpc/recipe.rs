@@ -40,6 +40,7 @@ use crate::api::{
     Handle,
     drain::HoldSuspension,
     login::CachedCredentials,
+    memory::MemoryCharge,
     pacer::Pacer,
     status,
     streams::{StreamItems, StreamRequests},
@@ -150,6 +151,8 @@ impl RecipeClient {
     /// Sends any other request.
     pub async fn execute(&self, request: Request) -> Result<Response, Status> {
         let credentials = self.credentials.current();
+        // The request can contain the name of a lock seven times, and no permit limits it.
+        let _charge = charge(request.payload_bytes());
         let response = crate::api::paced::call(&self.handle, credentials, request).await;
         response.map_err(to_status)
     }
@@ -382,6 +385,13 @@ pub(super) fn to_status(error: ApiError) -> Status {
         | ApiError::InvalidClientApiVersion => status::from_error(error),
         other => Status::unknown(other.text()),
     }
+}
+
+/// Counts copies of the caller's data for its connection, until the result is dropped.
+pub(super) fn charge(bytes: usize) -> MemoryCharge {
+    let charge = MemoryCharge::current();
+    charge.set(bytes);
+    charge
 }
 
 /// Returns the prefix of all keys of a lock or an election.
