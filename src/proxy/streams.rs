@@ -37,7 +37,7 @@ pub(super) struct ClientStream {
     /// responses, so later requests are deferred.
     pub creating: Option<WatchId>,
     pub waiting: VecDeque<WatchRequest>,
-    /// Encoded size of `waiting`.
+    /// Memory of `waiting`.
     pub waiting_bytes: usize,
     /// Number of consecutive requests that have arrived while four windows were unread. One
     /// response can have that size, so a single request must not end the stream.

@@ -48,6 +48,11 @@ const EVENT_OVERHEAD_BYTES: u64 = 200;
 /// further such watches are suspended. Equals what resuming watches may reserve together.
 const COPIED_BYTES_MAX: u64 = 4 * limits::STREAM_WINDOW_BYTES;
 
+/// Returns the memory of a request that waits.
+fn request_bytes(request: &WatchRequest) -> usize {
+    size_of::<WatchRequest>() + request.encoded_len()
+}
+
 /// All watches of clients.
 #[derive(Debug, Default)]
 pub(super) struct ProxyWatches {
@@ -55,6 +60,8 @@ pub(super) struct ProxyWatches {
     sources: WatchSources,
     resumptions: Resumptions,
     in_flight: u64,
+    /// Sum of `ClientStream::waiting_bytes`.
+    waiting_bytes: usize,
     /// Streams whose next deferred request may be processed.
     released: BTreeSet<StreamId>,
     /// Streams whose sources must report their progress again, with the time of the request.
@@ -96,6 +103,7 @@ impl ProxyWatches {
             return;
         };
         self.in_flight -= stream.in_flight;
+        self.waiting_bytes -= stream.waiting_bytes;
         for (watch, found) in stream.watches {
             if let Some(source) = found.source {
                 self.sources.leave(source, (id, watch), out);
@@ -121,15 +129,24 @@ impl ProxyWatches {
         // The client keeps sending requests without reading responses.
         if stream.overfull_requests > limits::PROXY_REQUESTS_MAX
             || stream.waiting.len() >= limits::PROXY_REQUESTS_MAX
-            || stream.waiting_bytes >= limits::HELD_BYTES_MAX
         {
             self.close(id, out);
             return out.stream(id, StreamItem::End(ApiError::TooManyRequests));
         }
-        stream.waiting_bytes += request.encoded_len();
+        let was_full = self.waiting_bytes >= limits::HELD_BYTES_MAX;
+        let bytes = request_bytes(&request);
+        stream.waiting_bytes += bytes;
+        self.waiting_bytes += bytes;
         stream.waiting.push_back(request);
         self.released.insert(id);
         self.resume_deferred(endpoints, out);
+        // As in a member, the stream that holds the most ends.
+        while was_full && self.waiting_bytes >= limits::HELD_BYTES_MAX {
+            let largest = self.streams.iter().max_by_key(|(_, it)| it.waiting_bytes);
+            let (&id, _) = largest.expect("the sum consists of the streams");
+            self.close(id, out);
+            out.stream(id, StreamItem::End(ApiError::TooManyRequests));
+        }
     }
 
     /// Processes requests that were deferred until a watch was created.
@@ -139,7 +156,8 @@ impl ProxyWatches {
                 && stream.creating.is_none()
                 && let Some(request) = stream.waiting.pop_front()
             {
-                stream.waiting_bytes -= request.encoded_len();
+                stream.waiting_bytes -= request_bytes(&request);
+                self.waiting_bytes -= request_bytes(&request);
                 if stream.waiting.is_empty() {
                     stream.waiting.shrink_to_fit();
                 }

@@ -190,7 +190,8 @@ pub const APPLIED_ID_RANGES_MAX: usize = 64;
 pub const LEADER_WAIT_EVENTS_MAX: usize = 4096;
 /// Bytes of the requests that wait in front of the frontend and the watches, for each reason: a
 /// change of leader, a member without data, or the confirmation of a rejection by authorization.
-/// Also the size of the requests that `PROXY_REQUESTS_MAX` and `V2_WRITES_MAX` count.
+/// Also the size of the requests that `PROXY_REQUESTS_MAX` counts, over all streams, and of those
+/// that `V2_WRITES_MAX` counts.
 pub const HELD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Events retained by the v2 API. Requests for older ones fail with EventIndexCleared.

@@ -437,4 +437,16 @@ fn requests_behind_an_unconfirmed_watch_have_a_limited_size() {
     };
     let ended = (0..100).find(|_| tried.request(1, large.clone()).iter().any(is_end));
     assert_eq!(ended, Some(64));
+
+    // The limit applies to all streams together, and ends the one with the most.
+    for (stream, requests) in [(2, 40), (3, 24)] {
+        tried.watch(stream, 0);
+        assert!((0..requests).all(|_| tried.request(stream, large.clone()).is_empty()));
+    }
+    let end = ProxyEffect::Client(Effect::Stream {
+        stream: StreamId::new(2),
+        item: StreamItem::End(ApiError::TooManyRequests),
+    });
+    let ends: Vec<_> = tried.request(3, large).into_iter().filter(is_end).collect();
+    assert_eq!(format!("{ends:?}"), format!("{:?}", [end]));
 }
