@@ -146,7 +146,8 @@ impl Hub {
     /// Indexes the watches that start at the next revision. Returns false if some remain.
     pub(crate) fn start_watches(&mut self) -> bool {
         while self.synced.start_one(self.revision + 1) {
-            self.work.spend(VISITS_PER_CHANGE);
+            self.work
+                .spend(VISITS_PER_CHANGE * self.synced.change_cost());
             if self.work.visits_left == 0 {
                 return false;
             }
@@ -160,7 +161,8 @@ impl Hub {
             while self.work.removals_left > 0
                 && let Some((id, watcher)) = watches.pop_first()
             {
-                self.work.removals_left -= 1;
+                let cost = self.synced.change_cost();
+                self.work.removals_left = self.work.removals_left.saturating_sub(cost);
                 self.unindex_watch(WatchKey { stream, id }, &watcher);
             }
             if !watches.is_empty() {

@@ -18,6 +18,9 @@ use super::interval::IntervalTree;
 use super::watcher::{EventFilter, WatchKey, WatchPosition, WatchSpan, Watcher};
 use crate::mutant;
 
+/// Length of range ends whose comparisons take as long as the rest of a change of the index.
+const END_KIB_PER_CHANGE: u32 = 4;
+
 /// Filter of a group, and whether its watches receive previous values.
 type GroupKey = (EventFilter, bool);
 
@@ -62,6 +65,12 @@ impl SyncedWatches {
         let ((_, watch), (key, span)) = first.remove_entry();
         self.group(key).insert(&span, watch);
         true
+    }
+
+    /// Returns the cost of adding or removing a watch, as a multiple of that with short keys.
+    pub fn change_cost(&self) -> u64 {
+        let longest = self.groups.values().map(|it| it.ranges.end_kib_max()).max();
+        1 + u64::from(longest.unwrap_or(0) / END_KIB_PER_CHANGE)
     }
 
     /// Calls `on_match` once for each watch that receives the event.

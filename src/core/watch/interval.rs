@@ -21,7 +21,7 @@ pub(super) struct IntervalTree {
 }
 
 type Tree = Option<Box<IntervalNode>>;
-/// Subtree after a change, and whether its height or its furthest end may differ.
+/// Subtree after a change, and whether its height, its furthest or its longest end may differ.
 type ChangedTree = (Tree, bool);
 
 #[derive(Debug)]
@@ -30,6 +30,8 @@ struct IntervalNode {
     end: RangeEnd,
     watches: BTreeSet<WatchKey>,
     end_max: RangeEnd,
+    /// Length of the longest end in the subtree, in KiB.
+    end_kib_max: u32,
     height: u8,
     left: Tree,
     right: Tree,
@@ -54,6 +56,11 @@ impl IntervalTree {
     /// Returns true if the tree has no watch.
     pub fn is_empty(&self) -> bool {
         self.root.is_none()
+    }
+
+    /// Returns the length of the longest end in KiB. Each change may compare such ends.
+    pub fn end_kib_max(&self) -> u32 {
+        self.root.as_ref().map_or(0, |node| node.end_kib_max)
     }
 
     /// Returns true if any range contains the key. Follows one path of the tree.
@@ -88,6 +95,7 @@ impl IntervalNode {
             end: end.clone(),
             watches: BTreeSet::from([watch]),
             end_max: end.clone(),
+            end_kib_max: length_kib(end),
             height: 1,
             left: None,
             right: None,
@@ -103,6 +111,19 @@ impl IntervalNode {
         let below = [&self.left, &self.right].into_iter().flatten();
         let end_max = below.map(|node| &node.end_max).fold(&self.end, max);
         self.end_max = end_max.clone();
+        self.end_kib_max = self.longest_end_kib();
+    }
+
+    fn longest_end_kib(&self) -> u32 {
+        let below = [&self.left, &self.right].into_iter().flatten();
+        (below.map(|node| node.end_kib_max)).fold(length_kib(&self.end), max)
+    }
+}
+
+fn length_kib(end: &RangeEnd) -> u32 {
+    match end {
+        RangeEnd::Key(key) => u32::try_from(key.len() / 1024).unwrap_or(u32::MAX),
+        RangeEnd::Infinite => 0,
     }
 }
 
@@ -142,9 +163,9 @@ fn balance_if(node: Box<IntervalNode>, child_differs: bool) -> ChangedTree {
     if !child_differs {
         return (Some(node), false);
     }
-    let (height, end_max) = (node.height, node.end_max.clone());
+    let (sizes, end_max) = ((node.height, node.end_kib_max), node.end_max.clone());
     let node = balance(node);
-    let differs = node.height != height || node.end_max != end_max;
+    let differs = (node.height, node.end_kib_max) != sizes || node.end_max != end_max;
     (Some(node), differs)
 }
 
@@ -269,6 +290,7 @@ fn check(tree: Option<&IntervalNode>) -> usize {
         &node.end_max,
         below.map(|child| &child.end_max).fold(&node.end, max)
     );
+    assert_eq!(node.end_kib_max, node.longest_end_kib());
     node.watches.len() + check(left) + check(right)
 }
 

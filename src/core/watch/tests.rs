@@ -615,3 +615,27 @@ fn an_event_removes_the_watches_of_a_closed_stream() {
     assert_eq!(fixture.hub.synced.check(), 0);
     assert!(!fixture.slice());
 }
+
+/// Goal: a step removes few watches while each removal may compare long ends of other ranges.
+#[test]
+fn long_range_ends_reduce_the_removals_of_a_step() {
+    let mut fixture = HubFixture::new(HubSettings::default());
+    fixture.open(A);
+    fixture.open(B);
+    for _ in 0..100 {
+        fixture.create(A, on("a", "z"));
+    }
+    let range_end = vec![b'y'; 1 << 20].into();
+    fixture.create(
+        B,
+        rpc::WatchCreateRequest {
+            range_end,
+            ..on("b", "")
+        },
+    );
+    fixture.hub.begin_step();
+    fixture.hub.close(A);
+    assert_eq!(fixture.hub.synced.check(), 101 - 8);
+    fixture.cancel(B, 0);
+    assert_eq!(fixture.hub.synced.change_cost(), 1);
+}
