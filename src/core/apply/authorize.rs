@@ -19,14 +19,14 @@ use fated_proto::{
 
 use super::{StateMachine, identity::identity_of, txn::is_read_only};
 use crate::{
-    auth::User,
+    auth::{PermissionCheck, User},
     backend::{Backend, View},
     kernel::{Access, ApiError, AuthRequest, Identity, LeaseId, Request},
     lease::Lessor,
     mutant, requests,
 };
 
-/// Work of a check for each role of the user, in bytes for `View::count_read`.
+/// Work of a check for each visit to a role of the user, in bytes for `View::count_read`.
 const ROLE_BYTES: usize = 128;
 /// Work of a check for each permitted range with keys of a lease, in the same unit.
 const LOOKUP_BYTES: usize = 1024;
@@ -52,6 +52,8 @@ struct Principal<'a, B: Backend> {
     name: Option<&'a str>,
     /// Stored user. `None` if no user of this name exists.
     user: Option<&'a User>,
+    /// Check of the keys against the permissions of that user.
+    check: Option<PermissionCheck<'a>>,
     /// Whether the token was signed before the last change of users or roles.
     stale: bool,
 }
@@ -117,7 +119,7 @@ impl<B: Backend> StateMachine<B> {
     pub fn admits_range(&self, identity: &Identity, range: &RangeRequest) -> AuthResult {
         match self.authorization(identity)? {
             Authorization::All => Ok(()),
-            Authorization::User(caller) => caller.read(&range.key, &range.range_end),
+            Authorization::User(mut caller) => caller.read(&range.key, &range.range_end),
         }
     }
 
@@ -126,10 +128,10 @@ impl<B: Backend> StateMachine<B> {
         match self.authorization(identity)? {
             Authorization::All => Ok(()),
             // An empty key selects the range from the first key.
-            Authorization::User(caller) if create.key.is_empty() => {
+            Authorization::User(mut caller) if create.key.is_empty() => {
                 caller.read(b"\0", &create.range_end)
             }
-            Authorization::User(caller) => caller.read(&create.key, &create.range_end),
+            Authorization::User(mut caller) => caller.read(&create.key, &create.range_end),
         }
     }
 
@@ -146,11 +148,11 @@ impl<B: Backend> StateMachine<B> {
             Err(error) => Err(error),
         };
         match body {
-            Body::Put(request) => caller.and_then(|caller| caller.put(request)),
-            Body::DeleteRange(request) => caller.and_then(|caller| caller.delete(request)),
-            Body::Txn(request) => caller.and_then(|caller| caller.txn(request)),
+            Body::Put(request) => caller.and_then(|mut caller| caller.put(request)),
+            Body::DeleteRange(request) => caller.and_then(|mut caller| caller.delete(request)),
+            Body::Txn(request) => caller.and_then(|mut caller| caller.txn(request)),
             Body::LeaseRevoke(request) if !request.expired => {
-                let caller = caller?;
+                let mut caller = caller?;
                 let mut ids = request.ids.iter();
                 ids.try_for_each(|id| caller.change_lease(*id))
             }
@@ -192,12 +194,14 @@ impl<B: Backend> StateMachine<B> {
             }
             Identity::Certificate(name) => Some(&**name),
         };
+        let user = name.and_then(|name| self.auth.user(name));
         Ok(Authorization::User(Principal {
             lessor: &self.lessor,
             view: &self.view,
             lookups_max: usize::MAX,
             name,
-            user: name.and_then(|name| self.auth.user(name)),
+            user,
+            check: user.map(|user| PermissionCheck::new(user.permissions())),
             stale,
         }))
     }
@@ -228,31 +232,31 @@ impl<'a, B: Backend> Principal<'a, B> {
         self.require_root().is_ok()
     }
 
-    fn keys(&self, may: impl FnOnce(&User) -> bool) -> AuthResult {
+    fn keys(&mut self, may: impl FnOnce(&mut PermissionCheck<'a>) -> bool) -> AuthResult {
         self.require_current_token()?;
-        let roles = self.user.map_or(0, |user| user.permissions().role_count());
-        self.view.count_read(roles * ROLE_BYTES);
-        match self.user {
-            Some(user) if user.is_root() || may(user) => Ok(()),
-            Some(_) | None => Err(ApiError::PermissionDenied),
-        }
+        let is_root = self.is_root();
+        let check = self.check.as_mut().ok_or(ApiError::PermissionDenied)?;
+        let before = check.visits();
+        let is_permitted = is_root || may(check);
+        self.view.count_read((check.visits() - before) * ROLE_BYTES);
+        is_permitted.ok_or(ApiError::PermissionDenied)
     }
 
-    fn read(&self, key: &[u8], range_end: &[u8]) -> AuthResult {
-        self.keys(|user| user.permissions().may_read(key, range_end))
+    fn read(&mut self, key: &[u8], range_end: &[u8]) -> AuthResult {
+        self.keys(|check| check.may_read(key, range_end))
     }
 
-    fn write(&self, key: &[u8], range_end: &[u8]) -> AuthResult {
-        self.keys(|user| user.permissions().may_write(key, range_end))
+    fn write(&mut self, key: &[u8], range_end: &[u8]) -> AuthResult {
+        self.keys(|check| check.may_write(key, range_end))
     }
 
-    fn put(&self, request: &PutRequest) -> AuthResult {
+    fn put(&mut self, request: &PutRequest) -> AuthResult {
         self.put_with_leases(request, &mut BTreeSet::new())
     }
 
     /// Checks a put. `leases` are those that earlier puts of the request have used. Each is checked
     /// only once, because that visits one of its keys in each permitted range.
-    fn put_with_leases(&self, request: &PutRequest, leases: &mut BTreeSet<i64>) -> AuthResult {
+    fn put_with_leases(&mut self, request: &PutRequest, leases: &mut BTreeSet<i64>) -> AuthResult {
         self.write(&request.key, &[])?;
         // Attaching a key to a lease requires the permission to revoke the lease.
         if request.lease != 0 && leases.insert(request.lease) {
@@ -264,7 +268,7 @@ impl<'a, B: Backend> Principal<'a, B> {
         }
     }
 
-    fn delete(&self, request: &DeleteRangeRequest) -> AuthResult {
+    fn delete(&mut self, request: &DeleteRangeRequest) -> AuthResult {
         self.write(&request.key, &request.range_end)?;
         match request.prev_kv {
             true => self.read(&request.key, &request.range_end),
@@ -272,11 +276,11 @@ impl<'a, B: Backend> Principal<'a, B> {
         }
     }
 
-    fn txn(&self, request: &TxnRequest) -> AuthResult {
+    fn txn(&mut self, request: &TxnRequest) -> AuthResult {
         self.txn_with_leases(request, &mut BTreeSet::new())
     }
 
-    fn txn_with_leases(&self, request: &TxnRequest, leases: &mut BTreeSet<i64>) -> AuthResult {
+    fn txn_with_leases(&mut self, request: &TxnRequest, leases: &mut BTreeSet<i64>) -> AuthResult {
         for compare in &request.compare {
             self.read(&compare.key, &compare.range_end)?;
         }
@@ -287,7 +291,7 @@ impl<'a, B: Backend> Principal<'a, B> {
         Ok(())
     }
 
-    fn operations(&self, operations: &[RequestOp], leases: &mut BTreeSet<i64>) -> AuthResult {
+    fn operations(&mut self, operations: &[RequestOp], leases: &mut BTreeSet<i64>) -> AuthResult {
         operations
             .iter()
             .try_for_each(|operation| match &operation.request {
@@ -300,7 +304,7 @@ impl<'a, B: Backend> Principal<'a, B> {
     }
 
     /// Returns a function that finds the first key of a lease from a bound on.
-    fn lease_seeker(&self, lease: LeaseId) -> impl FnMut(Bytes) -> Option<&'a Bytes> {
+    fn lease_seeker(&self, lease: LeaseId) -> impl FnMut(Bytes) -> Option<&'a Bytes> + use<'a, B> {
         let (lessor, view, mut lookups_left) = (self.lessor, self.view, self.lookups_max);
         move |from| {
             lookups_left = lookups_left.checked_sub(1)?;
@@ -310,31 +314,31 @@ impl<'a, B: Backend> Principal<'a, B> {
     }
 
     /// Returns an error if the user may not write every key of the lease.
-    fn write_lease(&self, lease: LeaseId) -> AuthResult {
+    fn write_lease(&mut self, lease: LeaseId) -> AuthResult {
         if self.is_root() || self.lessor.keys(lease).next().is_none() {
             return Ok(());
         }
         let seek = self.lease_seeker(lease);
-        self.keys(|user| user.permissions().may_write_all(seek))
+        self.keys(|check| check.may_write_all(seek))
     }
 
     /// Returns an error if the user may not revoke or renew the lease.
-    fn change_lease(&self, lease: i64) -> AuthResult {
+    fn change_lease(&mut self, lease: i64) -> AuthResult {
         self.require_user()?;
         self.write_lease(LeaseId::new(lease))
     }
 
     /// Returns an error if the user may not read every key of the lease.
-    fn read_lease(&self, lease: LeaseId) -> AuthResult {
+    fn read_lease(&mut self, lease: LeaseId) -> AuthResult {
         if self.is_root() || self.lessor.keys(lease).next().is_none() {
             return Ok(());
         }
         let seek = self.lease_seeker(lease);
-        self.keys(|user| user.permissions().may_read_all(seek))
+        self.keys(|check| check.may_read_all(seek))
     }
 
     /// Checks requests whose permission depends on their content.
-    fn authorize_content(&self, request: &Request) -> AuthResult {
+    fn authorize_content(&mut self, request: &Request) -> AuthResult {
         match request {
             Request::Range(range) => self.read(&range.key, &range.range_end),
             Request::RangeChunk(chunk) => self.read(&chunk.request.key, &chunk.request.range_end),

@@ -20,7 +20,7 @@ mod store;
 mod tests;
 
 pub use permissions::Permissions;
-pub(crate) use permissions::normalized_role;
+pub(crate) use permissions::{PermissionCheck, normalized_role};
 pub use store::{AuthStore, ROOT, User};
 #[doc(hidden)]
 pub use store::{ENABLED_KEY, REVISION_KEY};

@@ -2,12 +2,13 @@
 //!
 //! The grants of each role are merged once and shared by its users, so that the memory and the time
 //! for a change do not grow with grants times users. Only a user with many roles has a merged copy
-//! of the small ones, because a check visits each role.
+//! of the small ones, because a check visits each role. A request with many keys merges all roles
+//! for its own use, so that its cost does not grow with keys times roles.
 //!
 //! Invariant: the merged ranges of a role are sorted and neither touch nor overlap. A lookup is
 //! therefore a binary search in each role.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use fated_proto::authpb::{Permission, Role, permission::Type};
@@ -26,6 +27,8 @@ const SMALL_ROLE_BYTES_MAX: usize = 16 * 1024;
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Permissions {
     roles: Vec<Arc<RoleRanges>>,
+    /// Number of the roles and of their ranges.
+    size: usize,
 }
 
 /// Merged grants of one role.
@@ -33,6 +36,17 @@ pub struct Permissions {
 struct RoleRanges {
     read: PermittedRanges,
     write: PermittedRanges,
+}
+
+impl RoleRanges {
+    fn merged(roles: &[Arc<Self>]) -> Arc<Self> {
+        let merge = |select: fn(&Self) -> &PermittedRanges| {
+            let ranges = roles.iter().flat_map(|role| &select(role).0);
+            PermittedRanges::merged(ranges.cloned().collect())
+        };
+        let (read, write) = (merge(|role| &role.read), merge(|role| &role.write));
+        Arc::new(Self { read, write })
+    }
 }
 
 impl Permissions {
@@ -56,27 +70,25 @@ impl Permissions {
             read: PermittedRanges::merged(read),
             write: PermittedRanges::merged(write),
         };
-        let roles = vec![Arc::new(ranges)];
-        Self { roles }
+        Self::from_roles(vec![Arc::new(ranges)])
+    }
+
+    fn from_roles(roles: Vec<Arc<RoleRanges>>) -> Self {
+        let size = |role: &Arc<RoleRanges>| 1 + role.read.0.len() + role.write.0.len();
+        let size = roles.iter().map(size).sum();
+        Self { roles, size }
     }
 
     /// Returns the union of these permissions, which shares their ranges unless it merges them.
     pub(super) fn union<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
         let mut roles: Vec<_> = parts.flat_map(|part| &part.roles).cloned().collect();
         if roles.len() > SEPARATE_ROLES_MAX {
-            let (mut read, mut write) = (Vec::new(), Vec::new());
-            roles.retain(|role| {
-                let is_small = role.read.is_small() && role.write.is_small();
-                if is_small {
-                    read.extend_from_slice(&role.read.0);
-                    write.extend_from_slice(&role.write.0);
-                }
-                !is_small
-            });
-            let [read, write] = [read, write].map(PermittedRanges::merged);
-            roles.insert(0, Arc::new(RoleRanges { read, write }));
+            let is_small =
+                |role: &mut Arc<RoleRanges>| role.read.is_small() && role.write.is_small();
+            let small: Vec<_> = roles.extract_if(.., is_small).collect();
+            roles.insert(0, RoleRanges::merged(&small));
         }
-        Self { roles }
+        Self::from_roles(roles)
     }
 
     /// Returns true if both consist of the same allocations.
@@ -86,29 +98,70 @@ impl Permissions {
         self.roles.iter().map(Arc::as_ptr).eq(others)
     }
 
-    /// Returns the number of roles that a check may visit.
-    pub(crate) fn role_count(&self) -> usize {
-        self.roles.len()
-    }
-
     /// Returns true if all keys of a request may be read.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
-        covers(self.roles.iter().map(|role| &role.read), key, range_end)
+        PermissionCheck::new(self).may_read(key, range_end)
     }
 
     /// Returns true if all keys of a request may be written.
     pub fn may_write(&self, key: &[u8], range_end: &[u8]) -> bool {
-        covers(self.roles.iter().map(|role| &role.write), key, range_end)
+        PermissionCheck::new(self).may_write(key, range_end)
+    }
+}
+
+/// Checks the keys of one request. Merges the roles once their visits have cost about as much as
+/// that, so each later key needs one lookup.
+pub(crate) struct PermissionCheck<'a> {
+    permissions: Cow<'a, Permissions>,
+    visits: usize,
+}
+
+impl<'a> PermissionCheck<'a> {
+    pub fn new(permissions: &'a Permissions) -> Self {
+        Self {
+            permissions: Cow::Borrowed(permissions),
+            visits: 0,
+        }
+    }
+
+    /// Returns the work so far, as a number of visits to a role.
+    pub fn visits(&self) -> usize {
+        self.visits
+    }
+
+    /// Returns true if all keys of a range may be read.
+    pub fn may_read(&mut self, key: &[u8], range_end: &[u8]) -> bool {
+        let (roles, visits) = self.roles();
+        covers(roles.iter().map(|role| &role.read), key, range_end, visits)
+    }
+
+    /// Returns true if all keys of a range may be written.
+    pub fn may_write(&mut self, key: &[u8], range_end: &[u8]) -> bool {
+        let (roles, visits) = self.roles();
+        covers(roles.iter().map(|role| &role.write), key, range_end, visits)
     }
 
     /// Returns true if all keys of a set may be read. `seek` returns its first key from a bound on.
-    pub(crate) fn may_read_all<'k>(&self, seek: impl FnMut(Bytes) -> Option<&'k Bytes>) -> bool {
-        covers_all(self.roles.iter().map(|role| &role.read), seek)
+    pub fn may_read_all<'k>(&mut self, seek: impl FnMut(Bytes) -> Option<&'k Bytes>) -> bool {
+        let (roles, visits) = self.roles();
+        covers_all(roles.iter().map(|role| &role.read), seek, visits)
     }
 
     /// Returns true if all keys of a set may be written. `seek` is as for `may_read_all`.
-    pub(crate) fn may_write_all<'k>(&self, seek: impl FnMut(Bytes) -> Option<&'k Bytes>) -> bool {
-        covers_all(self.roles.iter().map(|role| &role.write), seek)
+    pub fn may_write_all<'k>(&mut self, seek: impl FnMut(Bytes) -> Option<&'k Bytes>) -> bool {
+        let (roles, visits) = self.roles();
+        covers_all(roles.iter().map(|role| &role.write), seek, visits)
+    }
+
+    /// Returns the roles for the next key, and the counter of their visits.
+    fn roles(&mut self) -> (&[Arc<RoleRanges>], &mut usize) {
+        let Permissions { roles, size } = &*self.permissions;
+        if roles.len() > 1 && self.visits > *size {
+            self.visits += size;
+            let merged = vec![RoleRanges::merged(roles)];
+            self.permissions = Cow::Owned(Permissions::from_roles(merged));
+        }
+        (&self.permissions.roles, &mut self.visits)
     }
 }
 
@@ -214,8 +267,9 @@ fn covers<'a>(
     roles: impl Iterator<Item = &'a PermittedRanges>,
     key: &'a [u8],
     range_end: &[u8],
+    visits: &mut usize,
 ) -> bool {
-    covers_from(roles, key, |from| {
+    covers_from(roles, key, visits, |from| {
         (range_end == OPEN_END || from[..] < *range_end).then_some(&from[..])
     })
 }
@@ -224,11 +278,14 @@ fn covers<'a>(
 fn covers_all<'a, 'k>(
     roles: impl Iterator<Item = &'a PermittedRanges>,
     mut seek: impl FnMut(Bytes) -> Option<&'k Bytes>,
+    visits: &mut usize,
 ) -> bool {
     let Some(first) = seek(Bytes::new()) else {
         return true;
     };
-    covers_from(roles, first, |from| seek(from.clone()).map(|key| &key[..]))
+    covers_from(roles, first, visits, |from| {
+        seek(from.clone()).map(|key| &key[..])
+    })
 }
 
 /// Returns true if the roles cover `key` and all later keys of a set. `seek` returns its first key
@@ -236,6 +293,7 @@ fn covers_all<'a, 'k>(
 fn covers_from<'a, 'k>(
     roles: impl Iterator<Item = &'a PermittedRanges>,
     mut key: &'k [u8],
+    visits: &mut usize,
     mut seek: impl FnMut(&'a Bytes) -> Option<&'k [u8]>,
 ) -> bool {
     let mut unvisited = roles.enumerate().fuse();
@@ -249,6 +307,7 @@ fn covers_from<'a, 'k>(
         let Some((position, ranges)) = role else {
             return false;
         };
+        *visits += 1;
         while let Some(range) = ranges.find(key) {
             match range.end.as_ref().and_then(&mut seek) {
                 Some(next) => key = next,
@@ -264,8 +323,6 @@ fn covers_from<'a, 'k>(
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use super::*;
 
     /// Goal: a user with many roles has its small ones in one, with the same permissions.
@@ -311,11 +368,30 @@ mod tests {
             PermittedRanges(vec![PermittedRange { from, end }])
         };
         let roles: Vec<PermittedRanges> = keys.windows(2).rev().map(role).collect();
-        let visits = Cell::new(0);
-        let counted = || roles.iter().inspect(|_| visits.set(visits.get() + 1));
-        assert!(covers(counted(), &keys[0], &keys[100]));
+        let mut visits = 0;
+        assert!(covers(roles.iter(), &keys[0], &keys[100], &mut visits));
         let seek = |from: Bytes| keys[..100].iter().find(|key| **key >= from);
-        assert!(covers_all(counted(), seek));
-        assert_eq!(visits.get(), 2 * roles.len());
+        assert!(covers_all(roles.iter(), seek, &mut visits));
+        assert!(visits <= 4 * roles.len());
+    }
+
+    /// Goal: the cost of a request does not grow with its keys times the ranges of its user.
+    /// Method: two roles alternate over 200 adjacent ranges, and each key range spans all of them.
+    #[test]
+    fn a_request_with_many_keys_merges_the_roles() {
+        let grant = |byte: u8| Permission {
+            perm_type: Type::Read as i32,
+            key: vec![byte].into(),
+            range_end: vec![byte + 1].into(),
+        };
+        let role = |first: u8| Vec::from_iter((first..=200).step_by(2).map(grant));
+        let roles = [1, 2].map(|first| Permissions::merged(role(first).iter()));
+        let permissions = Permissions::union(roles.iter());
+        let mut check = PermissionCheck::new(&permissions);
+        for _ in 0..1000 {
+            assert!(check.may_read(&[1], &[201]));
+            assert!(!check.may_read(&[1], &[202]) && !check.may_write(&[1], &[]));
+        }
+        assert!((3000..4000).contains(&check.visits()), "{}", check.visits());
     }
 }

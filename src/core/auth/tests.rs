@@ -9,7 +9,7 @@ use fated_proto::{
 };
 use prost::Message;
 
-use super::{AuthStore, Permissions, ROOT};
+use super::{AuthStore, PermissionCheck, Permissions, ROOT};
 use crate::{
     apply::import::Import,
     backend::{Bucket, Memory, View, WriteBatch},
@@ -71,6 +71,9 @@ fn merged_ranges_cover_what_their_union_covers() {
             .all(|cut| lines.iter().any(|(a, b)| a <= cut && cut < b));
         let found = permissions.may_read(key.as_bytes(), range_end.as_bytes());
         assert_eq!(found, all, "{grants:?} and {key:?}..{range_end:?}");
+        // The later repetitions use the merged roles.
+        let mut check = PermissionCheck::new(&permissions);
+        assert!((0..12).all(|_| check.may_read(key.as_bytes(), range_end.as_bytes()) == all));
         assert!(!permissions.may_write(key.as_bytes(), range_end.as_bytes()));
         covered += u32::from(all);
     }
@@ -93,10 +96,11 @@ fn a_set_of_keys_is_checked_by_ranges() {
     let roles = [&first, &second].map(|it| Permissions::merged(it.iter()));
     let permissions = Permissions::union(roles.iter());
     for subset in 0..1_u32 << KEYS.len() {
+        let mut check = PermissionCheck::new(&permissions);
         let chosen = (0..KEYS.len()).filter(|at| (subset >> at) & 1 == 1);
         let keys = BTreeSet::from_iter(chosen.map(|at| Bytes::from(KEYS[at])));
         let mut lookups = 0;
-        let may_read = permissions.may_read_all(|from| {
+        let may_read = check.may_read_all(|from| {
             lookups += 1;
             keys.range(from..).next()
         });
@@ -105,7 +109,7 @@ fn a_set_of_keys_is_checked_by_ranges() {
             keys.iter().all(|it| permissions.may_read(it, b""))
         );
         assert!(lookups <= 3);
-        let may_write = permissions.may_write_all(|from| keys.range(from..).next());
+        let may_write = check.may_write_all(|from| keys.range(from..).next());
         assert_eq!(
             may_write,
             keys.iter().all(|it| permissions.may_write(it, b""))
