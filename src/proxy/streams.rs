@@ -45,6 +45,8 @@ pub(super) struct ClientStream {
     /// Pending progress request: the sources that have not responded, and the lowest revision so
     /// far. The set is empty while the request waits to be repeated.
     pub progress: Option<(BTreeSet<StreamId>, i64)>,
+    /// Time before which a further request of the client does not replace the pending one.
+    pub progress_repeat_at: Instant,
 }
 
 /// A watch of a client.

@@ -37,6 +37,9 @@ use super::{
 
 /// Pause before the progress of a stream's sources is requested again.
 const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Time for each source of a stream after which a further request of its client replaces a pending
+/// one. An earlier replacement would keep a stream with many sources from ever completing one.
+const PROGRESS_TIME_PER_SOURCE: Duration = Duration::from_millis(1);
 /// Interval of the notifications for a watch whose filters drop all events of its source. A member
 /// sends none to a source that receives events.
 const FILTERED_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,6 +50,13 @@ const EVENT_OVERHEAD_BYTES: u64 = 200;
 /// Size of the copies of one response, for watches with other starts or filters, from which on
 /// further such watches are suspended. Equals what resuming watches may reserve together.
 const COPIED_BYTES_MAX: u64 = 4 * limits::STREAM_WINDOW_BYTES;
+
+/// Returns the time for a progress request after a pause. Each request goes to all sources of its
+/// stream, so those of a burst are merged by their rounded time.
+fn next_retry(now: Instant) -> Instant {
+    let step = PROGRESS_RETRY_DELAY.as_nanos() as u64;
+    Instant::from_nanos((now.as_nanos() + 1).next_multiple_of(step))
+}
 
 /// Returns the memory of a request that waits.
 fn request_bytes(request: &WatchRequest) -> usize {
@@ -93,6 +103,7 @@ impl ProxyWatches {
             waiting_bytes: 0,
             overfull_requests: 0,
             progress: None,
+            progress_repeat_at: Instant::ZERO,
         };
         self.streams.insert(id, stream);
     }
@@ -197,7 +208,9 @@ impl ProxyWatches {
                 self.restart_progress(id, out.now);
             }
             Some(RequestUnion::ProgressRequest(_)) if self.streams[&id].progress.is_some() => {
-                self.schedule_progress(id, out.now);
+                let at = self.streams[&id].progress_repeat_at;
+                self.progress_retries
+                    .insert((at.max(next_retry(out.now)), id));
             }
             Some(RequestUnion::ProgressRequest(_)) => self.request_progress(id, out),
             None => {}
@@ -436,15 +449,8 @@ impl ProxyWatches {
         {
             // Only the repeated request is answered.
             waiting.clear();
-            self.schedule_progress(id, now);
+            self.progress_retries.insert((next_retry(now), id));
         }
-    }
-
-    /// Requests the progress of a stream after a pause. Each request goes to all its sources, so
-    /// those of a burst are merged by their rounded time.
-    fn schedule_progress(&mut self, id: StreamId, now: Instant) {
-        let at = (now.as_nanos() + 1).next_multiple_of(PROGRESS_RETRY_DELAY.as_nanos() as u64);
-        self.progress_retries.insert((Instant::from_nanos(at), id));
     }
 
     /// Sends events to all watches of a source.
@@ -545,6 +551,11 @@ impl ProxyWatches {
         for source in &sources {
             out.effects.push(ProxyEffect::Progress { source: *source });
         }
+        // This request also serves those that have waited for the previous one.
+        self.progress_retries
+            .remove(&(stream.progress_repeat_at, id));
+        let count = u32::try_from(sources.len()).unwrap_or(u32::MAX);
+        stream.progress_repeat_at = next_retry(out.now.after(PROGRESS_TIME_PER_SOURCE * count));
         stream.progress = (!sources.is_empty()).then_some((sources, i64::MAX));
     }
 
@@ -650,6 +661,8 @@ impl ProxyWatches {
             in_flight, self.in_flight,
             "in-flight bytes must equal the sum over all streams"
         );
+        let waiting = self.streams.values().map(|stream| stream.waiting_bytes);
+        assert_eq!(waiting.sum::<usize>(), self.waiting_bytes);
         for (id, stream) in &self.streams {
             self.resumptions.check(*id, stream);
         }

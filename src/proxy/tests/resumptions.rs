@@ -193,3 +193,21 @@ fn many_small_events_block_a_stream() {
     let ended = (0..100_000).find(|_| !tried.request(1, cancel()).is_empty());
     assert_eq!(ended, Some(fated_core::kernel::limits::PROXY_REQUESTS_MAX));
 }
+
+/// Goal: frequent progress requests do not restart a slow one. Method: one source responds in each
+/// millisecond, and the client sends a request in each.
+#[test]
+fn a_slow_progress_request_completes_beside_further_ones() {
+    let mut tried = TestProxy::new(settings());
+    let sources = watch_many(&mut tried, 1, 100);
+    let request = || RequestUnion::ProgressRequest(WatchProgressRequest {});
+    let mut effects = Vec::new();
+    for source in &sources {
+        effects.extend(tried.wait(1));
+        effects.extend(tried.request(1, request()));
+        effects.extend(tried.watch_event(*source, progress(5)));
+    }
+    assert_eq!(effects.len(), sources.len() + 1);
+    assert_eq!(delivered(effects), [(1, vec![])]);
+    assert_eq!(tried.wait(40).len(), sources.len());
+}
