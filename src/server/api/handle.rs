@@ -635,7 +635,7 @@ impl HandleInner {
         credentials: Credentials,
     ) -> Result<(StreamId, Arc<StreamQueue>), ApiError> {
         let stream = StreamId::new(self.next_id.fetch_add(1, Ordering::Relaxed));
-        let queue = Arc::new(StreamQueue::new());
+        let queue = Arc::new(StreamQueue::new(self.common.upstream.get().is_some()));
         {
             let mut table = self.table();
             if !table.open {

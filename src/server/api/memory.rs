@@ -221,11 +221,9 @@ impl MemoryCharge {
         ClientShare::current_account().map_or_else(Self::default, |account| account.charge())
     }
 
-    /// Returns a further charge for the same connection.
-    pub fn sibling(&self, bytes: usize) -> Self {
-        let charge = (self.account.as_ref()).map_or_else(Self::default, MemoryAccount::charge);
-        charge.set(bytes);
-        charge
+    /// Returns a further charge of 0 bytes for the same connection.
+    pub fn sibling(&self) -> Self {
+        (self.account.as_ref()).map_or_else(Self::default, MemoryAccount::charge)
     }
 
     pub fn set(&self, bytes: usize) {
@@ -253,18 +251,18 @@ impl MemoryCharge {
     /// Like `raise_to`, for the responses of a stream. Their size depends on the stored data, so a
     /// few streams must not close the connection of a client that reads them.
     pub fn raise_to_response(&self, bytes: usize) {
-        self.raise_to(bytes.min(self.limit().unwrap_or(0) / LARGE_STREAMS_MAX));
+        self.raise_to(bytes.min(self.response_bytes_max()));
+    }
+
+    /// Returns the bytes of one response that count at most.
+    pub fn response_bytes_max(&self) -> usize {
+        self.limit().unwrap_or(0) / LARGE_STREAMS_MAX
     }
 
     /// Counts a response for the connection of this charge until its last slice is dropped.
     pub fn count_until_dropped(&self, response: Bytes) -> Bytes {
-        self.count_share_until_dropped(response, 1)
-    }
-
-    /// Like `count_until_dropped`, for the part of a response that this many streams share.
-    pub fn count_share_until_dropped(&self, response: Bytes, streams: usize) -> Bytes {
-        let charge = self.sibling(0);
-        charge.raise_to_response(response.len() / streams);
+        let charge = self.sibling();
+        charge.raise_to_response(response.len());
         Bytes::from_owner(ChargedResponse {
             response,
             _charge: charge,
@@ -287,13 +285,90 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// Buffer that owns its charge.
-struct ChargedResponse {
-    response: Bytes,
-    _charge: MemoryCharge,
+/// Bytes that several holders share in equal parts. The parts grow as others are dropped, so that
+/// more than half of the bytes count until the last one is dropped.
+#[derive(Debug)]
+pub(super) struct SharedCharge {
+    bytes: usize,
+    parts: Mutex<ChargeParts>,
 }
 
-impl AsRef<[u8]> for ChargedResponse {
+#[derive(Default, Debug)]
+struct ChargeParts {
+    /// Charges by `ChargePart::position`. `None` once a part is dropped.
+    charges: Vec<Option<MemoryCharge>>,
+    holders: usize,
+    /// Number of holders at the last division.
+    divisor: usize,
+}
+
+impl SharedCharge {
+    pub fn new(bytes: usize) -> Arc<Self> {
+        let parts = Mutex::default();
+        Arc::new(Self { bytes, parts })
+    }
+
+    /// Returns a part for the connection of a charge. It counts from the next `divide` on.
+    pub fn add_part(self: &Arc<Self>, connection: &MemoryCharge) -> ChargePart {
+        let mut parts = self.lock();
+        parts.charges.push(Some(connection.sibling()));
+        parts.holders += 1;
+        ChargePart {
+            shared: Arc::clone(self),
+            position: parts.charges.len() - 1,
+        }
+    }
+
+    /// Divides the bytes among the current parts.
+    pub fn divide(&self) {
+        let mut parts = self.lock();
+        parts.divisor = parts.holders;
+        for charge in parts.charges.iter().flatten() {
+            charge.set(self.bytes / parts.divisor);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ChargeParts> {
+        self.parts.lock().expect("lock is not poisoned")
+    }
+}
+
+/// Part of a [`SharedCharge`] that counts for one connection until it is dropped.
+#[derive(Debug)]
+pub(super) struct ChargePart {
+    shared: Arc<SharedCharge>,
+    position: usize,
+}
+
+impl ChargePart {
+    /// Keeps this part until the last slice of a response is dropped.
+    pub fn keep_until_dropped(self, response: Bytes) -> Bytes {
+        Bytes::from_owner(ChargedResponse {
+            response,
+            _charge: self,
+        })
+    }
+}
+
+impl Drop for ChargePart {
+    fn drop(&mut self) {
+        let mut parts = self.shared.lock();
+        parts.charges[self.position] = None;
+        parts.holders -= 1;
+        if parts.holders * 2 <= parts.divisor {
+            drop(parts);
+            self.shared.divide();
+        }
+    }
+}
+
+/// Buffer that owns its charge.
+struct ChargedResponse<C> {
+    response: Bytes,
+    _charge: C,
+}
+
+impl<C> AsRef<[u8]> for ChargedResponse<C> {
     fn as_ref(&self) -> &[u8] {
         &self.response
     }

@@ -38,9 +38,6 @@ const SHARED_BYTES_MAX: u64 = 16 * 1024;
 /// Bytes of a large shared response that count for one stream at most. The core limits larger
 /// responses, which must not close a connection whose client reads them.
 const SHARE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Memory of a queue from which on further large shared responses do not count: a full window and
-/// one more. Only the fragments of one response exceed it, because the core sends them together.
-const QUEUE_SHARES_BYTES_MAX: usize = 2 * SHARE_BYTES_MAX;
 /// Field numbers of `WatchResponse`.
 const HEADER_TAG: u32 = 1;
 const WATCH_ID_TAG: u32 = 2;
@@ -64,6 +61,9 @@ pub(super) struct StreamBacklog {
     /// Memory of the responses in `items` that counts for this stream.
     pub unshared: MemoryCharge,
     pub watches: WatchEstimate,
+    /// Bytes of one large shared response that count at most. Those of the whole queue count up to
+    /// twice as much, which only the fragments of one response exceed.
+    share_bytes_max: usize,
 }
 
 /// Item of a watch stream, sent by the core, or by the API layer if the client's request stream
@@ -278,12 +278,20 @@ impl SharedResponse {
 }
 
 impl StreamQueue {
-    pub fn new() -> Self {
+    /// Creates a queue for the current connection.
+    pub fn new(is_proxy: bool) -> Self {
+        let unshared = MemoryCharge::current();
+        // A proxy has no core that limits the large responses of all streams.
+        let share_bytes_max = match is_proxy {
+            true => SHARE_BYTES_MAX.max(unshared.response_bytes_max()),
+            false => SHARE_BYTES_MAX,
+        };
         Self(Mutex::new(StreamBacklog {
             items: VecDeque::new(),
             since: Instant::now(),
             reader: None,
-            unshared: MemoryCharge::current(),
+            unshared,
+            share_bytes_max,
             watches: WatchEstimate::new(MemoryCharge::current()),
         }))
     }
@@ -306,7 +314,7 @@ impl StreamQueue {
             } if bytes > bound!("watch shared_bytes", SHARED_BYTES_MAX) => {
                 QueuedItem::Large(LargeResponse {
                     watch,
-                    share: (bytes as usize / Arc::strong_count(&response)).min(SHARE_BYTES_MAX),
+                    share: bytes as usize / Arc::strong_count(&response),
                     response,
                     bytes,
                     events_taken: 0,
@@ -336,8 +344,8 @@ impl StreamQueue {
     fn push(&self, mut queued: QueuedItem) -> usize {
         let mut backlog = self.lock();
         if let QueuedItem::Large(large) = &mut queued {
-            let bytes_left = QUEUE_SHARES_BYTES_MAX.saturating_sub(backlog.unshared.bytes());
-            large.share = large.share.min(bytes_left);
+            let bytes_left = (2 * backlog.share_bytes_max).saturating_sub(backlog.unshared.bytes());
+            large.share = large.share.min(backlog.share_bytes_max).min(bytes_left);
         }
         if backlog.items.is_empty() {
             backlog.since = Instant::now();
@@ -393,11 +401,12 @@ mod tests {
     use fated_proto::mvccpb::{Event, KeyValue};
 
     use super::*;
+    use crate::api::{memory::ClientMemory, metrics::ApiMetrics, shares::ClientShare};
 
     /// Goal: the fragments of one huge response do not close the connection that receives them.
     #[test]
     fn the_fragments_of_a_response_count_up_to_a_limit() {
-        let queue = StreamQueue::new();
+        let queue = StreamQueue::new(false);
         for _ in 0..1000 {
             let fragment = StreamItem::Shared {
                 watch: WatchId::new(1),
@@ -409,6 +418,22 @@ mod tests {
         let backlog = queue.lock();
         let shares: usize = backlog.items.iter().map(QueuedItem::unshared_bytes).sum();
         assert_eq!((shares, backlog.unshared.bytes()), (8 << 20, 8 << 20));
+    }
+
+    /// Goal: streams that do not read cannot hold many large responses in a proxy.
+    #[tokio::test]
+    async fn a_large_response_counts_more_in_a_proxy() {
+        let memory = ClientMemory::new(ApiMetrics::default().memory_gauges());
+        for (is_proxy, expected) in [(false, 4 << 20), (true, 32 << 20)] {
+            let share = ClientShare::with_account(Some(memory.open_account()));
+            let queue = share.during(async { StreamQueue::new(is_proxy) }).await;
+            let item = StreamItem::Shared {
+                watch: WatchId::new(1),
+                response: Arc::default(),
+                bytes: 40 << 20,
+            };
+            assert_eq!(queue.send(item, &mut None), expected);
+        }
     }
 
     #[test]
@@ -428,7 +453,7 @@ mod tests {
             events,
             ..Default::default()
         });
-        let (queue, bytes) = (StreamQueue::new(), response.encoded_len() as u64);
+        let (queue, bytes) = (StreamQueue::new(false), response.encoded_len() as u64);
         queue.send(StreamItem::Watch { response, bytes }, &mut None);
         let mut item = queue.lock().items.pop_front().unwrap();
         item.put(0, &mut BytesMut::new());

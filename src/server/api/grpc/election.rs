@@ -185,6 +185,7 @@ async fn leader(
     name: &Bytes,
 ) -> Result<(Option<ResponseHeader>, Option<KeyValue>), Status> {
     let prefix = recipe::prefix(name);
+    let _charge = recipe::charge(2 * prefix.len());
     let request = recipe::by_creation(&prefix, SortOrder::Ascend);
     let response = client.scan(request).await?;
     Ok((response.header, response.kvs.into_iter().next()))
@@ -241,6 +242,7 @@ async fn first_put(
     from: i64,
 ) -> Result<Option<(Option<ResponseHeader>, KeyValue)>, Status> {
     let prefix = recipe::prefix(name);
+    let _charge = recipe::charge(2 * prefix.len());
     let mut watch = client.watch(prefix.clone(), recipe::prefix_end(&prefix), from)?;
     while let Some(response) = watch.next().await? {
         let is_put = |event: &fated_proto::mvccpb::Event| event.r#type() == EventType::Put;

@@ -3,8 +3,8 @@
 //!
 //! A client registers its listener first and then reads the stored events, so that it misses no
 //! event in between. A listener is dropped if it is too slow or if the watch restarts. Its client
-//! then reads the stored events again. Each client's connection counts its part of the events in
-//! its queue.
+//! then reads the stored events again. The connections of the clients that hold an event count its
+//! memory together.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +26,10 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 
 use super::json;
-use crate::api::{Handle, memory::MemoryCharge};
+use crate::api::{
+    Handle,
+    memory::{ChargePart, MemoryCharge, SharedCharge},
+};
 
 /// Maximum number of events in the queue of one listener. It has room for several transactions,
 /// whose events arrive together.
@@ -44,13 +47,11 @@ pub(super) struct IndexedEvent {
     pub event: Event,
     pub index: u64,
     pub revision: i64,
-    /// Number of listeners that share the event. At least 1.
-    pub recipients: usize,
     json: OnceLock<Bytes>,
 }
 
 /// An event, and the part of its memory that counts for one client.
-type QueuedEvent = (Arc<IndexedEvent>, MemoryCharge);
+type QueuedEvent = (Arc<IndexedEvent>, ChargePart);
 
 impl IndexedEvent {
     /// Returns the event as JSON. All clients share the text, because a value can be large.
@@ -78,33 +79,13 @@ struct Subscriber {
     connection: MemoryCharge,
 }
 
-impl Subscribers {
-    /// Calls `keep` for each listener that a change may affect, and removes it on false.
-    fn retain_affected(&mut self, changed: &Path, mut keep: impl FnMut(&Subscriber) -> bool) {
-        let mut visit = |at_path: &mut BTreeMap<u64, Subscriber>, is_above: bool| {
-            at_path.retain(|_, listener| (is_above && !listener.recursive) || keep(listener));
-        };
-        for ancestor in std::iter::once(Path::default()).chain(changed.prefixes()) {
-            if let Some(at_path) = self.by_path.get_mut(&ancestor) {
-                visit(at_path, ancestor != *changed);
-            }
-        }
-        // Listeners below the path are affected only if their directory was deleted. They ignore
-        // other events.
-        let below = self.by_path.range_mut(changed.child(b"")..);
-        for (_, at_path) in below.take_while(|(path, _)| path.is_below(changed)) {
-            visit(at_path, false);
-        }
-    }
-}
-
 impl Subscriber {
     /// Queues an event of this size. Returns false if there is no room.
-    fn offer(&self, event: &Arc<IndexedEvent>, bytes: usize) -> bool {
+    fn offer(&self, event: &Arc<IndexedEvent>, bytes: usize, charge: &Arc<SharedCharge>) -> bool {
         let queued = QUEUE_LENGTH_MAX - self.sender.capacity();
-        let charge = || self.connection.sibling(bytes / event.recipients);
+        let item = || (Arc::clone(event), charge.add_part(&self.connection));
         (queued < LARGE_EVENTS_MAX || queued * bytes < QUEUE_BYTES)
-            && self.sender.try_send((Arc::clone(event), charge())).is_ok()
+            && self.sender.try_send(item()).is_ok()
     }
 }
 
@@ -125,7 +106,7 @@ impl EventSubscription {
         let subscriber = Subscriber {
             recursive,
             sender,
-            connection: charge.sibling(0),
+            connection: charge.sibling(),
         };
         let mut listeners = handle.v2().dispatcher.lock();
         listeners.last += 1;
@@ -182,22 +163,31 @@ impl EventDispatcher {
             return;
         }
         let changed = Path::clean(&node.path);
-        let (mut listeners, mut recipients) = (self.lock(), 0);
-        listeners.retain_affected(&changed, |_| {
-            recipients += 1;
-            true
-        });
-        if recipients == 0 {
-            return;
-        }
         let indexed = Arc::new(IndexedEvent {
             index,
             revision: kv.mod_revision,
             event,
-            recipients,
             json: OnceLock::new(),
         });
-        listeners.retain_affected(&changed, |listener| listener.offer(&indexed, bytes));
+        let (mut listeners, charge) = (self.lock(), SharedCharge::new(bytes));
+        let send = |at_path: &mut BTreeMap<u64, Subscriber>, is_above: bool| {
+            at_path.retain(|_, listener| {
+                let is_affected = listener.recursive || !is_above;
+                !is_affected || listener.offer(&indexed, bytes, &charge)
+            });
+        };
+        for ancestor in std::iter::once(Path::default()).chain(changed.prefixes()) {
+            if let Some(at_path) = listeners.by_path.get_mut(&ancestor) {
+                send(at_path, ancestor != changed);
+            }
+        }
+        // Listeners below the path are affected only if their directory was deleted. They ignore
+        // other events.
+        let below = listeners.by_path.range_mut(changed.child(b"")..);
+        for (_, at_path) in below.take_while(|(path, _)| path.is_below(&changed)) {
+            send(at_path, false);
+        }
+        charge.divide();
     }
 }
 

@@ -142,7 +142,7 @@ impl LongPoll {
         // Revision in which the node has expired. A directory above it can expire in the same
         // transaction, and the previous revision then still has the node.
         let mut expired_at = None;
-        while let Some((indexed, _charge)) = subscription.events.recv().await {
+        while let Some((indexed, charge)) = subscription.events.recv().await {
             let event_match = match expired_at == Some(indexed.revision) {
                 true => EventMatch::Passes,
                 false => waiting.match_event(&indexed.event),
@@ -162,8 +162,7 @@ impl LongPoll {
                 EventMatch::Matches => true,
                 EventMatch::IfThere => self.existed_at(indexed.revision - 1).await,
             };
-            let line =
-                || (self.charge).count_share_until_dropped(indexed.json(), indexed.recipients);
+            let line = || charge.keep_until_dropped(indexed.json());
             if matches && !self.send_events([line()]).await {
                 return false;
             }
@@ -283,9 +282,9 @@ mod tests {
         }
     }
 
-    /// Method: two listeners of one connection receive an event, and one of them sends its line.
+    /// Goal: an event counts once, for as long as any listener holds it or its line.
     #[tokio::test]
-    async fn each_listener_counts_its_part_of_a_new_event() {
+    async fn a_new_event_counts_until_its_last_listener_has_sent_it() {
         let (events, _queue) = mpsc::unbounded_channel();
         let handle = Handle::new(events, ApiLimits::default());
         let memory = ClientMemory::new(ApiMetrics::default().memory_gauges());
@@ -306,10 +305,10 @@ mod tests {
         handle.v2().dispatcher.dispatch(expiry(path, 1, 5));
         assert_eq!(memory.bytes(), 2 << 20);
         drop(second);
-        assert_eq!(memory.bytes(), 1 << 20);
+        assert_eq!(memory.bytes(), 2 << 20);
         let waiting = WaitExchange::new(Path::default(), true, 0);
         assert!(!long_poll.listen(&mut first, &waiting, &mut 1).await);
-        assert_eq!(memory.bytes(), 1 << 20);
+        assert_eq!(memory.bytes(), 2 << 20);
         drop(receiver.recv().await);
         assert_eq!(memory.bytes(), 0);
     }
