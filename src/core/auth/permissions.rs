@@ -22,6 +22,8 @@ const SEPARATE_ROLES_MAX: usize = 64;
 const SMALL_ROLE_RANGES_MAX: usize = 8;
 /// Total length of their bounds up to which a role is small. Limits the time to sort a copy.
 const SMALL_ROLE_BYTES_MAX: usize = 16 * 1024;
+/// Length of a key whose comparisons count as one visit to a role.
+const BYTES_PER_VISIT: usize = 1024;
 
 /// Merged permissions of a user.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -307,7 +309,7 @@ fn covers_from<'a, 'k>(
         let Some((position, ranges)) = role else {
             return false;
         };
-        *visits += 1;
+        *visits += 1 + key.len() / BYTES_PER_VISIT;
         while let Some(range) = ranges.find(key) {
             match range.end.as_ref().and_then(&mut seek) {
                 Some(next) => key = next,
@@ -316,6 +318,7 @@ fn covers_from<'a, 'k>(
         }
         let after = ranges.0.partition_point(|range| range.from[..] <= *key);
         if let Some(range) = ranges.0.get(after) {
+            *visits += range.from.len() / BYTES_PER_VISIT;
             visited.insert((&range.from[..], position), ranges);
         }
     }
@@ -373,6 +376,22 @@ mod tests {
         let seek = |from: Bytes| keys[..100].iter().find(|key| **key >= from);
         assert!(covers_all(roles.iter(), seek, &mut visits));
         assert!(visits <= 4 * roles.len());
+    }
+
+    /// Goal: short grants do not delay the merge while each check compares long keys.
+    #[test]
+    fn long_keys_are_merged_early() {
+        let grant = |key: Vec<u8>| Permission {
+            key: key.into(),
+            ..Permission::default()
+        };
+        let mut grants = vec![grant(vec![2; 1 << 20])];
+        grants.extend((3..100).map(|byte| grant(vec![byte])));
+        let role = Permissions::merged(grants.iter());
+        let permissions = Permissions::union([&role, &role].into_iter());
+        let mut check = PermissionCheck::new(&permissions);
+        assert!(!check.may_read(&[1], &[]) && !check.may_read(&[1], &[]));
+        assert_eq!(check.permissions.roles.len(), 1);
     }
 
     /// Goal: the cost of a request does not grow with its keys times the ranges of its user.
