@@ -31,7 +31,8 @@ impl RetryingClient {
 
     /// Sends a request, and returns the response to its last attempt.
     pub async fn execute(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        if request.method() != Method::GET {
+        // Most providers issue tokens in response to a POST. The uploader repeats its own writes.
+        if ![Method::GET, Method::POST].contains(request.method()) {
             return self.client.execute(request).await;
         }
         for pause in PAUSES_MS {
@@ -75,6 +76,7 @@ mod tests {
             (Method::GET, &[200]),
             (Method::GET, &[403]),
             (Method::GET, &[503, 429, 404]),
+            (Method::POST, &[429, 200]),
             (Method::DELETE, &[503]),
         ];
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
