@@ -28,6 +28,8 @@ const SAMPLE_BYTES_MAX: usize = 32 << 20;
 const ATTEMPTS: usize = 5;
 /// Number of log segments that a new member creates soon.
 const SEGMENTS: u64 = 3;
+/// Assumed size of a converted store, in percent of etcd's file. Values of 4,100 bytes need 134.
+const CONVERTED_PERCENT_MAX: u64 = 150;
 
 /// Reports what a start with --from-etcd would do, and changes nothing
 ///
@@ -172,11 +174,15 @@ fn measure(
     };
     let factor = bytes.max(1) as f64 / sampled.max(1) as f64;
     let time = reading + (started.elapsed() - reading).mul_f64(factor);
-    let size = store.size().map_err(|error| error.to_string())?;
+    // The first records say nothing about the size of later values.
+    let used_bytes = match is_all {
+        true => store.size().map_err(|error| error.to_string())?.used_bytes,
+        false => directory.store_bytes() / 100 * CONVERTED_PERCENT_MAX,
+    };
     let cost = ConversionCost {
         bytes,
         time,
-        used_bytes: (size.used_bytes as f64 * factor) as u64,
+        used_bytes,
         is_exact: is_all,
     };
     Ok((directory, cost))
