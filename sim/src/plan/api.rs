@@ -11,7 +11,7 @@ use super::{
 
 /// Window from which the connections of the scripts never keep a response waiting for long.
 pub const WIDE_WINDOW_BYTES: u64 = 64 << 10;
-/// Lowered memory of all connections. Only [`ApiEpisode::Uploads`] and `Hoard` would need more.
+/// Lowered memory of all connections. [`ApiEpisode::Uploads`], `Hoard` and floods can need more.
 pub const CLIENT_MEMORY_BYTES: u64 = 8 << 20;
 
 /// Limits of the API layer by their names in `bound!`, with the range from which each is drawn.

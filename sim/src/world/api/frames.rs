@@ -119,6 +119,7 @@ async fn read_reaction(
             "RESET" if code(0) != 0 => reactions.push(format!("reset {}", code(0))),
             "SETTINGS" | "PING" if is_flagged => unacknowledged = unacknowledged.wrapping_sub(1),
             "PING" => was_pinged = true,
+            "GOAWAY" if payload.ends_with(b"holds the most") => return Ok("evicted".to_owned()),
             "GOAWAY" => {
                 let reaction = format!("goaway {}", code(4));
                 let rest = socket.read_to_end(&mut Vec::new()).await?;
@@ -171,7 +172,10 @@ pub(super) async fn send_case(episode: &Episode, mut entropy: Entropy) -> CallRe
     if is_disturbed || after.is_cut || after.is_stopping || busy > PING_TIMEOUT / 2 {
         return Ok(());
     }
+    // Beside other large cases, a flood can exceed the lowered memory of all connections.
+    let is_tight = episode.plan.overload.bounds.contains_key("client memory");
     match reaction {
+        Ok(reaction) if reaction == "evicted" && is_tight && frames.contains('*') => {}
         Ok(reaction) if reaction == expected => connection.count("api: own frames answered"),
         other => drop(connection.malformed(format!("{other:?}, not {expected}, for{frames}"))),
     }
