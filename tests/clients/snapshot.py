@@ -162,13 +162,14 @@ def main():
     try:
         for route in routes:
             with tempfile.TemporaryDirectory() as workdir:
-                go(route, options.keys, workdir)
-            reap_all()
+                try:
+                    go(route, options.keys, workdir)
+                finally:
+                    # A running member would create files during the removal of its directory.
+                    reap_all()
     except Broken as error:
         print(f"FAILED  {error}", file=sys.stderr)
         return 1
-    finally:
-        reap_all()
     return 0
 
 

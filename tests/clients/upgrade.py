@@ -222,12 +222,13 @@ def main():
     try:
         with tempfile.TemporaryDirectory() as workdir:
             former, subject = os.path.abspath(options.former), os.path.abspath(options.subject)
-            run(former, subject, workdir, options.downgrade)
+            try:
+                run(former, subject, workdir, options.downgrade)
+            finally:
+                reap_all()
     except Broken as error:
         print(f"FAILED  {error}", file=sys.stderr)
         return 1
-    finally:
-        reap_all()
     return 0
 
 
