@@ -172,10 +172,10 @@ pub(super) async fn send_case(episode: &Episode, mut entropy: Entropy) -> CallRe
     if is_disturbed || after.is_cut || after.is_stopping || busy > PING_TIMEOUT / 2 {
         return Ok(());
     }
-    // Beside other large cases, a flood can exceed the lowered memory of all connections.
+    // Beside other large cases, hundreds of open calls can exceed the lowered memory.
     let is_tight = episode.plan.overload.bounds.contains_key("client memory");
     match reaction {
-        Ok(reaction) if reaction == "evicted" && is_tight && frames.contains('*') => {}
+        Ok(reaction) if reaction == "evicted" && is_tight && expected == "answer 0*290" => {}
         Ok(reaction) if reaction == expected => connection.count("api: own frames answered"),
         other => drop(connection.malformed(format!("{other:?}, not {expected}, for{frames}"))),
     }
